@@ -18,11 +18,14 @@
 //! A node that reaches no voter is partitioned. It keeps its pods running, since they may still serve some clients, and reports this on its
 //! console. The rest of the cluster removes those pods from their Services and starts replacements.
 
+pub mod datagram;
 mod inbox;
+mod session;
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
 use std::pin::pin;
-use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
+use std::sync::{Arc, Mutex, MutexGuard, OnceLock, PoisonError, Weak};
 use std::time::Duration;
 
 use futures::future::BoxFuture;
@@ -35,13 +38,14 @@ use serde::{Deserialize, Serialize};
 use tokio::io::split;
 use tokio::sync::watch;
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, sleep};
+use tokio::time::{MissedTickBehavior, interval};
 
 use crate::endpoint_draining::{DrainProgress, DrainStatus};
 use crate::machine_directory::MachineDirectory;
 use crate::mux::SessionKind;
 use crate::transport::{Session, VoterTransport};
 use inbox::Inbox;
+use session::send_to_voter;
 
 /// Maximum size of a worker's heartbeat, which lists its last contact with each voter. A former voter may list more nodes for a while.
 const FRAME_BYTES: usize = 256 * 1024;
@@ -73,6 +77,8 @@ pub enum HeartbeatMessage {
     },
     /// The revision up to which the node's Service rules are programmed. The voter does not acknowledge this message.
     Services(DrainStatus),
+    /// Turns the session into one that only holds a [`datagram::Grant`], which is the answer.
+    RequestDatagrams,
 }
 
 /// A message from a voter. The order of variants is part of the format.
@@ -90,6 +96,9 @@ pub enum HeartbeatAck {
 /// Opens heartbeat sessions to voters by name.
 pub trait HeartbeatDialer: Send + Sync + 'static {
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>>;
+
+    /// Returns the address for [`datagram`] heartbeats.
+    fn find_address(&self, voter: &str) -> Option<Ipv4Addr>;
 }
 
 /// Connects to voters using the keys in their Machine objects.
@@ -101,6 +110,13 @@ pub struct KnownVoters {
 }
 
 impl HeartbeatDialer for KnownVoters {
+    fn find_address(&self, voter: &str) -> Option<Ipv4Addr> {
+        self.directory.borrow().get(voter)?.addresses.iter().find_map(|address| match address {
+            IpAddr::V4(address) => Some(*address),
+            IpAddr::V6(_) => None,
+        })
+    }
+
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async move {
             let key = self.directory.borrow().get(&voter).map(|entry| entry.key.clone());
@@ -118,6 +134,7 @@ pub struct HeartbeatTable {
     hearing: Mutex<PeerTracker>,
     /// The queue of heartbeats for the leader. It exists only while this member is the leader.
     inbox: Mutex<Weak<Inbox>>,
+    datagrams: OnceLock<datagram::Receiver>,
     progress: Arc<DrainProgress>,
 }
 
@@ -131,7 +148,20 @@ impl HeartbeatTable {
     ) -> Arc<Self> {
         let hearing = Mutex::new(PeerTracker::new(timings));
         let inbox = Mutex::default();
-        Arc::new(Self { name: name.to_owned(), timings, clock, hearing, inbox, progress })
+        Arc::new(Self {
+            name: name.to_owned(),
+            timings,
+            clock,
+            hearing,
+            inbox,
+            datagrams: OnceLock::new(),
+            progress,
+        })
+    }
+
+    /// Lets workers send heartbeats to this UDP port. It opens when the first one asks.
+    pub fn accept_datagrams(self: &Arc<Self>, port: u16) {
+        self.datagrams.get_or_init(|| datagram::Receiver::new(Arc::downgrade(self), port));
     }
 
     /// The node's name.
@@ -248,10 +278,14 @@ pub async fn serve<S: Session>(
                 board.progress.told(node, status.programmed);
                 is_draining = status.waiting > 0;
             }
+            // A voter's heartbeats list its peers, which a datagram cannot.
+            Ok(HeartbeatMessage::RequestDatagrams) if votes => return Ok(()),
+            Ok(HeartbeatMessage::RequestDatagrams) => break,
             Err(FrameError::Closed) => return Ok(()),
             Err(error) => return Err(error),
         }
     }
+    datagram::serve_grant(incoming, outgoing, node, board).await
 }
 
 /// The heartbeat sender.
@@ -323,77 +357,6 @@ impl HeartbeatSender {
             news
         });
     }
-}
-
-/// Sends heartbeats to one voter, reconnecting as needed.
-async fn send_to_voter(
-    board: Arc<HeartbeatTable>,
-    reach: Arc<dyn HeartbeatDialer>,
-    voter: String,
-    mut heartbeats: watch::Receiver<Option<Heartbeat>>,
-) {
-    loop {
-        let ended = match reach.reach(voter.clone()).await {
-            Ok(session) => run_session(session, &board, &voter, &mut heartbeats).await.to_string(),
-            Err(reason) => reason,
-        };
-        tracing::debug!(voter, reason = ended, "the heartbeat session to a voter failed");
-        sleep(board.timings.beat).await;
-    }
-}
-
-/// Sends heartbeats and the programmed revision of the Service rules without waiting for acknowledgements. Returns when the voter stops
-/// responding.
-async fn run_session(
-    session: Box<dyn Session>,
-    board: &HeartbeatTable,
-    voter: &str,
-    heartbeats: &mut watch::Receiver<Option<Heartbeat>>,
-) -> FrameError {
-    let time_limit = board.timings.silence;
-    let (mut incoming, mut outgoing) = split(session);
-    let send = async {
-        let mut progress = board.progress.news();
-        heartbeats.mark_changed();
-        loop {
-            let is_prompt = board.progress.beats_apart() == 1;
-            let (beat, standing) = tokio::select! {
-                changed = heartbeats.changed() => match changed {
-                    Ok(()) => (heartbeats.borrow_and_update().clone(), progress.now()),
-                    Err(_) => return FrameError::Closed,
-                },
-                standing = progress.next(), if is_prompt => (None, Some(standing)),
-            };
-            for said in
-                [standing.map(HeartbeatMessage::Services), beat.map(said)].into_iter().flatten()
-            {
-                if let Err(error) = frame::send(&mut outgoing, &said, time_limit).await {
-                    return error;
-                }
-            }
-        }
-    };
-    let hear = async {
-        loop {
-            match frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, time_limit).await {
-                Ok(HeartbeatAck::V1) => board.hear(voter),
-                Ok(HeartbeatAck::Services { everywhere }) => {
-                    board.progress.record_cluster_revision(everywhere);
-                }
-                Err(error) => return error,
-            }
-        }
-    };
-    tokio::select! {
-        error = send => error,
-        error = hear => error,
-    }
-}
-
-fn said(beat: Heartbeat) -> HeartbeatMessage {
-    let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
-    let hears = beat.hears.into_iter().map(|(name, age)| (name, millis(age))).collect();
-    HeartbeatMessage::V1 { ready: beat.ready, hears }
 }
 
 #[cfg(test)]

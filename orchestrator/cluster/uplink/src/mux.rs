@@ -13,6 +13,7 @@
 //!  4 close both directions                     unknown kinds are ignored
 //! ```
 
+mod byte_queue;
 mod streams;
 
 use std::future::poll_fn;

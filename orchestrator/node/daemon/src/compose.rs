@@ -319,6 +319,9 @@ impl NodeContext {
         let _ = self.health_check.directory.set(self.directory.clone());
         self.start_netboot();
         let heartbeats = self.start_heartbeats(&registered, Arc::clone(&progress));
+        if self.voter.is_some() {
+            heartbeats.accept_datagrams(podium_uplink::heartbeat::datagram::PORT);
+        }
         let _ = self.health_check.heartbeats.set(Arc::clone(&heartbeats));
         let handed_over = self.start_announcer(Arc::clone(&heartbeats));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));

@@ -15,8 +15,9 @@ use crate::member::{self, MemberAddresses, MemberReport};
 use crate::nodes::{self, PodCounts};
 use crate::process::Process;
 
-/// Poll interval. Each poll costs the processes 0.1 ms, on threads that are not measured.
+/// Poll interval. Each poll reads all nodes, on threads that are not measured but compete for the CPUs.
 const POLL: Duration = Duration::from_millis(10);
+const POLL_PER_NODE: Duration = Duration::from_micros(10);
 /// The controllers count as idle after this long without a write: several times their reaction time on a busy host.
 const QUIET: Duration = Duration::from_millis(300);
 
@@ -93,7 +94,7 @@ impl Cluster {
         }
         members[0].ask::<()>(&member::MemberCommand::Found(voters.clone()))?;
         let (mut hollow, mut keys) = (Vec::new(), Vec::new());
-        let each = nodes::CONNECTIONS_MAX / size.members.max(3);
+        let each = nodes::CONNECTIONS_MAX / (2 * size.members).max(3);
         for first in (0..size.nodes).step_by(each) {
             let process = Process::start(nodes::ROLE, patience)?;
             keys.extend(process.ask::<Vec<Vec<u8>>>(&nodes::NodesConfig {
@@ -176,7 +177,7 @@ impl Cluster {
             if begun.elapsed() > self.patience {
                 bail!("waited {:?} until {what}: {sight:?}", self.patience);
             }
-            std::thread::sleep(POLL);
+            std::thread::sleep(POLL.max(POLL_PER_NODE * self.size.nodes as u32));
         }
     }
 

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use podium_controllers::machines::node_health::Timings;
 use podium_peer::{NodeKey, PeerTimeouts};
 use podium_scale::usage;
-use podium_uplink::heartbeat::beats_apart;
+use podium_uplink::heartbeat::{beats_apart, datagram};
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
@@ -23,7 +23,7 @@ use node::Node;
 
 /// The command-line argument that selects this role.
 pub(crate) const ROLE: &str = "nodes";
-/// Connections per process, to stay below a limit of 20,000 file descriptors.
+/// Sockets per process, to stay below a limit of 20,000 file descriptors.
 pub(crate) const CONNECTIONS_MAX: usize = 15_000;
 /// Concurrent TLS handshakes. More would only compete for the host's CPUs.
 const DIALLING: usize = 256;
@@ -75,6 +75,7 @@ struct SharedContext {
     timings: Timings,
     pace: PeerTimeouts,
     beats_apart: u32,
+    uses_datagrams: bool,
     dialling: Semaphore,
     seen: Mutex<ObservedPods>,
 }
@@ -113,6 +114,7 @@ impl Nodes {
             timings: Timings::default().scaled(factor),
             pace: PeerTimeouts::default().scaled(factor),
             beats_apart: beats_apart(machines),
+            uses_datagrams: machines >= datagram::MACHINES_MIN as usize,
             dialling: Semaphore::new(DIALLING),
             seen: Mutex::default(),
         });

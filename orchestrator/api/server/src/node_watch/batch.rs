@@ -127,6 +127,12 @@ impl SharedChanges {
         &self.digests
     }
 
+    pub(super) fn has_trimmed(&self, key: &Arc<str>) -> bool {
+        // The bounds rule out all but one page of a snapshot.
+        (self.digests.first()..=self.digests.last()).contains(&Some(key))
+            && self.digests.contains(key)
+    }
+
     pub(super) fn insert(&mut self, index: usize, change: CacheChange) {
         self.packed.take();
         self.checksum.take();

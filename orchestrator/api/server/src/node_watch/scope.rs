@@ -107,7 +107,7 @@ impl NodeScope {
     /// Returns a batch's changes from `from` onwards, without trimmed versions of objects that the node holds in full.
     pub(super) fn piece(&self, parcel: &Arc<SharedChanges>, from: usize) -> BatchPart {
         let is_for_all = match self.detail {
-            NodeDetail::Digests => !self.itself.iter().any(|key| parcel.digests().contains(key)),
+            NodeDetail::Digests => !self.itself.iter().any(|key| parcel.has_trimmed(key)),
             NodeDetail::Whole => parcel.digests().is_empty(),
         };
         match is_for_all && from == 0 {

@@ -27,6 +27,10 @@ struct Pipes {
 }
 
 impl HeartbeatDialer for Pipes {
+    fn find_address(&self, _: &str) -> Option<Ipv4Addr> {
+        Some(Ipv4Addr::LOCALHOST)
+    }
+
     fn reach(&self, voter: String) -> BoxFuture<'_, Result<Box<dyn Session>, String>> {
         Box::pin(async move {
             let board = Arc::clone(self.boards.get(&voter).ok_or("no such voter")?);
@@ -87,10 +91,15 @@ struct Fixture {
 
 /// Builds a cluster with the voters `n1` and `n2` and the worker `n3`.
 fn room() -> Fixture {
+    start_cluster(progress)
+}
+
+fn start_cluster(progress: fn(&str) -> Arc<DrainProgress>) -> Fixture {
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
     let names = ["n1", "n2", "n3"];
     let board = |name: &&str| {
         let board = HeartbeatTable::new(name, timings(), Arc::clone(&clock), progress(name));
+        board.accept_datagrams(0);
         ((*name).to_owned(), board)
     };
     let boards: BTreeMap<_, _> = names.iter().map(board).collect();
@@ -276,7 +285,7 @@ fn large_cluster_sends_fewer_heartbeats_within_timeout() {
 
 #[test]
 fn peer_beat_format_matches_its_fixtures() {
-    podium_formats::Format::new("peer-beat", 1)
+    podium_formats::Format::new("peer-beat", 2)
         .postcard::<HeartbeatMessage>("request")
         .postcard::<HeartbeatAck>("response")
         .check();
@@ -291,4 +300,22 @@ async fn heartbeat_and_acknowledgement_stay_small() -> Result<(), FrameError> {
     frame::send(&mut received, &HeartbeatAck::V1, DEADLINE).await?;
     assert_eq!((sent.len(), received.len()), (22, 5));
     Ok(())
+}
+
+#[tokio::test]
+async fn worker_of_a_large_cluster_is_cut_off_if_only_its_datagrams_arrive() {
+    let mut cluster = start_cluster(|name| {
+        let machines =
+            (0..datagram::MACHINES_MIN).map(|index| (index.to_string(), Default::default()));
+        DrainProgress::new(name, watch::channel(machines.collect()).1)
+    });
+    let from_worker =
+        cluster.boards["n1"].subscribe().filter(|beat| std::future::ready(beat.from == "n3"));
+    assert_eq!(timeout(DEADLINE, from_worker.take(50).count()).await, Ok(50));
+    for is_cut in [true, false] {
+        cluster.cuts["n3"].store(is_cut, Ordering::Relaxed);
+        let reported =
+            cluster.cut_off.get_mut("n3").unwrap().wait_for(|message| message.is_some() == is_cut);
+        timeout(DEADLINE, reported).await.unwrap().unwrap();
+    }
 }

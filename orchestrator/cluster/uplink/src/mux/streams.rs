@@ -1,9 +1,9 @@
 //! Streams of a multiplexed connection: framing, buffering and flow control.
 //!
-//! Invariant: whatever the peer does, buffering is bounded by one window per stream plus twice [`OUT_BYTES`]. An idle stream holds almost
-//! no buffer.
+//! Invariant: whatever the peer does, buffering is bounded by one window and one chunk per stream, plus twice [`OUT_BYTES`]. An idle stream
+//! holds almost no buffer.
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::BTreeMap;
 use std::io;
 use std::pin::Pin;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -13,6 +13,7 @@ use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::time::Instant;
 
 use super::SessionKind;
+use super::byte_queue::ByteQueue;
 
 /// Flow-control window per stream. It allows megabytes a second across a continent, and a full window takes one second on the slowest link.
 pub(super) const WINDOW_BYTES: usize = 128 * 1024;
@@ -22,8 +23,6 @@ pub(super) const LANES_MAX: usize = 256;
 const BEAT_LANES: usize = 2;
 /// Send buffer size at which writers block. The buffer reaches twice this size only if a peer opens and closes streams without reading.
 const OUT_BYTES: usize = 1024 * 1024;
-/// Capacity that an empty buffer retains, enough for a heartbeat.
-const SPARE_BYTES: usize = 256;
 
 const HEAD_BYTES: usize = 7;
 const OPEN_CALLS: u8 = 0;
@@ -44,7 +43,7 @@ struct State {
     head: Vec<u8>,
     /// Remaining bytes of the current frame, and its stream if it is a data frame.
     body: (usize, Option<u32>),
-    out: VecDeque<u8>,
+    out: ByteQueue,
     carrier: Option<Waker>,
     /// When data was first sent after the last receipt, if it has been.
     unanswered_since: Option<Instant>,
@@ -55,7 +54,7 @@ struct State {
 /// The local state of a stream.
 #[derive(Default)]
 struct StreamState {
-    inbox: VecDeque<u8>,
+    inbox: ByteQueue,
     /// Bytes read but not yet returned to the peer as flow-control credit.
     read_bytes: usize,
     /// Bytes written for which the peer has not yet returned flow-control credit.
@@ -116,9 +115,9 @@ impl MuxStreams {
         state.carrier = Some(context.waker().clone());
         while !state.out.is_empty() {
             let was_full = state.out.len() >= OUT_BYTES;
-            match ready!(session.as_mut().poll_write(context, state.out.as_slices().0))? {
+            match ready!(session.as_mut().poll_write(context, state.out.front()))? {
                 0 => return Poll::Ready(Err(io::ErrorKind::WriteZero.into())),
-                written => consume(&mut state.out, written),
+                written => state.out.consume(written),
             }
             if was_full {
                 state.ends.values_mut().for_each(|end| wake(&mut end.writer));
@@ -129,7 +128,7 @@ impl MuxStreams {
 
     pub(super) fn end(&self) {
         let mut state = self.lock();
-        (state.is_over, state.out, state.carrier) = (true, VecDeque::new(), None);
+        (state.is_over, state.out, state.carrier) = (true, ByteQueue::default(), None);
         state.ends.values_mut().for_each(StreamState::close);
     }
 
@@ -161,10 +160,9 @@ impl State {
     }
 
     fn queue_frame(&mut self, kind: u8, id: u32, bytes: &[u8]) {
-        self.out.reserve(HEAD_BYTES + bytes.len());
-        self.out.push_back(kind);
-        self.out.extend(id.to_le_bytes());
-        self.out.extend((bytes.len() as u16).to_le_bytes());
+        self.out.extend(&[kind]);
+        self.out.extend(&id.to_le_bytes());
+        self.out.extend(&(bytes.len() as u16).to_le_bytes());
         self.out.extend(bytes);
         wake(&mut self.carrier);
     }
@@ -248,15 +246,6 @@ fn wake(waker: &mut Option<Waker>) {
     }
 }
 
-fn consume(buffer: &mut VecDeque<u8>, bytes: usize) {
-    buffer.drain(..bytes);
-    if buffer.is_empty() {
-        // Reset the ring buffer, so that the next data is contiguous.
-        buffer.clear();
-        buffer.shrink_to(SPARE_BYTES);
-    }
-}
-
 impl AsyncRead for MuxStream {
     fn poll_read(
         self: Pin<&mut Self>,
@@ -269,10 +258,10 @@ impl AsyncRead for MuxStream {
             end.reader = Some(context.waker().clone());
             return Poll::Pending;
         }
-        let (there, _) = end.inbox.as_slices();
+        let there = end.inbox.front();
         let bytes = there.len().min(buffer.remaining()).min(WINDOW_BYTES / 2);
         buffer.put_slice(&there[..bytes]);
-        consume(&mut end.inbox, bytes);
+        end.inbox.consume(bytes);
         end.read_bytes += bytes;
         if end.read_bytes >= WINDOW_BYTES / 2 && !end.is_closed {
             end.read_bytes -= WINDOW_BYTES / 2;
@@ -336,7 +325,7 @@ mod tests {
             state.queue_frame(kind, 7, if kind == DATA { b"body" } else { b"" });
         }
         podium_formats::Format::new("peer-trunk", 1)
-            .bytes("frames", state.out.make_contiguous())
+            .bytes("frames", state.out.front())
             .bytes("window", (WINDOW_BYTES as u64).to_le_bytes())
             .check();
     }

@@ -98,6 +98,7 @@ fn build_rules(config: &MachineConfig) -> Vec<HostRule> {
         Ports { protocol: Tcp, first: PEER_PORT, last: podium_backup::wire::COPY_PORT },
         port(Tcp, podium_api::http::kubelet::PORT),
         port(Udp, PEER_PORT),
+        port(Udp, podium_uplink::heartbeat::datagram::PORT),
         port(Udp, VXLAN_PORT),
         port(Udp, WIREGUARD_PORT),
     ];

@@ -98,6 +98,7 @@ impl Ports {
         tokio::spawn(large_cluster::follow(Arc::downgrade(&self.for_nodes), directory.clone()));
         let board =
             HeartbeatTable::new(&self.name, timings, Arc::new(SystemClock::default()), progress);
+        board.accept_datagrams(0);
         let members = watch::Sender::new(MemberList::default()).subscribe();
         let served = MemberServices {
             store: plane.member.clone(),

@@ -1,6 +1,7 @@
 //! The network client of one hollow (simulated) node in a scale test.
 
 use std::collections::HashMap;
+use std::net::Ipv4Addr;
 use std::sync::{Arc, LazyLock, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
@@ -12,6 +13,7 @@ use podium_scale::hollow::{self, Pod, Stage};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_uplink::endpoint_draining::DrainStatus;
+use podium_uplink::heartbeat::datagram::DatagramSender;
 use podium_uplink::heartbeat::{HeartbeatAck, HeartbeatMessage};
 use podium_uplink::mux::SessionKind;
 use podium_uplink::transport::{
@@ -125,13 +127,18 @@ impl Node {
         ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
         let (mut incoming, mut outgoing) = split(session);
         let send = async {
-            let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, true);
+            let (mut revision, mut told, mut is_due) = (self.revision.subscribe(), 0, false);
+            frame::send(&mut outgoing, &beat, timings.silence).await?;
+            let mut datagrams = self.negotiate(voter).await?;
             loop {
                 let programmed = *revision.borrow_and_update();
                 if std::mem::replace(&mut told, programmed) != programmed {
                     let standing =
                         HeartbeatMessage::Services(DrainStatus { programmed, waiting: 0 });
                     frame::send(&mut outgoing, &standing, timings.silence).await?;
+                }
+                if is_due && let Some(sender) = &mut datagrams {
+                    is_due = !sender.send(true).await;
                 }
                 if is_due {
                     frame::send(&mut outgoing, &beat, timings.silence).await?;
@@ -144,7 +151,7 @@ impl Node {
         };
         let hear = async {
             loop {
-                frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.silence).await?;
+                frame::receive::<HeartbeatAck>(&mut incoming, FRAME_BYTES, timings.jam).await?;
                 if !std::mem::replace(was_heard, true) {
                     self.site.seen().tally.greetings += 1;
                 }
@@ -154,6 +161,18 @@ impl Node {
             ended = send => ended,
             ended = hear => ended,
         }
+    }
+
+    async fn negotiate(&self, voter: usize) -> anyhow::Result<Option<DatagramSender>> {
+        if !self.site.uses_datagrams {
+            return Ok(None);
+        }
+        let session = self
+            .trunks
+            .open(&self.site.voters[voter].key, SessionKind::Beats)
+            .await
+            .map_err(anyhow::Error::msg)?;
+        Ok(DatagramSender::negotiate(session, Ipv4Addr::LOCALHOST, self.site.timings).await.ok())
     }
 
     async fn follow(self: Arc<Self>) {
