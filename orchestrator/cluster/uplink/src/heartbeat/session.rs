@@ -73,10 +73,11 @@ async fn run_session(
             if beat.is_some() {
                 is_waiting.send_if_modified(|waits| !std::mem::replace(waits, true));
             }
-            for said in
-                [standing.map(HeartbeatMessage::Services), beat.map(said)].into_iter().flatten()
+            for message in [standing.map(HeartbeatMessage::Services), beat.map(to_message)]
+                .into_iter()
+                .flatten()
             {
-                if let Err(error) = frame::send(&mut outgoing, &said, time_limit).await {
+                if let Err(error) = frame::send(&mut outgoing, &message, time_limit).await {
                     return error;
                 }
             }
@@ -122,7 +123,7 @@ async fn wait_for_timeout(mut is_waiting: watch::Receiver<bool>, time_limit: Dur
     {}
 }
 
-fn said(beat: Heartbeat) -> HeartbeatMessage {
+pub(super) fn to_message(beat: Heartbeat) -> HeartbeatMessage {
     let millis = |age: Duration| u64::try_from(age.as_millis()).unwrap_or(u64::MAX);
     let hears = beat.hears.into_iter().map(|(name, age)| (name, millis(age))).collect();
     HeartbeatMessage::V1 { ready: beat.ready, hears }

@@ -294,7 +294,11 @@ fn peer_beat_format_matches_its_fixtures() {
 #[tokio::test]
 async fn heartbeat_and_acknowledgement_stay_small() -> Result<(), FrameError> {
     let hears = ["n1", "n2", "n3"].map(|voter| (voter.to_owned(), Duration::from_millis(900)));
-    let heartbeat = said(Heartbeat { from: "worker".to_owned(), ready: true, hears: hears.into() });
+    let heartbeat = session::to_message(Heartbeat {
+        from: "worker".to_owned(),
+        ready: true,
+        hears: hears.into(),
+    });
     let (mut sent, mut received) = (Vec::new(), Vec::new());
     frame::send(&mut sent, &heartbeat, DEADLINE).await?;
     frame::send(&mut received, &HeartbeatAck::V1, DEADLINE).await?;
