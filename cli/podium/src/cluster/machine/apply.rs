@@ -47,7 +47,7 @@ pub(super) struct TrialArgs {
 /// Client for a Machine's config subresource.
 pub(super) struct Config<'a> {
     api: &'a Api,
-    name: &'a str,
+    pub(super) name: &'a str,
     path: String,
 }
 

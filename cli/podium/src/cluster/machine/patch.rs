@@ -5,10 +5,12 @@
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
 use podium_client::conditions::is_ready;
+use podium_client::exit::ExitReason;
 use podium_init::config::patch::{self, Patch};
 use podium_types::object;
 use serde_json::{Value, json};
@@ -21,6 +23,9 @@ use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
+/// Covers the leader's trial of a patch, and a rollback.
+const OTHER_TRIAL_TIMEOUT: Duration = Duration::from_secs(150);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
@@ -123,23 +128,48 @@ fn plan<'a>(
     for node in nodes {
         let name = object::name(node);
         let config = Config::of(api, name);
-        let active = match config.look() {
-            Err(_) if !is_ready(node) => {
-                absent.push(name);
-                continue;
-            }
-            active => active?,
-        };
-        let old = text(&active, "/text").to_owned();
-        let new = patch::apply(&old, std::slice::from_ref(patch))
-            .with_context(|| format!("cannot patch {name}"))?;
-        if !patch::compare(&old, &new)?.is_empty()
-            && !try_config(&config, &new, &active, trial)?.is_empty()
-        {
-            changes.push(Change { name, old, new });
+        if !is_ready(node) && config.look().is_err() {
+            absent.push(name);
+            continue;
         }
+        changes.extend(when_settled(&config, |active| {
+            let old = text(active, "/text").to_owned();
+            let new = patch::apply(&old, std::slice::from_ref(patch))
+                .with_context(|| format!("cannot patch {name}"))?;
+            let is_changed = !patch::compare(&old, &new)?.is_empty()
+                && !try_config(&config, &new, active, trial)?.is_empty();
+            Ok(is_changed.then_some(Change { name, old, new }))
+        })?);
     }
     Ok((changes, absent))
+}
+
+/// Runs a check on a machine's config once no other is being tried. The leader may be applying an earlier patch, which restarts `node`.
+fn when_settled<T>(
+    config: &Config<'_>,
+    check: impl Fn(&Value) -> anyhow::Result<T>,
+) -> anyhow::Result<T> {
+    let mut obstacle = None;
+    let outcome = progress::until(OTHER_TRIAL_TIMEOUT, POLL_INTERVAL, || {
+        let active = match config.look() {
+            Ok(active) if active["onTrial"] != true => active,
+            Err(error) if ExitReason::of(&error) != ExitReason::Trouble => return Err(error),
+            other => {
+                obstacle = other.err();
+                return Ok(None);
+            }
+        };
+        let result = check(&active);
+        let is_unchanged = || config.look().is_ok_and(|now| now["digest"] == active["digest"]);
+        if result.is_err() && !is_unchanged() {
+            return Ok(None);
+        }
+        result.map(Some)
+    })?;
+    outcome.ok_or_else(|| {
+        obstacle
+            .unwrap_or_else(|| anyhow::anyhow!("{} is still testing another config", config.name))
+    })
 }
 
 fn roll_out(api: &Api, changes: &[Change<'_>], mut trial: TrialArgs) -> anyhow::Result<()> {
