@@ -176,8 +176,7 @@ fn check_ingress(
     });
     let needs_setting = !destination.allows_external_names
         && services.any(|service| service["spec"]["type"] == "ExternalName");
-    let warnings = annotations::effects(ingress).filter_map(|(name, effect)| effect.warning(name));
-    warnings
+    annotations::list_warnings(ingress)
         .chain(needs_setting.then(|| {
             format!("its ExternalName backend needs allowExternalNames in kube-system/{SETTINGS}")
         }))

@@ -62,9 +62,7 @@ fn warn_about_annotations(review: &AdmissionRequest<'_>, ingress: &Value) {
         if *resource == resources::INGRESS_CLASSES { read_classes(review) } else { Vec::new() }
     });
     if scope.serves(&resources::INGRESSES, ingress) {
-        for warning in
-            annotations::effects(ingress).filter_map(|(name, effect)| effect.warning(name))
-        {
+        for warning in annotations::list_warnings(ingress) {
             review.warnings.say(warning);
         }
     }

@@ -3,12 +3,16 @@
 //! Any of them may restrict access, so one that is neither implemented nor known to be harmless closes the Ingress. Annotations of other
 //! software are ignored.
 
+use std::net::IpAddr;
+
 use serde_json::Value;
 
 use crate::object;
 
 /// The prefix of ingress-nginx's annotations.
 pub const NGINX: &str = "nginx.ingress.kubernetes.io/";
+/// The values of `backend-protocol` that the gateway implements.
+pub const BACKEND_PROTOCOLS: &str = "HTTP HTTPS GRPC GRPCS";
 /// The access rules of ingress-nginx that the gateway enforces.
 const NGINX_ACCESS_RULES: &str = "allowlist-source-range auth-always-set-cookie auth-method auth-realm auth-request-redirect \
     auth-response-headers auth-secret auth-secret-type auth-signin auth-signin-redirect-param auth-tls-error-page auth-tls-match-cn \
@@ -40,6 +44,7 @@ const HARMLESS: &str = "add-base-url affinity* app-root backend-protocol* backen
     custom-http-errors default-backend enable-access-log enable-cors enable-global-auth enable-opentelemetry enable-opentracing \
     enable-rewrite-log enable-websocket* forwarding-rule from-to-www-redirect group.* grpc-* health* hsts* http2-push-preload \
     https-forwarding-rule https-redirect-status-code https-target-proxy ingress.global-static-ip-name ip-address-type keepalive* \
+    keep-alive* proxy_buffer* proxy_busy_* \
     large-client-header-buffers lb-method limit-* load-balance* managed-certificates max-conns max-fails mirror-* num-retries \
     opentelemetry-* opentracing-* pre-shared-cert preserve-* priority proxy-body-size proxy-buffer* proxy-busy-* proxy-connect-timeout \
     proxy-cookie-* proxy-http-version proxy-max-temp-file-size proxy-next-upstream* proxy-read-timeout proxy-redirect-* \
@@ -101,6 +106,37 @@ pub fn effects(ingress: &Value) -> impl Iterator<Item = (&str, Effect)> {
     object::annotations(ingress).filter_map(|(key, value)| {
         Some((key, classify(&key.to_ascii_lowercase(), &value.trim().to_ascii_lowercase())?))
     })
+}
+
+/// Returns the warnings about annotations that are unsupported, or whose values close the Ingress.
+pub fn list_warnings(ingress: &Value) -> impl Iterator<Item = String> {
+    let is_usable = |name: &str, value: &str| match name {
+        "backend-protocol" => {
+            BACKEND_PROTOCOLS.split(' ').any(|word| word.eq_ignore_ascii_case(value))
+        }
+        _ => {
+            value.split([',', ' ', '\t', '\r', '\n']).filter(|item| !item.is_empty()).all(is_range)
+        }
+    };
+    let checked = [
+        "backend-protocol",
+        "allowlist-source-range",
+        "denylist-source-range",
+        "whitelist-source-range",
+    ];
+    let unusable = checked.into_iter().filter(move |name| {
+        find_nginx(ingress, name).is_some_and(|value| !value.is_empty() && !is_usable(name, value))
+    });
+    let unsupported = effects(ingress).filter_map(|(name, effect)| effect.warning(name));
+    unsupported.chain(unusable.map(|name| {
+        format!("the annotation {NGINX}{name} has an unsupported value, so all requests to this Ingress are rejected")
+    }))
+}
+
+fn is_range(text: &str) -> bool {
+    let (address, prefix) = text.split_once('/').unwrap_or((text, "0"));
+    let Ok(address) = address.parse::<IpAddr>() else { return false };
+    prefix.parse::<u8>().is_ok_and(|prefix| prefix <= if address.is_ipv4() { 32 } else { 128 })
 }
 
 /// Returns the value of an ingress-nginx annotation, given its name without the prefix.

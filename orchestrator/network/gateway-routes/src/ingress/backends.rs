@@ -6,7 +6,7 @@ use podium_gateway::policy::{Policy, StickyCookie};
 use podium_gateway::table::{Backend, BackendTls, Certificate, is_ca_bundle};
 use podium_gateway::template::Template;
 use podium_types::gateway::CA_KEY;
-use podium_types::gateway::annotations::is_false;
+use podium_types::gateway::annotations::{BACKEND_PROTOCOLS, is_false};
 use podium_types::kind::resources::SERVICES;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
@@ -50,7 +50,7 @@ pub(super) fn resolve(
 
     let scheme = text(&traefik, "serversscheme").to_ascii_uppercase();
     let protocol =
-        annotations.parse_word("backend-protocol", "HTTP HTTPS GRPC GRPCS")?.unwrap_or(&scheme);
+        annotations.parse_word("backend-protocol", BACKEND_PROTOCOLS)?.unwrap_or(&scheme);
     backend.is_http2 |= matches!(protocol, "GRPC" | "GRPCS" | "H2C");
     if !matches!(protocol, "HTTPS" | "GRPCS") {
         return Ok(backend);

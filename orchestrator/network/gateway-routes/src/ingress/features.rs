@@ -20,17 +20,10 @@ pub(super) fn read_destination(
     policy.rewrite = annotations.parse_template("rewrite-target")?;
     // The last one wins.
     for (name, default_status) in [("permanent-redirect", 301), ("temporal-redirect", 302)] {
-        let parse_status = |text: &str| {
-            text.parse()
-                .ok()
-                .filter(|status| (300..=308).contains(status))
-                .ok_or("it must be 300 to 308")
-        };
         if let Some(location) = annotations.parse_template(name)? {
-            policy.redirect = Some((
-                annotations.parse(&format!("{name}-code"), parse_status)?.unwrap_or(default_status),
-                location,
-            ));
+            // `read_optional` reports an invalid code.
+            let status = read_redirect_code(annotations, &format!("{name}-code")).ok().flatten();
+            policy.redirect = Some((status.unwrap_or(default_status), location));
         }
     }
     let is_url = annotations.get("rewrite-target").is_some_and(|target| {
@@ -52,6 +45,31 @@ pub(super) fn read_destination(
     Ok(())
 }
 
+fn read_redirect_code(
+    annotations: &Annotations<'_>,
+    name: &str,
+) -> Result<Option<u16>, RouteProblem> {
+    annotations.parse(name, |text| {
+        text.parse()
+            .ok()
+            .filter(|status| (300..=308).contains(status))
+            .ok_or("it must be 300 to 308")
+    })
+}
+
+/// Sets the headers that ingress-nginx adds to the usual ones. Applications trust them, so a client's values must not pass.
+pub(super) fn add_nginx_headers(policy: &mut Policy) {
+    let headers = [
+        ("x-scheme", "$scheme"),
+        ("x-forwarded-scheme", "$scheme"),
+        ("x-original-forwarded-for", "$remote_addr"),
+    ];
+    for (name, source) in headers {
+        let value = podium_gateway::template::Template::parse(source).expect("a known variable");
+        policy.request_headers.push((name.to_owned(), value));
+    }
+}
+
 /// Reads the remaining settings. As in ingress-nginx, an invalid one is left out.
 pub(super) fn read_optional(
     annotations: &Annotations<'_>,
@@ -66,6 +84,8 @@ pub(super) fn read_optional(
         read_timeout(annotations).map(|timeout| policy.backend_timeout = timeout),
         annotations.parse_template("upstream-hash-by").map(|key| policy.hash_key = key),
         annotations.parse_word("affinity", "cookie").map(drop),
+        read_redirect_code(annotations, "permanent-redirect-code").map(drop),
+        read_redirect_code(annotations, "temporal-redirect-code").map(drop),
     ];
     results.into_iter().filter_map(Result::err).collect()
 }

@@ -34,6 +34,7 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
         let namespace = source.annotations.namespace;
         let wants_tls = default.is_some()
             || source.has(Effect::HttpsOnly)
+            || source.annotations.get("auth-tls-secret").is_some()
             || !items(&source.object["spec"], "tls").is_empty();
 
         for host in source.list_hosts().into_iter().filter(|_| wants_tls) {

@@ -77,6 +77,9 @@ fn read_policy(
     let (annotations, mut policy) = (&source.annotations, Policy::default());
     source.problems.borrow_mut().extend(features::read_optional(annotations, &mut policy));
     features::read_destination(annotations, &mut policy)?;
+    if source.is_for_nginx {
+        features::add_nginx_headers(&mut policy);
+    }
     let secret_bytes = access::read_rules(builder, annotations, &mut policy)?;
     Ok((policy, secret_bytes + annotations.values.values().map(|value| value.len()).sum::<usize>()))
 }

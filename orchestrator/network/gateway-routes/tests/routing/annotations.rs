@@ -287,3 +287,37 @@ async fn backends_are_reached_by_tls_grpc_and_external_name() {
     rig.secret("kube-system/gateway-default-certificate", "a.org");
     rig.expect("https://a.org/ -> other/web").await;
 }
+
+#[tokio::test]
+async fn client_cannot_forge_the_headers_of_ingress_nginx() {
+    let rig = &mut Fixture::new().await;
+    serve(rig, "v1", "/", "proxy-body-size=1m");
+    let text =
+        read_forwarded(rig, "http://a.org/ x-scheme=forged x-original-forwarded-for=forged").await;
+    assert!(text.contains("x-scheme") && !text.contains("forged"), "{text}");
+}
+
+#[tokio::test]
+async fn invalid_redirect_code_is_replaced_by_the_default() {
+    let rig = &mut Fixture::new().await;
+    serve(rig, "v1", "/", "permanent-redirect=https://b.org/ permanent-redirect-code=200");
+    rig.expect("http://a.org/ -> 301").await;
+}
+
+#[test]
+fn values_that_close_an_ingress_cause_a_warning() {
+    for (name, value, count) in [
+        ("whitelist-source-range", "192.0.2.7/32, 2001:db8::1", 0),
+        ("whitelist-source-range", "192.0.2.0/33", 1),
+        ("backend-protocol", "grpc", 0),
+        ("backend-protocol", "FCGI", 1),
+    ] {
+        let key = format!("nginx.ingress.kubernetes.io/{name}");
+        let ingress = serde_json::json!({"metadata": {"annotations": {key: value}}});
+        assert_eq!(
+            podium_types::gateway::annotations::list_warnings(&ingress).count(),
+            count,
+            "{value}"
+        );
+    }
+}
