@@ -45,11 +45,11 @@
     - {mismatch: '^Rejected ports\[0\].port:', request: '^\S+/EndpointSlice '}
     - mismatch: '^Rejected spec.(service.name|service.namespace|paramRef.namespace): Invalid'
 
-- summary: A malformed patch or binding gets status 400 instead of 500.
+- summary: A malformed patch, binding, `resourceVersion` or `runtimeClassName` gets a 4xx status instead of 500.
   reason: The error is the client's, and clients retry after 500.
   category: intended
   matches:
-    - mismatch: '^Status expected 500 .*, got 400 '
+    - mismatch: '^Status expected 500 .*, got 4\d\d '
 
 - summary: A JSON patch that does not apply gets a cause that names the failed operation.
   reason: kube-apiserver's response has no detail.
@@ -165,6 +165,55 @@
   matches:
     - mismatch: '^(Missing|Extra)Cause ((metadata|spec).taints|(spec.)?(volumeMode|nodeAffinity): .*immutable|reportingCo\w+:|\S+\.([hH]ost(PID|IPC)|shareProcessNamespace|[lL]oadBalancerSourceRanges\S+|metadata.(uID|uid)|csi.(nodePublishSecretRef.)?name):)'
 
+- summary: Some errors name the field or list item that is wrong, where kube-apiserver names its parent or a field that does not exist.
+  reason: The path leads to the line of the manifest. For example, kube-apiserver reports a nameless claim template as a pod volume.
+  category: intended
+  matches:
+    - {mismatch: '^(Missing|Extra)Cause \S+(openAPIV3Schema|\$schema): ', request: '\$schema '}
+    - {mismatch: '^MissingCause spec.version: ', request: '^\S+/CustomResourceDefinition '}
+    - {mismatch: '^(Missing|Extra)Cause spec.drivers', request: '^\S+/CSINode spec.drivers\[0\].(nodeID|topologyKeys)'}
+    - {mismatch: '^(Missing|Extra)Cause spec.template.spec.volumes', request: '^\S+/StatefulSet spec.volumeClaimTemplates'}
+    - {mismatch: '^(Missing|Extra)Cause allowedTopologies\[0\].matchLabelExpressions: (Duplicate value: ""|Required)'}
+    - {mismatch: '^(Missing|Extra)Cause endpoints\[0\].addresses(\[0\])?: Invalid.* IPv[46] address'}
+    - {mismatch: '^(Missing|Extra)Cause overhead.(limits|podFixed)', request: '^\S+/RuntimeClass '}
+    - {mismatch: '^(Missing|Extra)Cause \S+adminAccess: Forbidden'}
+    - {mismatch: '^(Missing|Extra)Cause \S*spec.resources.requests(\[cpu\])?: .* less than or equal'}
+    - {mismatch: '^(Missing|Extra)Cause spec.attach(ed)?Required'}
+    - {mismatch: '^(Missing|Extra)Cause status.(conditions|devices)\S*: (Invalid value: "Denied"|Duplicate)'}
+
+- summary: A string in a CRD schema's `dependencies` or `items` gets status 400 instead of 422.
+  reason: The error names the wrong type. Both servers reject the schema.
+  category: intended
+  matches:
+    - {mismatch: '^Status expected 422 .* dependencies is not supported, got 400 '}
+    - {mismatch: '^Status expected 422 .*, got 400 ', request: 'openAPIV3Schema.items create "'}
+
+- summary: If an update omits a field that the server keeps, such as a Service's `clusterIP`, the field keeps its manager.
+  reason: The value did not change, so a later apply by another manager should still conflict.
+  category: intended
+  matches:
+    - {mismatch: '^ManagedFields \S+f:spec\S*: expected null', request: '^v1/(Service|Namespace|Pod|PersistentVolumeClaim) spec.(clusterIPs?|ipFamil\w+|finalizers|priority|preemptionPolicy|dataSource\w*|healthCheckNodePort|ports)\S* update (missing|""|\[\])$'}
+
+- summary: An invalid `resourceClaimName` in a pod's status is reported on that field, and a ServiceAccount's table has no `Secrets` column.
+  reason: Kubernetes 1.36 does the same.
+  category: version
+  matches:
+    - mismatch: '^ExtraCause status.resourceClaimStatuses\[0\].resourceClaimName: Invalid'
+    - {mismatch: '^Object .(columnDefinitions|rows)', request: '^v1/ServiceAccount scenario read TABLE'}
+
+- summary: A Scale with no replicas has `spec.replicas` 0, instead of an empty spec.
+  reason: Released versions send it, and a JSON patch can replace it.
+  category: intended
+  matches:
+    - {mismatch: '^Object .spec.replicas: expected null, got 0', request: 'scenario scale'}
+
+- summary: A policy's variables must have distinct names, a `Pods` metric needs the type `AverageValue`, and `maximumVolumeSize` cannot be negative.
+  reason: Kubernetes stores such an object, but ignores a part of it.
+  category: intended
+  matches:
+    - mismatch: '^Rejected (spec.variables\[1\].name: Duplicate|maximumVolumeSize: Invalid)'
+    - {mismatch: '^(Rejected|MissingCause|ExtraCause) spec.metrics\[0\].pods.target.(type: .*must be AverageValue|averageValue: Required)', request: '(Value|Utilization|value)'}
+
 - summary: A container may set `lifecycle.stopSignal`, and a pod the `seLinuxChangePolicy` `MountOption`.
   reason: Their feature gates are off in the reference.
   category: version
@@ -190,6 +239,7 @@
   category: version
   matches:
     - {mismatch: '^Object \S*\.spec.devices: expected null, got nothing$', request: '^\S+/ResourceSlice '}
+    - {mismatch: '^ManagedFields \S+f:devices: expected \{\}', request: '^\S+/ResourceSlice '}
 
 - summary: A device may consume counters that its own ResourceSlice does not define.
   reason: In Kubernetes 1.36, the counters are in another slice of the pool.
@@ -228,11 +278,12 @@
   matches:
     - {mismatch: '^Object \.status\.', request: '^\S+/TokenReview status'}
 
-- summary: "`managedFields` omit the fields of a Lease or Node that the server drops."
+- summary: "`managedFields` omit the fields of a Lease, Node or Service that the server drops."
   reason: Kubernetes records an owner for a field that does not exist.
   category: intended
   matches:
     - {mismatch: '^ManagedFields', request: '^\S+/(Lease spec.(strategy|preferredHolder)|Node spec.configSource)'}
+    - {mismatch: '^ManagedFields \S+: expected \{\}, got null', request: '^v1/Service spec.(externalIPs|healthCheckNodePort|type)\S* update'}
 
 - summary: Errors about a webhook's Service and a RuntimeClass's tolerations name the field that is wrong.
   reason: Kubernetes swaps `name` and `namespace` in the first, and repeats `tolerations` in the second.

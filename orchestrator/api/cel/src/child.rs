@@ -76,6 +76,9 @@ fn answer(
         Request::Analyze { schema, expressions } => {
             wire::frame(&rule_analysis::analyze(language, &schema, &expressions))
         }
+        Request::CheckTypes { variables, expressions } => {
+            wire::frame(&language.find_type_errors(&variables, &expressions))
+        }
         Request::Learn { number, schema, alone } => {
             if alone {
                 schemas.clear();

@@ -29,6 +29,15 @@ pub trait CelEngine: Send + Sync {
         results: &'a [&'a str],
     ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>>;
 
+    /// Returns the first type error of each expression. `variables` has the schema of each variable by name; other variables are `dyn`.
+    fn find_type_errors<'a>(
+        &'a self,
+        _expressions: &'a [String],
+        _variables: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
+        NoCelEngine::refuse()
+    }
+
     /// Checks the types and the estimated costs of a schema's `x-kubernetes-validations`. Field paths are relative to the schema.
     fn check_rules<'a>(
         &'a self,

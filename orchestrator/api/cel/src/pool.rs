@@ -211,6 +211,25 @@ impl CelEngine for Pool {
         Box::pin(async move { Ok(self.check_all(expressions, variables, results).await?) })
     }
 
+    fn find_type_errors<'a>(
+        &'a self,
+        expressions: &'a [String],
+        variables: &'a Value,
+    ) -> BoxFuture<'a, Result<Vec<Option<String>>, EvaluationAborted>> {
+        Box::pin(async move {
+            let mut errors = Vec::new();
+            for batch in expressions.chunks(CHECK_BATCH_SIZE) {
+                let flow = FlowKey::of(batch, "");
+                let request = Request::CheckTypes {
+                    variables: Cow::Borrowed(variables),
+                    expressions: batch.into(),
+                };
+                errors.extend(self.ask::<Vec<Option<String>>>(flow, &request, None).await?);
+            }
+            Ok(errors)
+        })
+    }
+
     fn check_rules<'a>(
         &'a self,
         schema: &'a Value,

@@ -26,6 +26,8 @@ pub(crate) enum Request<'a> {
     },
     /// Type-checks a schema's rules and estimates their cost. The response is a `Vec<Analysis>`.
     Analyze { schema: Cow<'a, Value>, expressions: Cow<'a, [Expression]> },
+    /// Type-checks expressions given the schema of each variable by name. The response is a `Vec<Option<String>>`.
+    CheckTypes { variables: Cow<'a, Value>, expressions: Cow<'a, [String]> },
     /// Caches a schema under `number`. With `alone`, clears the cache first. The response is `()`.
     Learn { number: usize, schema: Cow<'a, Value>, alone: bool },
     /// Validates an object against the rules of a cached schema. The response is a `Vec<RuleViolation>`.

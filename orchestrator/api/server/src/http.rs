@@ -19,6 +19,7 @@ mod aggregation;
 mod audit_filter;
 mod browser;
 mod certificates;
+mod component_statuses;
 mod connection;
 mod content;
 mod diagnostics;
@@ -347,6 +348,9 @@ impl Server {
             }
             Route::Resource(path) if path.is_measured() => self.metrics(context, path).await,
             Route::Resource(path) if path.is_trouble() => self.troubles(context, path).await,
+            Route::Resource(path) if path.is_component_status() => {
+                self.read_component_statuses(context, path).await
+            }
             Route::Resource(path) if path.certifies() => {
                 self.certify(context, path, incoming).await
             }
@@ -443,6 +447,7 @@ impl Server {
             Route::Version => Ok(response::json(&version())),
             Route::Health(name) => Ok(health::answer(self, name, &context.query)),
             Route::Metrics => prometheus::answer(self).await,
+            Route::HealthMetrics => Ok(health::answer_metrics(self)),
             Route::NoResource => Err(Status::no_such_resource()),
             Route::NotFound | Route::Resource(_) => match self.recovery.get() {
                 Some(recovery) if recovery.path() == context.path => {

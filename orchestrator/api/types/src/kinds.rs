@@ -14,6 +14,7 @@ kinds! {
         meta::v1::Status;
     }
     core {
+        COMPONENT_STATUSES = component_status: core::v1::ComponentStatus;
         CONFIG_MAPS = config_map: core::v1::ConfigMap;
         ENDPOINTS = endpoints: core::v1::Endpoints;
         EVENTS = event: core::v1::Event, events::v1::Event;

@@ -197,6 +197,16 @@ pub enum ReviewKind {
     Usage,
     /// Diagnoses, computed on read.
     Trouble,
+    /// The health of the control plane, computed on read.
+    Components,
+}
+
+impl ReviewKind {
+    /// Returns true if clients get and list the resource, instead of creating a review.
+    #[must_use]
+    pub fn is_computed_on_read(self) -> bool {
+        matches!(self, Self::Usage | Self::Trouble | Self::Components)
+    }
 }
 
 /// Conversion between the storage version and another served version.

@@ -15,6 +15,7 @@ mod decode;
 pub mod decoded_size;
 mod go_json;
 mod merge;
+mod outline;
 mod ownership;
 mod protobuf;
 pub(crate) mod structural;

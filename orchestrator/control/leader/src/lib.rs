@@ -29,6 +29,7 @@ mod eviction_delay;
 mod extenders;
 mod external_calls;
 pub mod planted_bugs;
+mod policy_status;
 mod scheduler_metrics;
 mod term;
 mod term_store;

@@ -27,7 +27,7 @@ use crate::term_store::TermStore;
 use crate::voters::TermVoters;
 use crate::{
     ControllerManager, LeaderEnv, RETRY_DELAY, device_selectors, eviction_delay, extenders,
-    external_calls,
+    external_calls, policy_status,
 };
 
 /// The store prefix of API objects.
@@ -109,6 +109,8 @@ impl<'a> Term<'a> {
     pub(crate) async fn run(&mut self) {
         self.in_flight
             .push(sweep_trash(self.pipeline.clone(), Arc::clone(self.surroundings)).boxed());
+        let policies = policy_status::run(self.pipeline.clone(), Arc::clone(self.surroundings));
+        self.in_flight.push(policies.map(|()| None).boxed());
         self.step(Input::Woken);
         self.surroundings.backlog(self.driver.backlog(self.pipeline.now()));
         loop {

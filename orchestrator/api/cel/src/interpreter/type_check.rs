@@ -8,6 +8,7 @@ use kube_cel::cel::IdedExpr;
 use kube_cel::cel::common::ast::{
     CallExpr, ComprehensionExpr, EntryExpr, Expr, LiteralValue, operators as op,
 };
+use serde_json::Value;
 
 use super::macros::Macro;
 use super::types::Type;
@@ -33,6 +34,19 @@ impl Interpreter {
             return Ok(());
         }
         Err(format!("must evaluate to {} but got {ty}", results.join(" or ")))
+    }
+
+    /// Returns the first type error of each expression. `schemas` has the schema of each variable by name.
+    pub(crate) fn find_type_errors(
+        &self,
+        schemas: &Value,
+        expressions: &[String],
+    ) -> Vec<Option<String>> {
+        let schemas = schemas.as_object().into_iter().flatten();
+        let variables: Vec<_> = schemas
+            .filter_map(|(name, schema)| Some((name.as_str(), Type::of(schema, true)?)))
+            .collect();
+        expressions.iter().map(|source| self.type_check(source, variables.clone()).err()).collect()
     }
 
     /// Returns the type and the estimated cost of an expression with these variables.

@@ -10,6 +10,7 @@
 mod mutation;
 mod parameters;
 mod policy_validation;
+mod type_checking;
 mod validation;
 
 use std::sync::Arc;

@@ -17,7 +17,7 @@ use crate::pipeline::{
 };
 use crate::status::Status;
 
-use super::content::transform::{Include, View};
+use super::content::transform::{Include, View, select_kind};
 use super::content::{body, negotiate};
 use super::response::{self, Reply};
 use super::route::{ResourcePath, Route};
@@ -115,14 +115,16 @@ impl Server {
     ) -> Result<View, Status> {
         // Review results have no Table form.
         let question = target.resource.definition.question;
-        let table = matches!(question, None | Some(ReviewKind::Usage | ReviewKind::Trouble));
+        let table = question.is_none_or(ReviewKind::is_computed_on_read);
         // A watch over a WebSocket sends text messages.
-        let protobuf =
-            target.kind().schema.has_protobuf() && !websocket::is_requested(context.headers);
+        let is_binary = !websocket::is_requested(context.headers);
+        let protobuf = is_binary && target.kind().schema.has_protobuf();
+        let available = negotiate::Available { table, protobuf, metadata_protobuf: is_binary };
+        let form = negotiate::form(context.headers, available)?;
         Ok(View {
-            kind: Arc::clone(target.kind()),
+            kind: select_kind(target.kind(), form),
             cache: self.encodings.clone(),
-            form: negotiate::form(context.headers, negotiate::Available { table, protobuf })?,
+            form,
             include: Include::parse(context.query.get("includeObject"))?,
             now: self.pipeline.now().wall,
         })

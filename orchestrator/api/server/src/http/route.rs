@@ -35,6 +35,8 @@ pub(super) enum Route {
     Version,
     /// The Prometheus metrics endpoint.
     Metrics,
+    /// The health checks as Prometheus metrics.
+    HealthMetrics,
     /// A health endpoint such as `livez`, with the rest of the path.
     Health(String),
     /// An unknown resource in a served group version.
@@ -129,6 +131,10 @@ impl ResourcePath {
         self.resource.definition.question == Some(ReviewKind::Trouble)
     }
 
+    pub(super) fn is_component_status(&self) -> bool {
+        self.resource.definition.question == Some(ReviewKind::Components)
+    }
+
     /// Returns true for the subresource that issues a certificate for a Person (a Podium user object).
     pub(super) fn certifies(&self) -> bool {
         self.subresource.as_ref().is_some_and(|part| part.action == Action::PersonCertificate)
@@ -142,7 +148,12 @@ impl Route {
             ["v1 Endpoints is deprecated in v1.33+; use discovery.k8s.io/v1 EndpointSlice"
                 .to_owned()]
         });
+        static COMPONENT_STATUSES: LazyLock<[String; 1]> =
+            LazyLock::new(|| ["v1 ComponentStatus is deprecated in v1.19+".to_owned()]);
         let Self::Resource(path) = self else { return &[] };
+        if path.is_component_status() {
+            return &*COMPONENT_STATUSES;
+        }
         if *path.resource.stored_as() == resources::ENDPOINTS {
             return &*ENDPOINTS;
         }
@@ -160,6 +171,7 @@ impl Route {
             [] => Self::Root,
             ["version"] => Self::Version,
             ["metrics"] => Self::Metrics,
+            ["metrics", "slis"] => Self::HealthMetrics,
             [".well-known", "openid-configuration"] => Self::Issuer,
             ["openid", "v1", "jwks"] => Self::TokenKeys,
             [check @ ("healthz" | "livez" | "readyz"), rest @ ..] => {

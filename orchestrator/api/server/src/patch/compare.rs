@@ -116,7 +116,13 @@ impl Changes {
             self.put(path_element::field(name), changes);
         }
         for name in old.keys().filter(|name| ours(name) && !new.contains_key(*name)) {
-            self.removed.put(path_element::field(name), FieldSet::this());
+            // Kubernetes sees an unset field that Go always serializes as a new value, null or zero.
+            let is_reset = old[name] != 0
+                && below(name).is_some_and(|field| {
+                    field.is_always_serialized() && field.parts() == Granularity::Atomic
+                });
+            let changes = if is_reset { &mut self.written } else { &mut self.removed };
+            changes.put(path_element::field(name), FieldSet::this());
         }
     }
 

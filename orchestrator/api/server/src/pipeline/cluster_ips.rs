@@ -135,7 +135,10 @@ impl<'a> Allocator<'a> {
             };
             addresses.push(json!(address));
         }
-        spec["clusterIP"] = addresses.first().cloned().unwrap_or_default();
+        // A `clusterIP` that differs from the first of `clusterIPs` is left for validation to report.
+        if object::str_at(spec, &["clusterIP"]).is_none_or(str::is_empty) {
+            spec["clusterIP"] = addresses.first().cloned().unwrap_or_default();
+        }
         spec["clusterIPs"] = addresses.into();
         causes
     }

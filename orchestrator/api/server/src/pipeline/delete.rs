@@ -212,6 +212,10 @@ impl Pipeline {
                     let stored_as = resource.stored_as();
                     self.settle_claims(stored_as, &record.key, change, &view, &mut write);
                     self.charge(target, &view, change, &mut write).await?;
+                    if resource.definition.deletion == Deletion::Grace {
+                        // The response shows a pod as terminating, even if it is removed at once.
+                        mark_removed(&mut stored, self.now().wall);
+                    }
                     true
                 }
                 Step::Mark(mut object) => {
@@ -364,7 +368,13 @@ fn plan(
     let mut object = stored.clone();
     let orphans = resource.definition.deletion == Deletion::Orphaning
         && object::finalizers(stored).all(|finalizer| finalizer != FOREGROUND);
-    settle_finalizers(&mut object, options.propagation.or(orphans.then_some(Propagation::Orphan)));
+    // As in Kubernetes, the garbage collector's finalizers do not apply to Events.
+    if *resource.stored_as() != podium_types::kind::resources::EVENTS {
+        settle_finalizers(
+            &mut object,
+            options.propagation.or(orphans.then_some(Propagation::Orphan)),
+        );
+    }
     if resource.definition.deletion == Deletion::Definition
         && object::deletion_timestamp(stored).is_none()
     {
@@ -388,14 +398,7 @@ fn plan(
         }
         None if grace == 0 && !waits => Step::Remove,
         None => {
-            let generation = object::generation(&object);
-            if generation > 0 {
-                object::set_metadata(
-                    &mut object,
-                    "generation",
-                    Some(json!(generation.saturating_add(1))),
-                );
-            }
+            advance_generation(&mut object);
             if resource.definition.deletion == Deletion::Namespace {
                 object::child_mut(object::map_of(&mut object), "status")
                     .insert("phase".to_owned(), json!("Terminating"));
@@ -406,6 +409,20 @@ fn plan(
             }
             Step::Mark(object)
         }
+    }
+}
+
+fn advance_generation(object: &mut Value) {
+    let generation = object::generation(object);
+    if generation > 0 {
+        object::set_metadata(object, "generation", Some(json!(generation.saturating_add(1))));
+    }
+}
+
+fn mark_removed(pod: &mut Value, now: jiff::Timestamp) {
+    if object::deletion_timestamp(pod).is_none() {
+        advance_generation(pod);
+        mark(pod, now, 0);
     }
 }
 

@@ -73,7 +73,12 @@ impl WatchOptions {
         let refuse = |message: &str| {
             let subject = "ListOptions.meta.k8s.io \"\"";
             let field = "resourceVersionMatch";
-            Err(Status::invalid_field(subject, field, "FieldValueForbidden", message))
+            let status = Status::invalid_field(subject, field, "FieldValueForbidden", message);
+            if self.resource_version_match != Some(ResourceVersionMatch::Exact) {
+                return Err(status);
+            }
+            let unsupported = r#"Unsupported value: "Exact": supported values: "NotOlderThan""#;
+            Err(status.cause("FieldValueNotSupported", unsupported, field))
         };
         match (self.send_initial_events.is_some(), self.resource_version_match) {
             (true, Some(ResourceVersionMatch::NotOlderThan)) | (false, None) => Ok(()),

@@ -55,7 +55,7 @@ impl Pipeline {
         let spec = object::at(&object, &["spec"]);
         let status = match question {
             ReviewKind::Identity => json!({"userInfo": user_info(user)}),
-            ReviewKind::Usage | ReviewKind::Trouble => {
+            ReviewKind::Usage | ReviewKind::Trouble | ReviewKind::Components => {
                 return Err(Status::method_not_allowed(&target.names(), "create"));
             }
             ReviewKind::Token => self.review_token(spec).await?,

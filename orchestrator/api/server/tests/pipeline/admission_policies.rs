@@ -375,3 +375,33 @@ async fn parameters_may_be_custom_resources_in_a_non_storage_version() {
     assert!(why(deploy(&world, "a", 3).await).starts_with("failed expression"));
     assert_eq!(why(deploy(&world, "a", 2).await), "");
 }
+
+#[tokio::test]
+async fn type_errors_against_the_matched_kind_are_reported_in_the_status() {
+    let world = Fixture::new().await;
+    let rule = json!({"apiGroups": ["apps"], "apiVersions": ["v1"], "operations": ["*"], "resources": ["deployments"]});
+    let validations = json!([
+        {"expression": "object.spec.replicas > 1 && 'app' in object.metadata.labels"},
+        {"expression": "object.spec.replicas > '1'", "messageExpression": "object.spec.replica"},
+    ]);
+    let spec = json!({"matchConstraints": {"resourceRules": [rule]}, "validations": validations});
+    world.create(POLICIES, named("p", &spec)).await.expect("a policy");
+    world.pipeline.check_policy_types().await.expect("a status");
+
+    let key = podium_types::ObjectKey::new(POLICIES, "", "p").storage_key();
+    let view = world.pipeline.store().local();
+    let policy: Value = serde_json::from_slice(&view.get(&key).unwrap().value).unwrap();
+    assert_eq!(policy["status"]["observedGeneration"], 1);
+    let warnings = policy["status"]["typeChecking"]["expressionWarnings"].as_array().unwrap();
+    let expected = [
+        ("spec.validations[1].expression", "'_>_' applied to '(int, string)'"),
+        ("spec.validations[1].messageExpression", "undefined field 'replica'"),
+    ];
+    assert_eq!(warnings.len(), expected.len(), "{warnings:?}");
+    for (warning, (field, message)) in warnings.iter().zip(expected) {
+        assert_eq!(warning["fieldRef"], field);
+        assert!(warning["warning"].as_str().unwrap().contains(message), "{warning}");
+    }
+    world.pipeline.check_policy_types().await.expect("no change");
+    assert_eq!(world.pipeline.store().local().revision(), view.revision());
+}

@@ -141,3 +141,17 @@ async fn authenticated_request_joins_its_clients_trace() {
     assert!(span.attributes.contains(&("url.path", format!("{CONFIG_MAPS}/c"))), "{span:?}");
     server.stop().await;
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn health_is_served_as_metrics_and_component_statuses() {
+    let server = server().await;
+    let (_, _, text) = server.get("/metrics/slis", &[]).await;
+    assert!(text.contains(r#"kubernetes_healthcheck{name="store",type="readyz"} 1"#), "{text}");
+    let (_, _, text) = server.get("/api/v1/componentstatuses", &[]).await;
+    let list: Value = serde_json::from_str(&text).expect("a list");
+    assert_eq!(list["items"][2]["metadata"]["name"], "scheduler");
+    assert_eq!(list["items"][2]["conditions"][0]["status"], "True");
+    assert_eq!(server.get("/api/v1/componentstatuses/etcd-0", &[]).await.0, 200);
+    assert_eq!(server.get("/api/v1/componentstatuses/other", &[]).await.0, 404);
+    server.stop().await;
+}

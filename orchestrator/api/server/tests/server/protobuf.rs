@@ -108,3 +108,26 @@ fn status_of_an_expired_watch_has_a_protobuf_encoding() {
     let body = [protobuf_envelope("v1", "Status", message.len()), message].concat();
     assert_eq!(read_protobuf(&kind, &body), Ok(status));
 }
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn metadata_is_served_without_the_other_fields() {
+    let server = server().await;
+    server.create(CONFIG_MAPS, &json!({"metadata": {"name": "a"}, "data": {"k": "v"}})).await;
+    let read = async |path: &str, kind: &str| {
+        let accept = format!("{MEDIA_TYPE};as={kind};g=meta.k8s.io;v=v1");
+        let response = server.admin(request("GET", path, &[("accept", &accept)], "")).await;
+        let body = response.collect().await.expect("a body").to_bytes();
+        let type_meta = field(&body[4..], 1)[0];
+        assert_eq!(
+            [field(type_meta, 1)[0], field(type_meta, 2)[0]],
+            [b"meta.k8s.io/v1", kind.as_bytes()]
+        );
+        field(&body[4..], 2)[0].to_vec()
+    };
+    let object = read(&format!("{CONFIG_MAPS}/a"), "PartialObjectMetadata").await;
+    assert_eq!(field(field(&object, 1)[0], 1), [b"a"]);
+    assert_eq!(Fields::of(&object).count(), 1);
+    let list = read(CONFIG_MAPS, "PartialObjectMetadataList").await;
+    assert_eq!(field(&list, 2), [&object]);
+    server.stop().await;
+}

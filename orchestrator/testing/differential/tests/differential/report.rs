@@ -149,7 +149,7 @@ impl Report {
                 it.missing_warnings <= self.reference_warnings / 20,
                 "Podium sends 95 % of the warnings",
             ),
-            (it.different_responses <= self.requests / 15, "93 % of the responses agree entirely"),
+            (it.different_responses <= self.requests / 100, "99 % of the responses agree entirely"),
         ] {
             assert!(holds, "expected: {criterion}\n{}", self.groups().take(40).collect::<String>());
         }

@@ -22,7 +22,7 @@ pub(in crate::http) enum Representation {
 pub(in crate::http) enum Encoding {
     Json,
     Yaml,
-    /// Only for full objects of built-in kinds.
+    /// For full objects of built-in kinds, and for the metadata of any kind.
     Protobuf,
 }
 
@@ -67,6 +67,7 @@ pub(in crate::http) fn accepted(headers: &HeaderMap) -> impl Iterator<Item = Acc
 pub(in crate::http) struct Available {
     pub(in crate::http) table: bool,
     pub(in crate::http) protobuf: bool,
+    pub(in crate::http) metadata_protobuf: bool,
 }
 
 /// Negotiates the format of objects and lists.
@@ -86,7 +87,9 @@ pub(in crate::http) fn form(
         });
     }
     let fits = |form: &ResponseFormat| match (form.encoding, form.shape) {
-        (Encoding::Protobuf, shape) => available.protobuf && shape == Representation::Whole,
+        (Encoding::Protobuf, Representation::Whole) => available.protobuf,
+        (Encoding::Protobuf, Representation::Metadata) => available.metadata_protobuf,
+        (Encoding::Protobuf, Representation::Table) => false,
         (_, shape) => available.table || shape != Representation::Table,
     };
     let found = entries.find_map(|entry| supported(&entry).filter(fits));
@@ -131,7 +134,7 @@ mod tests {
 
     use super::{Available, Encoding, Representation, ResponseFormat, form};
 
-    const TABLE: Available = Available { table: true, protobuf: false };
+    const TABLE: Available = Available { table: true, protobuf: false, metadata_protobuf: false };
 
     fn of(accept: &str) -> Result<ResponseFormat, u16> {
         let mut headers = HeaderMap::new();

@@ -1,4 +1,4 @@
-//! Protobuf responses: objects, lists and watch events of built-in kinds.
+//! Protobuf responses: objects, lists and watch events of built-in kinds, and the PartialObjectMetadata of any kind.
 
 use std::io;
 
@@ -7,10 +7,8 @@ use futures::stream;
 use http::HeaderValue;
 use podium_types::Kind;
 use podium_types::protobuf::Message;
-use podium_types::schema::{protobuf_envelope, write_protobuf};
+use podium_types::schema::{Schema, protobuf_envelope, write_protobuf};
 
-use super::cache::{EncodingCache, WhenFull};
-use super::negotiate::Encoding;
 use super::transform::CHUNK_BYTES;
 use crate::host_traits::yield_periodically;
 use crate::http::response::{self, Reply};
@@ -24,29 +22,39 @@ pub(in crate::http) const WATCH_MEDIA_TYPE: &str =
 /// The field numbers of every list kind.
 const LIST_METADATA: u32 = 1;
 const LIST_ITEMS: u32 = 2;
+/// The only field of PartialObjectMetadata.
+const OBJECT_METADATA: u32 = 1;
+
+/// Returns the kind PartialObjectMetadata, with the schema of its only field.
+pub(super) fn metadata_kind(version: &'static str) -> Kind {
+    let schema = Schema::built_in("io.k8s.apimachinery.pkg.apis.meta.v1.ObjectMeta".to_owned());
+    Kind::new("meta.k8s.io", version, "PartialObjectMetadata", schema)
+}
+
+/// Encodes an object's metadata as a message of [`metadata_kind`].
+pub(super) fn metadata_message(kind: &Kind, object: &ServedObject) -> Result<Bytes, Status> {
+    let mut wrapper = Message::default();
+    wrapper.bytes(OBJECT_METADATA, &message(kind, &object.metadata_json())?);
+    Ok(wrapper.into_bytes().into())
+}
 
 /// Encodes an object's message, without the envelope.
 pub(super) fn message(kind: &Kind, json: &[u8]) -> Result<Bytes, Status> {
     write_protobuf(kind, json).map(Bytes::from).map_err(Status::internal)
 }
 
-pub(super) fn object(code: u16, kind: &Kind, json: &[u8]) -> Result<Reply, Status> {
-    let message = message(kind, json)?;
+pub(super) fn object(code: u16, kind: &Kind, message: &[u8]) -> Reply {
     let mut body = protobuf_envelope(kind.api_version(), &kind.name, message.len());
-    body.extend_from_slice(&message);
-    Ok(response::encoded(code, HeaderValue::from_static(MEDIA_TYPE), body))
+    body.extend_from_slice(message);
+    response::encoded(code, HeaderValue::from_static(MEDIA_TYPE), body)
 }
 
 /// Streams a list. The envelope starts with the total length, so the items that the cache cannot hold are encoded twice.
 pub(super) async fn list(
     kind: &Kind,
     listing: Listing,
-    cache: EncodingCache,
+    item: impl Fn(&ServedObject) -> Result<Bytes, Status> + Send + Sync + 'static,
 ) -> Result<Reply, Status> {
-    let item = move |it: &ServedObject| {
-        let encode = || message(&it.resource().kind, &it.json());
-        cache.get_or_encode(it, Encoding::Protobuf, WhenFull::Keep, encode)
-    };
     let metadata = list_metadata(&listing);
     let mut length = metadata.len();
     for (index, object) in listing.items.iter().enumerate() {

@@ -46,13 +46,23 @@ impl Include {
 /// Rendering options for one response.
 #[derive(Clone)]
 pub(in crate::http) struct View {
-    /// The kind of the full objects in the response.
+    /// The kind of the response's objects, from [`select_kind`].
     pub(in crate::http) kind: Arc<Kind>,
     pub(in crate::http) cache: EncodingCache,
     pub(in crate::http) form: ResponseFormat,
     pub(in crate::http) include: Include,
     /// Reference time for age columns.
     pub(in crate::http) now: Timestamp,
+}
+
+/// Returns the kind that a [`View`] encodes. Only protobuf needs one for metadata.
+pub(in crate::http) fn select_kind(kind: &Arc<Kind>, form: ResponseFormat) -> Arc<Kind> {
+    match (form.encoding, form.shape) {
+        (Encoding::Protobuf, Representation::Metadata) => {
+            Arc::new(protobuf::metadata_kind(form.meta_version))
+        }
+        _ => Arc::clone(kind),
+    }
 }
 
 impl View {
@@ -63,16 +73,17 @@ impl View {
         resource: Option<&Resource>,
         object: &ServedObject,
     ) -> Reply {
-        let json = match self.form.shape {
+        let json = || match self.form.shape {
             Representation::Table => self.table_of_one(resource, object, true),
             Representation::Whole | Representation::Metadata => self.item(resource, object),
         };
         match self.form.encoding {
-            Encoding::Json => response::json_bytes(code, json),
-            Encoding::Protobuf => {
-                protobuf::object(code, &self.kind, &json).unwrap_or_else(|it| response::status(&it))
-            }
-            Encoding::Yaml => match serde_json::from_slice(&json) {
+            Encoding::Json => response::json_bytes(code, json()),
+            Encoding::Protobuf => match self.encode_message(object) {
+                Ok(message) => protobuf::object(code, &self.kind, &message),
+                Err(status) => response::status(&status),
+            },
+            Encoding::Yaml => match serde_json::from_slice(&json()) {
                 Ok(value) => response::value(code, Encoding::Yaml, &value),
                 Err(error) => response::status(&Status::internal(error)),
             },
@@ -91,7 +102,11 @@ impl View {
                 "application/json",
                 stream::iter(self.chunks(resource, listing).map(Ok)),
             ),
-            Encoding::Protobuf => protobuf::list(&self.kind, listing, self.cache).await?,
+            Encoding::Protobuf => {
+                let kind = Arc::clone(&self.kind);
+                let encode = move |item: &ServedObject| self.shared_message(item, WhenFull::Keep);
+                protobuf::list(&kind, listing, encode).await?
+            }
             Encoding::Yaml => {
                 let whole: Vec<Bytes> = self.chunks(resource, listing).collect();
                 let list = serde_json::from_slice(&whole.concat()).map_err(Status::internal)?;
@@ -163,7 +178,6 @@ impl View {
 
     fn item(&self, resource: Option<&Resource>, item: &ServedObject) -> Bytes {
         match self.form.shape {
-            Representation::Whole if self.form.encoding == Encoding::Protobuf => item.json(),
             Representation::Whole => self.encode_whole(item),
             Representation::Metadata => metadata_of(item, self.form.meta_version).into(),
             Representation::Table => self.row(resource, item).into(),
@@ -190,6 +204,24 @@ impl View {
         }
     }
 
+    fn encode_message(&self, object: &ServedObject) -> Result<Bytes, Status> {
+        match self.form.shape {
+            Representation::Metadata => protobuf::metadata_message(&self.kind, object),
+            Representation::Whole | Representation::Table => {
+                protobuf::message(&self.kind, &object.json())
+            }
+        }
+    }
+
+    /// Like [`Self::encode_message`], but uses the cache for full objects.
+    fn shared_message(&self, object: &ServedObject, when_full: WhenFull) -> Result<Bytes, Status> {
+        let encode = || self.encode_message(object);
+        if self.form.shape == Representation::Metadata {
+            return encode();
+        }
+        self.cache.get_or_encode(object, Encoding::Protobuf, when_full, encode)
+    }
+
     /// Appends a watch event. `first` marks the first event of a Table watch.
     pub(in crate::http) fn push_event(
         &self,
@@ -200,13 +232,7 @@ impl View {
         let (event_type, object) = (event.kind.as_str(), &event.object);
         match (self.form.encoding, self.form.shape) {
             (Encoding::Protobuf, _) => {
-                let encode = || protobuf::message(&self.kind, &object.json());
-                let message = self.cache.get_or_encode(
-                    object,
-                    Encoding::Protobuf,
-                    WhenFull::Clear,
-                    encode,
-                )?;
+                let message = self.shared_message(object, WhenFull::Clear)?;
                 protobuf::push_event(out, event_type, &self.kind, &message);
             }
             (_, Representation::Table) => push_line(

@@ -1,6 +1,7 @@
-//! Health and version endpoints: `/livez`, `/readyz`, `/healthz` and `/version`.
+//! Health and version endpoints: `/livez`, `/readyz`, `/healthz`, `/metrics/slis` and `/version`.
 
 use podium_store::Role;
+use podium_telemetry::Exposition;
 use serde_json::{Value, json};
 
 use crate::http::Server;
@@ -39,6 +40,18 @@ pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Rep
             None => response::not_found(),
         },
     }
+}
+
+/// Serves `/metrics/slis`.
+pub(in crate::http) fn answer_metrics(server: &Server) -> Reply {
+    let mut page = Exposition::default();
+    page.gauge("kubernetes_healthcheck", "Whether a health check passes.");
+    for endpoint in ["healthz", "livez", "readyz"] {
+        for (name, passes) in checks(server, endpoint == "livez") {
+            page.count(&[("name", name), ("type", endpoint)], passes.into());
+        }
+    }
+    super::prometheus::marked(response::text(200, page.into_text()))
 }
 
 /// Runs the checks. A server is live if it responds, and ready if its store can serve.

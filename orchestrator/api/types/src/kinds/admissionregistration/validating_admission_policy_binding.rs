@@ -76,7 +76,7 @@ fn parameters(report: &mut Report, path: &Path<'_>, reference: &Value) {
     let (path, action) =
         (path.child("parameterNotFoundAction"), &reference["parameterNotFoundAction"]);
     if action.is_null() || action == "" {
-        report.required(&path, "");
+        return report.required(&path, "");
     }
     report.one_of(&path, action, &["Allow", "Deny"]);
 }

@@ -99,8 +99,9 @@ impl Rules for StatefulSet {
             let policy = &spec[RETENTION][occasion];
             report.one_of(&path.child(RETENTION).child(occasion), policy, &["Retain", "Delete"]);
         }
-        claims(report, &path.child(CLAIMS), items(spec, CLAIMS));
-        let Some(old) = old else { return };
+        let Some(old) = old else {
+            return claims(report, &path.child(CLAIMS), items(spec, CLAIMS));
+        };
         for field in ["selector", "serviceName", "podManagementPolicy"] {
             if spec[field] != old["spec"][field] {
                 report.forbidden(&path, &format!("{field} is immutable"));
@@ -171,7 +172,7 @@ fn claims(report: &mut Report, list: &Path<'_>, templates: &[Value]) {
             report,
             &path.child("resources"),
             &template["spec"]["resources"],
-            &["requests", "limits"],
+            &["requests"],
         );
     }
 }

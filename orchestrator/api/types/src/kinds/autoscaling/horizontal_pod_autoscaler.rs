@@ -12,7 +12,7 @@ use crate::defaults::absent;
 use crate::object::{child_mut, list_at, map_of};
 use crate::resource::{Conversion, ResourceDefinition, Rules, ServedVersion, Subresource};
 use crate::schema::{MergeMarker, by};
-use crate::table::{AGE, Column, NAME, UNKNOWN, integer, name, number, or_none};
+use crate::table::{AGE, Column, NAME, UNKNOWN, name, number, or_none};
 use crate::table::{since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, Kind};
@@ -86,9 +86,9 @@ impl Rules for Autoscaler {
             NAME,
             string("Reference", "Scale target."),
             string("Targets", "Current and target values of the metrics."),
-            integer("MinPods", "Minimum number of replicas."),
-            integer("MaxPods", "Maximum number of replicas."),
-            integer("Replicas", "Current number of replicas."),
+            string("MinPods", "Minimum number of replicas."),
+            string("MaxPods", "Maximum number of replicas."),
+            string("Replicas", "Current number of replicas."),
             AGE,
         ]
     }
@@ -102,7 +102,7 @@ impl Rules for Autoscaler {
             name(object),
             format!("{}/{}", text(scaled, "kind"), text(scaled, "name")).into(),
             or_none(&targets.collect::<Vec<_>>().join(", ")).into(),
-            number(object, &["spec", "minReplicas"]),
+            number(object, &["spec", "minReplicas"]).to_string().into(),
             number(object, &["spec", "maxReplicas"]),
             number(object, &["status", "currentReplicas"]),
             since_creation(object, now),

@@ -163,7 +163,10 @@ fn validate_events_group(report: &mut Report, event: &Value, old: Option<&Value>
         }
         return;
     }
-    report.syntax(&path.child("metadata.name"), &event["metadata"]["name"], names::dns_subdomain);
+    let name = text(&event["metadata"], "name");
+    if !name.is_empty() {
+        report.reasons(&path.child("metadata.name"), name, names::dns_subdomain(name));
+    }
     if event["eventTime"].is_null() {
         report.required(&path.child("eventTime"), "");
     }

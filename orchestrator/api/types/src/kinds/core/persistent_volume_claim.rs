@@ -39,7 +39,9 @@ struct Claim;
 
 impl Rules for Claim {
     fn set_defaults(&self, object: &mut Value) {
-        text_or(child_mut(map_of(object), "status"), "phase", "Pending");
+        let status = child_mut(map_of(object), "status");
+        text_or(status, "phase", "Pending");
+        crate::defaults::round_quantities(status, &["capacity"]);
         let spec = child_mut(map_of(object), "spec");
         spec_defaults(spec);
     }
@@ -61,7 +63,7 @@ impl Rules for Claim {
             report,
             &Path::Root.child("spec.resources"),
             &object["spec"]["resources"],
-            &["requests", "limits"],
+            &["requests"],
         );
         if let Some(old) = old {
             changes(report, object, old);

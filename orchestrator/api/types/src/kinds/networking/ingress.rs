@@ -153,7 +153,9 @@ fn rule(report: &mut Report, path: &Path<'_>, rule: &Value) {
     for (index, item) in paths.iter().enumerate() {
         let path = list.index(index);
         http_path(report, &path, item);
-        backend(report, &path.child("backend"), &item["backend"]);
+        if item["pathType"].is_string() {
+            backend(report, &path.child("backend"), &item["backend"]);
+        }
     }
 }
 

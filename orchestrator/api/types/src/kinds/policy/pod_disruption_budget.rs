@@ -33,6 +33,10 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct PodDisruptionBudget;
 
 impl Rules for PodDisruptionBudget {
+    fn name_errors(&self, name: &str) -> Vec<String> {
+        crate::names::path_segment(name)
+    }
+
     fn prepare_create(&self, object: &mut Value) {
         let none = COUNTS.map(|count| (count.to_owned(), Value::from(0)));
         map_of(object).insert("status".to_owned(), Value::Object(none.into_iter().collect()));

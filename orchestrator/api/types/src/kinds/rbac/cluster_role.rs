@@ -48,7 +48,11 @@ impl Rules for ClusterRoleRules {
             report.required(&path, detail);
         }
         for (index, one) in selectors.iter().enumerate() {
+            let errors_before = report.count();
             selector::label_selector(report, &path.index(index), one);
+            if report.count() > errors_before {
+                report.invalid(&path.index(index), Value::Null, "invalid label selector.");
+            }
         }
     }
 

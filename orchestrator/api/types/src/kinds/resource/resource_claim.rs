@@ -34,6 +34,11 @@ struct ResourceClaim;
 impl Rules for ResourceClaim {
     fn set_defaults(&self, object: &mut Value) {
         spec_defaults(child_mut(map_of(object), "spec"));
+        if let Some(Value::Object(devices)) = object.pointer_mut("/status/allocation/devices") {
+            for result in each(devices, "results") {
+                each(result, "tolerations").for_each(|it| text_or(it, "operator", "Equal"));
+            }
+        }
     }
 
     fn prepare_create(&self, object: &mut Value) {

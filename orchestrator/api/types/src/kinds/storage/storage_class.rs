@@ -62,7 +62,7 @@ impl Rules for StorageClass {
             string("Provisioner", "Provisioner that creates the volumes."),
             string("ReclaimPolicy", "Action taken when a volume is released from its claim."),
             string("VolumeBindingMode", "Whether binding waits for the claim's first pod."),
-            Column::new("boolean", "AllowVolumeExpansion", "Whether claims can be expanded."),
+            string("AllowVolumeExpansion", "Whether claims can be expanded."),
             AGE,
         ]
     }

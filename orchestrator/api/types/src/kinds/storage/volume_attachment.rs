@@ -68,7 +68,10 @@ impl Rules for Attachment {
     fn columns(&self) -> Vec<Column> {
         vec![
             NAME,
-            string("Attacher", "CSI driver that attaches the volume."),
+            Column {
+                format: NAME.format,
+                ..string("Attacher", "CSI driver that attaches the volume.")
+            },
             string("PV", "PersistentVolume to attach."),
             string("Node", "Node to which the volume is attached."),
             Column::new("boolean", "Attached", "Whether the volume is attached."),

@@ -84,7 +84,9 @@ pub(super) fn kind_names(report: &mut Report, path: &Path<'_>, given: &Value) {
 
 fn name(report: &mut Report, crd: &Value) {
     let (name, spec) = (object::name(crd), &crd["spec"]);
-    if name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group")) {
+    if !name.is_empty()
+        && name != format!("{}.{}", text(&spec["names"], "plural"), text(spec, "group"))
+    {
         let detail = r#"must be spec.names.plural+"."+spec.group"#;
         report.invalid(&Path::Root.child("metadata").child("name"), name, detail);
     }
@@ -288,7 +290,8 @@ fn stored_versions(report: &mut Report, crd: &Value) {
         );
     }
     for (index, stored) in list_at(crd, &["status", "storedVersions"]).iter().enumerate() {
-        if !versions.iter().any(|version| version["name"] == *stored) {
+        let is_listed = |version: &Value| stored == text(version, "name");
+        if !versions.iter().any(is_listed) {
             let detail = format!(
                 "missing from spec.versions; {stored} was a storage version, and must remain until all objects are \
                  migrated and it is removed from status.storedVersions"

@@ -26,6 +26,12 @@ pub(super) fn autoscaler(report: &mut Report, object: &Value) {
         );
     }
     report.positive(&path.child("minReplicas"), &spec["minReplicas"]);
+    let has_own_source =
+        |metric: &Value| metric["type"] == "Object" || metric["type"] == "External";
+    if spec["minReplicas"] == 0 && !items(spec, "metrics").iter().any(has_own_source) {
+        let detail = "must specify at least one Object or External metric to support scaling to zero replicas";
+        report.forbidden(&path.child("metrics"), detail);
+    }
     let most = spec["maxReplicas"].as_i64().unwrap_or_default();
     if Some(most) < spec["minReplicas"].as_i64() {
         let detail = "must be greater than or equal to `minReplicas`";

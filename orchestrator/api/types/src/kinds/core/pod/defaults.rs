@@ -38,7 +38,16 @@ pub(super) fn pod(object: &mut Value) {
             }
         }
     }
-    text(child_mut(map_of(object), "status"), "phase", "Pending");
+    let status = child_mut(map_of(object), "status");
+    text(status, "phase", "Pending");
+    for list in ["initContainerStatuses", "containerStatuses"] {
+        for container in each(status, list) {
+            round_quantities(container, &["allocatedResources"]);
+            if let Some(Value::Object(resources)) = container.get_mut("resources") {
+                round_quantities(resources, &["limits", "requests"]);
+            }
+        }
+    }
     pod_level_requests(&mut object["spec"]);
 }
 
@@ -129,7 +138,7 @@ fn pull_policy(image: &str) -> &'static str {
         image.split_once('@').map_or((image, None), |(name, digest)| (name, Some(digest)));
     let tag = name.rsplit('/').next().and_then(|last| last.split_once(':')).map(|(_, tag)| tag);
     let is_image_id = name.len() == 64 && name.bytes().all(|byte| byte.is_ascii_hexdigit());
-    let is_reference = name.len() <= 255
+    let is_reference = (1..=255).contains(&name.len())
         && name.bytes().all(|byte| byte.is_ascii_alphanumeric() || b"._-:/[]".contains(&byte));
     match (tag, digest) {
         _ if is_image_id || !is_reference => "IfNotPresent",

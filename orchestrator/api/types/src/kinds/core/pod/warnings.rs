@@ -206,7 +206,7 @@ fn volume(report: &mut Report, path: &Path<'_>, volume: &Value) {
         report,
         &path.child("ephemeral.volumeClaimTemplate.spec.resources"),
         claim,
-        &["requests", "limits"],
+        &["requests"],
     );
     let (name, sources) = (text(volume, "name"), items(&volume["projected"], "sources"));
     if sources.iter().any(|it| it.as_object().is_some_and(serde_json::Map::is_empty)) {
