@@ -1,7 +1,7 @@
 # The Makefile's targets for `make test` and `make test-full`: docs/internals/testing.md.
 
 .PHONY: test test-deps xtask lint lint-scripts deny test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
-.PHONY: test-full long simulator sim-all loss-all planted differential update-snapshots update-schemas
+.PHONY: test-full long random-properties simulator sim-all loss-all planted differential update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
 TEST_IMAGE = .podium/test-image
@@ -9,7 +9,8 @@ WITH_CLIPPY = RUSTC_WORKSPACE_WRAPPER=$(abspath scripts/test-compiler.sh)
 TEST_BUILD = $(WITH_CLIPPY) cargo build --locked --workspace --bins --tests --examples
 # It has its own target directory, because the test build would replace it while it runs.
 XTASK = $(CARGO_TARGET_DIR)/xtask/$(TARGET)/debug/podium-xtask
-NEXTEST = $(WITH_CLIPPY) $(XTASK) nextest
+# Property tests use SEED, so that the same commit gives the same result. The part `long-seeds` tries a random seed.
+NEXTEST = PROPTEST_RNG_SEED=$(SEED) $(WITH_CLIPPY) $(XTASK) nextest
 STAGES = .podium/stages
 
 # Sets of tests, as nextest filters. The RAID 1 tests run inside a QEMU test.
@@ -141,8 +142,12 @@ full-native: test-build image
 vm: full-boot full-workloads full-native
 
 full-seeds full-long-seeds: sim-all loss-all
+full-long-seeds: random-properties
 full-long-seeds: SEEDS = 300
 full-long-seeds: FRESH = 50
+
+random-properties: xtask
+	$(MAKE) unit SEED=$$(date +%s)
 
 # With the shipped binaries in the same command, the simulator reuses their libraries.
 simulator: build-deps

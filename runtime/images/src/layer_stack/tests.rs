@@ -200,7 +200,11 @@ fn archive(entries: &[Entry], link_targets: &mut Vec<String>) -> Vec<u8> {
                 let (parent, name) = hidden.rsplit_once('/').unwrap_or((".", hidden));
                 layer.file(&format!("{parent}/.wh.{name}"), "")
             }
-            Change::Opaque => layer.folder(path).file(&format!("{path}/.wh..wh..opq"), ""),
+            // umoci ignores a marker whose directory is missing. The directory is listed twice, because the first entry may
+            // replace a symbolic link that the path leads through, after which the path has another location.
+            Change::Opaque => {
+                layer.folder(path).folder(path).file(&format!("{path}/.wh..wh..opq"), "")
+            }
         };
         match change {
             Change::File | Change::Fifo => link_targets.push(file),
@@ -273,6 +277,18 @@ fn unusual_entries_match_umoci() {
             "{case}"
         );
     }
+}
+
+/// containerd creates the parents of every entry, including a marker.
+#[test]
+fn opaque_marker_implies_its_directory_after_a_link_on_its_path_is_replaced() {
+    let base = || Layer::new().symlink("a/c/b", "/c").symlink("c", "a/c").bytes();
+    let implied = Layer::new().folder("c/b/b").file("c/b/b/.wh..wh..opq", "");
+    let listed = archive(&[(Change::Opaque, "c/b/b".to_owned(), 0)], &mut Vec::new());
+    let fixture = Fixture::new();
+    let actual = describe(&fixture.mount(&[base(), implied.bytes()]).path(""));
+    assert!(actual.contains_key(Path::new("a/c/b/b")));
+    assert_eq!(Ok(actual), fixture.umoci(&[base(), listed]));
 }
 
 #[test]
