@@ -1,5 +1,9 @@
 //! Log output and its filter (`podium.log=` on the kernel command line).
 
+mod rate_limit;
+
+use std::io::Write as _;
+
 use jiff::Timestamp;
 use podium_init::flight_recorder::kmsg::KmsgWriter;
 use podium_init::log_filter::{ENVIRONMENT_VARIABLE, KERNEL_PARAMETER};
@@ -10,6 +14,8 @@ use std::time::Duration;
 use tracing_subscriber::EnvFilter;
 use tracing_subscriber::filter::ParseError;
 use tracing_subscriber::fmt::writer::MakeWriterExt as _;
+use tracing_subscriber::layer::SubscriberExt as _;
+use tracing_subscriber::util::SubscriberInitExt as _;
 
 /// The default log filter. It quiets two verbose libraries. openraft reports its own clean shutdown as an error.
 const LOG_FILTER: &str = "info,openraft=error,openraft::raft::raft_inner=off,hickory_server=warn";
@@ -38,12 +44,20 @@ pub(crate) fn start() {
         .log_internal_errors(false)
         .with_writer(console.and(|| &KERNEL_LOG))
         .without_time()
+        .finish()
+        .with(rate_limit::RateLimit::new(write_line))
         .init();
     if let Some(error) = refused {
         tracing::warn!(
             "{KERNEL_PARAMETER}={added} on the kernel's command line is ignored: {error}"
         );
     }
+}
+
+fn write_line(line: &str) {
+    // The console may be unavailable, and there is nowhere to report that.
+    let _ = stderr::Writer::Queued.write_all(format!("{line}\n").as_bytes());
+    KERNEL_LOG.log(line);
 }
 
 /// Appends directives to [`LOG_FILTER`]. The last directive for a target wins, so additions can override defaults.
