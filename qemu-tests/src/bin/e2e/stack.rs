@@ -36,7 +36,7 @@ const REPEATED_FAULTS: [Disruption; 9] = [
 
 #[derive(clap::Args)]
 pub(crate) struct Arguments {
-    /// Repeat the faults for this long. Each runs at least once.
+    /// Repeat the faults for this long. Each runs at least three times.
     #[arg(long, default_value_t = 60)]
     minutes: u64,
 }
@@ -53,7 +53,7 @@ pub(crate) fn run(arguments: &Arguments) -> anyhow::Result<()> {
     FIRST_FAULTS.into_iter().try_for_each(|fault| stack.survive(fault))?;
     let mut samples = Samples::default();
     for (number, fault) in REPEATED_FAULTS.into_iter().cycle().enumerate() {
-        if number >= REPEATED_FAULTS.len()
+        if number >= usage::CYCLES_MIN * REPEATED_FAULTS.len()
             && began.elapsed() >= Duration::from_secs(60 * arguments.minutes)
         {
             break;

@@ -83,6 +83,20 @@ pub(super) fn wait_until_healthy(rig: &mut Rig) -> anyhow::Result<()> {
         );
         Ok(Some(()))
     })?;
+    // Patroni fails over only to a standby that it has recorded, which it does some seconds after a promotion.
+    rig.until("Patroni to record the synchronous standby", |rig| {
+        let actual = query(
+            rig,
+            "select application_name from pg_stat_replication where sync_state = 'sync'",
+        )?;
+        let field = "--output=jsonpath={.metadata.annotations.sync_standby}";
+        let recorded = rig.kubectl_in("shop", &["get", "endpoints/database-sync", field])?;
+        ensure!(
+            !recorded.is_empty() && recorded.trim() == actual.trim(),
+            "{recorded:?} is not {actual:?}"
+        );
+        Ok(Some(()))
+    })?;
     // Argo CD removes the annotation, which shows that the status is current.
     rig.until("a refresh", |rig| {
         rig.kubectl_in(

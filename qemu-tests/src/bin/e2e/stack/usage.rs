@@ -3,6 +3,8 @@
 use anyhow::{Context as _, ensure};
 use podium_qemu_tests::scenario::Rig;
 
+/// The first cycle of faults fills the caches, and the last is compared with the second.
+pub(super) const CYCLES_MIN: usize = 3;
 /// The allowed growth between the second cycle of faults and the last.
 const GROWTH_PERCENT_MAX: usize = 15;
 
@@ -29,16 +31,13 @@ impl Samples {
         Ok(())
     }
 
-    /// Compares the median of the last cycle with the maximum of the second, because the first fills the caches.
+    /// Compares the median of the last cycle with the maximum of the second.
     pub(super) fn check_growth(&self, cycle: usize) -> anyhow::Result<()> {
         for (name, samples) in
             [("KiB of anonymous memory", &self.memory_kib), ("file descriptors", &self.descriptors)]
         {
             println!("{name} after each fault: {samples:?}");
-            if samples.len() < 3 * cycle {
-                println!("growth is unknown: that takes {} samples", 3 * cycle);
-                continue;
-            }
+            ensure!(samples.len() >= CYCLES_MIN * cycle, "too few samples to measure growth");
             let early = samples[cycle..2 * cycle].iter().max().context("the cycle is empty")?;
             let mut last_cycle = samples[samples.len() - cycle..].to_vec();
             last_cycle.sort_unstable();
