@@ -145,18 +145,25 @@ fn main() -> anyhow::Result<()> {
     let (page, only) = (arguments.page.as_deref(), &arguments.only);
     let is_named = |name: &str| only.iter().any(|it| it == name);
     let (host, began, mut rows) = (statistics::host(&bench)?, Instant::now(), Vec::new());
+    let mut failed = Vec::new();
     for (name, measure) in COMPARISONS.into_iter().filter(|it| only.is_empty() || is_named(it.0)) {
-        let measured = measure(&mut bench).with_context(|| comparison::table(&rows));
-        rows.extend(measured.with_context(|| format!("{name} failed, after these results"))?);
+        match measure(&mut bench) {
+            Ok(measured) => rows.extend(measured),
+            Err(error) => {
+                eprintln!("{name} failed: {error:?}");
+                failed.push(name);
+            }
+        }
         eprintln!("{name}: finished after {} s", began.elapsed().as_secs());
     }
     if !rows.is_empty() {
-        let page = page.filter(|_| only.is_empty());
+        let page = page.filter(|_| only.is_empty() && failed.is_empty());
         publish(page, "peers", &(comparison::table(&rows) + &host), began)?;
         if let Some(page) = page {
             std::fs::write(page.with_file_name("../images/peers.svg"), comparison::plot(&rows)?)?;
         }
     }
+    anyhow::ensure!(failed.is_empty(), "these benchmarks failed: {}", failed.join(", "));
     for (name, measure) in SECTIONS.into_iter().filter(|it| is_named(it.0)) {
         let (host, began) = (statistics::host(&bench)?, Instant::now());
         let tables =
