@@ -128,6 +128,7 @@ impl AdmissionChain {
                 Arc::new(NodeLimits::default()),
                 Arc::new(NoEscalation::default()),
                 Arc::new(Priority),
+                Arc::new(RuntimeClasses),
                 Arc::new(LimitRanger),
                 Arc::new(CertificateRequests),
                 Arc::new(StorageClassAdmission),

@@ -379,9 +379,9 @@ pub trait Rules: Send + Sync {
         let _ = (part, new, old);
     }
 
-    /// The metadata fields that a status update may change, in addition to annotations.
+    /// The metadata fields that a status update may change.
     fn metadata_of_status(&self) -> &'static [&'static str] {
-        &[]
+        &["annotations"]
     }
 
     /// Whether an update changes the desired state.

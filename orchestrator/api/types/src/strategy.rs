@@ -57,7 +57,7 @@ fn update_main(definition: &ResourceDefinition, new: &mut Value, old: &Value) {
     object::set_metadata(new, "generation", generation);
 }
 
-/// Restores everything from the stored object except the status, the annotations and the metadata fields in `more`.
+/// Restores everything from the stored object except the status and the metadata fields in `more`.
 fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
     let map = map_of(new);
     let metadata = map.remove("metadata").unwrap_or_default();
@@ -68,7 +68,7 @@ fn update_status(new: &mut Value, old: &Value, more: &[&str]) {
             map.insert(field.clone(), value.clone());
         }
     }
-    for field in ["annotations", "managedFields", "resourceVersion"].iter().chain(more) {
+    for field in ["managedFields", "resourceVersion"].iter().chain(more) {
         keep(metadata_mut(new), &metadata, field);
     }
 }

@@ -108,8 +108,25 @@ impl Write<'_> {
             Some(old) => ratchet::new_causes(report, definition, self.part, old),
             None => report.into_causes(),
         };
-        if causes.is_empty() { Ok(warnings) } else { Err(causes) }
+        if causes.is_empty() {
+            return Ok(warnings);
+        }
+        let has_rules = definition.custom.as_ref().is_some_and(|version| version.rules.is_some());
+        let skipped = (has_rules && causes.iter().any(violates_structure)).then(skipped_rules);
+        Err(causes.into_iter().chain(skipped).collect())
     }
+}
+
+/// Whether the cause is one for which Kubernetes does not evaluate CEL rules.
+fn violates_structure(cause: &Cause) -> bool {
+    use CauseReason::{NotSupported, Required, TooLong, TooMany, TypeInvalid};
+    matches!(cause.reason, NotSupported | Required | TooLong | TooMany | TypeInvalid)
+}
+
+fn skipped_rules() -> Cause {
+    let message = "Invalid value: null: some validation rules were not checked because the object was invalid; correct the existing \
+                   errors to complete validation";
+    Cause { reason: CauseReason::Invalid, field: "<nil>".to_owned(), message: message.to_owned() }
 }
 
 /// Validates a user's new object.

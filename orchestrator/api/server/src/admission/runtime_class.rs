@@ -9,7 +9,7 @@ use podium_types::requirements::amounts;
 use podium_types::version_gate::{Requirement, Version};
 use serde_json::Value;
 
-use super::{AdmissionRequest, MutatingPlugin, VersionGate};
+use super::{AdmissionRequest, MutatingPlugin, ValidatingPlugin, VersionGate};
 use crate::status::Status;
 
 /// RuntimeClass handlers that Podium accepts: its own runtime and equivalent ones. Any other handler implies a sandbox, and the pod must
@@ -27,17 +27,33 @@ impl MutatingPlugin for RuntimeClasses {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let name = str_at(pod, &["spec", "runtimeClassName"]).unwrap_or_default();
-            // A stored template may have an overhead without a class, and must still yield pods.
-            if !review.creates(&resources::PODS) || (name.is_empty() && review.user.is_cluster()) {
+            if !review.creates(&resources::PODS) || name.is_empty() {
                 return Ok(());
             }
-            let given = match name {
-                "" if amounts(&pod["spec"]["overhead"]).is_empty() => Ok(()),
-                "" => Err("spec.overhead may only be set by a RuntimeClass".to_owned()),
-                _ => class(name, review.state)
-                    .and_then(|class| apply_class(&class, &mut pod["spec"])),
-            };
-            given.map_err(|why| Status::forbidden(&review.resource.names, object::name(pod), &why))
+            class(name, review.state)
+                .and_then(|class| apply_class(&class, &mut pod["spec"]))
+                .map_err(|why| Status::forbidden(&review.resource.names, object::name(pod), &why))
+        })
+    }
+}
+
+impl ValidatingPlugin for RuntimeClasses {
+    fn admit<'a>(
+        &'a self,
+        review: AdmissionRequest<'a>,
+        pod: &'a Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        Box::pin(async move {
+            // A stored template may have an overhead without a class, and must still yield pods.
+            if !review.creates(&resources::PODS) || review.user.is_cluster() {
+                return Ok(());
+            }
+            let name = str_at(pod, &["spec", "runtimeClassName"]).unwrap_or_default();
+            if !name.is_empty() || amounts(&pod["spec"]["overhead"]).is_empty() {
+                return Ok(());
+            }
+            let why = "spec.overhead may only be set by a RuntimeClass";
+            Err(Status::forbidden(&review.resource.names, object::name(pod), why))
         })
     }
 }

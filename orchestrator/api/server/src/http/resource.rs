@@ -222,9 +222,22 @@ impl Server {
         let verb = if target.name.is_empty() { "deletecollection" } else { "delete" };
         let bytes = self.receive(context, verb, &target, incoming).await?;
         let options = delete_options(context, &body::options(context.headers, &bytes)?)?;
+        let result = self.delete_objects(context, &target, &options).await;
+        let Some(warning) = options.warning(&target.resource) else { return result };
+        let mut reply = result.unwrap_or_else(|status| response::status(&status));
+        response::warn(&mut reply, &[warning]);
+        Ok(reply)
+    }
+
+    async fn delete_objects(
+        &self,
+        context: &RequestContext<'_>,
+        target: &Target<'_>,
+        options: &DeleteOptions,
+    ) -> Result<Reply, Status> {
         let encoding = negotiate::encoding(context.headers);
         if !target.name.is_empty() {
-            let deleted = self.pipeline.delete(context.user, &target, &options).await?;
+            let deleted = self.pipeline.delete(context.user, target, options).await?;
             let mut reply = response::value(200, encoding, &deleted.answer(&target.resource));
             response::warn(&mut reply, &deleted.warnings);
             return Ok(reply);
@@ -234,7 +247,7 @@ impl Server {
         }
         let which = list_options(context)?;
         let deleted =
-            self.pipeline.delete_collection(context.user, &target, &which, &options).await?;
+            self.pipeline.delete_collection(context.user, target, &which, options).await?;
         let revision = deleted.iter().map(|one| one.revision).max().unwrap_or_default();
         let items: Vec<_> = deleted.iter().map(|one| one.shown(&target.resource)).collect();
         let list = json!({

@@ -146,10 +146,11 @@ fn put(
         return Err(conflicts);
     }
     managers.take(&changes);
-    let entry = match last {
-        Some(last) if last.fields == fields && changes.is_empty() => last,
-        _ => Entry::new(author, true, fields),
-    };
+    let mut entry = Entry::new(author, true, fields);
+    if changes.is_empty() {
+        // The time is that of the manager's last change to the object.
+        entry.time = last.map(|last| last.time).unwrap_or_default();
+    }
     if !entry.fields.is_empty() {
         managers.0.push(entry);
     }

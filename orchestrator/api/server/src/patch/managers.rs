@@ -29,6 +29,13 @@ pub struct FieldManager<'a> {
     pub time: &'a str,
 }
 
+impl FieldManager<'_> {
+    /// Returns the time for this write's entry. As in Kubernetes, a write through `scale` records none.
+    fn recorded_time(&self) -> String {
+        if self.part == "scale" { String::new() } else { self.time.to_owned() }
+    }
+}
+
 /// One managed fields entry.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Entry {
@@ -45,7 +52,7 @@ impl Entry {
             manager: author.name.to_owned(),
             applies,
             part: author.part.to_owned(),
-            time: author.time.to_owned(),
+            time: author.recorded_time(),
             fields,
         }
     }
@@ -154,7 +161,7 @@ impl Managers {
             match self.0.iter_mut().find(|entry| entry.is_of(author, false)) {
                 Some(entry) => {
                     entry.fields.unite(&changes.written);
-                    author.time.clone_into(&mut entry.time);
+                    entry.time = author.recorded_time();
                 }
                 None => self.0.push(Entry::new(author, false, changes.written)),
             }

@@ -373,7 +373,9 @@ impl Pipeline {
             // The name label needs the generated name.
             resource.rules().set_defaults(&mut object);
         }
-        metadata::dedupe_owners(&mut object, &warnings);
+        if let Some(warning) = metadata::dedupe_owners(&mut object) {
+            warnings.say(warning);
+        }
         let review = AdmissionRequest {
             user,
             operation: AdmissionOperation::Create,

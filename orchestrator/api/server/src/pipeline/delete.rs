@@ -96,13 +96,7 @@ impl Pipeline {
     ) -> Result<DeleteResult, Status> {
         self.authorize_target(user, "delete", target).await?;
         check_verb(target, Verb::Delete)?;
-        let mut deleted = self.delete_object(user, target, options).await?;
-        if options.propagation.is_none()
-            && *target.resource.stored_as() == podium_types::kind::resources::JOBS
-        {
-            deleted.warnings.push(ORPHANED_PODS.to_owned());
-        }
-        Ok(deleted)
+        self.delete_object(user, target, options).await
     }
 
     /// Deletes all matching objects one by one and returns each [`Pipeline::delete`] result.
@@ -304,6 +298,12 @@ impl Pipeline {
 }
 
 impl DeleteOptions {
+    /// Returns the warning about these options, which applies whatever the outcome of the request.
+    pub(crate) fn warning(&self, resource: &Resource) -> Option<String> {
+        let is_job = *resource.stored_as() == podium_types::kind::resources::JOBS;
+        (is_job && self.propagation.is_none()).then(|| ORPHANED_PODS.to_owned())
+    }
+
     /// Parses DeleteOptions from a request body. Null means no options.
     ///
     /// # Errors

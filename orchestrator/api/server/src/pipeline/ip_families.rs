@@ -3,6 +3,8 @@
 //! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That ServiceCIDR reserves
 //! a unique key in the store, so only one such object can exist.
 
+use std::net::IpAddr;
+
 use podium_store::View;
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
@@ -77,6 +79,7 @@ pub(super) fn settle(spec: &mut Value, old: &Value, dual: bool) -> Result<(), Ca
     if policy == PREFER && [POLICY, "type", "clusterIPs", "ipFamilies"].into_iter().all(is_same) {
         return Ok(());
     }
+    check_distinct_families(spec)?;
     release(spec, old, &policy)?;
     let mut families = object::list_at(spec, &["ipFamilies"]).to_vec();
     let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
@@ -119,6 +122,26 @@ fn inherit(spec: &mut Value, old: &Value) {
     if object::list_at(spec, &["ipFamilies"]).is_empty() {
         spec["ipFamilies"] = object::list_at(old, &["ipFamilies"]).into();
     }
+}
+
+/// Rejects two entries of one IP family, which no `ipFamilyPolicy` allows.
+fn check_distinct_families(spec: &Value) -> Result<(), Cause> {
+    if let [first, second] = object::list_at(spec, &["ipFamilies"])
+        && first == second
+    {
+        let (field, message) =
+            ("spec.ipFamilies[1]".to_owned(), format!("Duplicate value: {second}"));
+        return Err(Cause { reason: CauseReason::Duplicate, field, message });
+    }
+    let is_ipv6 = |address: &Value| Some(address.as_str()?.parse::<IpAddr>().ok()?.is_ipv6());
+    if let [first, second] = object::list_at(spec, &["clusterIPs"])
+        && is_ipv6(first).is_some()
+        && is_ipv6(first) == is_ipv6(second)
+    {
+        let why = "may specify no more than one IP for each IP family";
+        return Err(invalid("spec.clusterIPs", &spec["clusterIPs"], why));
+    }
+    Ok(())
 }
 
 /// Removes a Service's secondary IP family, which is allowed and required only if `ipFamilyPolicy` is `SingleStack`.

@@ -8,7 +8,6 @@ use podium_types::validation::{Cause, CauseReason};
 use serde_json::Value;
 
 use super::Target;
-use super::admission_chain::Warnings;
 use super::allocation::invalid;
 use crate::status::Status;
 
@@ -58,10 +57,10 @@ pub(super) fn check(
     Err(Status::invalid(&target.resource.kind, object::name(object), &causes))
 }
 
-/// Removes identical owner references, with a warning.
-pub(super) fn dedupe_owners(object: &mut Value, warnings: &Warnings) {
+/// Removes identical owner references, and returns a warning if there were any.
+pub(super) fn dedupe_owners(object: &mut Value) -> Option<String> {
     let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
-    let Some(owners) = owners.filter(|owners| owners.len() > 1) else { return };
+    let owners = owners.filter(|owners| owners.len() > 1)?;
     let (mut seen, mut duplicates) = (BTreeSet::new(), Vec::new());
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
@@ -70,11 +69,11 @@ pub(super) fn dedupe_owners(object: &mut Value, warnings: &Warnings) {
         }
         is_new
     });
-    if !duplicates.is_empty() {
-        warnings.say(format!(
+    (!duplicates.is_empty()).then(|| {
+        format!(
             ".metadata.ownerReferences contains duplicate entries; API server dedups owner references in 1.20+, and may reject such \
              requests as early as 1.24; please fix your requests; duplicate UID(s) observed: {}",
             duplicates.join(", ")
-        ));
-    }
+        )
+    })
 }

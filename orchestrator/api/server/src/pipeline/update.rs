@@ -291,7 +291,9 @@ impl Pipeline {
         let (part, mut object) = (part_of(target), wanted.object);
         if target.subresource.is_none() && !user.is_cluster() {
             metadata::check(target, &object, Some(stored))?;
-            metadata::dedupe_owners(&mut object, &warnings);
+            if let Some(warning) = metadata::dedupe_owners(&mut object) {
+                warnings.say(warning);
+            }
         }
         let sent = managed_fields::take(&mut object);
         set_defaults(user, resource, &mut object, stored);

@@ -146,7 +146,7 @@ fn service_cidrs_are_validated() {
             let message = refused(cidr).await;
             assert!(message.ends_with(why), "{message}");
         }
-        let message = "ServiceCIDR.networking.k8s.io \"kubernetes\" is invalid: spec.cidrs: Invalid value: [\"203.0.113.0/24\"]: field is immutable";
+        let message = "ServiceCIDR.networking.k8s.io \"kubernetes\" is invalid: spec.cidrs[0]: Invalid value: \"203.0.113.0/24\": field is immutable";
         let other = json!({"spec": {"cidrs": ["203.0.113.0/24"]}});
         assert_eq!(error_of(world.merge(&range_key("kubernetes"), "", other).await).2, message);
         let bare = json!({"metadata": {"finalizers": null}});

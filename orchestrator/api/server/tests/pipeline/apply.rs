@@ -142,11 +142,10 @@ fn subresources_have_separate_managers() {
         let scale = Patch::merge(json!({"spec": {"replicas": 5}})).expect("a patch");
         world.patch_by("three", &key, "scale", scale).await;
         let owners = world.owners(&key).await;
-        assert_eq!(
-            owners[1..],
-            ["two Update status: .status.replicas", "three Update scale: .spec.replicas"][..]
-        );
-        assert!(!owners[0].contains(".spec.replicas"), "{owners:?}");
+        // The entry of a scale has no time, and so comes first.
+        assert_eq!(owners[0], "three Update scale: .spec.replicas");
+        assert!(!owners[1].contains(".spec.replicas"), "{owners:?}");
+        assert_eq!(owners[2..], ["two Update status: .status.replicas"]);
 
         let said = json!({"spec": {"replicas": 1}});
         let refused = world.apply("hpa", &key, "scale", said.clone(), false).await;
@@ -288,8 +287,10 @@ fn kubectl_migrates_an_object_to_server_side_apply() {
         ]);
         world.patch_by("kubectl", &key, "", Patch::json(moved).expect("a patch")).await;
         world.apply("kubectl", &key, "", said(), false).await.expect("applied");
-        let mut expected = vec!["kubectl Apply -: .data.a".to_owned()];
-        expected.push(format!("kubectl-last-applied Apply -: .metadata.annotations.{LAST}"));
+        // A manager that has changed nothing has no time, and so comes first.
+        let mut expected =
+            vec![format!("kubectl-last-applied Apply -: .metadata.annotations.{LAST}")];
+        expected.push("kubectl Apply -: .data.a".to_owned());
         assert_eq!(world.owners(&key).await, expected);
         world
             .apply("kubectl", &key, "", json!({"kind": "ConfigMap"}), false)

@@ -273,13 +273,18 @@ impl Kind<'_> {
     async fn check_status(&self, path: &str) {
         let before = self.call("GET", path, &[], &Value::Null).await;
         assert_eq!(before["kind"], self.row["kind"]);
+        // Kubernetes ignores annotations in a status update of these kinds.
+        let ignoring =
+            ["PriorityLevelConfiguration", "ValidatingAdmissionPolicy", "VolumeAttachment"];
+        let is_ignored = ignoring.iter().any(|kind| before["kind"] == *kind);
+        let expected = |text| if is_ignored { Value::Null } else { json!(text) };
         let patch = json!({"metadata": {"annotations": {"status": "patched"}}, "spec": null});
         let mut object = self.call("PATCH", path, &[MERGE], &patch).await;
-        assert_eq!(object["metadata"]["annotations"]["status"], "patched");
+        assert_eq!(object["metadata"]["annotations"]["status"], expected("patched"));
         assert_eq!(object["spec"], before["spec"], "{}", self.name);
         object["metadata"]["annotations"]["status"] = json!("updated");
         let updated = self.call("PUT", path, &[], &object).await;
-        assert_eq!(updated["metadata"]["annotations"]["status"], "updated");
+        assert_eq!(updated["metadata"]["annotations"]["status"], expected("updated"));
     }
 
     /// Deletes one object by name and the rest as a collection, where supported. Also removes finalizers, since no controllers run.

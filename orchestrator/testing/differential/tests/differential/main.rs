@@ -61,10 +61,10 @@ async fn reference_responses(reference: &Client, case: &Case) -> Vec<Response> {
     responses
 }
 
-/// Runs one case in `one_in`, selected by the seed.
-async fn run(one_in: u64) -> Report {
+/// Runs one case in `one_in`, selected by the seed, of those whose name matches `pattern`.
+async fn run(pattern: &str, one_in: u64) -> Report {
     let seed = setting("SEED").map_or(1, |seed| seed.parse().expect("the seed is a number"));
-    let only = Regex::new(&setting("ONLY").unwrap_or_default()).expect("a regular expression");
+    let only = Regex::new(pattern).expect("a regular expression");
     let pki = pki::Pki::new();
     let reference = servers::Reference::start(&pki, "--authorization-mode=RBAC").await;
     let podium = servers::start_podium(&pki).await;
@@ -103,12 +103,20 @@ async fn run(one_in: u64) -> Report {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn sampled_responses_match_kube_apiserver() {
-    run(30).await.assert_agreement();
+    run(&setting("ONLY").unwrap_or_default(), 30).await.assert_agreement();
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn corrected_cases_match_kube_apiserver_exactly() {
+    let list = data("corrected.txt");
+    let patterns: Vec<&str> =
+        list.lines().filter(|it| !it.is_empty() && !it.starts_with('#')).collect();
+    run(&format!("^({})$", patterns.join("|")), 1).await.assert_no_mismatch();
 }
 
 mod extended {
     #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
     async fn all_responses_match_kube_apiserver() {
-        super::run(1).await.assert_agreement();
+        super::run(&super::setting("ONLY").unwrap_or_default(), 1).await.assert_agreement();
     }
 }

@@ -155,6 +155,12 @@ impl Report {
         }
     }
 
+    /// Panics unless there are requests, and all their mismatches are in the list.
+    pub(crate) fn assert_no_mismatch(&self) {
+        assert!(self.requests > 0, "no request is selected");
+        assert!(self.unlisted.different_responses == 0, "{}", self.groups().collect::<String>());
+    }
+
     /// Panics unless every verdict outside the list agrees, in at least 2,000 requests of which many have each verdict.
     pub(crate) fn assert_equal_verdicts(&self) {
         assert_eq!(self.rejected_samples, "");

@@ -59,6 +59,10 @@ pub(super) struct Policy {
 }
 
 impl Rules for Policy {
+    fn metadata_of_status(&self) -> &'static [&'static str] {
+        &[]
+    }
+
     fn set_defaults(&self, object: &mut Value) {
         let Some(spec) = object.get_mut("spec").and_then(Value::as_object_mut) else { return };
         defaults::absent(spec, "failurePolicy", "Fail");

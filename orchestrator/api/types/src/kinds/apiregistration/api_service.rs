@@ -102,6 +102,12 @@ impl Rules for ApiService {
                 report.invalid(&path.child(field), priority, &why);
             }
         }
+        // With another name, the group or version is a mistake that is reported above.
+        let is_named = object["metadata"]["name"] == *wanted;
+        if is_named && !spec["service"].is_null() && is_reserved(group, version) {
+            let why = "this version of this group is served by Podium itself";
+            report.forbidden(&path.child("service"), why);
+        }
         server(report, &path, spec);
     }
 
@@ -157,9 +163,6 @@ fn server(report: &mut Report, path: &Path<'_>, spec: &Value) {
         report.invalid(&skip, true, "may not be true if caBundle is present");
     }
     let path = path.child("service");
-    if is_reserved(text(spec, "group"), text(spec, "version")) {
-        report.forbidden(&path, "this version of this group is served by Podium itself");
-    }
     for field in ["namespace", "name"] {
         report.name(&path.child(field), &service[field], names::dns_label);
     }

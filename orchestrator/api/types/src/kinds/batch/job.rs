@@ -81,13 +81,16 @@ impl Rules for Job {
             absent(labels, label, &**value);
             absent(labels, &format!("batch.kubernetes.io/{label}"), &**value);
         }
-        workload::inherit_labels(object);
+        // A name that is not a valid label value is reported for the template alone.
+        if crate::names::label_value(&name).is_empty() {
+            workload::inherit_labels(object);
+        }
     }
 
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         workload::warn_of_pod_names(report, object, old);
         workload::warn_of_template(report, object, old, "spec.template");
-        validation::job(report, object);
+        validation::job(report, object, old);
         if let Some(old) = old {
             validation::update(report, object, old);
         }

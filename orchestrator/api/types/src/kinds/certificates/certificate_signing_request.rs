@@ -111,6 +111,13 @@ impl Rules for CertificateSigningRequest {
     fn validate(&self, report: &mut Report, object: &Value, _: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = at(object, &["spec"]);
+        if str_at(spec, &["request"]).is_none_or(str::is_empty) {
+            report.invalid(
+                &path.child("request"),
+                "",
+                "PEM block type must be CERTIFICATE REQUEST",
+            );
+        }
         usages(report, &path.child("usages"), items(spec, "usages"));
         match str_at(spec, &["signerName"]).unwrap_or_default() {
             legacy @ "kubernetes.io/legacy-unknown" => {

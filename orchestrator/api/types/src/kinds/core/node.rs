@@ -170,12 +170,12 @@ fn taints(report: &mut Report, object: &Value) {
 fn immutable(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let spec = root.child("spec");
-    for field in ["podCIDRs", "podCIDR", "providerID"] {
+    for field in ["podCIDRs", "providerID"] {
         let (new, old) = (at(new, &["spec", field]), at(old, &["spec", field]));
         let set = !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
         // A running cluster can be converted to dual-stack.
         let gains = matches!((new.as_array(), old.as_array()),
-            (Some(new), Some(old)) if new.len() == 2 && new.starts_with(old));
+            (Some(new), Some(old)) if new.len() == 2 && new.starts_with(old) && new[0] != new[1]);
         if set && new != old && !gains {
             let detail = format!("node updates may not change {field} except from \"\" to valid");
             report.forbidden(&spec.child(field), &detail);
@@ -234,7 +234,10 @@ fn sync_pod_cidrs(spec: &mut serde_json::Map<String, Value>) {
     let first = spec.get("podCIDR").or_else(|| spec.get("podCIDRs")?.get(0));
     if let Some(first) = first.filter(|cidr| *cidr != "").cloned() {
         absent(spec, "podCIDR", first.clone());
-        absent(spec, "podCIDRs", vec![first]);
+        // As in Kubernetes, `podCIDR` takes precedence.
+        if spec.get("podCIDRs").and_then(|ranges| ranges.get(0)) != Some(&first) {
+            spec.insert("podCIDRs".to_owned(), vec![first].into());
+        }
     }
 }
 

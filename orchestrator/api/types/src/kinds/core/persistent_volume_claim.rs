@@ -243,7 +243,9 @@ fn changes(report: &mut Report, new: &Value, old: &Value) {
     // After a failed expansion, the request may be lowered as long as it stays above the actual capacity.
     let has = quantity::of(at(old, &["status", "capacity", "storage"]));
     let wants = storage::requested(new);
-    if wants < storage::requested(old) && has.is_none_or(|has| wants <= has) {
+    let is_too_small =
+        has.map_or(is_bound || wants <= quantity::Quantity::ZERO, |has| wants <= has);
+    if wants < storage::requested(old) && is_too_small {
         let (resources, detail) =
             (path.child("resources"), "field can not be less than status.capacity");
         report.forbidden(&resources.child("requests").child("storage"), detail);

@@ -130,7 +130,7 @@ struct Pod;
 
 impl Rules for Pod {
     fn metadata_of_status(&self) -> &'static [&'static str] {
-        &["labels"]
+        &["annotations", "labels"]
     }
 
     fn set_defaults(&self, object: &mut Value) {

@@ -59,7 +59,7 @@ impl Rules for Service {
 
     /// The cloud controller manager sets and removes its finalizer through the status subresource.
     fn metadata_of_status(&self) -> &'static [&'static str] {
-        &["finalizers"]
+        &["annotations", "finalizers"]
     }
 
     fn name_errors(&self, name: &str) -> Vec<String> {

@@ -38,6 +38,10 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct PriorityLevel;
 
 impl Rules for PriorityLevel {
+    fn metadata_of_status(&self) -> &'static [&'static str] {
+        &[]
+    }
+
     fn set_defaults(&self, object: &mut Value) {
         for (part, shares) in [("/spec/limited", 30), ("/spec/exempt", 0)] {
             if let Some(part) = object.pointer_mut(part).and_then(Value::as_object_mut) {

@@ -58,10 +58,11 @@ impl Rules for IngressClass {
         if let Some(old) = old {
             report.immutable(&field, &spec["controller"], &old["spec"]["controller"]);
         }
+        if controller.len() > CONTROLLER_BYTES_MAX {
+            report.too_long(&field, "may not be more than 250 bytes");
+        }
         if controller.is_empty() {
             report.required(&field, "");
-        } else if controller.len() > CONTROLLER_BYTES_MAX {
-            report.too_long(&field, "may not be more than 250 bytes");
         } else if !controller.split_once('/').is_some_and(is_path) {
             let why = "must be a domain-prefixed path (such as \"acme.io/foo\")";
             report.invalid(&field, controller, why);

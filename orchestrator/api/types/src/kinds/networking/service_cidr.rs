@@ -79,7 +79,12 @@ impl Rules for ServiceCidr {
         let cidrs = list_at(object, &["spec", "cidrs"]);
         if let Some(old) = old {
             let before = list_at(old, &["spec", "cidrs"]);
-            report.immutable(&path, &Value::from(cidrs), &Value::from(before));
+            if cidrs.len() != before.len() {
+                return report.immutable(&path, &Value::from(cidrs), &Value::from(before));
+            }
+            for (index, (new, old)) in cidrs.iter().zip(before).enumerate() {
+                report.immutable(&path.index(index), new, old);
+            }
             return;
         }
         if cidrs.is_empty() {

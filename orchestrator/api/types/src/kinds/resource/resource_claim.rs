@@ -90,7 +90,11 @@ pub(super) fn validate_spec(report: &mut Report, path: &Path<'_>, spec: &Value) 
     let (path, devices) = (path.child("devices"), &spec["devices"]);
     named(report, &path, devices, "requests");
     report.each(&path, devices, "requests", |report, path, request| {
-        report.exactly_one(path, request, &["exactly", "firstAvailable"]);
+        if request.get("exactly").is_some() && request.get("firstAvailable").is_some() {
+            report.invalid(path, Value::Null, "exactly one of exactly, firstAvailable must be set");
+        } else {
+            report.exactly_one(path, request, &["exactly", "firstAvailable"]);
+        }
         if let Some(exactly) = request.get("exactly") {
             choice(report, &path.child("exactly"), exactly);
         }

@@ -105,8 +105,9 @@ pub(super) fn pool_name(report: &mut Report, path: &Path<'_>, owner: &Value, fie
 
 fn node_selection(report: &mut Report, path: &Path<'_>, owner: &Value, fields: &[&str]) {
     report.exactly_one(path, owner, fields);
-    if fields.iter().any(|field| owner[*field] == false)
-        && fields.iter().all(|field| owner[*field] == false || owner[*field].is_null())
+    let is_zero = |field: &&str| owner[*field] == false || owner[*field] == "";
+    if fields.iter().any(is_zero)
+        && fields.iter().all(|field| is_zero(field) || owner[*field].is_null())
     {
         report.required(path, "must select nodes");
     }

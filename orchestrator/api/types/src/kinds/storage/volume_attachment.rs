@@ -26,6 +26,10 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct Attachment;
 
 impl Rules for Attachment {
+    fn metadata_of_status(&self) -> &'static [&'static str] {
+        &[]
+    }
+
     fn prepare_create(&self, object: &mut Value) {
         map_of(object).insert("status".to_owned(), json!({"attached": false}));
     }

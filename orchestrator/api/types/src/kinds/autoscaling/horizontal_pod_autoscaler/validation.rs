@@ -56,11 +56,11 @@ fn metric(report: &mut Report, path: &Path<'_>, metric: &Value) {
         return report.not_supported(&path.child("type"), &metric["type"], &known);
     };
     let Some(source) = metric.get(field) else { return report.required(&path.child(field), "") };
-    report.exactly_one(
-        path,
-        metric,
-        &["resource", "containerResource", "pods", "object", "external"],
-    );
+    for other in ["resource", "containerResource", "pods", "object", "external"] {
+        if other != field && !metric[other].is_null() {
+            report.forbidden(&path.child(other), "must populate the given metric source only");
+        }
+    }
     let path = path.child(field);
     if matches!(field, "pods" | "object" | "external") {
         return custom_metric(report, &path, field, source);

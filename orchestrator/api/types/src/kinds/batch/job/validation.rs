@@ -34,7 +34,7 @@ const IMMUTABLE: [&str; 6] = [
     "managedBy",
 ];
 
-pub(super) fn job(report: &mut Report, job: &Value) {
+pub(super) fn job(report: &mut Report, job: &Value, old: Option<&Value>) {
     let (path, job_spec) = (Path::Root.child("spec"), at(job, &["spec"]));
     let selector =
         workload::selector(report, &path.child("selector"), "job", &job_spec["selector"]);
@@ -43,8 +43,9 @@ pub(super) fn job(report: &mut Report, job: &Value) {
         let detail = "`selector` not auto-generated";
         report.invalid(&path.child("selector"), job_spec["selector"].clone(), detail);
     }
-    if !bool_at(job_spec, &["manualSelector"]) {
-        generated_labels(report.ratcheted(), job, selector.as_ref().filter(|_| is_generated));
+    if !bool_at(job_spec, &["manualSelector"]) && !job_spec["selector"].is_null() {
+        let selector = selector.as_ref().filter(|_| is_generated);
+        generated_labels(report.ratcheted(), job, old, selector);
     }
     if is_indexed(job_spec) {
         let end = i64_at(job_spec, &["completions"]).unwrap_or_default();
@@ -54,13 +55,23 @@ pub(super) fn job(report: &mut Report, job: &Value) {
 }
 
 /// Checks that a Job without `manualSelector` keeps the values of its generated labels, and that its selector needs no other labels.
-fn generated_labels(report: &mut Report, job: &Value, selector: Option<&LabelSelector>) {
+fn generated_labels(
+    report: &mut Report,
+    job: &Value,
+    old: Option<&Value>,
+    selector: Option<&LabelSelector>,
+) {
     let (name, uid) = (object::name(job), object::uid(job));
     let expected = json!({"metadata": {"labels": {
         "controller-uid": uid, UID: uid, "job-name": name, "batch.kubernetes.io/job-name": name,
     }}});
     let path = Path::Root.child("spec.template.metadata.labels");
-    for (key, value) in object::labels(&expected) {
+    // A Job that was stored without the prefixed labels does not need them.
+    let is_required = |key: &str| {
+        !key.contains('/')
+            || old.is_none_or(|old| object::label(&old["spec"]["template"], key).is_some())
+    };
+    for (key, value) in object::labels(&expected).filter(|(key, _)| is_required(key)) {
         match object::label(&job["spec"]["template"], key) {
             None => report.required(&path.key(key), &format!("must be '{value}'")),
             Some(other) if other != value => {

@@ -4,6 +4,7 @@ use serde_json::{Value, json};
 
 use crate::requirements::RequirementKind::{Limits, Requests};
 use crate::requirements::{HUGE_PAGES, huge_page_bytes};
+use crate::validation::resources::is_standard_for_quota;
 use crate::validation::{Path, Report, items};
 
 /// Validates `spec.resources` against the containers, and the huge pages of both.
@@ -41,8 +42,13 @@ pub(super) fn validate(report: &mut Report, path: &Path<'_>, spec: &Value) {
         let (path, sums) = (own.child(kind.as_str()), kind.of_containers(spec));
         for (name, amount) in kind.of_container(spec) {
             let is_reserved = kind == Requests || name.starts_with(HUGE_PAGES);
-            let detail = if name != "cpu" && name != "memory" && !name.starts_with(HUGE_PAGES) {
-                "only cpu, memory and hugepages-* are supported at pod level".to_owned()
+            let is_standard = name.contains('/') || is_standard_for_quota(&name);
+            let detail = if !is_standard {
+                "must be a standard resource type or fully qualified".to_owned()
+            } else if name != "cpu" && name != "memory" && !name.starts_with(HUGE_PAGES) {
+                let supported = ["cpu", HUGE_PAGES, "memory"];
+                report.not_supported(&path.key(&name), &json!(name), &supported);
+                continue;
             } else if amount.is_negative() {
                 "must be greater than or equal to 0".to_owned()
             } else if let Some(limit) = pod_limits.get(&name).filter(|limit| amount > **limit) {
