@@ -363,12 +363,17 @@ async fn serve_member(
             };
             while tasks.try_join_next().is_some() {}
             let (shared, answers) = (Arc::clone(shared), answers.clone());
+            let is_append = message.kind == MessageKind::Append;
             tasks.spawn(async move {
                 if let Some(reply) = shared.services.store(member, message).await {
                     let _ = answers.send((number, reply)).await;
                 }
                 drop(permit);
             });
+            if is_append {
+                // Tokio runs the newest task first. An append that overtook this one would have to be sent again.
+                tokio::task::yield_now().await;
+            }
         }
     };
     tokio::select! { error = write => error, error = read => error }

@@ -2,6 +2,7 @@
 //!
 //! See also the log ([`crate::log`]), the state machine ([`state_machine`]) and the network ([`network`]).
 
+mod append_pipeline;
 pub(crate) mod network;
 pub(crate) mod pre_votes;
 pub(crate) mod state_machine;

@@ -5,9 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::StreamExt as _;
-use futures::future::{Either, select};
-use futures::stream::FuturesUnordered;
+use futures::future::{BoxFuture, Either, ready, select};
+use futures::stream::{BoxStream, FuturesUnordered};
+use futures::{Stream, StreamExt as _};
 use openraft::errors::{NetworkError, RPCError, ReplicationClosed, StreamingError, Unreachable};
 use openraft::network::RPCOption;
 use openraft::raft::{
@@ -16,6 +16,7 @@ use openraft::raft::{
 };
 use openraft::{AsyncRuntime, OptionalSend, RaftNetworkFactory, RaftNetworkV2};
 
+use super::append_pipeline::{self, Verdict};
 use super::pre_votes::PreVotes;
 use super::{Term, TypeConfig, Vote, ballot, payload_to_v2, position};
 use crate::config::Timings;
@@ -33,6 +34,7 @@ const INSTALL_BYTES: u64 = 16 * 1024 * 1024;
 /// Timeouts grow with the size of a message, so that a link of this speed still makes progress.
 const BYTES_PER_MILLISECOND_MIN: u64 = 256;
 
+type AppendResponse<R> = Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>>;
 type RaftSnapshot = openraft::Snapshot<Term, super::RaftMembership, Snapshot>;
 
 /// Creates connections to members.
@@ -154,6 +156,51 @@ impl Connection {
         }
     }
 
+    fn prepare_append<R: AsyncRuntime>(
+        &self,
+        rpc: &AppendEntriesRequest<TypeConfig<R>>,
+        option: &RPCOption,
+    ) -> append_pipeline::Request<'_, AppendResponse<R>> {
+        let entries = rpc
+            .entries
+            .iter()
+            .map(|entry| (position(&entry.log_id).into(), payload_to_v2(&entry.payload)))
+            .collect::<Vec<_>>();
+        // openraft suggests one heartbeat interval, which a distant member or a slow disk would always exceed.
+        let time_limit = option.hard_ttl().max(self.timings.election_max.saturating_mul(2));
+        let message = Message::append(v2::AppendRequest {
+            vote: ballot(&rpc.vote),
+            previous: rpc.prev_log_id.as_ref().map(|id| position(id).into()),
+            entries,
+            commit: rpc.leader_commit.as_ref().map(|id| position(id).into()),
+        });
+        let (bytes, previous) = (message.bytes.len(), rpc.prev_log_id);
+        let last_entry = rpc.entries.last().map(|entry| entry.log_id);
+        let exchange = async move {
+            let reply = match last_entry {
+                None => self.send_heartbeat::<R>(message, time_limit).await,
+                Some(_) => self.exchange::<R>(message, time_limit).await,
+            };
+            match (reply, previous) {
+                (Ok(v1::Reply::Appended), _) => {
+                    (Verdict::Accepted, Ok(Ok(last_entry.or(previous))))
+                }
+                (Ok(v1::Reply::AppendedUpTo(last)), _) => {
+                    (Verdict::Other, Ok(Ok(last.map(|last| super::log_id(last.into())))))
+                }
+                (Ok(v1::Reply::Conflict), Some(log_id)) => {
+                    (Verdict::Conflict, Ok(Err(AppendError::Conflict { log_id, hint: None })))
+                }
+                (Ok(v1::Reply::HigherVote(vote)), _) => {
+                    (Verdict::Other, Ok(Err(AppendError::HigherVote(super::vote(vote)))))
+                }
+                (Ok(_), _) => (Verdict::Other, Err(rpc_error(&self.mismatch()))),
+                (Err(error), _) => (Verdict::Other, Err(rpc_error(&error))),
+            }
+        };
+        append_pipeline::Request { bytes, exchange: Box::pin(exchange) }
+    }
+
     fn mismatch(&self) -> CallError {
         CallError::Mismatch { to: self.to }
     }
@@ -251,37 +298,21 @@ impl<R: AsyncRuntime> RaftNetworkV2<TypeConfig<R>> for Connection {
         &mut self,
         rpc: AppendEntriesRequest<TypeConfig<R>>,
         option: RPCOption,
-    ) -> Result<AppendResult<TypeConfig<R>>, RPCError<TypeConfig<R>>> {
-        let entries = rpc
-            .entries
-            .iter()
-            .map(|entry| (position(&entry.log_id).into(), payload_to_v2(&entry.payload)))
-            .collect::<Vec<_>>();
-        // openraft suggests one heartbeat interval, which a distant member or a slow disk would always exceed.
-        let time_limit = option.hard_ttl().max(self.timings.election_max.saturating_mul(2));
-        let request = v2::AppendRequest {
-            vote: ballot(&rpc.vote),
-            previous: rpc.prev_log_id.as_ref().map(|id| position(id).into()),
-            entries,
-            commit: rpc.leader_commit.as_ref().map(|id| position(id).into()),
-        };
-        let message = Message::append(request);
-        let reply = match rpc.entries.is_empty() {
-            true => self.send_heartbeat::<R>(message, time_limit).await,
-            false => self.exchange::<R>(message, time_limit).await,
-        };
-        match reply.map_err(|error| rpc_error(&error))? {
-            v1::Reply::Appended => {
-                Ok(Ok(rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id)))
-            }
-            v1::Reply::AppendedUpTo(last) => Ok(Ok(last.map(|last| super::log_id(last.into())))),
-            v1::Reply::Conflict => {
-                let log_id = rpc.prev_log_id.ok_or_else(|| rpc_error(&self.mismatch()))?;
-                Ok(Err(AppendError::Conflict { log_id, hint: None }))
-            }
-            v1::Reply::HigherVote(vote) => Ok(Err(AppendError::HigherVote(super::vote(vote)))),
-            _ => Err(rpc_error(&self.mismatch())),
-        }
+    ) -> AppendResponse<R> {
+        self.prepare_append(&rpc, &option).exchange.await.1
+    }
+
+    fn stream_append<'s, S>(
+        &'s mut self,
+        input: S,
+        option: RPCOption,
+    ) -> BoxFuture<'s, Result<BoxStream<'s, AppendResponse<R>>, RPCError<TypeConfig<R>>>>
+    where
+        S: Stream<Item = AppendEntriesRequest<TypeConfig<R>>> + OptionalSend + Unpin + 'static,
+    {
+        let connection = &*self;
+        let requests = input.map(move |rpc| connection.prepare_append(&rpc, &option));
+        Box::pin(ready(Ok(append_pipeline::send(requests.boxed()))))
     }
 
     async fn vote(

@@ -38,6 +38,24 @@ async fn voters_300_ms_apart_serve_and_fail_over_at_default_timings() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn consecutive_writes_on_the_leader_take_one_round_trip_each() {
+    let (round_trip, writes) = (Duration::from_millis(40), 50);
+    let cluster = Cluster::start_as(3, LogLimits::default(), Config::new).await;
+    *cluster.network.latency.lock().unwrap() = round_trip / 2;
+    let leader = cluster.leader().await;
+    write(&leader, "/a", "x").await;
+    let began = tokio::time::Instant::now();
+    for _ in 0..writes {
+        // A client's next request arrives after the leader has announced the previous commit.
+        sleep(Duration::from_millis(1)).await;
+        let (_, term) = leader.read_unconfirmed().await.unwrap();
+        let outcome = leader.submit_in(term.unwrap(), put_one("/a", "x")).await.unwrap();
+        assert!(matches!(outcome, Some(Outcome::Committed { .. })));
+    }
+    assert!(began.elapsed() < round_trip * writes * 11 / 10, "{:?}", began.elapsed());
+}
+
+#[tokio::test(start_paused = true)]
 async fn snapshot_is_installed_although_that_outlasts_every_timeout() {
     let cluster = Cluster::start(1, small_log()).await;
     let leader = cluster.leader().await;
