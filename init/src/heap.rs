@@ -11,9 +11,10 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 /// Environment variable that PID 1 sets to fix the mmap threshold. Otherwise glibc raises it to the size of the largest response so far,
-/// and retains that much in every arena. It also enlarges the per-thread cache of freed blocks from 7 per size, since one JSON object has dozens.
-pub const SETTINGS: (&str, &str) =
-    ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072:glibc.malloc.tcache_count=128");
+/// and retains that much in every arena.
+///
+/// Do not raise `tcache_count`. Trimming cannot release cached blocks, so with 128 per size `node` slowly grows to twice its size.
+pub const SETTINGS: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
 
 const PAUSE_MIN: Duration = Duration::from_secs(10);
 /// Ratio of the pause to the last trim's duration. Trimming blocks allocations, for longer in a larger heap.
