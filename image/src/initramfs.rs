@@ -52,6 +52,7 @@ const DIRECTORIES: &[&str] = &[
     "boot",
     "dev",
     "etc",
+    "etc/selinux",
     "etc/ssl",
     "etc/ssl/certs",
     "lib",
