@@ -170,8 +170,14 @@ fn taints(report: &mut Report, object: &Value) {
 fn immutable(report: &mut Report, new: &Value, old: &Value) {
     let root = Path::Root;
     let spec = root.child("spec");
+    // Release 0.2.0 may have stored only `podCIDR`.
+    let [new_spec, old_spec] = [new, old].map(|node| {
+        let mut fields = node["spec"].as_object().cloned().unwrap_or_default();
+        sync_pod_cidrs(&mut fields);
+        Value::Object(fields)
+    });
     for field in ["podCIDRs", "providerID"] {
-        let (new, old) = (at(new, &["spec", field]), at(old, &["spec", field]));
+        let (new, old) = (&new_spec[field], &old_spec[field]);
         let set = !old.is_null() && old != "" && old.as_array().is_none_or(|list| !list.is_empty());
         // A running cluster can be converted to dual-stack.
         let gains = matches!((new.as_array(), old.as_array()),

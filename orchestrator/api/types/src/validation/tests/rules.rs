@@ -73,6 +73,19 @@ fn validation_cases_give_the_expected_result_and_stored_objects_stay_updatable()
     assert!(failures.is_empty(), "{}", failures.join("\n"));
 }
 
+#[test]
+fn pod_cidr_of_a_node_stored_without_pod_cidrs_is_immutable() {
+    let resource = of("Node");
+    let old = changed(valid("Node"), r#"spec.podCIDR="10.0.0.0/24""#);
+    for (range, expected) in [("10.0.0.0/24", "ok"), ("10.0.1.0/24", "spec.podCIDRs: Forbidden")] {
+        let mut new = changed(old.clone(), &format!("spec.podCIDR={range:?}"));
+        resource.rules().set_defaults(&mut new);
+        let write = Write { resource, part: None, old: Some(&old), is_from_cluster: false };
+        let verdict = describe(write.validate(&new));
+        assert!(verdict.starts_with(expected), "{verdict}");
+    }
+}
+
 fn describe(result: Result<Vec<String>, Vec<Cause>>) -> String {
     let text = match result {
         Ok(warnings) => warnings.first().map_or("ok".to_owned(), |it| format!("warning {it}")),
