@@ -26,6 +26,10 @@ const STARTS_WITHIN_SECONDS: i64 = 300;
 pub(crate) const RELEASE: &str = "Stop the pods that use the volume on that node; if the machine is definitely powered off, taint it with \
  node.kubernetes.io/out-of-service=nodeshutdown:NoExecute";
 
+/// The remedy for a pod whose node cannot confirm its termination.
+const OUT_OF_SERVICE: &str = "if the machine is definitely powered off, taint it with \
+ node.kubernetes.io/out-of-service=nodeshutdown:NoExecute to release its pods and volumes";
+
 /// A verb phrase for a pod's state, in singular and plural.
 pub(crate) type PodActivity = [&'static str; 2];
 
@@ -285,7 +289,14 @@ impl<'p> Pod<'p, '_> {
             return Finding::waiting(Reason::Ending, "the containers are shutting down gracefully");
         }
         let held: Vec<&str> = object::finalizers(self.object).collect();
-        let lost = if self.node_name().is_empty() { None } else { self.lost() };
+        let mut lost = if self.node_name().is_empty() { None } else { self.lost() };
+        if let Some(finding) = &mut lost
+            && finding.reason == Reason::NodeDown
+            && self.node().is_some()
+            && self.view.cache.context.sees_all
+        {
+            finding.next = format!("{}; {OUT_OF_SERVICE}", finding.next);
+        }
         let finding = lost.unwrap_or_else(|| match held.is_empty() {
             false => namespace::finalizers(&held.join(", ")),
             true => {

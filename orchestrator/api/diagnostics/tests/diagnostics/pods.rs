@@ -305,6 +305,7 @@ fn terminating_pod_reports_its_blocker_after_the_grace_period() {
     let mut world = ending(60, json!([]));
     world.node("n1", &json!({}), &[condition("Ready", "Unknown", "")]);
     says(&world.at("pod.a"), Reason::NodeDown, "node n1 is unreachable", "node/n1");
+    says(&world.at("pod.a"), Reason::NodeDown, "node n1 is unreachable", "out-of-service");
 }
 
 #[test]
