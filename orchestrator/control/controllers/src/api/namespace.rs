@@ -10,6 +10,8 @@
 //! Pods are deleted before the objects that they may use. The API server rejects new objects in a terminating namespace, so each stage
 //! terminates. The namespace's conditions report what remains.
 
+use std::time::Duration;
+
 use podium_types::k8s::api::core::v1::{ConfigMap, Namespace, NamespaceStatus};
 use podium_types::kind::resources;
 use podium_types::{EventRecord, Severity};
@@ -26,6 +28,9 @@ mod remaining_content;
 
 const FINALIZER: &str = "kubernetes";
 const SERVICE_ACCOUNT: &str = "default";
+/// As in Kubernetes, the contents are kept this long. `kubectl delete -f` deletes a file's namespace first, and fails if the file's other
+/// objects are already gone.
+const DELETION_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Default)]
 pub struct NamespaceController {
@@ -50,7 +55,10 @@ impl Controller for NamespaceController {
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         match (cache.object(key), cache.get::<Namespace>(key)) {
             (Some(object), Some(namespace)) if object.terminating() => {
-                terminate(cache, object, namespace, now)
+                match remaining_delay(namespace, now) {
+                    Some(delay) => Plan::wait(delay),
+                    None => terminate(cache, object, namespace, now),
+                }
             }
             (Some(_), Some(_)) => self.ensure_defaults(cache, &key.name),
             _ => Plan::nothing(),
@@ -144,6 +152,14 @@ impl NamespaceController {
 
 const DESCRIPTION: &str =
     "The certificate authority that signs the API's serving certificate, for clients in pods.";
+
+/// Returns the rest of [`DELETION_DELAY`]. A deletion time far in the future comes from a wrong clock, and causes no delay.
+fn remaining_delay(namespace: &Namespace, now: Now) -> Option<Duration> {
+    let deleted = namespace.metadata.deletion_timestamp.as_ref()?.0;
+    let end = deleted.checked_add(DELETION_DELAY).ok()?;
+    let remaining = Duration::try_from(end.duration_since(now.wall)).ok()?;
+    (!remaining.is_zero() && remaining <= DELETION_DELAY.saturating_mul(2)).then_some(remaining)
+}
 
 fn terminate(cache: &Cache, object: &Object, namespace: &Namespace, now: Now) -> Plan {
     let mut plan = Plan::nothing();

@@ -1,3 +1,5 @@
+use std::time::Duration;
+
 use podium_types::kind::resources::CUSTOM_RESOURCE_DEFINITIONS;
 use podium_types::{GroupResource, ObjectKey, Propagation, Step, object};
 use serde_json::{Value, json};
@@ -115,7 +117,7 @@ fn namespace_deletion_succeeds_without_conversion_webhook() {
     let spec = json!({"versions": [version("v1"), version("v2")], "conversion": {"strategy": "Webhook", "webhook": webhook}});
     cluster.patch(&definition, None, json!({"spec": spec}));
     cluster.delete(&namespace_key("shop"), Propagation::Background);
-    cluster.settle();
+    cluster.settle_for(Duration::from_secs(5));
     assert!(cluster.api.get(&namespace_key("shop")).is_none());
     assert_at_rest(&cluster);
 }

@@ -42,6 +42,7 @@ fn namespace_deletion_removes_pods_first() {
     }));
     cluster.settle();
     delete(&mut cluster, namespace_key("shop"));
+    cluster.pass(Duration::from_secs(5));
     let secret = ObjectKey::new(resources::SECRETS, "shop", "s");
     for choice in 0..4000 {
         cluster.turn(choice * 5 % 64);
@@ -53,6 +54,30 @@ fn namespace_deletion_removes_pods_first() {
     assert_at_rest(&cluster);
 }
 
+/// `kubectl delete -f` of KEDA's manifests deletes their namespace, and then each object in it.
+#[test]
+fn contents_of_a_deleted_namespace_remain_for_five_seconds() {
+    let mut cluster = cluster(0);
+    cluster.put(objects::namespace("shop"));
+    cluster.settle();
+    delete(&mut cluster, namespace_key("shop"));
+    cluster.settle_for(Duration::from_secs(3));
+    let account = ObjectKey::new(resources::SERVICE_ACCOUNTS, "shop", "default");
+    assert!(cluster.api.get(&account).is_some());
+    cluster.settle_for(Duration::from_secs(2));
+    assert!(cluster.api.get(&namespace_key("shop")).is_none());
+}
+
+#[test]
+fn deletion_time_in_the_future_does_not_delay_namespace_deletion() {
+    let mut cluster = cluster(0);
+    cluster.put(objects::namespace("shop"));
+    delete(&mut cluster, namespace_key("shop"));
+    cluster.api.clock().set_forward(jiff::SignedDuration::from_hours(-1));
+    cluster.settle();
+    assert!(cluster.api.get(&namespace_key("shop")).is_none());
+}
+
 #[test]
 fn terminating_namespace_reports_remaining_finalizers() {
     let mut cluster = cluster(1);
@@ -62,6 +87,7 @@ fn terminating_namespace_reports_remaining_finalizers() {
     cluster.put(stuck);
     cluster.settle();
     delete(&mut cluster, namespace_key("shop"));
+    cluster.pass(Duration::from_secs(5));
     for choice in 0..1000 {
         cluster.turn(choice * 5 % 64);
     }

@@ -1,5 +1,7 @@
 //! Tests for PVC binding, protection and reclaiming.
 
+use std::time::Duration;
+
 use podium_types::kind::resources::{
     PERSISTENT_VOLUME_CLAIMS as CLAIMS, PERSISTENT_VOLUMES as VOLUMES,
 };
@@ -277,7 +279,7 @@ fn namespace_deletion_removes_pvcs_and_keeps_pvs() {
         .for_each(|it| cluster.put(objects::within("shop", it)));
     cluster.settle();
     cluster.delete(&namespace_key("shop"), Propagation::Background);
-    cluster.settle();
+    cluster.settle_for(Duration::from_secs(5));
     assert_eq!(cluster.api.get(&namespace_key("shop")), None);
     assert_eq!(cluster.api.list(&VOLUMES)[0].1["status"]["phase"], "Released");
     assert_at_rest(&cluster);

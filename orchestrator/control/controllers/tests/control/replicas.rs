@@ -177,7 +177,7 @@ fn rejected_pod_creation_is_reported_and_retried() {
     cluster.put(objects::within("shop", objects::replica_set("web", 1)));
     // The namespace starts terminating before the controller sees the ReplicaSet.
     delete(&mut cluster, &objects::namespace_key("shop"), None);
-    cluster.settle();
+    cluster.settle_for(std::time::Duration::from_secs(5));
     assert_eq!(cluster.api.typed::<ReplicaSet>(), []);
     assert!(names(&cluster).is_empty());
 }

@@ -37,6 +37,11 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Duration, Violation> {
         grace_seconds: None,
         propagation: None,
     };
+    // The contents are deleted some seconds after the request. Half of the cuts are aimed at that stage.
+    if executor::with(|core| core.below(2)) == 0 {
+        api.insist(deletion.clone()).await;
+        cluster.wait_until("the pod is deleted", PATIENCE, |cluster| serving(cluster) == 0).await?;
+    }
     let longest_delay = Duration::from_millis(10 << executor::with(|core| core.below(10)));
     cut_power_during(cluster, &api, deletion.clone(), longest_delay).await;
     api.insist(deletion).await;
