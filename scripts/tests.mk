@@ -26,7 +26,8 @@ BOOT = test(/^(boot|boot_slots|crash_logs|machine_config|power_loss|upgrade_vali
 FAULTS = test(/^(bootstrap|maintenance_pause|multi_node|replicated_volumes|extended::(fault_injection|recovery|snapshot))::/)
 
 # e2e: a filter, and optionally a number of threads (.config/nextest.toml).
-e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) $(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
+e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) PODIUM_BUILD_PROFILE=$(BUILD_PROFILE) \
+	$(NEXTEST) --profile e2e --test-threads $(or $(2),$$((2 * $$(nproc)))) -E '$(1)' $(ONLY)
 
 test-deps: run-deps
 	$(call install,$(TEST_PACKAGES))

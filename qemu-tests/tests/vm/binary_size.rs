@@ -5,13 +5,15 @@ use podium_image::cpio::Node;
 use podium_local_cluster::boot::OsImage;
 use podium_qemu_tests::scenario::image;
 
-/// For the `release` profile, about a tenth above the current sizes.
-const BUDGETS_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
+/// For each Cargo profile, at most a tenth above the current sizes.
+const RELEASE_MIB: [(&str, f64); 3] = [("init", 5.1), ("node", 47.5), ("shim", 6.8)];
+const DIST_MIB: [(&str, f64); 3] = [("init", 5.6), ("node", 58.0), ("shim", 7.3)];
 
 #[test]
 fn binaries_stay_within_their_size_budgets() -> anyhow::Result<()> {
     let root = podium_image::derive::root(&std::fs::read(OsImage::open(&image()?)?.uki())?)?;
-    for (name, budget) in BUDGETS_MIB {
+    let is_dist = std::env::var_os("PODIUM_BUILD_PROFILE").is_some_and(|profile| profile == "dist");
+    for (name, budget) in if is_dist { DIST_MIB } else { RELEASE_MIB } {
         let Some(Node::File(_, bytes)) = root.get(name) else { bail!("the image has no {name}") };
         let size = bytes.len() as f64 / f64::from(1 << 20);
         ensure!(size <= budget, "{name} has {size:.1} MiB, and its budget is {budget} MiB");

@@ -68,8 +68,10 @@ fn has_the_better_config(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn a_good_config_stays(rig: &mut Rig) -> anyhow::Result<()> {
     let said = rig.apply_config(0, BETTER, &["--dry-run"])?;
+    let summary =
+        "n1 would change machine.disks, machine.sysctls, machine.labels, machine.taints\n";
     ensure!(
-        said.ends_with("machine.disks, machine.sysctls, machine.labels, machine.taints\n"),
+        said.starts_with(summary) && said.contains("+ machine.labels.rack: \"r7\"\n"),
         "{said}"
     );
     refused(

@@ -279,7 +279,7 @@ fn unusual_entries_match_umoci() {
     }
 }
 
-/// containerd creates the parents of every entry, including a marker.
+/// Podium creates the parents of every entry, including a marker. umoci does so only if the layer lists them.
 #[test]
 fn opaque_marker_implies_its_directory_after_a_link_on_its_path_is_replaced() {
     let base = || Layer::new().symlink("a/c/b", "/c").symlink("c", "a/c").bytes();
