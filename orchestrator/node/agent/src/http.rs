@@ -1,6 +1,6 @@
 //! HTTP GET client for probes and lifecycle hooks. Like the kubelet's prober, it follows redirects only to the same host.
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -11,10 +11,11 @@ use podium_tls::TrustStore;
 use podium_types::k8s::api::core::v1::{Container, HTTPGetAction};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
 use url::{Position, Url};
+
+use crate::dial::Endpoint;
 
 /// A chain of redirects fails after this many requests, as in the kubelet.
 const REQUESTS_MAX: usize = 10;
@@ -34,7 +35,7 @@ pub(crate) struct Response {
 #[derive(Debug, Clone)]
 pub(crate) struct Request {
     tls: bool,
-    address: SocketAddr,
+    endpoint: Endpoint,
     path: String,
     host: String,
     headers: Vec<(String, String)>,
@@ -48,13 +49,8 @@ impl Request {
         pod_address: Option<IpAddr>,
     ) -> Result<Self, String> {
         let port = port_number(&action.port, container).ok_or("cannot resolve the httpGet port")?;
-        let named = action.host.as_deref().filter(|host| !host.is_empty());
-        let address = match named {
-            Some(host) => host.parse().map_err(|_| format!("host {host} is not an IP address"))?,
-            None => pod_address.ok_or("the pod has no IP address")?,
-        };
+        let endpoint = Endpoint::select(action.host.as_deref(), pod_address, port)?;
         let path = action.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
-        let address = SocketAddr::new(address, port);
         let headers: Vec<_> = action
             .http_headers
             .iter()
@@ -64,9 +60,9 @@ impl Request {
         let host = headers.iter().find(|(name, _)| name == "host").map(|(_, value)| value.clone());
         Ok(Self {
             tls: action.scheme.as_deref() == Some("HTTPS"),
-            address,
             path: if path.starts_with('/') { path.to_owned() } else { format!("/{path}") },
-            host: host.unwrap_or_else(|| address.to_string()),
+            host: host.unwrap_or_else(|| endpoint.to_string()),
+            endpoint,
             headers: headers.into_iter().filter(|(name, _)| name != "host").collect(),
         })
     }
@@ -78,18 +74,18 @@ impl Request {
         if url.host() != base.host() || !matches!(url.scheme(), "http" | "https") {
             return None;
         }
-        let address = SocketAddr::new(self.address.ip(), url.port_or_known_default()?);
+        let endpoint = Endpoint { port: url.port_or_known_default()?, ..self.endpoint.clone() };
         Some(Self {
             tls: url.scheme() == "https",
-            address,
             path: url[Position::BeforePath..Position::AfterQuery].to_owned(),
-            host: if address == self.address { self.host.clone() } else { address.to_string() },
+            host: if endpoint == self.endpoint { self.host.clone() } else { endpoint.to_string() },
+            endpoint,
             headers: self.headers.clone(),
         })
     }
 
     fn url(&self) -> String {
-        format!("{}://{}{}", if self.tls { "https" } else { "http" }, self.address, self.path)
+        format!("{}://{}{}", if self.tls { "https" } else { "http" }, self.endpoint, self.path)
     }
 }
 
@@ -119,18 +115,6 @@ pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Option<u
     }
 }
 
-/// Formats a connection error as Go does.
-pub(crate) fn dial_error(address: SocketAddr, error: &std::io::Error) -> String {
-    let cause = match error.kind() {
-        std::io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
-        std::io::ErrorKind::ConnectionReset => "connection reset by peer".to_owned(),
-        std::io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
-        std::io::ErrorKind::NetworkUnreachable => "network is unreachable".to_owned(),
-        _ => error.to_string(),
-    };
-    format!("dial tcp {address}: connect: {cause}")
-}
-
 async fn follow_redirects(mut request: Request) -> Result<Response, String> {
     for _ in 0..REQUESTS_MAX {
         let response = send(&request).await?;
@@ -143,11 +127,10 @@ async fn follow_redirects(mut request: Request) -> Result<Response, String> {
 }
 
 async fn send(request: &Request) -> Result<Response, String> {
-    let stream = TcpStream::connect(request.address)
-        .await
-        .map_err(|error| dial_error(request.address, &error))?;
+    let stream = request.endpoint.connect().await?;
     if request.tls {
-        let name = ServerName::IpAddress(request.address.ip().into());
+        let name = ServerName::try_from(request.endpoint.host.clone())
+            .map_err(|error| format!("tls: {error}"))?;
         // As with the kubelet, probes do not verify the certificate.
         let connector = TlsConnector::from(Arc::new(TrustStore::skip_verify().client_config()));
         let stream =

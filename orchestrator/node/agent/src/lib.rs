@@ -25,6 +25,7 @@ mod config;
 mod container;
 mod deadline;
 mod devices;
+mod dial;
 mod disk_usage;
 mod dns;
 mod downward_api;

@@ -2,14 +2,14 @@
 
 mod grpc;
 
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::time::Duration;
 
 use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::{Container, HTTPGetAction, Probe};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
-use tokio::net::TcpStream;
 
+use crate::dial::Endpoint;
 use crate::exec::{self, CapturedOutput};
 use crate::http;
 use crate::shim::Shim;
@@ -83,18 +83,17 @@ async fn by_tcp(
     target: &Target<'_>,
     limit: Duration,
 ) -> ProbeOutcome {
-    let address = match host.filter(|host| !host.is_empty()) {
-        Some(host) => host.parse().ok(),
-        None => target.address,
+    let Some(port) = http::port_number(port, target.container) else {
+        return ProbeOutcome::Unknown("cannot resolve the tcpSocket port".to_owned());
     };
-    let (Some(address), Some(port)) = (address, http::port_number(port, target.container)) else {
-        return ProbeOutcome::Unknown("cannot resolve the probe's address or port".to_owned());
+    let endpoint = match Endpoint::select(host, target.address, port) {
+        Ok(endpoint) => endpoint,
+        Err(message) => return ProbeOutcome::Unknown(message),
     };
-    let address = SocketAddr::new(address, port);
-    match tokio::time::timeout(limit, TcpStream::connect(address)).await {
+    match tokio::time::timeout(limit, endpoint.connect()).await {
         Ok(Ok(_)) => ProbeOutcome::Success,
-        Ok(Err(error)) => ProbeOutcome::Failure(http::dial_error(address, &error)),
-        Err(_) => ProbeOutcome::Failure(format!("dial tcp {address}: i/o timeout")),
+        Ok(Err(message)) => ProbeOutcome::Failure(message),
+        Err(_) => ProbeOutcome::Failure(format!("dial tcp {endpoint}: i/o timeout")),
     }
 }
 
@@ -181,6 +180,26 @@ mod tests {
         assert_eq!(get("/remote").await, ProbeOutcome::Warning(warning));
         let failure = format!("Get \"http://127.0.0.1:{port}/loop\": stopped after 10 redirects");
         assert_eq!(get("/loop").await, ProbeOutcome::Failure(failure));
+    }
+
+    /// csi-driver-nfs has a liveness probe for `localhost`.
+    #[tokio::test]
+    async fn probes_accept_a_host_name() {
+        let port =
+            server(|request| status(if request.contains("host: localhost:") { 200 } else { 421 }))
+                .await;
+        let run = |kind: &str, host: &str| {
+            probe(json!({kind: {"host": host, "port": port}, "timeoutSeconds": 60}), port)
+        };
+        assert_eq!(run("httpGet", "localhost").await, ProbeOutcome::Success);
+        assert_eq!(run("tcpSocket", "localhost").await, ProbeOutcome::Success);
+        // Only the resolver knows this form of 127.0.0.1, and it needs no nameserver for it.
+        assert_eq!(run("tcpSocket", "127.1").await, ProbeOutcome::Success);
+        let outcome = run("tcpSocket", "not\0a name").await;
+        assert!(
+            matches!(&outcome, ProbeOutcome::Failure(text) if text.starts_with("dial tcp: lookup not")),
+            "{outcome:?}"
+        );
     }
 
     #[tokio::test]
