@@ -49,11 +49,11 @@ pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     for file in DEFINITIONS {
         for definition in serde_json::from_str::<Vec<Value>>(file).map_err(Status::internal)? {
             let key = object::key_of(resources::CUSTOM_RESOURCE_DEFINITIONS, &definition);
-            let present = state.get(&key.storage_key());
-            let present = present.and_then(|record| serde_json::from_slice(&record.value).ok());
-            if let Some(due) = due(definition, present) {
-                outcome = outcome.and(write(pipeline, &key, due).await);
-            }
+            let written = match read(&state, &key).map(|present| due(definition, present)) {
+                Ok(Some(due)) => write(pipeline, &key, due).await,
+                unwritten => unwritten.map(drop),
+            };
+            outcome = outcome.and(written);
         }
     }
     for (key, class) in classes(&state) {
@@ -62,6 +62,14 @@ pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
         }
     }
     outcome
+}
+
+/// Returns a stored object with its resourceVersion, without which a CRD cannot be updated.
+fn read(state: &View, key: &ObjectKey) -> Result<Option<Value>, Status> {
+    let Some(record) = state.get(&key.storage_key()) else { return Ok(None) };
+    let mut present = serde_json::from_slice(&record.value).map_err(Status::internal)?;
+    object::set_resource_version(&mut present, Some(record.mod_revision.0));
+    Ok(Some(present))
 }
 
 /// Returns the CRD to write, if a write is needed.
@@ -110,7 +118,7 @@ fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     ]
 }
 
-/// Creates the object, or updates it if it has a resourceVersion.
+/// Creates the object, or updates it if it has a UID.
 async fn write(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
     let (user, target) = (User::system("bootstrap"), pipeline.target(key)?);
     let options = WriteOptions { manager: IMAGE_MANAGER.to_owned(), ..WriteOptions::default() };

@@ -44,6 +44,26 @@ fn bundled_gateway_crds_apply_defaults_and_do_not_overwrite_upstream_crds() {
 }
 
 #[test]
+fn bundled_crd_of_an_earlier_release_is_upgraded() {
+    block_on(async {
+        let world = Fixture::new().await;
+        builtin_objects::ensure(&world.pipeline).await.expect("made");
+        let key =
+            ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", HTTP_ROUTES.to_string());
+        let current = world.get(&key).await.expect("a CRD");
+        let mut earlier = current.clone();
+        earlier["spec"]["names"]["categories"] = json!(["earlier"]);
+        object::set_annotation(&mut earlier, "podium.dev/shipped", Some("1"));
+        object::set_annotation(&mut earlier, "podium.dev/shipped-generation", Some("2"));
+        world.update(&key, earlier).await.expect("updated");
+
+        builtin_objects::ensure(&world.pipeline).await.expect("upgraded");
+        let upgraded = world.get(&key).await.expect("a CRD");
+        assert_eq!((&upgraded["spec"], object::generation(&upgraded)), (&current["spec"], 3));
+    });
+}
+
+#[test]
 fn ingress_gets_default_class_and_cannot_backdate_host_claims() {
     block_on(async {
         let world = Fixture::new().await;

@@ -30,5 +30,28 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     rig.kubectl.run(&["rollout", "restart", "deployment/site"])?;
     rig.kubectl.run(&["rollout", "status", "deployment/site", POD_LIMIT])?;
     application::deploy_extensions(&mut rig)?;
+    wait_for_bundled_crds(&mut rig)?;
     application::verify_ingress(&mut rig)
+}
+
+/// Waits until the Gateway API CRDs of the earlier release have the version of those that the current release added.
+fn wait_for_bundled_crds(rig: &mut Rig) -> anyhow::Result<()> {
+    rig.until("the bundled CRDs to be upgraded", |rig| {
+        let crds = rig.list("/apis/apiextensions.k8s.io/v1/customresourcedefinitions")?;
+        let find_version = |plural: &str| {
+            let crd = crds.iter().find(|crd| crd["spec"]["names"]["plural"] == plural)?;
+            crd["metadata"]["annotations"]["gateway.networking.k8s.io/bundle-version"].as_str()
+        };
+        let plurals = [
+            "gatewayclasses",
+            "gateways",
+            "httproutes",
+            "grpcroutes",
+            "tlsroutes",
+            "referencegrants",
+        ];
+        let (versions, newest) = (plurals.map(find_version), find_version("udproutes"));
+        ensure!(newest.is_some() && versions == [newest; 6], "{versions:?}, expected {newest:?}");
+        Ok(Some(()))
+    })
 }
