@@ -73,7 +73,8 @@ impl BootSlots {
             Ok(None) => {
                 let version = self.running.version;
                 let from = firmware::loader_partition(modules);
-                if partitions.iter().any(|it| from.is_some() && scan::partition_id(it) == from) {
+                let from = from.and_then(|id| scan::find_partition(&id));
+                if from.is_some_and(|device| partitions.contains(&device)) {
                     self.status.blessed = false;
                     let why = format!("the boot entry of {version} was lost in a power failure");
                     self.fatal_reason = Some(why.clone());

@@ -129,7 +129,7 @@ pub(crate) fn plan(
 pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), String> {
     let from =
         firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
-    match from.is_none_or(|id| scan::has_partition(&id)) {
+    match from.is_none_or(|id| scan::find_partition(&id).is_some()) {
         true => Ok(()),
         false => {
             Err("the drive that this machine was started from has not appeared yet".to_owned())

@@ -1,18 +1,24 @@
 //! The part of udev's rules for disks that CSI drivers rely on: the links in `/dev/disk`, and the I/O timeout of NVMe.
 //!
-//! It reads only sysfs, so a failing disk cannot block PID 1. There is therefore no `by-uuid` or `by-label`.
+//! A failing disk must not block PID 1. Most links therefore come from sysfs, and a thread reads the partition tables for `by-partuuid`.
+//! There is no `by-uuid` or `by-label`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::{fs, io};
+use std::sync::LazyLock;
+use std::sync::mpsc::{self, SyncSender};
+use std::{fs, io, thread};
 
-use podium_init::native;
 use podium_init::os_image::hex;
+use podium_init::{hardware, native};
 
 use crate::console::warn;
+use crate::disk::scan;
 
 const BLOCK: &str = "/sys/class/block";
-const DIRECTORIES: [&str; 4] = ["by-id", "by-partlabel", "by-partuuid", "by-path"];
+const ROOT: &str = "/dev/disk";
+const SYSFS_DIRECTORIES: [&str; 3] = ["by-id", "by-partlabel", "by-path"];
+const UUID_DIRECTORY: &str = "by-partuuid";
 /// The kernel's 30 s would turn a stall of a cloud disk into an I/O error, and STATE read-only.
 const NVME_TIMEOUT_MILLISECONDS: &str = "300000";
 /// Amazon recommends never giving up on an EBS volume.
@@ -20,11 +26,42 @@ const EBS_TIMEOUT_MILLISECONDS: &str = "2000000000";
 
 /// Brings the links and timeouts up to date with the machine's disks.
 pub(crate) fn refresh() {
-    if !native::is_native()
-        && let Err(error) = update(Path::new(BLOCK), Path::new("/dev/disk"))
-    {
-        warn(&format!("cannot update /dev/disk: {error}"));
+    static UUID_THREAD: LazyLock<SyncSender<()>> = LazyLock::new(start_uuid_thread);
+    if native::is_native() {
+        return;
     }
+    report(update(Path::new(BLOCK), Path::new(ROOT)));
+    // If the queue is full, the waiting request covers this one.
+    let _ = UUID_THREAD.try_send(());
+}
+
+fn report(result: io::Result<()>) {
+    if let Err(error) = result {
+        warn(&format!("cannot update {ROOT}: {error}"));
+    }
+}
+
+fn start_uuid_thread() -> SyncSender<()> {
+    let (sender, requests) = mpsc::sync_channel(1);
+    let serve = move || requests.iter().for_each(|()| report(update_uuids(Path::new(ROOT))));
+    report(thread::Builder::new().name("partuuid".to_owned()).spawn(serve).map(drop));
+    sender
+}
+
+/// As with udev, a drive that cannot be read has no links by UUID.
+fn update_uuids(root: &Path) -> io::Result<()> {
+    let mut links = BTreeMap::new();
+    for drive in hardware::drives() {
+        let partitions = scan::read_partition_ids(&drive).unwrap_or_else(|error| {
+            warn(&format!("cannot read the partition table of {}: {error}", drive.path));
+            Vec::new()
+        });
+        for (device, id) in partitions.into_iter().filter(|(device, _)| device.exists()) {
+            let target = Path::new("../..").join(device.file_name().unwrap_or_default());
+            links.entry(root.join(UUID_DIRECTORY).join(id.to_string())).or_insert(target);
+        }
+    }
+    replace_links(root, &[UUID_DIRECTORY], links)
 }
 
 fn update(sysfs: &Path, root: &Path) -> io::Result<()> {
@@ -40,7 +77,16 @@ fn update(sysfs: &Path, root: &Path) -> io::Result<()> {
                 .or_insert(Path::new("../..").join(entry.file_name()));
         }
     }
-    for directory in DIRECTORIES.map(|name| root.join(name)) {
+    replace_links(root, &SYSFS_DIRECTORIES, links)
+}
+
+/// Makes `links` the only content of the directories.
+fn replace_links(
+    root: &Path,
+    directories: &[&str],
+    mut links: BTreeMap<PathBuf, PathBuf>,
+) -> io::Result<()> {
+    for directory in directories.iter().map(|name| root.join(name)) {
         fs::create_dir_all(&directory)?;
         for entry in fs::read_dir(directory)? {
             let link = entry?.path();
@@ -77,16 +123,10 @@ fn list_names(device: &Path) -> Vec<(&'static str, String)> {
             .map(|(directory, name)| (directory, format!("{name}-part{number}")))
             .collect();
         let variables = fs::read_to_string(device.join("uevent")).unwrap_or_default();
-        for (directory, prefix) in [("by-partlabel", "PARTNAME="), ("by-partuuid", "PARTUUID=")] {
-            let name = variables
-                .lines()
-                .find_map(|line| line.strip_prefix(prefix))
-                .map(|name| escape(name.as_bytes()));
-            names.extend(
-                name.filter(|name| !name.trim_matches('.').is_empty())
-                    .map(|name| (directory, name)),
-            );
-        }
+        let label = variables.lines().find_map(|line| line.strip_prefix("PARTNAME="));
+        let label = label.map(|label| escape(label.as_bytes()));
+        let label = label.filter(|label| !label.trim_matches('.').is_empty());
+        names.extend(label.map(|label| ("by-partlabel", label)));
         return names;
     }
     if !device.join("device").exists() || read(device, "hidden") == "1" {

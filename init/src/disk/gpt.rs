@@ -4,6 +4,9 @@
 //! intact. [`Table::regions`] returns the writes in a power-loss-safe order: the header that validates a copy comes last, and the backup is
 //! complete before the primary is touched.
 
+use std::fmt;
+
+use podium_init::os_image::hex;
 use podium_init::slots::SectorSize;
 
 /// The conventional number of partition entries.
@@ -35,6 +38,15 @@ impl Guid {
             (a.to_le_bytes(), b.to_le_bytes(), c.to_le_bytes());
         let [d0, d1, d2, d3, d4, d5, d6, d7] = d;
         Self([a0, a1, a2, a3, b0, b1, c0, c1, d0, d1, d2, d3, d4, d5, d6, d7])
+    }
+}
+
+impl fmt::Display for Guid {
+    /// Writes the usual text form, in lower case.
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let [a0, a1, a2, a3, b0, b1, c0, c1, d0, d1, node @ ..] = self.0;
+        let groups = [&[a3, a2, a1, a0][..], &[b1, b0], &[c1, c0], &[d0, d1], &node];
+        formatter.write_str(&groups.map(hex).join("-"))
     }
 }
 

@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use podium_init::hardware::{self, Drive};
 use podium_init::slots::SectorSize;
 
-use super::gpt::{DiskEnds, ESP_TYPE, Table};
+use super::gpt::{DiskEnds, ESP_TYPE, Guid, Table};
 use super::media;
 use super::selection::{Contents, Disk};
 use crate::hardware_wait;
@@ -16,6 +16,8 @@ use crate::hardware_wait;
 /// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and common file
 /// systems.
 pub(super) const END_BYTES: u64 = 1 << 20;
+/// Bytes at each end of a disk that hold a copy of the GPT.
+const TABLE_BYTES: u64 = 32 << 10;
 /// The unit of sizes in sysfs and in device mapper tables, on every disk.
 pub(super) const KERNEL_SECTOR_BYTES: u64 = 512;
 const BLOCK: &str = "/sys/class/block";
@@ -53,15 +55,20 @@ pub(crate) fn sector_size(drive: &Drive) -> Result<SectorSize, String> {
 
 /// Classifies a disk. Returns `None` for an installer or NoCloud medium.
 fn contents(path: &str, bytes: u64, sector_size: SectorSize) -> io::Result<Option<Contents>> {
+    let (head, tail) = read_ends(path, bytes, END_BYTES)?;
+    Ok((!media::is_medium(&head)).then(|| classify(&head, &tail, sector_size)))
+}
+
+/// Reads the first and the last `length` bytes of a disk.
+fn read_ends(path: &str, disk_bytes: u64, length: u64) -> io::Result<(Vec<u8>, Vec<u8>)> {
     let file = fs::File::open(path)?;
-    let length = END_BYTES.min(bytes);
+    let length = length.min(disk_bytes);
     let read = |at: u64| -> io::Result<Vec<u8>> {
         let mut buffer = vec![0; usize::try_from(length).unwrap_or_default()];
         file.read_exact_at(&mut buffer, at)?;
         Ok(buffer)
     };
-    let (head, tail) = (read(0)?, read(bytes.saturating_sub(length))?);
-    Ok((!media::is_medium(&head)).then(|| classify(&head, &tail, sector_size)))
+    Ok((read(0)?, read(disk_bytes.saturating_sub(length))?))
 }
 
 /// Classifies a disk by its first and last bytes.
@@ -104,18 +111,23 @@ pub(crate) fn bytes_of(device: &Path) -> u64 {
         .saturating_mul(KERNEL_SECTOR_BYTES)
 }
 
-/// Returns a partition's PARTUUID from sysfs.
-pub(crate) fn partition_id(device: &Path) -> Option<String> {
-    let text =
-        fs::read_to_string(Path::new(BLOCK).join(device.file_name()?).join("uevent")).ok()?;
-    let id = text.lines().find_map(|line| line.strip_prefix("PARTUUID="))?;
-    Some(id.to_ascii_lowercase())
+/// Returns the device and UUID of each GPT partition of a drive. Linux 6.12 does not show the UUIDs in sysfs.
+pub(crate) fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid)>> {
+    let Ok(sector_size) = sector_size(drive) else { return Ok(Vec::new()) };
+    let (head, tail) = read_ends(&drive.path, drive.bytes, TABLE_BYTES)?;
+    let table = Table::read(DiskEnds { head: &head, tail: &tail }, sector_size);
+    let partitions = table.into_iter().flat_map(|(table, _)| table.partitions);
+    Ok(partitions.map(|it| (partition_device(&drive.path, it.number), it.id)).collect())
 }
 
-/// Returns true if any drive has a partition with this PARTUUID.
-pub(crate) fn has_partition(id: &str) -> bool {
-    let mut all = fs::read_dir(BLOCK).into_iter().flatten().flatten();
-    all.any(|entry| partition_id(&entry.path()).is_some_and(|found| found == id))
+/// Returns the device of the partition with this lower-case UUID, on any readable drive.
+pub(crate) fn find_partition(id: &str) -> Option<PathBuf> {
+    let read = |drive: &Drive| {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+        read_partition_ids(drive).unwrap_or_default()
+    };
+    let found = hardware::drives().iter().flat_map(read).find(|(_, it)| it.to_string() == id);
+    found.map(|(device, _)| device)
 }
 
 /// The devices of all EFI system partitions.
@@ -137,6 +149,11 @@ mod tests {
     fn partition_path_has_p_separator_after_digit() {
         assert_eq!(partition_device("/dev/vda", 2), Path::new("/dev/vda2"));
         assert_eq!(partition_device("/dev/nvme0n1", 2), Path::new("/dev/nvme0n1p2"));
+    }
+
+    #[test]
+    fn guid_has_the_text_form_of_the_uefi_specification() {
+        assert_eq!(ESP_TYPE.to_string(), "c12a7328-f81f-11d2-ba4b-00a0c93ec93b");
     }
 
     #[test]

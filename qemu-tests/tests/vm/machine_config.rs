@@ -3,6 +3,7 @@
 
 use anyhow::ensure;
 use podium_local_cluster::ClusterOptions;
+use podium_local_cluster::boot::Firmware;
 use podium_local_cluster::fault::Fault;
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig, Scenario, blank, podium, refused};
 
@@ -121,4 +122,17 @@ fn a_machine_is_set_up_changed_and_reset() -> anyhow::Result<()> {
     rig.cluster.machine(0).board.offers_config = false;
     rig.cluster.power_on()?;
     rig.run(&SCENARIOS)
+}
+
+#[test]
+fn disk_image_started_by_uefi_accepts_its_first_config() -> anyhow::Result<()> {
+    let options = ClusterOptions { firmware: Firmware::Uefi, ..blank("vm-setup-uefi")? };
+    let mut rig = Rig::prepare(&options)?;
+    rig.cluster.machine(0).board.offers_config = false;
+    rig.cluster.power_on()?;
+    let [address, fingerprint] = rig.wait_for_fingerprint(0, "setup")?;
+    let file = rig.config_with("")?;
+    podium(&["machine", "setup", &address, "--fingerprint", &fingerprint, "--file", &file])?;
+    rig.wait_ready()?;
+    rig.wait_for_line(0, &["role", "voter, ready"]).map(drop)
 }
