@@ -159,7 +159,15 @@ fn local_files_go_with_their_claims(rig: &mut Rig) -> anyhow::Result<()> {
         "{names:?} in {before}"
     );
     rig.kubectl_in("local", &["delete", "pods", "-l", "has=claims", "--wait=false"])?;
-    rig.kubectl_in("local", &["delete", "pvc,volumesnapshot", "--all", "--wait=false"])?;
+    rig.kubectl_in("local", &["delete", "pvc,volumesnapshot", "--all", POD_LIMIT])?;
+    rig.until("the PersistentVolumes to be deleted", |rig| {
+        let left = rig.kubectl.run(&["get", "pv", "-o=name"])?;
+        Ok((!names.iter().any(|name| left.contains(name))).then_some(()))
+    })?;
+    let kept = rig.strict_shell("local", "files", "ls /files")?;
+    let mut of_claims = names.iter().filter(|name| name.starts_with("pvc-"));
+    ensure!(of_claims.all(|name| kept.contains(name)), "the trash lacks one of {names:?}: {kept}");
+    rig.podium(&["trash", "purge", "--all", "--yes"])?;
     rig.until("the volumes' end", |rig| {
         let left = rig.kubectl.run(&["get", "allotments,pv", "-o=name"])?;
         Ok((!names.iter().any(|name| left.contains(name))).then_some(()))

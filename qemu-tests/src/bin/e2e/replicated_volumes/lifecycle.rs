@@ -115,6 +115,10 @@ fn a_loss_is_accepted(rig: &mut Rig) -> anyhow::Result<()> {
 
 fn copies_go(rig: &mut Rig) -> anyhow::Result<()> {
     rig.kubectl.run(&["delete", "pods,volumesnapshots,pvc", "--all", POD_LIMIT])?;
+    rig.until("the PersistentVolumes to be deleted", |rig| {
+        Ok(rig.list("/api/v1/persistentvolumes")?.is_empty().then_some(()))
+    })?;
+    rig.podium(&["trash", "purge", "--all", "--yes"])?;
     rig.until("all bytes to be erased", |rig| {
         let left = rig.kubectl.run(&["get", "pv,allotments", "-o", "name"])?;
         ensure!(left.trim().is_empty(), "{left}");
