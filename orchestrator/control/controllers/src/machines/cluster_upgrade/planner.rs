@@ -29,7 +29,7 @@ use podium_types::{ClusterUpgrade, Now, ObjectKey, OsOrder, OsRelease};
 use super::drain::DrainState;
 use super::fleet::{Cordon, MachinePhase, Member};
 use super::quorum::can_spare;
-use super::targets::{Targets, before_by_architecture, most_common_release};
+use super::targets::{Targets, add_rollback_targets, most_common_release};
 use super::{maintenance_window, progress};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
@@ -76,12 +76,18 @@ pub(super) fn next(
     if known.observed_generation != generation {
         let status = ClusterUpgradeStatus {
             observed_generation: generation,
-            before: most_common_release(members, |member| !wanted.is_run_by(member)),
-            before_by_architecture: before_by_architecture(members, &wanted),
             conditions: known.conditions,
             ..ClusterUpgradeStatus::default()
         };
+        let status = add_rollback_targets(status, members, &wanted);
         return Decision { status: progress::begun(status, now), ..Decision::default() };
+    }
+    // A machine that had not reported its version when the upgrade was requested does so before it stages an image.
+    if !progress::is_true(&known, progress::DONE) {
+        let status = add_rollback_targets(known.clone(), members, &wanted);
+        if status != known {
+            return Decision { status, ..Decision::default() };
+        }
     }
     let fell = |member: &&Member<'_>| member.place(&wanted, generation) == MachinePhase::FellBack;
     // A failure after the upgrade has completed affects only that machine: the version is known to work.

@@ -81,11 +81,25 @@ fn architectures<'a>(members: &[Member<'a>]) -> BTreeSet<&'a str> {
     members.iter().filter_map(|member| member.architecture).collect()
 }
 
-/// The rollback target of each architecture. Empty unless the cluster is mixed.
-pub(super) fn before_by_architecture(
+/// Records the rollback targets that the status lacks. Those that it has do not change.
+pub(super) fn add_rollback_targets(
+    mut status: ClusterUpgradeStatus,
     members: &[Member<'_>],
     wanted: &Targets,
-) -> BTreeMap<String, OsRelease> {
+) -> ClusterUpgradeStatus {
+    let mut by_architecture = before_by_architecture(members, wanted);
+    if let Some(Targets::ByArchitecture(recorded)) = Targets::before(&status, members) {
+        by_architecture.extend(recorded);
+    }
+    status.before_by_architecture = by_architecture;
+    if status.before.is_none() {
+        status.before = most_common_release(members, |member| !wanted.is_run_by(member));
+    }
+    status
+}
+
+/// The rollback target of each architecture. Empty unless the cluster is mixed.
+fn before_by_architecture(members: &[Member<'_>], wanted: &Targets) -> BTreeMap<String, OsRelease> {
     let all = architectures(members);
     let before = |architecture: &&str| {
         let is_due =

@@ -262,6 +262,19 @@ fn machine_with_image_upgrades_before_worker() {
 }
 
 #[test]
+fn upgrade_requested_before_the_machines_report_their_version_can_roll_back() {
+    let mut cluster = Cluster::new();
+    cluster.machine("n3").fate = UpgradeOutcome::FallsBack;
+    cluster.machines.values_mut().for_each(|it| it.status.running = OsSlot::default());
+    let decision = cluster.decide();
+    cluster.apply(decision);
+    cluster.machines.values_mut().for_each(|it| it.status.running = slot("0.1.0"));
+    cluster.run();
+    assert!(cluster.booted.starts_with(&["n4", "n2", "n3"]), "{:?}", cluster.booted);
+    assert_eq!(cluster.versions(), ["0.1.0"; 4]);
+}
+
+#[test]
 fn bad_version_reaches_one_machine() {
     let mut cluster = Cluster::new();
     for name in ["n1", "n2", "n3", "n4"] {

@@ -60,6 +60,19 @@ fn failure_returns_each_architecture_to_its_own_previous_image() {
 }
 
 #[test]
+fn architecture_that_appears_during_the_upgrade_rolls_back_too() {
+    let mut cluster = mixed();
+    cluster.machine("n3").fate = UpgradeOutcome::FallsBack;
+    cluster.machines.retain(|_, it| it.architecture == "amd64");
+    let decision = cluster.decide();
+    cluster.apply(decision);
+    add_arm64(&mut cluster);
+    cluster.run();
+    assert!(cluster.booted.starts_with(&["n4", "n5"]), "{:?}", cluster.booted);
+    assert_eq!(cluster.versions(), ["0.1.0", "0.1.0", "0.1.0", "0.1.0", "0.1.1", "0.1.1"]);
+}
+
+#[test]
 fn missing_image_blocks_the_upgrade_before_any_machine_starts() {
     let mut listed = mixed();
     listed.ask(|spec| drop(spec.architectures.remove("arm64")));
