@@ -148,12 +148,13 @@ impl ExecProcess {
             std::process::exit(0)
         };
         drop((number, reason));
-        let number = read_from_child(&numbers, Pid::from_raw(helper))?;
+        let number = read_from_child(&numbers, Pid::from_raw(helper), START_TIMEOUT)?;
         // The container could briefly have written to the socket, so accept only the PID of a child of the shim.
         let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
         let pid = number.parse().ok().filter(|pid| *pid > 0).map(Pid::from_raw);
         let pid = pid.filter(|pid| waitid(Id::Pid(*pid), peek) != Err(Errno::ECHILD));
-        let reason = read_from_child(&reasons, pid.unwrap_or(Pid::from_raw(helper)))?;
+        let reason =
+            read_from_child(&reasons, pid.unwrap_or(Pid::from_raw(helper)), START_TIMEOUT)?;
         if !reason.is_empty() {
             return Err(reason.into());
         }
@@ -208,11 +209,18 @@ impl ExecProcess {
 }
 
 /// Reads from a child until it exits or execs. The child is killed on timeout.
-fn read_from_child(stream: &UnixStream, child: Pid) -> io::Result<String> {
+fn read_from_child(stream: &UnixStream, child: Pid, timeout: Duration) -> io::Result<String> {
     const BYTES_MAX: u64 = 64 << 10;
-    stream.set_read_timeout(Some(START_TIMEOUT))?;
-    io::read_to_string(stream.take(BYTES_MAX)).inspect_err(|_| {
+    stream.set_read_timeout(Some(timeout))?;
+    io::read_to_string(stream.take(BYTES_MAX)).map_err(|error| {
         let _ = kill(child, Signal::SIGKILL);
+        if error.kind() != io::ErrorKind::WouldBlock {
+            return error;
+        }
+        let message = format!(
+            "the command did not start within {timeout:?}; the container's CPU limit may be too low"
+        );
+        io::Error::new(io::ErrorKind::TimedOut, message)
     })
 }
 
@@ -225,4 +233,23 @@ fn close_all_but([one, other]: [RawFd; 2]) -> io::Result<()> {
         }
     }
     Ok(())
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::process::ExitStatusExt as _;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn child_that_does_not_start_is_killed_with_a_timeout_error() -> Outcome {
+        let (ours, _theirs) = UnixStream::pair()?;
+        let mut child = Command::new("sleep").arg("600").spawn()?;
+        let pid = Pid::from_raw(child.id().try_into()?);
+        let result = read_from_child(&ours, pid, Duration::from_millis(1));
+        assert_eq!(child.wait()?.signal(), Some(libc::SIGKILL));
+        assert_eq!(result.map_err(|error| error.kind()), Err(io::ErrorKind::TimedOut));
+        Ok(())
+    }
 }
