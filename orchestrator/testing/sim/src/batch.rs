@@ -5,11 +5,15 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Mutex, PoisonError};
 use std::time::{Duration, Instant};
 
-use podium_sim::fault::Coverage;
+use podium_sim::cluster::WorkloadKind;
+use podium_sim::fault::{Coverage, Fault};
 use podium_sim::{Options, PlantedBugs, Report, USUAL_TIME, run};
 
 use crate::seeds::conclude;
 use crate::{BatchArgs, mistakes_of};
+
+/// The most bootstrap-only runs that are added to a batch.
+const BOOTSTRAPS_MAX: u64 = 400;
 
 #[derive(Default)]
 struct Total {
@@ -48,7 +52,10 @@ pub(crate) fn run_many(many: &BatchArgs) -> ExitCode {
         }
     };
     let began = Instant::now();
-    let total = all_seeds(many, mistakes);
+    let mut total = all_seeds(many, mistakes);
+    if many.load.is_none() && many.bug.is_none() {
+        add_bootstraps(&mut total);
+    }
     print_total(&total, began.elapsed());
     if many.bug.is_some() {
         return found_planted(&total);
@@ -62,6 +69,17 @@ pub(crate) fn run_many(many: &BatchArgs) -> ExitCode {
     println!("{} passed, {failed} failed", total.runs - failed);
     let code = conclude(&total.failures);
     if missing.is_empty() { code } else { ExitCode::FAILURE }
+}
+
+/// Only one bootstrap in about seventeen loses its proposer halfway, so a batch often has none. Adds short runs until one does.
+fn add_bootstraps(total: &mut Total) {
+    for seed in 1..=BOOTSTRAPS_MAX {
+        if total.coverage.of(Fault::HalfAccepted) > 0 || !total.failures.is_empty() {
+            return;
+        }
+        let (load, mistakes) = (Some(WorkloadKind::Forming), PlantedBugs::default());
+        total.add(&run(Options { seed, steps: 0, nodes: None, mistakes, load }));
+    }
 }
 
 fn found_planted(total: &Total) -> ExitCode {
