@@ -63,9 +63,9 @@ fn check_dns(rig: &mut Rig) -> anyhow::Result<()> {
     let _ = run_script(
         rig,
         r#"setsid sh -ec 'kill -9 $0; for n in $(seq 200); do nslookup -type=a web.default.svc.cluster.local; done; touch /answered' \
-            "$(find_process node)" >/dev/null 2>&1 & wait"#,
+            "$(find_process node)" >/queries 2>&1 & wait"#,
     );
-    wait_for_script(rig, "ls /answered")?;
+    wait_for_script(rig, "tail /queries >&2; ls /answered")?;
     rig.kubectl.run(&["expose", "pod/client", "--name=later", "--port=80"])?;
     let third = wait_for_script(
         rig,
