@@ -1,6 +1,7 @@
 //! Executes the lifecycle commands of one pod, such as creating its sandbox or starting a container, and holds the state that those
 //! commands share.
 
+mod etc_files;
 mod images;
 mod instances;
 mod resize;
@@ -189,9 +190,6 @@ impl PodRuntime {
         let volumes = self
             .blocking(move || {
                 let pod = runtime.pod();
-                runtime
-                    .write_etc(&pod)
-                    .map_err(|error| format!("cannot write the pod's /etc files: {error}"))?;
                 let facts = runtime
                     .host
                     .field_inputs(runtime.known(|known| known.running.addresses.clone()));
@@ -256,6 +254,7 @@ impl PodRuntime {
             fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
             runtime_class::select(&*runtime.host.env.objects, &runtime.pod(), &runtime.dir())?;
             fs::create_dir_all(runtime.log_dir()).map_err(|error| error.to_string())?;
+            runtime.write_etc_files().map_err(|error| error.to_string())?;
             if runtime.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
                 return user_namespaces::write_with_ids(&runtime.host.config.run_dir, config);
             }
@@ -282,10 +281,14 @@ impl PodRuntime {
                 .await
                 .map_err(|error| error.to_string())?
         };
-        self.known(|known| known.running.addresses.clone_from(&addresses));
-        let runtime = Arc::clone(self);
-        self.blocking(move || runtime.write_etc(&runtime.pod()).map_err(|error| error.to_string()))
+        if self.known(|known| known.running.addresses != addresses) {
+            let (runtime, addresses) = (Arc::clone(self), addresses.clone());
+            self.blocking(move || {
+                runtime.write_hosts(&addresses).map_err(|error| error.to_string())
+            })
             .await?;
+        }
+        self.known(|known| known.running.addresses.clone_from(&addresses));
         self.refresh_volumes().await;
         Ok(addresses)
     }
@@ -317,21 +320,6 @@ impl PodRuntime {
             tracing::warn!(pod = %self.name, error, "cannot remove the pod's remaining files; will retry");
             pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
         }
-    }
-
-    /// Writes the files that all containers share in `/etc`.
-    fn write_etc(&self, pod: &Pod) -> std::io::Result<()> {
-        let config = &self.host.config;
-        let addresses = self.known(|known| known.running.addresses.clone());
-        let node = fs::read_to_string(&config.resolv_conf).unwrap_or_default();
-        let etc = container::etc_dir(config, &self.name.uid);
-        fs::create_dir_all(&etc)?;
-        let hostname = dns::hostname(pod, &config.cluster_domain);
-        // Written in place: they are mounted as files, and a replaced file would not be seen.
-        fs::write(etc.join("hostname"), format!("{hostname}\n"))?;
-        fs::write(etc.join("hosts"), dns::hosts(pod, &addresses, &config.cluster_domain))?;
-        let resolver = dns::resolv_conf(pod, &config.cluster_dns, &config.cluster_domain, &node);
-        fs::write(etc.join("resolv.conf"), resolver)
     }
 
     fn volume_dirs(&self) -> VolumeDirs {

@@ -128,6 +128,30 @@ fn restarted_agent_recovers_pods_and_missed_exits() {
 }
 
 #[test]
+fn etc_files_are_rewritten_for_a_new_sandbox_but_not_after_an_agent_restart() {
+    let machine = Machine::new();
+    killable(&machine, Some("u")).0.shutdown_background();
+    let files = ["hosts", "hostname", "resolv.conf"].map(|it| machine.path("state/u/etc").join(it));
+    let read = || files.each_ref().map(|file| std::fs::read_to_string(file).expect("a file"));
+    let generated = read();
+    for file in &files {
+        std::fs::write(file, "edited").expect("a file");
+    }
+
+    machine.shims.exit(&machine.shim_dir("u"), "redis.0", 1);
+    let (second, _agent) = killable(&machine, None);
+    second.block_on(machine.wait_running("u", "redis", 1));
+    assert_eq!(read(), ["edited"; 3]);
+    second.shutdown_background();
+
+    machine.shims.kill(&machine.shim_dir("u"));
+    let (third, _agent) = killable(&machine, None);
+    third.block_on(machine.wait_running("u", "redis", 2));
+    assert_eq!(read(), generated);
+    third.shutdown_background();
+}
+
+#[test]
 fn shim_crash_while_agent_is_down_causes_one_restart() {
     let machine = Machine::new();
     killable(&machine, Some("u")).0.shutdown_background();
