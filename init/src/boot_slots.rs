@@ -73,7 +73,11 @@ impl BootSlots {
             Ok(None) => {
                 let version = self.running.version;
                 let from = firmware::loader_partition(modules);
-                let from = from.and_then(|id| scan::find_partition(&id));
+                let from = from.map_or(Ok(None), |id| scan::find_partition(&id));
+                let from = from
+                    .map_err(|error| format!("cannot find the boot entry of {version}: {error}"));
+                let from =
+                    from.inspect_err(|trouble| self.status.trouble = Some(trouble.clone()))?;
                 if from.is_some_and(|device| partitions.contains(&device)) {
                     self.status.blessed = false;
                     let why = format!("the boot entry of {version} was lost in a power failure");

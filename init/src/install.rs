@@ -129,10 +129,14 @@ pub(crate) fn plan(
 pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), String> {
     let from =
         firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
-    match from.is_none_or(|id| scan::find_partition(&id).is_some()) {
-        true => Ok(()),
-        false => {
+    let Some(id) = from else { return Ok(()) };
+    match scan::find_partition(&id) {
+        Ok(Some(_)) => Ok(()),
+        Ok(None) => {
             Err("the drive that this machine was started from has not appeared yet".to_owned())
+        }
+        Err(error) => {
+            Err(format!("the drive that this machine was started from was not found: {error}"))
         }
     }
 }

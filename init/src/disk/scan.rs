@@ -120,14 +120,40 @@ pub(crate) fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid
     Ok(partitions.map(|it| (partition_device(&drive.path, it.number), it.id)).collect())
 }
 
-/// Returns the device of the partition with this lower-case UUID, on any readable drive.
-pub(crate) fn find_partition(id: &str) -> Option<PathBuf> {
-    let read = |drive: &Drive| {
+/// A drive that may hold a wanted partition, but cannot be read.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot read the partition table of {drive}: {cause}")]
+pub(crate) struct UnreadableDrive {
+    drive: String,
+    cause: io::Error,
+}
+
+/// Returns the device of the partition with this lower-case UUID. It is absent only if all drives can be read.
+pub(crate) fn find_partition(id: &str) -> Result<Option<PathBuf>, UnreadableDrive> {
+    let read = |drive: Drive| {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-        read_partition_ids(drive).unwrap_or_default()
+        read_partition_ids(&drive).map_err(|cause| UnreadableDrive { drive: drive.path, cause })
     };
-    let found = hardware::drives().iter().flat_map(read).find(|(_, it)| it.to_string() == id);
-    found.map(|(device, _)| device)
+    select_partition(hardware::drives().into_iter().map(read), id)
+}
+
+fn select_partition(
+    tables: impl Iterator<Item = Result<Vec<(PathBuf, Guid)>, UnreadableDrive>>,
+    id: &str,
+) -> Result<Option<PathBuf>, UnreadableDrive> {
+    let mut unreadable = None;
+    for table in tables {
+        match table {
+            Ok(partitions) => {
+                let found = partitions.into_iter().find(|(_, it)| it.to_string() == id);
+                if let Some((device, _)) = found {
+                    return Ok(Some(device));
+                }
+            }
+            Err(error) => unreadable = unreadable.or(Some(error)),
+        }
+    }
+    unreadable.map_or(Ok(None), Err)
 }
 
 /// The devices of all EFI system partitions.
@@ -149,6 +175,18 @@ mod tests {
     fn partition_path_has_p_separator_after_digit() {
         assert_eq!(partition_device("/dev/vda", 2), Path::new("/dev/vda2"));
         assert_eq!(partition_device("/dev/nvme0n1", 2), Path::new("/dev/nvme0n1p2"));
+    }
+
+    #[test]
+    fn unreadable_drive_is_an_error_unless_another_has_the_partition() {
+        let cause = || io::Error::other("I/O error");
+        let broken = || Err(UnreadableDrive { drive: "/dev/vda".into(), cause: cause() });
+        let intact = || Ok(vec![(PathBuf::from("/dev/vdb1"), ESP_TYPE)]);
+        let found = select_partition([broken(), intact()].into_iter(), &ESP_TYPE.to_string());
+        assert_eq!(found.unwrap(), Some("/dev/vdb1".into()));
+        assert_eq!(select_partition([intact()].into_iter(), "other").unwrap(), None);
+        let error = select_partition([broken(), intact()].into_iter(), "other").unwrap_err();
+        assert_eq!(error.to_string(), "cannot read the partition table of /dev/vda: I/O error");
     }
 
     #[test]
