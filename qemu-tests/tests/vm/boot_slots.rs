@@ -6,7 +6,8 @@ use std::fs::File;
 use std::ops::Range;
 
 use anyhow::Context as _;
-use podium_image::derive::{Change, Corruption};
+use podium_image::cpio::Node;
+use podium_image::derive::{Change, Corruption, faulty};
 use podium_init::slots::BootCounter;
 use podium_local_cluster::boot::{Firmware, OsImage};
 use podium_local_cluster::disk::copy_sparse;
@@ -133,4 +134,16 @@ fn upgrade_and_rollback_preserve_data() -> anyhow::Result<()> {
         a_power_cut_on_the_way_loses_nothing(&mut rig, writes)
     });
     went.with_context(|| rig.cluster.consoles())
+}
+
+/// The suite `boot-assessment` patches these phases, and a linker flag can change the form of their table.
+#[test]
+fn boot_phases_are_found_in_the_init_binary() -> anyhow::Result<()> {
+    let Some(Node::File(_, init)) = original()?.root()?.remove("init") else {
+        anyhow::bail!("the image has no init");
+    };
+    let phases = faulty::phases_of(&init)?;
+    assert_eq!(phases[..2], ["root", "mounts"]);
+    assert_eq!(phases.last().map(String::as_str), Some("seal"));
+    Ok(())
 }
