@@ -125,11 +125,15 @@ impl Boot {
     pub(crate) fn advance(&mut self, init: &mut Init) {
         while let Some((phase, rest)) = self.phases.split_first() {
             let began = match self.delegated_at.take() {
-                Some(began) => began,
+                Some(began) => {
+                    init.waiting_phase = None;
+                    began
+                }
                 None => {
                     let now = uptime();
                     if phase.delegate.is_some_and(|delegate| delegate(init)) {
                         self.delegated_at = Some(now);
+                        init.waiting_phase = Some(phase.name);
                         return;
                     }
                     now
@@ -183,7 +187,9 @@ mod tests {
         let mut boot = Boot::new(TWO_OF_THREE_WORK);
         boot.advance(&mut init);
         assert_eq!(names(&init), [("first", PhaseOutcome::Failed)]);
+        assert_eq!(init.waiting_phase, Some("second"));
         boot.advance(&mut init);
+        assert_eq!(init.waiting_phase, None);
         let (failed, done) = (PhaseOutcome::Failed, PhaseOutcome::Done);
         assert_eq!(names(&init), [("first", failed), ("second", done), ("third", done)]);
         boot.advance(&mut init);

@@ -44,6 +44,14 @@ pub(crate) enum Verdict {
     },
 }
 
+/// Combines the node's health with the state of the boot. The node starts before the last phases, and can serve while one of them hangs.
+pub(crate) fn include_boot(node: Health, waiting_phase: Option<&str>) -> Health {
+    match waiting_phase {
+        Some(phase) => Health::Lacking(format!("the boot phase `{phase}` has not finished")),
+        None => node,
+    }
+}
+
 /// Assessment state of a version that is not yet marked good.
 #[derive(Clone, Debug)]
 pub(crate) struct BootAssessment {
@@ -203,6 +211,15 @@ mod tests {
     /// Repeats an event every ten seconds over a time range.
     fn every_ten(event: &Event, from: u64, to: u64) -> Vec<(u64, Event)> {
         (from..to).step_by(10).map(|at| (at, event.clone())).collect()
+    }
+
+    #[test]
+    fn version_is_not_marked_good_while_a_boot_phase_hangs() {
+        let report = Event::HealthReport(include_boot(Health::Serving, Some("late")));
+        let (at, found) =
+            verdict(BootAssessment::new(1, true), &every_ten(&report, 15, 200), 200).unzip();
+        assert_eq!((at, found), (Some(120), gives_up("the boot phase `late` has not finished")));
+        assert_eq!(include_boot(Health::Serving, None), Health::Serving);
     }
 
     #[test]

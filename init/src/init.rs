@@ -33,6 +33,8 @@ const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
 pub(crate) struct Init {
     pub(crate) release: Release,
     pub(crate) boot_trace: Vec<PhaseReport>,
+    /// The boot phase that waits for a helper process, if any.
+    pub(crate) waiting_phase: Option<&'static str>,
     pub(crate) modules: Modules,
     pub(crate) devices: Devices,
     pub(crate) config: ActiveConfig,
@@ -59,6 +61,7 @@ impl Init {
         Self {
             release: Release::default(),
             boot_trace: Vec::new(),
+            waiting_phase: None,
             modules: Modules::open("/lib/modules".as_ref()),
             devices: Devices::default(),
             config: ActiveConfig::default(),
@@ -174,7 +177,7 @@ impl Init {
 
     /// Handles a status report from the node.
     pub(crate) fn handle_node_report(&mut self, report: NodeReport) {
-        let health = report.health.clone();
+        let health = boot_assessment::include_boot(report.health.clone(), self.waiting_phase);
         self.node.take_report(report);
         self.step_assessment(boot_assessment::Event::HealthReport(health));
     }

@@ -127,7 +127,7 @@ const CASES: [Case; 15] = [
     Case {
         what: "a driver that other machines make necessary hangs",
         make: |original, _| changed(original, |root| hang(root, "vxlan")),
-        why: "not blessed",
+        why: "not blessed: the boot phase `late` has not finished",
         ..USUAL
     },
     Case {
