@@ -28,6 +28,9 @@ metadata: {name: monday}
 spec: {source: {persistentVolumeClaimName: data}}
 ";
 
+/// A pod without a controller would keep its volume for five minutes after its node fails.
+const EVICTED_SOON: &str = "tolerations: [{key: node.kubernetes.io/unreachable, operator: Exists, effect: NoExecute, tolerationSeconds: 30}],";
+
 const PARTS: [Scenario; 5] = [
     ("it grows under its pod", grows),
     ("a snapshot is restored, and a claim cloned", is_copied),
@@ -38,7 +41,7 @@ const PARTS: [Scenario; 5] = [
 
 pub(crate) fn story() -> anyhow::Result<()> {
     let mut rig = Rig::thaw(&snapshot_options("replicated-life")?, 3)?;
-    rig.apply(&(claim("data", "replicated", "32Mi", "") + &pod("user", &["data"], "")))?;
+    rig.apply(&(claim("data", "replicated", "32Mi", "") + &pod("user", &["data"], EVICTED_SOON)))?;
     rig.wait_for_pods("default", &["user"])?;
     rig.run_chosen(&[&PARTS])
 }
