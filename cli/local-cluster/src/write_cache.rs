@@ -46,6 +46,12 @@ impl Rng {
 /// Write rate limit: low enough that a power cut finds unflushed writes, and high enough to boot.
 const WRITES_PER_SECOND: u32 = 150;
 
+/// The virtio-blk properties of a disk whose writes are logged.
+///
+/// QEMU 7.2 corrupts the log on write-zeroes requests. It also merges requests up to `IOV_MAX` buffers
+/// and then adds two for the log entry, so that a write of 1,023 or 1,024 buffers fails with an I/O error.
+pub(crate) const DEVICE_PROPERTIES: &str = ",write-zeroes=off,discard=off,request-merging=off";
+
 /// QEMU's `-drive` for `disk`, all of whose writes go into `log` too.
 pub(crate) fn drive(disk: &Path, log: &Path) -> String {
     format!(

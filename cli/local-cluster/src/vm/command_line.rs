@@ -138,8 +138,7 @@ impl Vm {
                 _ => String::new(),
             };
             all.push(("-drive", format!("if=none,id=disk{index},{drive}{throttling}")));
-            // QEMU 7.2 corrupts the write log on write-zeroes requests.
-            let features = if logged { ",write-zeroes=off,discard=off" } else { "" };
+            let features = if logged { write_cache::DEVICE_PROPERTIES } else { "" };
             let bus = if index == 0 { board.bus } else { Bus::Virtio };
             let properties = board.sector_properties() + features;
             let devices = bus.devices(&format!("disk{index}"), false, &properties);
