@@ -28,6 +28,7 @@ pub struct Tool {
     kubeconfig: PathBuf,
     /// The minor version of kubectl.
     minor: u32,
+    verifies_server: bool,
 }
 
 impl Tool {
@@ -47,14 +48,23 @@ impl Tool {
             download(cache, minor, name, &program)
                 .with_context(|| format!("get {name} of 1.{minor}"))?;
         }
-        Ok(Self { program, kubeconfig: kubeconfig.to_owned(), minor })
+        Ok(Self { program, kubeconfig: kubeconfig.to_owned(), minor, verifies_server: true })
+    }
+
+    /// Makes kubectl accept any server certificate, for a cluster whose clock is years from the host's.
+    pub fn skip_server_verification(&mut self) {
+        self.verifies_server = false;
     }
 
     /// Builds the command without starting it.
     #[must_use]
     pub fn command(&self, arguments: &[&str]) -> Command {
         let mut command = Command::new(&self.program);
-        command.arg("--kubeconfig").arg(&self.kubeconfig).args(arguments);
+        command.arg("--kubeconfig").arg(&self.kubeconfig);
+        if !self.verifies_server {
+            command.arg("--insecure-skip-tls-verify");
+        }
+        command.args(arguments);
         if self.minor <= 33 {
             // Over a WebSocket, these versions discard output that arrives before they have set up their streams
             // (kubernetes/kubernetes#131189). They use SPDY instead.

@@ -1,7 +1,8 @@
 //! Certificate expiry test: the NTP time of a voter and a worker advances week by week, and then both are off for two years.
 //!
 //! A machine polls again immediately after a clock jump, so only the first week takes up to a minute. The clients run on the host and
-//! verify certificates by the cluster's time.
+//! verify certificates by the cluster's time. kubectl and `podium` cannot be given that time, so kubectl only sets up the test, without
+//! verification, and keys are rotated through the API.
 
 use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
@@ -14,6 +15,7 @@ use serde_json::{Value, json};
 
 use super::clients::{Client, MAPS, start_pod};
 
+const ROTATION: &str = "/podium/v1/rotation";
 const WEEK: Duration = Duration::from_secs(7 * 24 * 3600);
 const WEEKS_ON: u32 = 156;
 const WEEKS_OFF: u32 = 105;
@@ -36,6 +38,7 @@ spec:
 
 pub(super) fn story() -> anyhow::Result<()> {
     let mut rig = Rig::boot(&blank("years-ageing")?.with_workers(1))?;
+    rig.kubectl.skip_server_verification();
     start_pod(&mut rig, "n2")?;
     rig.apply(YEARLY)?;
     let old = [Client::administrator(&rig)?, Client::person(&Client::add_person(&rig)?)?];
@@ -60,10 +63,9 @@ pub(super) fn story() -> anyhow::Result<()> {
     println!("two years off: people get in after {:.1}s", begun.elapsed().as_secs_f64());
     // The worker misses more CA rotations than the certificate chain covers.
     for _ in 0..5 {
-        rig.podium(&["rotate", "authority", "--now"])?;
+        rotate_now(&mut rig, "authority")?;
     }
-    rig.podium(&["rotate", "tokens", "--now"])?;
-    rig.cluster.forget_authority();
+    rotate_now(&mut rig, "tokens")?;
     rig.cluster.inject(&Fault::PowerOn(1))?;
     rig.wait_ready()?;
     start_pod(&mut rig, "n2")?;
@@ -136,6 +138,23 @@ fn all_connect(rig: &mut Rig, clients: &[Client], weeks: u32) -> anyhow::Result<
         Ok(last.starts_with(&year).then_some(()))
     })?;
     rig.wait_for_ready(&[0, 1])
+}
+
+/// Rotates the keys of this kind without overlap, and waits until the new key is the only one.
+fn rotate_now(rig: &mut Rig, kind: &str) -> anyhow::Result<()> {
+    let read_keys = |rig: &mut Rig| -> anyhow::Result<Vec<Value>> {
+        rig.cluster.forget_authority();
+        let status = rig.cluster.api()?.get(ROTATION)?.json()?;
+        status[kind]["keys"].as_array().cloned().context("the status has no keys")
+    };
+    let old_keys = read_keys(rig)?;
+    let path = format!("{ROTATION}/{kind}?now=true");
+    rig.cluster.api()?.session()?.request("POST", &path, &Value::Null)?.json()?;
+    let is_new = |key: &Value| old_keys.iter().all(|old| old["id"] != key["id"]);
+    rig.until(&format!("the rotation of the {kind}"), |rig| {
+        let keys = read_keys(rig)?;
+        Ok(matches!(&keys[..], [key] if is_new(key)).then_some(()))
+    })
 }
 
 fn set_week(rig: &mut Rig, week: u32) -> anyhow::Result<()> {
