@@ -39,7 +39,10 @@ fn reach(rig: &mut Rig, addresses: &[&str]) -> anyhow::Result<()> {
 }
 
 fn reach_far(rig: &mut Rig) -> anyhow::Result<()> {
-    let addresses = rig.field("default", "pod/far", ".status.podIPs[*].ip")?;
+    // The two voters have no quorum until they have found each other after an address change.
+    let addresses = rig.until("the pod's addresses", |rig| {
+        rig.field("default", "pod/far", ".status.podIPs[*].ip").map(Some)
+    })?;
     reach(rig, &addresses.split_whitespace().collect::<Vec<_>>())
 }
 
