@@ -1,5 +1,5 @@
-//! Node replacement suite with five machines under API load: every pair is powered off, each machine is replaced with a blank one, and then
-//! three are destroyed at once. `make campaign ONLY=turnover` runs it in half an hour. `vm::extended::recovery` covers three machines in
+//! Node replacement suite with five machines under API load: every pair is powered off, four machines are replaced with blank ones, three are
+//! destroyed at once, and a spare replaces the fifth. `make campaign ONLY=turnover` runs it. `vm::extended::recovery` covers three machines in
 //! `make long`.
 
 use std::time::{Duration, Instant};
@@ -13,6 +13,8 @@ use podium_qemu_tests::register_clients::{Clients, LoadProfile};
 use podium_qemu_tests::scenario::{Rig, Scenario, WAIT_TIMEOUT, blank};
 
 const ALL: [u16; 5] = [0, 1, 2, 3, 4];
+/// A sixth machine, which is off until the last scenario.
+const SPARE: u16 = 5;
 const MEMORY_MEBIBYTES: u32 = 256;
 /// A sequence in which every pair of machines is adjacent once.
 const WALK: [u16; 11] = [0, 1, 2, 3, 4, 0, 2, 4, 1, 3, 0];
@@ -27,8 +29,8 @@ const SEAT_KEPT: Duration = Duration::from_secs(540);
 const SCENARIOS: [Scenario; 4] = [
     ("any two of five machines may be off", any_two_may_be_off),
     ("four are destroyed in turn, and blank ones vote for them", four_are_replaced_in_turn),
-    ("the fifth is replaced without a command", the_fifth_is_replaced_without_a_command),
     ("three are destroyed, and one command has the others go on", three_are_destroyed_at_once),
+    ("the fifth is replaced without a command", the_fifth_is_replaced_without_a_command),
 ];
 
 fn all_but(off: &[u16]) -> Vec<u16> {
@@ -59,7 +61,6 @@ fn under_clients(
 }
 
 fn any_two_may_be_off(rig: &mut Rig) -> anyhow::Result<()> {
-    rig.wait_for_voters(&ALL)?;
     rig.cluster.inject(&Fault::PowerOff(WALK[0]))?;
     rig.wait_for_answers(&all_but(&WALK[..1]))?;
     for pair in WALK.windows(2) {
@@ -67,22 +68,18 @@ fn any_two_may_be_off(rig: &mut Rig) -> anyhow::Result<()> {
         rig.cluster.inject(&Fault::PowerOn(pair[0]))?;
         rig.wait_for_answers(&all_but(&pair[1..]))?;
     }
-    rig.cluster.power_on()?;
+    rig.cluster.inject(&Fault::PowerOn(WALK[WALK.len() - 1]))?;
     rig.wait_for_answers(&ALL)
 }
 
 /// Destroys a machine, waits until a blank replacement is a voter, and checks that earlier writes persist.
-fn replace(
-    rig: &mut Rig,
-    machine: u16,
-    vote: fn(&mut Rig, u16) -> anyhow::Result<()>,
-) -> anyhow::Result<()> {
+fn replace(rig: &mut Rig, machine: u16) -> anyhow::Result<()> {
     let (name, begun) = (format!("before-{}", machine_name(machine)), Instant::now());
     rig.until("a write", |rig| Ok(rig.write(machine, &name)?.then_some(())))?;
     under_clients(rig, &[machine], |rig| {
         rig.cluster.inject(&Fault::PowerOff(machine))?;
         rig.replace(machine)?;
-        vote(rig, machine)?;
+        rig.promote(machine)?;
         rig.wait_for_voters(&ALL)
     })?;
     println!("five vote again after {:.0}s", begun.elapsed().as_secs_f64());
@@ -93,22 +90,12 @@ fn replace(
 }
 
 fn four_are_replaced_in_turn(rig: &mut Rig) -> anyhow::Result<()> {
-    ALL[..4].iter().try_for_each(|machine| replace(rig, *machine, Rig::promote))
-}
-
-fn the_fifth_is_replaced_without_a_command(rig: &mut Rig) -> anyhow::Result<()> {
-    replace(rig, ALL[4], |rig, machine| {
-        let name = machine_name(machine);
-        rig.throughout(SEAT_KEPT, |rig| {
-            let votes = rig.voters().is_ok_and(|voters| voters.contains(&name));
-            ensure!(!votes, "{name} did not wait for the machine before it");
-            Ok(())
-        })
-    })
+    ALL[..4].iter().try_for_each(|machine| replace(rig, *machine))
 }
 
 fn three_are_destroyed_at_once(rig: &mut Rig) -> anyhow::Result<()> {
     let (left, lost) = ALL.split_at(2);
+    rig.until("a write", |rig| Ok(rig.write(left[0], "before-recovery")?.then_some(())))?;
     // This ensures that the surviving machine has the data.
     let known = rig.written(left[0])?;
     ensure!(rig.written(left[1])? == known, "two machines have not the same");
@@ -125,13 +112,41 @@ fn three_are_destroyed_at_once(rig: &mut Rig) -> anyhow::Result<()> {
     rig.wait_for_answers(&ALL)
 }
 
+/// The Machine of the dead voter is not deleted, because that would end the wait for it.
+fn the_fifth_is_replaced_without_a_command(rig: &mut Rig) -> anyhow::Result<()> {
+    let (dead, spare) = (ALL[4], machine_name(SPARE));
+    let next_voters = [all_but(&[dead]), vec![SPARE]].concat();
+    rig.until("a write", |rig| Ok(rig.write(dead, "before-spare")?.then_some(())))?;
+    rig.cluster.inject(&Fault::PowerOn(SPARE))?;
+    rig.wait_ready()?;
+    under_clients(rig, &[dead], |rig| {
+        rig.cluster.inject(&Fault::PowerOff(dead))?;
+        rig.throughout(SEAT_KEPT, |rig| {
+            let votes = rig.voters().is_ok_and(|voters| voters.contains(&spare));
+            ensure!(!votes, "{spare} replaced a voter that was down for less than ten minutes");
+            Ok(())
+        })?;
+        rig.wait_for_voters(&next_voters)
+    })?;
+    rig.wait_for_answers(&next_voters)?;
+    let written = rig.written(SPARE)?;
+    ensure!(written.contains("before-spare"), "a write is lost: {written:?}");
+    Ok(())
+}
+
 pub(crate) fn run() -> anyhow::Result<()> {
     let options = ClusterOptions {
-        machines: 5,
+        machines: 6,
         expect: Some(5),
         memory_mebibytes: MEMORY_MEBIBYTES,
         registry: false,
         ..blank("turnover")?
     };
-    Rig::boot(&options)?.run(&SCENARIOS)
+    let mut rig = Rig::prepare(&options)?;
+    for machine in ALL {
+        rig.cluster.inject(&Fault::PowerOn(machine))?;
+    }
+    rig.wait_ready()?;
+    rig.wait_for_voters(&ALL)?;
+    rig.run_chosen(&[&SCENARIOS])
 }
