@@ -62,8 +62,8 @@ spec:
   - name: shell
     image: busybox
     imagePullPolicy: IfNotPresent
-    # A shell that cannot fork ends, and what it has started stays.
-    command: [sh, -c, '(while sleep 1000000 & do :; done); echo the worst is done; exec sleep 1000000']
+    # A shell that cannot fork ends, and what it has started stays. The children block on a FIFO, because an emulated exec is slow.
+    command: [sh, -c, 'mkfifo /fifo; (while read line < /fifo & do :; done); echo the worst is done; exec sleep 1000000']
 ---
 apiVersion: v1
 kind: Pod
