@@ -118,7 +118,7 @@ const CAMPAIGNS: [Suite; 36] = [
     },
     Suite {
         name: "turnover",
-        case: "five machines of which any two are off, each is destroyed, and then three at once",
+        case: "five machines: any two are off, four are destroyed in turn, then three at once, and a spare replaces the fifth",
         round: 1,
         share: 1,
         program: Program::Suite("node-replacement"),
