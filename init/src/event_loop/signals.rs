@@ -10,7 +10,7 @@ use podium_init::protocol::ShutdownKind;
 use super::GRACE;
 use crate::boot_assessment;
 use crate::configure;
-use crate::console::warn;
+use crate::console::{info, warn};
 use crate::init::Init;
 use crate::shutdown;
 
@@ -65,7 +65,9 @@ fn exited(init: &mut Init, pid: Pid, code: Option<i32>, how: String) {
     let Ok(pid) = u32::try_from(pid.as_raw()) else { return };
     if init.node.pid() == Some(pid) {
         if init.shutdown.is_none() && !init.node.is_replaced() {
-            warn(&format!("the node ended ({how}); it will be started again"));
+            // The node exits with code 0 to request a restart, for example after its role changes.
+            let log = if code == Some(0) { info } else { warn };
+            log(&format!("the node ended ({how}); it will be started again"));
         }
         init.node.exited(pid, how);
         init.step_assessment(boot_assessment::Event::NodeExited);
