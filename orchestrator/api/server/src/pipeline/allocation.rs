@@ -124,10 +124,11 @@ impl Pipeline {
         }
         for key in has.difference(&had) {
             let key: Arc<str> = key.as_str().into();
-            if !planted_bugs::active(Bug::AddressReused) {
-                write.guard(Guard::Absent(key.clone()));
-            }
             write.put(key.clone(), owner.as_bytes().to_vec());
+            if planted_bugs::active(Bug::AddressReused) {
+                continue;
+            }
+            write.guard(Guard::Absent(key.clone()));
             if let (Some(address), Some(service)) = (cluster_ips::address_of(&key), new) {
                 self.announce(address, service, view, write);
             }
