@@ -208,7 +208,7 @@ scale: build-deps
 
 # Soak-tests three members for two hours, or MINUTES: docs/internals/soak.md. Different SEEDs can run concurrently.
 soak: build-deps
-	cargo run --release --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
+	cargo run --profile $(BUILD_PROFILE) --locked -p podium-scale -- soak $(if $(filter command%,$(origin MINUTES)),--minutes $(MINUTES)) $(if $(SEED),--seed $(SEED))
 
 clean:
 	rm -rf .podium/clusters .podium/test-image $(foreach arch,$(ALL_ARCHES),$(call image_of,$(arch)))
