@@ -15,6 +15,8 @@ mod pods;
 use pods::{ATTACKERS, BABBLE, BABBLER, bystander};
 
 const MACHINES: [u16; 3] = [0, 1, 2];
+/// What BusyBox's shell prints when `fork` returns `EAGAIN`.
+const PID_LIMIT_ERROR: &str = "can't fork: Resource temporarily unavailable";
 
 /// Identities that must not change: each machine's `node` process and each bystander container.
 type ProcessBaseline = BTreeMap<String, String>;
@@ -56,6 +58,8 @@ fn pods_that_take_all_they_can_harm_nobody(rig: &mut Rig) -> anyhow::Result<()> 
             Ok((phase == "Failed" || log.contains("the worst is done")).then_some(()))
         })?;
     }
+    let fork_log = rig.kubectl.run(&["logs", "forks"])?;
+    ensure!(fork_log.contains(PID_LIMIT_ERROR), "forks did not reach the PID limit: {fork_log}");
     rig.wait_for_ready(&MACHINES)?;
     let after = lives(rig)?;
     ensure!(before == after, "{before:?}\nbecame\n{after:?}");

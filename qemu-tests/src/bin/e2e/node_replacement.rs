@@ -122,7 +122,8 @@ fn the_fifth_is_replaced_without_a_command(rig: &mut Rig) -> anyhow::Result<()> 
     under_clients(rig, &[dead], |rig| {
         rig.cluster.inject(&Fault::PowerOff(dead))?;
         rig.throughout(SEAT_KEPT, |rig| {
-            let votes = rig.voters().is_ok_and(|voters| voters.contains(&spare));
+            let voters = rig.until("the list of voters", |rig| rig.voters().map(Some))?;
+            let votes = voters.contains(&spare);
             ensure!(!votes, "{spare} replaced a voter that was down for less than ten minutes");
             Ok(())
         })?;
