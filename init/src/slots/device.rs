@@ -81,9 +81,9 @@ impl Partition {
         &self.slots
     }
 
-    /// Returns the size of the largest image that fits alongside the existing ones.
+    /// Returns the size of the largest image that [`Partition::stage`] accepts.
     pub fn free_bytes(&self) -> u64 {
-        (self.volume.free().len() as u64).saturating_mul(self.volume.cluster_bytes())
+        plan::capacity(&self.volume)
     }
 
     /// Returns a reader for a slot's image.
@@ -95,6 +95,7 @@ impl Partition {
     }
 
     /// Writes an image to free space, syncs and verifies it, and makes it the inactive slot. An error never affects the running version.
+    /// The previous inactive slot is deleted first if the image does not fit beside it.
     pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<OsImageId, SlotsError> {
         // The running version is marked good, so it is the boot manager's default.
         let kept = chosen(&self.slots);
@@ -104,6 +105,8 @@ impl Partition {
         if kept == Some(id) {
             return Err(SlotsError::AlreadyRunning(id));
         }
+        let deletion = plan::make_room(&self.volume, bytes)?;
+        self.execute(deletion, image)?;
         let steps = plan::stage(&self.volume, version, kept, bytes)?;
         self.execute(steps, image).map(|()| id)
     }

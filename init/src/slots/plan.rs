@@ -10,7 +10,7 @@ use std::ops::Range;
 
 use super::directory::{self, END, Entry, FREE, Name};
 use super::fat32::{Directory, LINKS_PER_SECTOR, Volume, link};
-use super::{BootCounter, FOLDER, Rename, Stem, read_name};
+use super::{BootCounter, FOLDER, Rename, Slot, Stem, chosen, read_name};
 use crate::os_image::{OsImageId, OsVersion};
 
 /// Directory entries per sector.
@@ -49,6 +49,45 @@ pub enum NoSpace {
     /// No free directory entry.
     #[error("the directory {FOLDER} is full: delete files that do not belong to Podium")]
     Name,
+}
+
+/// Returns the size of the largest image that can be staged, if necessary after [`make_room`].
+pub(super) fn capacity(volume: &Volume) -> u64 {
+    let mut clusters = volume.free().len();
+    if let Some(fallback) = find_fallback(volume) {
+        let others = volume.slots().into_iter().filter(|(_, file)| file.first != fallback.first);
+        let lengths = others.map(|(_, file)| volume.chain(file.first).0.len());
+        clusters = lengths.fold(clusters, usize::saturating_add);
+    }
+    (clusters as u64).saturating_mul(volume.cluster_bytes())
+}
+
+/// Plans deleting the inactive slots, if an image of this size fits only without them.
+///
+/// Removing the directory entries is enough, because [`store`] reuses orphaned clusters.
+pub(super) fn make_room(volume: &Volume, bytes: u64) -> Result<Vec<Step>, NoSpace> {
+    let free_bytes = (volume.free().len() as u64).saturating_mul(volume.cluster_bytes());
+    if bytes <= free_bytes {
+        return Ok(Vec::new());
+    }
+    let free = capacity(volume);
+    let fallback = find_fallback(volume).filter(|_| bytes <= free);
+    let fallback = fallback.ok_or(NoSpace::File { bytes, free })?;
+    let folder = volume.folder(FOLDER).ok_or(NoSpace::Name)?;
+    let is_old = |name: &Name| read_name(&name.text).is_some() && name.first != fallback.first;
+    let mut editor = DirectoryEditor::new(volume, folder);
+    editor.exchange(is_old, None, None)?;
+    editor.tidy();
+    Ok(editor.steps)
+}
+
+/// Returns the file of the boot manager's default slot, if it is marked good. Only such a slot may be the last one on the partition.
+fn find_fallback(volume: &Volume) -> Option<Name> {
+    let (slots, files): (Vec<Slot>, Vec<Name>) = volume.slots().into_iter().unzip();
+    let default = chosen(&slots)?;
+    let mut entries = slots.into_iter().zip(files);
+    let (_, file) = entries.find(|(slot, _)| slot.image == default && slot.tries.is_none())?;
+    Some(file)
 }
 
 /// Plans writing an image as an inactive slot that replaces all slots except `kept`.

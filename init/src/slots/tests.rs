@@ -19,6 +19,7 @@ mod loader;
 
 /// The smallest FAT32 volume with the production cluster size.
 const PARTITION_BYTES: usize = 70 << 20;
+const CLUSTER_BYTES: usize = 1024;
 const BOOT_MANAGER: &[u8] = b"a boot manager";
 const CONFIG: &[u8] = b"kind: MachineConfig\n";
 
@@ -27,8 +28,9 @@ static LOADER: LazyLock<String> = LazyLock::new(|| loader_path(Architecture::HOS
 /// The partition of a freshly installed machine.
 static INSTALLED: LazyLock<Disk> = LazyLock::new(|| {
     let mut bytes = Cursor::new(vec![0; PARTITION_BYTES]);
-    let options =
-        fatfs::FormatVolumeOptions::new().fat_type(fatfs::FatType::Fat32).bytes_per_cluster(1024);
+    let options = fatfs::FormatVolumeOptions::new()
+        .fat_type(fatfs::FatType::Fat32)
+        .bytes_per_cluster(CLUSTER_BYTES as u32);
     fatfs::format_volume(&mut bytes, options).expect("formatted");
     let volume = fatfs::FileSystem::new(&mut bytes, fatfs::FsOptions::new()).expect("a volume");
     for (folder, name, contents) in [
@@ -106,13 +108,28 @@ impl Machine {
         self.carry_out(&plan::rename(&volume, renames).expect("room"), &[], cut);
     }
 
-    fn stage(&mut self, id: OsImageId, cut: impl FnMut(Self)) {
-        let volume = Volume::read(&self.disk).expect("a volume");
+    fn stage(&mut self, id: OsImageId, mut cut: impl FnMut(Self)) {
         let kept = chosen(&slots_of(&self.disk));
         assert_eq!(kept, Some(self.running), "what runs is blessed");
         let image = image(id);
+        let volume = Volume::read(&self.disk).expect("a volume");
+        let deletion = plan::make_room(&volume, image.len() as u64).expect("room");
+        self.carry_out(&deletion, &[], &mut cut);
+        let volume = Volume::read(&self.disk).expect("a volume");
         let steps = plan::stage(&volume, id.version, kept, image.len() as u64).expect("room");
         self.carry_out(&steps, &image, cut);
+    }
+
+    /// Adds a file that takes all free space.
+    fn fill(&mut self) {
+        let mut bytes = Cursor::new(self.disk.bytes());
+        let filler = vec![0; self.disk.free_clusters() * CLUSTER_BYTES];
+        let volume = fatfs::FileSystem::new(&mut bytes, fatfs::FsOptions::new()).expect("a volume");
+        let mut file = volume.root_dir().create_file("filler").expect("a file");
+        file.write_all(&filler).expect("written");
+        drop(file);
+        volume.unmount().expect("unmounted");
+        self.disk = Disk::new(Arc::new(bytes.into_inner()));
     }
 
     fn order(&mut self, id: OsImageId, cut: impl FnMut(Self)) {
@@ -182,6 +199,64 @@ fn rebuild_upgrade_and_rollback_survive_any_power_loss() {
             assert_eq!(machine.running, wanted);
         }
     }
+}
+
+/// Returns a machine that runs version 8 beside version 1, and whose partition is full.
+fn machine_with_full_partition() -> Machine {
+    let mut machine = Machine::new();
+    machine.bless(|_| {});
+    machine.stage(version(8), |_| {});
+    machine.order(version(8), |_| {});
+    machine.boot();
+    machine.fill();
+    machine
+}
+
+#[test]
+fn image_replaces_the_inactive_slot_of_a_full_partition_despite_any_power_loss() {
+    let mut machine = machine_with_full_partition();
+    machine.bless(|_| {});
+    // These images have the same number of clusters.
+    for new in [version(15), build(15, 2), version(22)] {
+        let old = machine.running;
+        machine.stage(new, |cut| cut.recovers(&[old]));
+        machine.order(new, |_| {});
+        machine.boot();
+        assert_eq!(machine.running, new);
+        machine.bless(|_| {});
+        let images: Vec<OsImageId> = slots_of(&machine.disk).iter().map(|it| it.image).collect();
+        assert_eq!(images, [old, new]);
+    }
+}
+
+#[test]
+fn inactive_slot_is_deleted_only_if_that_is_necessary_sufficient_and_safe() {
+    let mut machine = machine_with_full_partition();
+    let on_trial = Volume::read(&machine.disk).expect("a volume");
+    assert_eq!(plan::capacity(&on_trial), 0);
+    assert_eq!(plan::make_room(&on_trial, 1), Err(NoSpace::File { bytes: 1, free: 0 }));
+    machine.bless(|_| {});
+    let blessed = Volume::read(&machine.disk).expect("a volume");
+    let free = image(version(1)).len().next_multiple_of(CLUSTER_BYTES) as u64;
+    assert_eq!(plan::capacity(&blessed), free);
+    assert_eq!(plan::make_room(&blessed, free + 1), Err(NoSpace::File { bytes: free + 1, free }));
+    assert_ne!(plan::make_room(&blessed, free), Ok(Vec::new()));
+    assert_eq!(plan::make_room(&blessed, 0), Ok(Vec::new()));
+}
+
+#[test]
+fn full_file_backed_partition_accepts_an_image() {
+    let mut machine = machine_with_full_partition();
+    machine.bless(|_| {});
+    let folder = tempfile::tempdir().expect("a folder");
+    let (path, new) = (folder.path().join("partition"), folder.path().join("image"));
+    std::fs::write(&path, machine.disk.bytes()).expect("written");
+    std::fs::write(&new, image(version(15))).expect("written");
+    let mut partition = Partition::open(&path).expect("a partition");
+    let new = std::fs::File::open(&new).expect("opened");
+    partition.stage(version(15).version, &new).expect("staged");
+    let images: Vec<OsImageId> = partition.slots().iter().map(|slot| slot.image).collect();
+    assert_eq!(images, [version(8), version(15)]);
 }
 
 #[test]

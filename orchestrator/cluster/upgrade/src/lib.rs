@@ -396,7 +396,10 @@ impl OsUpgrader {
             let _alone = alone;
             Partition::open(&path)?.stage(version, &file)
         });
-        match staged.await.map_err(|error| ReceiveError::Broken(error.to_string()))? {
+        let staged = staged.await;
+        // Even a failed write may have deleted the inactive slot.
+        self.look().await;
+        match staged.map_err(|error| ReceiveError::Broken(error.to_string()))? {
             Ok(_) => {}
             Err(error @ SlotsError::Full(_)) => {
                 let found = format!("{:#}", anyhow::Error::from(error));
@@ -406,7 +409,6 @@ impl OsUpgrader {
                 return Err(ReceiveError::Broken(format!("{:#}", anyhow::Error::from(error))));
             }
         }
-        self.look().await;
         let holds = |slot: &OsSlot| slot.digest == expected.image.digest;
         if !self.inventory.borrow().other.as_ref().is_some_and(holds) {
             let found = format!("cannot verify {version} after writing it to the boot slot");
