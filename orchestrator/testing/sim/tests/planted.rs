@@ -123,7 +123,7 @@ planted! {
     };
     // A reused revision shows as a watch going backward or as conflicting observations.
     reused_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. }) || contradiction(violation);
-    shared_revision: Store 1, |violation| matches!(violation, Violation::BrokenWatch { .. });
+    shared_revision: Store 5, |violation| matches!(violation, Violation::BrokenWatch { .. });
     forgotten_transaction_id: Store 1, |violation| matches!(violation, Violation::Repeated { .. });
     skip_guard: Store 1, contradiction;
     vote_not_synced: Store 3, |violation| {
@@ -159,10 +159,10 @@ planted! {
     offer_released_volume: Claims 1, rule(" and is given to another");
     detach_while_in_use: Claims 1, rule(" has it open");
     drop_claim_in_use: Claims 1, rule(" is gone while ");
-    erase_with_deleted_volume: Claims 3, rule(" are erased, and it is there");
+    erase_with_deleted_volume: Claims 12, rule(" are erased, and it is there");
     keep_what_was_lent: Tenants 1, rule(" does not have its share");
     shrink_at_once: Tenants 1, rule("the autoscaler flaps");
-    release_unseen: Forming 8, rule(" had accepted ");
+    release_unseen: Forming 1, rule(" had accepted ");
     // An unsynced acceptance is retracted, or leaves the disk unreadable.
     accept_unsynced: Forming 1, |violation| {
         rule(" had accepted ")(violation)
@@ -170,7 +170,7 @@ planted! {
             || rule("STATE has a store")(violation)
             || matches!(violation, Violation::Stuck(_))
     };
-    propose_unchosen: Forming 1, rule("never said it would form it");
+    propose_unchosen: Forming 2, rule("never said it would form it");
     beats_wait_behind_work: Overworked 1, rule(" beats and was called unreachable");
     feed_skips_revision: Living 1, rule("the mirror of node ");
     // If the up-to-date members fail meanwhile, the membership change cannot complete.
@@ -187,26 +187,26 @@ mod extended {
 
     planted! {
         // Entries after the torn record are lost, and members with such a log never recover.
-        torn_tail_kept: Store 31, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
-        update_ignores_resource_version: Orchestrator 2, |violation| {
+        torn_tail_kept: Store 178, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
+        update_ignores_resource_version: Orchestrator 1, |violation| {
             rule("an update was lost")(violation)
                 || rule("was marked for deletion and is no more")(violation)
                 || rule("went back")(violation)
                 // Lost updates can give two specs the same generation.
                 || rule("its spec changed and its generation ")(violation)
         };
-        replace_who_reboots: Voters 1, rule(" lost its vote by a reboot");
+        replace_who_reboots: Voters 4, rule(" lost its vote by a reboot");
         // An existing voter that becomes ineligible is not demoted.
-        let_anybody_vote: Voters 1, |violation| {
+        let_anybody_vote: Voters 7, |violation| {
             rule(" got a vote and may have none")(violation)
                 || matches!(violation, Violation::Stuck(what) if what.contains("is away, or may not"))
         };
         take_two_voters: Upgrade 1, rule(" told to go down");
-        go_on_after_fallback: Upgrade 1, |violation| {
+        go_on_after_fallback: Upgrade 2, |violation| {
             rule(" a version that serves nowhere")(violation)
                 || matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"))
         };
         leave_cordoned: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(" is cordoned"));
-        forget_what_was_before: Upgrade 1, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
+        forget_what_was_before: Upgrade 6, |violation| matches!(violation, Violation::Stuck(what) if what.contains(", which has failed"));
     }
 }
