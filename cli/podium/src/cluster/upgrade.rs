@@ -22,6 +22,7 @@ use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
+mod request;
 mod target;
 
 use target::{ByArchitecture, Release};
@@ -103,7 +104,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if !options.stage {
         super::plan::preview_upgrade(&api, options.max_unavailable);
     }
-    let generation = write(&api, &object)?;
+    let generation = request::write(&api, &object)?;
     let version = text(&object, "/spec/version");
     let words = if options.no_wait {
         format!("requested an upgrade to {version}; run `podium upgrade` to see its progress")
@@ -118,17 +119,6 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 fn read(api: &Api) -> anyhow::Result<Option<Value>> {
     let answer = api.get(UPGRADE)?;
     if answer.status == 404 { Ok(None) } else { api::json(&answer).map(Some) }
-}
-
-/// Writes the ClusterUpgrade and returns its generation.
-fn write(api: &Api, object: &Value) -> anyhow::Result<i64> {
-    let is_new = object.pointer("/metadata/uid").is_none();
-    let (method, path) = if is_new { ("POST", UPGRADES) } else { ("PUT", UPGRADE) };
-    let written = api.send(method, path, object)?;
-    written
-        .pointer("/metadata/generation")
-        .and_then(Value::as_i64)
-        .context("the ClusterUpgrade has no metadata.generation")
 }
 
 /// Builds the desired ClusterUpgrade. Without `wanted`, it applies the staged version.
