@@ -68,7 +68,7 @@ fn listing(initramfs: &Path) -> Vec<(String, String)> {
 }
 
 #[test]
-fn build_is_reproducible_and_has_three_executables() {
+fn build_is_reproducible_and_has_only_the_expected_executables() {
     let (one, two) =
         (tempfile::tempdir().expect("a folder"), tempfile::tempdir().expect("a folder"));
     let first = build_in(one.path());
@@ -85,7 +85,7 @@ fn build_is_reproducible_and_has_three_executables() {
         .filter(|(mode, _)| mode.starts_with('-') && mode.contains('x'))
         .map(|(_, path)| path.as_str())
         .collect();
-    assert_eq!(executables, ["init", "node", "shim"].into());
+    assert_eq!(executables, ["init", "node", "shim", "usr/sbin/e2fsck"].into());
     for module in ["virtio_blk", "virtio_net", "overlay", "nf_tables", "wireguard", "vfat"] {
         let path = format!("lib/modules/{module}.ko");
         assert!(entries.iter().any(|(_, entry)| *entry == path), "{path} is missing");
