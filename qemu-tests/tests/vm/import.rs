@@ -60,6 +60,8 @@ spec: {ingressClassName: traefik, defaultBackend: {service: {name: web, port: {n
 
         rig.strict_shell("shop", "web", "echo again >> /data/index.html")?;
         import(rig, &["shop", "--volumes"])?;
+        source.strict_shell("shop", "web", "echo newer > /data/index.html")?;
+        refused(import(rig, &["shop", "--volumes"]), "was not overwritten")?;
         let gateway = rig.forward_port(0, 80)?;
         rig.until("the page", |_| {
             Ok(http_get(gateway, "/")?.contains("welcome\nagain").then_some(()))

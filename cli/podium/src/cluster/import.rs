@@ -10,12 +10,12 @@ use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use podium_backup::partial::{Item, Options, VolumeSource};
+use podium_backup::partial::{Item, Options, Source};
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
 use serde_json::{Value, json};
 
-use super::object_restore::{Client, RunArgs};
+use super::object_restore::{Client, REPEAT, RunArgs};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -97,8 +97,11 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let items = run.run(
         &Client::new(&destination, &copy_data),
         &contents.objects,
-        Options { volumes: VolumeSource::New, ..Options::default() },
+        Options {
+            source: Source::Import,
+            empty_volumes: arguments.empty_volumes,
+            ..Options::default()
+        },
     )?;
-    run.report(&items, result)?;
-    if arguments.volumes && !run.dry_run { copier.check_all_copied(&items) } else { Ok(()) }
+    run.report(&items, result, &[], REPEAT)
 }

@@ -1,6 +1,7 @@
 //! The part that `podium undelete`, `podium restore KIND/NAME` and `podium import` share: shows the plan, asks, restores and reports.
 
 mod client;
+mod conflicts;
 
 use std::time::{Duration, Instant};
 
@@ -8,7 +9,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::FutureExt as _;
 use podium_backup::partial::{
-    self, Item, Objects, Options, RestoreError, Selector, State, VolumePlan,
+    self, Item, Objects, Options, Origin, RestoreError, Selector, State, VolumePlan,
 };
 use podium_client::exit::ExitReason;
 use podium_types::{ObjectKey, kinds};
@@ -18,6 +19,8 @@ use crate::confirm::Confirmation;
 use crate::{output, progress};
 pub(super) use client::Client;
 
+/// The usual way to continue once the objects in the way are deleted.
+pub(super) const REPEAT: &str = "repeat the command";
 /// How long server errors are retried. A restored webhook or conversion server needs this time to start.
 const RETRY_TIME: Duration = Duration::from_secs(60);
 const RETRY_DELAY: Duration = Duration::from_secs(1);
@@ -104,6 +107,14 @@ pub(super) fn format_key(key: &ObjectKey) -> String {
     format!("{kind}/{}", key.name)
 }
 
+/// Formats a key as `KIND/NAME -n NAMESPACE`.
+pub(super) fn format_arguments(key: &ObjectKey) -> String {
+    match key.namespace.as_str() {
+        "" => format_key(key),
+        namespace => format!("{} -n {namespace}", format_key(key)),
+    }
+}
+
 impl RunArgs {
     /// Restores the objects, and returns their final states, or the plan of a dry run.
     pub(super) fn run(
@@ -122,7 +133,13 @@ impl RunArgs {
             skipped
                 .peek()
                 .with_context(|| format!("--skip {selector} matches none of the objects"))?;
-            skipped.for_each(|item| item.state = State::Skipped("--skip"));
+            skipped.for_each(|item| item.state = State::Excluded);
+        }
+        let earlier = items.iter().filter(|item| item.state == State::Restored).count();
+        if earlier > 0 {
+            progress::note(format!(
+                "podium: warning: an earlier run restored {earlier} of these objects; changes made to them or their volumes since then are not undone"
+            ));
         }
         let count = items.iter().filter(|item| item.is_pending()).count();
         if self.dry_run || count == 0 {
@@ -136,8 +153,15 @@ impl RunArgs {
         Ok(items)
     }
 
-    /// Prints the result with additional JSON fields, and then fails if an object did.
-    pub(super) fn report(&self, items: &[Item], mut result: Value) -> anyhow::Result<()> {
+    /// Prints the result with additional JSON fields, and then fails if an object did, or if requested data is not in place.
+    /// `retry` tells the user how to continue after deleting the objects in the way.
+    pub(super) fn report(
+        &self,
+        items: &[Item],
+        mut result: Value,
+        named: &[ObjectKey],
+        retry: &str,
+    ) -> anyhow::Result<()> {
         let rows = items.iter().map(describe);
         result["objects"] = rows.map(|[namespace, object, state, detail]| json!({"namespace": namespace, "object": object, "state": state, "detail": detail})).collect();
         let restored = items.iter().filter(|item| item.state == State::Restored).count();
@@ -155,31 +179,13 @@ impl RunArgs {
             };
         }
         output::print_result(&result, text)?;
+        conflicts::check(items, named, retry)?;
         let failed = items.iter().filter(|item| matches!(item.state, State::Failed(_))).count();
         anyhow::ensure!(
             failed == 0,
             "{failed} objects cannot be restored; fix the causes and run the command again, or pass --skip"
         );
         Ok(())
-    }
-}
-
-/// Fails if a named object was not restored because its name is taken. The contents of an existing namespace or CRD can still be restored.
-pub(super) fn check_named(items: &[Item], named: &[ObjectKey]) -> anyhow::Result<()> {
-    let has_effect = items.iter().any(|item| item.is_pending() || item.state == State::Restored);
-    let is_container = |item: &Item| {
-        matches!(item.object["kind"].as_str(), Some("Namespace" | "CustomResourceDefinition"))
-    };
-    match items.iter().find(|item| {
-        item.state == State::Exists
-            && named.contains(&item.key)
-            && !(has_effect && is_container(item))
-    }) {
-        Some(item) => anyhow::bail!(
-            "{} exists and was not overwritten; delete it first, or restore with --as NAME",
-            format_key(&item.new_key())
-        ),
-        None => Ok(()),
     }
 }
 
@@ -204,7 +210,9 @@ fn execute_with_retries(client: &Client<'_>, items: &mut [Item]) -> anyhow::Resu
 }
 
 /// Runs a future that uses only [`Client`], whose requests block.
-fn finish<T>(future: impl Future<Output = Result<T, RestoreError>>) -> anyhow::Result<T> {
+pub(super) fn finish<T>(
+    future: impl Future<Output = Result<T, RestoreError>>,
+) -> anyhow::Result<T> {
     Ok(future.now_or_never().context("a blocking request did not complete")??)
 }
 
@@ -216,6 +224,10 @@ fn describe(item: &Item) -> [String; 4] {
             ("create", "with a new volume".to_owned())
         }
         (State::Planned | State::Created, VolumePlan::None) => ("create", String::new()),
+        (State::Planned, VolumePlan::Copy) => ("create", "with a new volume".to_owned()),
+        (State::Created, VolumePlan::Copy) => {
+            ("create", "by finishing or verifying an earlier copy".to_owned())
+        }
         (State::Planned | State::Created, VolumePlan::Rebind(_)) => {
             ("create", "with its retained volume".to_owned())
         }
@@ -223,12 +235,24 @@ fn describe(item: &Item) -> [String; 4] {
             ("create", "with its data".to_owned())
         }
         (State::Restored, _) => ("restored", String::new()),
-        (State::Exists, _) => ("exists", "left unchanged".to_owned()),
+        (State::Exists { origin, .. }, _) => ("exists", describe_existing(origin.as_ref())),
+        (State::Excluded, _) => ("skipped", "--skip".to_owned()),
         (State::Skipped(reason), _) => ("skipped", (*reason).to_owned()),
         (State::Failed(error), _) => ("failed", error.to_string()),
     };
     let key = item.new_key();
     [key.namespace.clone(), format_key(&key), state.to_owned(), detail]
+}
+
+fn describe_existing(origin: Option<&Origin>) -> String {
+    let source = match origin {
+        None => return "left unchanged".to_owned(),
+        Some(Origin::Trash) => "an earlier undelete",
+        Some(Origin::Backup { name }) => &format!("the backup {name}"),
+        Some(Origin::Import { .. }) => "an earlier import",
+        Some(Origin::Unknown) => "a restore of an unknown version",
+    };
+    format!("left unchanged; it came from {source}")
 }
 
 fn format_table<'a>(items: impl Iterator<Item = &'a Item>) -> String {

@@ -6,13 +6,15 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_backup::partial::{self, Item, Objects, Selector, State};
+use podium_backup::partial::{self, Objects, Selector};
 use podium_client::exit::ExitReason;
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, object, trash};
+use podium_types::{ObjectKey, trash};
 use serde_json::{Value, json};
 
-use super::object_restore::{Client, RunArgs, SelectionArgs, check_named, find_key, format_key};
+use super::object_restore::{
+    Client, REPEAT, RunArgs, SelectionArgs, find_key, finish, format_arguments, format_key,
+};
 use super::objects::{list, text};
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs};
@@ -118,6 +120,7 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
     let named = options.named.clone();
     let mut deletions = BTreeMap::new();
     let mut selected = Objects::new();
+    let mut commands = Vec::new();
     for key in &named {
         let entry = entries
             .iter()
@@ -125,26 +128,33 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
             .context("the entry has disappeared")?;
         let objects = read_objects(&api, &entry.id)?;
         selected.extend(partial::select(&objects, std::slice::from_ref(key)));
+        commands.push(format_undelete(key, &entry.id));
         deletions.insert(&entry.id, objects);
     }
-    let items = run.run(&Client::new(&api, &|_, _, _| Ok(())), &selected, options)?;
-    for (id, objects) in deletions {
-        if !run.dry_run && run.skip.is_empty() && is_undone(&objects, &items) {
-            api.send("DELETE", &format!("{}/{id}", trash::PATH), &Value::Null)?;
+    let client = Client::new(&api, &|_, _, _| Ok(()));
+    let items = run.run(&client, &selected, options)?;
+    if !run.dry_run {
+        for (id, objects) in &deletions {
+            if finish(partial::is_undone(&client, objects, &items))? {
+                api.send("DELETE", &format!("{}/{id}", trash::PATH), &Value::Null)?;
+            } else {
+                progress::note(format!(
+                    "The deletion {id:.8} stays in the trash until it expires, because not all of it is restored."
+                ));
+            }
         }
     }
-    run.report(&items, json!({}))?;
-    check_named(&items, &named)
+    // Deleting an object in the way makes that the latest deletion of its name.
+    let retry = match deletions.keys().next() {
+        _ if id.is_some() => REPEAT.to_owned(),
+        Some(only) if deletions.len() == 1 => format!("{REPEAT} with --id {only:.8}"),
+        _ => format!("run {}", commands.join(" and ")),
+    };
+    run.report(&items, json!({}), &named, &retry)
 }
 
-/// Whether nothing would be lost by removing a deletion's objects from the trash.
-fn is_undone(objects: &Objects, items: &[Item]) -> bool {
-    let states: BTreeMap<&str, &State> =
-        items.iter().map(|item| (object::uid(&item.original), &item.state)).collect();
-    objects.iter().all(|(key, object)| match states.get(object::uid(object)) {
-        Some(state) => **state == State::Restored,
-        None => key.resource == resources::PERSISTENT_VOLUMES,
-    })
+fn format_undelete(key: &ObjectKey, id: &str) -> String {
+    format!("`podium undelete {} --id {id:.8}`", format_arguments(key))
 }
 
 /// Waits until a deletion has finished, and returns its objects.

@@ -5,12 +5,15 @@
 //! ```
 //!
 //! Dependents are created before their owners, so that an operator finds its Secrets and claims instead of making new ones. Each created
-//! object has an annotation with the UID of its original, by which a repeated run continues. An object without it is never overwritten.
+//! object has a [`Mark`] that names the version that it was made from, by which a repeated run continues. An object with another mark, or
+//! without one, is never overwritten and never counts as restored.
 
 mod execute;
+mod origin;
 mod plan;
 mod rewrite;
 mod select;
+mod verify;
 
 use std::collections::BTreeMap;
 
@@ -18,9 +21,11 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 pub use execute::execute;
+pub use origin::{ContentDigest, Mark, Origin};
 pub use plan::plan;
 pub use rewrite::clean_metadata;
 pub use select::{Selector, select};
+pub use verify::is_undone;
 
 /// Objects as they were saved, by their original keys.
 pub type Objects = BTreeMap<ObjectKey, Value>;
@@ -43,7 +48,8 @@ pub trait Destination {
     ) -> impl Future<Output = Result<(), RestoreError>>;
 
     /// Copies the data of an item's claim, which has been created as `claim`. Adapts `volume`, the PersistentVolume that is then created for
-    /// it, if there is one. A repeated run calls it again.
+    /// it, if there is one. A repeated run calls it again. With [`VolumePlan::Copy`], it must fail with [`RestoreError::OutdatedCopy`] if
+    /// an earlier copy differs from the source.
     fn copy_data(
         &self,
         _item: &Item,
@@ -82,23 +88,23 @@ pub struct Options {
     pub named: Vec<ObjectKey>,
     /// A new name for the first named object.
     pub new_name: Option<String>,
-    pub volumes: VolumeSource,
+    pub source: Source,
     /// Whether a claim whose data is not available gets a new, empty volume.
     pub empty_volumes: bool,
     /// Whether to [pause](podium_types::pause) the workloads.
     pub paused: bool,
 }
 
-/// Where the data of claims comes from.
+/// Where the objects and the data of their claims come from.
 #[derive(Debug, Clone, Default)]
-pub enum VolumeSource {
-    /// It is still on the cluster's disks.
+pub enum Source {
+    /// The data is still on the cluster's disks.
     #[default]
     Trash,
     /// [`Destination::copy_data`] creates the storage. The map gives an unused handle for each handle whose data is available.
-    Backup(BTreeMap<String, String>),
-    /// The claims get new volumes.
-    New,
+    Backup { name: String, handles: BTreeMap<String, String> },
+    /// Another cluster. The claims get new volumes.
+    Import,
 }
 
 /// One object of a restore.
@@ -109,6 +115,8 @@ pub struct Item {
     pub original: Value,
     /// The object to create.
     pub object: Value,
+    /// The mark that `object` has.
+    pub mark: Mark,
     pub volume: VolumePlan,
     pub state: State,
 }
@@ -118,6 +126,8 @@ pub struct Item {
 pub enum VolumePlan {
     /// The claim gets a new volume, or the item is no claim.
     None,
+    /// The claim gets a new volume, which [`Destination::copy_data`] fills.
+    Copy,
     /// The volume was retained, and is bound again.
     Rebind(Value),
     /// The saved volume is created again.
@@ -130,8 +140,15 @@ pub enum State {
     /// The object exists, but lacks its owner references and managed fields.
     Created,
     Restored,
-    /// Another object has the name.
-    Exists,
+    /// Another object, or another version of this one, has the name.
+    Exists {
+        /// `None` if it was not made by a restore.
+        origin: Option<Origin>,
+        /// Whether it keeps requested data from being restored.
+        has_other_data: bool,
+    },
+    /// The user left it out.
+    Excluded,
     Skipped(&'static str),
     Failed(RestoreError),
 }
@@ -150,6 +167,8 @@ pub enum RestoreError {
     NoData,
     #[error("its data was or will be erased with its claim; restore the claim instead")]
     NoClaim,
+    #[error("it has the files of an earlier import, which differ from those in the source")]
+    OutdatedCopy,
     #[error("an object with this name is still being deleted")]
     Terminating,
     #[error("its PersistentVolume {0} belongs to another claim")]
@@ -167,6 +186,15 @@ impl Item {
     #[must_use]
     pub fn is_pending(&self) -> bool {
         matches!(self.state, State::Planned | State::Created)
+    }
+
+    /// Whether an object with other data is in the way.
+    #[must_use]
+    pub fn has_conflict(&self) -> bool {
+        matches!(
+            self.state,
+            State::Exists { has_other_data: true, .. } | State::Failed(RestoreError::OutdatedCopy)
+        )
     }
 
     /// The key of the restored object.

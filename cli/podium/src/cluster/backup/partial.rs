@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use podium_backup::format::{BackupManifest, Volume, VolumeKind};
-use podium_backup::partial::{self, Item, VolumeSource};
+use podium_backup::partial::{self, Item, Source};
 use podium_backup::wire::{self, File};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
@@ -14,7 +14,7 @@ use serde_json::{Value, json};
 
 use super::contents::{Backup, PLACE};
 use super::restore::{Options, Restore};
-use crate::cluster::object_restore::{Client, check_named};
+use crate::cluster::object_restore::{Client, REPEAT};
 use crate::cluster::objects::text;
 use crate::connect::Api;
 use crate::{progress, secret};
@@ -45,7 +45,7 @@ pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
             format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
         );
     }
-    options.volumes = VolumeSource::Backup(handles);
+    options.source = Source::Backup { name: backup.root.name(), handles };
     let copier = VolumeCopier {
         api,
         backup: &backup,
@@ -61,8 +61,7 @@ pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
         volume.map_or(Ok(()), |volume| copier.copy(item, claim, volume))
     };
     let items = arguments.run.run(&Client::new(api, &copy_data), &selected, options)?;
-    arguments.run.report(&items, json!({"backup": backup.root.name()}))?;
-    check_named(&items, &named)
+    arguments.run.report(&items, json!({"backup": backup.root.name()}), &named, REPEAT)
 }
 
 struct VolumeCopier<'a> {

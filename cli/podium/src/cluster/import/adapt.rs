@@ -43,7 +43,7 @@ pub(super) fn apply(objects: &mut Objects, destination: &Api) -> anyhow::Result<
         {
             object["spec"]["storageClassName"] = Value::Null;
         }
-        object::set_annotation(object, super::volumes::COPIED_FROM, None);
+        object::set_annotation(object, super::volumes::COPIED_DIGEST, None);
     }
     let can_replicate =
         destination.find("/apis/storage.k8s.io/v1/storageclasses/replicated")?.is_some();

@@ -3,7 +3,7 @@
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail, ensure};
-use podium_backup::partial::{Item, State};
+use podium_backup::partial::{ContentDigest, Mark, RestoreError};
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -13,8 +13,8 @@ use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::progress;
 
-/// The annotation of a claim whose data is complete. Its value is the UID of the original.
-pub(super) const COPIED_FROM: &str = "podium.dev/data-copied-from";
+/// The annotation of a claim whose data is complete. Its value is the digest of the tar stream.
+pub(super) const COPIED_DIGEST: &str = "podium.dev/data-digest";
 /// The label of a temporary pod. Its value is the UID of its claim.
 const HELPER: &str = "podium.dev/import-helper";
 const PACK: &str = "tar -C /data --numeric-owner -cf - .";
@@ -42,11 +42,17 @@ pub(super) fn has_data(object: &Value) -> bool {
 }
 
 impl Copier<'_> {
+    /// Copies the files, or checks that the copy of an earlier run is current.
     pub(super) fn copy(&self, original: &Value, claim: &Value) -> anyhow::Result<()> {
-        if !has_data(original)
-            || object::annotation(claim, COPIED_FROM) == Some(object::uid(original))
-        {
+        if !has_data(original) {
             return Ok(());
+        }
+        if let Some(digest) = object::annotation(claim, COPIED_DIGEST) {
+            return self.verify(original, digest);
+        }
+        // A run with --empty-volumes has released the claim to its workload.
+        if Mark::read(claim).is_some_and(|mark| mark.is_complete) {
+            return Err(RestoreError::OutdatedCopy.into());
         }
         ensure!(
             original["spec"]["volumeMode"] != "Block",
@@ -63,47 +69,57 @@ impl Copier<'_> {
             find_user(self.destination, claim)?.is_none(),
             "a pod in this cluster is already using the new claim"
         );
-        let mut reader = build_pod(original, self.image, true);
-        reader["spec"]["nodeName"] = user.unwrap_or_default()["spec"]["nodeName"].clone();
-        reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
-        let reader = Helper::start(self.source, &reader).context("in the source cluster")?;
+        let reader = self.start_reader(original, user)?;
         let writer = Helper::start(self.destination, &build_pod(claim, self.image, false))?;
-        transfer(
+        let digest = transfer(
             &reader,
             &writer,
             &format!("{}/{}", object::namespace(claim), object::name(claim)),
         )?;
-        let patch = json!({"metadata": {"uid": object::uid(claim), "annotations": {COPIED_FROM: object::uid(original)}}});
+        let patch = json!({"metadata": {"uid": object::uid(claim), "annotations": {COPIED_DIGEST: digest}}});
         self.destination
             .send("PATCH", &format_path("persistentvolumeclaims", claim), &patch)
             .map(drop)
     }
 
-    /// Fails if a claim existed already, and so has not received the data.
-    pub(super) fn check_all_copied(&self, items: &[Item]) -> anyhow::Result<()> {
-        for item in items.iter().filter(|item| {
-            has_data(&item.original) && matches!(item.state, State::Restored | State::Exists)
-        }) {
-            let claim =
-                self.destination.read(&format_path("persistentvolumeclaims", &item.object))?;
-            ensure!(
-                object::annotation(&claim, COPIED_FROM) == Some(object::uid(&item.original)),
-                "{} existed already, and its data was not overwritten; delete it to have the data copied",
-                item.key
-            );
+    fn verify(&self, original: &Value, copied_digest: &str) -> anyhow::Result<()> {
+        let (namespace, name) = (object::namespace(original), object::name(original));
+        progress::note(format!(
+            "{namespace}/{name}: checking whether the source has changed since it was copied"
+        ));
+        let user = find_user(self.source, original)?;
+        let reader = self.start_reader(original, user)?;
+        let mut pack = Exec::start(reader.api, &reader.path, PACK, false)?;
+        let mut digest = ContentDigest::default();
+        while let Some(data) = pack.read_output().context("cannot read the files")? {
+            digest.update(&data);
+        }
+        if digest.finish() != copied_digest {
+            return Err(RestoreError::OutdatedCopy.into());
         }
         Ok(())
     }
+
+    /// Starts the pod in the source cluster, on the node of the pod that uses the claim, if any.
+    fn start_reader(&self, original: &Value, user: Option<Value>) -> anyhow::Result<Helper<'_>> {
+        let mut reader = build_pod(original, self.image, true);
+        reader["spec"]["nodeName"] = user.unwrap_or_default()["spec"]["nodeName"].clone();
+        reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
+        Helper::start(self.source, &reader).context("in the source cluster")
+    }
 }
 
-fn transfer(reader: &Helper<'_>, writer: &Helper<'_>, name: &str) -> anyhow::Result<()> {
+/// Returns the digest of the tar stream.
+fn transfer(reader: &Helper<'_>, writer: &Helper<'_>, name: &str) -> anyhow::Result<String> {
     const CANNOT_WRITE: &str =
         "cannot write the files (if the volume is full, raise the new claim's request)";
     let mut unpack = Exec::start(writer.api, &writer.path, UNPACK, true)?;
     let mut pack = Exec::start(reader.api, &reader.path, PACK, false)?;
+    let mut digest = ContentDigest::default();
     let (mut bytes, mut reported_at) = (0, Instant::now());
     while let Some(data) = pack.read_output().context("cannot read the files")? {
         unpack.write_input(&data).context(CANNOT_WRITE)?;
+        digest.update(&data);
         bytes += data.len();
         if reported_at.elapsed() > PROGRESS_INTERVAL {
             progress::note(format!("{name}: {} MiB so far", bytes >> 20));
@@ -112,7 +128,7 @@ fn transfer(reader: &Helper<'_>, writer: &Helper<'_>, name: &str) -> anyhow::Res
     }
     unpack.finish_input().context(CANNOT_WRITE)?;
     progress::note(format!("{name}: copied {} MiB", bytes.div_ceil(1 << 20)));
-    Ok(())
+    Ok(digest.finish())
 }
 
 fn format_collection(resource: &str, object: &Value) -> String {

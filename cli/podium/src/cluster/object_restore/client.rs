@@ -102,7 +102,9 @@ impl Destination for Client<'_> {
         volume: Option<&mut Value>,
     ) -> Result<(), RestoreError> {
         (self.copy_data)(item, claim, volume).map_err(|error| {
-            interrupt(&error.context(format!("cannot copy the data of {}", item.key)))
+            error.downcast().unwrap_or_else(|error| {
+                interrupt(&error.context(format!("cannot copy the data of {}", item.key)))
+            })
         })
     }
 }

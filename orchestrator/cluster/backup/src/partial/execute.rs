@@ -23,7 +23,7 @@ pub async fn execute(cluster: &impl Destination, items: &mut [Item]) -> Result<(
                     None => record(create(cluster, item).await)?,
                 };
         }
-        if stage == Stage::Data && matches!(item.state, State::Failed(_)) {
+        if stage == Stage::Data && (item.has_conflict() || matches!(item.state, State::Failed(_))) {
             missing.insert(item.key.namespace.clone(), item.new_key().to_string());
         }
     }
@@ -74,6 +74,10 @@ async fn create(cluster: &impl Destination, item: &Item) -> Result<State, Restor
         }
         State::Created if item.key.resource == resources::PERSISTENT_VOLUME_CLAIMS => {
             bind(cluster, item, &live).await?;
+        }
+        State::Restored if item.volume == VolumePlan::Copy => {
+            cluster.copy_data(item, &live, None).await?;
+            return Ok(State::Restored);
         }
         state => return Ok(state),
     }
@@ -168,7 +172,8 @@ async fn complete(
             references.push(reference);
         }
     }
-    let mut metadata = json!({"annotations": {trash::RESTORED_FROM: object::uid(&item.original)}});
+    let mark = item.mark.to_complete().to_string();
+    let mut metadata = json!({"annotations": {trash::RESTORED_FROM: mark}});
     if !references.is_empty() {
         metadata["ownerReferences"] = references.into();
     }

@@ -9,9 +9,10 @@ use podium_types::storage::is_bound_to;
 use podium_types::{GroupResource, ObjectKey, kinds, pause, trash};
 use serde_json::{Value, json};
 
+use super::origin::RESTORED_EMPTY;
 use super::select::volume_key;
 use super::{
-    Destination, Item, Objects, Options, Reference, RestoreError, State, VolumePlan, VolumeSource,
+    Destination, Item, Mark, Objects, Options, Reference, RestoreError, Source, State, VolumePlan,
     rewrite,
 };
 
@@ -72,26 +73,31 @@ pub async fn plan(
         if claimed.contains(key) {
             continue;
         }
-        let object = rewrite::prepare(key, original, options);
+        let mark = Mark::new(original, &options.source);
+        let object = rewrite::prepare(key, original, &mark, options);
         let mut item = Item {
             key: key.clone(),
             original: original.clone(),
             object,
+            mark,
             volume: VolumePlan::None,
             state: State::Planned,
         };
-        item.state = match cluster.get(Reference::to(&item.object)).await? {
-            Some(live) => classify(&item, &live),
+        let live = cluster.get(Reference::to(&item.object)).await?;
+        item.state = match &live {
+            Some(live) => classify(&item, live),
             None if !options.named.contains(key) && is_orphan(cluster, &item, &by_uid).await? => {
                 State::Skipped("its owner no longer exists")
             }
             None => check_new(&item),
         };
-        if item.is_pending()
-            && let Some(volume) = volume_key(key, original)
-        {
+        if let Some(volume) = volume_key(key, original) {
             let volume = saved.get(&volume).filter(|volume| is_bound_to(volume, original));
-            plan_volume(cluster, &mut item, volume, options).await?;
+            if let Some(live) = &live {
+                plan_existing_claim(cluster, &mut item, live, volume, options).await?;
+            } else if item.is_pending() {
+                plan_volume(cluster, &mut item, volume, options).await?;
+            }
         }
         items.push(item);
     }
@@ -109,17 +115,43 @@ pub async fn plan(
 
 /// Returns the state of an item whose name is taken by `live`.
 pub(super) fn classify(item: &Item, live: &Value) -> State {
-    match object::annotation(live, trash::RESTORED_FROM) {
+    match Mark::read(live) {
         _ if object::deletion_timestamp(live).is_some() => State::Failed(RestoreError::Terminating),
-        Some(origin) if origin == object::uid(&item.original) => State::Restored,
-        Some(origin) if origin == rewrite::format_incomplete(&item.original) => State::Created,
+        Some(mark) if mark == item.mark => State::Created,
+        Some(mark) if mark == item.mark.to_complete() && !has_other_values(item, live) => {
+            State::Restored
+        }
         None if is_blank_account(item, live)
             && object::uid(live) != object::uid(&item.original) =>
         {
             State::Planned
         }
-        _ => State::Exists,
+        _ => describe_obstacle(item, live),
     }
+}
+
+fn describe_obstacle(item: &Item, live: &Value) -> State {
+    State::Exists {
+        origin: Mark::read(live).map(|mark| mark.origin),
+        has_other_data: volume_key(&item.key, &item.original).is_some()
+            || has_other_values(item, live),
+    }
+}
+
+/// Whether an item is a claim with a volume, a Secret or a ConfigMap. A ServiceAccount's token is not data, because it is issued anew.
+pub(super) fn holds_data(item: &Item) -> bool {
+    let has_values = [resources::SECRETS, resources::CONFIG_MAPS].contains(&item.key.resource)
+        && item.object["type"] != "kubernetes.io/service-account-token";
+    has_values || volume_key(&item.key, &item.original).is_some()
+}
+
+fn has_other_values(item: &Item, live: &Value) -> bool {
+    let differs = |field: &str| {
+        let [requested, present] = [&item.object, live]
+            .map(|object| object[field].as_object().filter(|values| !values.is_empty()));
+        requested != present
+    };
+    holds_data(item) && (differs("data") || differs("binaryData"))
 }
 
 /// Whether `live` is the ServiceAccount that the cluster has just created in a new namespace. It has no settings to overwrite.
@@ -183,6 +215,48 @@ pub(super) async fn find_owner(
     }))
 }
 
+/// Continues with an existing claim only if that gives it the requested data.
+async fn plan_existing_claim(
+    cluster: &impl Destination,
+    item: &mut Item,
+    live: &Value,
+    volume: Option<&Value>,
+    options: &Options,
+) -> Result<(), RestoreError> {
+    let is_import = matches!(options.source, Source::Import);
+    if is_import && options.empty_volumes {
+        // No data was requested.
+        if let State::Exists { has_other_data, .. } = &mut item.state {
+            *has_other_data = false;
+        }
+        return Ok(());
+    }
+    if !matches!(item.state, State::Created | State::Restored) {
+        return Ok(());
+    }
+    let has_original_volume = live["spec"]["volumeName"] == item.original["spec"]["volumeName"];
+    let can_continue = if object::annotation(live, RESTORED_EMPTY).is_some() {
+        options.empty_volumes
+    } else if is_import {
+        // The files in the source may have changed, which only reading them can show.
+        item.state = State::Created;
+        item.volume = VolumePlan::Copy;
+        true
+    } else if item.state == State::Created {
+        plan_volume(cluster, item, volume, options).await?;
+        let needs_original_volume =
+            item.object["spec"]["volumeName"] == item.original["spec"]["volumeName"];
+        let needs_empty_volume = object::annotation(&item.object, RESTORED_EMPTY).is_some();
+        !needs_empty_volume && needs_original_volume == has_original_volume
+    } else {
+        has_original_volume || matches!(options.source, Source::Backup { .. })
+    };
+    if !can_continue {
+        item.state = describe_obstacle(item, live);
+    }
+    Ok(())
+}
+
 async fn plan_volume(
     cluster: &impl Destination,
     item: &mut Item,
@@ -190,7 +264,7 @@ async fn plan_volume(
     options: &Options,
 ) -> Result<(), RestoreError> {
     if let Some(volume) = volume
-        && let Some((name, plan)) = find_data(cluster, item, volume, &options.volumes).await?
+        && let Some((name, plan)) = find_data(cluster, item, volume, &options.source).await?
     {
         item.object["spec"]["volumeName"] = json!(name);
         // A claim does not bind to a smaller volume, as it would have to if its expansion had not finished.
@@ -200,12 +274,17 @@ async fn plan_volume(
                 volume["spec"]["capacity"]["storage"].clone();
         }
         item.volume = plan;
-    } else if options.empty_volumes || matches!(options.volumes, VolumeSource::New) {
+    } else if options.empty_volumes || matches!(options.source, Source::Import) {
         rewrite::remove(
             &mut item.object,
             "/spec",
             &["volumeName", "selector", "dataSource", "dataSourceRef"],
         );
+        if options.empty_volumes {
+            object::set_annotation(&mut item.object, RESTORED_EMPTY, Some("true"));
+        } else {
+            item.volume = VolumePlan::Copy;
+        }
     } else if volume.is_some() || item.original["status"]["phase"] != "Pending" {
         item.state = State::Failed(RestoreError::NoData);
     }
@@ -217,10 +296,10 @@ async fn find_data(
     cluster: &impl Destination,
     item: &Item,
     volume: &Value,
-    source: &VolumeSource,
+    source: &Source,
 ) -> Result<Option<(String, VolumePlan)>, RestoreError> {
     let storage = trash::find_storage(volume);
-    if let VolumeSource::Backup(handles) = source
+    if let Source::Backup { handles, .. } = source
         && let Some(handle) = storage.as_ref().and_then(|storage| handles.get(&storage.name))
     {
         return Ok(Some((handle.clone(), VolumePlan::Create(volume.clone()))));
@@ -237,10 +316,10 @@ async fn find_data(
         return Ok(is_available.then_some((name, VolumePlan::Rebind(live))));
     }
     let has_data = match (source, storage) {
-        (VolumeSource::Trash, Some(storage)) => has_storage(cluster, &storage).await?,
-        (VolumeSource::Trash, None) => is_retained(volume),
+        (Source::Trash, Some(storage)) => has_storage(cluster, &storage).await?,
+        (Source::Trash, None) => is_retained(volume),
         // The cluster that made the backup may still use external storage.
-        (VolumeSource::Backup(_) | VolumeSource::New, _) => false,
+        (Source::Backup { .. } | Source::Import, _) => false,
     };
     Ok(has_data.then(|| (name, VolumePlan::Create(volume.clone()))))
 }

@@ -8,7 +8,8 @@ use podium_types::trash::RESTORED_FROM;
 use podium_types::{ObjectKey, object, pause};
 use serde_json::{Value, json};
 
-use super::Options;
+use super::origin::RESTORED_EMPTY;
+use super::{Mark, Options};
 
 const JOB_LABELS: [&str; 4] = [
     "controller-uid",
@@ -26,15 +27,10 @@ pub fn clean_metadata(object: &mut Value) {
     });
 }
 
-/// The value of [`RESTORED_FROM`] until the object is complete.
-pub(super) fn format_incomplete(original: &Value) -> String {
-    format!("{}/incomplete", object::uid(original))
-}
-
-pub(super) fn prepare(key: &ObjectKey, original: &Value, options: &Options) -> Value {
+pub(super) fn prepare(key: &ObjectKey, original: &Value, mark: &Mark, options: &Options) -> Value {
     let mut object = original.clone();
     clean_metadata(&mut object);
-    object::set_annotation(&mut object, RESTORED_FROM, Some(&format_incomplete(original)));
+    object::set_annotation(&mut object, RESTORED_FROM, Some(&mark.to_string()));
     let resource = &key.resource;
     if *resource == resources::PODS {
         remove(
@@ -56,7 +52,14 @@ pub(super) fn prepare(key: &ObjectKey, original: &Value, options: &Options) -> V
         remove(
             &mut object,
             "/metadata/annotations",
-            &[BIND_COMPLETED, BOUND_BY_CONTROLLER, PROVISIONER, PROVISIONER_BETA, SELECTED_NODE],
+            &[
+                BIND_COMPLETED,
+                BOUND_BY_CONTROLLER,
+                PROVISIONER,
+                PROVISIONER_BETA,
+                SELECTED_NODE,
+                RESTORED_EMPTY,
+            ],
         );
     }
     if let Some((named, new_name)) = options.named.first().zip(options.new_name.as_deref()) {

@@ -2,6 +2,7 @@
 
 mod extended;
 mod minio;
+mod partial;
 mod s3;
 
 use std::collections::BTreeMap;
