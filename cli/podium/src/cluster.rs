@@ -8,14 +8,11 @@ use std::path::Path;
 
 use clap::{Args, Subcommand};
 
-use crate::connect::ClusterArgs;
-use voters::VoterAction;
-
-mod backup;
+pub(crate) mod backup;
 pub(crate) mod bootstrap;
 mod dashboard;
 pub(crate) mod generate;
-mod import;
+pub(crate) mod import;
 mod kubeconfig;
 pub(crate) mod load_image;
 mod logs;
@@ -23,15 +20,15 @@ pub(crate) mod machine;
 pub(crate) mod new;
 mod object_restore;
 pub(crate) mod objects;
-mod packet_drops;
+pub(crate) mod packet_drops;
 mod plan;
-mod recover;
-mod removal;
-mod rotate;
-mod service_path;
+pub(crate) mod recover;
+pub(crate) mod removal;
+pub(crate) mod rotate;
+pub(crate) mod service_path;
 mod status;
 mod store_keys;
-mod support_bundle;
+pub(crate) mod support_bundle;
 mod token;
 mod top;
 mod trash;
@@ -39,7 +36,7 @@ mod upgrade;
 mod user;
 mod version;
 mod volumes;
-mod voters;
+pub(crate) mod voters;
 mod why;
 
 #[derive(Debug, Subcommand)]
@@ -51,64 +48,44 @@ pub(crate) enum Command {
     /// Predict the effect of an apply, delete, drain, reboot, machine loss or upgrade.
     #[command(subcommand)]
     Plan(plan::Command),
-    /// Trace connectivity from a pod to a Service.
-    Path(service_path::Options),
-    /// Show recently dropped packets and the reason for each.
-    Drops(packet_drops::Options),
     /// Watch problems and the resource usage of nodes and pods.
     Top(top::Options),
     /// Print a read-only login link for the dashboard.
-    #[command(visible_alias = "dashboard")]
-    Page(dashboard::Options),
+    #[command(alias = "page")]
+    Dashboard(dashboard::Options),
     /// Print the log of a machine or a pod, including past boots and deleted pods.
     Logs(logs::Options),
-    /// Write a support bundle of logs and status, without secrets.
-    Support(support_bundle::Options),
     /// Print the admin kubeconfig, or merge it into yours.
     Kubeconfig(kubeconfig::Options),
     /// Add, list and remove users.
     #[command(subcommand)]
     User(user::Command),
-    /// List persistent volumes, their replicas and the impact of losing a machine.
-    Volumes(volumes::Options),
-    /// Rotate the CA, token signing key, admin key or encryption keys.
-    #[command(subcommand)]
-    Rotate(rotate::RotateCommand),
+    /// List, repair and recover persistent volumes.
+    #[command(alias = "volumes")]
+    Volume(volumes::Options),
     /// Create, list and revoke join tokens.
     #[command(subcommand)]
     Token(token::Command),
-    /// List voters (control-plane machines) and eligible machines.
-    Voters(ClusterArgs),
-    /// Make a machine a voter in place of another.
-    Promote(machine::MachineArgs),
-    /// Make a voter a worker once a replacement is available.
-    Demote(machine::MachineArgs),
-    /// Replace a voter immediately, without waiting for it to recover.
-    Replace(removal::ReplaceArgs),
-    /// Destructive: permanently ban a compromised machine.
-    Expel(removal::ExpelArgs),
-    /// Load container images onto machines, or list loaded images.
-    Load(load_image::Options),
-    /// Unpin a loaded image so that it can be garbage-collected.
-    Unload(load_image::UnloadArgs),
-    /// Upgrade or roll back all machines, or show upgrade progress.
+    /// Upgrade or roll back all machines.
     Upgrade(upgrade::Options),
-    /// Destructive: force a single-voter cluster after quorum is lost.
-    Recover(recover::Options),
-    /// Create, list and verify backups of the cluster and its volumes.
+    /// Create, verify and restore backups of the cluster and its volumes.
     #[command(subcommand)]
     Backup(backup::Command),
-    /// Restore a backup into a new, empty cluster, or some of its objects into a running one.
-    Restore(backup::restore::Options),
-    /// List deleted objects, or bring them back with their volumes.
+    /// Bring deleted objects back with their volumes.
     Undelete(trash::UndeleteArgs),
-    /// Check what of another Kubernetes cluster runs here, and copy its namespaces and volumes.
-    Import(import::ImportArgs),
-    /// Set how long deleted objects are kept, or purge them.
+    /// List or purge deleted objects, and set how long they are kept.
     #[command(subcommand)]
     Trash(trash::Command),
     /// Print the version of the client and of each machine.
     Version(version::Options),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum NetworkCommand {
+    /// Trace connectivity from a pod to a Service.
+    Trace(service_path::Options),
+    /// Show recently dropped packets and the reason for each.
+    Drops(packet_drops::Options),
 }
 
 /// kubectl's `-A`, for commands that cover all namespaces unless `--namespace` is given.
@@ -124,32 +101,25 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Status(options) => status::run(dir, &options),
         Command::Why(options) => why::run(dir, &options),
         Command::Plan(command) => plan::run(dir, command),
-        Command::Drops(options) => packet_drops::run(dir, &options),
-        Command::Path(options) => service_path::run(dir, &options),
         Command::Top(options) => top::run(dir, &options),
-        Command::Page(options) => dashboard::run(dir, &options),
+        Command::Dashboard(options) => dashboard::run(dir, &options),
         Command::Logs(options) => logs::run(dir, &options),
-        Command::Support(options) => support_bundle::run(dir, &options),
         Command::Kubeconfig(options) => kubeconfig::run(dir, &options),
         Command::User(command) => user::run(dir, &command),
-        Command::Volumes(options) => volumes::run(dir, &options),
-        Command::Rotate(what) => rotate::run(dir, &what),
+        Command::Volume(options) => volumes::run(dir, &options),
         Command::Token(command) => token::run(dir, &command),
-        Command::Voters(at) => voters::list(dir, &at),
-        Command::Promote(machine) => voters::set_voting(dir, &machine, VoterAction::Promote),
-        Command::Demote(machine) => voters::set_voting(dir, &machine, VoterAction::Demote),
-        Command::Replace(arguments) => removal::replace(dir, &arguments),
-        Command::Expel(arguments) => removal::expel(dir, &arguments),
-        Command::Load(options) => load_image::run(dir, &options),
-        Command::Unload(options) => load_image::unload(dir, &options),
         Command::Upgrade(options) => upgrade::run(dir, &options),
         Command::Backup(command) => backup::run(dir, &command),
-        Command::Restore(options) => backup::restore::run(dir, &options),
         Command::Undelete(arguments) => trash::undelete(dir, &arguments),
-        Command::Import(arguments) => import::run(dir, &arguments),
         Command::Trash(command) => trash::run(dir, &command),
         Command::Version(options) => version::run(dir, &options),
-        Command::Recover(options) => recover::run(dir, &options),
+    }
+}
+
+pub(crate) fn run_network(dir: &Path, command: &NetworkCommand) -> anyhow::Result<()> {
+    match command {
+        NetworkCommand::Trace(options) => service_path::run(dir, options),
+        NetworkCommand::Drops(options) => packet_drops::run(dir, options),
     }
 }
 

@@ -1,4 +1,4 @@
-//! `podium config`: commands for machine config files, which need no machine or cluster.
+//! `podium machine validate`: checks machine config files, without a machine or cluster.
 
 pub(crate) mod warnings;
 

@@ -4,28 +4,43 @@ use std::ffi::OsString;
 
 use clap::error::{ContextKind, ContextValue};
 use clap::parser::ValueSource;
-use clap::{Command, CommandFactory as _, FromArgMatches as _, ValueEnum as _};
+use clap::{
+    Arg, Command, CommandFactory as _, FromArgMatches as _, Subcommand as _, ValueEnum as _,
+};
 
-use crate::Arguments;
 use crate::output::Format;
+use crate::{Arguments, cluster, connect, legacy, rig};
 
+#[cfg(test)]
+mod grammar_tests;
 #[cfg(test)]
 mod tests;
 
 /// Every visible top-level command, under its heading.
-const GROUPS: [(&str, &[&str]); 10] = [
-    ("Local clusters", &["up", "down", "list", "snapshot", "fault", "capture"]),
-    ("Cluster setup", &["cluster", "config", "form", "token"]),
+const GROUPS: [(&str, &[&str]); 3] = [
     (
-        "Inspection and troubleshooting",
-        &["status", "why", "plan", "top", "logs", "page", "path", "drops", "support"],
+        "Everyday commands",
+        &[
+            "up",
+            "down",
+            "status",
+            "why",
+            "plan",
+            "top",
+            "logs",
+            "dashboard",
+            "kubeconfig",
+            "upgrade",
+            "undelete",
+        ],
     ),
-    ("Access", &["kubeconfig", "user", "rotate"]),
-    ("Machines", &["machine", "upgrade", "reset", "expel"]),
-    ("Control plane", &["voters", "promote", "demote", "replace", "recover"]),
-    ("Storage and backups", &["volumes", "undelete", "trash", "backup", "restore", "import"]),
-    ("Container images", &["load", "unload"]),
-    ("OS images", &["image", "bundle", "release"]),
+    (
+        "Management commands",
+        &[
+            "cluster", "machine", "network", "volume", "backup", "trash", "user", "token", "key",
+            "image", "local",
+        ],
+    ),
     ("Other commands", &["version", "completion", "man"]),
 ];
 /// One command line per row. A command's help shows the first rows that begin with it.
@@ -36,14 +51,15 @@ const NEVER_SUGGESTED: [&str; 3] = ["reset", "expel", "recover"];
 
 /// The command line with its complete help.
 pub(crate) fn command() -> Command {
-    let root = Arguments::command().mut_subcommands(|it| with_examples(it, "podium"));
+    let root = hide_old_spellings(Arguments::command());
+    let root = shorten_help(root).mut_subcommands(|command| with_examples(command, "podium"));
     let style = *root.get_styles().get_header();
     let mut template = "{about}\n\n{usage-heading} {usage}\n".to_owned();
     for (heading, names) in GROUPS {
         template += &format!("\n{style}{heading}:{style:#}\n");
         for command in names.iter().filter_map(|name| root.find_subcommand(name)) {
             let names = command.get_name_and_visible_aliases().join(", ");
-            template += &format!("  {names:17}{}\n", command.get_about().unwrap_or_default());
+            template += &format!("  {names:12}{}\n", command.get_about().unwrap_or_default());
         }
     }
     root.help_template(format!("{template}\n{style}Options:{style:#}\n{{options}}{{after-help}}"))
@@ -74,17 +90,45 @@ fn with_capture_file(mut words: Vec<OsString>) -> Vec<OsString> {
     words
 }
 
+fn hide_old_spellings(root: Command) -> Command {
+    root.mut_subcommands(|command| match command.get_name() {
+        "cluster" => command.mut_subcommands(|child| {
+            let name = child.get_name();
+            let is_old = cluster::Command::has_subcommand(name)
+                || rig::Command::has_subcommand(name)
+                || legacy::Shared::has_subcommand(name);
+            if is_old { hide_command(child) } else { child }
+        }),
+        name if legacy::TopLevel::has_subcommand(name) => hide_command(command),
+        _ => command,
+    })
+}
+
+fn hide_command(command: Command) -> Command {
+    let name = command.get_name();
+    let moved = legacy::MOVED.iter().find(|(old, _)| old.split(' ').next() == Some(name));
+    let about = format!("Old spelling of `podium {}`", moved.map_or(name, |(_, new)| new));
+    command.hide(true).about(about)
+}
+
+/// Leaves the options for cluster selection and virtual hardware to `--help`.
+fn shorten_help(command: Command) -> Command {
+    let shorten = |argument: Arg| match argument.get_help_heading() {
+        Some(connect::HEADING | rig::hardware::HEADING) => argument.hide_short_help(true),
+        _ => argument,
+    };
+    command.mut_args(shorten).mut_subcommands(shorten_help)
+}
+
 fn with_examples(command: Command, parent: &str) -> Command {
     let path = format!("{parent} {}", command.get_name());
     let lines: String = examples(&path).iter().map(|line| format!("\n  {line}")).collect();
     let style = *command.get_styles().get_header();
     let command = command.mut_subcommands(|it| with_examples(it, &path));
-    match (lines.is_empty(), parent) {
-        (false, _) => command.after_help(format!("{style}Examples:{style:#}{lines}")),
-        // `podium cluster X` is another spelling of `podium X`.
-        (true, "podium cluster") => with_examples(command, "podium"),
-        (true, _) => command,
+    if lines.is_empty() {
+        return command;
     }
+    command.after_help(format!("{style}Examples:{style:#}{lines}"))
 }
 
 fn examples(path: &str) -> Vec<&'static str> {

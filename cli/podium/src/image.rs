@@ -16,21 +16,29 @@ use podium_local_cluster::boot::{Manifest, OsImage};
 use podium_local_cluster::locations::Locations;
 use serde_json::json;
 
+use crate::cluster::load_image;
 use crate::cluster::machine::read_config;
-use crate::{output, progress, secret};
+use crate::{output, progress, publish, secret};
 
 const LOCK_FILE: &str = "image/podium-image.lock";
 
 /// Subcommands of `podium image`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// Load container images onto machines.
+    #[command(mut_arg("archives", |archives| archives.required(true)))]
+    Load(load_image::Options),
+    /// List the loaded container images.
+    List(load_image::MachineSelection),
+    /// Unpin a loaded container image so that it can be garbage-collected.
+    Unload(load_image::UnloadArgs),
     /// Build the OS image: a UKI, a separate kernel and initramfs, and a raw disk.
     Build(BuildArgs),
     /// Update the lock file to the newest package of each series.
     Pin(PinArgs),
-    /// Generate an image signing key and print its config entry.
+    /// Generate an OS image signing key and print its config entry.
     Key(KeyArgs),
-    /// Sign an image, writing IMAGE.sig.
+    /// Sign an OS image, writing IMAGE.sig.
     Sign(SignArgs),
     /// Generate a key for Secure Boot and TPM policies, with enrollment files.
     SecureBootKey(SecureBootKey),
@@ -38,6 +46,10 @@ pub(crate) enum Command {
     Iso(IsoArgs),
     /// Create a disk image for a hypervisor or cloud.
     Disk(DiskArgs),
+    /// Bundle the OS image, CLI, manifests and container images for offline use.
+    Bundle(publish::BundleArgs),
+    /// Package built OS images as a release with checksums, signatures and SBOMs.
+    Release(publish::ReleaseArgs),
 }
 
 /// Options of `podium image build`.
@@ -88,7 +100,7 @@ pub(crate) struct BuildArgs {
     #[arg(long)]
     secure_boot: Option<PathBuf>,
     /// Enroll the keys at first boot if the firmware has none. Option ROMs signed by other vendors then no longer load.
-    #[arg(long, requires = "secure_boot")]
+    #[arg(long = "enroll", alias = "enrol", requires = "secure_boot")]
     enrol: bool,
     /// Let privileged pods load unsigned kernel modules and change the running kernel.
     #[arg(long)]
@@ -117,7 +129,7 @@ pub(crate) struct SecureBootKey {
     /// Directory to create. Anyone with this key can boot the machines and unlock their disks.
     folder: PathBuf,
     /// Additional DER certificate to trust, such as Microsoft's for option ROMs. Repeatable.
-    #[arg(long)]
+    #[arg(long = "extra-certificate", alias = "also", value_name = "FILE")]
     also: Vec<PathBuf>,
 }
 
@@ -211,6 +223,11 @@ pub(crate) struct SignArgs {
 
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
+        Command::Load(options) => load_image::run(dir, &options),
+        Command::List(machines) => load_image::list_loaded(dir, machines),
+        Command::Unload(options) => load_image::unload(dir, &options),
+        Command::Bundle(options) => publish::bundle(dir, options),
+        Command::Release(options) => publish::release(dir, options),
         Command::Build(options) => build_image(dir, packages(dir)?, options),
         Command::Pin(options) => {
             let lock = progress::during("querying the Debian archive", || {

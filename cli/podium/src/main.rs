@@ -11,7 +11,7 @@ use std::process::ExitCode;
 use clap::{Parser, Subcommand};
 use podium_client::exit::{self, ExitReason};
 
-use cluster::{bootstrap, machine, new};
+use cluster::{backup, bootstrap, import, machine, new, recover, rotate, support_bundle, voters};
 
 mod cluster;
 mod config;
@@ -20,9 +20,11 @@ mod connect;
 mod directory;
 #[cfg(test)]
 mod doc_tests;
+mod duration;
 mod help;
 mod image;
 mod kubeconfig_merge;
+mod legacy;
 mod manual;
 #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
 mod nss;
@@ -44,7 +46,13 @@ const _: () = assert!(
 #[command(version, after_long_help = exit::HELP)]
 struct Arguments {
     /// Directory for local clusters, images and downloads. If there is no `.podium`, the default is `$XDG_STATE_HOME/podium`.
-    #[arg(long, global = true, default_value = ".podium", env = "PODIUM_DIR")]
+    #[arg(
+        long,
+        global = true,
+        default_value = ".podium",
+        env = "PODIUM_DIR",
+        hide_short_help = true
+    )]
     dir: PathBuf,
     #[arg(skip)]
     is_default_dir: bool,
@@ -59,29 +67,26 @@ struct Arguments {
 enum Command {
     #[command(flatten)]
     Any(cluster::Command),
-    /// List, set up, configure and reboot machines.
+    /// List, set up, configure, reboot and replace machines.
     #[command(subcommand)]
     Machine(machine::Command),
-    /// Validate machine config files.
+    /// Trace connections and show dropped packets.
     #[command(subcommand)]
-    Config(config::Command),
-    /// Destructive: wipe a machine's container images, state or entire disk.
-    Reset(machine::ResetArgs),
-    /// Bootstrap a cluster with fewer machines than its config expects.
-    #[command(visible_alias = "bootstrap")]
-    Form(bootstrap::Options),
-    /// Generate secrets and machine configs for a new cluster.
+    Network(cluster::NetworkCommand),
+    /// List and rotate the cluster's keys.
+    #[command(subcommand)]
+    Key(rotate::KeyCommand),
+    /// Create or recover a cluster, list its voters, or import from another.
     #[command(subcommand)]
     Cluster(Cluster),
     #[command(flatten)]
     Rig(rig::Command),
-    /// Build, sign and convert OS images.
+    /// List local clusters, snapshot them and inject faults.
+    #[command(subcommand)]
+    Local(rig::LocalCommand),
+    /// Load container images, and build, sign and package OS images.
     #[command(subcommand)]
     Image(image::Command),
-    /// Bundle the OS image, CLI, manifests and container images for offline use.
-    Bundle(publish::BundleArgs),
-    /// Package built images as a release with checksums, signatures and SBOMs.
-    Release(publish::ReleaseArgs),
     /// Print a shell completion script.
     Completion {
         /// Target shell.
@@ -95,6 +100,8 @@ enum Command {
     /// Supervise a local cluster's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
     Supervise(rig::supervise::StartMode),
+    #[command(flatten)]
+    Legacy(legacy::TopLevel),
 }
 
 #[derive(Debug, Subcommand)]
@@ -104,10 +111,26 @@ enum Cluster {
     New(new::Options),
     /// Generate each machine's config and boot medium from one file without secrets.
     Generate(cluster::generate::Options),
+    /// Bootstrap a cluster with fewer machines than its config expects.
+    Bootstrap(bootstrap::Options),
+    /// List voters (control-plane machines) and eligible machines.
+    Voters(connect::ClusterArgs),
+    /// Destructive: force a single-voter cluster after quorum is lost.
+    Recover(recover::Options),
+    /// Check what of another Kubernetes cluster runs here, and copy its namespaces and volumes.
+    Import(import::ImportArgs),
+    /// Start the workloads that were restored, undeleted or imported with `--paused`.
+    Resume(backup::resume::Options),
+    /// Write a support bundle of logs and status, without secrets.
+    #[command(alias = "support")]
+    SupportBundle(support_bundle::Options),
+    // The rest are hidden: `podium cluster X` is an old spelling of `podium X`.
     #[command(flatten)]
     Any(cluster::Command),
     #[command(flatten)]
     Rig(rig::Command),
+    #[command(flatten)]
+    Legacy(legacy::Shared),
 }
 
 fn main() -> ExitCode {
@@ -125,12 +148,15 @@ fn main() -> ExitCode {
 fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     #[cfg(all(target_os = "linux", target_env = "gnu", target_feature = "crt-static"))]
     nss::use_built_in_services()?;
+    dispatch(dir, command)
+}
+
+fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Rig(_)
         | Command::Cluster(Cluster::Rig(_))
-        | Command::Image(image::Command::Build(_))
-        | Command::Bundle(_)
-        | Command::Release(_)
+        | Command::Local(_)
+        | Command::Image(image::Command::Build(_) | image::Command::Bundle(_) | image::Command::Release(_))
             if !cfg!(target_os = "linux") =>
         {
             Err(ExitReason::Usage.because(
@@ -140,14 +166,20 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Any(it) | Command::Cluster(Cluster::Any(it)) => cluster::run(dir, it),
         Command::Rig(it) | Command::Cluster(Cluster::Rig(it)) => rig::run(dir, it),
         Command::Machine(command) => machine::run(dir, command),
-        Command::Config(command) => config::run(&command),
-        Command::Reset(options) => machine::reset(dir, &options),
-        Command::Form(options) => bootstrap::run(&options),
+        Command::Local(command) => rig::run_local(dir, command),
+        Command::Network(command) => cluster::run_network(dir, &command),
+        Command::Key(command) => rotate::run(dir, &command),
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
         Command::Cluster(Cluster::Generate(options)) => cluster::generate::run(dir, &options),
-Command::Image(command) => image::run(dir, command),
-        Command::Bundle(options) => publish::bundle(dir, options),
-        Command::Release(options) => publish::release(dir, options),
+        Command::Cluster(Cluster::Bootstrap(options)) => bootstrap::run(&options),
+        Command::Cluster(Cluster::Voters(at)) => voters::list(dir, &at),
+        Command::Cluster(Cluster::Recover(options)) => recover::run(dir, &options),
+        Command::Cluster(Cluster::Import(options)) => import::run(dir, &options),
+        Command::Cluster(Cluster::Resume(options)) => backup::resume::run(dir, &options),
+        Command::Cluster(Cluster::SupportBundle(options)) => support_bundle::run(dir, &options),
+        Command::Cluster(Cluster::Legacy(old)) => dispatch(dir, old.into()),
+        Command::Legacy(old) => dispatch(dir, old.into()),
+        Command::Image(command) => image::run(dir, command),
         Command::Completion { shell } => manual::completion(shell),
         Command::Man { folder } => manual::pages(&folder),
         Command::Supervise(beginning) => rig::supervise::run(dir, &beginning),

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use anyhow::Context as _;
+use clap::Command;
 use clap_complete::Shell;
 use serde_json::json;
 
@@ -10,15 +11,27 @@ use crate::{help, output};
 
 /// Prints a shell completion script.
 pub(crate) fn completion(shell: Shell) -> anyhow::Result<()> {
-    let mut script = Vec::new();
-    clap_complete::generate(
-        shell,
-        &mut help::command().disable_help_subcommand(true),
-        "podium",
-        &mut script,
-    );
-    let script = String::from_utf8(script)?;
+    let script = String::from_utf8(generate_completion(shell))?;
     output::print_result(&json!({"script": script}), &script)
+}
+
+pub(crate) fn generate_completion(shell: Shell) -> Vec<u8> {
+    let mut root = copy_visible(&help::command()).version(env!("CARGO_PKG_VERSION"));
+    let mut script = Vec::new();
+    clap_complete::generate(shell, &mut root, "podium", &mut script);
+    script
+}
+
+/// Copies a command without its hidden subcommands, which clap_complete would offer.
+fn copy_visible(command: &Command) -> Command {
+    let name: &'static str = command.get_name().to_owned().leak();
+    let children = command.get_subcommands().filter(|child| !child.is_hide_set());
+    Command::new(name)
+        .about(command.get_about().cloned().unwrap_or_default())
+        .disable_help_subcommand(true)
+        .args(command.get_arguments())
+        .groups(command.get_groups())
+        .subcommands(children.map(copy_visible))
 }
 
 /// Writes a man page for each command.

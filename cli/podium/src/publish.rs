@@ -1,11 +1,11 @@
-//! `podium release` and `podium bundle`: package built OS images and this executable for distribution.
+//! `podium image release` and `podium image bundle`: package built OS images and this executable for distribution.
 
 use std::env::{self, current_exe};
 use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
-use clap::{Args, CommandFactory as _};
+use clap::Args;
 use clap_complete::Shell;
 use podium_client::exit::ExitReason;
 use podium_image::built_image::BuiltImage;
@@ -16,7 +16,7 @@ use podium_local_cluster::locations::Locations;
 use podium_local_cluster::registry::archive::{self, Name};
 use serde_json::json;
 
-use crate::{Arguments, output, progress};
+use crate::{help, manual, output, progress};
 
 /// Environment variable with the signing key's path, or the key itself as CI systems provide it.
 const KEY: &str = "PODIUM_RELEASE_KEY";
@@ -27,7 +27,7 @@ const COMPLETIONS: [(Shell, &str); 3] = [
     (Shell::Zsh, "share/zsh/site-functions/_podium"),
 ];
 
-/// Options of `podium release`.
+/// Options of `podium image release`.
 #[derive(Debug, Args)]
 pub(crate) struct ReleaseArgs {
     /// Directory to create.
@@ -49,7 +49,7 @@ pub(crate) struct ReleaseArgs {
     throw_away_key: bool,
 }
 
-/// Options of `podium bundle`.
+/// Options of `podium image bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct BundleArgs {
     /// Directory to create.
@@ -58,10 +58,10 @@ pub(crate) struct BundleArgs {
     #[arg(long, value_name = "FILE")]
     apply: Vec<PathBuf>,
     /// Additional container image. Repeatable.
-    #[arg(long, value_name = "IMAGE")]
+    #[arg(long = "extra-image", alias = "also", value_name = "IMAGE")]
     also: Vec<String>,
     /// `docker save` archive to take images from instead of their registry. Repeatable.
-    #[arg(long, value_name = "ARCHIVE")]
+    #[arg(long = "image-archive", alias = "from", value_name = "ARCHIVE")]
     from: Vec<PathBuf>,
     /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long, value_name = "FOLDER")]
@@ -127,7 +127,7 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
     }
     let folder = out.display().to_string();
     let images: String = named.images.iter().map(|name| format!("{name}\n")).collect();
-    let words = format!("{images}\n  podium up --bundle {folder}\n  podium load {folder}");
+    let words = format!("{images}\n  podium up --bundle {folder}\n  podium image load {folder}");
     output::print_result(&json!({"folder": folder, "images": named.images}), words)
 }
 
@@ -160,13 +160,11 @@ fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
         })?;
     }
     for (shell, name) in COMPLETIONS {
-        let mut script = Vec::new();
-        clap_complete::generate(shell, &mut Arguments::command(), "podium", &mut script);
-        fs::write(place(name)?, script)?;
+        fs::write(place(name)?, manual::generate_completion(shell))?;
     }
     let pages = root.join("share/man/man1");
     fs::create_dir_all(&pages)?;
-    Ok(clap_mangen::generate_to(Arguments::command(), pages)?)
+    Ok(clap_mangen::generate_to(help::command(), pages)?)
 }
 
 fn built(folder: &Path) -> anyhow::Result<BuiltImage> {

@@ -8,18 +8,16 @@ use podium_local_cluster::layout::Layout;
 use crate::cluster_name;
 
 mod boot;
-mod capture;
+pub(crate) mod capture;
 pub(crate) mod control;
 pub(crate) mod disk;
-mod fault;
-mod hardware;
+pub(crate) mod fault;
+pub(crate) mod hardware;
 mod list;
 mod network;
-mod snapshot;
+pub(crate) mod snapshot;
 pub(crate) mod supervise;
 mod up;
-
-pub(crate) use fault::duration;
 
 /// The default local cluster name.
 pub(crate) const DEFAULT: &str = "demo";
@@ -30,6 +28,10 @@ pub(crate) enum Command {
     Up(Box<up::Options>),
     /// Stop a local cluster and keep its disks.
     Down(up::DownArgs),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum LocalCommand {
     /// List the local clusters under `--dir`.
     List,
     /// Inject and heal machine and network faults.
@@ -57,10 +59,15 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
         Command::Up(options) => up::run(dir, &options),
         Command::Down(options) => up::down(dir, &options),
-        Command::List => list::run(dir),
-        Command::Fault(options) => fault::run(dir, options),
-        Command::Capture(options) => capture::run(dir, options),
-        Command::Snapshot(command) => snapshot::run(dir, command),
+    }
+}
+
+pub(crate) fn run_local(dir: &Path, command: LocalCommand) -> anyhow::Result<()> {
+    match command {
+        LocalCommand::List => list::run(dir),
+        LocalCommand::Fault(options) => fault::run(dir, options),
+        LocalCommand::Capture(options) => capture::run(dir, options),
+        LocalCommand::Snapshot(command) => snapshot::run(dir, command),
     }
 }
 

@@ -5,7 +5,7 @@
 mod contents;
 mod partial;
 pub(crate) mod restore;
-mod resume;
+pub(crate) mod resume;
 mod source;
 mod take_over;
 
@@ -53,7 +53,10 @@ pub(crate) enum Command {
     Contents(contents::ListArgs),
     /// Write a backup's manifests, machine configs and volume images to files. Needs no cluster.
     Extract(contents::ExtractArgs),
-    /// Start the workloads that were restored with `--paused`.
+    /// Restore a backup into a new, empty cluster, or some of its objects into a running one.
+    Restore(Box<restore::Options>),
+    /// Old spelling of `podium cluster resume`.
+    #[command(hide = true)]
     Resume(resume::Options),
     /// Download a worker's backup of the cluster state. Works without any voter.
     Fetch(FetchArgs),
@@ -90,7 +93,7 @@ pub(crate) struct FetchArgs {
     /// Output file, written once the backup is complete and verified.
     file: PathBuf,
     /// Address of the worker, such as `10.0.2.14`.
-    #[arg(long, value_name = "ADDRESS", value_parser = socket::<{ wire::COPY_PORT }>)]
+    #[arg(long = "worker", alias = "from", value_name = "ADDRESS", value_parser = socket::<{ wire::COPY_PORT }>)]
     from: SocketAddr,
     #[command(flatten)]
     key: KeyFile,
@@ -108,6 +111,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         }
         Command::Contents(arguments) => contents::list(arguments),
         Command::Extract(arguments) => contents::extract(arguments),
+        Command::Restore(options) => restore::run(dir, options),
         Command::Resume(options) => resume::run(dir, options),
         Command::Fetch(options) => fetch(options),
         Command::TakeOver(at) => take_over::run(&at.api(dir)?),

@@ -1,4 +1,4 @@
-//! `podium form`: bootstraps a cluster with fewer machines than `cluster.expect`.
+//! `podium cluster bootstrap`: bootstraps a cluster with fewer machines than `cluster.expect`.
 //!
 //! Machines normally bootstrap once that many have discovered each other. If some will not arrive, an operator lists the rest. The token in
 //! their machine config authenticates the request.
@@ -15,7 +15,7 @@ use serde_json::json;
 use super::socket;
 use crate::{output, progress};
 
-/// Options of `podium form`.
+/// Options of `podium cluster bootstrap`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Machine config that the machines booted with.

@@ -4,6 +4,7 @@
 
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -11,15 +12,22 @@ use serde_json::{Value, json};
 
 use crate::connect::ClusterArgs;
 use crate::connect::api::escaped;
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 use super::objects::text;
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
-    /// Lifetime of the link.
-    #[arg(long, default_value_t = 60, value_parser = clap::value_parser!(u32).range(1..=720))]
-    minutes: u32,
+    /// Lifetime of the link, from 1m to 12h. Defaults to 1h.
+    #[arg(
+        long,
+        alias = "minutes",
+        value_name = "DURATION",
+        default_value = "60",
+        hide_default_value = true
+    )]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::MINUTE, duration::MINUTE..=12 * duration::HOUR))]
+    ttl: Duration,
     /// Also open the link in a browser. Other users of this computer can see it in the browser's command line.
     #[arg(long)]
     open: bool,
@@ -30,14 +38,15 @@ pub(crate) struct Options {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let asked =
-        api.send("POST", &format!("/page/pass?seconds={}", options.minutes * 60), &Value::Null);
+        api.send("POST", &format!("/page/pass?seconds={}", options.ttl.as_secs()), &Value::Null);
     let given =
         asked.with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
     let link = link(&api.url(), text(&given, "/pass"), api.namespace());
     let (user, ends) = (text(&given, "/user"), text(&given, "/ends"));
     output::print_result(&json!({"link": link, "user": user, "ends": ends}), &link)?;
     if !output::is_structured() {
-        let (user, minutes) = (output::sanitize(user), options.minutes);
+        let (user, minutes) =
+            (output::sanitize(user), options.ttl.as_secs().div_ceil(duration::MINUTE));
         progress::note(format!(
             "Anyone with this link has read-only dashboard access as {user} for {minutes} min."
         ));

@@ -39,7 +39,7 @@ pub(crate) struct Options {
     #[arg(long, value_name = "DIRECTORY")]
     credentials: Option<PathBuf>,
     /// Also write a disk image in this format for each machine.
-    #[arg(long, value_enum, value_name = "FORMAT")]
+    #[arg(long = "disk-format", alias = "disk", value_enum, value_name = "FORMAT")]
     disk: Option<Format>,
     /// Disk size, such as 20G.
     #[arg(long, default_value = "8G", value_parser = parse_gibibytes, requires = "disk")]

@@ -1,4 +1,4 @@
-//! `podium import`: moves namespaces in from any Kubernetes cluster, with the mechanism of the partial restore.
+//! `podium cluster import`: moves namespaces in from any Kubernetes cluster, with the mechanism of the partial restore.
 
 mod adapt;
 mod exec;

@@ -1,4 +1,4 @@
-//! `podium load` and `podium unload`: container images that this host uploads to the machines, from archives or pulled by name.
+//! `podium image load` and `podium image unload`: container images that this host uploads to the machines, from archives or pulled by name.
 //!
 //! Each machine gets the uncompressed file, and reads and checks it by itself. Nothing of it goes through the store.
 
@@ -32,7 +32,7 @@ const AT_ONCE: usize = 16;
 /// Response timeout. A machine sends nothing while it unpacks, which takes minutes per gigabyte under emulation.
 const LIMIT: Duration = Duration::from_secs(1800);
 
-/// Options of `podium load`.
+/// Options of `podium image load`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Image names (pulled on this host), `docker save` or OCI archives, `-` for standard input, OCI layout directories or bundles.
@@ -45,7 +45,7 @@ pub(crate) struct Options {
     on: MachineSelection,
 }
 
-/// Options of `podium unload`.
+/// Options of `podium image unload`.
 #[derive(Debug, Args)]
 pub(crate) struct UnloadArgs {
     /// Image name, as in a pod spec.
@@ -55,7 +55,7 @@ pub(crate) struct UnloadArgs {
 }
 
 #[derive(Debug, Args)]
-struct MachineSelection {
+pub(crate) struct MachineSelection {
     /// Comma-separated machine names. Defaults to all.
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     machines: Vec<String>,
@@ -93,6 +93,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"images": images}), words)
 }
 
+pub(crate) fn list_loaded(dir: &Path, on: MachineSelection) -> anyhow::Result<()> {
+    run(dir, &Options { archives: Vec::new(), called: None, on })
+}
+
 pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyhow::Result<()> {
     let api = on.at.api(dir)?;
     let unload = |machine: &str| api.send("DELETE", &path(machine, Some(image)), &Value::Null);
@@ -100,8 +104,9 @@ pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyho
     let had = answers.iter().filter(|(_, answer)| answer["wasLoaded"] == true);
     let had: Vec<&str> = had.map(|(machine, _)| machine.as_str()).collect();
     if had.is_empty() {
-        return Err(ExitReason::NotFound
-            .because(format!("{image} is not loaded; list the loaded images with `podium load`")));
+        return Err(ExitReason::NotFound.because(format!(
+            "{image} is not loaded; list the loaded images with `podium image list`"
+        )));
     }
     let words = format!("{image} is unpinned on {} and can be garbage-collected", had.join(", "));
     output::print_result(&json!({"image": image, "machines": had}), words)

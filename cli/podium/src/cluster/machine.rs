@@ -1,4 +1,4 @@
-//! `podium machine` and `podium reset`: machine setup, configuration, power control and wiping.
+//! `podium machine`: machine setup, configuration, power control and wiping.
 //!
 //! Unconfigured and locked machines are contacted by address ([`maintenance`]), and members by name through the API.
 
@@ -21,6 +21,8 @@ use podium_init::config;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, NODES, text, votes};
+use super::removal;
+use super::voters::{VoterAction, set_voting};
 use crate::confirm::Confirmation;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
@@ -84,6 +86,8 @@ pub(crate) enum Command {
     Apply(apply::Options),
     /// Confirm a pending config when `apply` cannot reach the machine's new address.
     Confirm(MachineArgs),
+    #[command(flatten)]
+    ConfigFile(crate::config::Command),
     /// Generate a recovery key for encrypted disks and print its config entry.
     RecoveryKey {
         /// Key file to create. Store it outside the cluster.
@@ -91,6 +95,16 @@ pub(crate) enum Command {
     },
     /// Unlock an encrypted disk with the recovery key when the TPM cannot.
     Unlock(maintenance::UnlockArgs),
+    /// Make a machine a voter in place of another.
+    Promote(MachineArgs),
+    /// Make a voter a worker once a replacement is available.
+    Demote(MachineArgs),
+    /// Replace a voter immediately, without waiting for it to recover.
+    Replace(removal::ReplaceArgs),
+    /// Destructive: wipe a machine's container images, state or entire disk.
+    Reset(ResetArgs),
+    /// Destructive: permanently ban a compromised machine.
+    Expel(removal::ExpelArgs),
 }
 
 /// Options of `podium machine approve`.
@@ -103,7 +117,7 @@ pub(crate) struct ApproveArgs {
     fingerprint: Option<String>,
 }
 
-/// Options of `podium reset`.
+/// Options of `podium machine reset`.
 #[derive(Debug, Args)]
 pub(crate) struct ResetArgs {
     #[command(flatten)]
@@ -124,7 +138,7 @@ struct WipeScope {
     #[arg(long)]
     state: bool,
     /// Erase the entire disk, including Podium.
-    #[arg(long)]
+    #[arg(long = "entire-disk", alias = "all")]
     all: bool,
 }
 
@@ -144,6 +158,12 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Confirm(machine) => apply::confirm(dir, &machine),
         Command::RecoveryKey { file } => maintenance::make_recovery_key(&file),
         Command::Unlock(options) => maintenance::unlock(&options),
+        Command::ConfigFile(command) => crate::config::run(&command),
+        Command::Promote(machine) => set_voting(dir, &machine, VoterAction::Promote),
+        Command::Demote(machine) => set_voting(dir, &machine, VoterAction::Demote),
+        Command::Replace(arguments) => removal::replace(dir, &arguments),
+        Command::Reset(arguments) => reset(dir, &arguments),
+        Command::Expel(arguments) => removal::expel(dir, &arguments),
     }
 }
 
@@ -182,11 +202,8 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
     )
 }
 
-/// Runs `podium reset`.
-pub(crate) fn reset(
-    dir: &Path,
-    ResetArgs { machine, what, confirmation }: &ResetArgs,
-) -> anyhow::Result<()> {
+/// Runs `podium machine reset`.
+fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> anyhow::Result<()> {
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let word = match what {
         WipeScope { images: true, .. } => "images",
@@ -197,7 +214,7 @@ pub(crate) fn reset(
     let is_alone = api.items(NODES)?.len() == 1;
     ensure!(
         what.images || !votes || is_alone,
-        "cannot wipe {name} while it is a voter: run `podium demote {name}` first"
+        "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
     );
     let mut losses = vec![match what.images {
         true => format!("{name} reboots without its container images"),

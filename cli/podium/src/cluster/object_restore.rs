@@ -1,4 +1,4 @@
-//! The part that `podium undelete`, `podium restore KIND/NAME` and `podium import` share: shows the plan, asks, restores and reports.
+//! The part that `podium undelete`, `podium backup restore KIND/NAME` and `podium cluster import` share: shows the plan, asks, restores and reports.
 
 mod client;
 mod conflicts;
@@ -46,7 +46,7 @@ pub(super) struct RunArgs {
     /// Leave out these objects.
     #[arg(long, value_name = "KIND/NAME", value_delimiter = ',')]
     pub(super) skip: Vec<Selector>,
-    /// Start no pods and suspend CronJobs until `podium backup resume`.
+    /// Start no pods and suspend CronJobs until `podium cluster resume`.
     #[arg(long)]
     pub(super) paused: bool,
     /// Show what would be created, and change nothing.
@@ -173,7 +173,7 @@ impl RunArgs {
         if !self.dry_run {
             text += &format!("Restored {restored} of {} objects.", items.len());
             text += if self.paused {
-                " Their workloads are paused until `podium backup resume`."
+                " Their workloads are paused until `podium cluster resume`."
             } else {
                 ""
             };

@@ -1,4 +1,4 @@
-//! `podium drops`: lists the packets that node firewalls and NetworkPolicies dropped in the last ten minutes, with reasons.
+//! `podium network drops`: lists the packets that node firewalls and NetworkPolicies dropped in the last ten minutes, with reasons.
 //!
 //! Nodes report addresses. The CLI resolves them to the objects that the user may read.
 
@@ -13,7 +13,7 @@ use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
-/// Options of `podium drops`.
+/// Options of `podium network drops`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]

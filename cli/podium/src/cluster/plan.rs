@@ -52,7 +52,7 @@ pub(crate) enum Command {
     /// Predict the effect of `kubectl apply`.
     Apply {
         /// YAML or JSON file, a directory of such files, or `-` for standard input. May be repeated.
-        #[arg(long, short, required = true, value_name = "FILE")]
+        #[arg(long = "file", alias = "filename", short, required = true, value_name = "FILE")]
         filename: Vec<PathBuf>,
         /// Namespace for objects that have none (defaults to the context's).
         #[arg(long, short)]
@@ -103,7 +103,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         }
         Command::Apply { filename, namespace, at } => {
             let objects = read_all(&filename)?;
-            ensure!(!objects.is_empty(), "--filename: the input contains no objects");
+            ensure!(!objects.is_empty(), "--file: the input contains no objects");
             let api = at.api(dir)?;
             let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
             (PlanRequest::Apply { namespace, objects }, api)

@@ -1,4 +1,4 @@
-//! `podium recover`: forces a new cluster from one surviving voter after quorum loss.
+//! `podium cluster recover`: forces a new cluster from one surviving voter after quorum loss.
 //!
 //! It first reports the missing voters and the possible data loss, and changes nothing until they are named.
 
@@ -20,7 +20,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Options of `podium recover`.
+/// Options of `podium cluster recover`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -111,7 +111,7 @@ fn advice(survey: &QuorumReport) -> String {
         missing.push_str(" --accept-data-loss");
     }
     format!(
-        "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
+        "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium cluster recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
         node = survey.node,
     )
 }
@@ -135,7 +135,7 @@ mod tests {
             "missing    n2, n3\n",
             "since 2026-11-21T10:34:26Z,",
             "revision 4711",
-            "\n    podium recover --lost n2,n3\n",
+            "\n    podium cluster recover --lost n2,n3\n",
         ] {
             assert!(said.contains(words), "{words:?} in {said}");
         }

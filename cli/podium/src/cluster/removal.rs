@@ -1,4 +1,4 @@
-//! `podium replace` and `podium expel`: take a dead or compromised machine out of the cluster.
+//! `podium machine replace` and `podium machine expel`: take a dead or compromised machine out of the cluster.
 
 use std::path::Path;
 
@@ -86,7 +86,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         error.context(format!("{name} is removed, but it needs a token from `podium token`"))
     })?;
     let text = format!(
-        "{name} is removed. Install it on a blank disk with its original config; `podium voters` shows the progress."
+        "{name} is removed. Install it on a blank disk with its original config; `podium cluster voters` shows the progress."
     );
     output::print_result(&json!({"machine": name, "token": token}), text)
 }

@@ -1,6 +1,6 @@
-//! `podium rotate`: online rotation of the cluster's CA and keys.
+//! `podium key rotate`: online rotation of the cluster's CA and keys.
 //!
-//! The cluster completes a rotation by itself. An interrupted command only misses the kubeconfig update, which `podium rotate kubeconfig`
+//! The cluster completes a rotation by itself. An interrupted command only misses the kubeconfig update, which `podium key rotate kubeconfig`
 //! performs.
 
 mod admin;
@@ -20,7 +20,7 @@ use serde_json::{Value, json};
 use super::objects::{list, text};
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 const PATH: &str = "/podium/v1/rotation";
 /// Timeout for a new key to become active. It takes seconds, plus as long again for each leader failure.
@@ -28,28 +28,40 @@ const LIMIT: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
-pub(crate) enum RotateCommand {
+pub(crate) enum KeyCommand {
     /// List the cluster's keys and their expiry.
+    List(ClusterArgs),
+    /// Rotate the CA, ServiceAccount signing key, admin key or encryption keys.
+    #[command(subcommand)]
+    Rotate(RotateCommand),
+}
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum RotateCommand {
+    /// Old spelling of `podium key list`.
+    #[command(hide = true)]
     Status(ClusterArgs),
     /// Rotate the certificate authority (CA) and update your kubeconfig.
-    #[command(visible_alias = "ca")]
+    #[command(name = "ca", alias = "authority")]
     Authority(CaArgs),
     /// Rotate the ServiceAccount token signing key.
+    #[command(name = "service-account", alias = "tokens")]
     Tokens(TokenKeyArgs),
     /// Replace the admin key and revoke the old one.
     Admin(admin::Options),
     /// Rotate the keys that encrypt cluster state at rest.
     StoreKeys(super::store_keys::Options),
-    /// Update your kubeconfig to the current CA. Every user runs this after `rotate authority`.
+    /// Update your kubeconfig to the current CA. Every user runs this after `podium key rotate ca`.
     Kubeconfig(ClusterArgs),
 }
 
 /// Options for CA rotation.
 #[derive(Debug, Args)]
 pub(crate) struct CaArgs {
-    /// Days for which the old CA remains trusted.
-    #[arg(long, value_name = "DAYS", default_value_t = 30, value_parser = clap::value_parser!(u32).range(..=3650))]
-    overlap: u32,
+    /// How long the old CA remains trusted. Defaults to 30d.
+    #[arg(long, value_name = "DURATION", default_value = "30", hide_default_value = true)]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::DAY, 0..=3650 * duration::DAY))]
+    overlap: Duration,
     /// After a compromise: distrust the old CA immediately, which invalidates all user certificates.
     #[arg(long, conflicts_with = "overlap")]
     now: bool,
@@ -67,12 +79,21 @@ pub(crate) struct TokenKeyArgs {
     at: ClusterArgs,
 }
 
-pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
-    match what {
-        RotateCommand::Status(at) => {
-            let keys = at.api(dir)?.read(PATH)?;
-            output::print_result(&keys, draw(&keys))
-        }
+pub(crate) fn run(dir: &Path, command: &KeyCommand) -> anyhow::Result<()> {
+    match command {
+        KeyCommand::List(at) => list_keys(dir, at),
+        KeyCommand::Rotate(command) => rotate(dir, command),
+    }
+}
+
+fn list_keys(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
+    let keys = at.api(dir)?.read(PATH)?;
+    output::print_result(&keys, draw(&keys))
+}
+
+fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
+    match command {
+        RotateCommand::Status(at) => list_keys(dir, at),
         RotateCommand::Authority(options) => authority(dir, options),
         RotateCommand::Tokens(TokenKeyArgs { now, at }) => {
             let api = at.api(dir)?;
@@ -98,10 +119,10 @@ pub(crate) fn run(dir: &Path, what: &RotateCommand) -> anyhow::Result<()> {
 fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
     let leads_on = api.read(PATH)?["authority"]["leadsOn"] == true;
-    order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap * 24 * 3600))?;
+    order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap.as_secs()))?;
     let mut keys = signing(&api, "/authority")?;
     let files = renew(&api, &at.kubeconfigs(dir)).context(
-        "the CA was rotated, but your kubeconfig was not updated: run `podium rotate kubeconfig`",
+        "the CA was rotated, but your kubeconfig was not updated: run `podium key rotate kubeconfig`",
     )?;
     let mut words = format!("{}\n{}", draw(&keys), renewed(&files));
     words += match now {
@@ -111,7 +132,7 @@ fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result
              over a trusted channel.\n"
         }
         false => {
-            "Before the old CA is retired, every user must run `podium rotate kubeconfig`, and certificates issued \
+            "Before the old CA is retired, every user must run `podium key rotate kubeconfig`, and certificates issued \
              through a CertificateSigningRequest must be requested again.\n"
         }
     };
@@ -153,7 +174,7 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
         progress::during("distributing the new key", || progress::until(LIMIT, PAUSE, look))?;
     found.ok_or_else(|| {
         ExitReason::Late.because(format!(
-            "the new key is not active yet ({last}); check with `podium rotate status`"
+            "the new key is not active yet ({last}); check with `podium key list`"
         ))
     })
 }

@@ -1,4 +1,4 @@
-//! `podium path`: traces connectivity from a pod to a Service. It fetches the objects and prints the steps that
+//! `podium network trace`: traces connectivity from a pod to a Service. It fetches the objects and prints the steps that
 //! [`podium_diagnostics::service_path`] computes.
 
 use std::collections::BTreeSet;
@@ -24,7 +24,7 @@ use crate::output;
 /// The API Service has the first address of the Service CIDR, and cluster DNS the tenth.
 const NAMES_AFTER_API: u32 = 9;
 
-/// Options of `podium path`.
+/// Options of `podium network trace`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Client pod, or a workload such as `deploy/web`.

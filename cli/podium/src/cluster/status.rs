@@ -38,7 +38,7 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
                 at.api(dir).and_then(|api| Objects::read(&api))
             } else {
                 Err(ExitReason::Unreachable
-                    .because("every machine is off; start one with `podium fault power-on`"))
+                    .because("every machine is off; start one with `podium local fault power-on`"))
             };
             let known = objects.as_ref().ok();
             let mut value =

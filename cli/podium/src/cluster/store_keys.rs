@@ -1,4 +1,4 @@
-//! `podium rotate store-keys`: each voter re-encrypts its store with a new key and destroys the old key.
+//! `podium key rotate store-keys`: each voter re-encrypts its store with a new key and destroys the old key.
 //!
 //! The request is a higher key number in a Machine annotation, so an offline voter rotates when it returns.
 
@@ -19,11 +19,11 @@ const ANNOTATION: &str = "podium.dev/store-key";
 const LIMIT: Duration = Duration::from_secs(600);
 const PAUSE: Duration = Duration::from_millis(250);
 
-/// Options of `podium rotate store-keys`.
+/// Options of `podium key rotate store-keys`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Also start encrypting on machines whose previous version cannot read encrypted state. This prevents a rollback to that version.
-    #[arg(long)]
+    #[arg(long = "start-encrypting", alias = "begin")]
     begin: bool,
     #[command(flatten)]
     at: ClusterArgs,
@@ -83,7 +83,8 @@ fn line(machine: &Value) -> String {
             "is unreachable, and will rotate its key when it returns".to_owned()
         }
         _ if number == 0 => {
-            "is unencrypted to allow a rollback; pass --begin to encrypt it anyway".to_owned()
+            "is unencrypted to allow a rollback; pass --start-encrypting to encrypt it anyway"
+                .to_owned()
         }
         Some(true) => format!("has key {number}, sealed with the machine"),
         Some(false) | None => {
@@ -107,7 +108,7 @@ mod tests {
     fn unencrypted_voter_rotates_only_with_begin_flag() {
         let clear = machine("", &Value::Null);
         assert_eq!((next_number(&clear, false), next_number(&clear, true)), (None, Some(1)));
-        assert!(!is_due(&clear) && !is_done(&clear) && line(&clear).contains("--begin"));
+        assert!(!is_due(&clear) && !is_done(&clear) && line(&clear).contains("--start-encrypting"));
         assert_eq!(next_number(&json!({"status": {"voter": false}}), true), None);
     }
 

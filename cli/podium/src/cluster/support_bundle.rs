@@ -1,4 +1,4 @@
-//! `podium support`: collects machine logs, machine status and cluster objects into a support bundle.
+//! `podium cluster support-bundle`: collects machine logs, machine status and cluster objects into a support bundle.
 //!
 //! It never requests Secrets, ConfigMaps or machine configs, and keeps only the fields that are known to be safe. The bundle lists anything
 //! that could not be collected.
@@ -37,7 +37,7 @@ const BOOTS: i32 = 10;
 #[cfg(target_os = "linux")]
 const _: () = assert!(BOOTS == podium_init::flight_recorder::BOOTS as i32);
 
-/// Options of `podium support`.
+/// Options of `podium cluster support-bundle`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]

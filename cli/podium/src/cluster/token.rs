@@ -22,7 +22,7 @@ use super::machine::read_config;
 use super::objects::{MACHINES, text};
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
-use crate::{output, rig, secret};
+use crate::{duration, output, secret};
 
 const TOKENS: &str = "/apis/podium.dev/v1/jointokens";
 
@@ -55,7 +55,7 @@ pub(crate) struct CreateArgs {
     #[command(flatten)]
     terms: TokenLimits,
     /// Highest role that the machines can take. A voter stores all cluster state.
-    #[arg(long, value_enum, default_value_t = TokenRole::Worker)]
+    #[arg(long = "max-role", alias = "right", value_enum, default_value_t = TokenRole::Worker, value_name = "ROLE")]
     right: TokenRole,
     /// Print this machine config, such as `worker.yaml`, as a join-only config with the new token.
     #[arg(long)]
@@ -77,7 +77,7 @@ pub(crate) struct RenewArgs {
 #[derive(Debug, Args)]
 struct TokenLimits {
     /// Lifetime, such as 30m, 12h or 7d. 0s never expires.
-    #[arg(long, default_value = "24h", value_parser = rig::duration)]
+    #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = duration::parse)]
     ttl: Duration,
     /// Number of machines that can join. 0 is unlimited.
     #[arg(long, default_value_t = 1)]

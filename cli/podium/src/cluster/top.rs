@@ -10,6 +10,7 @@ use clap::Args;
 use serde_json::json;
 
 use crate::connect::ClusterArgs;
+use crate::duration;
 use crate::output;
 use snapshot::{ClusterSnapshot, SortOrder};
 
@@ -28,9 +29,10 @@ pub(crate) struct Options {
     /// Sort key. Unhealthy objects are always listed first.
     #[arg(long, value_enum, default_value = "cpu")]
     sort: SortOrder,
-    /// Refresh interval in seconds.
-    #[arg(long, default_value_t = 2, value_name = "SECONDS", value_parser = clap::value_parser!(u64).range(1..=3600))]
-    interval: u64,
+    /// Refresh interval. Defaults to 2s.
+    #[arg(long, value_name = "DURATION", default_value = "2", hide_default_value = true)]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 1..=duration::HOUR))]
+    interval: Duration,
     /// Print once and exit, even on a terminal.
     #[arg(long)]
     once: bool,
@@ -46,7 +48,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
     if is_watched && !options.once && !output::is_structured() {
         let look = move || ClusterSnapshot::read(&api, namespace.as_deref());
-        return live::show(sight, options.sort, Duration::from_secs(options.interval), look);
+        return live::show(sight, options.sort, options.interval, look);
     }
     sight.sort(options.sort);
     output::print_result(&json!(sight), render::whole(&sight).join("\n"))

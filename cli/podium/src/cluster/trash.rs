@@ -6,6 +6,7 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
+use jiff::Timestamp;
 use podium_backup::partial::{self, Objects, Selector};
 use podium_client::exit::ExitReason;
 use podium_types::kind::resources;
@@ -24,7 +25,7 @@ use crate::{output, progress};
 const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
 const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OFF: &str = "The trash is off. Turn it on with `podium trash retention 24h`.";
-const PLACE: &str = "the trash; `podium undelete` lists it";
+const PLACE: &str = "the trash; `podium trash list` lists it";
 
 /// Options of `podium undelete`.
 #[derive(Debug, Args)]
@@ -42,10 +43,21 @@ pub(crate) struct UndeleteArgs {
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
+    /// List the deletions that `podium undelete` can undo.
+    List {
+        /// Show only deletions with objects in this namespace.
+        #[arg(long, short)]
+        namespace: Option<String>,
+        #[command(flatten)]
+        at: ClusterArgs,
+    },
     /// Show or set how long deleted objects and volumes are kept.
     Retention {
-        /// A period such as `24h` or `7d`, or `off`. Older entries are purged.
+        /// A duration such as `24h` or `7d`, or `off`. Older entries are purged, and their volumes erased.
+        #[arg(value_name = "DURATION")]
         period: Option<String>,
+        #[command(flatten)]
+        confirmation: Confirmation,
         #[command(flatten)]
         at: ClusterArgs,
     },
@@ -105,16 +117,10 @@ fn list_entries(api: &Api) -> anyhow::Result<(u64, Vec<Entry>)> {
 pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<()> {
     let UndeleteArgs { selection, id, run, at } = arguments;
     let api = at.api(dir)?;
-    let (retention_seconds, mut entries) = list_entries(&api)?;
     if selection.objects.is_empty() {
-        entries.retain(|entry| {
-            selection
-                .namespace
-                .as_ref()
-                .is_none_or(|name| entry.keys.iter().any(|key| key.namespace == *name))
-        });
-        return print_entries(retention_seconds, &entries);
+        return print_entries(&api, selection.namespace.as_deref());
     }
+    let mut entries = list_entries(&api)?.1;
     entries.retain(|entry| id.as_ref().is_none_or(|id| entry.id.starts_with(id)));
     let options = selection.resolve(&entries.iter().flat_map(|entry| &entry.keys), PLACE)?;
     let named = options.named.clone();
@@ -185,17 +191,21 @@ fn read_objects(api: &Api, id: &str) -> anyhow::Result<Objects> {
         .collect()
 }
 
-fn print_entries(retention_seconds: u64, entries: &[Entry]) -> anyhow::Result<()> {
+fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
+    let (retention_seconds, mut entries) = list_entries(api)?;
+    if let Some(namespace) = namespace {
+        entries.retain(|entry| entry.keys.iter().any(|key| key.namespace == namespace));
+    }
     let describe = |entry: &Entry| {
         json!({
             "id": entry.id, "namespace": entry.root.namespace, "object": format_key(&entry.root),
             "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(),
         })
     };
-    let text = match entries {
+    let text = match entries[..] {
         [] if retention_seconds == 0 => OFF.to_owned(),
         [] => "The trash is empty.".to_owned(),
-        _ => format_entries(entries),
+        _ => format_entries(&entries),
     };
     output::print_result(
         &json!({"retentionSeconds": retention_seconds, "entries": entries.iter().map(describe).collect::<Value>()}),
@@ -225,13 +235,36 @@ fn format_entries(entries: &[Entry]) -> String {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Retention { period, at } => set_retention(&at.api(dir)?, period.as_deref()),
+        Command::List { namespace, at } => print_entries(&at.api(dir)?, namespace.as_deref()),
+        Command::Retention { period, confirmation, at } => {
+            set_retention(&at.api(dir)?, period.as_deref(), *confirmation)
+        }
         Command::Purge(arguments) => purge(&arguments.at.api(dir)?, arguments),
     }
 }
 
-fn set_retention(api: &Api, period: Option<&str>) -> anyhow::Result<()> {
-    let mut seconds = list_entries(api)?.0;
+/// Whether the cluster would purge an entry at once under this retention.
+fn is_expired(entry: &Entry, retention: Duration, now: Timestamp) -> bool {
+    let Ok(deleted_at) = entry.time.parse::<Timestamp>() else { return true };
+    retention.is_zero() || deleted_at.checked_add(retention).is_ok_and(|expiry| expiry <= now)
+}
+
+fn set_retention(
+    api: &Api,
+    period: Option<&str>,
+    confirmation: Confirmation,
+) -> anyhow::Result<()> {
+    let (mut seconds, mut entries) = list_entries(api)?;
+    // The API server rejects an invalid period.
+    if let Some(retention) = period.and_then(trash::parse_retention) {
+        entries.retain(|entry| is_expired(entry, retention, Timestamp::now()));
+        if !entries.is_empty() {
+            progress::note(format_entries(&entries));
+            confirmation.warn(&[
+                "this permanently removes these objects and erases their volumes".to_owned(),
+            ])?;
+        }
+    }
     if let Some(period) = period {
         api.send(
             "PATCH",

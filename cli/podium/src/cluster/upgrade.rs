@@ -9,7 +9,7 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail, ensure};
-use clap::Args;
+use clap::{Args, Subcommand};
 use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_client::https::HttpResponse;
@@ -41,7 +41,10 @@ const LOOK: Duration = Duration::from_secs(1);
 
 /// Options of `podium upgrade`.
 #[derive(Debug, Args)]
+#[command(args_conflicts_with_subcommands = true, disable_help_subcommand = true)]
 pub(crate) struct Options {
+    #[command(subcommand)]
+    command: Option<Command>,
     /// OS image file, one for each CPU architecture in the cluster. Its signature is read from `FILE.sig` if that exists.
     #[arg(conflicts_with_all = ["url", "image", "apply", "back"])]
     file: Vec<PathBuf>,
@@ -52,28 +55,28 @@ pub(crate) struct Options {
     #[arg(long, requires = "url")]
     digest: Vec<String>,
     /// Registry reference of the image: `registry.example/podium:0.2.0@sha256:…`.
-    #[arg(long, conflicts_with_all = ["apply", "back"])]
+    #[arg(long = "reference", alias = "image", conflicts_with_all = ["apply", "back"], value_name = "REFERENCE")]
     image: Vec<String>,
-    /// CPU architecture of `--url` or `--image`. For a cluster that has several, repeat these options for each.
-    #[arg(long, conflicts_with_all = ["file", "apply", "back"])]
+    /// CPU architecture of `--url` or `--reference`. For a cluster that has several, repeat these options for each.
+    #[arg(long, conflicts_with_all = ["file", "apply", "back"], hide_short_help = true)]
     arch: Vec<Architecture>,
     /// Version of the image, if its URL or reference does not contain it.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     release: Option<String>,
-    /// Base64 signature for `--url` or `--image`.
+    /// Base64 signature for `--url` or `--reference`.
     #[arg(long)]
     signature: Vec<String>,
     /// Stage the image on all machines without rebooting.
     #[arg(long)]
     stage: bool,
     /// Reboot into the staged image.
-    #[arg(long, conflicts_with = "back")]
+    #[arg(long = "activate", alias = "apply", conflicts_with = "back")]
     apply: bool,
     /// Roll back to the previous image.
-    #[arg(long, visible_alias = "rollback")]
+    #[arg(long = "rollback", alias = "back")]
     back: bool,
     /// Maximum number of machines down at once. Voters always reboot one at a time.
-    #[arg(long)]
+    #[arg(long, value_name = "COUNT")]
     max_unavailable: Option<u16>,
     /// Return without waiting for completion.
     #[arg(long)]
@@ -82,8 +85,18 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
+#[derive(Debug, Subcommand)]
+enum Command {
+    /// Show each machine's version and the progress of an upgrade.
+    Status(ClusterArgs),
+}
+
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    // `status` excludes all other options, and without those nothing is changed.
+    let api = match &options.command {
+        Some(Command::Status(at)) => at.api(dir)?,
+        None => options.at.api(dir)?,
+    };
     let present = read(&api)?;
     let machines = api.items(MACHINES)?;
     let wanted = if !options.file.is_empty() {
@@ -107,7 +120,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let generation = request::write(&api, &object)?;
     let version = text(&object, "/spec/version");
     let words = if options.no_wait {
-        format!("requested an upgrade to {version}; run `podium upgrade` to see its progress")
+        format!(
+            "requested an upgrade to {version}; run `podium upgrade status` to see its progress"
+        )
     } else {
         progress::during("upgrading the machines", || follow(&api, generation))?
     };
@@ -312,7 +327,7 @@ fn end(object: &Value, generation: i64) -> Option<anyhow::Result<String>> {
     }
     let is_staged = object.pointer("/spec/apply") == Some(&json!(false));
     Some(Ok(match is_staged {
-        true => format!("{version} is on all machines: podium upgrade --apply boots it"),
+        true => format!("{version} is on all machines: podium upgrade --activate boots it"),
         false => format!("all machines run {version}"),
     }))
 }

@@ -1,4 +1,4 @@
-//! `podium voters`, `promote`, `demote`, `replace` and `expel`: control-plane membership.
+//! `podium cluster voters`, `promote`, `demote`, `replace` and `expel`: control-plane membership.
 //!
 //! The cluster selects its voters from the eligible machines. These commands only set a Machine's `spec.voting`, and the leader changes the
 //! membership when it is safe.
@@ -124,10 +124,10 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
         available().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
     match (eligible.map(|row| row.name), available().next().map(|row| row.name)) {
 (Some(worker), _) if is_deleted || leaving.is_some() => format!("{worker} can replace {subject} once it has copied the store, if it is healthy and not behind NAT.\n"),
-(Some(_), _) => format!("{subject} is replaced after ten minutes, or an hour if it is cordoned. `podium replace {subject}` does it now.\n"),
-(None, Some(worker)) => format!("No eligible machine can replace {subject}: run `podium promote {worker}`.\n"),
+(Some(_), _) => format!("{subject} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {subject}` does it now.\n"),
+(None, Some(worker)) => format!("No eligible machine can replace {subject}: run `podium machine promote {worker}`.\n"),
 (None, None) if is_deleted => "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned(),
-(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium replace {subject} --reinstall`.\n"),
+(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium machine replace {subject} --reinstall`.\n"),
 }
 }
 

@@ -1,17 +1,15 @@
 //! Help tests, and the generator of `docs/reference/cli.md`.
 
-use clap::Arg;
-
 use super::*;
 use crate::connect::HEADING;
 use crate::surface::{UPDATE_COMMAND, is_updating, repository};
 
-/// A command and its visible descendants by path, without the `podium cluster X` spellings.
-fn descendants<'a>(parent: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
-    if command.is_hide_set() || (parent == "podium cluster" && command.get_name() != "new") {
+/// A command and its visible descendants by path.
+pub(super) fn descendants<'a>(parent: &str, command: &'a Command) -> Vec<(String, &'a Command)> {
+    if command.is_hide_set() {
         return Vec::new();
     }
-    let path = format!("{parent} {}", command.get_name());
+    let path = format!("{parent} {}", command.get_name()).trim_start().to_owned();
     let mut all = vec![(path.clone(), command)];
     all.extend(command.get_subcommands().flat_map(|it| descendants(&path, it)));
     all
@@ -48,7 +46,11 @@ fn typos_never_suggest_a_destructive_command() {
     }
     assert!(message("podium stauts").contains("'status'"));
     assert!(message("podium reboot").contains("'podium machine reboot'"));
-    for command in command().get_subcommands() {
+    assert!(!message("podium machine rest").contains("reset"));
+    let root = command();
+    let nouns = ["cluster", "machine"].map(|name| root.find_subcommand(name).expect("a command"));
+    let commands = nouns.into_iter().chain([&root]).flat_map(Command::get_subcommands);
+    for command in commands.filter(|command| !command.is_hide_set()) {
         let warns = command.get_about().unwrap_or_default().to_string().starts_with("Destructive");
         assert_eq!(warns, NEVER_SUGGESTED.contains(&command.get_name()), "{command}");
     }
@@ -86,7 +88,26 @@ fn reference() -> String {
             page += &section(&path, command, &root);
         }
     }
-    page
+    page + &list_old_spellings(&root)
+}
+
+fn list_old_spellings(root: &Command) -> String {
+    let mut text = "\n## Old spellings\n\nThese spellings of earlier releases keep working, as do `podium cluster status` and the like.\n\n\
+        | Old | Current |\n|---|---|\n".to_owned();
+    let nested = [("backup resume", "cluster resume"), ("rotate status", "key list")];
+    for (old, new) in legacy::MOVED.into_iter().chain(nested) {
+        text += &format!("| `{old}` | `podium {new}` |\n");
+    }
+    for (path, command) in descendants("", root) {
+        text.extend(command.get_aliases().map(|old| format!("| `{old}` | `{path}` |\n")));
+        for flag in command.get_arguments().filter(|flag| !flag.is_hide_set()) {
+            let new = flag.get_long().unwrap_or_default();
+            for old in flag.get_aliases().unwrap_or_default() {
+                text += &format!("| `--{old}` | `{path} --{new}` |\n");
+            }
+        }
+    }
+    text
 }
 
 fn section(path: &str, command: &Command, root: &Command) -> String {
@@ -120,7 +141,8 @@ fn row(argument: &Arg) -> String {
         let values = argument.get_possible_values();
         let values: Vec<_> = values.iter().map(|it| format!("`{}`", it.get_name())).collect();
         help.extend((!values.is_empty()).then(|| format!(" Values: {}.", values.join(", "))));
-        let defaults = argument.get_default_values().iter();
+        let defaults =
+            argument.get_default_values().iter().filter(|_| !argument.is_hide_default_value_set());
         help.extend(defaults.map(|it| format!(" Default: `{}`.", it.display())));
     }
     help.extend(argument.get_env().map(|it| format!(" Environment: `{}`.", it.display())));

@@ -1,4 +1,4 @@
-//! `podium capture`: writes a local cluster's traffic to a pcap file.
+//! `podium local capture`: writes a local cluster's traffic to a pcap file.
 
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -13,12 +13,12 @@ use serde_json::json;
 
 use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 /// Poll interval for Ctrl-C.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// Options of `podium capture`.
+/// Options of `podium local capture`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -29,8 +29,9 @@ pub(crate) struct Options {
     #[arg(long, default_value = "podium.pcap")]
     out: PathBuf,
     /// Capture duration. Defaults to until Ctrl-C.
-    #[arg(long)]
-    seconds: Option<u64>,
+    #[arg(long, alias = "seconds", value_name = "DURATION")]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 0..=u64::MAX))]
+    duration: Option<Duration>,
 }
 
 /// Captures until the time is over or Ctrl-C comes, and writes the file.
@@ -43,7 +44,7 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     };
     let stop = Arc::new(AtomicBool::new(false));
     signal_hook::flag::register(signal_hook::consts::SIGINT, Arc::clone(&stop))?;
-    let limit = options.seconds.map_or(Duration::MAX, Duration::from_secs);
+    let limit = options.duration.unwrap_or(Duration::MAX);
     progress::during("capturing; press Ctrl-C to stop", || {
         progress::until(limit, PAUSE, || Ok(stop.load(Ordering::Relaxed).then_some(())))
     })?;

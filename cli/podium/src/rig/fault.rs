@@ -1,4 +1,4 @@
-//! `podium fault`: injects machine and network faults into a local cluster.
+//! `podium local fault`: injects machine and network faults into a local cluster.
 
 use std::path::Path;
 use std::time::Duration;
@@ -10,11 +10,11 @@ use podium_local_cluster::layout::Layout;
 use podium_local_cluster::links::{self, LinkEnd, LinkFault, parse_machine};
 use serde_json::json;
 
-use crate::output;
 use crate::rig::NameArgs;
 use crate::rig::control::{self, Event, Request};
+use crate::{duration, output, progress};
 
-/// Options of `podium fault`.
+/// Options of `podium local fault`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -33,10 +33,10 @@ enum Kind {
         #[command(flatten)]
         link: Link,
         /// Latency, such as 100ms or 2s.
-        #[arg(value_parser = duration)]
+        #[arg(value_name = "DURATION", value_parser = duration::parse)]
         delay: Duration,
         /// Maximum random extra latency per frame.
-        #[arg(long, value_parser = duration, default_value = "0ms")]
+        #[arg(long, value_name = "DURATION", value_parser = duration::parse, default_value = "0ms")]
         jitter: Duration,
     },
     /// Drop a share of the frames on a link.
@@ -80,7 +80,8 @@ enum Kind {
     /// Power a machine on.
     PowerOn(Machine),
     /// Power-cycle a machine.
-    Reset(Machine),
+    #[command(alias = "reset")]
+    PowerCycle(Machine),
     /// Set a machine's hardware clock for subsequent boots.
     Clock {
         /// The machine.
@@ -105,19 +106,21 @@ enum Kind {
         by: i64,
     },
     /// Stop the upstream DNS server from responding.
-    SilentNames(HealArgs),
+    #[command(alias = "silent-names")]
+    DnsOutage(HealArgs),
     /// Throttle a machine's disk.
     SlowDisk {
         #[command(flatten)]
         machine: Machine,
         /// I/O operations per second.
-        #[arg(long, default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..))]
+        #[arg(long = "iops", alias = "requests", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..), value_name = "IOPS")]
         requests: u32,
         #[command(flatten)]
         undo: HealArgs,
     },
     /// Add a network interface without a driver at the machine's next boot.
-    StrangeCard {
+    #[command(alias = "strange-card")]
+    UnsupportedNic {
         #[command(flatten)]
         machine: Machine,
         #[command(flatten)]
@@ -191,6 +194,9 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
         let words = if links.is_empty() { "no link faults".to_owned() } else { links.join("\n") };
         return output::print_result(&json!({"links": links}), words);
     };
+    if matches!(fault, Fault::ReplaceDisk(_)) {
+        progress::note("podium: warning: this erases the machine's identity, volumes and pod data");
+    }
     match control::ask(&layout, &Request::Fault(fault))? {
         Event::Done => output::print_result(&json!({"cluster": layout.name()}), ""),
         other => Err(control::unexpected(&other)),
@@ -220,15 +226,15 @@ fn fault(kind: Kind) -> Option<Fault> {
         Kind::Resume(it) => Fault::Resume(it.machine),
         Kind::PowerOff(it) => Fault::PowerOff(it.machine),
         Kind::PowerOn(it) => Fault::PowerOn(it.machine),
-        Kind::Reset(it) => Fault::Reset(it.machine),
+        Kind::PowerCycle(it) => Fault::Reset(it.machine),
         Kind::Clock { machine, time } => Fault::Clock(machine, (time != "now").then_some(time)),
         Kind::Time { time } => Fault::Time(time.0),
         Kind::Skew { machine, by } => Fault::Skew(machine, by),
-        Kind::SilentNames(undo) => Fault::Names(undo.heal),
+        Kind::DnsOutage(undo) => Fault::Names(undo.heal),
         Kind::SlowDisk { machine, requests, undo } => {
             Fault::SlowDisk(machine.machine, (!undo.heal).then_some(requests))
         }
-        Kind::StrangeCard { machine, undo } => Fault::StrangeCard(machine.machine, !undo.heal),
+        Kind::UnsupportedNic { machine, undo } => Fault::StrangeCard(machine.machine, !undo.heal),
         Kind::ReplaceDisk(it) => Fault::ReplaceDisk(it.machine),
         Kind::Readdress => Fault::Readdress,
         Kind::List => return None,
@@ -254,25 +260,12 @@ fn time(text: &str) -> anyhow::Result<ClockOffset> {
 /// Parses `90s`, `-2h` or `now` into milliseconds.
 fn offset(text: &str) -> anyhow::Result<i64> {
     let (sign, length) = text.strip_prefix('-').map_or((1, text), |length| (-1, length));
-    let length = if text == "now" { Duration::ZERO } else { duration(length)? };
-    Ok(sign * i64::try_from(length.as_millis())?)
-}
-
-/// Parses a duration such as `100ms`, `1.5s` or `1d`.
-pub(crate) fn duration(text: &str) -> anyhow::Result<Duration> {
-    let split = text.find(|letter: char| !letter.is_ascii_digit() && letter != '.');
-    let (number, unit) = text.split_at(split.unwrap_or(text.len()));
-    let seconds = match unit {
-        "us" => 1e-6,
-        "ms" => 1e-3,
-        "s" => 1.0,
-        "m" => 60.0,
-        "h" => 3600.0,
-        "d" => 86400.0,
-        _ => bail!("invalid duration {text:?}: expected a value such as 100ms or 2s"),
+    let length = if text == "now" {
+        Duration::ZERO
+    } else {
+        duration::parse(length).map_err(anyhow::Error::msg)?
     };
-    let number: f64 = number.parse().with_context(|| format!("invalid duration {text:?}"))?;
-    Ok(Duration::try_from_secs_f64(number * seconds)?)
+    Ok(sign * i64::try_from(length.as_millis())?)
 }
 
 /// Parses `10%` or `0.5%` into per mille.

@@ -11,9 +11,13 @@ use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::links::{machine_name, parse_machine};
 use podium_local_cluster::vm::{Board, Bus, Serial};
 
+use crate::duration;
+
+pub(crate) const HEADING: &str = "Virtual hardware";
+
 /// Virtual hardware options. Except for the image, they apply to every machine.
 #[derive(Debug, Args, Clone, PartialEq, Eq)]
-#[command(next_help_heading = "Virtual hardware")]
+#[command(next_help_heading = HEADING)]
 pub(super) struct Hardware {
     /// Boot one machine from another OS image directory, such as n3=image-arm64. The image determines the architecture. Repeatable.
     #[arg(long = "machine-image", value_name = "MACHINE=FOLDER", value_parser = machine_image)]
@@ -30,9 +34,10 @@ pub(super) struct Hardware {
     /// Add a first NIC that leads to a management controller, whose DHCP server gives every machine the same address.
     #[arg(long)]
     management_nic: bool,
-    /// Drop each machine's frames for this many seconds after its first one, as a switch with spanning tree does.
-    #[arg(long, value_name = "SECONDS", default_value_t = 0, value_parser = clap::value_parser!(u64).range(..=120))]
-    forward_delay: u64,
+    /// Drop each machine's frames for this long after its first one, as a switch with spanning tree does.
+    #[arg(long, value_name = "DURATION", default_value = "0", hide_default_value = true)]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 0..=120))]
+    forward_delay: Duration,
     /// Bus of the disk; virtio by default. USB needs an image built with `--hardware metal`.
     #[arg(long, value_name = "BUS", requires = "uefi")]
     disk_bus: Option<DiskBus>,
@@ -83,7 +88,7 @@ impl Hardware {
             ..Board::default()
         };
         let (machine_images, clock) = (self.machine_images.clone(), self.clock.clone());
-        let forward_delay = Duration::from_secs(self.forward_delay);
+        let forward_delay = self.forward_delay;
         ClusterOptions { machine_images, board, clock, forward_delay, ..options }
     }
 
@@ -92,7 +97,7 @@ impl Hardware {
         let mut all = vec![
             format!("--nics={}", self.nics),
             format!("--connected-nic={}", self.connected_nic),
-            format!("--forward-delay={}", self.forward_delay),
+            format!("--forward-delay={}s", self.forward_delay.as_secs()),
             format!("--sector-size={}", self.sector_size),
         ];
         let flags = [
@@ -146,7 +151,7 @@ mod tests {
     #[test]
     fn every_option_reaches_the_supervisor() {
         let line = "up --uefi --machine-image n3=a=b --no-serial --nics 3 --connected-nic 2 --management-nic --disk-bus nvme \
-                    --sector-size 4K --random-disk --disk-iops 50 --clock 1970-01-01 --guest-agent --forward-delay 30";
+                    --sector-size 4K --random-disk --disk-iops 50 --clock 1970-01-01 --guest-agent --forward-delay 30s";
         let given = Up::parse_from(line.split_whitespace()).hardware;
         assert_eq!(given.machine_images, [(2, "a=b".into())]);
         assert_eq!(given.clock.as_deref(), Some("1970-01-01T00:00:00"));

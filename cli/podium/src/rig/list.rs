@@ -1,4 +1,4 @@
-//! `podium list`: lists the local clusters in a directory.
+//! `podium local list`: lists the local clusters in a directory.
 
 use std::path::Path;
 

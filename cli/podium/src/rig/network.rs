@@ -1,4 +1,4 @@
-//! Outbound network options of `podium up` and `podium snapshot load`, and the translation of the host's proxy settings.
+//! Outbound network options of `podium up` and `podium local snapshot load`, and the translation of the host's proxy settings.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

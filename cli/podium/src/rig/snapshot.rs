@@ -1,4 +1,4 @@
-//! `podium snapshot`: saves and restores running local clusters.
+//! `podium local snapshot`: saves and restores running local clusters.
 
 use std::ffi::OsString;
 use std::path::{Path, PathBuf};
@@ -18,7 +18,7 @@ use crate::rig::network::{Access, Network};
 use crate::rig::{NameArgs, up};
 use crate::{cluster_name, output, progress};
 
-/// Subcommands of `podium snapshot`.
+/// Subcommands of `podium local snapshot`.
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
     /// Snapshot a cluster's machines, disks and network. Pauses it for a few seconds.
@@ -35,7 +35,7 @@ pub(crate) enum Command {
     },
 }
 
-/// Options of `podium snapshot save`.
+/// Options of `podium local snapshot save`.
 #[derive(Debug, Args)]
 pub(crate) struct SaveArgs {
     #[command(flatten)]
@@ -45,7 +45,7 @@ pub(crate) struct SaveArgs {
     snapshot: String,
 }
 
-/// Options of `podium snapshot load`.
+/// Options of `podium local snapshot load`.
 #[derive(Debug, Args)]
 pub(crate) struct LoadArgs {
     #[command(flatten)]
@@ -117,7 +117,7 @@ fn save_cluster(layout: &Layout, name: &str) -> anyhow::Result<()> {
     }
     let bytes = Snapshot::open(&folder)?.size_bytes()?;
     let words = format!(
-        "{name} is saved: {} MiB in {:.1}s\n\n  podium snapshot load {name} --name {}-again",
+        "{name} is saved: {} MiB in {:.1}s\n\n  podium local snapshot load {name} --name {}-again",
         bytes >> 20,
         started.elapsed().as_secs_f64(),
         layout.name()
@@ -151,10 +151,13 @@ fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
     let folder = snapshots.join(name);
     if !folder.exists() {
         let words = format!(
-            "there is no snapshot {name}; `podium snapshot list` shows the existing snapshots"
+            "there is no snapshot {name}; `podium local snapshot list` shows the existing snapshots"
         );
         return Err(ExitReason::NotFound.because(words));
     }
+    progress::note(format!(
+        "podium: warning: this deletes the saved machines and disks of snapshot {name}"
+    ));
     progress::during("deleting", || std::fs::remove_dir_all(&folder))
         .with_context(|| format!("remove {}", folder.display()))?;
     output::print_result(&json!({"name": name}), "")

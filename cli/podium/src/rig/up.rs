@@ -58,7 +58,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     network: Network,
     /// A PEM file with additional CAs for the machines to trust, such as that of a proxy that inspects TLS.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
     ca_certificates: Option<PathBuf>,
     /// Boot through UEFI firmware instead of loading the kernel directly. Required for upgrades.
     #[arg(long)]
@@ -73,34 +73,34 @@ pub(crate) struct Options {
     #[arg(long = "forward", value_name = "PORT:NODEPORT")]
     pub(crate) forwards: Vec<PortForward>,
     /// Number of machines that bootstrap the cluster; the rest join it. Defaults to 3, or all if there are fewer.
-    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7))]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=7), hide_short_help = true)]
     pub(crate) expect: Option<u32>,
     /// Put these machines, such as n3,n4, on a separate routed subnet. Repeatable.
-    #[arg(long = "subnet", value_name = "MACHINES")]
+    #[arg(long = "subnet", value_name = "MACHINES", hide_short_help = true)]
     subnets: Vec<Subnet>,
     /// Like `--subnet`, but behind NAT, which blocks inbound connections.
-    #[arg(long, value_name = "MACHINES")]
+    #[arg(long, value_name = "MACHINES", hide_short_help = true)]
     nat: Vec<Subnet>,
     /// Send IPv6 router advertisements.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     ipv6: bool,
     /// Seed for injected packet loss, duplication and reordering. Random by default.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     pub(crate) seed: Option<u64>,
     /// Manifest file to apply when the cluster bootstraps. Repeatable.
     #[arg(long, value_name = "FILE")]
     pub(crate) apply: Vec<PathBuf>,
     /// `docker save` archive with images for those manifests. Repeatable.
-    #[arg(long, value_name = "FILE")]
+    #[arg(long, value_name = "FILE", hide_short_help = true)]
     pub(crate) image_archive: Vec<PathBuf>,
-    /// Images to load once the cluster is ready, as with `podium load`. Repeatable.
+    /// Images to load once the cluster is ready, as with `podium image load`. Repeatable.
     #[arg(long, value_name = "IMAGE|ARCHIVE")]
     load: Vec<PathBuf>,
     /// Do not start the local registry, which downloads Debian packages on first use.
-    #[arg(long, conflicts_with = "image_archive")]
+    #[arg(long, conflicts_with = "image_archive", hide_short_help = true)]
     no_registry: bool,
-    /// Use the OS image, manifests and container images of a `podium bundle` directory, without a registry.
-    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["image", "image_archive"])]
+    /// Use the OS image, manifests and container images of a `podium image bundle` directory, without a registry.
+    #[arg(long, value_name = "FOLDER", conflicts_with_all = ["image", "image_archive"], hide_short_help = true)]
     bundle: Option<PathBuf>,
     /// Merge the cluster into your kubeconfig as the current context, until `podium down --delete`.
     #[arg(long)]

@@ -70,7 +70,7 @@ fn machine_commands_read_and_update_machines() {
     let tried =
         world.json(&format!("machine apply n1 --dry-run -f {}", config.as_str().expect("a path")));
     assert!(tried["changes"][0].as_str().is_some_and(|it| it.ends_with("dry: true")), "{tried}");
-    world.run("reset n1 --state").fails(1, "`podium demote n1`");
+    world.run("reset n1 --state").fails(1, "`podium machine demote n1`");
     assert_eq!(world.json("reset n2 --state")["forgets"], "state");
     assert_eq!(world.json("support --out all.tar"), json!({"file": "all.tar", "missing": []}));
     world.run("support --out none.tar --endpoint 127.0.0.1:1").fails(3, "cannot reach");
@@ -154,10 +154,10 @@ fn completions_and_man_pages_list_commands() {
         assert!(script.contains("voters") && script.contains("kubeconfig"), "{shell}");
         world.write("completion", &script);
     }
-    let complete = "source completion; COMP_WORDS=(podium vot); COMP_CWORD=1; _podium podium vot podium; echo $COMPREPLY";
+    let complete = "source completion; COMP_WORDS=(podium vo); COMP_CWORD=1; _podium podium vo podium; echo ${COMPREPLY[*]}";
     let mut bash = std::process::Command::new("bash");
     let said = bash.args(["-c", complete]).current_dir(world.path("")).output().expect("bash");
-    assert_eq!(String::from_utf8_lossy(&said.stdout), "voters\n");
+    assert_eq!(String::from_utf8_lossy(&said.stdout), "volume\n");
     world.run("man pages").ok();
     let page = |name: &str| std::fs::read_to_string(world.path("work/pages").join(name));
     assert!(page("podium.1").expect("a page").contains("Exit codes"));

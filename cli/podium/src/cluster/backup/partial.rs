@@ -1,4 +1,4 @@
-//! `podium restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a new one.
+//! `podium backup restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a new one.
 
 use std::cell::OnceCell;
 use std::collections::BTreeMap;

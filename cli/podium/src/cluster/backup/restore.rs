@@ -1,4 +1,4 @@
-//! `podium restore`: restores a backup into a new, empty cluster.
+//! `podium backup restore`: restores a backup into a new, empty cluster.
 //!
 //! The CLI reads the backup, so the machines need neither the bucket nor the key in advance. Progress is kept in the cluster's store: after
 //! an interruption the same command resumes and sends no volume twice.
@@ -43,7 +43,7 @@ const PAUSE: Duration = Duration::from_millis(500);
 const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, because the original cluster may still use them.\n\
                        To use them here, stop that cluster and run `podium backup take-over`.";
 
-/// Options of `podium restore`.
+/// Options of `podium backup restore`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
@@ -140,7 +140,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
          BackupPlan is suspended.{}{}",
         moved.collect::<String>(),
         if is_held { ON_HOLD } else { "" },
-        if run.paused { "\nWorkloads are paused until `podium backup resume`." } else { "" }
+        if run.paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" }
     );
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});

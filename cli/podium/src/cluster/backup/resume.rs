@@ -1,4 +1,4 @@
-//! `podium backup resume`: starts the workloads of paused namespaces.
+//! `podium cluster resume`: starts the workloads of paused namespaces.
 
 use std::path::Path;
 
@@ -21,7 +21,7 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let namespaces = match &options.namespace {
         Some(name) => vec![api.read(&format!("/api/v1/namespaces/{}", escaped(name)))?],

@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 use super::{MachineArgs, read_config};
 use crate::cluster::objects::{MACHINES, list, text};
 use crate::connect::{Api, api};
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 /// Time for a machine to respond again after a rollback.
 const RETURN: Duration = Duration::from_secs(60);
@@ -36,9 +36,16 @@ pub(super) struct TrialArgs {
     /// Validate the config and show the changes without applying them.
     #[arg(long)]
     pub(super) dry_run: bool,
-    /// Seconds after which the machine reverts an unconfirmed config.
-    #[arg(long, default_value_t = 40)]
-    timeout: u64,
+    /// Time after which the machine reverts an unconfirmed config. Defaults to 40s.
+    #[arg(
+        long,
+        alias = "timeout",
+        value_name = "DURATION",
+        default_value = "40",
+        hide_default_value = true
+    )]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 0..=u64::MAX))]
+    revert_after: Duration,
     /// Keep the config even if a router, DNS server, registry mirror or API server becomes unreachable.
     #[arg(long)]
     pub(super) force: bool,
@@ -122,7 +129,7 @@ pub(super) fn try_config(
         if options.force || options.dry_run { Vec::new() } else { config.api.split()? };
     servers.retain(responds);
     let dry_run = if options.dry_run { "&dryRun=All" } else { "" };
-    let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.timeout);
+    let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.revert_after.as_secs());
     let answer = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
     let plan = api::json(&answer).with_context(|| format!("{name} rejected the config"))?;
     let changes: Vec<&str> = list(&plan, "/changes").iter().filter_map(Value::as_str).collect();
@@ -132,7 +139,7 @@ pub(super) fn try_config(
         }
         progress::note(format!(
             "{name} is testing the config for up to {} s: {}",
-            options.timeout,
+            options.revert_after.as_secs(),
             changes.join(", ")
         ));
         progress::during("verifying the new config", || {
@@ -154,7 +161,7 @@ fn follow(
     servers: &[Api],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
-    let (begun, limit) = (Instant::now(), Duration::from_secs(options.timeout));
+    let (begun, limit) = (Instant::now(), options.revert_after);
     let mut against = "the machine did not respond with the new config".to_owned();
     let kept = progress::until(limit.saturating_add(RETURN), POLL_INTERVAL, || {
         // The node is restarting, and may be unreachable.

@@ -5,6 +5,7 @@ use std::io::IsTerminal as _;
 use std::net::IpAddr;
 use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::Args;
@@ -13,7 +14,7 @@ use serde_json::{Value, json};
 use super::MachineArgs;
 use crate::cluster::objects::list;
 use crate::connect::api::{self, escaped};
-use crate::{output, progress};
+use crate::{duration, output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct GetArgs {
@@ -40,11 +41,18 @@ pub(crate) struct CaptureArgs {
     /// Capture only this TCP or UDP port. By default, all except TCP ports 6443 and 6444, which carry the capture.
     #[arg(long)]
     port: Option<u16>,
-    /// Capture duration, at most 3600.
-    #[arg(long, default_value_t = 10)]
-    seconds: u32,
+    /// Capture duration, at most 1h. Defaults to 10s.
+    #[arg(
+        long,
+        alias = "seconds",
+        value_name = "DURATION",
+        default_value = "10",
+        hide_default_value = true
+    )]
+    #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 0..=u32::MAX.into()))]
+    duration: Duration,
     /// Stop after this many packets.
-    #[arg(long, short, default_value_t = 100_000)]
+    #[arg(long, short_alias = 'c', default_value_t = 100_000)]
     count: u32,
 }
 
@@ -79,7 +87,8 @@ fn format_cell(column: &str, value: &Value) -> String {
 }
 
 pub(super) fn capture(dir: &Path, arguments: &CaptureArgs) -> anyhow::Result<()> {
-    let CaptureArgs { machine, out, link, host, port, seconds, count } = arguments;
+    let CaptureArgs { machine, out, link, host, port, duration, count } = arguments;
+    let seconds = duration.as_secs();
     let is_piped = out == Path::new("-");
     anyhow::ensure!(
         !(is_piped && std::io::stdout().is_terminal()),

@@ -44,7 +44,7 @@ pub(crate) struct SetupArgs {
     #[arg(long, short)]
     file: PathBuf,
     /// The machine's running image, such as `podium-0.2.0.efi`. Needed to install a network-booted machine.
-    #[arg(long)]
+    #[arg(long = "image-file", alias = "image", value_name = "FILE")]
     image: Option<PathBuf>,
     /// Show the result without applying it.
     #[arg(long)]

@@ -19,7 +19,7 @@ use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs, api};
-use crate::{output, progress, rig};
+use crate::{duration, output, progress};
 
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not wait.
@@ -36,7 +36,7 @@ pub(crate) struct Options {
     #[arg(long)]
     wait: bool,
     /// Time limit for each step, such as a drain or a boot.
-    #[arg(long, default_value = "15m", value_parser = rig::duration)]
+    #[arg(long, default_value = "15m", value_name = "DURATION", value_parser = duration::parse)]
     timeout: Duration,
     #[command(flatten)]
     confirmation: Confirmation,

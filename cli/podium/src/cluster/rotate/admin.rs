@@ -1,4 +1,4 @@
-//! `podium rotate admin`: replaces the admin key.
+//! `podium key rotate admin`: replaces the admin key.
 //!
 //! It registers the new key, tests it, writes it wherever the old key is stored, and then uses it to revoke all others. Both keys are valid
 //! until the last step, so an interruption never locks the user out, and a second run completes the rotation.
@@ -23,7 +23,7 @@ use crate::{output, progress, secret};
 /// Time for a new key to propagate to the other voters.
 const LIMIT: Duration = Duration::from_secs(30);
 
-/// Options of `podium rotate admin`.
+/// Options of `podium key rotate admin`.
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Write a new kubeconfig to this file. Required if the old key is lost and you authenticate as another cluster-admin.

@@ -36,7 +36,7 @@ fn rebase(desired: &Value, mut current: Value) -> anyhow::Result<Value> {
     let is_unchanged = |field: &str| desired["metadata"][field] == current["metadata"][field];
     ensure!(
         is_unchanged("uid") && is_unchanged("generation"),
-        "another client changed the ClusterUpgrade's spec; check `podium upgrade`, and repeat the command"
+        "another client changed the ClusterUpgrade's spec; check `podium upgrade status`, and repeat the command"
     );
     current["spec"] = desired["spec"].clone();
     current["metadata"]["annotations"][ASKED] = desired["metadata"]["annotations"][ASKED].clone();

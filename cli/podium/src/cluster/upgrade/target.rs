@@ -96,7 +96,7 @@ pub(super) fn remote(
     fleet: &ByArchitecture<Vec<Value>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
     let (flag, field, names) = match options.url.is_empty() {
-        true => ("--image", "reference", &options.image),
+        true => ("--reference", "reference", &options.image),
         false => ("--url", "url", &options.url),
     };
     let Options { arch, digest, signature, .. } = options;
@@ -233,7 +233,7 @@ mod tests {
 
     #[test]
     fn each_architecture_of_the_cluster_needs_exactly_one_image() {
-        let both = "--arch amd64 --image r/p:0.3.0@a --arch aarch64 --image r/p:0.3.0@b";
+        let both = "--arch amd64 --reference r/p:0.3.0@a --arch aarch64 --reference r/p:0.3.0@b";
         let image =
             |digest: &str| json!({"digest": digest, "reference": format!("r/p:0.3.0@{digest}")});
         let mixed = json!({"amd64": {"image": image("a")}, "arm64": {"image": image("b")}});
@@ -241,14 +241,20 @@ mod tests {
             requested(both, &["amd64", "arm64"]),
             Ok(json!({"version": "0.3.0", "architectures": mixed}))
         );
-        for arguments in [both, "--image r/p:0.3.0@b"] {
+        for arguments in [both, "--reference r/p:0.3.0@b"] {
             let single = json!({"version": "0.3.0", "image": image("b")});
             assert_eq!(requested(arguments, &["arm64"]), Ok(single));
         }
         for (arguments, start) in [
-            ("--arch amd64 --image r/p:0.3.0@a", "no image for the architecture arm64 (n2, n3)"),
-            ("--image r/p:0.3.0@a", "no image for the architecture amd64 (n1)"),
-            ("--arch amd64 --image r/p:0.3.0@a --image r/p:0.3.0@b", "pass --arch once for each"),
+            (
+                "--arch amd64 --reference r/p:0.3.0@a",
+                "no image for the architecture arm64 (n2, n3)",
+            ),
+            ("--reference r/p:0.3.0@a", "no image for the architecture amd64 (n1)"),
+            (
+                "--arch amd64 --reference r/p:0.3.0@a --reference r/p:0.3.0@b",
+                "pass --arch once for each",
+            ),
             (&both.replace("amd64", "arm64"), "two images are for arm64"),
         ] {
             let error = requested(arguments, &["amd64", "arm64", "arm64"]).expect_err(start);

@@ -1,0 +1,75 @@
+//! The duration syntax of all commands: `100ms`, `90s`, `1h30m` or `7d`, as in the API's periods.
+
+use std::ops::RangeInclusive;
+use std::time::Duration;
+
+use podium_types::time::parse_period;
+
+pub(crate) const SECOND: u64 = 1;
+pub(crate) const MINUTE: u64 = 60;
+pub(crate) const HOUR: u64 = 60 * MINUTE;
+pub(crate) const DAY: u64 = 24 * HOUR;
+
+pub(crate) fn parse(text: &str) -> Result<Duration, String> {
+    parse_period(text).or_else(|| parse_decimal(text)).ok_or_else(|| {
+        format!("invalid duration {text:?}: expected a value such as 90s, 15m or 7d")
+    })
+}
+
+/// Returns a parser of whole seconds, for a flag that took a plain number of `unit_seconds` in 0.3.0 and still accepts one.
+pub(crate) fn parse_with_default_unit(
+    unit_seconds: u64,
+    range_seconds: RangeInclusive<u64>,
+) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+    move |text| {
+        let duration = match text.parse::<u64>() {
+            Ok(count) => Duration::from_secs(count.saturating_mul(unit_seconds)),
+            Err(_) => parse(text)?,
+        };
+        if duration.subsec_nanos() != 0 {
+            return Err("expected a whole number of seconds".to_owned());
+        }
+        if !range_seconds.contains(&duration.as_secs()) {
+            return Err(format!("expected {}s to {}s", range_seconds.start(), range_seconds.end()));
+        }
+        Ok(duration)
+    }
+}
+
+/// Parses forms such as `1.5d` and `.5s`, which 0.3.0 accepted.
+fn parse_decimal(text: &str) -> Option<Duration> {
+    let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
+    if !unit.chars().all(char::is_alphabetic) {
+        return None;
+    }
+    let number: f64 = number.parse().ok()?;
+    let unit = parse_period(&format!("1{unit}"))?;
+    Duration::try_from_secs_f64(number * unit.as_secs_f64()).ok()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn duration_needs_a_unit() {
+        for (text, milliseconds) in
+            [("2000us", 2), (".5s", 500), ("1m30s", 90_000), ("0.5d", 43_200_000)]
+        {
+            assert_eq!(parse(text), Ok(Duration::from_millis(milliseconds)), "{text}");
+        }
+        for text in ["", "5", "-5s", "s", "1.5d2h", "soon"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+
+    #[test]
+    fn plain_number_keeps_its_old_unit_and_range() {
+        let parse = parse_with_default_unit(MINUTE, MINUTE..=HOUR);
+        assert_eq!(parse("5"), Ok(Duration::from_secs(300)));
+        assert_eq!(parse("5"), parse("5m"));
+        for text in ["0", "61", "2h", "90.5s", "18446744073709551615"] {
+            assert!(parse(text).is_err(), "{text}");
+        }
+    }
+}
