@@ -12,8 +12,8 @@ use tempfile::TempDir;
 
 /// Fixtures with a plaintext store.
 const PLAINTEXT: &[&str] = &["c244e5a/basic", "fd8940a/upgraded"];
-/// Fixtures with an encrypted store, volumes, a loaded image and a backup.
-const FULL: &[&str] = &["fd8940a/full", "4b8b4e37/full"];
+/// Fixtures with an encrypted store, volumes, a loaded image and a backup, oldest first.
+const FULL: &[&str] = &["fd8940a/full", "4b8b4e37/full", "904f1129/full"];
 
 /// A writable copy of `/var/lib/podium` of the machine `n1`. All methods panic on failure.
 pub struct Fixture {
@@ -30,6 +30,11 @@ impl Fixture {
 
     pub fn full() -> impl Iterator<Item = Self> {
         FULL.iter().copied().map(Self::unpack)
+    }
+
+    /// The fixtures of 0.3.0 and later, which also have VolumeSnapshots, a trash entry and a MachineConfigPatch.
+    pub fn since_0_3() -> impl Iterator<Item = Self> {
+        FULL[2..].iter().copied().map(Self::unpack)
     }
 
     pub fn is_full(&self) -> bool {

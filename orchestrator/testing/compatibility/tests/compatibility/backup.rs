@@ -36,8 +36,9 @@ async fn backup_from_earlier_release_yields_its_objects_and_volume_data() {
         }
 
         let volumes = Volumes::open(&fixture);
-        for name in ["local", "replicated"] {
-            let reported = &fixture.report["volumes"][name];
+        let groups = ["volumes", "snapshots"].iter().filter_map(|group| fixture.report.get(group));
+        for reported in groups.flat_map(|group| [&group["local"], &group["replicated"]]) {
+            let name = &format!("restored-{}", string(&reported["handle"]));
             let volume =
                 root.volumes.iter().find(|it| reported["handle"] == it.handle).expect(name);
             let parts: Vec<_> =

@@ -2,7 +2,7 @@
 
 use podium_compatibility::{Fixture, assert_same_object};
 use podium_store::StoreHandle as _;
-use podium_types::schema::{protobuf_envelope, read_protobuf, write_protobuf};
+use podium_types::schema::{add_zero_values, protobuf_envelope, read_protobuf, write_protobuf};
 use podium_types::{GroupResource, ObjectKey, kinds};
 use serde_json::{Value, json};
 
@@ -23,8 +23,14 @@ async fn store_from_earlier_release_yields_all_its_objects() {
         assert_eq!(store.key().is_some(), fixture.is_full(), "encryption");
         let view = store.read().await.expect("a linearizable read");
         for (path, reported) in fixture.objects() {
-            let record = view.get(&storage_key(path, reported)).expect(path);
-            let mut stored: Value = serde_json::from_slice(&record.value).expect(path);
+            let key = storage_key(path, reported);
+            let record = view.get(&key).expect(path);
+            // Since 0.3.0, responses have zero values that are not stored.
+            let resource = kinds::stored(&ObjectKey::parse(&key).expect(path).resource);
+            let completed =
+                resource.and_then(|resource| add_zero_values(&resource.kind.schema, &record.value));
+            let json = completed.as_deref().unwrap_or(&record.value);
+            let mut stored: Value = serde_json::from_slice(json).expect(path);
             stored["metadata"]["resourceVersion"] = record.mod_revision.to_string().into();
             // Stored in a compact form. The test in podium-pki compares what the API makes of it.
             if let Some(fields) = stored.pointer_mut("/metadata/managedFields") {

@@ -28,6 +28,13 @@ impl Volumes {
         Self { disks: Disks::new(layout), data_disk }
     }
 
+    fn assert_clone_has_data(&self, reported: &serde_json::Value) {
+        let source = string(&reported["handle"]);
+        let name = &format!("clone-{source}");
+        self.disks.make(&FileSpec { name, source, ..FileSpec::default() }).expect(name);
+        assert_eq!(self.read_data(name), string(&reported["data"]));
+    }
+
     /// Mounts a volume and reads the file that the pod wrote.
     pub(crate) fn read_data(&self, name: &str) -> String {
         let directory = self.disks.mount(name, &[]).expect("the volume mounts");
@@ -58,11 +65,16 @@ fn local_volume_from_earlier_release_keeps_its_data() {
 #[test]
 fn volume_replica_from_earlier_release_keeps_its_data() {
     for fixture in Fixture::full() {
-        let (volumes, reported) =
-            (Volumes::open(&fixture), &fixture.report["volumes"]["replicated"]);
-        let order =
-            FileSpec { name: "clone", source: string(&reported["handle"]), ..FileSpec::default() };
-        volumes.disks.make(&order).expect("the replica is cloned");
-        assert_eq!(volumes.read_data("clone"), string(&reported["data"]));
+        Volumes::open(&fixture).assert_clone_has_data(&fixture.report["volumes"]["replicated"]);
+    }
+}
+
+#[test]
+fn snapshots_and_deleted_volume_from_earlier_release_keep_their_data() {
+    for fixture in Fixture::since_0_3() {
+        let volumes = Volumes::open(&fixture);
+        volumes.assert_clone_has_data(&fixture.report["snapshots"]["local"]);
+        volumes.assert_clone_has_data(&fixture.report["snapshots"]["replicated"]);
+        volumes.assert_clone_has_data(&fixture.report["trash"]);
     }
 }
