@@ -23,6 +23,7 @@ mod pods;
 mod power;
 mod replicated_volumes;
 mod snapshot;
+pub mod volumes;
 mod voters;
 
 pub use cli::{podium, refused};

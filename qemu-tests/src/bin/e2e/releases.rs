@@ -8,6 +8,7 @@ mod module;
 mod objects;
 mod release;
 mod rolling;
+mod volumes;
 
 use std::time::{Duration, Instant};
 
@@ -39,6 +40,8 @@ enum Part {
     Backup,
     /// Boot the current image on disks of the earlier release
     Disks,
+    /// Open volumes and snapshots after an upgrade and after a rollback
+    Volumes,
     /// Roll out the current version with one more kernel module
     Module,
 }
@@ -46,7 +49,7 @@ enum Part {
 impl Part {
     fn is_supported_by(self, release: &Release) -> bool {
         match self {
-            Self::Rolling | Self::Backup => release.has_backups(),
+            Self::Rolling | Self::Backup | Self::Volumes => release.has_backups(),
             Self::Disks | Self::Module => true,
         }
     }
@@ -68,6 +71,7 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
             Part::Rolling => rolling::run(&old, &new, &options.setup),
             Part::Backup => backup::run(&old, &new),
             Part::Disks => disks::run(&old, &new),
+            Part::Volumes => volumes::run(&old, &new),
             Part::Module => module::run(&new),
         };
         match result {

@@ -75,7 +75,7 @@ pub(super) fn apply(rig: &mut Rig, manifest: &str) -> anyhow::Result<()> {
     rig.until("the manifest to be accepted", |rig| rig.apply(manifest).map(|_| Some(())))
 }
 
-fn shell(rig: &mut Rig, pod: &str, script: &str) -> anyhow::Result<String> {
+pub(super) fn shell(rig: &mut Rig, pod: &str, script: &str) -> anyhow::Result<String> {
     rig.until(&format!("`{script}` in {pod}"), |rig| {
         rig.strict_shell("default", pod, script).map(Some)
     })

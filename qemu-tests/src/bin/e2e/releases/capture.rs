@@ -7,6 +7,7 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use podium_local_cluster::disk::partition;
+use podium_qemu_tests::scenario::volumes::{claim, pod, select_machine};
 use podium_qemu_tests::scenario::{POD_LIMIT, Rig};
 use podium_qemu_tests::versions::MACHINES;
 use serde_json::{Value, json};
@@ -54,7 +55,7 @@ enum Fixture {
     Basic,
     /// STATE of the preceding `basic` capture, after this release has run on it
     Upgraded,
-    /// STATE of a new voter with volumes and a loaded image, and a backup
+    /// STATE of a new voter with volumes, snapshots, a trash entry, a config patch and a loaded image, and a backup
     Full,
     /// The header of an encrypted STATE, with its TPM and recovery key
     EncryptedState,
@@ -91,6 +92,13 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     if options.fixture == Fixture::Full {
         release.run_on(rig, &["load", &text(&archive)])?;
         report["volumes"] = create_volumes(rig)?;
+        if release.has_command("trash") {
+            create_snapshots_and_trash(rig, &mut report)?;
+            let patch = scratch.path().join("patch.yaml");
+            fs::write(&patch, "machine: {labels: {example.org/rack: a}}\n")?;
+            release
+                .run_on(rig, &["machine", "patch", "--all", "--yes", "--file", &text(&patch)])?;
+        }
         let [key, file] = ["backup.key", "cluster.backup"].map(|it| text(&out.join(it)));
         release.run_on(rig, &["backup", "key", &key])?;
         let saved = release.run_on(rig, &["backup", "save", &file, "--key", &key, "-o", "json"])?;
@@ -110,6 +118,42 @@ fn create_volumes(rig: &mut Rig) -> anyhow::Result<Value> {
         volumes[name] = json!({"handle": handle, "data": data});
     }
     Ok(volumes)
+}
+
+/// Snapshots a volume of each class, and deletes the replicated one's claim. Its pod runs on `n2`, because the snapshot is stored with the
+/// secondary replica and only `n1` is archived.
+fn create_snapshots_and_trash(rig: &mut Rig, report: &mut Value) -> anyhow::Result<()> {
+    rig.apply(&claim("deleted", "replicated", "16Mi", ""))?;
+    rig.apply(&pod("writer", &["deleted"], &select_machine(1)))?;
+    rig.wait_for_pods("default", &["writer"])?;
+    rig.wait_for_copies("deleted")?;
+    let write = "head -c 4096 /dev/urandom | base64 | tee /deleted/data; sync";
+    let replicated_data = json!(rig.strict_shell("default", "writer", write)?);
+    let local_data = report["volumes"]["local"]["data"].clone();
+    for (class, source, data) in
+        [("local", "local-files-0", local_data), ("replicated", "deleted", replicated_data)]
+    {
+        rig.take_volume_snapshot(class, source)?;
+        let snapshot = format!("volumesnapshot/{class}");
+        let content = rig.field("default", &snapshot, ".status.boundVolumeSnapshotContentName")?;
+        let content = format!("volumesnapshotcontent/{content}");
+        let handle = rig.field("default", &content, ".status.snapshotHandle")?;
+        let node = rig.field("default", &format!("allotment/{handle}"), ".spec.nodeName")?;
+        anyhow::ensure!(node == "n1", "{snapshot} is on {node}, which is not archived");
+        report["snapshots"][class] = json!({"handle": handle, "data": data});
+    }
+
+    rig.wait_for_copies("deleted")?;
+    let data = rig.strict_shell("default", "writer", write)?;
+    let handle = rig.field("default", "pvc/deleted", ".spec.volumeName")?;
+    let uid = rig.field("default", "pvc/deleted", ".metadata.uid")?;
+    rig.kubectl.run(&["delete", "pod/writer", "pvc/deleted", POD_LIMIT])?;
+    let objects = rig.until("the deletion to finish", |rig| {
+        let entry = rig.cluster.api()?.get(&format!("/podium/v1/trash/{uid}"))?.json()?;
+        Ok(entry.get("objects").cloned())
+    })?;
+    report["trash"] = json!({"id": uid, "objects": objects, "handle": handle, "data": data});
+    Ok(())
 }
 
 /// Archives `/var/lib/podium`. Layer checksums cover owners, whiteouts and extended attributes, which `debugfs rdump` would lose.

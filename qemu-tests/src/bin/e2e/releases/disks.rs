@@ -10,18 +10,11 @@ use super::objects::Objects;
 use super::{Release, SHUTDOWN_TIMEOUT, application};
 
 pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
-    let options = ClusterOptions { machines: 3, ..old.new_cluster("upgrade-disks")? };
+    let mut options = ClusterOptions { machines: 3, ..old.new_cluster("upgrade-disks")? };
     let mut rig = Rig::boot(&options)?;
     application::deploy_core(&mut rig)?;
     let (ca, objects) = (rig.cluster.authority_of(0)?, Objects::list(&mut rig)?);
-    rig.cluster.shut_down(SHUTDOWN_TIMEOUT)?;
-    drop(rig);
-
-    let mut rig = Rig::boot(&ClusterOptions { image: new.image.clone(), ..options })?;
-    let version = OsImage::open(&new.image)?.version()?.to_string();
-    rig.until(&format!("all machines to report {version}"), |rig| {
-        Ok(rig.list(MACHINES)?.iter().all(|it| it["status"]["version"] == version).then_some(()))
-    })?;
+    let mut rig = reboot_into(rig, new, &mut options)?;
     ensure!(rig.cluster.authority_of(0)? == ca, "the cluster has a different CA");
     application::verify_core(&mut rig)?;
     objects.verify(&mut rig)?;
@@ -32,6 +25,24 @@ pub(super) fn run(old: &Release, new: &Release) -> anyhow::Result<()> {
     application::deploy_extensions(&mut rig)?;
     wait_for_bundled_crds(&mut rig)?;
     application::verify_ingress(&mut rig)
+}
+
+/// Shuts the machines down, and boots another release's kernel and initramfs on their disks.
+pub(super) fn reboot_into(
+    mut rig: Rig,
+    release: &Release,
+    options: &mut ClusterOptions,
+) -> anyhow::Result<Rig> {
+    rig.cluster.shut_down(SHUTDOWN_TIMEOUT)?;
+    drop(rig);
+    options.image.clone_from(&release.image);
+    let mut rig = Rig::boot(options)?;
+    let version = OsImage::open(&release.image)?.version()?.to_string();
+    rig.until(&format!("all machines to report {version}"), |rig| {
+        let machines = rig.list(MACHINES)?;
+        Ok(machines.iter().all(|machine| machine["status"]["version"] == version).then_some(()))
+    })?;
+    Ok(rig)
 }
 
 /// Waits until the Gateway API CRDs of the earlier release have the version of those that the current release added.

@@ -42,10 +42,14 @@ impl Release {
         Ok(Self { cli, lock_file, image })
     }
 
-    /// Backups are the newest feature that the tests use, so such a release has all the others.
+    /// Backups are the newest feature that the upgrade tests use, so such a release has all the others.
     pub(super) fn has_backups(&self) -> bool {
-        let help = Command::new(&self.cli).args(["backup", "--help"]).output();
-        help.is_ok_and(|it| it.status.success())
+        self.has_command("backup")
+    }
+
+    pub(super) fn has_command(&self, name: &str) -> bool {
+        let help = Command::new(&self.cli).args([name, "--help"]).output();
+        help.is_ok_and(|output| output.status.success())
     }
 
     /// Options for one machine that boots this release from a blank disk.
@@ -59,7 +63,9 @@ impl Release {
 
     pub(super) fn existing_cluster(&self, name: &str) -> anyhow::Result<ClusterOptions> {
         let layout = Layout::new(&project().join(".podium"), name)?;
-        Ok(ClusterOptions { processors: 1, ..ClusterOptions::new(layout, self.image.clone()) })
+        let defaults = ClusterOptions::new(layout, self.image.clone());
+        // An unoptimised image needs more than the default memory.
+        Ok(ClusterOptions { processors: 1, memory_mebibytes: 768, ..defaults })
     }
 
     /// Runs the CLI and returns its standard output.

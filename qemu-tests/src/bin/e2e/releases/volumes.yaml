@@ -4,6 +4,7 @@ kind: StorageClass
 metadata: {name: two-replicas}
 provisioner: replicated.podium.dev
 volumeBindingMode: WaitForFirstConsumer
+allowVolumeExpansion: true
 parameters: {copies: "2"}
 ---
 apiVersion: apps/v1

@@ -5,6 +5,7 @@ use std::time::Instant;
 
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::links::{LinkFault, machine_name};
+use podium_qemu_tests::scenario::volumes::select_machine;
 use podium_qemu_tests::scenario::{
     POD_LIMIT, ReplicaStatus, Rig, Scenario, refused, snapshot_options,
 };
@@ -19,13 +20,6 @@ metadata: {name: hasty}
 provisioner: replicated.podium.dev
 parameters: {rebuildAfterSeconds: '1'}
 volumeBindingMode: WaitForFirstConsumer
-";
-
-const SNAPSHOT: &str = "
-apiVersion: snapshot.storage.k8s.io/v1
-kind: VolumeSnapshot
-metadata: {name: monday}
-spec: {source: {persistentVolumeClaimName: data}}
 ";
 
 /// A pod without a controller would keep its volume for five minutes after its node fails.
@@ -58,9 +52,7 @@ fn grows(rig: &mut Rig) -> anyhow::Result<()> {
 /// Reads the restored and the cloned volume on another machine, from replicas that were synchronized over the network.
 fn is_copied(rig: &mut Rig) -> anyhow::Result<()> {
     rig.strict_shell("default", "user", "echo monday > /data/day")?;
-    rig.apply(SNAPSHOT)?;
-    let taken = "--for=jsonpath={.status.readyToUse}=true";
-    rig.kubectl.run(&["wait", taken, "volumesnapshot/monday", POD_LIMIT])?;
+    rig.take_volume_snapshot("monday", "data")?;
     rig.strict_shell("default", "user", "echo tuesday > /data/day")?;
     let first = rig.machine_of("user")?;
     for (name, source, day) in [
@@ -74,16 +66,12 @@ fn is_copied(rig: &mut Rig) -> anyhow::Result<()> {
         rig.apply(&claim(name, "replicated", "64Mi", &format!("dataSource: {{{source}}},")))?;
         let copies = rig.wait_for_copies(name)?.in_sync;
         let other = copies.into_iter().find(|it| *it != first).context("there is one copy")?;
-        rig.apply(&pod(name, &[name], &on(other)))?;
+        rig.apply(&pod(name, &[name], &select_machine(other)))?;
         rig.wait_for_pods("default", &[name])?;
         let said = rig.strict_shell("default", name, &format!("cat /{name}/day"))?;
         ensure!(said == day, "{name} has {said:?}");
     }
     Ok(())
-}
-
-fn on(machine: u16) -> String {
-    format!("nodeSelector: {{kubernetes.io/hostname: {}}},", machine_name(machine))
 }
 
 /// Returns the machines of a pod and of its volume's other replica.
@@ -166,7 +154,7 @@ fn is_rebuilt(rig: &mut Rig) -> anyhow::Result<()> {
         began.elapsed().as_secs_f64()
     );
     rig.kubectl.run(&["delete", "pod", "keeper"])?;
-    rig.apply(&pod("reader", &["large"], &on(third)))?;
+    rig.apply(&pod("reader", &["large"], &select_machine(third)))?;
     rig.wait_for_pods("default", &["reader"])?;
     let found = rig.strict_shell("default", "reader", "md5sum /large/file")?;
     ensure!(found == sum, "{sum} became {found}");
