@@ -30,6 +30,7 @@ mod statistics;
 mod store;
 mod throughput;
 mod upgrade;
+mod volumes;
 
 use std::path::{Path, PathBuf};
 use std::time::Instant;
@@ -61,7 +62,7 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
 ];
 
 /// The benchmarks that return Markdown tables.
-const SECTIONS: [Benchmark<String>; 8] = [
+const SECTIONS: [Benchmark<String>; 9] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),
@@ -70,6 +71,7 @@ const SECTIONS: [Benchmark<String>; 8] = [
     ("losses", failover::measure),
     ("wireguard", throughput::wireguard),
     ("upgrade", upgrade::measure),
+    ("volumes", volumes::measure),
 ];
 
 fn names() -> Vec<&'static str> {
