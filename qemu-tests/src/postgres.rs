@@ -14,10 +14,12 @@ use crate::scenario::{POD_LIMIT, Rig, blank};
 
 mod failure;
 mod image;
+mod pgbench;
 mod protocol;
 mod writer;
 
 pub use failure::MachineFault;
+pub use pgbench::Pgbench;
 
 use protocol::Connection;
 use writer::Writer;

@@ -16,11 +16,11 @@ const NOBODY: u32 = 65_534;
 /// 30 MB of ICU locale data, which the C locale does not use.
 const ICU_DATA: &str = "libicudata.so.72";
 
-/// The server, `initdb` and their libraries, except libc: on the host they use the host's.
+/// The server, its tools and their libraries, except libc: on the host they use the host's.
 const PACKAGES: &str = "postgresql-15 libaudit1 libcap-ng0 libcap2 libcom-err2 libffi8 libgcc-s1 libgcrypt20 libgmp10 libgnutls30 \
     libgpg-error0 libgssapi-krb5-2 libhogweed6 libicu72 libidn2-0 libk5crypto3 libkeyutils1 libkrb5-3 libkrb5support0 libldap-2.5-0 \
     liblz4-1 liblzma5 libnettle8 libp11-kit0 libpam0g libpq5 libsasl2-2 libssl3 libstdc++6 libsystemd0 libtasn1-6 libunistring2 libxml2 \
-    libzstd1 zlib1g";
+    libzstd1 zlib1g postgresql-client-15";
 
 /// Settings for a small server with default durability. Crash recovery syncs the file system once instead of each file.
 const SETTINGS: &str = "
@@ -45,8 +45,7 @@ drop database postgres
 
 /// Builds an image with busybox, the server, and the data directory as `/seed.tar`.
 pub(super) fn build(cache: &Path) -> anyhow::Result<Image> {
-    let packages: Vec<&str> = PACKAGES.split_whitespace().collect();
-    let tree = debian::unpack(cache, "postgres", &packages)?.canonicalize()?;
+    let tree = unpack(cache)?;
     let libc = debian::unpack(cache, "libc", &["libc6"])?.canonicalize()?;
     let made = tree.join("made");
     let alone = debian::lock_directory(&made)?;
@@ -94,27 +93,41 @@ fn empty_tables(made: &Path) -> anyhow::Result<()> {
     debian::run(compile).map(drop)
 }
 
-fn seed(tree: &Path, made: &Path) -> anyhow::Result<()> {
+pub(super) fn unpack(cache: &Path) -> anyhow::Result<PathBuf> {
+    let packages: Vec<&str> = PACKAGES.split_whitespace().collect();
+    Ok(debian::unpack(cache, "postgres", &packages)?.canonicalize()?)
+}
+
+/// Prepares a PostgreSQL program of the unpacked `tree` to run on the host.
+pub(super) fn prepare_command(tree: &Path, name: &str) -> anyhow::Result<Command> {
+    let mut command = Command::new(tree.join(PROGRAMS).join(name));
+    let libraries = std::env::join_paths(folders(tree))?;
+    command.env_clear().env("LD_LIBRARY_PATH", libraries).current_dir("/");
+    // Neither `initdb` nor the server runs as root.
+    if rustix::process::geteuid().is_root() {
+        command.uid(NOBODY).gid(NOBODY);
+    }
+    Ok(command)
+}
+
+/// Creates a temporary directory that the user of [`prepare_command`] can write.
+pub(super) fn create_work_directory() -> anyhow::Result<tempfile::TempDir> {
     let work = tempfile::tempdir()?;
     fs::set_permissions(work.path(), fs::Permissions::from_mode(0o777))?;
-    let (data, libraries) = (work.path().join("db"), std::env::join_paths(folders(tree))?);
-    let program = |name: &str| {
-        let mut command = Command::new(tree.join(PROGRAMS).join(name));
-        command.env_clear().env("LD_LIBRARY_PATH", &libraries).current_dir(work.path());
-        // Neither `initdb` nor the server runs as root.
-        if rustix::process::geteuid().is_root() {
-            command.uid(NOBODY).gid(NOBODY);
-        }
-        command
-    };
-    let mut initdb = program("initdb");
+    Ok(work)
+}
+
+fn seed(tree: &Path, made: &Path) -> anyhow::Result<()> {
+    let work = create_work_directory()?;
+    let data = work.path().join("db");
+    let mut initdb = prepare_command(tree, "initdb")?;
     initdb.args(["-U", "postgres", "-A", "trust", "--no-sync", "--locale=C"]);
     initdb.args(["--data-checksums", "--wal-segsize=1", "-D"]).arg(&data);
     debian::run(initdb)?;
     fs::write(data.join("postgresql.conf"), SETTINGS)?;
     fs::write(data.join("pg_hba.conf"), "host all all all trust\n")?;
     fs::write(work.path().join("words"), INITIAL_SQL)?;
-    let mut single = program("postgres");
+    let mut single = prepare_command(tree, "postgres")?;
     single.args(["--single", "-F", "-c", "exit_on_error=on", "-D"]).arg(&data).arg("template1");
     single.stdin(File::open(work.path().join("words"))?);
     debian::run(single)?;

@@ -31,7 +31,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 36] = [
+const CAMPAIGNS: [Suite; 37] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -241,6 +241,13 @@ const CAMPAIGNS: [Suite; 36] = [
         round: 1,
         share: 1,
         program: Program::Suite("replicated-volumes"),
+    },
+    Suite {
+        name: "snapshots",
+        case: "five backups of PostgreSQL under load, power loss during a sixth, and the write pause of snapshots of two sizes",
+        round: 1,
+        share: 1,
+        program: Program::Suite("volume-snapshots"),
     },
     Suite {
         name: "failovers",

@@ -25,6 +25,7 @@ mod stack;
 mod traffic;
 mod tutorials;
 mod upgrade_power_loss;
+mod volume_snapshots;
 mod volumes;
 
 use clap::Parser;
@@ -87,6 +88,8 @@ enum Command {
     Volumes(Filter),
     /// Repeated failover of PostgreSQL on a replicated volume.
     VolumeFailover(replicated_volumes::failover::Cases),
+    /// Backups of PostgreSQL under load, and the write pause of a VolumeSnapshot.
+    VolumeSnapshots(Filter),
 }
 
 #[derive(clap::Args)]
@@ -124,5 +127,6 @@ fn main() -> anyhow::Result<()> {
         Command::UpgradePowerLoss(arguments) => upgrade_power_loss::run(arguments),
         Command::Volumes(filter) => volumes::run(&filter.tests),
         Command::VolumeFailover(cases) => replicated_volumes::failover::count(&cases),
+        Command::VolumeSnapshots(filter) => volume_snapshots::run(&filter.tests),
     }
 }
