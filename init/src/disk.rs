@@ -14,6 +14,7 @@ pub(crate) mod gpt;
 mod ioctl;
 pub(crate) mod media;
 pub(crate) mod partition_table;
+mod repair;
 pub(crate) mod scan;
 pub(crate) mod selection;
 pub(crate) mod state;

@@ -11,7 +11,10 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-pub use check::{E2FSCK, Repair, has_errors, repair};
+pub use check::{
+    CheckError, E2FSCK, REPAIR_LOG, Repair, has_backup_superblock, has_errors, is_damage,
+    is_intact, repair,
+};
 pub use ioctl::{freeze, resize, set_uuid, thaw};
 
 /// ext4 block size of the templates.
@@ -88,7 +91,9 @@ fn write(
     let template = fs::read(template).map_err(TemplateError::Read)?;
     let (_, blocks) = unpack(&template).ok_or(TemplateError::Damaged)?;
     let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
-    for part in [rest, first] {
+    // The backup superblock of a wiped file system must be gone before the first MiB is written, or that file system would be repaired.
+    let (start, rest): (Vec<_>, Vec<_>) = rest.into_iter().partition(|(number, _)| *number < 256);
+    for part in [rest, start, first] {
         for (number, block) in part {
             let at = from.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES));
             to.write_all_at(block, at).map_err(TemplateError::Write)?;

@@ -7,10 +7,10 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 pub(crate) use podium_init::ext4::{BLOCK_BYTES, TemplateError, make, unpack};
-use podium_init::ext4::{BLOCKS_MAX, Repair, UNFORMATTED, has_errors, repair, resize, set_uuid};
+use podium_init::ext4::{BLOCKS_MAX, UNFORMATTED, has_backup_superblock, resize, set_uuid};
 use rustix::mount::MountFlags;
 
-use super::scan;
+use super::{repair, scan};
 use crate::console::warn;
 use crate::hardware_wait;
 
@@ -31,9 +31,29 @@ pub(crate) enum PartitionContents {
 
 /// Classifies a partition by its first blocks.
 pub(crate) fn probe(device: &Path) -> io::Result<PartitionContents> {
-    let mut start = vec![0u8; 64 * 1024];
+    let mut start = vec![0u8; usize::try_from(scan::END_BYTES).map_err(io::Error::other)?];
     fs::File::open(device)?.read_exact_at(&mut start, 0)?;
-    Ok(classify(&start))
+    let contents = classify(&start);
+    // A wipe zeroes all of `start`, and leaves the backup superblocks.
+    let is_wiped = start.starts_with(UNFORMATTED) || start.iter().all(|byte| *byte == 0);
+    if contents != PartitionContents::Ext4 && !is_wiped && has_lost_superblock(device, &start)? {
+        return Ok(PartitionContents::Ext4);
+    }
+    Ok(contents)
+}
+
+/// Whether the partition holds a used file system whose first superblock is damaged. Another file system that has replaced ours may have
+/// left a backup superblock, so the first group descriptor must also match its backup in the block numbers, which never change.
+fn has_lost_superblock(device: &Path, start: &[u8]) -> io::Result<bool> {
+    const BACKUP_DESCRIPTOR_AT: u64 = 32769 * BLOCK_BYTES;
+    let mut block_numbers = [0; 12];
+    match fs::File::open(device)?.read_exact_at(&mut block_numbers, BACKUP_DESCRIPTOR_AT) {
+        Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
+        read => read?,
+    }
+    let is_ours = start.get(4096..4108) == Some(&block_numbers);
+    let is_zeroed = classify(start) == PartitionContents::Empty;
+    Ok((is_ours || is_zeroed) && has_backup_superblock(device)?)
 }
 
 fn classify(start: &[u8]) -> PartitionContents {
@@ -55,15 +75,9 @@ fn classify(start: &[u8]) -> PartitionContents {
 /// Mounts a file system and grows it to fill its device. If it was just created (`made`), also assigns a new UUID.
 pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) -> io::Result<()> {
     let flags = MountFlags::NOATIME | MountFlags::NODEV;
-    if has_errors(device)? {
-        let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
-        warn(&format!("the file system on {} has errors; running e2fsck", device.display()));
-        // A machine that does not boot cannot be inspected, and the store verifies its own files.
-        if let Err(error) = repair(device, Repair::Safe) {
-            warn(&format!("cannot repair the file system on {}: {error}", device.display()));
-        }
-    }
-    rustix::mount::mount(device, folder, "ext4", flags, Some(options))?;
+    repair::mount_repairing(device, folder, || {
+        Ok(rustix::mount::mount(device, folder, "ext4", flags, Some(options))?)
+    })?;
     if let Err(error) = grow(folder, scan::bytes_of(device)) {
         warn(&format!("{} could not be grown to its partition: {error}", folder.display()));
     }
@@ -109,6 +123,23 @@ mod tests {
         assert_eq!(classify(&start), PartitionContents::Ext4);
         assert_eq!(classify(&[]), PartitionContents::Empty);
         assert_eq!(classify(&[7; 4096]), PartitionContents::Foreign);
+    }
+
+    #[test]
+    fn used_file_system_without_its_first_superblock_is_not_formatted() {
+        let file = tempfile::NamedTempFile::new().unwrap();
+        let mut mke2fs = std::process::Command::new("/usr/sbin/mke2fs");
+        mke2fs.args(["-qFt", "ext4", "-b", "4096"]).arg(file.path()).arg("256M");
+        assert!(mke2fs.status().unwrap().success());
+        let probe_after = |offset, bytes: &[u8]| {
+            file.as_file().write_all_at(bytes, offset).unwrap();
+            probe(file.path()).unwrap()
+        };
+        assert_eq!(probe_after(0, &[0; 4096]), PartitionContents::Empty, "never mounted");
+        assert_eq!(probe_after((128 << 20) + 0x2c, &[1; 4]), PartitionContents::Ext4);
+        assert_eq!(probe_after(0, &[7; 4096]), PartitionContents::Ext4);
+        assert_eq!(probe_after(0, &[7; 8192]), PartitionContents::Foreign);
+        assert_eq!(probe_after(0, &vec![0; 1 << 20]), PartitionContents::Empty, "wiped");
     }
 
     #[test]

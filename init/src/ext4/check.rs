@@ -1,14 +1,29 @@
-//! Runs e2fsck on a file system for which the kernel has recorded an error.
+//! Detection of damage in an ext4 file system, and its repair with e2fsck. e2fsck's report goes to the machine's log.
 
-use std::fs::File;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::process::{Command, Stdio};
+use std::process::{Command, ExitStatus, Stdio};
 
-use super::SUPERBLOCK_AT;
+use rustix::io::Errno;
+
+use super::{BLOCK_BYTES, SUPERBLOCK_AT};
 
 pub const E2FSCK: &str = "/usr/sbin/e2fsck";
+/// One line for each repair of STATE or a data disk during this boot. The node turns them into Events.
+pub const REPAIR_LOG: &str = "/run/podium/disk-repairs";
+/// The first block of the second block group. A file system of up to 128 MiB has no backup superblock.
+const BACKUP_SUPERBLOCK: u64 = 32768;
+/// The offset of `s_mtime`, the time of the last mount, in the superblock.
+const MOUNT_TIME_AT: u64 = 0x2c;
+/// Linux's error number for a corrupted file system.
+const EUCLEAN: i32 = 117;
+/// Exit codes of e2fsck(8).
+const UNCORRECTED: i32 = 4;
+const OPERATIONAL_ERROR: i32 = 8;
+/// An e2fsck.conf(5) that accepts a missing `lost+found`, which volumes lack on purpose.
+const WITHOUT_LOST_AND_FOUND: &str = "[problems]\n0x030003 = {\nno_ok = true\n}\n";
 /// The offset of `s_magic` in the superblock. `s_state` follows it.
 const MAGIC_AT: u64 = 0x38;
 const ERROR_STATE: u8 = 2;
@@ -21,6 +36,29 @@ pub enum Repair {
     All,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum CheckError {
+    #[error("cannot run e2fsck")]
+    Run(#[from] io::Error),
+    #[error("e2fsck ended with {0}; the machine's log has its report")]
+    Failed(ExitStatus),
+}
+
+/// Whether a mount may have failed because of damage, which the kernel does not record. An invalid mount option also gives `EINVAL`.
+#[must_use]
+pub fn is_damage(error: &io::Error) -> bool {
+    let codes = [EUCLEAN, Errno::BADMSG.raw_os_error(), Errno::INVAL.raw_os_error()];
+    error.raw_os_error().is_some_and(|code| codes.contains(&code))
+}
+
+/// Whether the device has the backup superblock of a file system that has been mounted, as opposed to that of a template.
+pub fn has_backup_superblock(device: &Path) -> io::Result<bool> {
+    let mut fields = [0; 14];
+    let offset = BACKUP_SUPERBLOCK * BLOCK_BYTES + MOUNT_TIME_AT;
+    File::open(device)?.read_exact_at(&mut fields, offset)?;
+    Ok(fields.ends_with(&[0x53, 0xEF]) && !fields.starts_with(&[0; 4]))
+}
+
 /// Whether the superblock records an error. One that is recorded only in the journal shows after the next mount.
 pub fn has_errors(device: &Path) -> io::Result<bool> {
     let mut fields = [0; 4];
@@ -28,16 +66,50 @@ pub fn has_errors(device: &Path) -> io::Result<bool> {
     Ok(matches!(fields, [0x53, 0xEF, state, _] if state & ERROR_STATE != 0))
 }
 
-/// Repairs an unmounted file system. e2fsck's report goes to the caller's output, which is the machine's log.
-pub fn repair(device: &Path, repair: Repair) -> io::Result<()> {
+/// Repairs an unmounted file system. The new file `undo` receives the blocks that are overwritten, in the format of e2undo(8). It is
+/// removed if nothing was overwritten.
+pub fn repair(device: &Path, repair: Repair, undo: &Path) -> Result<(), CheckError> {
     let mode = if repair == Repair::All { "-y" } else { "-p" };
-    let status =
-        Command::new(E2FSCK).args(["-f", mode]).arg(device).stdin(Stdio::null()).status()?;
-    // The two lowest bits report successful repairs.
-    match status.code() {
-        Some(0..=3) => Ok(()),
-        _ => Err(io::Error::other(format!(
-            "e2fsck ended with {status}; the machine's log has its report"
-        ))),
+    let mut status = run_with_undo(device, &[mode], undo)?;
+    if status.code() == Some(OPERATIONAL_ERROR) && !undo.exists() {
+        // With `-p` or an undo file, e2fsck does not fall back to the backup superblock by itself.
+        let superblock = BACKUP_SUPERBLOCK.to_string();
+        let block_bytes = BLOCK_BYTES.to_string();
+        status = run_with_undo(device, &[mode, "-b", &superblock, "-B", &block_bytes], undo)?;
+        // The kernel's backups say that the journal needs recovery. e2fsck recovers it, writes the first superblock, and then gives up.
+        if status.code() == Some(OPERATIONAL_ERROR | UNCORRECTED) {
+            status = run_with_undo(device, &[mode], undo)?;
+        }
     }
+    match status.code() {
+        Some(code) if code < UNCORRECTED => Ok(()),
+        _ => Err(CheckError::Failed(status)),
+    }
+}
+
+/// Replays the journal, and returns whether the file system then needs no repair. `config` is the path for a temporary file.
+pub fn is_intact(device: &Path, config: &Path) -> Result<bool, CheckError> {
+    fs::write(config, WITHOUT_LOST_AND_FOUND)?;
+    for arguments in [["-p", "-Ejournal_only"], ["-f", "-n"]] {
+        let status = e2fsck(&arguments).arg(device).env("E2FSCK_CONFIG", config).status()?;
+        if status.code().ok_or(CheckError::Failed(status))? != 0 {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
+
+fn run_with_undo(device: &Path, arguments: &[&str], undo: &Path) -> io::Result<ExitStatus> {
+    let status = e2fsck(arguments).args(["-f", "-z"]).args([undo, device]).status()?;
+    // An empty undo file consists of its header, and e2fsck cannot open it again.
+    if fs::metadata(undo).is_ok_and(|file| file.blocks() <= BLOCK_BYTES / 512) {
+        fs::remove_file(undo)?;
+    }
+    Ok(status)
+}
+
+fn e2fsck(arguments: &[&str]) -> Command {
+    let mut command = Command::new(E2FSCK);
+    command.args(arguments).stdin(Stdio::null());
+    command
 }
