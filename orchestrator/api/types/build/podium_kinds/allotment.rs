@@ -5,7 +5,7 @@ use serde_json::{Value, json};
 use super::{flag, kind, number, object, own, text};
 
 /// The schemas, by unqualified type name.
-pub(super) fn definitions() -> [(&'static str, Value); 5] {
+pub(super) fn definitions() -> [(&'static str, Value); 6] {
     let allotment = kind(
         "Allotment",
         "Allotment is the storage allocated for a volume or snapshot of Podium's built-in drivers. The cluster \
@@ -34,6 +34,14 @@ pub(super) fn definitions() -> [(&'static str, Value); 5] {
         "phase": text("Ready, Refused (creation has failed so far), Lost (created but now missing) or Erased."),
         "bytes": number("int64", "Actual size in bytes."),
         "message": text("Reason why the desired state is not reached."),
+        "failed": flag("Whether the snapshot has failed and is not tried again."),
+        "capturedAt": text("Time at which the snapshot was taken."),
+        "repair": own("RepairStatus", "Last repair of the file system."),
+    });
+    let repair = json!({
+        "request": text("Value of the annotation podium.dev/repair when the repair started."),
+        "failed": flag("Whether the file system still cannot be mounted."),
+        "message": text("Result of the repair."),
     });
     let room = json!({
         "disk": text("Name of the disk in machine.disks; empty for the STATE partition."),
@@ -50,6 +58,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 5] {
             "AllotmentStatus",
             object("AllotmentStatus is the allocation status reported by the node.", &status),
         ),
+        ("RepairStatus", object("RepairStatus is the result of a file system repair.", &repair)),
         ("Room", object("Room is a disk's free capacity for volumes.", &room)),
     ]
 }

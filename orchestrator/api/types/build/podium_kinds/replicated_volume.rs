@@ -61,11 +61,13 @@ fn spec_schemas() -> [(&'static str, Value); 4] {
     ]
 }
 
-fn status_schemas() -> [(&'static str, Value); 5] {
+fn status_schemas() -> [(&'static str, Value); 6] {
     let status = json!({
         "epoch": number("int64", "Number of times that a node has become the primary."),
         "comparedAt": text("Time at which the replicas were last compared block by block."),
         "differingBytes": number("int64", "Size of the ranges in which the replicas differed at that time."),
+        "comparison": own("ComparisonProgress", "Progress of an unfinished comparison."),
+        "repair": own("RepairStatus", "Last repair of the file system."),
         "writer": number("int32", "ID of the primary replica."),
         "open": flag("Whether the primary has fenced its predecessor and may write."),
         "serving": flag("Whether the primary serves pods, rather than only resynchronizing replicas."),
@@ -79,6 +81,7 @@ fn status_schemas() -> [(&'static str, Value); 5] {
         "bytes": number("int64", "Volume size that the replica's file can hold, in bytes."),
         "message": text("Error on the replica's node."),
         "wanted": flag("Whether a pod on the replica's node is waiting for it to be in sync."),
+        "hung": flag("Whether the replica's disk hangs, so that its node cannot close the volume."),
         "boot": text("Boot of the node in which the replica was last exported."),
         "offer": own("CopyOffer", "Export through which the primary reaches the replica."),
         "snapshot": own("CopySnapshot", "Progress of the snapshot requested from this replica."),
@@ -94,6 +97,10 @@ fn status_schemas() -> [(&'static str, Value); 5] {
         "phase": text("Detached, Taken or Failed."),
         "message": text("Cause of the failure."),
     });
+    let comparison = json!({
+        "offset": number("int64", "Offset up to which the replicas have been compared."),
+        "differingBytes": number("int64", "Size of the ranges in which they have differed so far."),
+    });
     let lag = json!({
         "since": {"$ref": TIME, "description": "When the replica was last in sync."},
         "bytes": number("int64", "Bytes left to resynchronize, as last reported by a primary."),
@@ -108,6 +115,10 @@ fn status_schemas() -> [(&'static str, Value); 5] {
         ("CopyStatus", object("CopyStatus is the status of one replica.", &copy)),
         ("CopyOffer", object("CopyOffer is the network export of a replica's file.", &offer)),
         ("CopySnapshot", object("CopySnapshot is the progress of a snapshot.", &snapshot)),
+        (
+            "ComparisonProgress",
+            object("ComparisonProgress is the point at which a comparison resumes.", &comparison),
+        ),
         ("CopyLag", object("CopyLag is the replication lag of a replica.", &lag)),
     ]
 }

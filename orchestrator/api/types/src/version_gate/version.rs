@@ -14,6 +14,15 @@ impl Version {
     const FIRST: Self = Self([0, 1, 0]);
     /// The first version whose nodes receive RuntimeClasses. Older nodes run every pod with the built-in runtime.
     pub const RUNTIME_HANDLERS: Self = Self([0, 2, 0]);
+    /// The first version whose nodes take a snapshot without blocking writes for its copy.
+    const COPY_ON_WRITE: Self = Self([0, 4, 0]);
+
+    /// Whether a machine that reports this version takes copy-on-write snapshots. Test images, which report no release, do.
+    #[must_use]
+    pub fn has_copy_on_write(reported: &str) -> bool {
+        Self::parse(reported)
+            .is_none_or(|version| !(Self::FIRST..Self::COPY_ON_WRITE).contains(&version))
+    }
 
     /// The version of this build.
     #[must_use]

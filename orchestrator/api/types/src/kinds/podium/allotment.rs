@@ -18,7 +18,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
-use crate::object::{at, bool_at, i64_at};
+use crate::object::{annotation, at, bool_at, i64_at};
 use crate::quantity::Quantity;
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
@@ -31,6 +31,10 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "allotments
 pub const LOCAL_DRIVER: &str = "local.podium.dev";
 /// The name of the built-in driver whose volumes are directories on an NFS server.
 pub const NFS_DRIVER: &str = "nfs.podium.dev";
+
+/// The annotation of an Allotment or ReplicatedVolume that requests a full file system check at the next mount. Each new value is a
+/// new request.
+pub const REPAIR_REQUEST: &str = "podium.dev/repair";
 
 /// The immutable spec fields.
 const IMMUTABLE: [&str; 5] = ["block", "snapshot", "disk", "source", "nfs"];
@@ -89,7 +93,7 @@ pub struct AllotmentServer {
 
 /// The allocation status reported by the node.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct AllotmentStatus {
     /// The lifecycle phase. `None` until the node first reconciles the Allotment.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -98,12 +102,38 @@ pub struct AllotmentStatus {
     pub bytes: u64,
     /// Why the desired state has not been reached. Empty if there is no problem.
     pub message: String,
+    /// Whether the snapshot has failed permanently. Another attempt would read the whole volume again.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub failed: bool,
+    /// The time at which a snapshot was taken. Its copy is complete later.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub captured_at: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repair: Option<RepairStatus>,
+}
+
+/// The last repair of a volume's file system.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct RepairStatus {
+    /// The value of [`REPAIR_REQUEST`] when the repair started.
+    pub request: String,
+    /// Whether the file system still cannot be mounted.
+    pub failed: bool,
+    pub message: String,
+}
+
+/// Returns the repair request of an Allotment or ReplicatedVolume, unless it has been carried out.
+#[must_use]
+pub fn pending_repair(storage: &Value) -> Option<&str> {
+    annotation(storage, REPAIR_REQUEST)
+        .filter(|request| storage["status"]["repair"]["request"] != *request)
 }
 
 /// The lifecycle phase of an Allotment.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub enum AllotmentPhase {
-    /// Creation failed, and the node will retry.
+    /// Creation failed, and the node will retry unless [`AllotmentStatus::failed`] is set.
     Refused,
     /// The storage exists and survives a power loss.
     Ready,

@@ -23,7 +23,7 @@ use jiff::Timestamp;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::allotment::AllotmentPhase;
+use super::allotment::{AllotmentPhase, RepairStatus};
 use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::object::{annotation, list_at};
@@ -155,6 +155,20 @@ pub struct ReplicatedVolumeStatus {
     /// The size of the ranges in which the replicas then differed.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub differing_bytes: Option<u64>,
+    /// Set while a comparison is unfinished.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub comparison: Option<ComparisonProgress>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub repair: Option<RepairStatus>,
+}
+
+/// The point at which a comparison of the replicas resumes.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ComparisonProgress {
+    pub offset: u64,
+    /// The size of the ranges in which the replicas have differed so far.
+    pub differing_bytes: u64,
 }
 
 /// The status of one replica.
@@ -172,6 +186,9 @@ pub struct CopyStatus {
     pub message: String,
     /// Whether a pod on the replica's node is waiting for the replica to be in sync.
     pub wanted: bool,
+    /// Whether the replica's disk hangs while its node has the volume open. The node's pods cannot exit, so the leader removes them.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub hung: bool,
     /// The node's boot ID at the time the replica was last exported.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub boot: String,
@@ -213,7 +230,7 @@ pub struct CopySnapshot {
 pub enum SnapshotPhase {
     /// The primary has detached the replica, which is being copied.
     Detached,
-    /// The snapshot's file exists.
+    /// The snapshot's contents are fixed. Its file may still be being written.
     Taken,
     /// The snapshot failed and is not retried for this request.
     Failed,
@@ -244,6 +261,7 @@ static EMPTY_STATUS: CopyStatus = CopyStatus {
     bytes: 0,
     message: String::new(),
     wanted: false,
+    hung: false,
     boot: String::new(),
     offer: None,
     snapshot: None,

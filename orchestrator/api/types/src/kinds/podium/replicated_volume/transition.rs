@@ -30,7 +30,11 @@ pub fn check_status(
     step.check_writer()?;
     let keeps_comparison =
         new.differing_bytes.is_none() || new.differing_bytes == old.status.differing_bytes;
-    require(keeps_comparison || step.is_primary(), "can only report a comparison as the primary")?;
+    let keeps_progress = new.comparison.is_none() || new.comparison == old.status.comparison;
+    require(
+        (keeps_comparison && keeps_progress) || step.is_primary(),
+        "can only report a comparison as the primary",
+    )?;
     step.check_in_sync()?;
     old.spec.copies.iter().try_for_each(|copy| step.check_copy(copy.id))
 }
@@ -205,6 +209,6 @@ impl Transition<'_> {
 }
 
 /// The status fields that only a replica's own node may set.
-fn self_reported(copy: &CopyStatus) -> (Option<AllotmentPhase>, u64, &str, bool, &str) {
-    (copy.phase, copy.bytes, &copy.message, copy.wanted, &copy.boot)
+fn self_reported(copy: &CopyStatus) -> impl PartialEq {
+    (copy.phase, copy.bytes, &copy.message, copy.wanted, copy.hung, &copy.boot)
 }
