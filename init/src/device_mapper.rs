@@ -1,4 +1,4 @@
-//! Device mapper client (the counterpart of dmsetup) for single-target devices (linux/dm-ioctl.h).
+//! Device mapper client (the counterpart of dmsetup) (linux/dm-ioctl.h).
 //!
 //! Unsafe code is needed because the ioctl reads and writes a buffer whose layout is defined only in kernel headers.
 #![allow(unsafe_code)]
@@ -6,8 +6,16 @@
 use std::fs::File;
 use std::io;
 use std::os::fd::AsRawFd as _;
+use std::path::Path;
 
 use nix::errno::Errno;
+
+use crate::replicated_volumes::named;
+
+/// Name prefix of the devices through which volume files are written, so that they can be snapshotted.
+pub const ORIGIN: &str = "podium-origin-";
+/// Name prefix of temporary copy-on-write snapshots.
+pub const SNAPSHOT: &str = "podium-snapshot-";
 
 const CONTROL: &str = "/dev/mapper/control";
 /// Size of `struct dm_ioctl`.
@@ -23,12 +31,26 @@ const SECURE_DATA: u32 = 1 << 15;
 
 #[derive(Clone, Copy)]
 enum Command {
-    Create = 3,
-    Remove = 4,
-    Resume = 6,
-    Load = 9,
-    Status = 12,
-    Message = 14,
+    Create,
+    Remove,
+    Suspend,
+    Resume,
+    Load { targets: u32 },
+    Status,
+    Message,
+}
+
+impl Command {
+    fn number(self) -> u8 {
+        match self {
+            Self::Create => 3,
+            Self::Remove => 4,
+            Self::Suspend | Self::Resume => 6,
+            Self::Load { .. } => 9,
+            Self::Status => 12,
+            Self::Message => 14,
+        }
+    }
 }
 
 /// `struct dm_ioctl` followed by its payload.
@@ -53,10 +75,10 @@ const _: () = assert!(std::mem::offset_of!(Request, data) == HEADER_BYTES as usi
 #[derive(Debug)]
 pub struct DeviceMapper(File);
 
-/// A device mapper target that covers an entire device.
+/// One line of a device's table.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Target {
-    /// Target type: `crypt`, `multipath` or `error`. Empty if no table is loaded yet.
+    /// Target type, such as `linear` or `crypt`. Empty if no table is loaded yet.
     pub kind: String,
     /// Length in 512-byte sectors.
     pub sectors: u64,
@@ -71,6 +93,7 @@ pub struct Status {
     pub device: u64,
     /// Whether the device is suspended and queues all I/O.
     pub suspended: bool,
+    /// The first target of the table.
     pub target: Target,
 }
 
@@ -85,17 +108,52 @@ impl DeviceMapper {
     /// # Errors
     /// `EBUSY` if the name is in use.
     pub fn create(&self, name: &str, target: &Target) -> io::Result<u64> {
-        let device = self.execute(Command::Create, name, &[])?.device;
+        let device = self.create_empty(name)?;
         self.replace(name, target).map(|()| device)
     }
 
     /// Replaces a device's target. Waits for in-flight I/O; queued I/O goes to the new target.
     pub fn replace(&self, name: &str, target: &Target) -> io::Result<()> {
-        let (first, status_and_next) = ([0; 8], [0; 8]);
-        let head = [first, target.sectors.to_ne_bytes(), status_and_next].concat();
-        let kind = nul_terminated::<16>(target.kind.as_bytes());
-        self.execute(Command::Load, name, &[&head, &kind[..], target.text.as_bytes()].concat())?;
-        self.execute(Command::Resume, name, &[]).map(drop).map_err(Into::into)
+        self.load(name, std::slice::from_ref(target))?;
+        self.resume(name)
+    }
+
+    /// Creates a device without a table, and returns its device number.
+    pub fn create_empty(&self, name: &str) -> io::Result<u64> {
+        Ok(self.execute(Command::Create, name, &[])?.device)
+    }
+
+    /// Loads a table of consecutive targets, which takes effect at the next [`Self::resume`].
+    pub fn load(&self, name: &str, table: &[Target]) -> io::Result<()> {
+        let mut payload = Vec::new();
+        let mut first_sector = 0_u64;
+        for target in table {
+            let length = (TARGET_BYTES + target.text.len() + 1).next_multiple_of(8);
+            let end = payload.len() + length;
+            payload.extend(first_sector.to_ne_bytes());
+            payload.extend(target.sectors.to_ne_bytes());
+            payload.extend([0; 4]); // status
+            payload.extend(u32::try_from(length).map_err(io::Error::other)?.to_ne_bytes());
+            payload.extend(nul_terminated::<16>(target.kind.as_bytes()));
+            payload.extend(target.text.as_bytes());
+            payload.resize(end, 0);
+            first_sector = first_sector.saturating_add(target.sectors);
+        }
+        let targets = u32::try_from(table.len()).map_err(io::Error::other)?;
+        self.execute(Command::Load { targets }, name, &payload)?;
+        Ok(())
+    }
+
+    /// Waits for in-flight I/O, and queues new I/O until [`Self::resume`].
+    pub fn suspend(&self, name: &str) -> io::Result<()> {
+        self.execute(Command::Suspend, name, &[])?;
+        Ok(())
+    }
+
+    /// Activates the loaded table, if there is one, and releases queued I/O.
+    pub fn resume(&self, name: &str) -> io::Result<()> {
+        self.execute(Command::Resume, name, &[])?;
+        Ok(())
     }
 
     /// Sends a message to a device's target.
@@ -128,24 +186,43 @@ impl DeviceMapper {
     }
 
     fn execute(&self, command: Command, name: &str, data: &[u8]) -> nix::Result<Request> {
+        let suspension = if matches!(command, Command::Suspend) { SUSPENDED } else { 0 };
         let mut request = Request {
             version: [4, 0, 0],
             data_size: u32::try_from(size_of::<Request>()).unwrap_or_default(),
             data_start: HEADER_BYTES,
-            target_count: matches!(command, Command::Load).into(),
+            target_count: if let Command::Load { targets } = command { targets } else { 0 },
             open_count: 0,
-            flags: SECURE_DATA | NO_FLUSH | SKIP_LOCKFS,
+            flags: SECURE_DATA | NO_FLUSH | SKIP_LOCKFS | suspension,
             event_and_padding: [0; 2],
             device: 0,
             name: nul_terminated(name.as_bytes()),
             uuid_and_data: [0; 136],
             data: nul_terminated(data),
         };
-        let code = nix::request_code_readwrite!(0xfd, command as u8, HEADER_BYTES);
+        let code = nix::request_code_readwrite!(0xfd, command.number(), HEADER_BYTES);
         // SAFETY: the kernel reads and writes at most `data_size` bytes, which are those of a request that lives for the call.
         let done = unsafe { nix::libc::ioctl(self.0.as_raw_fd(), code, &raw mut request) };
         Errno::result(done).map(|_| request)
     }
+}
+
+/// Lists the mapped devices whose names start with `prefix`, in sorted order.
+#[must_use]
+pub fn list_devices(prefix: &str) -> Vec<String> {
+    let devices = Path::new("/sys/block");
+    let mut names = Vec::new();
+    for device in named(devices, "dm-") {
+        // The device may have been removed since it was listed.
+        let Ok(name) = std::fs::read_to_string(devices.join(device).join("dm/name")) else {
+            continue;
+        };
+        if name.starts_with(prefix) {
+            names.push(name.trim_end().to_owned());
+        }
+    }
+    names.sort();
+    names
 }
 
 /// Copies text into a NUL-terminated buffer.

@@ -162,6 +162,8 @@ pub const WANTED: &[ModuleSpec] = &[
     wanted("raid1", LoadStage::OnDemand, "volumes of the class replicated: the mirror"),
     wanted("dm-multipath", LoadStage::OnDemand, "I/O hold for replicated volumes"),
     wanted("dm-round-robin", LoadStage::OnDemand, "requested by dm-multipath"),
+    wanted("dm-switch", LoadStage::OnDemand, "error filter of volume replicas"),
+    wanted("dm-snapshot", LoadStage::OnDemand, "copy-on-write snapshots of volumes"),
     wanted("nvme-tcp", LoadStage::OnDemand, "NVMe/TCP initiator for remote volume replicas"),
     wanted("nvmet-tcp", LoadStage::OnDemand, "NVMe/TCP target for volume replicas"),
     wanted("nfsv4", LoadStage::OnDemand, "requested by mount: NFS 4.0 to 4.2"),

@@ -33,7 +33,7 @@ const GROUPS: &[(&str, &str)] = &[
     ),
     ("tcp_diag udp_diag unix_diag", "socket statistics"),
     ("binfmt_misc", "builds for other architectures"),
-    ("xfs cifs fuse nbd dm-crypt dm-snapshot dm-thin-pool", "CSI drivers"),
+    ("xfs cifs fuse nbd dm-crypt dm-thin-pool", "CSI drivers"),
     ("aes-ce-blk aes-ce-cipher aes-neon-bs ghash-ce", "accelerated ciphers of arm64"),
     (
         "aesni-intel cbc ccm cmac ctr ecb essiv gcm ghash-generic xts sha512_generic drbg jitterentropy_rng",

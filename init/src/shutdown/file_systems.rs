@@ -41,6 +41,10 @@ pub(super) fn close() {
         if unmount(&target, UnmountFlags::empty()).is_ok() {
             continue;
         }
+        super::replicated_volumes::remove_unused_devices();
+        if unmount(&target, UnmountFlags::empty()).is_ok() {
+            continue;
+        }
         if let Ok(folder) = fs::File::open(&target) {
             let _ = rustix::fs::syncfs(folder);
         }

@@ -4,7 +4,7 @@
 use std::fs;
 use std::path::Path;
 
-use podium_init::device_mapper::DeviceMapper;
+use podium_init::device_mapper::{DeviceMapper, ORIGIN, SNAPSHOT, list_devices};
 use podium_init::replicated_volumes::{ARRAY, EXPORT_PREFIX, GATE, TARGET, close_export, named};
 
 const DEVICES: &str = "/sys/block";
@@ -12,7 +12,11 @@ const DEVICES: &str = "/sys/block";
 /// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already have been killed.
 pub(super) fn release_gates() {
     let Ok(mapper) = DeviceMapper::open() else { return };
-    for gate in gates() {
+    for origin in list_devices(ORIGIN) {
+        // The node may have been killed while it took a snapshot.
+        let _ = mapper.resume(&origin);
+    }
+    for gate in list_devices(GATE) {
         // An abandoned device rejects the message, but holds no I/O either.
         let _ = mapper.send_message(&gate, "fail_if_no_path");
     }
@@ -30,14 +34,14 @@ pub(super) fn take_down() {
     for array in named(Path::new(DEVICES), ARRAY) {
         let _ = fs::write(Path::new(DEVICES).join(array).join("md/array_state"), "clear");
     }
-    let Ok(mapper) = DeviceMapper::open() else { return };
-    for gate in gates() {
-        let _ = mapper.remove(&gate);
-    }
+    remove_unused_devices();
 }
 
-fn gates() -> impl Iterator<Item = String> {
-    let devices = named(Path::new(DEVICES), "dm-").into_iter();
-    let names = devices.filter_map(|it| fs::read_to_string(format!("{DEVICES}/{it}/dm/name")).ok());
-    names.map(|name| name.trim_end().to_owned()).filter(|name| name.starts_with(GATE))
+/// Removes the mapped devices of volumes, which keep files open. Within each prefix, a device sorts before those below it.
+pub(super) fn remove_unused_devices() {
+    let Ok(mapper) = DeviceMapper::open() else { return };
+    for device in [SNAPSHOT, GATE, ORIGIN].into_iter().flat_map(list_devices) {
+        // This fails for a volume that is still mounted.
+        let _ = mapper.remove(&device);
+    }
 }

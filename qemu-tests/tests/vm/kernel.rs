@@ -31,7 +31,7 @@ cd /lib/modules
 $b mkdir -p /bin /tmp
 $b mount -t tmpfs tmp /tmp
 for program in ip losetup; do $b ln -s $b /bin/$program; done
-PATH=/bin PODIUM_TEST_WIREGUARD=1 /scenario/tests --test-threads=1 @ARGUMENTS@ 2>&1
+PATH=/bin @VARIABLES@ /scenario/tests --test-threads=1 @ARGUMENTS@ 2>&1
 echo "the tests ended with $?"
 $b poweroff -f
 "#;
@@ -40,13 +40,48 @@ $b poweroff -f
 #[test]
 fn dataplane_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
     let modules = "$($b sed -n -E 's/^load (data|late) //p' index)";
-    run("PODIUM_DATAPLANE_TESTS", modules, "--skip scale::")
+    run("PODIUM_DATAPLANE_TESTS", modules, "PODIUM_TEST_WIREGUARD=1", "--skip scale::")
 }
 
 #[test]
 fn mirror_tests_pass_on_shipped_kernel() -> anyhow::Result<()> {
-    let modules = "loop raid1 dm_multipath dm_round_robin nvme_tcp nvmet_tcp";
-    run("PODIUM_MIRROR_TESTS", modules, "")
+    run_mirror_tests("1-12", "")
+}
+
+mod extended {
+    /// `PODIUM_MIRROR_SEEDS=FIRST-LAST` selects other seeds.
+    fn run_sequences(default_seeds: &str) -> anyhow::Result<()> {
+        let seeds = std::env::var("PODIUM_MIRROR_SEEDS");
+        super::run_mirror_tests(
+            seeds.as_deref().unwrap_or(default_seeds),
+            "--nocapture sequences::",
+        )
+    }
+
+    #[test]
+    fn mirror_sequences_1_to_50() -> anyhow::Result<()> {
+        run_sequences("1-50")
+    }
+
+    #[test]
+    fn mirror_sequences_51_to_100() -> anyhow::Result<()> {
+        run_sequences("51-100")
+    }
+
+    #[test]
+    fn mirror_sequences_101_to_150() -> anyhow::Result<()> {
+        run_sequences("101-150")
+    }
+
+    #[test]
+    fn mirror_sequences_151_to_200() -> anyhow::Result<()> {
+        run_sequences("151-200")
+    }
+}
+
+fn run_mirror_tests(seeds: &str, arguments: &str) -> anyhow::Result<()> {
+    let modules = "loop raid1 dm_multipath dm_round_robin dm_switch dm_snapshot nvme_tcp nvmet_tcp";
+    run("PODIUM_MIRROR_TESTS", modules, &format!("PODIUM_MIRROR_SEEDS={seeds}"), arguments)
 }
 
 /// Builds the cpio archive that is added to the shipped initramfs.
@@ -68,11 +103,14 @@ fn archive(tests: &Path, init: String) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Boots a VM that runs the test binary named by the environment variable.
-fn run(variable: &str, modules: &str, arguments: &str) -> anyhow::Result<()> {
+fn run(variable: &str, modules: &str, environment: &str, arguments: &str) -> anyhow::Result<()> {
     let tests = std::env::var_os(variable).map(PathBuf::from);
     let tests =
         tests.with_context(|| format!("{variable} names the test program (make vm sets it)"))?;
-    let init = INIT.replace("@MODULES@", modules).replace("@ARGUMENTS@", arguments);
+    let init = INIT
+        .replace("@MODULES@", modules)
+        .replace("@VARIABLES@", environment)
+        .replace("@ARGUMENTS@", arguments);
     let os = OsImage::open(&image()?)?;
     let folder = tempfile::tempdir()?;
     let (initramfs, console) = (folder.path().join("initramfs"), folder.path().join("console"));
@@ -100,7 +138,7 @@ fn run(variable: &str, modules: &str, arguments: &str) -> anyhow::Result<()> {
         .arg(os.kernel())
         .arg("-initrd")
         .arg(&initramfs)
-        .args(["-append", "console=ttyS0 quiet panic=-1 rdinit=/scenario/init"])
+        .args(["-append", "console=ttyS0 quiet panic=-1 mitigations=off rdinit=/scenario/init"])
         .stdin(std::process::Stdio::null())
         .stdout(File::create(&console)?);
     let mut machine = Child::spawn(qemu)?;

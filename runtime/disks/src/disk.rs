@@ -2,10 +2,14 @@
 
 use std::fs;
 use std::io;
-use std::os::unix::fs::MetadataExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
+use std::sync::{Arc, Mutex, PoisonError};
+
+use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
 
 use crate::error::{DiskError, failed};
+use crate::sparse_copy::{self, Extent};
 
 /// Share of the STATE partition (the machine's data partition) that volumes may not use. Image garbage collection starts below 15 % free,
 /// and pod eviction below 10 %.
@@ -55,6 +59,8 @@ pub(crate) struct Disk {
     pub(crate) name: String,
     /// The directory of the volume files, created with the first file.
     pub(crate) folder: PathBuf,
+    /// Held from checking free space until the space is allocated.
+    pub(crate) allocation_lock: Arc<Mutex<()>>,
 }
 
 /// A completely written volume file.
@@ -110,6 +116,36 @@ impl Disk {
         Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(holes))
     }
 
+    /// Allocates ranges of a file on this disk, if they fit into the space that is available to volumes.
+    pub(crate) fn reserve(&self, file: &fs::File, ranges: &[Extent]) -> Result<(), DiskError> {
+        if ranges.is_empty() {
+            return Ok(());
+        }
+        let _guard = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
+        self.check_space(sparse_copy::sum(ranges))?;
+        for range in ranges {
+            fallocate(file, FallocateFlags::KEEP_SIZE, range.at, range.bytes)
+                .map_err(failed("allocate space in", &self.folder))?;
+        }
+        Ok(())
+    }
+
+    pub(crate) fn check_space(&self, needed_bytes: u64) -> Result<(), DiskError> {
+        let left_bytes = self.available_bytes()?;
+        if needed_bytes > left_bytes {
+            return Err(DiskError::NoRoom { needed_bytes, left_bytes });
+        }
+        Ok(())
+    }
+
+    /// Creates a file without a name, for direct I/O. Its space is freed at its last close, or after a power loss.
+    pub(crate) fn create_temporary(&self) -> Result<fs::File, DiskError> {
+        create_directory(&self.folder)?;
+        let flags = OFlags::TMPFILE | OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+        let file = rustix::fs::open(&self.folder, flags, Mode::RUSR | Mode::WUSR);
+        Ok(file.map_err(failed("create a file in", &self.folder))?.into())
+    }
+
     /// Lists the volume files that have holes, with the total size of each file's holes. A loop device always punches a hole for a
     /// write-zeroes request.
     pub(crate) fn holes(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
@@ -132,6 +168,11 @@ impl Disk {
             fs::File::open(folder).and_then(|it| it.sync_all()).map_err(failed("sync", folder))
         })
     }
+}
+
+/// Creates a directory that only root can read, unless it exists.
+pub(crate) fn create_directory(path: &Path) -> Result<(), DiskError> {
+    fs::DirBuilder::new().recursive(true).mode(0o700).create(path).map_err(failed("create", path))
 }
 
 fn is_volume(path: &Path) -> bool {

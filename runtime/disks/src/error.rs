@@ -34,6 +34,29 @@ pub enum DiskError {
     /// A replicated volume, or one of its RAID members, is not open on this machine.
     #[error("volume {0} is not open on this machine")]
     Closed(String),
+    #[error(
+        "the snapshot ran out of space: the volume changed by more than the {} MiB that its machine could reserve, or the disk failed",
+        reserved_bytes >> 20
+    )]
+    SnapshotOverflow { reserved_bytes: u64 },
+    /// The operation can be retried when the replicas are in sync.
+    #[error("a replica of volume {0} is being resynchronized")]
+    Resyncing(String),
+    /// The mount can be retried when the replica has been dropped.
+    #[error(
+        "a replica of volume {0} has a damaged file system, and is being replaced by an intact one"
+    )]
+    ReplicaDamaged(String),
+    #[error(
+        "the file system of volume {0} is damaged, and has not been repaired; `podium why` shows what to do"
+    )]
+    Damaged(String),
+    #[error(
+        "volume {0} is damaged, and waits for an absent replica that may be intact; bring its machine back"
+    )]
+    AwaitsReplica(String),
+    #[error("cannot check the file system")]
+    Check(#[from] podium_init::ext4::CheckError),
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),
     /// A system call failed.

@@ -1,20 +1,24 @@
 //! Creation, expansion and deletion of volume and snapshot files.
 
+mod copy;
 mod transfer;
 
+use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
+use std::os::unix::fs::OpenOptionsExt as _;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Arc, Mutex, PoisonError};
 
 use podium_init::ext4::{self, VOLUMES};
 use rustix::fs::{FallocateFlags, fallocate};
 
-use crate::disk::{Disk, FileKind, Purpose, VolumeFile, is_mounted};
+use crate::disk::{Disk, FileKind, Purpose, VolumeFile, create_directory, is_mounted};
 use crate::error::{DiskError, check_name, failed, ignore_not_found};
 use crate::locks::VolumeLocks;
 use crate::loop_device::LoopDevice;
-use crate::sparse_copy::{self, Buffer, Extent};
+use crate::origin::ModuleLoader;
+use crate::repair::{self, Repairs};
+use crate::sparse_copy::{self, Extent};
 
 const MIB: u64 = 1 << 20;
 /// The name of the volume directory on disks other than the STATE partition.
@@ -71,15 +75,32 @@ impl FileSpec<'_> {
 pub struct Disks {
     pub(crate) layout: Layout,
     pub(crate) turns: VolumeLocks,
-    /// Held from checking free space until the space is allocated.
-    allocation_lock: Mutex<()>,
+    /// Set if the kernel has the device mapper.
+    pub(crate) copy_on_write: Option<ModuleLoader>,
+    pub(crate) repairs: Mutex<Repairs>,
+    begun: Mutex<copy::BegunSnapshots>,
+    /// By disk name, so that a disk that hangs does not block the others.
+    allocation_locks: Mutex<BTreeMap<String, Arc<Mutex<()>>>>,
 }
 
 impl Disks {
-    /// Performs no I/O.
+    /// Performs no I/O. Without [`Self::with_copy_on_write`], writes to a volume pause while it is copied.
     #[must_use]
     pub fn new(layout: Layout) -> Self {
-        Self { layout, turns: VolumeLocks::default(), allocation_lock: Mutex::default() }
+        Self {
+            layout,
+            turns: VolumeLocks::new(),
+            copy_on_write: None,
+            repairs: Mutex::default(),
+            begun: Mutex::default(),
+            allocation_locks: Mutex::default(),
+        }
+    }
+
+    /// Enables copy-on-write snapshots, which need the device mapper.
+    #[must_use]
+    pub fn with_copy_on_write(self, load_modules: ModuleLoader) -> Self {
+        Self { copy_on_write: Some(load_modules), ..self }
     }
 
     /// The space available to new volumes on each configured disk, by name. Disks that cannot be measured are omitted.
@@ -95,9 +116,9 @@ impl Disks {
         Ok(self.find(name)?.map(|found| found.bytes))
     }
 
-    /// Creates a file unless it exists, and returns its size. A mounted source is frozen while it is read.
+    /// Creates a file unless it exists, and returns its size. A source is read as by [`Self::capture`].
     ///
-    /// On error no partial file remains. An open block volume cannot be frozen, so as a source it gives [`DiskError::InUse`].
+    /// On error no partial file remains. Without copy-on-write support, an open block volume as the source gives [`DiskError::InUse`].
     pub fn make(&self, spec: &FileSpec<'_>) -> Result<u64, DiskError> {
         let _turn = self.turns.take(spec.name)?;
         if let Some(found) = self.find(spec.name)? {
@@ -128,7 +149,7 @@ impl Disks {
                 at: head.saturating_add(found.bytes),
                 bytes: bytes.saturating_sub(found.bytes),
             };
-            self.reserve(&found.disk, (&file, path), &[more]).inspect_err(|_| drop(shorten()))?;
+            found.disk.reserve(&file, &[more]).inspect_err(|_| drop(shorten()))?;
             file.set_len(head.saturating_add(bytes)).map_err(failed("lengthen", path))?;
         }
         // The new size must be durable before a file system relies on it.
@@ -140,11 +161,13 @@ impl Disks {
     /// Deletes a volume file and any partial file of that name. Returns [`DiskError::InUse`] while the volume is open.
     pub fn erase(&self, name: &str) -> Result<(), DiskError> {
         let _turn = self.turns.take(name)?;
+        drop(self.take_begun_snapshot(name));
         self.remove_partial(name)?;
         let Some(VolumeFile { disk, path, .. }) = self.find(name)? else { return Ok(()) };
         if self.is_in_use(name, &path)? {
             return Err(DiskError::InUse(name.to_owned()));
         }
+        self.all().try_for_each(|disk| repair::remove_undo_files(&disk, name, 0))?;
         fs::remove_file(&path).map_err(failed("remove", &path))?;
         disk.sync()
     }
@@ -161,6 +184,7 @@ impl Disks {
 
     /// Whether the file is attached locally or exported to another machine.
     pub(crate) fn is_in_use(&self, name: &str, file: &Path) -> Result<bool, DiskError> {
+        self.release_device(name)?;
         Ok(LoopDevice::of(file)?.is_some() || self.mirror(name)?.is_offered(file))
     }
 
@@ -179,14 +203,36 @@ impl Disks {
     }
 
     /// Returns the STATE partition and the other mounted disks.
-    fn all(&self) -> impl Iterator<Item = Disk> + use<> {
-        let state = Disk { name: String::new(), folder: self.layout.state.clone() };
+    fn all(&self) -> impl Iterator<Item = Disk> {
+        let state = self.disk(String::new(), self.layout.state.clone());
         let entries = fs::read_dir(&self.layout.others).into_iter().flatten().flatten();
         let others = entries.filter(|entry| is_mounted(&entry.path())).filter_map(|entry| {
             let name = entry.file_name().into_string().ok()?;
-            Some(Disk { name, folder: entry.path().join(FOLDER) })
+            Some(self.disk(name, entry.path().join(FOLDER)))
         });
         std::iter::once(state).chain(others)
+    }
+
+    fn disk(&self, name: String, folder: PathBuf) -> Disk {
+        let mut locks = self.allocation_locks.lock().unwrap_or_else(PoisonError::into_inner);
+        let allocation_lock = Arc::clone(locks.entry(name.clone()).or_default());
+        Disk { name, folder, allocation_lock }
+    }
+
+    /// Returns the configured disk with this name or, for an empty name, the one with the most available space.
+    pub(crate) fn choose_disk(&self, name: &str) -> Result<Disk, DiskError> {
+        let candidates = self.given().filter(|disk| name.is_empty() || disk.name == name);
+        let measured = candidates.filter_map(|disk| Some((disk.available_bytes().ok()?, disk)));
+        let (_, disk) = measured.max_by_key(|(bytes, _)| *bytes).ok_or(DiskError::NoDisk)?;
+        Ok(disk)
+    }
+
+    /// Returns the disk for a snapshot's exception store. The volume's own disk is preferred, because a slower one would slow its writes.
+    pub(crate) fn choose_scratch_disk(&self, file: &VolumeFile) -> Disk {
+        if file.disk.check_space(file.bytes / 4).is_ok() {
+            return file.disk.clone();
+        }
+        self.choose_disk("").unwrap_or_else(|_| file.disk.clone())
     }
 
     fn given(&self) -> impl Iterator<Item = Disk> {
@@ -201,11 +247,7 @@ impl Disks {
         let (disk, file) =
             self.begin(spec, head.saturating_add(bytes), head.saturating_add(bytes))?;
         let path = disk.unfinished(spec.name);
-        self.reserve(
-            &disk,
-            (&file, &path),
-            &[Extent { at: 0, bytes: head.saturating_add(bytes) }],
-        )?;
+        disk.reserve(&file, &[Extent { at: 0, bytes: head.saturating_add(bytes) }])?;
         let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
         if let Some(template) = fitting.filter(|_| !spec.block) {
             let written =
@@ -217,46 +259,6 @@ impl Disks {
         Ok((disk, file))
     }
 
-    fn make_copy(&self, spec: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
-        let _turn = self.turns.take(spec.source)?;
-        let source = self.get(spec.source)?;
-        if source.form.block != spec.block {
-            return Err(DiskError::Mode(spec.source.to_owned()));
-        }
-        let from = File::open(&source.path).map_err(failed("open", &source.path))?;
-        let (skipped, head) = (source.form.head_bytes(), spec.form().head_bytes());
-        let written = || sparse_copy::written(&from, skipped).map_err(failed("read", &source.path));
-        let bytes = head.saturating_add(whole_mib(spec.bytes).max(source.bytes));
-        // Check for space first, so that the source is not frozen for a copy that cannot fit.
-        let needed = if spec.snapshot { sparse_copy::sum(&written()?) } else { bytes };
-        let (disk, file) = match self.begin(spec, bytes, needed) {
-            // Much of what was written may be zeroes, which a snapshot does not store.
-            Err(DiskError::NoRoom { .. }) if spec.snapshot => {
-                let needed = sparse_copy::count_nonzero(&source.path, skipped, &written()?);
-                self.begin(spec, bytes, needed.map_err(failed("read", &source.path))?)?
-            }
-            begun => begun?,
-        };
-        let path = disk.unfinished(spec.name);
-        if !spec.snapshot {
-            self.reserve(&disk, (&file, &path), &[Extent { at: 0, bytes }])?;
-        }
-        self.while_frozen(spec.source, &source, || {
-            let (pieces, mut buffer) = (written()?, Buffer::new());
-            for piece in sparse_copy::split(&pieces) {
-                let data =
-                    buffer.read(&from, skipped, piece).map_err(failed("read", &source.path))?;
-                if spec.snapshot {
-                    self.reserve(&disk, (&file, &path), &data.pieces())?;
-                }
-                data.write_to(&file, head).map_err(failed("copy into", &path))?;
-            }
-            sparse_copy::forget(&from);
-            Ok(())
-        })?;
-        Ok((disk, file))
-    }
-
     /// Creates a sparse temporary file on the disk with the most free space.
     fn begin(
         &self,
@@ -264,29 +266,14 @@ impl Disks {
         bytes: u64,
         needed: u64,
     ) -> Result<(Disk, File), DiskError> {
-        let meant = self.given().filter(|disk| spec.disk.is_empty() || disk.name == spec.disk);
-        let measured = meant.filter_map(|disk| Some((disk.available_bytes().ok()?, disk)));
-        let (left, disk) = measured.max_by_key(|(left, _)| *left).ok_or(DiskError::NoDisk)?;
-        fits(needed, left)?;
-        let (folder, path) = (&disk.folder, disk.unfinished(spec.name));
-        let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(folder);
-        made.map_err(failed("create", folder))?;
+        let disk = self.choose_disk(spec.disk)?;
+        disk.check_space(needed)?;
+        create_directory(&disk.folder)?;
+        let path = disk.unfinished(spec.name);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
         let file = file.map_err(failed("create", &path))?;
         file.set_len(bytes).map_err(failed("lengthen", &path))?;
         Ok((disk, file))
-    }
-
-    fn reserve(
-        &self,
-        disk: &Disk,
-        (file, path): (&File, &Path),
-        pieces: &[Extent],
-    ) -> Result<(), DiskError> {
-        let _alone = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
-        fits(sparse_copy::sum(pieces), disk.available_bytes()?)?;
-        let take = |it: &Extent| fallocate(file, FallocateFlags::KEEP_SIZE, it.at, it.bytes);
-        pieces.iter().try_for_each(take).map_err(failed("allocate space for", path))
     }
 
     fn remove_partial(&self, name: &str) -> Result<(), DiskError> {
@@ -317,13 +304,6 @@ fn fill_holes(path: &Path) -> Result<(), DiskError> {
     let bytes = file.metadata().map_err(failed("stat", path))?.len();
     fallocate(&file, FallocateFlags::KEEP_SIZE, 0, bytes)
         .map_err(failed("allocate space for", path))
-}
-
-fn fits(needed_bytes: u64, left_bytes: u64) -> Result<(), DiskError> {
-    match needed_bytes <= left_bytes {
-        true => Ok(()),
-        false => Err(DiskError::NoRoom { needed_bytes, left_bytes }),
-    }
 }
 
 pub(crate) fn whole_mib(bytes: u64) -> u64 {

@@ -1,7 +1,7 @@
 //! Node-side storage for the built-in volume drivers: volume files on local disks, and directories on NFS servers.
 //!
 //! ```text
-//! disk (ext4) ── preallocated file ── loop device (direct I/O) ── ext4 or raw block volume
+//! disk (ext4) ── preallocated file ── loop device (direct I/O) ── snapshot origin ── ext4 or raw block volume
 //! ```
 //!
 //! - [`Disks`] creates, expands, copies, deletes, opens and closes volume files.
@@ -12,24 +12,34 @@
 //!
 //! # Invariants
 //!
-//! - Every call is idempotent, and repeating it after a crash or power loss completes it. The only state is in the files and the kernel.
+//! - Every call is idempotent, and repeating it after a crash or power loss completes it. A copy-on-write snapshot ends with the process.
 //! - A file gets its final name only when it is complete and synced.
 //! - A file has at most one loop device, so a file system is never mounted twice.
 //! - A volume's capacity is preallocated, and each disk has a reserve that volumes cannot use.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+mod capture;
 mod disk;
 mod error;
 mod files;
+mod image;
 mod locks;
 mod loop_device;
+mod mapper;
 mod mount;
 pub mod nfs;
+mod origin;
+mod repair;
 pub mod replicated;
+mod snapshot;
 mod sparse_copy;
 mod staging;
 
 pub use error::DiskError;
 pub use files::{Disks, FileSpec, Layout};
+pub use image::VolumeImage;
+pub use origin::{ModuleLoader, SNAPSHOT_MODULES};
+pub use repair::RepairReport;
+pub use snapshot::remove_stale_snapshots;
 pub use staging::thaw_all;

@@ -11,7 +11,7 @@ use crate::error::{DiskError, check_name};
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The set of locked volume names.
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(crate) struct VolumeLocks {
     taken: Mutex<BTreeSet<String>>,
     freed: Condvar,
@@ -24,6 +24,18 @@ pub(crate) struct VolumeGuard<'a> {
 }
 
 impl VolumeLocks {
+    pub(crate) const fn new() -> Self {
+        Self { taken: Mutex::new(BTreeSet::new()), freed: Condvar::new() }
+    }
+
+    /// Acquires a lock without a timeout.
+    pub(crate) fn wait_for<'a>(&'a self, name: &'a str) -> VolumeGuard<'a> {
+        let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
+        let waited = self.freed.wait_while(taken, |taken| taken.contains(name));
+        waited.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
+        VolumeGuard { turns: self, name }
+    }
+
     pub(crate) fn is_locked(&self, name: &str) -> bool {
         self.taken.lock().unwrap_or_else(PoisonError::into_inner).contains(name)
     }

@@ -100,12 +100,30 @@ impl LoopDevice {
     ) -> Result<Self, DiskError> {
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(failed("open", path))?;
+        Self::configure((&file, path), block_bytes, life, DIRECT_IO)
+    }
+
+    /// Attaches an open file while the device is used. It uses direct I/O only if the file does. `path` is for error messages.
+    pub(crate) fn attach_open(
+        file: &File,
+        path: &Path,
+        block_bytes: u32,
+    ) -> Result<Self, DiskError> {
+        Self::configure((file, path), block_bytes, DeviceLifetime::WhileUsed, 0)
+    }
+
+    fn configure(
+        (file, path): (&File, &Path),
+        block_bytes: u32,
+        life: DeviceLifetime,
+        flags: u32,
+    ) -> Result<Self, DiskError> {
         let control = File::open(CONTROL).map_err(failed("open", Path::new(CONTROL)))?;
         let config = raw::Config {
             file: file.as_raw_fd(),
             block_bytes,
             before_flags: [0; 13],
-            flags: DIRECT_IO | if life == DeviceLifetime::WhileUsed { AUTOCLEAR } else { 0 },
+            flags: flags | if life == DeviceLifetime::WhileUsed { AUTOCLEAR } else { 0 },
             rest: [0; 30],
         };
         for _ in 0..ATTEMPTS {

@@ -46,6 +46,14 @@ pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Resu
     Ok(fsmount(&context, FsMountFlags::FSMOUNT_CLOEXEC, attributes)?)
 }
 
+/// Tests whether the kernel accepts the ext4 file system on a read-only device.
+pub(crate) fn probe_read_only(device: &Path) -> io::Result<()> {
+    let context = fsopen("ext4", FsOpenFlags::FSOPEN_CLOEXEC)?;
+    fsconfig_set_string(&context, "source", device)?;
+    fsconfig_set_flag(&context, "ro")?;
+    Ok(fsconfig_create(&context)?)
+}
+
 /// Sets one flag of a mounted file system, and leaves its other options as they are.
 pub(crate) fn set_flag(folder: &Path, flag: &str) -> io::Result<()> {
     let context = fspick(CWD, folder, FsPickFlags::FSPICK_CLOEXEC)?;

@@ -1,8 +1,8 @@
 //! Data path of replicated volumes. The kernel mirrors every write; this module configures it and copies the initial data to new replicas.
 //!
 //! ```text
-//! ext4 ── md RAID 1 ── I/O hold ── loop device ── local replica
-//! (same array)      ── I/O hold ── NVMe/TCP ── export ── remote replica
+//! ext4 ── md RAID 1 ── I/O hold ── error filter ── origin ── loop device ── local replica
+//! (same array)      ── I/O hold ── error filter ── NVMe/TCP ── export ── remote replica
 //! ```
 //!
 //! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other. On the primary (the
@@ -20,7 +20,11 @@
 //! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`] never block on an
 //!   I/O hold. Other calls may.
 
+mod comparison;
+mod error_filter;
+mod expansion;
 mod initial_sync;
+mod inspection;
 mod io_hold;
 mod ioctl;
 mod nvme_initiator;
@@ -28,31 +32,39 @@ mod nvme_target;
 mod raid;
 mod runtime_state;
 mod superblock;
-mod sysfs;
+pub(crate) mod sysfs;
 
 use std::collections::BTreeMap;
 use std::net::Ipv4Addr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
-use podium_init::ext4::BLOCK_BYTES;
 use podium_init::replicated_volumes::named;
 use sha2::{Digest as _, Sha256};
 
-use crate::disk::{Purpose, VolumeFile};
-use crate::error::{DiskError, check_name};
+use crate::disk::{Purpose, VolumeFile, create_directory};
+use crate::error::{DiskError, check_name, failed, ignore_not_found};
 use crate::files::Disks;
-use crate::loop_device::{DeviceLifetime, LoopDevice};
+use crate::locks::VolumeGuard;
+use crate::loop_device::LoopDevice;
+pub use comparison::Comparison;
 use io_hold::{HoldState, IoHold};
 use nvme_initiator::Connection;
-pub use raid::Comparison;
 use raid::{MemberState, RaidArray};
-use runtime_state::RuntimeState;
+use runtime_state::{Flag, RuntimeState};
 pub(crate) use superblock::HEAD_BYTES;
 
 /// The kernel modules to load, in this order, before using this module.
-pub const MODULES: [&str; 6] =
-    ["loop", "raid1", "dm_multipath", "dm_round_robin", "nvme_tcp", "nvmet_tcp"];
+pub const MODULES: [&str; 8] = [
+    "loop",
+    "raid1",
+    "dm_multipath",
+    "dm_round_robin",
+    "dm_switch",
+    "dm_snapshot",
+    "nvme_tcp",
+    "nvmet_tcp",
+];
 /// The TCP port of replica exports (IANA: NVM Express over Fabrics).
 pub const PORT: u16 = 4420;
 
@@ -115,6 +127,14 @@ pub struct OpenVolume {
     pub legs: BTreeMap<u32, RaidMember>,
 }
 
+impl OpenVolume {
+    fn is_local_replica_in_sync(&self) -> bool {
+        self.legs
+            .values()
+            .any(|member| member.offer.is_none() && member.state == RaidMemberState::InSync)
+    }
+}
+
 /// One replica as a member of the RAID array, with the devices and connection that lead to it.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct RaidMember {
@@ -124,6 +144,8 @@ pub struct RaidMember {
     /// reconnected, because data lost by a failed flush is not rewritten.
     pub connected: bool,
     pub state: RaidMemberState,
+    /// The numbers of completed reads and writes, each only while more are in flight. A number that does not change shows a hung disk.
+    pub completions: [Option<u64>; 2],
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -142,6 +164,8 @@ pub enum RaidMemberState {
     },
     /// The member has every acknowledged write.
     InSync,
+    /// The member is in sync, but its file system is damaged and that of another member is not. It needs [`Resync::Whole`].
+    Damaged,
     /// The RAID array runs without the member: adding it was interrupted, or an I/O error reached the array instead of being held.
     Failed,
 }
@@ -169,21 +193,38 @@ impl MirroredVolume<'_> {
     /// Returns [`DiskError::InUse`] while the replica is a member of a local array.
     pub fn offer(&self, address: Ipv4Addr, offer: &str) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
-        let file = self.copy()?.path;
-        if nvme_target::active_export(self.name, &file).as_deref() == Some(offer) {
+        let file = self.copy()?;
+        let paths = self.export_paths(&file.path);
+        if nvme_target::active_export(self.name, &paths).as_deref() == Some(offer) {
             return Ok(());
         }
-        if LoopDevice::of(&file)?.is_some() {
+        if self
+            .observe()?
+            .open
+            .is_some_and(|open| open.legs.values().any(|member| member.offer.is_none()))
+        {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
-        nvme_target::fence(self.name, Some(&file))?;
-        nvme_target::make(&nvme_initiator::Nqns::new(self.name, offer)?, &file, address)
+        let names = nvme_initiator::Nqns::new(self.name, offer)?;
+        nvme_target::fence(self.name, Some(&paths))?;
+        self.disks.release_device(self.name)?;
+        if LoopDevice::of(&file.path)?.is_none() {
+            return nvme_target::make(&names, &file.path, address);
+        }
+        // The replica has a snapshot, which a write to the file would bypass.
+        let device = self.disks.open_device(self.name, &file)?;
+        let [_, link] = &paths;
+        create_directory(&link.with_file_name(""))?;
+        ignore_not_found(std::fs::remove_file(link)).map_err(failed("remove", link))?;
+        std::os::unix::fs::symlink(&device.path, link).map_err(failed("create", link))?;
+        nvme_target::make(&names, link, address)
     }
 
     /// Removes the export. On return, no remote write is in flight and all acknowledged writes are on disk.
     pub fn fence(&self) -> Result<(), DiskError> {
         let copy = self.copy();
-        nvme_target::fence(self.name, copy.as_ref().ok().map(|it| it.path.as_path()))?;
+        let paths = copy.as_ref().ok().map(|file| self.export_paths(&file.path));
+        nvme_target::fence(self.name, paths.as_ref())?;
         match copy {
             Err(DiskError::Missing(_)) => Ok(()),
             copy => copy?.sync(),
@@ -193,18 +234,36 @@ impl MirroredVolume<'_> {
     /// Reads the volume's local state.
     pub fn observe(&self) -> Result<ObservedVolume, DiskError> {
         let copy = self.copy().ok();
-        let offer = copy.as_ref().and_then(|it| nvme_target::active_export(self.name, &it.path));
+        let offer = copy
+            .as_ref()
+            .and_then(|it| nvme_target::active_export(self.name, &self.export_paths(&it.path)));
         let open = self.runtime_state.exist().then(|| self.observe_open()).transpose()?;
         Ok(ObservedVolume { bytes: copy.map(|it| it.bytes), offer, open })
     }
 
     pub(crate) fn is_offered(&self, file: &Path) -> bool {
-        nvme_target::active_export(self.name, file).is_some()
+        nvme_target::active_export(self.name, &self.export_paths(file)).is_some()
     }
 
     /// Notifies the primary that the replica has grown.
     pub(crate) fn follow_file(&self, file: &Path) -> Result<(), DiskError> {
-        nvme_target::follow_size(self.name, file)
+        nvme_target::follow_size(self.name, &self.export_paths(file))
+    }
+
+    /// Fails if the replica's writes do not come from this machine, or if it lacks some of them.
+    pub(crate) fn check_capturable(&self) -> Result<(), DiskError> {
+        let observed = self.observe()?;
+        if observed.offer.is_some() {
+            return Err(DiskError::InUse(self.name.to_owned()));
+        }
+        if observed.open.is_some_and(|open| !open.is_local_replica_in_sync()) {
+            return Err(DiskError::Resyncing(self.name.to_owned()));
+        }
+        self.finish_expansion()
+    }
+
+    fn export_paths(&self, file: &Path) -> nvme_target::ReplicaPaths {
+        [file.to_owned(), self.disks.runtime_file(self.name, "export")]
     }
 
     fn copy(&self) -> Result<VolumeFile, DiskError> {
@@ -240,11 +299,12 @@ impl MirroredVolume<'_> {
 
     /// Adds a replica as a RAID member, which then resyncs. Does nothing for an existing member.
     ///
-    /// Fails if the replica is unreachable or too small. On error the replica is not a member.
+    /// Fails if the replica is unreachable or too small, and may fail with [`DiskError::Resyncing`] while another member resyncs. On
+    /// error the replica is not a member.
     pub fn join(&self, leg: u32, place: &ReplicaLocation, resync: Resync) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _turn = self.lock()?;
         let array = self.running()?;
-        self.remove_dropped_members()?;
+        self.prepare_change()?;
         if let Some(gate) = self.gate(leg).look()? {
             return match array.member(&gate) {
                 Some(_) => Ok(()),
@@ -255,8 +315,7 @@ impl MirroredVolume<'_> {
         if *place == ReplicaLocation::Own {
             self.fence()?;
         }
-        let shape =
-            superblock::ArrayGeometry { id: self.id, bytes: array.bytes(), width: array.width() };
+        let shape = self.geometry(&array);
         let laid = self.create_hold(leg, place, shape.bytes);
         let joined = laid.and_then(|gate| match resync {
             Resync::Partial => array.add(&gate, shape, *place != ReplicaLocation::Own),
@@ -285,7 +344,7 @@ impl MirroredVolume<'_> {
             return Err(closed());
         };
         self.runtime_state.connect(leg, offer)?;
-        gate.redirect(device, seen.bytes)?;
+        gate.connect(&device, seen.bytes)?;
         self.disconnect(Some(before).filter(|old| old != offer));
         Ok(())
     }
@@ -295,9 +354,9 @@ impl MirroredVolume<'_> {
     pub fn give_up(&self, leg: u32) -> Result<(), DiskError> {
         let gate = self.gate(leg);
         let _turn = self.disks.turns.take(gate.name())?;
-        gate.give_up()?;
+        let dropped = gate.give_up();
         self.disconnect(self.runtime_state.offer(leg));
-        Ok(())
+        dropped
     }
 
     /// Drops all RAID members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must
@@ -309,9 +368,9 @@ impl MirroredVolume<'_> {
 
     /// Sets the number of RAID slots. Fails if there are more members than that, or during a resync.
     pub fn set_width(&self, width: u32) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _turn = self.lock()?;
         let array = self.running()?;
-        self.remove_dropped_members()?;
+        self.prepare_change()?;
         // md does not know that a member which is being seeded needs its slot to stay empty.
         if self.runtime_state.legs().len() > width as usize {
             return Err(DiskError::InUse(self.name.to_owned()));
@@ -319,50 +378,23 @@ impl MirroredVolume<'_> {
         array.set_width(width)
     }
 
-    /// Expands the volume to `bytes`, rounded up to whole MiB, and its file system if mounted.
-    ///
-    /// Fails if a member is held, is resyncing, or does not show the new size yet.
-    pub fn grow(&self, bytes: u64) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
-        let (array, bytes) = (self.running()?, crate::files::whole_mib(bytes));
-        if bytes > array.bytes() {
-            self.remove_dropped_members()?;
-            for leg in self.runtime_state.legs() {
-                let gate = self.gate(leg);
-                let turn = self.disks.turns.take(gate.name())?;
-                let seen = gate.extend(HEAD_BYTES.saturating_add(bytes))?;
-                drop(turn);
-                array.use_all_of(&seen)?;
-            }
-            self.runtime_state.begin_growing(array.bytes())?;
-            array.grow(bytes)?;
-        }
-        if let Some(before) = self.runtime_state.grows_from() {
-            array.dirty_behind(before)?;
-            self.runtime_state.end_growing()?;
-        }
-        self.disks.fit_mounted(self.name, &array.device(), array.bytes())
-    }
-
-    /// Starts comparing the replicas in the background, if all are in sync. Returns whether it started.
-    pub fn start_comparison(&self) -> Result<bool, DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
-        self.running()?.start_check()
-    }
-
-    /// Returns the state of the comparison that was started last.
-    #[must_use]
-    pub fn observe_comparison(&self) -> Comparison {
-        self.array().observe_check()
-    }
-
     /// Mounts the file system with mount(8) `options`, and returns the mount point.
     ///
     /// Returns [`DiskError::Closed`] if the volume is not open, and [`DiskError::Mode`] for a block volume.
     pub fn mount(&self, options: &[String]) -> Result<PathBuf, DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _turn = self.lock()?;
         let array = self.running_as(false)?;
-        self.disks.mount_device(self.name, (&array.device(), array.bytes()), options)
+        if self
+            .observe_open()?
+            .legs
+            .into_keys()
+            .any(|leg| self.runtime_state.has(Flag::Damaged(leg)))
+        {
+            return Err(DiskError::ReplicaDamaged(self.name.to_owned()));
+        }
+        self.protect_absent_replicas()?;
+        let before_repair = || self.exclude_damaged_replicas();
+        self.disks.mount_device(self.name, (&array.device(), array.bytes()), options, before_repair)
     }
 
     /// The device of a block volume, with 4096-byte sectors. Fails like [`MirroredVolume::mount`].
@@ -373,25 +405,43 @@ impl MirroredVolume<'_> {
     /// Flushes the file system to the replicas and blocks writes until [`MirroredVolume::thaw`] or [`thaw_all`](crate::thaw_all). Does
     /// nothing if it is not mounted.
     pub fn freeze(&self) -> Result<(), DiskError> {
+        let _turn = self.lock()?;
         self.disks.freeze(self.name)
     }
 
-    /// Thaws the file system if it is frozen.
+    /// Thaws the file system if it is frozen, and unblocks the writes that an interrupted expansion has blocked.
     pub fn thaw(&self) -> Result<(), DiskError> {
+        let _turn = self.lock()?;
         self.disks.thaw(self.name)
     }
 
     /// Unmounts the file system if it is mounted.
     pub fn unmount(&self) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _turn = self.lock()?;
         self.disks.unmount(self.name)
     }
 
     /// Unmounts and closes the volume if it is open. Fails while it is in use elsewhere.
     pub fn close(&self) -> Result<(), DiskError> {
         let _turn = self.disks.turns.take(self.name)?;
+        if self.finish_expansion().is_err() {
+            // Without a bitmap, the blocked writes must reach no replica.
+            self.abandon()?;
+            self.unblock_writes()?;
+        }
         self.disks.unmount(self.name)?;
         self.tear_down()
+    }
+
+    /// Takes the volume's lock, and completes an interrupted expansion.
+    fn lock(&self) -> Result<VolumeGuard<'_>, DiskError> {
+        let guard = self.disks.turns.take(self.name)?;
+        self.finish_expansion()?;
+        Ok(guard)
+    }
+
+    fn geometry(&self, array: &RaidArray) -> superblock::ArrayGeometry {
+        superblock::ArrayGeometry { id: self.id, bytes: array.bytes(), width: array.width() }
     }
 
     fn observe_open(&self) -> Result<OpenVolume, DiskError> {
@@ -414,15 +464,21 @@ impl MirroredVolume<'_> {
         let seeded = self.runtime_state.seeded(leg);
         let state = match (&gate.passage, array.member(&gate).filter(|_| array.is_running())) {
             (HoldState::GivenUp, _) => return Ok(None),
+            // md already shows a member as faulty while it waits to write the bad block log.
+            (HoldState::Held, _) if connected => RaidMemberState::Held,
             (_, Some(MemberState::Faulty)) => RaidMemberState::Failed,
             (HoldState::Held, _) => RaidMemberState::Held,
-            (HoldState::Open(_), _) if !connected => RaidMemberState::Held,
-            (HoldState::Open(_), None) if seeded.is_some() => RaidMemberState::Seeding {
+            (HoldState::Open, _) if !connected => RaidMemberState::Held,
+            (HoldState::Open, Some(MemberState::WriteError)) => RaidMemberState::Failed,
+            (HoldState::Open, _) if self.runtime_state.has(Flag::Damaged(leg)) => {
+                RaidMemberState::Damaged
+            }
+            (HoldState::Open, None) if seeded.is_some() => RaidMemberState::Seeding {
                 left_bytes: array.bytes().saturating_sub(seeded.unwrap_or(0)),
             },
-            (HoldState::Open(_), None) if !was_at_work && !is_at_work() => RaidMemberState::Failed,
-            (HoldState::Open(_), None | Some(MemberState::Behind)) => syncing(),
-            (HoldState::Open(_), Some(MemberState::InSync)) => {
+            (HoldState::Open, None) if !was_at_work && !is_at_work() => RaidMemberState::Failed,
+            (HoldState::Open, None | Some(MemberState::Behind)) => syncing(),
+            (HoldState::Open, Some(MemberState::InSync)) => {
                 if self.runtime_state.is_joining(leg) && array.is_flushing() {
                     syncing()
                 } else {
@@ -431,7 +487,7 @@ impl MirroredVolume<'_> {
                 }
             }
         };
-        Ok(Some(RaidMember { offer, connected, state }))
+        Ok(Some(RaidMember { offer, connected, state, completions: gate.read_completions() }))
     }
 
     /// Creates an I/O hold in front of a replica of at least `bytes`. The hold is a dm-multipath device that queues I/O while the replica
@@ -446,22 +502,19 @@ impl MirroredVolume<'_> {
         match place {
             ReplicaLocation::Own => {
                 self.runtime_state.add(leg, None)?;
-                let own = LoopDevice::attach(
-                    &self.copy()?.path,
-                    BLOCK_BYTES as u32,
-                    DeviceLifetime::WhileUsed,
-                )?;
-                gate.make(own.number()?, length)
+                let own = self.disks.open_device(self.name, &self.copy()?)?;
+                gate.connect(&own.path, length)
             }
             ReplicaLocation::Offered { address, offer, patience } => {
                 self.runtime_state.add(leg, Some(offer))?;
-                gate.make(self.connection(offer)?.make(*address, *patience)?, length)
+                gate.connect(&self.connection(offer)?.make(*address, *patience)?, length)
             }
         }
     }
 
-    /// Removes dropped members from the RAID array. Blocks while another member's I/O is held.
-    fn remove_dropped_members(&self) -> Result<(), DiskError> {
+    /// Stops a comparison, and removes dropped members from the RAID array. Blocks while another member's I/O is held.
+    fn prepare_change(&self) -> Result<(), DiskError> {
+        self.interrupt_comparison()?;
         for leg in self.runtime_state.legs() {
             match self.gate(leg).look()? {
                 Some(gate) if gate.passage != HoldState::GivenUp => continue,
@@ -476,6 +529,7 @@ impl MirroredVolume<'_> {
     fn tear_down(&self) -> Result<(), DiskError> {
         self.array().stop()?;
         self.runtime_state.legs().into_iter().try_for_each(|leg| self.forget(leg))?;
+        self.disks.release_device(self.name)?;
         self.runtime_state.end()
     }
 

@@ -1,4 +1,4 @@
-//! Sparse file copies, which read only written extents and skip zeroes.
+//! Buffers for sparse copies with direct I/O, which skip zeroes.
 
 use std::fs::File;
 use std::io;
@@ -6,7 +6,7 @@ use std::ops::Range;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use rustix::fs::{Advice, Mode, OFlags, SeekFrom, fadvise, seek};
+use rustix::fs::{Advice, Mode, OFlags, fadvise};
 
 /// The size of one read. Volume sizes are multiples of it.
 pub(crate) const BUFFER_BYTES: u64 = 1 << 20;
@@ -23,39 +23,14 @@ pub(crate) struct Extent {
     pub(crate) bytes: u64,
 }
 
-/// Lists a file's written extents, with offsets relative to the end of its header. All are listed before any is read, because zeroes cached
-/// by readahead would count as data.
-pub(crate) fn written(file: &File, head_bytes: u64) -> io::Result<Vec<Extent>> {
-    forget(file);
-    let (mut pieces, mut end) = (Vec::new(), head_bytes);
-    loop {
-        let at = match seek(file, SeekFrom::Data(end)) {
-            Err(rustix::io::Errno::NXIO) => return Ok(pieces),
-            at => at?,
-        };
-        end = seek(file, SeekFrom::Hole(at))?;
-        pieces.push(Extent { at: at.saturating_sub(head_bytes), bytes: end.saturating_sub(at) });
+impl Extent {
+    pub(crate) fn end(self) -> u64 {
+        self.at.saturating_add(self.bytes)
     }
 }
 
 pub(crate) fn sum(pieces: &[Extent]) -> u64 {
     pieces.iter().map(|piece| piece.bytes).sum()
-}
-
-/// Splits extents so that each fits into a [`Buffer`].
-pub(crate) fn split(pieces: &[Extent]) -> impl Iterator<Item = Extent> {
-    pieces.iter().flat_map(|piece| {
-        let end = piece.at.saturating_add(piece.bytes);
-        let starts = (piece.at..end).step_by(BUFFER_BYTES as usize);
-        starts.map(move |at| Extent { at, bytes: BUFFER_BYTES.min(end.saturating_sub(at)) })
-    })
-}
-
-/// Returns the number of bytes that a sparse copy of these extents would write. The file may be in use, so this leaves nothing in the page
-/// cache.
-pub(crate) fn count_nonzero(path: &Path, head_bytes: u64, pieces: &[Extent]) -> io::Result<u64> {
-    let (file, mut buffer) = (open_direct(path, OFlags::RDONLY)?, Buffer::new());
-    split(pieces).map(|it| buffer.read(&file, head_bytes, it).map(|data| sum(&data.pieces()))).sum()
 }
 
 pub(crate) fn open_direct(path: &Path, access: OFlags) -> io::Result<File> {
@@ -101,6 +76,10 @@ impl Buffer {
 }
 
 impl Data<'_> {
+    pub(crate) fn to_vec(&self) -> Vec<u8> {
+        self.bytes.to_vec()
+    }
+
     /// The extents that [`Self::write_to`] writes.
     pub(crate) fn pieces(&self) -> Vec<Extent> {
         let piece = |it: &Range<usize>| Extent {

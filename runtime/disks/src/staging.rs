@@ -1,12 +1,11 @@
-//! Makes a volume file usable on the node (CSI's staging step): attaches its loop device and mounts it. Also freezes the file system while
-//! the volume is copied.
+//! Makes a volume file usable on the node (CSI's staging step): attaches its device and mounts it. Also freezes the file system for a
+//! snapshot.
 //!
 //! A file system is mounted once, at `open/<name>` in [`Layout::state`](crate::Layout::state), and bind-mounted from there. The marker
 //! `open/<name>.frozen` is created before a freeze and exists throughout.
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
-use std::os::fd::OwnedFd;
 use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _, PermissionsExt as _};
 use std::path::{Path, PathBuf};
 
@@ -20,6 +19,7 @@ use crate::error::{DiskError, failed, ignore_not_found};
 use crate::files::Disks;
 use crate::loop_device::{DeviceLifetime, LoopDevice};
 use crate::mount;
+use crate::origin::VolumeDevice;
 
 const MOUNTS: &str = "open";
 /// The major device number of Linux software RAID (md) devices.
@@ -28,8 +28,6 @@ const FROZEN: &str = "frozen";
 /// The ext4 mount options of volumes. `errors=remount-ro` matches the STATE partition. `noinit_itable` is safe because the file was all
 /// zeroes, so no kernel thread needs to zero the inode tables.
 const OPTIONS: &str = "errors=remount-ro,noinit_itable";
-/// The sector size of block volumes. All software supports this size.
-const SECTOR_BYTES: u32 = 512;
 
 impl Disks {
     /// Mounts a volume with mount(8) `options`, grows its file system to the file's size, and returns the mount point.
@@ -38,15 +36,19 @@ impl Disks {
     pub fn mount(&self, name: &str, options: &[String]) -> Result<PathBuf, DiskError> {
         let _turn = self.turns.take(name)?;
         let (found, device) = self.attached(name, false)?;
-        self.mount_device(name, (&device.path(), found.bytes), options)
+        self.mount_device(name, (&device.path, found.bytes), options, || Ok(()))
     }
 
     /// Attaches a block volume and returns its device. Fails like [`Disks::mount`].
     pub fn attach(&self, name: &str) -> Result<PathBuf, DiskError> {
         let _turn = self.turns.take(name)?;
         let (_, device) = self.attached(name, true)?;
-        match device.life() {
-            DeviceLifetime::UntilDetached => Ok(device.path()),
+        if let Some(origin) = self.origin(name)? {
+            origin.pin()?;
+            return Ok(device.path);
+        }
+        match device.loop_device.life() {
+            DeviceLifetime::UntilDetached => Ok(device.path),
             // The device was detached while open. After the last close its number may be reused for another volume.
             DeviceLifetime::WhileUsed => Err(DiskError::InUse(name.to_owned())),
         }
@@ -60,6 +62,10 @@ impl Disks {
             turn => turn?,
         };
         self.unmount(name)?;
+        if let Some(origin) = self.origin(name)? {
+            origin.unpin()?;
+            origin.release()?;
+        }
         match self.get(name) {
             Ok(found) if found.form.block => {
                 LoopDevice::of(&found.path)?.map_or(Ok(()), LoopDevice::detach)
@@ -69,17 +75,18 @@ impl Disks {
         }
     }
 
-    /// Mounts the file system on a device of the given size.
+    /// Mounts the file system on a device of the given size. `before_repair` runs if it is damaged, and can prevent the repair.
     pub(crate) fn mount_device(
         &self,
         name: &str,
         (device, bytes): (&Path, u64),
         options: &[String],
+        before_repair: impl FnOnce() -> Result<(), DiskError>,
     ) -> Result<PathBuf, DiskError> {
         let folder = self.mount_point(name);
         if !is_mounted(&folder) {
             let options = [&[OPTIONS.to_owned()], options].concat();
-            let mounted = mount_checked(name, device, &options)?;
+            let mounted = self.mount_repairing(name, device, &options, before_repair)?;
             let above = self.layout.state.join(MOUNTS);
             let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
             made.map_err(failed("create", &above))?;
@@ -123,11 +130,13 @@ impl Disks {
         found: &VolumeFile,
         bytes: u64,
     ) -> Result<(), DiskError> {
-        let device = LoopDevice::of(&found.path)?;
-        device.as_ref().map_or(Ok(()), LoopDevice::follow_size)?;
+        let device = match LoopDevice::of(&found.path)? {
+            Some(_attached) => Some(self.open_device(name, found)?),
+            None => None,
+        };
         match (found.form.purpose, device) {
             (Purpose::Copy, _) => self.mirror(name)?.follow_file(&found.path),
-            (_, Some(device)) => self.fit_mounted(name, &device.path(), bytes),
+            (_, Some(device)) => self.fit_mounted(name, &device.path, bytes),
             (_, None) => Ok(()),
         }
     }
@@ -154,22 +163,15 @@ impl Disks {
         resized.map_err(failed("grow", &folder))
     }
 
-    /// Runs `work` while the file is consistent and has no writers. The caller must hold the volume's lock.
-    pub(crate) fn while_frozen(
-        &self,
-        name: &str,
-        found: &VolumeFile,
-        work: impl FnOnce() -> Result<(), DiskError>,
-    ) -> Result<(), DiskError> {
-        if !self.is_mounted(name) {
-            return match self.is_in_use(name, &found.path)? {
-                false => work(),
-                true => Err(DiskError::InUse(name.to_owned())),
-            };
+    /// Writes out the dirty pages of a mounted file system.
+    pub(crate) fn sync_file_system(&self, name: &str) -> Result<(), DiskError> {
+        let folder = self.mount_point(name);
+        if !is_mounted(&folder) {
+            return Ok(());
         }
-        self.freeze(name)?;
-        let done = work();
-        self.thaw(name).and(done)
+        // This can report the error of an earlier write. The freeze fails if the file system cannot be flushed now.
+        let _ = rustix::fs::syncfs(open(&folder)?);
+        Ok(())
     }
 
     /// Freezes the file system, unless it is unmounted or was already frozen by this function.
@@ -186,6 +188,10 @@ impl Disks {
             Err(error) => {
                 // If the file system is frozen, another process froze it and will thaw it.
                 let _ = fs::remove_file(&mark);
+                // A copy-on-write snapshot is atomic even if that happens too early.
+                if error.kind() == ErrorKind::ResourceBusy && self.copy_on_write.is_some() {
+                    return Ok(());
+                }
                 Err(failed("freeze", &folder)(error))
             }
             Ok(()) => Ok(()),
@@ -197,50 +203,18 @@ impl Disks {
         if mark.exists() { thaw(&mark) } else { Ok(()) }
     }
 
-    fn attached(&self, name: &str, block: bool) -> Result<(VolumeFile, LoopDevice), DiskError> {
+    fn attached(&self, name: &str, block: bool) -> Result<(VolumeFile, VolumeDevice), DiskError> {
         let found = self.get(name)?;
         if found.form != (FileKind { block, purpose: Purpose::Volume }) {
             return Err(DiskError::Mode(name.to_owned()));
         }
-        let device = match LoopDevice::of(&found.path)? {
-            Some(device) => device.follow_size().map(|()| device)?,
-            None if block => {
-                LoopDevice::attach(&found.path, SECTOR_BYTES, DeviceLifetime::UntilDetached)?
-            }
-            None => LoopDevice::attach(&found.path, BLOCK_BYTES as u32, DeviceLifetime::WhileUsed)?,
-        };
-        device.refuse_discards()?;
+        let device = self.open_device(name, &found)?;
         Ok((found, device))
     }
 
     fn mount_point(&self, name: &str) -> PathBuf {
         self.layout.state.join(MOUNTS).join(name)
     }
-}
-
-/// Mounts a file system without attaching it, after a repair if it has a recorded error. A read-only mount changes nothing.
-fn mount_checked(name: &str, device: &Path, options: &[String]) -> Result<OwnedFd, DiskError> {
-    let mount = || {
-        mount::detached("ext4", &device.to_string_lossy(), options)
-            .map_err(failed("mount", Path::new(name)))
-    };
-    let has_errors = || ext4::has_errors(device).map_err(failed("read", device));
-    if mount::each(options).any(|option| option == "ro") {
-        return mount();
-    }
-    if !has_errors()? {
-        let mounted = mount();
-        if !has_errors()? {
-            return mounted;
-        }
-    }
-    tracing::warn!(volume = name, "the file system has errors; running e2fsck");
-    ext4::repair(device, ext4::Repair::All)
-        .map_err(failed("repair the file system of", Path::new(name)))?;
-    let mounted = mount()?;
-    // This fails if e2fsck has put files there.
-    let _ = rustix::fs::unlinkat(&mounted, "lost+found", rustix::fs::AtFlags::REMOVEDIR);
-    Ok(mounted)
 }
 
 /// Thaws the volumes that a crashed process left frozen. Call it before anything else at startup, with

@@ -10,7 +10,7 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 
 use nix::sched::{CloneFlags, unshare};
-use podium_disks::{DiskError, Disks, FileSpec, Layout, thaw_all};
+use podium_disks::{DiskError, Disks, FileSpec, Layout, RepairReport, thaw_all};
 use podium_init::ext4::{self, Superblock, VOLUMES};
 use rustix::mount::{MountPropagationFlags, UnmountFlags, mount_change, unmount};
 
@@ -206,12 +206,13 @@ fn import_is_atomic_and_export_reads_only_written_chunks() {
     assert_eq!(machine.disks.size("a").expect("a disk"), None);
     assert_eq!(machine.disks.fill(&snapshot, parts()).expect("filled"), 64 * MIB);
     assert!(machine.room_mib() + 2 >= room, "holes take no room");
-    let (bytes, read) = machine.disks.read_snapshot("a", MIB).expect("a snapshot");
+    let image = machine.disks.open_snapshot("a").expect("a snapshot");
+    let (bytes, read) = (image.bytes(), image.into_chunks(MIB));
     let read: Vec<_> =
         read.map(|it| it.map(|(at, data)| (at, data[7], data[8])).expect("read")).collect();
     assert_eq!((bytes, read), (64 * MIB, vec![(MIB, 1, 0), (40 * MIB, 2, 0)]));
     machine.disks.fill(&order("b", 64), parts()).expect("filled");
-    assert!(matches!(machine.disks.read_snapshot("b", MIB), Err(DiskError::InUse(_))));
+    assert!(matches!(machine.disks.open_snapshot("b"), Err(DiskError::InUse(_))));
 }
 
 #[test]
@@ -287,4 +288,122 @@ fn snapshot_needs_no_space_for_written_zeroes() {
     let snapshot = machine.file("s.block-snapshot");
     assert!(fs::metadata(&snapshot).expect("its file").blocks() * 512 < MIB);
     assert!(fs::read(snapshot).expect("its file") == contents);
+}
+
+/// Creates the volume `a` with one file and a backup superblock, and overwrites a part of it.
+fn damage_volume(machine: &Machine, offset: u64, bytes: &[u8]) -> PathBuf {
+    machine.disks.make(&order("a", 140)).unwrap();
+    let path = machine.file("a.ext4");
+    assert!(Command::new("/usr/sbin/resize2fs").arg(&path).status().unwrap().success());
+    write_synced(&machine.mounted(&order("a", 140)).join("file"), b"kept").unwrap();
+    machine.disks.close("a").unwrap();
+    File::options().write(true).open(&path).unwrap().write_all_at(bytes, offset).unwrap();
+    path
+}
+
+#[test]
+fn file_system_that_the_kernel_refuses_is_repaired_with_an_undo_file() {
+    // A descriptor's checksum, the superblock's checksum, and the whole superblock.
+    for (offset, bytes) in [(4096 + 30, &b"XY"[..]), (2044, b"XY"), (1024, &[0; 1024])] {
+        let machine = Machine::new();
+        let path = damage_volume(&machine, offset, bytes);
+        assert_eq!(fs::read(machine.disks.mount("a", &[]).unwrap().join("file")).unwrap(), b"kept");
+        let Some(RepairReport::Repaired { undo: Some(undo) }) =
+            machine.disks.take_repair_report("a")
+        else {
+            panic!("no repair was reported");
+        };
+        machine.disks.close("a").unwrap();
+        assert_sound(&path);
+        let listed =
+            Command::new("/usr/sbin/e2undo").arg("-nfv").args([&undo, &path]).output().unwrap();
+        assert!(String::from_utf8_lossy(&listed.stdout).contains("Replayed block"), "{listed:?}");
+        machine.disks.erase("a").unwrap();
+        assert!(!undo.exists());
+    }
+}
+
+#[test]
+fn failed_repair_is_repeated_only_on_request() {
+    let machine = Machine::new();
+    machine.disks.fill(&order("a", 16), [Ok((0, [7; 8192]))].into_iter()).unwrap();
+    for (is_requested, runs) in [(false, true), (false, false), (true, true)] {
+        machine.disks.set_repair_requested("a", is_requested);
+        assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+        assert_eq!(
+            matches!(machine.disks.take_repair_report("a"), Some(RepairReport::Failed { .. })),
+            runs
+        );
+    }
+}
+
+#[test]
+fn invalid_mount_option_causes_no_repair() {
+    let machine = Machine::new();
+    machine.disks.make(&order("a", 16)).unwrap();
+    let refused = machine.disks.mount("a", &["data=journal,delalloc".to_owned()]);
+    assert!(matches!(refused, Err(DiskError::Io { .. })), "{refused:?}");
+    assert!(machine.disks.take_repair_report("a").is_none());
+}
+
+#[test]
+fn capture_without_copy_on_write_leaves_no_files() {
+    let machine = Machine::new();
+    let folders = ["a", "b"].map(|name| machine.mounted(&order(name, 16)));
+    let write_all = |text: &[u8]| {
+        folders.iter().for_each(|folder| write_synced(&folder.join("file"), text).unwrap());
+    };
+    write_all(b"before");
+    let images = machine.disks.capture(&["a", "b"]).unwrap();
+    write_all(b"after");
+    assert_eq!(fs::read_dir(machine.file("")).unwrap().count(), 2);
+    for image in images {
+        let blocks: Vec<_> = image.into_chunks(4096).map(|chunk| chunk.unwrap().1).collect();
+        let has = |text: &[u8]| blocks.iter().any(|block| block.starts_with(text));
+        assert!(has(b"before") && !has(b"after"));
+    }
+}
+
+#[test]
+fn repair_that_discards_files_runs_only_on_request() {
+    let machine = Machine::new();
+    let path = damage_volume(&machine, 0, &[]);
+    let cleared = Command::new("/usr/sbin/debugfs").args(["-wR", "clri /"]).arg(&path).status();
+    assert!(cleared.unwrap().success());
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+    machine.disks.set_repair_requested("a", true);
+    let found = machine.disks.mount("a", &[]).unwrap().join("lost+found");
+    let file = fs::read_dir(found).unwrap().next().unwrap().unwrap();
+    assert_eq!(fs::read(file.path()).unwrap(), b"kept");
+}
+
+#[test]
+fn lost_superblock_is_restored_from_a_backup_that_was_written_while_mounted() {
+    let machine = Machine::new();
+    let path = damage_volume(&machine, 0, &[]);
+    write_synced(&machine.disks.mount("a", &[]).unwrap().join("file"), b"journalled").unwrap();
+    let mut crashed = fs::read(&path).unwrap();
+    machine.disks.close("a").unwrap();
+    crashed.copy_within(1024..2048, 128 << 20);
+    crashed[..4096].fill(0);
+    File::options().write(true).open(&path).unwrap().write_all_at(&crashed, 0).unwrap();
+    assert_eq!(
+        fs::read(machine.disks.mount("a", &[]).unwrap().join("file")).unwrap(),
+        b"journalled"
+    );
+}
+
+#[test]
+fn volume_whose_repair_failed_is_not_mounted_unchecked() {
+    let machine = Machine::new();
+    let path = damage_volume(&machine, 0, &[]);
+    let unlinked =
+        Command::new("/usr/sbin/debugfs").args(["-wR", "unlink file"]).arg(&path).status();
+    assert!(unlinked.unwrap().success());
+    machine.disks.require_check("a");
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+    let marked_clean =
+        Command::new("/usr/sbin/debugfs").args(["-wR", "ssv state 1"]).arg(&path).status();
+    assert!(marked_clean.unwrap().success());
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
 }

@@ -7,40 +7,20 @@ use std::os::unix::fs::FileExt as _;
 use super::{Disks, FileSpec, finish};
 use crate::disk::{Disk, Purpose};
 use crate::error::{DiskError, failed};
-use crate::sparse_copy::{self, Extent};
+use crate::image::VolumeImage;
+use crate::sparse_copy::Extent;
 
 /// An offset and its data, or the error that ends the stream.
 type Chunk<Data> = io::Result<(u64, Data)>;
 
 impl Disks {
-    /// Returns a snapshot's size and its written data, in chunks of `part_bytes` with their offsets.
-    ///
-    /// Fails if the file is missing or is not a snapshot, because a volume could change while it is read.
-    #[allow(
-        clippy::arithmetic_side_effects,
-        reason = "offsets within the file, and `part_bytes` is a constant of the backup format"
-    )]
-    pub fn read_snapshot(
-        &self,
-        name: &str,
-        part_bytes: u64,
-    ) -> Result<(u64, impl Iterator<Item = Chunk<Vec<u8>>> + use<>), DiskError> {
+    /// Opens a snapshot's file. Fails if it is missing or is not a snapshot, because a volume could change while it is read.
+    pub fn open_snapshot(&self, name: &str) -> Result<VolumeImage, DiskError> {
         let found = self.get(name)?;
         if found.form.purpose != Purpose::Snapshot {
             return Err(DiskError::InUse(name.to_owned()));
         }
-        let file = File::open(&found.path).map_err(failed("open", &found.path))?;
-        let written = sparse_copy::written(&file, 0).map_err(failed("read", &found.path))?;
-        let touched = |it: Extent| it.at / part_bytes..(it.at + it.bytes).div_ceil(part_bytes);
-        let mut parts: Vec<u64> = written.into_iter().flat_map(touched).collect();
-        parts.dedup();
-        let bytes = found.bytes;
-        let read = move |part: u64| {
-            let at = part * part_bytes;
-            let mut data = vec![0; part_bytes.min(bytes - at) as usize];
-            file.read_exact_at(&mut data, at).map(|()| (at, data))
-        };
-        Ok((bytes, parts.into_iter().map(read)))
+        VolumeImage::of_file(&found)
     }
 
     /// Creates a volume or snapshot of exactly the requested size from chunks, unless it exists. Gaps read as zeroes.
@@ -70,7 +50,7 @@ impl Disks {
             self.begin(order, order.bytes, if order.snapshot { 0 } else { order.bytes })?;
         let path = disk.unfinished(order.name);
         if !order.snapshot {
-            self.reserve(&disk, (&file, &path), &[Extent { at: 0, bytes: order.bytes }])?;
+            disk.reserve(&file, &[Extent { at: 0, bytes: order.bytes }])?;
         }
         for part in parts {
             let (at, data) = part.map_err(failed("receive", &path))?;
@@ -79,7 +59,7 @@ impl Disks {
                 return Err(failed("receive", &path)(io::Error::from(io::ErrorKind::FileTooLarge)));
             }
             if order.snapshot && bytes > 0 {
-                self.reserve(&disk, (&file, &path), &[Extent { at, bytes }])?;
+                disk.reserve(&file, &[Extent { at, bytes }])?;
             }
             file.write_all_at(data.as_ref(), at).map_err(failed("write", &path))?;
         }

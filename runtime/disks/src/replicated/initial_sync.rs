@@ -13,9 +13,9 @@ use std::time::{Duration, Instant};
 
 use rustix::fs::{FallocateFlags, OFlags, SeekFrom, fallocate, seek};
 
-use super::io_hold::{HoldState, HoldStatus};
-use super::raid::{MemberState, RaidArray};
-use super::{HEAD_BYTES, MirroredVolume, superblock};
+use super::io_hold::HoldStatus;
+use super::raid::RaidArray;
+use super::{HEAD_BYTES, MirroredVolume};
 use crate::error::{DiskError, failed};
 use crate::loop_device::LoopDevice;
 use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Extent, open_direct};
@@ -27,26 +27,26 @@ impl MirroredVolume<'_> {
     /// Copies the volume's initial data to a new member (seeding) for about the time `budget`, and adds the member to the array when the
     /// copy is complete. Does nothing for a member that is not being seeded. On an I/O error the member is dropped.
     pub fn seed(&self, leg: u32, budget: Duration) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _turn = self.lock()?;
         let array = self.running()?;
+        self.prepare_change()?;
         let gate = self.gate(leg).look()?.filter(|it| array.member(it).is_none());
         let Some((gate, from)) = gate.zip(self.runtime_state.seeded(leg)) else { return Ok(()) };
         let step = || {
-            let shape = superblock::ArrayGeometry {
-                id: self.id,
-                bytes: array.bytes(),
-                width: array.width(),
-            };
-            let local = self.local_replica(&array);
-            let copied = copy_used(&array, &gate, local.as_ref(), from, budget);
+            let shape = self.geometry(&array);
+            let local = self.local_replica();
+            let target = self.open_replica(leg)?;
+            let copied = copy_used(&array, &target, local.as_ref(), from, budget);
             let reached = copied.map_err(failed("seed a replica of", &array.device()))?;
-            if local.is_some() && self.local_replica(&array).is_none() {
+            if local.is_some() && self.local_replica().is_none() {
                 // Its disk failed during this step, so the step is repeated without its extent map.
                 return Ok(());
             }
             if reached < shape.bytes {
                 return self.runtime_state.set_seeded(leg, reached);
             }
+            clear_excess(&target, shape.bytes)
+                .map_err(failed("seed a replica of", &array.device()))?;
             array.add(&gate, shape, self.runtime_state.offer(leg).is_some())?;
             self.runtime_state.end_seeding(leg)
         };
@@ -62,28 +62,42 @@ impl MirroredVolume<'_> {
     }
 
     /// The file of the local replica, if it is in sync. It is flushed, so its extent map covers every completed write.
-    fn local_replica(&self, array: &RaidArray) -> Option<File> {
+    fn local_replica(&self) -> Option<File> {
         let path = self.copy().ok()?.path;
-        let passage = HoldState::Open(LoopDevice::of(&path).ok()??.number().ok()?);
-        let mut gates =
-            self.runtime_state.legs().into_iter().filter_map(|leg| self.gate(leg).look().ok()?);
-        gates.find(|gate| {
-            gate.passage == passage && array.member(gate) == Some(MemberState::InSync)
-        })?;
+        // The member may use a lost file of the same name.
+        LoopDevice::of(&path).ok()??;
+        if !self.observe_open().ok()?.is_local_replica_in_sync() {
+            return None;
+        }
         File::open(path).ok().filter(|file| file.sync_data().is_ok())
     }
+
+    /// Opens a member's replica below its error filter, which does not support Write Zeroes.
+    fn open_replica(&self, leg: u32) -> Result<File, DiskError> {
+        let gate = self.gate(leg);
+        let _turn = self.disks.turns.take(gate.name())?;
+        let path = gate.find_replica()?;
+        open_direct(&path, OFlags::WRONLY).map_err(failed("open", &path))
+    }
+}
+
+/// Zeroes the part of a replica beyond the volume's size, as an expansion assumes. It can hold data after a loss was accepted.
+fn clear_excess(replica: &File, volume_bytes: u64) -> io::Result<()> {
+    let end = seek(replica, SeekFrom::End(0))?;
+    let mut offsets =
+        (HEAD_BYTES.saturating_add(volume_bytes)..end).step_by(ZEROING_BYTES as usize);
+    offsets.try_for_each(|at| zero(replica, at, ZEROING_BYTES.min(end.saturating_sub(at))))
 }
 
 /// Copies the array's used data to the replica, starting at offset `at`. Returns the offset reached.
 fn copy_used(
     array: &RaidArray,
-    gate: &HoldStatus,
+    target: &File,
     local: Option<&File>,
     mut at: u64,
     budget: Duration,
 ) -> io::Result<u64> {
     let source = open_direct(&array.device(), OFlags::RDONLY)?;
-    let target = open_direct(&gate.path(), OFlags::WRONLY)?;
     let (began, end, mut buffer, mut unused_until) =
         (Instant::now(), array.bytes(), Buffer::new(), at);
     while at < end {
@@ -92,15 +106,15 @@ fn copy_used(
         }
         if at < unused_until {
             let bytes = ZEROING_BYTES.min(unused_until.saturating_sub(at));
-            zero(&target, HEAD_BYTES.saturating_add(at), bytes)?;
+            zero(target, HEAD_BYTES.saturating_add(at), bytes)?;
             at = at.saturating_add(bytes);
         } else {
             let bytes = BUFFER_BYTES.min(end.saturating_sub(at));
             let data = buffer.read(&source, 0, Extent { at, bytes })?;
             if sparse_copy::sum(&data.pieces()) < bytes {
-                zero(&target, HEAD_BYTES.saturating_add(at), bytes)?;
+                zero(target, HEAD_BYTES.saturating_add(at), bytes)?;
             }
-            data.write_to(&target, HEAD_BYTES)?;
+            data.write_to(target, HEAD_BYTES)?;
             at = at.saturating_add(bytes);
         }
         if began.elapsed() >= budget {

@@ -4,23 +4,23 @@
 //! md alone is not enough, because it ignores failed flushes and acknowledges a write that only one replica has. To drop a member, the
 //! table is replaced with the error target, and md fails the member at its next I/O.
 
-use std::io;
 use std::path::{Path, PathBuf};
 
-use podium_init::device_mapper::{DeviceMapper, Status, Target};
+use podium_init::device_mapper::{Status, Target};
 use podium_init::os_image::hex;
 use podium_init::replicated_volumes::GATE;
-use rustix::fs::{major, minor};
+use rustix::fs::minor;
 
-use super::sysfs::{self, retry_on};
-use crate::error::{DiskError, failed};
+use super::error_filter::ErrorFilter;
+use super::sysfs;
+use crate::error::DiskError;
+use crate::mapper::{self, MappedDevice, SECTOR_BYTES};
 
-const SECTOR_BYTES: u64 = 512;
 const MULTIPATH: &str = "multipath";
 
 /// A handle to one RAID member's I/O hold: a dm-multipath device that queues I/O while the replica fails. The device may not exist.
 #[derive(Debug)]
-pub(super) struct IoHold(String);
+pub(super) struct IoHold(MappedDevice);
 
 /// The status of an existing I/O hold, the dm-multipath device in front of a RAID member.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -32,8 +32,8 @@ pub(super) struct HoldStatus {
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) enum HoldState {
-    /// I/O passes through to the underlying device, which has this device number.
-    Open(u64),
+    /// I/O passes through to the replica.
+    Open,
     Held,
     GivenUp,
 }
@@ -45,92 +45,95 @@ impl HoldStatus {
     }
 
     pub(super) fn path(&self) -> PathBuf {
-        Path::new("/dev").join(self.name())
+        mapper::device_path(self.device)
+    }
+
+    /// Reads [`RaidMember::completions`](super::RaidMember::completions) from the device's I/O statistics.
+    pub(super) fn read_completions(&self) -> [Option<u64>; 2] {
+        let read = |name| sysfs::read(&mapper::sysfs_directory(self.device).join(name));
+        let field = |line: &str, index| line.split_whitespace().nth(index)?.parse::<u64>().ok();
+        let in_flight = read("inflight");
+        let statistics = read("stat");
+        [(0, 0), (1, 4)].map(|(in_flight_index, completed_index)| {
+            match field(&in_flight, in_flight_index)? {
+                0 => None,
+                _ => field(&statistics, completed_index),
+            }
+        })
     }
 }
 
 impl IoHold {
     pub(super) fn new(id: [u8; 16], leg: u32) -> Self {
-        Self(format!("{GATE}{}-{leg}", hex(&id)))
+        Self(MappedDevice(format!("{GATE}{}-{leg}", hex(&id))))
     }
 
     pub(super) fn name(&self) -> &str {
-        &self.0
+        &self.0.0
     }
 
     pub(super) fn look(&self) -> Result<Option<HoldStatus>, DiskError> {
-        Ok(self.with("get the status of", |mapper| mapper.status(&self.0))?.map(seen))
+        Ok(self.0.status()?.map(seen))
     }
 
-    /// Creates the dm-multipath device, covering the first `bytes` of the device with the number `behind`.
-    pub(super) fn make(&self, behind: u64, bytes: u64) -> Result<HoldStatus, DiskError> {
-        let device =
-            self.with("create", |mapper| mapper.create(&self.0, &multipath_table(behind, bytes)?))?;
-        Ok(HoldStatus { device, passage: HoldState::Open(behind), bytes })
-    }
-
-    pub(super) fn redirect(&self, behind: u64, bytes: u64) -> Result<(), DiskError> {
-        self.with("redirect", |mapper| mapper.replace(&self.0, &multipath_table(behind, bytes)?))
+    /// Creates the hold for the first `bytes` of a replica's device, or redirects it and releases its queued I/O.
+    pub(super) fn connect(&self, replica: &Path, bytes: u64) -> Result<HoldStatus, DiskError> {
+        let filter = self.filter().connect(replica, bytes)?;
+        let device = self.0.activate(&[multipath_table(filter, bytes)])?;
+        Ok(HoldStatus { device, passage: HoldState::Open, bytes })
     }
 
     /// Extends the dm-multipath device to `bytes`. Fails while I/O is queued, because a table reload would resend it to the failed path.
     pub(super) fn extend(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
         match self.look()? {
             Some(seen) if seen.bytes >= bytes => Ok(seen),
-            Some(seen @ HoldStatus { passage: HoldState::Open(behind), .. }) => {
-                self.redirect(behind, bytes).map(|()| HoldStatus { bytes, ..seen })
+            Some(HoldStatus { passage: HoldState::Open, .. }) => {
+                self.connect(&self.find_replica()?, bytes)
             }
-            _ => Err(DiskError::InUse(self.0.clone())),
+            _ => Err(DiskError::InUse(self.name().to_owned())),
         }
     }
 
+    /// Fails the queued and all future I/O, and releases the replica's device.
     pub(super) fn give_up(&self) -> Result<(), DiskError> {
-        let Some(seen) = self.look()?.filter(|it| it.passage != HoldState::GivenUp) else {
-            return Ok(());
-        };
-        let sectors = seen.bytes / SECTOR_BYTES;
-        let errors = Target { kind: "error".to_owned(), sectors, text: String::new() };
-        self.with("fail the I/O of", |mapper| mapper.replace(&self.0, &errors))
+        match self.look()? {
+            // Its creation was interrupted, and a table that is not active yet may hold the filter.
+            Some(HoldStatus { bytes: 0, .. }) => self.0.remove()?,
+            Some(HoldStatus { passage: HoldState::GivenUp, .. }) | None => {}
+            Some(seen) => {
+                self.0.activate(&[mapper::target("error", seen.bytes, String::new())])?;
+            }
+        }
+        self.filter().remove()
     }
 
-    /// Removes the device, with retries because the RAID driver (md) releases it asynchronously.
     pub(super) fn remove(&self) -> Result<(), DiskError> {
-        self.with("remove", |mapper| {
-            retry_on(io::ErrorKind::ResourceBusy, || mapper.remove(&self.0))
-        })
+        self.0.remove()?;
+        self.filter().remove()
     }
 
-    fn with<T>(
-        &self,
-        action: &'static str,
-        work: impl FnOnce(&DeviceMapper) -> io::Result<T>,
-    ) -> Result<T, DiskError> {
-        DeviceMapper::open().and_then(|it| work(&it)).map_err(failed(action, Path::new(&self.0)))
+    pub(super) fn find_replica(&self) -> Result<PathBuf, DiskError> {
+        self.filter().find_replica()
+    }
+
+    fn filter(&self) -> ErrorFilter {
+        ErrorFilter::below(self.name())
     }
 }
 
-/// Builds the multipath table. The size is checked here, because the kernel's check comes too late and leaves the device blocked.
-fn multipath_table(behind: u64, bytes: u64) -> io::Result<Target> {
-    let (path, sectors) = (format!("{}:{}", major(behind), minor(behind)), bytes / SECTOR_BYTES);
-    let size = sysfs::read(&Path::new("/sys/dev/block").join(&path).join("size"));
-    if size.parse().unwrap_or(0) < sectors {
-        return Err(io::Error::other("the replica is smaller than the volume"));
-    }
+fn multipath_table(behind: u64, bytes: u64) -> Target {
+    let path = mapper::format_number(behind);
     // Three feature arguments, no hardware handler, one path group (the initial one), and one path with one argument.
     let text = format!("3 queue_if_no_path queue_mode bio 0 1 1 round-robin 0 1 1 {path} 1");
-    Ok(Target { kind: MULTIPATH.to_owned(), sectors, text })
+    mapper::target(MULTIPATH, bytes, text)
 }
 
 /// Parses the multipath status. The path is the only word with a colon, and is followed by `A` while it is active.
 fn seen(status: Status) -> HoldStatus {
     let mut words = status.target.text.split(' ').skip_while(|word| !word.contains(':'));
-    let behind = words.next().and_then(|path| {
-        let (major, minor) = path.split_once(':')?;
-        Some(rustix::fs::makedev(major.parse().ok()?, minor.parse().ok()?))
-    });
-    let passage = match behind {
+    let passage = match words.nth(1) {
         _ if status.target.kind != MULTIPATH => HoldState::GivenUp,
-        Some(behind) if words.next() == Some("A") => HoldState::Open(behind),
+        Some("A") => HoldState::Open,
         _ => HoldState::Held,
     };
     HoldStatus {

@@ -5,7 +5,6 @@
 use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::Ipv4Addr;
-use std::os::unix::fs::MetadataExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -24,6 +23,8 @@ const SUBSYSTEMS: &str = "/sys/class/nvme-subsystem";
 const OFFER_BYTES_MAX: usize = 64;
 /// The NVMe queue depth. One queue of this depth saturates 10 Gbit/s, and each entry costs memory on both machines.
 const QUEUE_DEPTH: u32 = 32;
+/// The connection ends when a request takes this long. A machine whose disk hangs still answers keep-alives.
+const REQUEST_TIMEOUT_MILLISECONDS: &str = "20000";
 
 /// An export's subsystem NQN and its only allowed host NQN. Discovery shows the subsystem only to that host.
 #[derive(Debug)]
@@ -56,8 +57,8 @@ impl Nqns {
 pub(super) struct Connection(pub(super) Nqns);
 
 impl Connection {
-    /// Connects, and returns the device number. The connection ends permanently on a keep-alive timeout or when the target closes it.
-    pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<u64, DiskError> {
+    /// Connects, and returns the device. The connection ends permanently on a keep-alive timeout or when the target closes it.
+    pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<PathBuf, DiskError> {
         let Nqns { subsystem, host } = &self.0;
         let (id, seconds) = (hex(&digest(host)), patience.as_secs().max(1));
         let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
@@ -73,6 +74,7 @@ impl Connection {
                     .open(FABRICS)?
                     .write_all(options.as_bytes())?;
             }
+            retry_on(io::ErrorKind::NotFound, || self.set_request_timeout())?;
             retry_on(io::ErrorKind::NotFound, || self.device())
         };
         connect().map_err(failed("connect to the replica at", Path::new(&address.to_string())))
@@ -94,16 +96,25 @@ impl Connection {
         let _ = std::thread::Builder::new().spawn(move || switch.write_all(b"1"));
     }
 
-    fn device(&self) -> io::Result<u64> {
+    fn set_request_timeout(&self) -> io::Result<()> {
+        let controller = self.find_in(CONTROLLERS).ok_or(io::ErrorKind::NotFound)?;
+        let namespace = named(&controller, "nvme").pop().ok_or(io::ErrorKind::NotFound)?;
+        sysfs::put(
+            &controller.join(namespace).join("queue/io_timeout"),
+            REQUEST_TIMEOUT_MILLISECONDS,
+        )
+    }
+
+    fn device(&self) -> io::Result<PathBuf> {
         let subsystem = self.find_in(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
         let name = named(&subsystem, "nvme").into_iter().find(|it| it.ends_with("n1"));
         let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
         // The device node and its size appear shortly before the device can be opened.
-        match File::open(path) {
+        match File::open(&path) {
             Err(error) if Errno::from_io_error(&error) == Some(Errno::NXIO) => {
                 Err(io::ErrorKind::NotFound.into())
             }
-            opened => Ok(opened?.metadata()?.rdev()),
+            opened => opened.map(|_| path),
         }
     }
 

@@ -20,6 +20,9 @@ use crate::error::{DiskError, failed, ignore_not_found};
 
 const CONFIGFS: &str = "/sys/kernel/config";
 
+/// The paths under which a replica can be exported: its file, and a link to its device.
+pub(super) type ReplicaPaths = [PathBuf; 2];
+
 pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), DiskError> {
     let port = port(address)?;
     let (own, host) =
@@ -36,7 +39,7 @@ pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), D
 }
 
 /// The name of the file's active export.
-pub(super) fn active_export(volume: &str, file: &Path) -> Option<String> {
+pub(super) fn active_export(volume: &str, file: &ReplicaPaths) -> Option<String> {
     let ports = Path::new(TARGET).join("ports");
     let is_linked = |name: &String| {
         named(&ports, "").iter().any(|port| ports.join(port).join("subsystems").join(name).exists())
@@ -46,7 +49,7 @@ pub(super) fn active_export(volume: &str, file: &Path) -> Option<String> {
 }
 
 /// Removes the file's exports, including partly created ones. Without a file, removes all exports of the volume.
-pub(super) fn fence(volume: &str, file: Option<&Path>) -> Result<(), DiskError> {
+pub(super) fn fence(volume: &str, file: Option<&ReplicaPaths>) -> Result<(), DiskError> {
     for Nqns { subsystem: name, host } in all(volume, file).map(Nqns::of) {
         let own = subsystem(&name);
         close_export(&name)
@@ -61,16 +64,16 @@ pub(super) fn fence(volume: &str, file: Option<&Path>) -> Result<(), DiskError> 
     Ok(())
 }
 
-pub(super) fn follow_size(volume: &str, file: &Path) -> Result<(), DiskError> {
+pub(super) fn follow_size(volume: &str, file: &ReplicaPaths) -> Result<(), DiskError> {
     let Some(offer) = active_export(volume, file) else { return Ok(()) };
     write(&namespace(&Nqns::new(volume, &offer)?.subsystem).join("revalidate_size"), "1")
 }
 
-fn all(volume: &str, file: Option<&Path>) -> impl Iterator<Item = String> {
+fn all(volume: &str, file: Option<&ReplicaPaths>) -> impl Iterator<Item = String> {
     let names = named(&subsystem(""), &Nqns::prefix(volume));
     names.into_iter().filter(move |name| {
         let path = sysfs::read(&namespace(name).join("device_path"));
-        file.is_none_or(|file| Path::new(&path) == file) || !path.starts_with('/')
+        file.is_none_or(|paths| paths.contains(&PathBuf::from(&path))) || !path.starts_with('/')
     })
 }
 

@@ -34,15 +34,9 @@ pub(super) enum MemberState {
     InSync,
     /// Resyncing, or waiting to resync.
     Behind,
+    /// A write has failed, and md has not failed the member.
+    WriteError,
     Faulty,
-}
-
-/// The state of a block-by-block comparison of a volume's replicas.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Comparison {
-    Running,
-    Interrupted,
-    Finished { differing_bytes: u64 },
 }
 
 impl RaidArray {
@@ -86,33 +80,8 @@ impl RaidArray {
         self.read("sync_action") == "recover" && !named(&self.at(""), "dev-").iter().any(is_written)
     }
 
-    /// Starts comparing all members, unless the array is degraded or busy. Returns whether it started.
-    pub(super) fn start_check(&self) -> Result<bool, DiskError> {
-        if self.width() < 2 || self.read("degraded") != "0" || self.read("sync_action") != "idle" {
-            return Ok(false);
-        }
-        self.write("sync_min", "0")?;
-        self.write("sync_action", "check").map(|()| true)
-    }
-
-    pub(super) fn observe_check(&self) -> Comparison {
-        if self.read("sync_action") == "check" {
-            return Comparison::Running;
-        }
-        // md records in `sync_min` where an interrupted check would resume.
-        let is_complete = self.read("last_sync_action") == "check"
-            && self.read("degraded") == "0"
-            && self.read("sync_min") == "0";
-        match self.read("mismatch_cnt").parse::<u64>() {
-            Ok(sectors) if is_complete => {
-                Comparison::Finished { differing_bytes: sectors.saturating_mul(512) }
-            }
-            _ => Comparison::Interrupted,
-        }
-    }
-
     /// md neither resyncs nor reshapes during a check.
-    fn stop_check(&self) -> Result<(), DiskError> {
+    pub(super) fn stop_check(&self) -> Result<(), DiskError> {
         if self.read("sync_action") == "check" { self.write("sync_action", "idle") } else { Ok(()) }
     }
 
@@ -135,18 +104,18 @@ impl RaidArray {
         self.write("sync_speed_min", RESYNC_KIB_PER_SECOND)
     }
 
-    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far` marks a remote replica.
+    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far` marks a remote replica. One with
+    /// dirty bits cannot be added while another member is out of sync.
     pub(super) fn add(
         &self,
         gate: &HoldStatus,
         shape: ArrayGeometry,
         far: bool,
     ) -> Result<(), DiskError> {
-        self.stop_check()?;
+        self.take_dirty_bits(gate, shape)?;
         let add = || {
             let (array, copy) = (open(&self.device())?, open(&gate.path())?);
             let state = ioctl::RE_ADD | if far { ioctl::WRITE_MOSTLY } else { 0 };
-            self.take_dirty_bits(&copy, shape)?;
             // md does not expose which device numbers are in use.
             for number in 0..NUMBERS {
                 superblock::write_joining(&copy, shape, number)?;
@@ -175,7 +144,7 @@ impl RaidArray {
         if self.width() == width {
             Ok(())
         } else {
-            self.write_when_idle("raid_disks", width.into())
+            self.write_when_idle("raid_disks", &width.to_string())
         }
     }
 
@@ -184,18 +153,16 @@ impl RaidArray {
         self.write(&format!("dev-{}/size", gate.name()), "0")
     }
 
-    pub(super) fn grow(&self, bytes: u64) -> Result<(), DiskError> {
-        self.write_when_idle("component_size", bytes / 1024)
-    }
-
-    /// Marks the range beyond `bytes`, which an expansion added, as dirty in the on-disk bitmap. md marks it only in memory, so writes
-    /// there would set no on-disk bits, and an absent replica would miss them once the volume has been closed.
-    pub(super) fn dirty_behind(&self, bytes: u64) -> Result<(), DiskError> {
-        let (first, end) = (superblock::chunks(bytes), superblock::chunks(self.bytes()));
-        if first >= end {
-            return Ok(());
-        }
-        self.write("bitmap_set_bits", &format!("{first}-{}", end.saturating_sub(1)))
+    /// Runs a change that makes md assume that the in-sync members differ, and withdraws that assumption before md acts on it.
+    pub(super) fn assume_clean(
+        &self,
+        change: impl FnOnce() -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        self.write("sync_action", "frozen")?;
+        let changed = change();
+        self.write("resync_start", "none")?;
+        self.write("sync_action", "idle")?;
+        changed
     }
 
     pub(super) fn stop(&self) -> Result<(), DiskError> {
@@ -206,13 +173,28 @@ impl RaidArray {
     }
 
     /// Merges a joining replica's dirty bits into the array's bitmap before md overwrites them. They cover writes that the primary lacks.
-    fn take_dirty_bits(&self, copy: &File, shape: ArrayGeometry) -> io::Result<()> {
-        for ranges in superblock::dirty(copy, shape)?.chunks(RANGES_AT_ONCE) {
-            let words: Vec<_> =
-                ranges.iter().map(|it| format!("{}-{}", it.start(), it.end())).collect();
-            sysfs::put(&self.at("bitmap_set_bits"), &words.join(" "))?;
+    ///
+    /// Setting a bit lowers `resync_start`. Above that offset raid1 reads from the first slot, even if its member is out of sync.
+    fn take_dirty_bits(&self, gate: &HoldStatus, shape: ArrayGeometry) -> Result<(), DiskError> {
+        let dirty = open(&gate.path()).and_then(|copy| superblock::dirty(&copy, shape));
+        let dirty = dirty.map_err(failed("read the bitmap of", &gate.path()))?;
+        // A killed process may have left the array frozen.
+        if dirty.is_empty() && self.read("sync_action") != "frozen" {
+            return Ok(());
         }
-        Ok(())
+        let members = named(&self.at(""), "dev-");
+        if members.iter().any(|member| self.member_in(member) != Some(MemberState::InSync)) {
+            return Err(DiskError::Resyncing(self.0.clone()));
+        }
+        self.assume_clean(|| {
+            dirty.chunks(RANGES_AT_ONCE).try_for_each(|ranges| {
+                let words: Vec<_> = ranges
+                    .iter()
+                    .map(|range| format!("{}-{}", range.start(), range.end()))
+                    .collect();
+                self.write("bitmap_set_bits", &words.join(" "))
+            })
+        })
     }
 
     fn member_in(&self, folder: &str) -> Option<MemberState> {
@@ -221,24 +203,24 @@ impl RaidArray {
         match () {
             () if state.is_empty() => None,
             () if has("faulty") => Some(MemberState::Faulty),
+            () if has("write_error") => Some(MemberState::WriteError),
             () if has("in_sync") => Some(MemberState::InSync),
             () => Some(MemberState::Behind),
         }
     }
 
     /// Writes an attribute of the array, with retries. md rejects the write during a resync, or while it checks whether one is needed.
-    fn write_when_idle(&self, name: &str, value: u64) -> Result<(), DiskError> {
-        self.stop_check()?;
+    pub(super) fn write_when_idle(&self, name: &str, value: &str) -> Result<(), DiskError> {
         let path = self.at(name);
-        retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, &value.to_string()))
+        retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, value))
             .map_err(failed("write", &path))
     }
 
-    fn write(&self, name: &str, text: &str) -> Result<(), DiskError> {
+    pub(super) fn write(&self, name: &str, text: &str) -> Result<(), DiskError> {
         sysfs::write(&self.at(name), text)
     }
 
-    fn read(&self, name: &str) -> String {
+    pub(super) fn read(&self, name: &str) -> String {
         sysfs::read(&self.at(name))
     }
 
@@ -247,6 +229,6 @@ impl RaidArray {
     }
 }
 
-fn open(device: &Path) -> io::Result<File> {
+pub(super) fn open(device: &Path) -> io::Result<File> {
     File::options().read(true).write(true).open(device)
 }

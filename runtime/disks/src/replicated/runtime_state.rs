@@ -14,7 +14,29 @@ use crate::error::{DiskError, failed, ignore_not_found};
 const BLOCK: &str = "block";
 const JOINING: &str = "joining";
 const SEEDED: &str = "seeded";
-const GROWS_FROM: &str = "grows-from";
+
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Flag {
+    /// Writes may be blocked, and the array may lack its bitmap.
+    Expanding,
+    /// The array has not been changed since a comparison started.
+    Comparing,
+    /// The members have been inspected while a replica was absent, and none is intact.
+    AwaitsReplica,
+    /// This member's file system is damaged, and another's is intact.
+    Damaged(u32),
+}
+
+impl Flag {
+    fn file_name(self) -> String {
+        match self {
+            Self::Expanding => "expanding".to_owned(),
+            Self::Comparing => "comparing".to_owned(),
+            Self::AwaitsReplica => "awaits-replica".to_owned(),
+            Self::Damaged(leg) => format!("{leg}.damaged"),
+        }
+    }
+}
 
 /// The state directory of one volume.
 #[derive(Debug)]
@@ -46,6 +68,8 @@ impl RuntimeState {
     /// Records a new RAID member, which is not known to be in sync until [`RuntimeState::joined`].
     pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
         self.end_seeding(leg)?;
+        self.clear(Flag::Damaged(leg))?;
+        self.clear(Flag::AwaitsReplica)?;
         self.put(&format!("{leg}.{JOINING}"), "")?;
         self.connect(leg, offer.unwrap_or_default())
     }
@@ -87,17 +111,16 @@ impl RuntimeState {
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
-    /// Records the size before an expansion, unless one is already in progress.
-    pub(super) fn begin_growing(&self, bytes: u64) -> Result<(), DiskError> {
-        self.put(GROWS_FROM, &self.grows_from().unwrap_or(bytes).to_string())
+    pub(super) fn set(&self, flag: Flag) -> Result<(), DiskError> {
+        self.put(&flag.file_name(), "")
     }
 
-    pub(super) fn grows_from(&self) -> Option<u64> {
-        fs::read_to_string(self.0.join(GROWS_FROM)).ok()?.parse().ok()
+    pub(super) fn has(&self, flag: Flag) -> bool {
+        self.0.join(flag.file_name()).exists()
     }
 
-    pub(super) fn end_growing(&self) -> Result<(), DiskError> {
-        let path = self.0.join(GROWS_FROM);
+    pub(super) fn clear(&self, flag: Flag) -> Result<(), DiskError> {
+        let path = self.0.join(flag.file_name());
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 

@@ -21,6 +21,8 @@ pub(super) const NUMBERS: u32 = 16;
 const SECTOR_BYTES: u64 = 512;
 const SUPERBLOCK_AT: u64 = 4096;
 const BITMAP_AT: u64 = 8192;
+/// The distance from the superblock to the bitmap.
+pub(super) const BITMAP_OFFSET_SECTORS: u64 = (BITMAP_AT - SUPERBLOCK_AT) / SECTOR_BYTES;
 const BITMAP_HEAD_BYTES: usize = 256;
 const SPARE: u16 = 0xffff;
 /// The superblock's event count for the replica that starts the array. It must differ from the count at which the bitmap was last cleared
@@ -40,28 +42,42 @@ pub(super) struct ArrayGeometry {
 
 /// Writes the header of the replica that starts the array, and keeps its dirty bits.
 pub(super) fn write_first(copy: &File, shape: ArrayGeometry) -> io::Result<()> {
-    copy.write_all_at(&superblock(shape, 0, EVENTS_AT_OPENING), SUPERBLOCK_AT)?;
-    copy.write_all_at(&bitmap(shape), BITMAP_AT)?;
+    copy.write_all_at(&add_bad_block_log(superblock(shape, 0, EVENTS_AT_OPENING)), SUPERBLOCK_AT)?;
+    copy.write_all_at(&bitmap(shape, EVENTS_AT_OPENING), BITMAP_AT)?;
     copy.sync_all()
 }
 
 /// Writes the superblock of a replica that joins as member `number`. If the RAID slot that it names is taken, md picks an empty one.
 pub(super) fn write_joining(copy: &File, shape: ArrayGeometry, number: u32) -> io::Result<()> {
-    copy.write_all_at(&superblock(shape, number, EVENTS_AT_JOINING), SUPERBLOCK_AT)?;
+    copy.write_all_at(
+        &add_bad_block_log(superblock(shape, number, EVENTS_AT_JOINING)),
+        SUPERBLOCK_AT,
+    )?;
     copy.sync_all()
 }
 
 /// The number of bitmap chunks in a volume of this size.
-pub(super) fn chunks(bytes: u64) -> u64 {
+fn chunks(bytes: u64) -> u64 {
     bytes.div_ceil(CHUNK_BYTES.into())
 }
 
 /// Reads a replica's dirty chunks.
 pub(super) fn dirty(copy: &File, shape: ArrayGeometry) -> io::Result<Vec<RangeInclusive<usize>>> {
     let chunks = usize::try_from(chunks(shape.bytes)).map_err(io::Error::other)?;
-    let mut bits = vec![0; chunks.div_ceil(8)];
+    Ok(ranges(&read_bits(copy, shape)?, chunks))
+}
+
+pub(super) fn read_bits(copy: &File, shape: ArrayGeometry) -> io::Result<Vec<u8>> {
+    let mut bits =
+        vec![0; usize::try_from(chunks(shape.bytes).div_ceil(8)).map_err(io::Error::other)?];
     copy.read_exact_at(&mut bits, BITMAP_AT.saturating_add(BITMAP_HEAD_BYTES as u64))?;
-    Ok(ranges(&bits, chunks))
+    Ok(bits)
+}
+
+/// Writes a bitmap for a running array to load. md would replace a bitmap with a lower event count than its own by one that is all dirty.
+pub(super) fn write_bitmap(copy: &File, shape: ArrayGeometry, bits: &[u8]) -> io::Result<()> {
+    copy.write_all_at(&[&bitmap(shape, EVENTS_AT_JOINING), bits].concat(), BITMAP_AT)?;
+    copy.sync_all()
 }
 
 fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
@@ -77,7 +93,6 @@ fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
 
 /// Encodes the `struct mdp_superblock_1` of a clean RAID 1 array that has a bitmap and no bad block list.
 fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
-    const SUM_AT: usize = 216;
     const SLOTS_AT: usize = 256;
     let sectors = |bytes: u64| (bytes / SECTOR_BYTES).to_le_bytes();
     let mut block = vec![0; 4096];
@@ -101,6 +116,20 @@ fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
     for each in 0..NUMBERS {
         put(SLOTS_AT + 2 * each as usize, &if each == number { 0 } else { SPARE }.to_le_bytes());
     }
+    set_checksum(block)
+}
+
+/// Gives a superblock a bad block log that cannot be written: it has 512 bytes, and the replica's sectors have 4096. md writes the log only
+/// after an I/O error, and waits for that before it acknowledges the failed write. The resulting `EIO` closes the replica's I/O hold.
+fn add_bad_block_log(mut block: Vec<u8>) -> Vec<u8> {
+    block[186..188].copy_from_slice(&1_u16.to_le_bytes()); // bblog_size, in sectors
+    block[188..192].copy_from_slice(&(-8_i32).to_le_bytes()); // bblog_offset: the unused start of the file
+    set_checksum(block)
+}
+
+fn set_checksum(mut block: Vec<u8>) -> Vec<u8> {
+    const SUM_AT: usize = 216;
+    block[SUM_AT..SUM_AT + 4].fill(0);
     let words = block.as_chunks::<4>().0.iter();
     let sum: u64 = words.map(|word| u64::from(u32::from_le_bytes(*word))).sum();
     let folded = (sum & 0xffff_ffff).saturating_add(sum >> 32);
@@ -109,13 +138,13 @@ fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
 }
 
 /// Encodes the header of the write-intent bitmap, the kernel's `bitmap_super_t`.
-fn bitmap(shape: ArrayGeometry) -> [u8; BITMAP_HEAD_BYTES] {
+fn bitmap(shape: ArrayGeometry, events: u64) -> [u8; BITMAP_HEAD_BYTES] {
     let mut block = [0; BITMAP_HEAD_BYTES];
     let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
     put(0, b"bitm");
     put(4, &[4]); // version
     put(8, &shape.id);
-    put(24, &EVENTS_AT_OPENING.to_le_bytes());
+    put(24, &events.to_le_bytes());
     put(40, &(shape.bytes / SECTOR_BYTES).to_le_bytes());
     put(52, &CHUNK_BYTES.to_le_bytes());
     put(56, &CLEANING_SECONDS.to_le_bytes());
@@ -136,9 +165,10 @@ mod tests {
     fn replica_header_format_matches_its_fixtures() {
         let shape = ArrayGeometry { id: [7; 16], bytes: 1 << 30, width: 3 };
         let block = superblock(shape, 0, EVENTS_AT_OPENING);
-        podium_formats::Format::new("replica-header", 1)
+        podium_formats::Format::new("replica-header", 2)
             .bytes("superblock", &block[..288])
-            .bytes("bitmap", bitmap(shape))
+            .bytes("bitmap", bitmap(shape, EVENTS_AT_OPENING))
+            .bytes("superblock-with-bad-block-log", &add_bad_block_log(block.clone())[..288])
             .check();
     }
 }

@@ -25,7 +25,7 @@ pub(super) fn put(path: &Path, text: &str) -> io::Result<()> {
 }
 
 /// Retries `attempt` for a limited time while it fails with the given error kind.
-pub(super) fn retry_on<T>(
+pub(crate) fn retry_on<T>(
     transient: io::ErrorKind,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {

@@ -1,7 +1,14 @@
-//! Kernel tests of replicated volumes. They need the image's modules and templates, so `vm::kernel` runs them in a VM.
+//! Kernel tests of replicated volumes and snapshots. They need the image's modules and templates, so `vm::kernel` runs them in a VM.
 //!
 //! The simulated machines share one kernel. Each has its own disk and loopback address.
 
+mod disk_faults;
+mod maintenance;
+mod repair;
+mod sequences;
+mod snapshots;
+
+use std::collections::BTreeMap;
 use std::fs::{self, File};
 use std::net::Ipv4Addr;
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
@@ -12,10 +19,10 @@ use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
 use podium_disks::replicated::{MirroredVolume, RaidMemberState, ReplicaLocation, Resync};
-use podium_disks::{DiskError, Disks, FileSpec, Layout};
+use podium_disks::{DiskError, Disks, FileSpec, Layout, VolumeImage};
 use podium_init::device_mapper::{DeviceMapper, Target};
 use podium_init::ext4::{self, TEMPLATES, VOLUMES};
-use rustix::fs::{SeekFrom, seek};
+use rustix::fs::{Mode, OFlags, SeekFrom, seek};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
 const MIB: u64 = 1 << 20;
@@ -42,13 +49,16 @@ struct Machine {
 
 /// Machines with identical, empty replicas of a new volume.
 fn machines<const COUNT: usize>(block: bool) -> [Machine; COUNT] {
+    sized_machines(block, BYTES)
+}
+
+fn sized_machines<const COUNT: usize>(block: bool, bytes: u64) -> [Machine; COUNT] {
     run("ip", &["link", "set", "lo", "up"]);
     let volume = format!("volume-{}", fresh());
     std::array::from_fn(|number| {
         let machine = Machine::new(u32::try_from(number).expect("few"), &volume);
-        let order =
-            FileSpec { name: &volume, bytes: BYTES, block, copy: true, ..FileSpec::default() };
-        assert_eq!(machine.disks.make(&order).expect("a copy"), BYTES);
+        let order = FileSpec { name: &volume, bytes, block, copy: true, ..FileSpec::default() };
+        assert_eq!(machine.disks.make(&order).expect("a copy"), bytes);
         machine
     })
 }
@@ -73,7 +83,7 @@ impl Machine {
         Self {
             number,
             volume: volume.to_owned(),
-            disks: Disks::new(layout),
+            disks: Disks::new(layout).with_copy_on_write(|| Ok(())),
             disk: (name, target),
             folder,
         }
@@ -178,6 +188,20 @@ impl Machine {
         sum
     }
 
+    /// The path of one of the array's attributes.
+    fn md_attribute(&self, name: &str) -> PathBuf {
+        let device = self.mirror().device().unwrap();
+        Path::new("/sys/block").join(device.file_name().unwrap()).join("md").join(name)
+    }
+
+    /// Expands the volume as its primary, once the members show the size of their files.
+    fn expand(&self, bytes: u64) {
+        let end = Instant::now() + LIMIT;
+        while let Err(error) = self.mirror().grow(bytes) {
+            assert!(Instant::now() < end, "{error:?}");
+        }
+    }
+
     fn break_disk(&self) {
         let errors =
             Target { kind: "error".to_owned(), text: String::new(), ..self.disk.1.clone() };
@@ -188,11 +212,66 @@ impl Machine {
 impl Drop for Machine {
     fn drop(&mut self) {
         let _ = (self.mirror().abandon(), self.mirror().close(), self.mirror().fence());
+        let _ = [&self.volume, "data", "wal"].map(|name| self.disks.close(name));
         let _ = unmount(self.folder.path().join("disks/data"), UnmountFlags::DETACH);
         let _ = DeviceMapper::open().and_then(|it| it.remove(&self.disk.0));
         let device = self.disk.1.text.trim_end_matches(" 0");
         let _ = Command::new("losetup").args(["-d", device]).status();
     }
+}
+
+fn wait_until(what: &str, mut condition: impl FnMut() -> bool) {
+    let end = Instant::now() + LIMIT;
+    while !condition() {
+        assert!(Instant::now() < end, "timed out waiting for {what}");
+        thread::sleep(Duration::from_millis(20));
+    }
+}
+
+/// A device or file with direct, synced I/O. Each block holds one number.
+struct Blocks(File);
+
+#[repr(align(4096))]
+struct Aligned([u8; 4096]);
+
+impl Blocks {
+    fn open(path: &Path) -> Self {
+        let flags = OFlags::RDWR | OFlags::DIRECT | OFlags::CLOEXEC;
+        Self(rustix::fs::open(path, flags, Mode::empty()).unwrap().into())
+    }
+
+    fn write(&self, offset: u64, stamp: u64) -> std::io::Result<()> {
+        let mut block = Aligned([0; 4096]);
+        block.0[..8].copy_from_slice(&stamp.to_le_bytes());
+        self.0.write_all_at(&block.0, offset)?;
+        self.0.sync_data()
+    }
+
+    fn read(&self, offset: u64) -> u64 {
+        let mut block = Aligned([0; 4096]);
+        self.0.read_exact_at(&mut block.0, offset).unwrap();
+        u64::from_le_bytes(*block.0.first_chunk().unwrap())
+    }
+}
+
+/// Reads the number at the start of each MiB of an image, and leaves out zeroes.
+fn read_stamps(image: VolumeImage) -> BTreeMap<u64, u64> {
+    let chunks = image.into_chunks(MIB).map(Result::unwrap);
+    let stamps =
+        chunks.map(|(offset, data)| (offset, u64::from_le_bytes(*data.first_chunk().unwrap())));
+    stamps.filter(|(_, stamp)| *stamp != 0).collect()
+}
+
+/// Calls `background` repeatedly, and at least once, while `work` runs.
+fn run_beside<T: Send>(mut background: impl FnMut(), work: impl FnOnce() -> T + Send) -> T {
+    thread::scope(|scope| {
+        let worker = scope.spawn(work);
+        background();
+        while !worker.is_finished() {
+            background();
+        }
+        worker.join().unwrap()
+    })
 }
 
 fn run(program: &str, arguments: &[&str]) -> String {
@@ -333,10 +412,7 @@ fn mounted_volume_can_be_expanded_copied_and_moved() {
     for other in [&b, &c] {
         other.disks.grow(&other.volume, larger).expect("grown");
     }
-    let end = Instant::now() + LIMIT;
-    while let Err(error) = a.mirror().grow(larger) {
-        assert!(Instant::now() < end, "{error:?}");
-    }
+    a.expand(larger);
     assert!(size() > BYTES);
 
     let snapshot =
@@ -350,6 +426,7 @@ fn mounted_volume_can_be_expanded_copied_and_moved() {
     assert_eq!(b.disks.make(&snapshot).expect("a snapshot"), larger);
     a.take_in(&b, Resync::Partial);
 
+    let end = Instant::now() + LIMIT;
     while let Err(error) = a.mirror().set_width(3) {
         assert!(Instant::now() < end, "{error:?}");
     }

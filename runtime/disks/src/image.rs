@@ -1,0 +1,142 @@
+//! A reader for the contents of a volume at one instant. It skips the ranges that were never written, and bypasses the page cache.
+
+use std::fs::File;
+use std::path::PathBuf;
+use std::time::SystemTime;
+
+use rustix::fs::{OFlags, SeekFrom, seek};
+
+use crate::capture::Capture;
+use crate::disk::{Disk, VolumeFile};
+use crate::error::{DiskError, failed};
+use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Data, Extent, open_direct};
+
+/// The contents of a volume at one instant. Dropping it frees its temporary space, and can block.
+#[derive(Debug)]
+pub struct VolumeImage {
+    /// The file whose extents show the written ranges. A volume's file gets no new holes while it has a snapshot.
+    file: File,
+    /// The open snapshot that has the data, if `file` may change.
+    snapshot: Option<(File, Capture)>,
+    /// For error messages.
+    path: PathBuf,
+    head_bytes: u64,
+    bytes: u64,
+    pub(crate) captured_at: SystemTime,
+}
+
+impl VolumeImage {
+    /// Opens a file, which must not change while it is read.
+    pub(crate) fn of_file(source: &VolumeFile) -> Result<Self, DiskError> {
+        let file =
+            open_direct(&source.path, OFlags::RDONLY).map_err(failed("open", &source.path))?;
+        // Cached zeroes would count as data.
+        sparse_copy::forget(&file);
+        Ok(Self {
+            file,
+            snapshot: None,
+            path: source.path.clone(),
+            head_bytes: source.form.head_bytes(),
+            bytes: source.bytes,
+            captured_at: SystemTime::now(),
+        })
+    }
+
+    pub(crate) fn of_capture(source: &VolumeFile, capture: Capture) -> Result<Self, DiskError> {
+        let path = &capture.snapshot.path;
+        let device = open_direct(path, OFlags::RDONLY).map_err(failed("open", path))?;
+        Ok(Self { snapshot: Some((device, capture)), ..Self::of_file(source)? })
+    }
+
+    /// The volume's size.
+    #[must_use]
+    pub fn bytes(&self) -> u64 {
+        self.bytes
+    }
+
+    /// Reads the written data in aligned chunks of `chunk_bytes`, a power of two from 4 KiB to 1 MiB, with their offsets.
+    pub fn into_chunks(
+        self,
+        chunk_bytes: u64,
+    ) -> impl Iterator<Item = Result<(u64, Vec<u8>), DiskError>> {
+        let mut buffer = Buffer::new();
+        let mut offset = 0;
+        let mut read_next = move || {
+            let Some(chunk) = self.find_chunk(offset, chunk_bytes)? else { return Ok(None) };
+            offset = chunk.end();
+            Ok(Some((chunk.at, self.read(&mut buffer, chunk)?.to_vec())))
+        };
+        std::iter::from_fn(move || read_next().transpose())
+    }
+
+    /// Fails unless a sparse copy fits on the disk. Reads the data only if the written ranges do not fit, since many may be zeroes.
+    pub(crate) fn check_space(&self, disk: &Disk) -> Result<(), DiskError> {
+        let mut written_bytes = 0_u64;
+        let mut offset = 0;
+        while let Some(chunk) = self.find_chunk(offset, BUFFER_BYTES)? {
+            written_bytes = written_bytes.saturating_add(chunk.bytes);
+            offset = chunk.end();
+        }
+        if written_bytes <= disk.available_bytes()? {
+            return Ok(());
+        }
+        let mut needed_bytes = 0_u64;
+        self.scan(|data| {
+            needed_bytes = needed_bytes.saturating_add(sparse_copy::sum(&data.pieces()));
+            Ok(())
+        })?;
+        disk.check_space(needed_bytes)
+    }
+
+    /// Copies the data to a file without a header, and allocates only the ranges that it writes.
+    pub(crate) fn copy_sparsely(&self, disk: &Disk, target: &File) -> Result<(), DiskError> {
+        self.scan(|data| {
+            disk.reserve(target, &data.pieces())?;
+            data.write_to(target, 0).map_err(failed("write a snapshot to", &disk.folder))
+        })
+    }
+
+    /// Returns an image that no longer depends on the volume's file.
+    pub(crate) fn copy_to_temporary(&self, disk: &Disk) -> Result<Self, DiskError> {
+        let file = disk.create_temporary()?;
+        file.set_len(self.bytes).map_err(failed("lengthen a file in", &disk.folder))?;
+        self.copy_sparsely(disk, &file)?;
+        Ok(Self { file, snapshot: None, path: self.path.clone(), head_bytes: 0, ..*self })
+    }
+
+    pub(crate) fn scan(
+        &self,
+        mut visit: impl FnMut(Data<'_>) -> Result<(), DiskError>,
+    ) -> Result<(), DiskError> {
+        let mut buffer = Buffer::new();
+        let mut offset = 0;
+        while let Some(chunk) = self.find_chunk(offset, BUFFER_BYTES)? {
+            visit(self.read(&mut buffer, chunk)?)?;
+            offset = chunk.end();
+        }
+        Ok(())
+    }
+
+    /// Finds the first chunk at or after `offset` that may contain data.
+    fn find_chunk(&self, offset: u64, chunk_bytes: u64) -> Result<Option<Extent>, DiskError> {
+        let found = match seek(&self.file, SeekFrom::Data(self.head_bytes.saturating_add(offset))) {
+            Err(rustix::io::Errno::NXIO) => return Ok(None),
+            found => found.map_err(failed("read", &self.path))?.saturating_sub(self.head_bytes),
+        };
+        // The volume may have grown since it was captured.
+        if found >= self.bytes {
+            return Ok(None);
+        }
+        let at = found & !chunk_bytes.saturating_sub(1);
+        Ok(Some(Extent { at, bytes: chunk_bytes.min(self.bytes.saturating_sub(at)) }))
+    }
+
+    fn read<'a>(&self, buffer: &'a mut Buffer, chunk: Extent) -> Result<Data<'a>, DiskError> {
+        let source = self.snapshot.as_ref().map_or(&self.file, |(device, _)| device);
+        let data = buffer.read(source, self.head_bytes, chunk);
+        if let Some((_, capture)) = &self.snapshot {
+            capture.snapshot.check()?;
+        }
+        data.map_err(failed("read", &self.path))
+    }
+}

@@ -1,0 +1,161 @@
+//! The block device of a volume file. With copy-on-write support it is a mapped device above the loop device, the *origin*. Its table
+//! is `linear`, or `snapshot-origin` while the file has snapshots. It stores nothing, so the file's format is unaffected.
+//!
+//! While a file has an origin, every write to the file goes through it. Users keep the origin open, and the last one removes it.
+
+use std::fs::{self, File};
+use std::io;
+use std::path::{Path, PathBuf};
+
+use podium_init::device_mapper::{ORIGIN, SNAPSHOT, Target, list_devices};
+use podium_init::ext4::BLOCK_BYTES;
+use podium_init::os_image::hex;
+use sha2::{Digest as _, Sha256};
+
+use crate::disk::{Purpose, VolumeFile, create_directory};
+use crate::error::{DiskError, failed, ignore_not_found};
+use crate::files::Disks;
+use crate::locks::{VolumeGuard, VolumeLocks};
+use crate::loop_device::{DeviceLifetime, LoopDevice};
+use crate::mapper::{self, MappedDevice, SECTOR_BYTES};
+
+/// The kernel modules for copy-on-write snapshots.
+pub const SNAPSHOT_MODULES: [&str; 2] = ["loop", "dm_snapshot"];
+
+/// Loads [`SNAPSHOT_MODULES`] unless they are loaded.
+pub type ModuleLoader = fn() -> io::Result<()>;
+
+/// Serializes the changes to each origin. A snapshot ends without the volume's lock.
+static LOCKS: VolumeLocks = VolumeLocks::new();
+
+/// A handle to a volume file's origin, which may not exist.
+#[derive(Debug)]
+pub(crate) struct Origin {
+    pub(crate) device: MappedDevice,
+    /// The name prefix of the file's snapshots.
+    pub(crate) snapshot_prefix: String,
+    /// Exists while pods have access to a block volume, which they need not keep open.
+    pin: PathBuf,
+}
+
+/// The open block device of a volume file.
+#[derive(Debug)]
+pub(crate) struct VolumeDevice {
+    pub(crate) path: PathBuf,
+    pub(crate) loop_device: LoopDevice,
+    _file: File,
+}
+
+impl Disks {
+    /// Opens a file's device at the file's current size, and creates it if needed. The caller must hold the volume's lock.
+    pub(crate) fn open_device(
+        &self,
+        name: &str,
+        file: &VolumeFile,
+    ) -> Result<VolumeDevice, DiskError> {
+        let origin = self.origin(name)?;
+        let _guard = origin.as_ref().map(Origin::lock);
+        let is_raw = file.form.block && file.form.purpose == Purpose::Volume;
+        // All software supports 512-byte sectors.
+        let sector_bytes = if is_raw { SECTOR_BYTES } else { BLOCK_BYTES };
+        let lifetime = match origin {
+            None if is_raw => DeviceLifetime::UntilDetached,
+            None | Some(_) => DeviceLifetime::WhileUsed,
+        };
+        let loop_device = match LoopDevice::of(&file.path)? {
+            Some(device) => device.follow_size().map(|()| device)?,
+            None => LoopDevice::attach(&file.path, sector_bytes as u32, lifetime)?,
+        };
+        let path = match &origin {
+            Some(origin) => origin.map(&loop_device.path())?,
+            None => loop_device.refuse_discards().map(|()| loop_device.path())?,
+        };
+        let opened = File::open(&path).map_err(failed("open", &path))?;
+        Ok(VolumeDevice { path, loop_device, _file: opened })
+    }
+
+    /// Removes a file's origin, and with it the loop device, if nothing uses it.
+    pub(crate) fn release_device(&self, name: &str) -> Result<(), DiskError> {
+        self.origin(name)?.map_or(Ok(()), |origin| origin.release())
+    }
+
+    /// Returns `None` without copy-on-write support.
+    pub(crate) fn origin(&self, name: &str) -> Result<Option<Origin>, DiskError> {
+        let Some(load_modules) = self.copy_on_write else { return Ok(None) };
+        load_modules().map_err(failed("load the kernel modules for", Path::new(name)))?;
+        let pin = self.runtime_file(name, "attached");
+        let id = hex(&Sha256::digest(pin.as_os_str().as_encoded_bytes())[..16]);
+        let device = MappedDevice(format!("{ORIGIN}{id}"));
+        Ok(Some(Origin { device, snapshot_prefix: format!("{SNAPSHOT}{id}-"), pin }))
+    }
+
+    /// The path of a file on tmpfs that belongs to a volume.
+    pub(crate) fn runtime_file(&self, name: &str, extension: &str) -> PathBuf {
+        self.layout.run.with_extension("devices").join(name).with_extension(extension)
+    }
+}
+
+impl Origin {
+    pub(crate) fn lock(&self) -> VolumeGuard<'_> {
+        LOCKS.wait_for(&self.device.0)
+    }
+
+    /// Keeps the origin until [`Self::unpin`], even while it is not open.
+    pub(crate) fn pin(&self) -> Result<(), DiskError> {
+        create_directory(&self.pin.with_file_name(""))?;
+        fs::write(&self.pin, "").map_err(failed("create", &self.pin))
+    }
+
+    /// Also flushes the device, whose cache would otherwise stay dirty while a snapshot keeps it open.
+    pub(crate) fn unpin(&self) -> Result<(), DiskError> {
+        if let Some(status) = self.device.status()? {
+            // A failing disk must not block the detach. Writers have seen the error from their own fsync.
+            let _ =
+                File::open(mapper::device_path(status.device)).and_then(|device| device.sync_all());
+        }
+        ignore_not_found(fs::remove_file(&self.pin)).map_err(failed("remove", &self.pin))
+    }
+
+    /// Removes the origin if it is unused. Otherwise makes it linear if its last snapshot has ended.
+    pub(crate) fn release(&self) -> Result<(), DiskError> {
+        let _guard = self.lock();
+        if !self.pin.exists() {
+            self.device.remove_if_unused()?;
+        }
+        if let Some(lower) = self.device.find_lower_device()? {
+            self.map(&lower)?;
+        }
+        Ok(())
+    }
+
+    /// Brings the table up to date with the loop device's size and the snapshots, and returns the origin's path. Needs [`Self::lock`].
+    pub(crate) fn map(&self, loop_device: &Path) -> Result<PathBuf, DiskError> {
+        if self.device.find_lower_device()?.is_some_and(|lower| lower != loop_device) {
+            // It belongs to a lost file of the same name.
+            self.device.remove()?;
+        }
+        let wanted = self.build_target(loop_device)?;
+        let current = self.device.status()?.filter(|status| {
+            !status.suspended
+                && status.target.kind == wanted.kind
+                && status.target.sectors == wanted.sectors
+        });
+        let number = match current {
+            Some(status) => status.device,
+            None => self.device.activate(&[wanted])?,
+        };
+        // A discard would deallocate reserved blocks. On the loop device, this limit would also disable Write Zeroes, until a reboot.
+        let limit = mapper::sysfs_directory(number).join("queue/discard_max_bytes");
+        fs::write(&limit, "0").map_err(failed("write", &limit))?;
+        Ok(mapper::device_path(number))
+    }
+
+    fn build_target(&self, loop_device: &Path) -> Result<Target, DiskError> {
+        let number = mapper::read_number(loop_device)?;
+        let bytes = mapper::read_size(loop_device)?;
+        if list_devices(&self.snapshot_prefix).is_empty() {
+            return Ok(mapper::linear(number, 0, bytes));
+        }
+        Ok(mapper::target("snapshot-origin", bytes, mapper::format_number(number)))
+    }
+}
