@@ -12,17 +12,20 @@ use anyhow::Context as _;
 use futures::StreamExt as _;
 use futures::future::BoxFuture;
 use futures::stream::FuturesUnordered;
+use jiff::Timestamp;
 use podium_agent::DriverError;
 use podium_api::client::SharedClient;
 use podium_controllers::volumes::volume_drivers::node_task::{self, Task};
-use podium_disks::{Disks, FileSpec};
+use podium_disks::{DiskError, Disks, FileSpec};
 use podium_node_common::quarantine;
 use podium_store::StoreHandle;
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentServer, AllotmentStatus};
-use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
-use podium_types::time::InstantExt as _;
+use podium_types::kinds::podium::replicated_volume::{
+    ReplicatedVolume, SOURCE_PREFIX, SnapshotPhase,
+};
+use podium_types::time::{InstantExt as _, print_time};
 use podium_types::{Machine, ObjectKey, Step};
 use podium_uplink::informer::{Id, Informer, with_deletions};
 use serde_json::json;
@@ -126,6 +129,11 @@ impl AllotmentReconciler {
                     driver_error(error)
                 );
             }
+            // An Allotment can be erased while its source is being captured.
+            let view = reconciler.state.local();
+            reconciler.disks.retain_begun_snapshots(|name| {
+                view.get(&ObjectKey::new(resources::ALLOTMENTS, "", name).storage_key()).is_some()
+            });
             let wanting = own.into_iter().filter(|(_, it)| reconciler.task(it).is_some());
             wanting.map(|(id, _)| id).collect()
         });
@@ -164,9 +172,57 @@ impl AllotmentReconciler {
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
         let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
-        // The source volume's reconciler creates the file once its replica is ready.
-        let is_awaited = missing && allotment.spec.source.starts_with(SOURCE_PREFIX);
-        node_task::task(allotment, !missing).filter(|task| !(is_awaited && *task == Task::Create))
+        let task = node_task::task(allotment, !missing)?;
+        // The reconciler of a replicated source begins the snapshot once its replica is ready.
+        if let Some(source) = allotment.spec.source.strip_prefix(SOURCE_PREFIX)
+            && task == Task::Create
+            && missing
+            && !self.is_reported_taken(source, name)
+        {
+            return None;
+        }
+        Some(task)
+    }
+
+    /// Whether this node has reported that it has captured a replicated volume for the named snapshot.
+    fn is_reported_taken(&self, source: &str, snapshot: &str) -> bool {
+        let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", source).storage_key();
+        let view = self.state.local();
+        let volume = view.get(&key).and_then(|record| serde_json::from_slice(&record.value).ok());
+        let Some(ReplicatedVolume { spec, status, .. }) = volume else { return false };
+        let order = spec.snapshot.filter(|order| order.name == snapshot);
+        let report = order.and_then(|order| status.copy(order.copy).snapshot.as_ref());
+        report.is_some_and(|report| report.name == snapshot && report.phase == SnapshotPhase::Taken)
+    }
+
+    /// Creates the file of a volume or snapshot, and returns the new status. Blocks.
+    fn create(&self, spec: &FileSpec<'_>, before: &AllotmentStatus) -> AllotmentStatus {
+        let report = |result| node_task::next_status(before, Task::Create, result);
+        let is_lost = spec.source.starts_with(SOURCE_PREFIX)
+            && !self.disks.has_begun_snapshot(spec.name)
+            && matches!(self.disks.size(spec.name), Ok(None));
+        if is_lost {
+            return report(Err(
+                "the copy was interrupted, and the snapshot will be taken again".to_owned()
+            ));
+        }
+        match self.disks.make(spec) {
+            Ok(bytes) if spec.snapshot => {
+                // Without it, the snapshot's time is that of this report.
+                let time = self.disks.read_capture_time(spec.name).ok();
+                let captured_at =
+                    time.and_then(|time| Timestamp::try_from(time).ok()).map(print_time);
+                AllotmentStatus { captured_at, ..report(Ok(bytes)) }
+            }
+            Err(error) if is_final(&error, spec) => {
+                let message = format!(
+                    "{}; this is not retried, so delete it and create it again",
+                    driver_error(error)
+                );
+                AllotmentStatus { failed: true, ..report(Err(message)) }
+            }
+            result => report(result.map_err(|error| driver_error(error).0)),
+        }
     }
 
     /// Performs the pending work and returns the status if it changed. Blocks.
@@ -181,7 +237,10 @@ impl AllotmentReconciler {
             (Task::Create | Task::Erase, Some(server)) => {
                 self.on_server(server, name, task).map(|()| bytes)
             }
-            (Task::Create, None) => self.disks.make(&file_spec).map_err(driver_error),
+            (Task::Create, None) => {
+                let status = self.create(&file_spec, &allotment.status);
+                return (status != allotment.status).then_some(status);
+            }
             (Task::Grow, None) => self.disks.grow(name, bytes).map_err(driver_error),
             (Task::Erase, None) => self.disks.erase(name).map(|()| 0).map_err(driver_error),
         };
@@ -213,5 +272,14 @@ impl AllotmentReconciler {
             self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;
         }
         Ok(())
+    }
+}
+
+/// Whether another attempt would pause and read the source again, most likely with the same result.
+fn is_final(error: &DiskError, spec: &FileSpec<'_>) -> bool {
+    match error {
+        DiskError::SnapshotOverflow { .. } => true,
+        DiskError::NoRoom { .. } | DiskError::Io { .. } => spec.snapshot,
+        _ => false,
     }
 }

@@ -18,25 +18,52 @@ mod capacity;
 mod local;
 mod nfs;
 pub mod pvc_client;
+mod repair;
 mod replicated;
 
 use std::path::Path;
 
 use podium_agent::DriverError;
-use podium_disks::DiskError;
+use podium_disks::{DiskError, Disks, Layout, SNAPSHOT_MODULES};
+use podium_init::native::is_native;
 use podium_init::protocol::{Client, Request, SOCKET};
 
 pub use allotment_reconciler::AllotmentReconciler;
 pub use local::LocalDriver;
 pub use nfs::NfsDriver;
+pub use repair::RepairReporter;
 pub use replicated::{Reachability, ReplicatedDriver, Replicator};
 
 /// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
+/// Creates the handle for this machine's disks. A native machine has no device mapper, so its snapshots are copied while writes wait.
+#[must_use]
+pub fn open_disks(layout: Layout) -> Disks {
+    let disks = Disks::new(layout);
+    if is_native() {
+        return disks;
+    }
+    disks.with_copy_on_write(|| {
+        SNAPSHOT_MODULES
+            .into_iter()
+            .try_for_each(ensure_module)
+            .map_err(|error| std::io::Error::other(error.0))
+    })
+}
+
 /// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does not wait for the
 /// store or any other component.
 pub fn thaw() {
+    // A native machine sees the devices of its host.
+    if !is_native()
+        && let Err(error) = podium_disks::remove_stale_snapshots()
+    {
+        tracing::error!(
+            "cannot end the snapshots of the previous process: {}",
+            driver_error(error)
+        );
+    }
     if let Err(error) = podium_disks::thaw_all(Path::new(VOLUMES_DIR)) {
         tracing::error!(
             "cannot unfreeze volume file systems; one may still be frozen: {}",

@@ -7,20 +7,27 @@ use podium_agent::{
     DriverError, NodeVolume, VolumeDriver, VolumeLocation, bind_mount, unmount_all,
 };
 use podium_disks::Disks;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
 
-use super::{driver_error, ensure_module};
+use super::{RepairReporter, driver_error, ensure_module};
 
-pub struct LocalDriver(pub Arc<Disks>);
+pub struct LocalDriver {
+    pub disks: Arc<Disks>,
+    pub repairs: RepairReporter,
+}
 
 impl VolumeDriver for LocalDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         ensure_module("loop")?;
         let place = &volume.location;
         if volume.block {
-            let device = self.0.attach(&place.handle).map_err(driver_error)?;
+            let device = self.disks.attach(&place.handle).map_err(driver_error)?;
             return bind_mount(&device, &place.staged_device(), false);
         }
-        let folder = self.0.mount(&place.handle, &volume.mount_options).map_err(driver_error)?;
+        let key = ObjectKey::new(resources::ALLOTMENTS, "", place.handle.as_str());
+        let mount = || self.disks.mount(&place.handle, &volume.mount_options);
+        let folder = self.repairs.mount(key, mount).map_err(driver_error)?;
         bind_mount(&folder, &place.staging, false)
     }
 
@@ -36,6 +43,6 @@ impl VolumeDriver for LocalDriver {
         unmount_all(&place.staged_device())?;
         // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.
         let _ = std::fs::remove_file(place.staged_device());
-        self.0.close(&place.handle).map_err(driver_error)
+        self.disks.close(&place.handle).map_err(driver_error)
     }
 }

@@ -34,7 +34,7 @@ use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_uplink::informer::{Informer, InformerEvent, objects};
 use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
-use super::driver_error;
+use super::{RepairReporter, driver_error};
 pub use failure_detector::Reachability;
 use reconciler::{MountWaiter, Task, TaskMessage};
 
@@ -47,6 +47,7 @@ pub struct Replicator {
     pub state: Arc<dyn StoreHandle>,
     pub client: SharedClient,
     pub disks: Arc<Disks>,
+    pub repairs: RepairReporter,
     pub reachability: Arc<Reachability>,
     /// The node agent. Set before any volume is reconciled.
     pub agent: OnceLock<Agent>,

@@ -116,6 +116,8 @@ pub struct RaidMember {
     /// True if the connection is up. If I/O to a connected member is held (queued), its disk is failing.
     pub connected: bool,
     pub state: RaidMemberState,
+    /// The numbers of completed reads and writes, each only while more are in flight.
+    pub completions: [Option<u64>; 2],
 }
 
 /// The state of a [`RaidMember`].
@@ -135,6 +137,8 @@ pub enum RaidMemberState {
     },
     /// All acknowledged writes are on the member's disk.
     InSync,
+    /// The member is in sync, but its file system is damaged and that of another member is not.
+    Damaged,
     /// The kernel has failed the member and continues without it.
     Failed,
 }
@@ -172,6 +176,10 @@ pub struct Plan {
 
 /// A call to the store that bypasses the node's cache. Each returns the resulting record.
 #[derive(Debug, Clone, PartialEq)]
+#[allow(
+    clippy::large_enum_variant,
+    reason = "a volume has one call at a time, and most are commits"
+)]
 pub enum StoreCall {
     /// Only read the record.
     Read,
@@ -201,7 +209,7 @@ pub enum DiskOperation {
     Offer,
     /// Revoke the replica's export and wait until all writes are on disk.
     Fence,
-    /// Copy the replica to the named snapshot. A locally mounted filesystem is frozen during the copy.
+    /// Capture the replica for the named snapshot, whose file is then written in the background.
     CopyOut {
         /// The name of the snapshot's Allotment.
         name: String,

@@ -21,7 +21,7 @@
 //! confirms this and still names the same primary. The last in-sync replica is never marked stale.
 //!
 //! **3. Rejoin.** The primary commits that the replica is joining, resyncs it, and commits that it is in sync. A joining replica is dropped
-//! no earlier than an in-sync one, because an unacknowledged commit may still be applied.
+//! no earlier than an in-sync one, because an unacknowledged commit may still be applied. Replicas resync one at a time.
 //!
 //! **4. Replica reboot.** The replica may have lost unflushed writes, so it is not exported again until it is marked stale. Until then it
 //! may take over.
@@ -31,6 +31,9 @@
 //!
 //! **6. Pods start on a redundant volume.** The mount waits for the secondaries to rejoin. Below its minimum of in-sync replicas the volume
 //! is not mounted, and rule 5 applies if it already is.
+//!
+//! **7. A hung local disk.** Its I/O cannot be aborted. If another replica is in sync, the primary commits that its own is stale and hung,
+//! and applies rule 5.
 //!
 //! The reconciler never acts on an older record than before. It reads the first one directly from the store, because the node's cache may
 //! predate a previous reconciler's actions. Otherwise its state may be lost at any time.

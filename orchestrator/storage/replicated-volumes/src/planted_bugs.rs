@@ -18,6 +18,8 @@ podium_planted_bugs::define! {
     LastCopyStale,
     /// A replica is marked in sync while it is still resyncing.
     InSyncTooSoon,
+    /// A replica rejoins while another resyncs.
+    JoinDuringResync,
     /// A rebooted replica is exported while it still counts as in sync.
     OfferAfterReboot,
     /// A replica that was never in sync receives only the dirty blocks instead of a full copy.

@@ -4,6 +4,7 @@
 //! flight; the next pass derives the rest again.
 
 mod failover;
+mod hung_disk;
 mod primary;
 mod raid_members;
 mod redundancy;
@@ -107,6 +108,7 @@ struct Session {
     grown_to: u64,
     mount: redundancy::MountState,
     self_fence: Option<SelfFencing>,
+    local_disk: hung_disk::StallTimer,
 }
 
 /// One reconcile pass over a volume that has a replica on this node.
@@ -498,6 +500,7 @@ impl ReconcilePass<'_> {
     /// Runs the pass and returns the desired status.
     fn run(mut self) -> ReplicatedVolumeStatus {
         self.check_request();
+        self.handle_hung_disk();
         match &self.seen.open {
             Some(open) => self.write(open),
             None => self.take(),

@@ -23,8 +23,13 @@ impl Simulation {
         let leg = |leg: &RaidMember| ObservedMember {
             offer: leg.offer.map(|it| it.to_string()),
             connected: leg.connection.is_some(),
+            completions: [
+                None,
+                (leg.node == node && self.now < machine.harms.hung_disk_until).then_some(0),
+            ],
             state: match leg.member {
                 _ if leg.is_held => RaidMemberState::Held,
+                _ if leg.is_damaged => RaidMemberState::Damaged,
                 MemberState::Not if is_working => RaidMemberState::Syncing { left_bytes: 0 },
                 MemberState::Not => RaidMemberState::Failed,
                 MemberState::Seeding(block) => {
@@ -125,7 +130,17 @@ impl Simulation {
             }
             (DiskOperation::Join { leg, .. }, Some(bits)) => {
                 array.bits |= if forgets { 0 } else { bits as u8 };
+                // While bits are merged, md reads from its first slot, which any member may have.
+                let is_behind =
+                    |member: &RaidMember| matches!(member.member, MemberState::Behind(1..));
+                let reads_old_data = bits != 0 && array.legs.values().any(is_behind);
                 array.recover(leg, array.bits);
+                if reads_old_data {
+                    self.violate(format!(
+                        "a stale read: {} merges dirty bits during a resync",
+                        NAMES[node]
+                    ));
+                }
                 self.count("partial resyncs");
             }
             (DiskOperation::Seed(id), _) => {
@@ -274,8 +289,15 @@ impl Simulation {
 
     fn add_leg(&mut self, node: Node, id: CopyId, at: (Node, Option<u64>), member: MemberState) {
         let (connection, heard_at) = (Some(self.number()), self.now);
-        let leg =
-            RaidMember { node: at.0, offer: at.1, connection, heard_at, is_held: false, member };
+        let leg = RaidMember {
+            node: at.0,
+            offer: at.1,
+            connection,
+            heard_at,
+            is_held: false,
+            is_damaged: false,
+            member,
+        };
         self.array(node).map(|array| array.legs.insert(id, leg));
     }
 

@@ -48,6 +48,8 @@ pub(crate) enum KernelDefect {
 /// The end time of each fault on a machine.
 #[derive(Default)]
 pub(crate) struct ActiveFaults {
+    /// Until then, requests of this machine to its own replica do not complete.
+    pub(crate) hung_disk_until: Time,
     pub(crate) is_off: bool,
     pub(crate) paused_until: Time,
     pub(crate) cut_until: Time,

@@ -40,6 +40,7 @@ pub(crate) struct RaidMember {
     pub(crate) connection: Option<u64>,
     pub(crate) heard_at: Time,
     pub(crate) is_held: bool,
+    pub(crate) is_damaged: bool,
     pub(crate) member: MemberState,
 }
 
@@ -257,6 +258,9 @@ impl Simulation {
     pub(crate) fn serve_request(&mut self, node: Node, packet: Packet) {
         if !self.passes(packet, node, Event::Request(packet)) {
             return;
+        }
+        if packet.offer.is_none() && self.now < self.machines[node].harms.hung_disk_until {
+            return self.after(1_000, node, Event::Request(packet));
         }
         let machine = &mut self.machines[node];
         let mut own = machine.array.iter().flat_map(|it| it.legs.values());

@@ -318,8 +318,8 @@ fn expansion_requires_space_on_all_replicas() {
     assert_eq!((setup.volume(DATA).status.bytes, setup.conditions(DATA).as_str()), (2 * GIB, ""));
 }
 
-#[test]
-fn snapshot_is_taken_from_secondary_replica_and_clones_are_replicated() {
+/// Creates a snapshot class, and the PVC `data` with a pod on `n2` and a secondary on `n3`.
+fn with_snapshot_source() -> ReplicatedCluster {
     let mut setup = machines(&["", "", ""]);
     with_kinds_of_snapshots(&mut setup.cluster);
     let metadata = json!({"name": "two", "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}});
@@ -328,16 +328,60 @@ fn snapshot_is_taken_from_secondary_replica_and_clones_are_replicated() {
     setup.cluster.put(claim("data", "two", "1Gi"));
     setup.cluster.put(user("app", "data"));
     setup.until(20, |it| it.mounted() == ["n2"] && it.is_healthy("data"));
+    setup
+}
+
+#[test]
+fn pod_fails_over_from_a_hung_disk() {
+    let mut setup = with_database(&["", ""]);
+    setup.hung.insert("n2".to_owned());
+    assert!(setup.until(40, |setup| setup.mounted().contains(&"n3")).as_secs() >= 30);
+    setup.hung.clear();
+    setup.until(20, |setup| setup.mounted() == ["n3"] && setup.is_healthy(DATA));
+}
+
+#[test]
+fn snapshot_avoids_the_primary_of_an_older_release() {
+    let mut setup = with_snapshot_source();
+    let version = json!({"status": {"version": "0.3.0"}});
+    setup.cluster.patch(&ObjectKey::new(MACHINES, "", "n2"), Some("status"), version);
+    let snapshot = of_data(&mut setup.cluster);
+    setup.until(20, |setup| {
+        setup.cluster.status(&snapshot)["readyToUse"] == true && setup.is_healthy("data")
+    });
+    assert_eq!(setup.cluster.api.list(&ALLOTMENTS)[0].1["spec"]["nodeName"], "n3");
+}
+
+#[test]
+fn snapshot_on_a_dead_machine_blocks_neither_a_clone_nor_its_own_deletion() {
+    let mut setup = with_snapshot_source();
+    setup.switch("n2", false);
+    let snapshot = of_data(&mut setup.cluster);
+    setup.until(30, |setup| {
+        setup.cluster.status(&snapshot)["error"].to_string().contains("n2 is not Ready")
+    });
+    let source = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
+    setup.cluster.make_with(claim("cloned", "two", "1Gi"), source);
+    setup.until(30, |setup| setup.is_healthy("cloned"));
+    setup.cluster.delete(&snapshot, Propagation::Background);
+    setup.until(20, |setup| setup.cluster.names(&SNAPSHOTS).is_empty());
+    setup.switch("n2", true);
+    setup.until(30, |setup| setup.cluster.names(&ALLOTMENTS).is_empty());
+}
+
+#[test]
+fn snapshot_is_taken_from_the_primary_and_clones_are_replicated() {
+    let mut setup = with_snapshot_source();
     let snapshot = of_data(&mut setup.cluster);
     setup.until(20, |it| {
         it.cluster.status(&snapshot)["readyToUse"] == true && it.is_healthy("data")
     });
-    assert_eq!(setup.cluster.api.list(&ALLOTMENTS)[0].1["spec"]["nodeName"], "n3");
+    assert_eq!(setup.cluster.api.list(&ALLOTMENTS)[0].1["spec"]["nodeName"], "n2");
     let clone = json!({"dataSource": {"kind": "PersistentVolumeClaim", "name": "data"}});
     for (name, source) in [("restored", from_monday()), ("cloned", clone)] {
         setup.cluster.make_with(claim(name, "two", "1Gi"), source);
         setup.until(30, |it| it.is_healthy(name));
-        assert_eq!(setup.volume(name).spec.copies[0].node_name, "n3");
+        assert_eq!(setup.volume(name).spec.copies[0].node_name, "n2");
     }
     setup.cluster.delete(&snapshot, Propagation::Background);
     setup.until(20, |it| {

@@ -29,6 +29,8 @@ pub struct ReplicatedCluster {
     pub is_slow: bool,
     /// Nodes on which file creation fails.
     pub broken: BTreeSet<String>,
+    /// Nodes whose disks complete no writes, so that volumes are neither unstaged nor closed.
+    pub hung: BTreeSet<String>,
     off: BTreeSet<String>,
     /// The state of each replica, by node and volume handle.
     kept: BTreeMap<(String, String), ReplicaState>,
@@ -45,8 +47,8 @@ struct ReplicaState {
 
 impl ReplicatedCluster {
     pub fn new(cluster: Cluster) -> Self {
-        let (broken, off, kept, filled) = Default::default();
-        Self { cluster, is_slow: false, broken, off, kept, filled, offers: 0 }
+        let (broken, hung, off, kept, filled) = Default::default();
+        Self { cluster, is_slow: false, broken, hung, off, kept, filled, offers: 0 }
     }
 
     /// Powers a machine off or on. Its files are kept.
@@ -106,7 +108,14 @@ impl ReplicatedCluster {
             self.kept.keys().filter(|it| !self.off.contains(&it.0)).cloned().collect();
         for place in places {
             let mut kept = self.kept.remove(&place).expect("just seen");
-            self.follow_pods(&place, &mut kept);
+            let is_hung = self.hung.contains(&place.0);
+            for member in kept.seen.open.iter_mut().flat_map(|open| open.raid_members.values_mut())
+            {
+                member.completions[1] = is_hung.then_some(0);
+            }
+            if !is_hung {
+                self.follow_pods(&place, &mut kept);
+            }
             kept.keeper.observe_cached(self.record(&place));
             while self.reconcile(&place, &mut kept) {}
             self.kept.insert(place, kept);
@@ -203,7 +212,8 @@ impl ReplicatedCluster {
         work: DiskOperation,
         seen: &mut ObservedVolume,
     ) -> Result<(), String> {
-        let leg = |offer, state| RaidMember { offer, connected: true, state };
+        let leg =
+            |offer, state| RaidMember { offer, connected: true, state, completions: [None; 2] };
         match (work, &mut seen.open) {
             (DiskOperation::Make { .. }, _) if self.broken.contains(node) => {
                 return Err("I/O error".to_owned());
@@ -211,6 +221,7 @@ impl ReplicatedCluster {
             (DiskOperation::Make { bytes, .. } | DiskOperation::Enlarge(bytes), _) => {
                 seen.bytes = seen.bytes.max(Some(bytes));
             }
+            (DiskOperation::Close, _) if self.hung.contains(node) => return Err("busy".to_owned()),
             (DiskOperation::Erase, _) => seen.bytes = None,
             (DiskOperation::Offer, _) => {
                 self.offers += 1;
@@ -245,6 +256,7 @@ impl ReplicatedCluster {
         for (key, it) in self.cluster.api.list(&ALLOTMENTS) {
             let phase = if it["spec"]["erase"] == true { "Erased" } else { "Ready" };
             if it["status"]["phase"] != phase
+                && !self.off.iter().any(|node| it["spec"]["nodeName"] == *node)
                 && (self.filled.contains(&key.name) || phase == "Erased")
             {
                 let status = json!({"phase": phase, "bytes": it["spec"]["bytes"]});

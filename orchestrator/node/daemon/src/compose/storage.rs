@@ -6,8 +6,8 @@ use podium_agent::{Agent, BuiltInDrivers, VolumeDriver};
 use podium_disks::{Disks, Layout};
 use podium_init::config::{MachineConfig, Storage};
 use podium_node_storage::{
-    AllotmentReconciler, LocalDriver, NfsDriver, Reachability, ReplicatedDriver, Replicator,
-    VOLUMES_DIR,
+    AllotmentReconciler, LocalDriver, NfsDriver, Reachability, RepairReporter, ReplicatedDriver,
+    Replicator, VOLUMES_DIR,
 };
 use podium_replicated_volumes::{Identity, Timings};
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
@@ -18,7 +18,7 @@ use super::NodeContext;
 /// Creates the handle for this machine's disks without accessing them.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
-    Arc::new(Disks::new(Layout {
+    Arc::new(podium_node_storage::open_disks(Layout {
         run: "/run/podium/mirrors".into(),
         state: VOLUMES_DIR.into(),
         others: Storage::FOLDER.into(),
@@ -32,13 +32,18 @@ impl NodeContext {
     pub(super) fn disks(&self) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
         let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));
-        let replicator = Arc::new(self.replicator(Arc::clone(&disks)));
+        let repairs = RepairReporter {
+            node: self.name.clone(),
+            state: Arc::clone(&self.state),
+            client: Arc::clone(&self.client),
+            disks: Arc::clone(&disks),
+            runtime: tokio::runtime::Handle::current(),
+        };
+        let local = Arc::new(LocalDriver { disks: Arc::clone(&disks), repairs: repairs.clone() });
+        let replicator = Arc::new(self.replicator(Arc::clone(&disks), repairs.clone()));
         let replicated = Arc::new(ReplicatedDriver(Arc::clone(&replicator)));
         let drivers = BuiltInDrivers::from([
-            (
-                LOCAL_DRIVER.into(),
-                Arc::new(LocalDriver(Arc::clone(&disks))) as Arc<dyn VolumeDriver>,
-            ),
+            (LOCAL_DRIVER.into(), local as Arc<dyn VolumeDriver>),
             (NFS_DRIVER.into(), Arc::clone(&nfs) as Arc<dyn VolumeDriver>),
             (REPLICATED_DRIVER.into(), replicated as Arc<dyn VolumeDriver>),
         ]);
@@ -51,6 +56,7 @@ impl NodeContext {
         });
         (drivers, move |agent: &Agent| {
             podium_tasks::spawn(reconciler.run());
+            podium_tasks::spawn(repairs.report_disk_repairs());
             podium_tasks::spawn(nfs.release_overdue(agent.clone()));
             replicator.agent.get_or_init(|| agent.clone());
             podium_tasks::spawn(Arc::clone(&replicator).compare_replicas());
@@ -58,7 +64,7 @@ impl NodeContext {
         })
     }
 
-    fn replicator(&self, disks: Arc<Disks>) -> Replicator {
+    fn replicator(&self, disks: Arc<Disks>, repairs: RepairReporter) -> Replicator {
         let (address, client) = (self.ranges.node, Arc::clone(&self.client));
         let (node, boot) = (self.name.clone(), self.machine_status.boot_id.clone());
         let (directory, board) = (self.directory.clone(), Arc::clone(&self.heartbeats));
@@ -75,6 +81,7 @@ impl NodeContext {
             )),
             client,
             disks,
+            repairs,
             agent: OnceLock::new(),
             tasks: Mutex::default(),
         }

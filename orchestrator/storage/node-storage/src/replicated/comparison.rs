@@ -1,4 +1,5 @@
 //! Compares the replicas of the volumes for which this node is the primary, one volume at a time, and records the results.
+//! The progress is in the status, so that any primary can resume an interrupted comparison.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -7,47 +8,73 @@ use jiff::Timestamp;
 use podium_disks::replicated::Comparison;
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::replicated_volume::{COMPARE_EVERY, ReplicatedVolume};
+use podium_types::kinds::podium::replicated_volume::{
+    COMPARE_EVERY, ComparisonProgress, ReplicatedVolume,
+};
 use podium_types::{ObjectKey, Step, time};
-use serde_json::json;
+use serde_json::{Value, json};
+use tokio::time::Instant;
 
 use super::Replicator;
 
 /// A comparison reads every replica in full.
 const DEFAULT_PERIOD: Duration = Duration::from_hours(7 * 24);
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
+/// The interval for recording the progress, and so the most work that a crash repeats.
+const SAVE_INTERVAL: Duration = Duration::from_secs(60);
 
 impl Replicator {
     pub async fn compare_replicas(self: Arc<Self>) {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             for handle in self.disks.open_mirrors() {
-                let is_due = self
-                    .local(&handle)
-                    .is_some_and(|record| is_due(&record.volume, Timestamp::now()));
-                if is_due && let Err(error) = self.compare(&handle).await {
+                let Some(record) = self.local(&handle) else { continue };
+                let start = record.volume.status.comparison.unwrap_or_default();
+                if is_due(&record.volume, Timestamp::now())
+                    && let Err(error) = self.compare(&handle, start).await
+                {
                     tracing::warn!(volume = handle, "cannot compare the replicas: {error:#}");
                 }
             }
         }
     }
 
-    async fn compare(&self, handle: &str) -> anyhow::Result<()> {
+    async fn compare(&self, handle: &str, start: ComparisonProgress) -> anyhow::Result<()> {
         let disks = Arc::clone(&self.disks);
         let name = handle.to_owned();
-        if !spawn_blocking(move || disks.mirror(&name)?.start_comparison()).await?? {
+        if !spawn_blocking(move || disks.mirror(&name)?.start_comparison(start.offset)).await?? {
             return Ok(());
         }
-        let differing_bytes = loop {
+        let mut progress = start;
+        let mut saved_at = Instant::now();
+        let add_earlier = |bytes: u64| bytes.saturating_add(start.differing_bytes);
+        let status = loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             match self.disks.mirror(handle)?.observe_comparison() {
-                Comparison::Running => {}
-                Comparison::Interrupted => return Ok(()),
-                Comparison::Finished { differing_bytes } => break differing_bytes,
+                Comparison::Running { offset, differing_bytes } if offset > progress.offset => {
+                    progress = ComparisonProgress {
+                        offset,
+                        differing_bytes: add_earlier(differing_bytes),
+                    };
+                }
+                Comparison::Running { .. } => {}
+                Comparison::Interrupted => break json!({"comparison": progress}),
+                Comparison::Finished { differing_bytes } => {
+                    let now = time::print_time(Timestamp::now());
+                    break json!({"comparedAt": now, "differingBytes": add_earlier(differing_bytes), "comparison": null});
+                }
+            }
+            if saved_at.elapsed() >= SAVE_INTERVAL {
+                self.patch_status(handle, json!({"comparison": progress})).await?;
+                saved_at = Instant::now();
             }
         };
+        self.patch_status(handle, status).await
+    }
+
+    async fn patch_status(&self, handle: &str, status: Value) -> anyhow::Result<()> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
-        let patch = json!({"status": {"comparedAt": time::print_time(Timestamp::now()), "differingBytes": differing_bytes}});
+        let patch = json!({"status": status});
         self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;
         Ok(())
     }
@@ -67,6 +94,6 @@ fn is_due(volume: &ReplicatedVolume, now: Timestamp) -> bool {
         .and_then(time::parse_time)
         .or(created)
         .unwrap_or_default();
-    volume.status.serving
-        && now.duration_since(last).unsigned_abs() >= period.unwrap_or(DEFAULT_PERIOD)
+    let has_expired = now.duration_since(last).unsigned_abs() >= period.unwrap_or(DEFAULT_PERIOD);
+    volume.status.serving && (has_expired || volume.status.comparison.is_some())
 }

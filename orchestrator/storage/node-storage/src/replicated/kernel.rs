@@ -15,6 +15,7 @@ use podium_replicated_volumes::{
 use podium_types::kinds::podium::replicated_volume::{CopyOffer, REPLICATED_DRIVER};
 
 use super::Replicator;
+use super::reconciler::key;
 use crate::{driver_error, ensure_module};
 
 /// The directory with a marker file for each raw block volume that pods may be using. The kernel shows such use only for filesystem
@@ -69,9 +70,13 @@ impl Replicator {
                 let (bytes, block) = (*bytes, *block);
                 disks.make(&FileSpec { bytes, block, copy: true, disk, source, ..plain }).map(drop)
             }
-            DiskOperation::CopyOut { name, block } => disks
-                .make(&FileSpec { name, block: *block, snapshot: true, source: handle, ..plain })
-                .map(drop),
+            DiskOperation::CopyOut { name, block } => disks.begin_snapshot(&FileSpec {
+                name,
+                block: *block,
+                snapshot: true,
+                source: handle,
+                ..plain
+            }),
             DiskOperation::Enlarge(bytes) => disks.grow(handle, *bytes).map(drop),
             DiskOperation::Erase => disks.erase(handle),
             DiskOperation::Offer => mirror.offer(self.address, &secret()?),
@@ -92,7 +97,11 @@ impl Replicator {
             DiskOperation::Grow(bytes) => mirror.grow(*bytes),
             DiskOperation::Freeze => mirror.freeze(),
             DiskOperation::Thaw => mirror.thaw(),
-            DiskOperation::Mount => return publish(&mirror, handle, mounting).map(Some),
+            DiskOperation::Mount if mounting.block => return publish(&mirror, handle).map(Some),
+            DiskOperation::Mount => {
+                let mounted = self.repairs.mount(key(handle), || mirror.mount(&mounting.options));
+                return mounted.map(Some).map_err(driver_error);
+            }
             DiskOperation::Unmount => mirror.unmount(),
             DiskOperation::Close => mirror.close(),
         };
@@ -146,9 +155,10 @@ fn leg(leg: replicated::RaidMember) -> RaidMember {
             RaidMemberState::Seeding { left_bytes }
         }
         replicated::RaidMemberState::InSync => RaidMemberState::InSync,
+        replicated::RaidMemberState::Damaged => RaidMemberState::Damaged,
         replicated::RaidMemberState::Failed => RaidMemberState::Failed,
     };
-    RaidMember { offer: leg.offer, connected: leg.connected, state }
+    RaidMember { offer: leg.offer, connected: leg.connected, state, completions: leg.completions }
 }
 
 /// Generates a random name for a replica export. The name is the export's only access credential.
@@ -160,14 +170,7 @@ fn secret() -> Result<String, DriverError> {
     Ok(format!("{:032x}", u128::from_le_bytes(random)))
 }
 
-fn publish(
-    mirror: &MirroredVolume<'_>,
-    handle: &str,
-    mounting: &MountOptions,
-) -> Result<PathBuf, DriverError> {
-    if !mounting.block {
-        return mirror.mount(&mounting.options).map_err(driver_error);
-    }
+fn publish(mirror: &MirroredVolume<'_>, handle: &str) -> Result<PathBuf, DriverError> {
     let (device, mark) =
         (mirror.device().map_err(driver_error)?, Path::new(PUBLISHED_DEVICES_DIR).join(handle));
     let marked = fs::create_dir_all(PUBLISHED_DEVICES_DIR).and_then(|()| fs::write(&mark, ""));

@@ -274,7 +274,7 @@ impl Replicator {
     }
 }
 
-fn key(handle: &str) -> ObjectKey {
+pub(super) fn key(handle: &str) -> ObjectKey {
     ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle)
 }
 

@@ -70,7 +70,8 @@ impl ReconcilePass<'_> {
             return true;
         };
         let is_replaced = writer.erase || spec.members().any(|it| status.copy(it.id).wanted);
-        (!status.serving || is_replaced) && (self.is_away)(&writer.node_name)
+        let is_hung = status.copy(writer.id).hung && !self.volume.is_in_sync(writer.id);
+        is_hung || ((!status.serving || is_replaced) && (self.is_away)(&writer.node_name))
     }
 
     /// Returns whether no other replica is in sync or joining.

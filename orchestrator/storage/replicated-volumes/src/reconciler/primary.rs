@@ -73,7 +73,8 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Takes a snapshot with the filesystem frozen: a remote replica is detached, or the local replica is copied.
+    /// Captures the local replica for a snapshot. A remote replica is detached instead, with the filesystem frozen; the leader chooses one
+    /// only if the local replica is unusable.
     fn take_snapshot(&mut self, open: &OpenVolume) {
         let (now, freeze) = (self.now.monotonic, self.reconciler.timings.freeze);
         let order = self.volume.spec.snapshot.as_ref();

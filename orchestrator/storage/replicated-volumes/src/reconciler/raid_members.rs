@@ -11,7 +11,7 @@
 use std::time::Duration;
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
-use podium_types::kinds::podium::replicated_volume::{CopyId, CopyLag};
+use podium_types::kinds::podium::replicated_volume::{ComparisonProgress, CopyId, CopyLag};
 
 use super::ReconcilePass;
 use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, RaidMemberState};
@@ -95,6 +95,9 @@ impl ReconcilePass<'_> {
                 self.todo.io_holds.insert(0, IoHoldOperation::GiveUp(id));
             }
             match (self.counts(id), is_in_sync) {
+                (true, _) if leg.state == RaidMemberState::Damaged => {
+                    self.discard_contents(id, open);
+                }
                 (true, true) => self.reconcile_in_sync_member(id, leg, open),
                 (true, false) => self.follow_join(id, leg),
                 (false, _) => {}
@@ -107,6 +110,15 @@ impl ReconcilePass<'_> {
             } else if !planted_bugs::active(Bug::OthersStayInSync) {
                 self.reconciler.self_fence("the volume was left partially closed");
             }
+        }
+    }
+
+    /// Makes a damaged replica rejoin with a full resync. The mount that found the damage must end first, or it would count as a writer.
+    fn discard_contents(&mut self, id: CopyId, open: &OpenVolume) {
+        let has_source = self.count_others(id, open, &[RaidMemberState::InSync]) > 0;
+        if has_source && self.reconciler.work() != Some(&DiskOperation::Mount) {
+            self.mark_stale(id);
+            self.next.copy_mut(id).was_in_sync = false;
         }
     }
 
@@ -188,7 +200,7 @@ impl ReconcilePass<'_> {
         match leg.state {
             RaidMemberState::Held => self.mark_stale(id),
             _ if self.is_being_joined(id) => {}
-            RaidMemberState::Failed => self.mark_stale(id),
+            RaidMemberState::Failed | RaidMemberState::Damaged => self.mark_stale(id),
             _ if id == self.me.id && self.seen.bytes.is_none() => self.mark_stale(id),
             RaidMemberState::Seeding { left_bytes } => {
                 self.todo.works.push(DiskOperation::Seed(id));
@@ -204,6 +216,10 @@ impl ReconcilePass<'_> {
                 }
             }
             RaidMemberState::InSync | RaidMemberState::Syncing { .. } => {
+                // The new replica may have replaced one that differed.
+                if !self.next.copy(id).was_in_sync && self.next.differing_bytes > Some(0) {
+                    self.next.comparison = Some(ComparisonProgress::default());
+                }
                 self.next.in_sync.insert(id);
                 let copy = self.next.copy_mut(id);
                 (copy.was_in_sync, copy.lag) = (true, CopyLag::default());
@@ -239,8 +255,21 @@ impl ReconcilePass<'_> {
             self.mark_stale(id);
         } else if has_slot {
             let whole = !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
-            self.todo.works.push(DiskOperation::Join { leg: id, offer, whole });
+            if whole
+                || !self.has_resyncing_member(open)
+                || planted_bugs::active(Bug::JoinDuringResync)
+            {
+                self.todo.works.push(DiskOperation::Join { leg: id, offer, whole });
+            }
         }
+    }
+
+    /// Whether the array may have a member with old data, from which md would read once a rejoining replica's dirty bits are merged.
+    fn has_resyncing_member(&self, open: &OpenVolume) -> bool {
+        open.raid_members.iter().any(|(id, member)| {
+            !matches!(member.state, RaidMemberState::InSync | RaidMemberState::Seeding { .. })
+                && !self.volume.status.in_sync.contains(id)
+        })
     }
 
     /// The required number of RAID slots. Absent replicas need a slot too, because the kernel clears its dirty bitmap whenever all slots

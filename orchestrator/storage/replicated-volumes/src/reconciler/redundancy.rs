@@ -14,7 +14,7 @@ use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 
 use super::ReconcilePass;
-use crate::interface::{DiskOperation, MountRequest, OpenVolume};
+use crate::interface::{DiskOperation, MountRequest, OpenVolume, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
 /// How long a volume stays open after a mount request has timed out; the agent retries within half of this time. Reopening the volume would
@@ -80,7 +80,9 @@ impl ReconcilePass<'_> {
         }
         let now = self.now.monotonic;
         let since = self.reconciler.session.mount.waiting.map_or(now, |(since, _)| since);
-        if self.is_below_minimum() || self.awaits_rejoin(since) {
+        let has_damage =
+            open.raid_members.values().any(|member| member.state == RaidMemberState::Damaged);
+        if has_damage || self.is_below_minimum() || self.awaits_rejoin(since) {
             self.reconciler.session.mount.waiting = Some((since, now));
         } else if self.volume.status.serving && self.reconciler.store.pending.is_none() {
             // A pending commit could still clear `serving`, which lets another node take the volume.
@@ -94,6 +96,7 @@ impl ReconcilePass<'_> {
             let status = volume.status.copy(copy.id);
             !volume.is_in_sync(copy.id)
                 && status.was_in_sync
+                && !status.hung
                 && status.phase == Some(AllotmentPhase::Ready)
                 && !self.is_detached(copy.id)
                 && !(self.is_away)(&copy.node_name)

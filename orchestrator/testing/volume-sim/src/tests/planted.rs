@@ -23,8 +23,14 @@ fn find(bug: Option<Bug>, flaw: Option<KernelDefect>, harms: &[&str]) -> Simulat
     found.unwrap_or_else(|| panic!("{bug:?} {flaw:?} is not found in {SEEDS} seeds"))
 }
 
-const DAMAGE: [&str; 5] =
-    ["too few replicas", "a lost write", "two writers", "copies differ", "no copy is in sync"];
+const DAMAGE: [&str; 6] = [
+    "a stale read",
+    "too few replicas",
+    "a lost write",
+    "two writers",
+    "copies differ",
+    "no copy is in sync",
+];
 
 #[test]
 fn each_injected_bug_damages_a_volume() {

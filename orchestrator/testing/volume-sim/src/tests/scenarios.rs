@@ -323,3 +323,46 @@ fn volume_at_min_in_sync_survives_short_partition_and_rejects_snapshots() {
         assert_eq!(counts, [1, 1, 0]);
     });
 }
+
+#[test]
+fn snapshot_of_the_primary_drops_no_replica() {
+    story(2, |world| {
+        world.order_snapshot(1);
+        within(world, 1_000, |world| count(world, "snapshots") == 1);
+        assert_eq!(count(world, "legs given up"), 0);
+    });
+}
+
+#[test]
+fn primary_with_a_hung_disk_gives_up_the_volume_after_30_seconds() {
+    story(2, |world| {
+        world.machines[0].harms.hung_disk_until = world.now + 60_000;
+        let is_hung = |world: &Simulation| world.store.volume().status.copy(1).hung;
+        assert!(!world.until(29_000, is_hung));
+        within(world, 3_000, is_hung);
+        world.placed = Some(1);
+        within(world, 15_000, runs_on(1));
+        within(world, 120_000, |world| world.is_whole() && !is_hung(world));
+    });
+}
+
+#[test]
+fn primary_waits_for_a_hung_disk_that_has_the_last_replica() {
+    story(2, |world| {
+        world.harm(1, Fault::PowerCut, FOR_GOOD);
+        world.pass(5_000);
+        world.machines[0].harms.hung_disk_until = world.now + 60_000;
+        world.pass(60_000);
+        flushes_within(world, 5_000);
+        assert_eq!(count(world, "pods killed"), 0);
+    });
+}
+
+#[test]
+fn damaged_replica_gets_a_full_resync() {
+    story(2, |world| {
+        world.array(0).unwrap().legs.get_mut(&1).unwrap().is_damaged = true;
+        within(world, 5_000, |world| count(world, "whole resyncs") == 1);
+        within(world, 10_000, Simulation::is_whole);
+    });
+}

@@ -11,7 +11,7 @@
 //!
 //! There is no force-detach timeout, because an unreachable node may still be writing. An administrator must delete the Node or add the
 //! taint `node.kubernetes.io/out-of-service`. Replicated volumes are the exception, since a new primary fences the old one: they detach
-//! from a lost node as soon as their pods are removed.
+//! from a lost node, or one with a hung disk, as soon as their pods are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -121,6 +121,7 @@ fn concerned<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a 
             nodes.insert(&object.key.name);
             volumes.extend(listed(node).filter(is_awaited).flat_map(called));
         }
+        TypedView::ReplicatedVolume(volume) => nodes.extend(replicated::list_hung_nodes(volume)),
         TypedView::Driver(_) => {
             nodes.extend(cache.nodes().all().map(|(_, node_info)| &*node_info.name));
         }
@@ -197,7 +198,9 @@ impl<'a> NodeAttachments<'a> {
         let is_reported = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
         let is_fenced = || {
             let mut volumes = self.cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
-            replicated::is_given_up(self.cache, self.name) && volumes.any(replicated::is_replicated)
+            volumes.any(replicated::is_replicated)
+                && (replicated::is_given_up(self.cache, self.name)
+                    || replicated::has_hung_disk(self.cache, self.name))
         };
         is_reported
             && !is_out_of_service(self.node)

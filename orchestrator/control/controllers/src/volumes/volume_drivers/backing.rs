@@ -114,7 +114,7 @@ impl<'a> BackingVolume<'a> {
     /// Whether the storage has yet to be populated from its [source](Self::source).
     pub(super) fn needs_source(self) -> bool {
         let is_filled = match self {
-            Self::Single(it) => it.status.was_created(),
+            Self::Single(it) => it.status.was_created() || it.status.failed,
             Self::Replicated(it) => it.status.bytes > 0,
         };
         !is_filled && !self.is_to_be_erased()

@@ -64,6 +64,9 @@ fn resolve_handle(cache: &Cache, claim: &Claim, handle: &str) -> Result<DataSour
             let name = temporary_snapshot_name(claim);
             match allotment(cache, &name) {
                 Some((_, it)) if it.status.was_created() => resolve_handle(cache, claim, &name),
+                Some((_, Allotment { spec, status, .. })) if status.failed => {
+                    Err(format!("cannot be copied on {}: {}", spec.node_name, status.message))
+                }
                 Some(_) => Ok(DataSource::Coming(None)),
                 None => {
                     let spec = replicated::order_of_snapshot(cache, volume, &claim.head.uid)?;

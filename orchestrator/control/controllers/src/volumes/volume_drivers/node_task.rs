@@ -27,6 +27,7 @@ pub fn task(allotment: &Allotment, there: bool) -> Option<Task> {
     match status.phase {
         Some(AllotmentPhase::Erased) => None,
         _ if spec.erase => Some(Task::Erase),
+        Some(AllotmentPhase::Refused) if status.failed => None,
         None | Some(AllotmentPhase::Refused) => Some(Task::Create),
         Some(AllotmentPhase::Lost) => there.then_some(Task::MarkFound),
         Some(AllotmentPhase::Ready) if !there => Some(Task::MarkLost),
@@ -58,6 +59,7 @@ pub fn next_status(
         phase,
         bytes,
         message: if has_changed { message } else { before.message.clone() },
+        ..before.clone()
     }
 }
 
@@ -69,6 +71,16 @@ mod tests {
         let task = task(allotment, there)?;
         allotment.status = next_status(&allotment.status, task, done.map_err(str::to_owned));
         Some(task)
+    }
+
+    #[test]
+    fn failed_snapshot_is_not_retried_but_can_be_erased() {
+        let mut allotment = Allotment::default();
+        after(&mut allotment, false, Err("no room"));
+        allotment.status.failed = true;
+        assert_eq!(task(&allotment, false), None);
+        allotment.spec.erase = true;
+        assert_eq!(task(&allotment, false), Some(Task::Erase));
     }
 
     #[test]

@@ -41,7 +41,7 @@ use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_
 
 pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, space_shortage};
 pub use failover::FailoverController;
-pub(crate) use failover::is_given_up;
+pub(crate) use failover::{has_hung_disk, is_given_up, list_hung_nodes};
 pub(super) use placement::first_copies;
 pub use rebalancer::ReplicaRebalancer;
 pub use replicas::ReplicaController;

@@ -5,7 +5,7 @@
 //! a different point in time.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
-use podium_types::{Now, ObjectKey, Propagation, Step};
+use podium_types::{Now, ObjectKey, Propagation, Step, time};
 use serde_json::json;
 
 use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, order, replicated};
@@ -13,6 +13,7 @@ use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
 use crate::controller::Controller;
 use crate::plan::Plan;
+use crate::scheduler::filter;
 use crate::volumes::volume_snapshot::{CONTENT_PROTECTION, Content};
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -77,12 +78,18 @@ fn take(cache: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, 
         }
         Some(AllotmentPhase::Ready) if !content.is_ready() => {
             let taken = content.json["status"]["creationTime"].as_i64();
+            let captured_at =
+                status.captured_at.as_deref().and_then(time::parse_time).unwrap_or(now.wall);
             let taken =
-                taken.unwrap_or(i64::try_from(now.wall.as_nanosecond()).unwrap_or_default());
+                taken.unwrap_or(i64::try_from(captured_at.as_nanosecond()).unwrap_or_default());
             Ok(Some(content.object.patch(Some("status"), json!({"status": {
                 "snapshotHandle": name, "readyToUse": true, "restoreSize": status.bytes, "creationTime": taken, "error": null,
             }}))))
         }
+        None if is_down(cache, &spec.node_name) => Err(format!(
+            "the machine {} is not Ready; the snapshot is taken when it returns",
+            spec.node_name
+        )),
         None | Some(AllotmentPhase::Ready | AllotmentPhase::Erased) => Ok(None),
         Some(AllotmentPhase::Refused | AllotmentPhase::Lost) => {
             Err(format!("on {}: {}", spec.node_name, status.message))
@@ -122,6 +129,12 @@ fn finalize(cache: &Cache, content: &Content<'_>) -> Option<Step> {
     // A content's author could name a volume's Allotment, so accept only snapshots.
     let copy = allotment(cache, &allotment_of(content)).filter(|(_, it)| it.spec.snapshot);
     match copy {
+        // The Allotment remains until its machine returns and erases it.
+        Some((object, Allotment { spec, .. }))
+            if object.terminating() && is_down(cache, &spec.node_name) =>
+        {
+            Some(remove_finalizer(content.object, CONTENT_PROTECTION))
+        }
         Some((object, _)) if content.is_due() => {
             (!object.terminating()).then(|| object.delete(Propagation::Background))
         }
@@ -129,4 +142,8 @@ fn finalize(cache: &Cache, content: &Content<'_>) -> Option<Step> {
         Some((_, it)) if !it.spec.made_for.is_empty() => None,
         Some(_) | None => Some(remove_finalizer(content.object, CONTENT_PROTECTION)),
     }
+}
+
+fn is_down(cache: &Cache, node: &str) -> bool {
+    cache.node(node).is_some_and(|node| !filter::ready(node))
 }

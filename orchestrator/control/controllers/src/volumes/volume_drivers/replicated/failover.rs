@@ -4,12 +4,16 @@
 //! only replicated volumes cannot corrupt them, because the next node to open a volume first blocks (fences) writes from the old node. If
 //! the old node is only cut off from the network, it kills these pods itself before the leader [declares it
 //! lost](crate::machines::node_health::Timings::given_up), so the pods' names can be reused.
+//!
+//! The same applies to the pods of a volume whose primary reports a hung disk. They are killed, but cannot exit.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{Now, ObjectKey, Severity};
 
-use super::{available_replicas, placement_changed, record_of, sync_changed, volumes_on_node};
+use super::{
+    available_replicas, placement_changed, record_of, sync_changed, volumes_of_pod, volumes_on_node,
+};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::Typed;
@@ -39,7 +43,11 @@ impl Controller for FailoverController {
         let pod =
             change.after::<Pod>().filter(|pod| pod.terminating() && !pod.spec.claims.is_empty());
         let nodes = replica_nodes.chain(pod.map(|pod| &*pod.node));
-        nodes.filter(|node| is_given_up(cache, node)).map(key_of).collect()
+        let hung = change
+            .after::<ReplicatedVolume>()
+            .into_iter()
+            .flat_map(|volume| list_hung_nodes(volume));
+        nodes.filter(|node| is_given_up(cache, node)).chain(hung).map(key_of).collect()
     }
 
     fn keys_for_judgement(&self, node: &str) -> Vec<ObjectKey> {
@@ -52,18 +60,27 @@ impl Controller for FailoverController {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
-        if !is_given_up(cache, &key.name) {
+        let node = key.name.as_str();
+        let is_lost = is_given_up(cache, node);
+        if !is_lost && !has_hung_disk(cache, node) {
             return plan;
         }
-        // A pod that is not terminating tolerates the node's loss.
-        let ending =
-            cache.pods_on(&key.name).filter(|pod| pod.terminating() && !pod.is_shut_down());
-        for pod in ending.filter(|pod| can_fail_over(cache, pod)) {
+        for pod in
+            cache.pods_on(node).filter(|pod| !pod.is_shut_down() && can_fail_over(cache, pod))
+        {
             let Some(object) = cache.object(&pod.key) else { continue };
-            let why = format!(
-                "Node {} is lost, and all volumes of the pod are in sync elsewhere",
-                key.name
-            );
+            let is_blocked = !pod.finished()
+                && volumes_of_pod(cache, pod).flat_map(list_hung_nodes).any(|hung| hung == node);
+            // A pod that is not terminating tolerates the node's loss.
+            let cause = if is_lost && pod.terminating() {
+                "is lost"
+            } else if is_blocked {
+                "has a hung disk"
+            } else {
+                continue;
+            };
+            let why =
+                format!("Node {node} {cause}, and all volumes of the pod are in sync elsewhere");
             plan.push_with_event(
                 pod.remove(),
                 object.notice(COMPONENT, Severity::Normal, "FailedOver", why),
@@ -76,6 +93,18 @@ impl Controller for FailoverController {
 /// Whether a node has been dead long enough for its replicated volumes to fail over.
 pub(crate) fn is_given_up(cache: &Cache, node: &str) -> bool {
     cache.judgement(node).is_some_and(|it| it.given_up)
+}
+
+/// Whether a node cannot close a replicated volume, nor therefore the other volumes of its pods.
+pub(crate) fn has_hung_disk(cache: &Cache, node: &str) -> bool {
+    volumes_on_node(cache, node).flat_map(list_hung_nodes).any(|hung| hung == node)
+}
+
+pub(crate) fn list_hung_nodes(volume: &ReplicatedVolume) -> impl Iterator<Item = &str> {
+    let hung = volume.spec.copies.iter().filter(|replica| volume.status.copy(replica.id).hung);
+    // A node that was rolled back to 0.3.0 does not clear the flag.
+    let hung = hung.filter(|replica| !volume.is_in_sync(replica.id));
+    hung.map(|replica| replica.node_name.as_str())
 }
 
 fn key_of(node: &str) -> ObjectKey {

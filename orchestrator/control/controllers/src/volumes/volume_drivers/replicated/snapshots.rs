@@ -6,15 +6,18 @@
 
 use std::time::Duration;
 
-use podium_types::kinds::podium::allotment::{Allotment, AllotmentSpec};
+use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::replicated_volume::{
     ReplicatedVolume, SOURCE_PREFIX, SnapshotOrder, SnapshotPhase,
 };
-use podium_types::{Now, ObjectKey, Propagation, Severity};
+use podium_types::version_gate::Version;
+use podium_types::{Machine, Now, ObjectKey, Propagation, Severity};
 use serde_json::json;
 
 use super::placement::free_space;
-use super::{available_replicas, key_of, name_of};
+use super::{
+    available_replicas, is_node_available, key_of, name_of, placement_changed, volumes_on_node,
+};
 use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
@@ -36,6 +39,9 @@ impl Controller for SnapshotRequests {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
+        if placement_changed(change) {
+            return volumes_on_node(cache, &change.key.name).map(key_of).collect();
+        }
         let own = change.after::<ReplicatedVolume>().map(|it| &**it);
         copied(cache, change).chain(own).map(key_of).collect()
     }
@@ -49,7 +55,9 @@ impl Controller for SnapshotRequests {
         };
         let mut waiting = waiting_allotments(cache, &key.name);
         if let Some(SnapshotOrder { name, copy }) = &volume.spec.snapshot {
-            let Some((target, _)) = waiting.find(|(it, _)| it.key.name == *name) else {
+            let Some((target, Allotment { status, .. })) =
+                waiting.find(|(it, _)| it.key.name == *name)
+            else {
                 return order(None);
             };
             let reported =
@@ -57,6 +65,12 @@ impl Controller for SnapshotRequests {
             return match reported.filter(|it| it.phase == SnapshotPhase::Failed) {
                 Some(failed) => give_up(cache, target, &failed.message, now),
                 None if !volume.spec.is_member(*copy) => give_up(cache, target, GONE, now),
+                None if status.phase == Some(AllotmentPhase::Refused) => {
+                    give_up(cache, target, &status.message, now)
+                }
+                None if reported.is_none() && !volume.is_in_sync(*copy) => {
+                    give_up(cache, target, STALE, now)
+                }
                 None => Plan::nothing(),
             };
         }
@@ -72,6 +86,7 @@ impl Controller for SnapshotRequests {
     }
 }
 
+const STALE: &str = "the replica on the snapshot's machine is not in sync";
 const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
 /// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates another, possibly on a
@@ -97,19 +112,25 @@ pub(super) fn copied<'a>(
     handles.filter_map(|handle| cache.named::<ReplicatedVolume>("", handle)).map(|it| &**it)
 }
 
-/// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume.
+/// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume. Those on an unavailable machine
+/// are left out, so that they hold up neither later snapshots nor a rebuild.
 pub(super) fn waiting_allotments<'a>(
     cache: &'a Cache,
     handle: &str,
 ) -> impl Iterator<Item = (&'a Object, &'a Allotment)> + use<'a> {
     let all = cache.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
     let whole = all.filter_map(|it| allotment(cache, it.metadata.name.as_deref()?));
-    whole.filter(|(object, it)| !object.terminating() && !it.status.was_created())
+    whole.filter(|(object, Allotment { spec, status, .. })| {
+        !object.terminating()
+            && !status.was_created()
+            && !status.failed
+            && is_node_available(cache, &spec.node_name)
+    })
 }
 
 /// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`. The error is user-facing.
 ///
-/// A secondary is preferred if the volume can spare one: pods wait while the primary's replica is read.
+/// The primary is preferred, because a secondary must be detached. A primary of an older release would block writes for the whole copy.
 pub(in crate::volumes::volume_drivers) fn order_of_snapshot(
     cache: &Cache,
     volume: &ReplicatedVolume,
@@ -117,7 +138,9 @@ pub(in crate::volumes::volume_drivers) fn order_of_snapshot(
 ) -> Result<AllotmentSpec, &'static str> {
     let best = available_replicas(cache, volume).max_by_key(|copy| {
         let has_room = free_space(cache, &copy.node_name, &copy.disk) >= volume.status.bytes;
-        (volume.can_snapshot(copy.id), has_room, volume.status.writer != Some(copy.id))
+        let is_primary = volume.status.writer == Some(copy.id);
+        let keeps_replicas = is_primary && has_copy_on_write(cache, &copy.node_name);
+        (keeps_replicas, volume.can_snapshot(copy.id), has_room, !is_primary)
     });
     let copy = best.ok_or("has no copy in sync on an available machine")?;
     Ok(AllotmentSpec {
@@ -131,4 +154,9 @@ pub(in crate::volumes::volume_drivers) fn order_of_snapshot(
         made_for: made_for.to_owned(),
         ..AllotmentSpec::default()
     })
+}
+
+fn has_copy_on_write(cache: &Cache, node: &str) -> bool {
+    let status = cache.named::<Machine>("", node).and_then(|machine| machine.status.as_ref());
+    status.and_then(|status| status.version.as_deref()).is_none_or(Version::has_copy_on_write)
 }
