@@ -1,6 +1,6 @@
-//! Creates a backup: first all API objects at one store revision, then a snapshot of each volume, each taken at a different time.
+//! Creates a backup: first all API objects at one store revision, then the volumes. Those of one pod are captured at one instant.
 //!
-//! If a volume cannot be read, the backup records that and continues. An error in writing the backup fails it.
+//! If a volume cannot be read, the backup records that for its whole group and continues. An error in writing the backup fails it.
 
 use std::time::Duration;
 
@@ -12,16 +12,19 @@ use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Records, Volume};
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk};
 use podium_backup::{BackupError, Index, Writer};
 use podium_peer::frame;
-use podium_store::View;
+use podium_store::{StoreHandle as _, View};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use serde_json::Value;
 use tokio::time::Instant;
 
+use super::capture::{Captured, list_common_nodes};
 use super::snapshots::{self, Source};
-use super::{Backups, FRAME_TIMEOUT};
+use super::{Backups, FRAME_TIMEOUT, Session, groups, read_response};
 
-/// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other volumes.
-const TIMEOUT_PER_CHUNK: Duration = Duration::from_secs(1);
+/// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other volumes without
+/// limit. The snapshot shares its disk with a volume that may be saturated.
+const TIMEOUT_PER_CHUNK: Duration = Duration::from_secs(10);
 
 /// A machine checks its connectivity before it responds.
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(15);
@@ -34,20 +37,30 @@ impl Backups {
         writer: &mut Writer<'_>,
         view: View,
     ) -> anyhow::Result<BackupManifest> {
-        let sources = snapshots::sources(&view);
-        let mut root = self.take_state(writer, view).await?;
+        let mut sources = snapshots::sources(&view);
+        let mut root = self.take_state(writer, view.clone()).await?;
         let _alone = self.snapshots.lock().await;
-        for source in sources {
+        while !sources.is_empty() {
             self.drop_snapshots().await?;
-            match self.take_volume(writer, &source).await {
-                Ok(volume) => root.volumes.push(volume),
+            let first = sources.remove(0);
+            let pods = list_pods(&self.store.local(), &first)?;
+            // A pod that is being recreated is missing from one of the two views.
+            let mut known_pods = list_pods(&view, &first)?;
+            known_pods.extend_from_slice(&pods);
+            let is_on_one_machine =
+                |group: &[Source]| !list_common_nodes(&self.store.local(), group).is_empty();
+            let group = groups::take_group(first, &mut sources, &known_pods, is_on_one_machine);
+            match self.take_group(writer, &group, pods).await {
+                Ok(volumes) => root.volumes.extend(volumes),
                 Err(error) if is_destination_error(&error) => {
                     self.drop_snapshots().await?;
                     return Err(error);
                 }
                 Err(error) => {
-                    root.failed
-                        .push((source.volume.handle, format!("{}: {error:#}", source.claim)));
+                    for source in group {
+                        root.failed
+                            .push((source.volume.handle, format!("{}: {error:#}", source.claim)));
+                    }
                 }
             }
         }
@@ -106,44 +119,83 @@ impl Backups {
         configs.into_iter().flatten().collect()
     }
 
-    async fn take_volume(
+    async fn take_group(
         &self,
         writer: &mut Writer<'_>,
-        source: &Source,
-    ) -> anyhow::Result<Volume> {
-        let (node, name) = self.snapshot_with_hooks(source).await?;
+        group: &[Source],
+        pods: Vec<Value>,
+    ) -> anyhow::Result<Vec<Volume>> {
+        let captured = self.capture_with_hooks(group, pods).await?;
         let taken = self.pipeline.now().wall.as_second();
-        let (mut session, MachineResponse::Size(bytes)) =
-            self.send_request(&node, &MachineRequest::Give(name)).await?
-        else {
-            bail!("unexpected response from {node} to the snapshot read request");
-        };
-        ensure!(
-            bytes <= source.bytes_max,
-            "node {node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
-        );
-        let (mut index, mut patience) = (Index::default(), FRAME_TIMEOUT);
-        loop {
-            let asked = Instant::now();
-            let piece = frame::receive(&mut session, FRAME_BYTES, patience).await;
-            patience = patience
-                .saturating_add(TIMEOUT_PER_CHUNK)
-                .saturating_sub(asked.elapsed())
-                .min(FRAME_TIMEOUT);
-            match piece.with_context(|| node.clone())? {
-                VolumeChunk::Bytes(at, data) => {
-                    let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
-                    ensure!(fits, "node {node} sent snapshot data beyond the end of the volume");
-                    writer.part(&mut index, at, data).await?;
+        let mut volumes = Vec::new();
+        match captured {
+            Captured::Session { node, mut session } => {
+                for source in group {
+                    volumes.push(receive_volume(writer, source, taken, &node, &mut session).await?);
                 }
-                VolumeChunk::End => break,
-                VolumeChunk::Failed(why) => {
-                    bail!("node {node} cannot read the volume snapshot: {why:.300}")
+            }
+            Captured::Files(files) => {
+                for (source, (node, name)) in group.iter().zip(files) {
+                    let mut session = self.connect(&node).await?;
+                    frame::send(&mut session, &MachineRequest::Give(name), FRAME_TIMEOUT).await?;
+                    volumes.push(receive_volume(writer, source, taken, &node, &mut session).await?);
                 }
             }
         }
-        Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)
+        Ok(volumes)
     }
+}
+
+/// Lists the pods that use a claim in the volume's namespace.
+fn list_pods(view: &View, source: &Source) -> serde_json::Result<Vec<Value>> {
+    let mut pods = Vec::new();
+    let Some((namespace, _)) = source.claim.split_once('/') else { return Ok(pods) };
+    for record in view.range(&ObjectKey::prefix(&resources::PODS, Some(namespace))) {
+        let pod = serde_json::from_slice(&record.value)?;
+        if !podium_types::storage::claims_of(&pod).is_empty() {
+            pods.push(pod);
+        }
+    }
+    Ok(pods)
+}
+
+async fn receive_volume(
+    writer: &mut Writer<'_>,
+    source: &Source,
+    taken: i64,
+    node: &str,
+    session: &mut Session,
+) -> anyhow::Result<Volume> {
+    let MachineResponse::Size(bytes) = read_response(session, FRAME_TIMEOUT).await? else {
+        bail!("unexpected response from {node} to the snapshot read request");
+    };
+    ensure!(
+        bytes <= source.bytes_max,
+        "node {node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
+    );
+    let (mut index, mut patience) = (Index::default(), FRAME_TIMEOUT);
+    loop {
+        let asked = Instant::now();
+        let piece = frame::receive(session, FRAME_BYTES, patience).await;
+        patience = patience
+            .saturating_add(TIMEOUT_PER_CHUNK)
+            .saturating_sub(asked.elapsed())
+            .min(FRAME_TIMEOUT);
+        match piece.with_context(|| {
+            format!("{node} stopped sending the volume, or sent less than 100 KiB/s")
+        })? {
+            VolumeChunk::Bytes(at, data) => {
+                let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
+                ensure!(fits, "node {node} sent snapshot data beyond the end of the volume");
+                writer.part(&mut index, at, data).await?;
+            }
+            VolumeChunk::End => break,
+            VolumeChunk::Failed(why) => {
+                bail!("node {node} cannot read the volume snapshot: {why:.300}")
+            }
+        }
+    }
+    Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)
 }
 
 /// Whether the backup destination caused the error. A misaligned or out-of-order chunk is the source machine's fault instead.

@@ -1,18 +1,17 @@
-//! Backup hooks: commands that run in a pod before and after the snapshot of each of its volumes.
+//! Backup hooks: commands that run in a pod before and after its volumes are captured.
 
 use std::sync::Arc;
 use std::time::Duration;
 
 use futures::channel::oneshot;
 use podium_api::streams::{ExecExit, ExecRequest, PodStreams};
-use podium_backup::format::VolumeKind;
-use podium_store::{StoreHandle as _, View};
-use podium_types::kind::resources;
-use podium_types::{ObjectKey, object, storage};
+use podium_types::object;
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 
 use super::Backups;
+use super::capture::Captured;
+use super::groups::uses;
 use super::snapshots::Source;
 
 const BEFORE: &str = "podium.dev/pre-backup";
@@ -35,12 +34,15 @@ enum HookError {
 }
 
 impl Backups {
-    /// Takes a snapshot between the hooks of the volume's pods. A failed hook fails the volume's backup.
-    pub(super) async fn snapshot_with_hooks(
+    /// Captures volumes between the hooks of those `pods` that use them. A failed hook fails the backup of these volumes.
+    pub(super) async fn capture_with_hooks(
         &self,
-        source: &Source,
-    ) -> anyhow::Result<(String, String)> {
-        let pods = find_pods(&self.store.local(), source)?;
+        group: &[Source],
+        mut pods: Vec<Value>,
+    ) -> anyhow::Result<Captured> {
+        pods.retain(|pod| {
+            pod["status"]["phase"] == "Running" && group.iter().any(|source| uses(pod, source))
+        });
         let (prepared, preparation) = oneshot::channel();
         let (snapshot_running, snapshot_ended) = oneshot::channel::<()>();
         let (finished, cleanup) = oneshot::channel();
@@ -52,31 +54,13 @@ impl Backups {
             let _ = finished.send(run_all(&*streams, &pods, AFTER).await);
         });
         let snapshot = match preparation.await? {
-            Ok(()) => self.snapshot(source).await,
+            Ok(()) => self.capture(group).await,
             Err(error) => Err(error),
         };
         drop(snapshot_running);
         let cleanup = cleanup.await?;
         snapshot.and_then(|snapshot| cleanup.map(|()| snapshot))
     }
-}
-
-fn find_pods(view: &View, source: &Source) -> serde_json::Result<Vec<Value>> {
-    let Some((namespace, claim)) =
-        source.claim.split_once('/').filter(|_| source.volume.sort != VolumeKind::Snapshot)
-    else {
-        return Ok(Vec::new());
-    };
-    let mut pods = Vec::new();
-    for record in view.range(&ObjectKey::prefix(&resources::PODS, Some(namespace))) {
-        let pod: Value = serde_json::from_slice(&record.value)?;
-        if pod["status"]["phase"] == "Running"
-            && storage::claims_of(&pod).iter().any(|name| name == claim)
-        {
-            pods.push(pod);
-        }
-    }
-    Ok(pods)
 }
 
 /// Runs a hook in every pod that has it, and returns the first error.

@@ -15,8 +15,10 @@
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 
 mod api_handler;
+mod capture;
 mod create;
 mod distribution;
+mod groups;
 mod hooks;
 mod metrics;
 mod node_handler;

@@ -3,13 +3,14 @@
 
 use std::io;
 use std::sync::Arc;
+use std::time::Duration;
 
 use anyhow::Context as _;
 use bytes::Bytes;
 use podium_api::streams::Connection;
 use podium_backup::format::CHUNK_BYTES;
 use podium_backup::wire::{FRAME_BYTES, File, MachineRequest, MachineResponse, VolumeChunk};
-use podium_disks::{Disks, FileSpec};
+use podium_disks::{DiskError, Disks, FileSpec, VolumeImage};
 use podium_peer::frame;
 use podium_tasks::spawn_blocking;
 use tokio::io::DuplexStream;
@@ -20,7 +21,9 @@ use super::{FRAME_TIMEOUT, WorkerCopyStore};
 /// Size of the pipe buffer between the handler and the session.
 const BUFFER_BYTES: usize = 128 * 1024;
 /// Timeout for the voter, which may be retrying bucket requests or serving a slow client.
-const VOTER_TIMEOUT: std::time::Duration = std::time::Duration::from_secs(600);
+const VOTER_TIMEOUT: Duration = Duration::from_secs(600);
+/// The interval at which a machine shows the voter that it is still capturing volumes.
+const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
 pub struct BackupAgent {
     pub disks: Arc<Disks>,
@@ -53,30 +56,68 @@ impl BackupAgent {
             return Ok(());
         };
         match ask {
-            MachineRequest::Give(name) => return self.send_snapshot(session, name).await,
+            MachineRequest::Give(name) => {
+                let messages = self.read_images(move |disks| Ok(vec![disks.open_snapshot(&name)?]));
+                return forward(session, messages).await;
+            }
+            MachineRequest::Capture(names) => return self.capture(session, names).await,
             MachineRequest::Take(file) => self.take(session, file).await?,
             MachineRequest::Keep(copy) => self.spare.keep(session, copy).await?,
         }
         Ok(frame::send(session, &MachineResponse::Done, FRAME_TIMEOUT).await?)
     }
 
-    async fn send_snapshot(&self, session: &mut DuplexStream, name: String) -> anyhow::Result<()> {
-        let disks = Arc::clone(&self.disks);
-        let opened = spawn_blocking(move || disks.read_snapshot(&name, CHUNK_BYTES as u64));
-        let (bytes, mut parts) = opened.await??;
-        frame::send(session, &MachineResponse::Size(bytes), FRAME_TIMEOUT).await?;
-        loop {
-            let read = spawn_blocking(move || (parts.next().map(|it| it.map(piece)), parts));
-            let next;
-            (next, parts) = read.await?;
-            let next = next
-                .unwrap_or_else(|| Ok(VolumeChunk::End))
-                .unwrap_or_else(|it| VolumeChunk::Failed(it.to_string()));
-            frame::send(session, &next, VOTER_TIMEOUT).await?;
-            if !matches!(next, VolumeChunk::Bytes(..)) {
-                return Ok(());
+    async fn capture(&self, session: &mut DuplexStream, names: Vec<String>) -> anyhow::Result<()> {
+        let (captured, mut capturing) = tokio::sync::oneshot::channel();
+        let messages = self.read_images(move |disks| {
+            let names: Vec<&str> = names.iter().map(String::as_str).collect();
+            let images = disks.capture(&names)?;
+            // The session may have ended.
+            let _ = captured.send(());
+            Ok(images)
+        });
+        let result = loop {
+            match tokio::time::timeout(HEARTBEAT_INTERVAL, &mut capturing).await {
+                Ok(result) => break result,
+                Err(_) => frame::send(session, &MachineResponse::Go, FRAME_TIMEOUT).await?,
             }
+        };
+        // After a failure, the first message has the cause.
+        if result.is_ok() {
+            frame::send(session, &MachineResponse::Done, FRAME_TIMEOUT).await?;
         }
+        forward(session, messages).await
+    }
+
+    /// Opens, reads and drops images on a thread, since all of that blocks. The thread ends when the receiver is dropped.
+    fn read_images(
+        &self,
+        open: impl FnOnce(&Disks) -> Result<Vec<VolumeImage>, DiskError> + Send + 'static,
+    ) -> mpsc::Receiver<Message> {
+        let disks = Arc::clone(&self.disks);
+        let (sender, receiver) = mpsc::channel(1);
+        drop(spawn_blocking(move || {
+            let images = match open(&disks) {
+                Ok(images) => images,
+                Err(error) => return sender.blocking_send(Message::Refused(error)),
+            };
+            for image in images {
+                sender.blocking_send(Message::Size(image.bytes()))?;
+                for chunk in image.into_chunks(CHUNK_BYTES as u64) {
+                    match chunk {
+                        Ok(chunk) => sender.blocking_send(Message::Chunk(piece(chunk)))?,
+                        Err(error) => {
+                            let cause = format!("{:#}", anyhow::Error::from(error));
+                            return sender
+                                .blocking_send(Message::Chunk(VolumeChunk::Failed(cause)));
+                        }
+                    }
+                }
+                sender.blocking_send(Message::Chunk(VolumeChunk::End))?;
+            }
+            Ok(())
+        }));
+        receiver
     }
 
     async fn take(&self, session: &mut DuplexStream, file: File) -> anyhow::Result<()> {
@@ -116,6 +157,34 @@ impl BackupAgent {
         }
         filled.await?.map(drop).context("cannot create the volume file")
     }
+}
+
+/// The output of the thread that reads images.
+enum Message {
+    Refused(DiskError),
+    Size(u64),
+    Chunk(VolumeChunk),
+}
+
+async fn forward(
+    session: &mut DuplexStream,
+    mut messages: mpsc::Receiver<Message>,
+) -> anyhow::Result<()> {
+    while let Some(message) = messages.recv().await {
+        let sent = match message {
+            Message::Refused(error) => return Err(error.into()),
+            Message::Size(bytes) => {
+                frame::send(session, &MachineResponse::Size(bytes), VOTER_TIMEOUT).await
+            }
+            Message::Chunk(chunk) => frame::send(session, &chunk, VOTER_TIMEOUT).await,
+        };
+        // No response may follow, because the voter would take it for data.
+        if let Err(error) = sent {
+            tracing::warn!(%error, "cannot send a volume to the voter that backs it up");
+            break;
+        }
+    }
+    Ok(())
 }
 
 /// Converts a chunk and its offset to a stream message. An all-zero chunk is sent without data, so that the voter still sees progress.

@@ -1,10 +1,10 @@
-//! Volume selection and temporary snapshots for backups. The snapshots are taken one at a time. Each is requested with an ordinary
+//! Volume selection for backups, and the snapshot files that [`capture`](super::capture) falls back to. Each is requested with an ordinary
 //! Allotment, the Podium object that asks a built-in volume driver for storage.
 //!
 //! Each Allotment is labelled with the name of the machine that runs the backup, so that leftovers of an interrupted backup can be found
 //! and deleted.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
 use anyhow::{Context as _, bail};
@@ -16,7 +16,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
-use podium_types::trash::VOLUME_LABEL;
+use podium_types::trash::{VOLUME_LABEL, find_storage};
 use podium_types::{Machine, ObjectKey, Propagation, Step};
 use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
@@ -30,6 +30,8 @@ const PREFIX: &str = "backup-";
 const SNAPSHOT_TIMEOUT: Duration = Duration::from_secs(120);
 /// Time to wait for a snapshot's deletion, because the next snapshot may need the space.
 const DELETE_TIMEOUT: Duration = Duration::from_secs(20);
+/// The interval for checking that a machine which writes a snapshot file is still reachable.
+const PROBE_INTERVAL: Duration = Duration::from_secs(15);
 /// Tolerance for a volume's reported size, which is rounded up to whole MiB and may have grown since the cluster state was read.
 const SLACK_BYTES: u64 = 1 << 30;
 
@@ -38,8 +40,9 @@ const SLACK_BYTES: u64 = 1 << 30;
 pub(super) struct Source {
     /// The volume's metadata, without its chunks.
     pub(super) volume: Volume,
-    /// The PVC's `namespace/name`, for messages.
+    /// The `namespace/name` of the PVC that is bound to the volume, or else of the one for which it was created.
     pub(super) claim: String,
+    pub(super) is_bound: bool,
     /// Upper bound on the size that the machine may report.
     pub(super) bytes_max: u64,
 }
@@ -103,9 +106,39 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         object::<Value>(view, &key)
             .is_none_or(|it| it["metadata"]["annotations"][ANNOTATION] != "false")
     };
-    let wanted = singles.chain(replicated).filter(|(_, claim)| is_wanted(claim));
-    let most = |volume: &Volume| volume.bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
-    wanted.map(|(volume, claim)| Source { bytes_max: most(&volume), volume, claim }).collect()
+    let mut bound = list_bound_claims(view);
+    let mut sources = Vec::new();
+    for (volume, first_claim) in singles.chain(replicated) {
+        let is_bound = bound.contains_key(&volume.handle);
+        let claim = bound.remove(&volume.handle).unwrap_or(first_claim);
+        // A new claim may have the name of a released volume's claim.
+        let is_released = !is_bound && volume.sort != VolumeKind::Snapshot;
+        if is_released || is_wanted(&claim) {
+            let bytes_max = volume.bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
+            sources.push(Source { volume, claim, is_bound, bytes_max });
+        }
+    }
+    sources
+}
+
+/// The `namespace/name` of each built-in volume's PVC, by volume handle.
+fn list_bound_claims(view: &View) -> BTreeMap<String, String> {
+    let mut volumes = all::<Value>(view, &resources::PERSISTENT_VOLUMES);
+    volumes.retain(|volume| volume["status"]["phase"] != "Released");
+    let read_claim = |volume: &Value| {
+        let claim = &volume["spec"]["claimRef"];
+        Some((
+            find_storage(volume)?.name,
+            format!("{}/{}", claim["namespace"].as_str()?, claim["name"].as_str()?),
+        ))
+    };
+    volumes.iter().filter_map(read_claim).collect()
+}
+
+/// The time allowed for copying this many bytes on one machine.
+pub(super) fn scale_timeout(bytes: u64) -> Duration {
+    SNAPSHOT_TIMEOUT
+        .saturating_mul(u32::try_from((bytes >> 30).saturating_add(1)).unwrap_or(u32::MAX))
 }
 
 fn is_in_trash(view: &View, storage: &ObjectMeta) -> bool {
@@ -144,15 +177,16 @@ impl Backups {
             .await
             .map_err(status_error)?;
         self.store.read().await?;
-        let limit = SNAPSHOT_TIMEOUT
-            .saturating_mul(u32::try_from((bytes >> 30).saturating_add(1)).unwrap_or(u32::MAX));
         let is_decided = |it: Option<&Allotment>| {
             it.is_none_or(|it| {
                 it.status.phase.is_some() || it.metadata.deletion_timestamp.is_some()
             })
         };
         let node = spec.node_name;
-        let decided = timeout(limit, self.until(&name, is_decided)).await;
+        let decided = tokio::select! {
+            decided = timeout(scale_timeout(bytes), self.until(&name, is_decided)) => decided,
+            error = self.wait_until_unreachable(&node) => return Err(error),
+        };
         let status = decided
             .ok()
             .with_context(|| format!("timed out waiting for a snapshot on {node}"))?
@@ -165,8 +199,17 @@ impl Backups {
         }
     }
 
+    async fn wait_until_unreachable(&self, node: &str) -> anyhow::Error {
+        loop {
+            tokio::time::sleep(PROBE_INTERVAL).await;
+            if let Err(error) = self.connect(node).await {
+                return error.context(format!("{node} became unreachable during the snapshot"));
+            }
+        }
+    }
+
     /// Returns a reachable machine with an in-sync replica. A secondary is preferred if the volume can run without it meanwhile, because
-    /// pods wait while the primary's replica is read.
+    /// a primary of an older release blocks writes while its replica is copied.
     async fn replica_to_read(&self, handle: &str) -> anyhow::Result<String> {
         let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", handle);
         let volume: ReplicatedVolume =

@@ -72,6 +72,9 @@ pub enum MachineRequest {
     /// Replace the stored state backup. The machine sends [`MachineResponse::Wanted`], receives those entries and sends
     /// [`MachineResponse::Done`].
     Keep(WorkerCopy),
+    /// Capture these volumes at one instant, for the lifetime of the session. The machine repeats [`MachineResponse::Go`] while it works,
+    /// sends [`MachineResponse::Done`], and then sends each volume as for [`Self::Give`]. Needs Podium 0.4.0.
+    Capture(Vec<String>),
 }
 
 /// A machine's response to a voter's backup or restore request.
@@ -176,7 +179,7 @@ mod tests {
 
     #[test]
     fn backup_transfer_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup-transfer", 1)
+        podium_formats::Format::new("backup-transfer", 2)
             .postcard::<MachineRequest>("request")
             .postcard::<MachineResponse>("response")
             .postcard::<VolumeChunk>("piece")
