@@ -97,7 +97,7 @@ mod native {
             rig.wait_for_voters(&[0, 1, 2])?;
             rig.cluster.machine(2).cut_power()?;
             rig.wait_for_ready(&[0, 1])?;
-            ensure!(rig.podium(&["voters"])?.contains("podium replace n3 --reinstall"));
+            ensure!(rig.podium(&["voters"])?.contains("podium machine replace n3 --reinstall"));
             rig.cluster.machine(2).blank_disk()?;
             rig.cluster.machine(2).power_on()?;
             rig.until("the refusal", |rig| {

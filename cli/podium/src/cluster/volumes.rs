@@ -1,6 +1,6 @@
-//! `podium volumes`: lists PersistentVolumes, the placement and lag of their replicas, and the impact of losing each machine.
+//! `podium volume`: lists PersistentVolumes, the placement and lag of their replicas, and the impact of losing each machine.
 //!
-//! It reads only API objects. [`accept_loss`] implements recovery from a stale replica.
+//! It reads only API objects. The submodules implement the commands that change a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -21,11 +21,14 @@ use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 mod accept_loss;
+mod discard_replica;
 mod persistent;
+mod repair;
+mod target;
 
 pub(super) const VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 
-/// Options of `podium volumes`.
+/// Options of `podium volume`.
 #[derive(Debug, Args)]
 #[command(args_conflicts_with_subcommands = true)]
 pub(crate) struct Options {
@@ -37,15 +40,28 @@ pub(crate) struct Options {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// List persistent volumes, their replicas, and the impact of losing each machine.
+    List(ClusterArgs),
+    /// Check and repair a volume's file system when it is next mounted.
+    Repair(repair::Options),
+    /// Destructive: erase one replica of a volume, and rebuild it from the others.
+    DiscardReplica(discard_replica::Options),
     /// Destructive: recover an unavailable volume from a stale replica, discarding newer writes.
     AcceptLoss(accept_loss::Options),
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    if let Some(Command::AcceptLoss(options)) = &options.command {
-        return accept_loss::run(dir, options);
+    match &options.command {
+        None => list(dir, &options.at),
+        Some(Command::List(cluster)) => list(dir, cluster),
+        Some(Command::Repair(options)) => repair::run(dir, options),
+        Some(Command::DiscardReplica(options)) => discard_replica::run(dir, options),
+        Some(Command::AcceptLoss(options)) => accept_loss::run(dir, options),
     }
-    let api = options.at.api(dir)?;
+}
+
+fn list(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
+    let api = cluster.api(dir)?;
     let (state, (all, table)) = (State::read(&api)?, persistent::list(&api)?);
     let survey = state.survey();
     let mut value = json!(survey);

@@ -4,10 +4,11 @@
 //! A diagnosis reveals nothing about StorageClasses and PersistentVolumes that the user could not already read in the namespace's Events.
 
 use podium_types::kind::resources;
+use podium_types::kinds::podium::allotment::pending_repair;
 use podium_types::object::{self, at, list_at};
 use podium_types::problem::AttachFailure;
-use podium_types::quantity;
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
+use podium_types::{quantity, trash};
 use serde_json::Value;
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
@@ -70,7 +71,7 @@ pub(crate) fn blocking_claim(view: &NamespaceView<'_>, pod: &Value) -> Option<Fi
             ));
         }
         let claim = Claim { view, object: &object };
-        if let Some(closed) = claim.closed() {
+        if let Some(closed) = claim.closed().or_else(|| claim.check_damage()) {
             let because = format!("PVC {shown} is unavailable: {}", closed.because);
             return Some(Finding { because, ..closed });
         }
@@ -158,7 +159,7 @@ impl Claim<'_, '_> {
                         `podium restore BACKUP pvc/NAME`";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
             ("has lost its data", finding.with(Severity::Critical))
-        } else if let Some(finding) = self.closed() {
+        } else if let Some(finding) = self.closed().or_else(|| self.check_damage()) {
             ("is unavailable", finding)
         } else if let Some(finding) = self.check_comparison() {
             ("may be damaged", finding)
@@ -167,10 +168,14 @@ impl Claim<'_, '_> {
         } else if let Some(finding) = self.expansion() {
             ("has not been expanded yet", finding)
         } else if let Some(report) = true_condition(self.object, "VolumeDegraded") {
-            let next = "Bring that machine back online, or make sure that another has free space; `podium volumes` shows the \
+            let next = "Bring that machine back online, or make sure that another has free space; `podium volume list` shows the \
              replicas' sync progress";
             let because = quote(text(report, &["message"]));
             ("is missing a replica", Finding::new(Reason::VolumeDegraded, because, next))
+        } else if self.find_storage().is_some_and(|storage| pending_repair(&storage).is_some()) {
+            let because = "the requested repair runs when the volume is next mounted";
+            let next = "Stop all pods that use the PVC, and start them again";
+            ("has not been repaired yet", Finding::new(Reason::RepairPending, because, next))
         } else {
             return about.fine(&format!(
                 "is bound to volume {}",
@@ -180,18 +185,49 @@ impl Claim<'_, '_> {
         finding.into_trouble(&about, &format!("{about} {does}"))
     }
 
-    fn check_comparison(self) -> Option<Finding> {
-        let volume = self.view.get_cluster_scoped(
-            resources::REPLICATED_VOLUMES,
-            text(self.object, &["spec", "volumeName"]),
+    /// Finds the Allotment or ReplicatedVolume of a bound PVC.
+    fn find_storage(self) -> Option<Value> {
+        if text(self.object, &["status", "phase"]) != "Bound" {
+            return None;
+        }
+        let name = text(self.object, &["spec", "volumeName"]);
+        let key = trash::find_storage(
+            &self.view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, name)?,
         )?;
+        self.view.get_cluster_scoped(key.resource, &key.name)
+    }
+
+    /// The arguments that name this PVC in a command.
+    fn format_arguments(self) -> String {
+        format!("{} -n {}", shell_safe(object::name(self.object)), self.view.name)
+    }
+
+    fn check_damage(self) -> Option<Finding> {
+        let storage = self.find_storage()?;
+        if storage["status"]["repair"]["failed"] != true {
+            return None;
+        }
+        let next = format!(
+            "Restore the PVC from a backup, or take a VolumeSnapshot and run `podium volume repair {}`, which may discard damaged files",
+            self.format_arguments()
+        );
+        let because = quote(text(&storage, &["status", "repair", "message"]));
+        Some(Finding::new(Reason::VolumeDamaged, because, next).with(Severity::Critical))
+    }
+
+    fn check_comparison(self) -> Option<Finding> {
+        let volume = self.find_storage()?;
         let bytes = volume["status"]["differingBytes"].as_u64().filter(|bytes| *bytes > 0)?;
         let because = format!(
             "its replicas differed in up to {} KiB at {}",
             bytes.div_ceil(1024),
             quote(text(&volume, &["status", "comparedAt"]))
         );
-        let next = "Verify the data with the application's own checks, then clone the PVC or restore it from a backup";
+        let next = format!(
+            "Verify the data with the application's own checks, which read the primary's replica; `podium volume discard-replica {0} \
+             --machine MACHINE` rebuilds the wrong replica, and `podium volume repair {0}` checks the file system",
+            self.format_arguments()
+        );
         Some(Finding::new(Reason::ReplicasDiffer, because, next))
     }
 
@@ -199,7 +235,7 @@ impl Claim<'_, '_> {
     fn closed(self) -> Option<Finding> {
         let report = true_condition(self.object, "VolumeClosed")?;
         let next = format!(
-            "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volumes \
+            "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volume \
              accept-loss {} -n {}` shows what data is lost",
             shell_safe(object::name(self.object)),
             self.view.name

@@ -110,6 +110,10 @@ reasons! {
     VolumeDegraded,
     /// A comparison found different data in the replicas of a volume.
     ReplicasDiffer,
+    /// e2fsck could not repair a volume's file system.
+    VolumeDamaged,
+    /// A requested repair waits for the volume's next mount.
+    RepairPending,
     /// A StorageClass, IngressClass or GatewayClass does not exist.
     ClassMissing,
     /// No available PersistentVolume matches a PVC, and no provisioner will create one.

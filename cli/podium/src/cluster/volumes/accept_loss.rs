@@ -1,4 +1,4 @@
-//! `podium volumes accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost.
+//! `podium volume accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost.
 //!
 //! It first shows each replica's age, and changes nothing until one is chosen.
 
@@ -22,7 +22,7 @@ const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
-/// Options of `podium volumes accept-loss`.
+/// Options of `podium volume accept-loss`.
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]
@@ -36,7 +36,7 @@ pub(super) struct Options {
     #[arg(long, value_name = "MACHINE")]
     keep: Option<String>,
     /// Accept a partly resynchronized replica. Its file system may be corrupt.
-    #[arg(long, requires = "keep")]
+    #[arg(long = "allow-inconsistent", alias = "even-mixed", requires = "keep")]
     even_mixed: bool,
     #[command(flatten)]
     confirmation: Confirmation,
@@ -110,7 +110,7 @@ fn choose(
     }
     if said.lag.mixed && !even_mixed {
         return Err(format!(
-            "the replica on {node} was resynchronizing and may be inconsistent; pass --even-mixed to use it anyway"
+            "the replica on {node} was resynchronizing and may be inconsistent; pass --allow-inconsistent to use it anyway"
         ));
     }
     Ok(AcceptedLoss { copy: copy.id, epoch: volume.status.epoch })
@@ -133,7 +133,7 @@ mod tests {
             (&["n2"], None, false, "--keep"),
             (&["n2"], Some("n1"), false, "n1 is not Ready"),
             (&["n2", "n3"], Some("n3"), false, "has no replica"),
-            (&["n2"], Some("n2"), true, "--even-mixed"),
+            (&["n2"], Some("n2"), true, "--allow-inconsistent"),
         ] {
             let refusal = answer(ready, keep, mixed, false).expect_err(why);
             assert!(refusal.contains(why), "{refusal}");

@@ -64,7 +64,7 @@ fn replicated_pvc_reports_out_of_sync_replicas() {
     let lacking = condition("VolumeDegraded", "True", "the copy on n2 is stale");
     bound["status"]["conditions"] = json!([lacking]);
     world.put(CLAIMS, "shop/data", bound.clone());
-    says(&world.at(DATA), Reason::VolumeDegraded, "on n2 is stale", "podium volumes");
+    says(&world.at(DATA), Reason::VolumeDegraded, "on n2 is stale", "podium volume list");
     bound["status"]["conditions"][0]["type"] = json!("VolumeClosed");
     world.put(CLAIMS, "shop/data", bound);
     for about in ["pod.a", DATA] {
@@ -96,4 +96,35 @@ fn pod_reports_volume_attached_to_another_node() {
     bound["metadata"]["deletionTimestamp"] = json!(ago(100));
     world.put(CLAIMS, "shop/data", bound);
     says(&world.at(DATA), Reason::Ending, "pod a still uses it", "kubectl delete pod a -n shop");
+}
+
+#[test]
+fn damaged_volume_names_the_commands_that_help() {
+    let mut world = unplaced("0/3 nodes are available.");
+    let mut bound = claim("late", "Bound");
+    bound["spec"]["volumeName"] = json!("pv");
+    world.put(CLAIMS, "shop/data", bound);
+    let csi = json!({"driver": "replicated.podium.dev", "volumeHandle": "handle"});
+    world.put(resources::PERSISTENT_VOLUMES, "pv", json!({"spec": {"csi": csi}}));
+
+    world.put(resources::REPLICATED_VOLUMES, "handle", json!({"status": {"differingBytes": 4096}}));
+    says(
+        &world.at(DATA),
+        Reason::ReplicasDiffer,
+        "4 KiB",
+        "podium volume discard-replica data -n shop",
+    );
+    let failed = json!({"status": {"repair": {"failed": true, "message": "e2fsck failed"}}});
+    world.put(resources::REPLICATED_VOLUMES, "handle", failed);
+    for about in ["pod.a", DATA] {
+        says(
+            &world.at(about),
+            Reason::VolumeDamaged,
+            "e2fsck failed",
+            "podium volume repair data -n shop",
+        );
+    }
+    let requested = json!({"metadata": {"annotations": {"podium.dev/repair": "1"}}});
+    world.put(resources::REPLICATED_VOLUMES, "handle", requested);
+    says(&world.at(DATA), Reason::RepairPending, "next mounted", "Stop all pods");
 }

@@ -1,0 +1,53 @@
+//! The arguments that select a built-in volume by its PersistentVolumeClaim.
+
+use clap::Args;
+use podium_client::exit::ExitReason;
+use podium_types::kind::resources;
+use podium_types::trash;
+
+use super::VOLUMES;
+use crate::connect::{Api, ClusterArgs};
+
+#[derive(Debug, Args)]
+pub(super) struct ClaimArgs {
+    #[command(flatten)]
+    pub(super) cluster: ClusterArgs,
+    /// Name of the PersistentVolumeClaim.
+    claim: String,
+    /// Namespace of the claim. Defaults to the context's.
+    #[arg(long, short)]
+    namespace: Option<String>,
+}
+
+pub(super) struct Target {
+    pub(super) namespace: String,
+    pub(super) claim: String,
+    /// The URL path of the Allotment or ReplicatedVolume.
+    pub(super) path: String,
+    pub(super) is_replicated: bool,
+}
+
+impl ClaimArgs {
+    pub(super) fn resolve(&self, api: &Api) -> anyhow::Result<Target> {
+        let namespace = self.namespace.as_deref().unwrap_or(api.namespace()).to_owned();
+        let claim = self.claim.trim_start_matches("pvc/").to_owned();
+        let object =
+            api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{claim}"))?;
+        let (Some("Bound"), Some(volume)) =
+            (object["status"]["phase"].as_str(), object["spec"]["volumeName"].as_str())
+        else {
+            return Err(
+                ExitReason::Trouble.because(format!("PVC {namespace}/{claim} is not bound"))
+            );
+        };
+        let volume = api.read(&format!("/api/v1/persistentvolumes/{volume}"))?;
+        let key = trash::find_storage(&volume).ok_or_else(|| {
+            ExitReason::Usage.because(format!(
+                "PVC {namespace}/{claim} has neither a local nor a replicated volume"
+            ))
+        })?;
+        let is_replicated = key.resource == resources::REPLICATED_VOLUMES;
+        let collection = if is_replicated { VOLUMES } else { "/apis/podium.dev/v1/allotments" };
+        Ok(Target { namespace, claim, path: format!("{collection}/{}", key.name), is_replicated })
+    }
+}
