@@ -78,7 +78,8 @@ impl Rig {
     pub fn count_snapshot_devices(&self, pods: &[&str]) -> anyhow::Result<usize> {
         let mut count = 0;
         for pod in pods {
-            let names = self.shell("default", pod, "cat /sys/block/dm-*/dm/name")?;
+            // A machine with only secondary replicas has no device-mapper devices.
+            let names = self.shell("default", pod, "cat /sys/block/*/dm/name || :")?;
             count += names.lines().filter(|name| name.starts_with("podium-snapshot-")).count();
         }
         Ok(count)

@@ -91,6 +91,7 @@ fn start_database(rig: &mut Rig) -> anyhow::Result<Database> {
         );
     Database::push_image(rig)?;
     rig.until("the manifest to be accepted", |rig| rig.apply(&manifest).map(Some))?;
+    rig.kubectl.run(&["rollout", "status", "statefulset/db", "--timeout=15m"])?;
     let database = Database::connect(rig)?;
     database.settle(rig).with_context(|| rig.cluster.consoles())?;
     rig.wait_for_copies(WAL_CLAIM)?;
