@@ -12,8 +12,8 @@ use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
 pub use check::{
-    CheckError, E2FSCK, REPAIR_LOG, Repair, has_backup_superblock, has_errors, is_damage,
-    is_intact, repair,
+    CheckError, E2FSCK, REPAIR_LOG, Repair, check_journal, has_backup_superblock, has_errors,
+    is_damage, is_intact, repair,
 };
 pub use ioctl::{freeze, resize, set_uuid, thaw};
 

@@ -33,6 +33,9 @@ pub(super) fn mount_repairing(
             mounted => return mounted,
         }
     }
+    if let Some(error) = &refusal {
+        ext4::check_journal(device, error).map_err(io::Error::other)?;
+    }
     let mut attempt = repair(device);
     let mounted = match refusal {
         Some(error) if attempt.result.is_err() => Err(error),

@@ -42,6 +42,10 @@ pub enum CheckError {
     Run(#[from] io::Error),
     #[error("e2fsck ended with {0}; the machine's log has its report")]
     Failed(ExitStatus),
+    #[error(
+        "the kernel cannot replay the journal, and a repair may discard the synced writes in it"
+    )]
+    Journal,
 }
 
 /// Whether a mount may have failed because of damage, which the kernel does not record. An invalid mount option also gives `EINVAL`.
@@ -64,6 +68,21 @@ pub fn has_errors(device: &Path) -> io::Result<bool> {
     let mut fields = [0; 4];
     File::open(device)?.read_exact_at(&mut fields, SUPERBLOCK_AT + MAGIC_AT)?;
     Ok(matches!(fields, [0x53, 0xEF, state, _] if state & ERROR_STATE != 0))
+}
+
+/// Fails if a refused mount points to damage in a journal that needs recovery. Even `e2fsck -p` deletes such a journal. `EUCLEAN` comes from
+/// the group descriptors or an inode instead.
+pub fn check_journal(device: &Path, refusal: &io::Error) -> Result<(), CheckError> {
+    const INCOMPATIBLE_FEATURES_AT: u64 = 0x60;
+    const NEEDS_RECOVERY: u8 = 4;
+    let mut fields = [0; (INCOMPATIBLE_FEATURES_AT - MAGIC_AT + 1) as usize];
+    File::open(device)?.read_exact_at(&mut fields, SUPERBLOCK_AT + MAGIC_AT)?;
+    let needs_recovery =
+        matches!(fields, [0x53, 0xEF, .., features] if features & NEEDS_RECOVERY != 0);
+    if needs_recovery && refusal.raw_os_error() != Some(EUCLEAN) {
+        return Err(CheckError::Journal);
+    }
+    Ok(())
 }
 
 /// Repairs an unmounted file system. The new file `undo` receives the blocks that are overwritten, in the format of e2undo(8). It is

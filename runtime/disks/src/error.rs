@@ -55,7 +55,7 @@ pub enum DiskError {
         "volume {0} is damaged, and waits for an absent replica that may be intact; bring its machine back"
     )]
     AwaitsReplica(String),
-    #[error("cannot check the file system")]
+    #[error(transparent)]
     Check(#[from] podium_init::ext4::CheckError),
     #[error("the NFS server {0} does not answer")]
     Silent(std::net::SocketAddr),

@@ -64,6 +64,14 @@ impl Disks {
         }
     }
 
+    /// Lets the next mount check a volume again whose repair has failed here, because another machine may have repaired it.
+    pub fn retry_failed_repair(&self, name: &str) {
+        let had_failed = self.repairs().failed.remove(name);
+        if had_failed {
+            self.require_check(name);
+        }
+    }
+
     /// Takes the report of the last mount, if it found damage or carried out a request.
     pub fn take_repair_report(&self, name: &str) -> Option<RepairReport> {
         self.repairs().reports.remove(name)
@@ -98,7 +106,7 @@ impl Disks {
         create_directory(&disk.folder)?;
         let milliseconds = UNIX_EPOCH.elapsed().unwrap_or_default().as_millis();
         let undo = disk.folder.join(format!("{name}.{milliseconds}{UNDO_SUFFIX}"));
-        let repaired = ext4::repair(device, scope, &undo).map_err(DiskError::from);
+        let repaired = run_e2fsck(device, scope, &undo);
         let mounted =
             repaired.and_then(|()| mount(device, &[]).map_err(failed("mount", Path::new(name))));
         let undo = Some(undo).filter(|path| path.exists());
@@ -139,6 +147,15 @@ pub(crate) fn remove_undo_files(disk: &Disk, name: &str, kept: usize) -> Result<
         fs::remove_file(&path).map_err(failed("remove", &path))?;
     }
     Ok(())
+}
+
+fn run_e2fsck(device: &Path, scope: Repair, undo: &Path) -> Result<(), DiskError> {
+    if scope == Repair::Safe
+        && let Err(refusal) = mount(device, &[])
+    {
+        ext4::check_journal(device, &refusal)?;
+    }
+    Ok(ext4::repair(device, scope, undo)?)
 }
 
 /// Returns `None` if the file system needs a repair.

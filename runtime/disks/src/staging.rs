@@ -188,8 +188,15 @@ impl Disks {
             Err(error) => {
                 // If the file system is frozen, another process froze it and will thaw it.
                 let _ = fs::remove_file(&mark);
-                // A copy-on-write snapshot is atomic even if that happens too early.
-                if error.kind() == ErrorKind::ResourceBusy && self.copy_on_write.is_some() {
+                // A copy-on-write snapshot is atomic, and has all synced writes, even without a freeze.
+                let is_aborted = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
+                if (error.kind() == ErrorKind::ResourceBusy || is_aborted)
+                    && self.copy_on_write.is_some()
+                {
+                    return Ok(());
+                }
+                // A file system that has stopped after an error no longer changes, and needs its snapshot all the more.
+                if error.kind() == ErrorKind::ReadOnlyFilesystem {
                     return Ok(());
                 }
                 Err(failed("freeze", &folder)(error))

@@ -406,4 +406,36 @@ fn volume_whose_repair_failed_is_not_mounted_unchecked() {
         Command::new("/usr/sbin/debugfs").args(["-wR", "ssv state 1"]).arg(&path).status();
     assert!(marked_clean.unwrap().success());
     assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+
+    Command::new(ext4::E2FSCK).arg("-fy").arg(&path).status().unwrap();
+    machine.disks.retry_failed_repair("a");
+    machine.disks.mount("a", &[]).expect("it was repaired elsewhere");
+}
+
+#[test]
+fn damaged_journal_with_synced_writes_is_not_discarded_unasked() {
+    let machine = Machine::new();
+    let path = machine.file("a.ext4");
+    write_synced(&machine.mounted(&order("a", 16)).join("file"), b"journalled").unwrap();
+    let mut crashed = fs::read(&path).unwrap();
+    machine.disks.close("a").unwrap();
+    let journal =
+        crashed.chunks_mut(4096).find(|block| block.starts_with(&[0xc0, 0x3b, 0x39, 0x98]));
+    journal.unwrap().fill(0);
+    fs::write(&path, &crashed).unwrap();
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+    assert!(fs::read(&path).unwrap()[4096..] == crashed[4096..]);
+}
+
+#[test]
+fn file_system_that_has_stopped_after_an_error_can_be_snapshotted() {
+    let machine = Machine::new();
+    let folder = machine.mounted(&order("a", 16));
+    write_synced(&folder.join("file"), b"kept").unwrap();
+    let number = rustix::fs::minor(fs::metadata(&folder).unwrap().dev());
+    let device = fs::read_link(format!("/sys/dev/block/7:{number}")).unwrap();
+    let controls = Path::new("/sys/fs/ext4").join(device.file_name().unwrap());
+    fs::write(controls.join("trigger_fs_error"), "test").unwrap();
+    let clone = machine.mounted(&FileSpec { source: "a", ..order("b", 16) });
+    assert_eq!(fs::read(clone.join("file")).unwrap(), b"kept");
 }

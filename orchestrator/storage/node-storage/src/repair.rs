@@ -42,6 +42,8 @@ impl RepairReporter {
         self.disks.set_repair_requested(&key.name, pending_repair(&storage).is_some());
         if storage["status"]["repair"]["failed"] == true {
             self.disks.require_check(&key.name);
+        } else {
+            self.disks.retry_failed_repair(&key.name);
         }
         let mounted = mount();
         let (failed, outcome, undo) = match self.disks.take_repair_report(&key.name) {

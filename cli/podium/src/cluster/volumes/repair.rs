@@ -55,6 +55,11 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         if pending_repair(&storage).is_some() {
             return Ok(None);
         }
+        let is_requested = storage["metadata"]["annotations"][REPAIR_REQUEST].is_string();
+        anyhow::ensure!(
+            is_requested,
+            "the request was withdrawn: its annotation {REPAIR_REQUEST} is gone"
+        );
         Ok(serde_json::from_value(storage["status"]["repair"].take())?)
     };
     let result = progress::during("waiting for the repair", || {
