@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use bytes::Bytes;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
+use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, REPAIR_REQUEST};
 use podium_types::kinds::podium::replicated_volume::FIRST_COPY;
 use podium_types::object::{self, at, str_at};
 use podium_types::storage::SELECTED_NODE;
@@ -121,7 +121,7 @@ impl<'a> ObjectRewriter<'a> {
         match self.volumes.get(object::name(&allotment)) {
             Some((volume, machine)) => {
                 allotment["spec"]["nodeName"] = json!(machine);
-                allotment["status"] = json!({"phase": "Ready", "bytes": volume.bytes});
+                reset_status(&mut allotment, json!({"phase": "Ready", "bytes": volume.bytes}));
             }
             None => {
                 allotment["status"]["phase"] = json!("Lost");
@@ -159,9 +159,18 @@ impl<'a> ObjectRewriter<'a> {
         record["spec"]["copies"] = json!([first]);
         record["spec"]["lastCopy"] = json!(FIRST_COPY);
         record["spec"]["source"] = json!(name);
-        record["status"] = json!({});
+        reset_status(&mut record, json!({}));
         vec![source, record]
     }
+}
+
+/// Replaces a volume's status, except for its last repair. A request for a repair that may discard data does not apply to a restored copy.
+fn reset_status(storage: &mut Value, mut status: Value) {
+    if let Some(repair) = storage["status"].get("repair") {
+        status["repair"] = repair.clone();
+    }
+    storage["status"] = status;
+    object::set_annotation(storage, REPAIR_REQUEST, None);
 }
 
 /// Marks all replicas of a volume Lost, so that none is recreated under its old ID. The epoch becomes non-zero, which keeps new replicas

@@ -93,3 +93,16 @@ fn restored_backup_plan_is_suspended() {
         moved(resources::BACKUP_PLANS, "cluster", json!({"spec": {}, "status": {"writing": true}}));
     assert_eq!((&plan[0]["spec"]["suspend"], &plan[0]["status"]), (&json!(true), &json!({})));
 }
+
+#[test]
+fn restored_volume_keeps_a_failed_repair_and_loses_its_repair_request() {
+    for (resource, name) in
+        [(resources::ALLOTMENTS, "local"), (resources::REPLICATED_VOLUMES, "mirrored")]
+    {
+        let status = json!({"phase": "Ready", "repair": {"request": "1", "failed": true}});
+        let before = json!({"metadata": {"annotations": {REPAIR_REQUEST: "2"}}, "spec": {}, "status": status});
+        let after = moved(resource, name, before).pop().unwrap();
+        assert_eq!(object::annotation(&after, REPAIR_REQUEST), None);
+        assert_eq!(after["status"]["repair"]["failed"], true);
+    }
+}
