@@ -53,11 +53,16 @@ pub(super) fn attach(disk: &Path) -> anyhow::Result<File> {
     let file = File::options().read(true).write(true).open(disk)?;
     file.lock()?;
     if !is_native(disk) {
-        let mut head = [0; 1024];
+        let mut head = vec![0; 1 << 20];
         file.read_exact_at(&mut head, 0)?;
         ensure!(
-            head == [0; 1024],
+            head.starts_with(&[0; 1024]),
             "it belongs to a QEMU machine; use --provider qemu, or `podium down --delete` first"
+        );
+        ensure!(
+            head.iter().all(|byte| *byte == 0),
+            "its superblock is damaged; run `e2fsck -b 32768 {}`, or `podium down --delete`",
+            disk.display()
         );
         let options = "-q -F -t ext4 -b 4096 -m 2 -J size=64 -O ^resize_inode -E nodiscard,lazy_itable_init=1,lazy_journal_init=1";
         e2fsprogs("mke2fs", options, disk)?;
@@ -189,4 +194,18 @@ fn e2fsprogs(program: &str, options: &str, disk: &Path) -> anyhow::Result<()> {
     let mut command = Command::new(program);
     command.args(options.split(' ')).arg(disk).env("PATH", format!("/usr/sbin:/sbin:{path}"));
     crate::debian::run(command).map(drop).context("run e2fsprogs")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn disk_without_its_superblock_is_not_formatted() {
+        let disk = tempfile::NamedTempFile::new().unwrap();
+        disk.as_file().set_len(256 << 20).unwrap();
+        disk.as_file().write_all_at(b"descriptors", 4096).unwrap();
+        assert!(attach(disk.path()).unwrap_err().to_string().contains("e2fsck"));
+        assert!(!is_native(disk.path()));
+    }
 }
