@@ -25,6 +25,14 @@ impl Vm {
         self.order("blockdev-reopen", json!({"options": [above]}))
     }
 
+    /// Makes the system disk stop responding after its next request, until [`Self::release_disk`].
+    pub fn stall_disk(&mut self) -> anyhow::Result<()> {
+        let limits = json!({
+            "device": "disk0", "bps": 1, "bps_rd": 0, "bps_wr": 0, "iops": 0, "iops_rd": 0, "iops_wr": 0,
+        });
+        self.order("block_set_io_throttle", limits)
+    }
+
     /// Limits the system disk's IOPS until power-off. `None` removes the limit.
     pub fn throttle_disk(&mut self, requests: Option<u32>) -> anyhow::Result<()> {
         let limits = json!({
