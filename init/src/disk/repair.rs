@@ -1,6 +1,6 @@
 //! Repair of STATE and data disks when they are mounted.
 //!
-//! They get only the repairs that lose no data. A full repair can leave a file system empty, and using it would then overwrite the data.
+//! They get only the repairs of `e2fsck -p`. A full repair can leave a file system empty, and using it would then overwrite the data.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};

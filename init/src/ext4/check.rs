@@ -30,7 +30,7 @@ const ERROR_STATE: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repair {
-    /// Only repairs that lose no data.
+    /// The repairs of `e2fsck -p`. They can discard a damaged journal: see [`check_journal`].
     Safe,
     /// All repairs. Files without a directory move to `lost+found`.
     All,

@@ -40,7 +40,7 @@ impl Disks {
         self.begun_snapshots().contains_key(name)
     }
 
-    /// Ends the begun snapshots that nobody will copy, which would slow their volumes forever.
+    /// Removes the pending snapshots that `is_wanted` rejects, which would otherwise keep slowing their volumes.
     pub fn retain_begun_snapshots(&self, is_wanted: impl Fn(&str) -> bool) {
         let names: Vec<String> = self.begun_snapshots().keys().cloned().collect();
         for name in names.iter().filter(|name| !is_wanted(name)) {

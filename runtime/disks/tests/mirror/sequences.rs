@@ -175,7 +175,7 @@ impl<'a> Sequence<'a> {
         self.bytes = bytes;
     }
 
-    /// The old primary makes one more write that nobody sees acknowledged, and that must not come back.
+    /// The old primary makes one unacknowledged write, which no read may return after the failover.
     fn fail_over(&mut self) {
         let in_sync = self.select(|replica| replica == Replica::InSync);
         let successor = self.random.pick(&in_sync).unwrap();
