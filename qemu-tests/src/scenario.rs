@@ -203,9 +203,10 @@ impl Rig {
         Ok(())
     }
 
-    /// Applies a manifest with kubectl.
+    /// Applies a manifest with kubectl. Its default timeout for the OpenAPI document is 32 s, which an emulated machine with an
+    /// unoptimized build can exceed on a busy host.
     pub fn apply(&self, manifest: &str) -> anyhow::Result<String> {
-        self.kubectl.feed(&["apply", "-f", "-"], manifest)
+        self.kubectl.feed(&["apply", "--request-timeout=5m", "-f", "-"], manifest)
     }
 
     /// Enables dual-stack networking by applying the IPv6 example.

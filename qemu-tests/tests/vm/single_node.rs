@@ -9,8 +9,7 @@ use podium_qemu_tests::scenario::{
 
 pub(crate) fn the_example_comes_to_run(rig: &mut Rig) -> anyhow::Result<()> {
     let example = project().join("examples/redis.yaml");
-    // Under emulation, an unoptimized build can take longer for its first OpenAPI document than kubectl waits by default.
-    rig.kubectl.run(&["apply", "--request-timeout=5m", "-f", &example.display().to_string()])?;
+    rig.apply(&std::fs::read_to_string(example)?)?;
     rig.apply(CLIENT)?;
     rig.kubectl.run(&["rollout", "status", "deployment/redis-master", POD_LIMIT])?;
     rig.kubectl.run(&["wait", "--for=condition=Ready", "pod/client", POD_LIMIT])?;
