@@ -26,13 +26,15 @@ pub(super) fn mount_repairing(
     mount_point: &Path,
     mount: impl Fn() -> io::Result<()>,
 ) -> io::Result<()> {
-    let mut refusal = None;
-    if !ext4::has_errors(device)? {
-        match mount() {
-            Err(error) if ext4::is_damage(&error) => refusal = Some(error),
-            mounted => return mounted,
+    // The kernel replays the journal first: unlike e2fsck, it keeps one that it cannot replay.
+    let refusal = match mount() {
+        Ok(()) if ext4::has_errors(device)? => {
+            rustix::mount::unmount(mount_point, rustix::mount::UnmountFlags::empty())?;
+            None
         }
-    }
+        Err(error) if ext4::is_damage(&error) => Some(error),
+        mounted => return mounted,
+    };
     if let Some(error) = &refusal {
         ext4::check_journal(device, error).map_err(io::Error::other)?;
     }

@@ -1,10 +1,10 @@
 //! Detection of damage in an ext4 file system, and its repair with e2fsck. e2fsck's report goes to the machine's log.
 
 use std::fs::{self, File};
-use std::io;
+use std::io::{self, Write as _};
 use std::os::unix::fs::{FileExt as _, MetadataExt as _};
 use std::path::Path;
-use std::process::{Command, ExitStatus, Stdio};
+use std::process::{Command, ExitStatus};
 
 use rustix::io::Errno;
 
@@ -22,15 +22,20 @@ const EUCLEAN: i32 = 117;
 /// Exit codes of e2fsck(8).
 const UNCORRECTED: i32 = 4;
 const OPERATIONAL_ERROR: i32 = 8;
+const USAGE_ERROR: i32 = 16;
 /// An e2fsck.conf(5) that accepts a missing `lost+found`, which volumes lack on purpose.
 const WITHOUT_LOST_AND_FOUND: &str = "[problems]\n0x030003 = {\nno_ok = true\n}\n";
+/// An e2fsck.conf(5) with which `-p` stops instead of clearing a journal: for a bad journal inode or superblock, and for either mismatch
+/// between the journal and the file system's features.
+const KEEP_JOURNAL: &str = "[problems]\n0x00000f = {\npreen_ok = false\n}\n0x000015 = {\npreen_ok = false\n}\n\
+0x000016 = {\npreen_ok = false\n}\n0x000017 = {\npreen_ok = false\n}\n";
 /// The offset of `s_magic` in the superblock. `s_state` follows it.
 const MAGIC_AT: u64 = 0x38;
 const ERROR_STATE: u8 = 2;
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Repair {
-    /// The repairs of `e2fsck -p`. They can discard a damaged journal: see [`check_journal`].
+    /// The repairs of `e2fsck -p`. A journal that may hold writes is kept: see also [`check_journal`].
     Safe,
     /// All repairs. Files without a directory move to `lost+found`.
     All,
@@ -70,34 +75,52 @@ pub fn has_errors(device: &Path) -> io::Result<bool> {
     Ok(matches!(fields, [0x53, 0xEF, state, _] if state & ERROR_STATE != 0))
 }
 
-/// Fails if a refused mount points to damage in a journal that needs recovery. Even `e2fsck -p` deletes such a journal. `EUCLEAN` comes from
+/// Fails if a refused mount points to damage in a journal that needs recovery. Even `e2fsck -p` drops damaged transactions. `EUCLEAN` comes from
 /// the group descriptors or an inode instead.
 pub fn check_journal(device: &Path, refusal: &io::Error) -> Result<(), CheckError> {
+    if read_journal_state(device)? == JournalState::NeedsRecovery
+        && refusal.raw_os_error() != Some(EUCLEAN)
+    {
+        return Err(CheckError::Journal);
+    }
+    Ok(())
+}
+
+#[derive(PartialEq, Eq)]
+enum JournalState {
+    Empty,
+    NeedsRecovery,
+    /// The superblock is damaged.
+    Unknown,
+}
+
+fn read_journal_state(device: &Path) -> io::Result<JournalState> {
     const INCOMPATIBLE_FEATURES_AT: u64 = 0x60;
     const NEEDS_RECOVERY: u8 = 4;
     let mut fields = [0; (INCOMPATIBLE_FEATURES_AT - MAGIC_AT + 1) as usize];
     File::open(device)?.read_exact_at(&mut fields, SUPERBLOCK_AT + MAGIC_AT)?;
-    let needs_recovery =
-        matches!(fields, [0x53, 0xEF, .., features] if features & NEEDS_RECOVERY != 0);
-    if needs_recovery && refusal.raw_os_error() != Some(EUCLEAN) {
-        return Err(CheckError::Journal);
-    }
-    Ok(())
+    Ok(match fields {
+        [0x53, 0xEF, .., features] if features & NEEDS_RECOVERY != 0 => JournalState::NeedsRecovery,
+        [0x53, 0xEF, ..] => JournalState::Empty,
+        _ => JournalState::Unknown,
+    })
 }
 
 /// Repairs an unmounted file system. The new file `undo` receives the blocks that are overwritten, in the format of e2undo(8). It is
 /// removed if nothing was overwritten.
 pub fn repair(device: &Path, repair: Repair, undo: &Path) -> Result<(), CheckError> {
     let mode = if repair == Repair::All { "-y" } else { "-p" };
-    let mut status = run_with_undo(device, &[mode], undo)?;
+    let config = if read_journal_state(device)? == JournalState::Empty { "" } else { KEEP_JOURNAL };
+    let run = |arguments: &[&str]| run_with_undo(device, arguments, config, undo);
+    let mut status = run(&[mode])?;
     if status.code() == Some(OPERATIONAL_ERROR) && !undo.exists() {
         // With `-p` or an undo file, e2fsck does not fall back to the backup superblock by itself.
         let superblock = BACKUP_SUPERBLOCK.to_string();
         let block_bytes = BLOCK_BYTES.to_string();
-        status = run_with_undo(device, &[mode, "-b", &superblock, "-B", &block_bytes], undo)?;
+        status = run(&[mode, "-b", &superblock, "-B", &block_bytes])?;
         // The kernel's backups say that the journal needs recovery. e2fsck recovers it, writes the first superblock, and then gives up.
         if status.code() == Some(OPERATIONAL_ERROR | UNCORRECTED) {
-            status = run_with_undo(device, &[mode], undo)?;
+            status = run(&[mode])?;
         }
     }
     match status.code() {
@@ -106,20 +129,32 @@ pub fn repair(device: &Path, repair: Repair, undo: &Path) -> Result<(), CheckErr
     }
 }
 
-/// Replays the journal, and returns whether the file system then needs no repair. `config` is the path for a temporary file.
-pub fn is_intact(device: &Path, config: &Path) -> Result<bool, CheckError> {
-    fs::write(config, WITHOUT_LOST_AND_FOUND)?;
-    for arguments in [["-p", "-Ejournal_only"], ["-f", "-n"]] {
-        let status = e2fsck(&arguments).arg(device).env("E2FSCK_CONFIG", config).status()?;
-        if status.code().ok_or(CheckError::Failed(status))? != 0 {
-            return Ok(false);
+/// Replays the journal, and returns whether the file system then needs no repair.
+pub fn is_intact(device: &Path) -> Result<bool, CheckError> {
+    for (arguments, config) in
+        [(["-p", "-Ejournal_only"], KEEP_JOURNAL), (["-f", "-n"], WITHOUT_LOST_AND_FOUND)]
+    {
+        let status = run_e2fsck(Command::new(E2FSCK).args(arguments).arg(device), config)?;
+        match status.code() {
+            Some(0) => {}
+            // An unreadable superblock is an operational error.
+            Some(code) if code < USAGE_ERROR => return Ok(false),
+            _ => return Err(CheckError::Failed(status)),
         }
     }
     Ok(true)
 }
 
-fn run_with_undo(device: &Path, arguments: &[&str], undo: &Path) -> io::Result<ExitStatus> {
-    let status = e2fsck(arguments).args(["-f", "-z"]).args([undo, device]).status()?;
+fn run_with_undo(
+    device: &Path,
+    arguments: &[&str],
+    config: &str,
+    undo: &Path,
+) -> io::Result<ExitStatus> {
+    let status = run_e2fsck(
+        Command::new(E2FSCK).args(arguments).args(["-f", "-z"]).args([undo, device]),
+        config,
+    )?;
     // An empty undo file consists of its header, and e2fsck cannot open it again.
     if fs::metadata(undo).is_ok_and(|file| file.blocks() <= BLOCK_BYTES / 512) {
         fs::remove_file(undo)?;
@@ -127,8 +162,10 @@ fn run_with_undo(device: &Path, arguments: &[&str], undo: &Path) -> io::Result<E
     Ok(status)
 }
 
-fn e2fsck(arguments: &[&str]) -> Command {
-    let mut command = Command::new(E2FSCK);
-    command.args(arguments).stdin(Stdio::null());
-    command
+/// Passes `config` through a pipe, because no file system may be writable.
+fn run_e2fsck(command: &mut Command, config: &str) -> io::Result<ExitStatus> {
+    let (reader, mut writer) = io::pipe()?;
+    writer.write_all(config.as_bytes())?;
+    drop(writer);
+    command.env("E2FSCK_CONFIG", "/proc/self/fd/0").stdin(reader).status()
 }

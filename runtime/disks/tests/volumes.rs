@@ -425,6 +425,13 @@ fn damaged_journal_with_synced_writes_is_not_discarded_unasked() {
     fs::write(&path, &crashed).unwrap();
     assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
     assert!(fs::read(&path).unwrap()[4096..] == crashed[4096..]);
+
+    // With a wrong checksum in a group descriptor too, the kernel does not get as far as the journal.
+    crashed[4096 + 0x1e] ^= 0xff;
+    fs::write(&path, &crashed).unwrap();
+    machine.disks.retry_failed_repair("a");
+    assert!(matches!(machine.disks.mount("a", &[]), Err(DiskError::Damaged(_))));
+    assert!(fs::read(&path).unwrap()[8192..] == crashed[8192..]);
 }
 
 #[test]

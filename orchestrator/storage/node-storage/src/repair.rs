@@ -40,7 +40,8 @@ impl RepairReporter {
     ) -> Result<PathBuf, DiskError> {
         let storage = self.read_cached(&key).unwrap_or_default();
         self.disks.set_repair_requested(&key.name, pending_repair(&storage).is_some());
-        if storage["status"]["repair"]["failed"] == true {
+        // Without the object, it is unknown whether a repair has stopped halfway.
+        if storage.is_null() || storage["status"]["repair"]["failed"] == true {
             self.disks.require_check(&key.name);
         } else {
             self.disks.retry_failed_repair(&key.name);

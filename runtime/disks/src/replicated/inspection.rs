@@ -102,7 +102,7 @@ impl MirroredVolume<'_> {
         let disk = self.disks.choose_repair_disk(self.name)?;
         let snapshot = Snapshot::prepare(SNAPSHOT, &mapper::device_path(number), disk)?;
         snapshot.activate()?;
-        let is_intact = ext4::is_intact(&snapshot.path, &self.runtime_state.0.join("e2fsck.conf"))?;
+        let is_intact = ext4::is_intact(&snapshot.path)?;
         snapshot.check()?;
         Ok(is_intact)
     }
