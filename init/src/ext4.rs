@@ -23,7 +23,7 @@ pub const BLOCK_BYTES: u64 = 4096;
 pub const BLOCKS_MAX: u64 = (63 << 40) / BLOCK_BYTES;
 /// Directory of the templates in the initramfs.
 pub const TEMPLATES: &str = "/lib/podium";
-/// The first bytes of STATE in a disk image, until it is formatted. Zeros would not do: importers omit them, and the unwritten blocks of an
+/// The first bytes of a new or wiped partition, until it is formatted. Zeros would not do: importers omit them, and the unwritten blocks of an
 /// encrypted cloud volume read as random data.
 pub const UNFORMATTED: &[u8] = b"PODIUM-UNFORMATTED\0";
 /// Magic of the journal superblock, and offset of its first transaction's sequence number (linux/jbd2.h).
@@ -91,9 +91,7 @@ fn write(
     let template = fs::read(template).map_err(TemplateError::Read)?;
     let (_, blocks) = unpack(&template).ok_or(TemplateError::Damaged)?;
     let (first, rest): (Vec<_>, Vec<_>) = blocks.into_iter().partition(|(number, _)| *number == 0);
-    // The backup superblock of a wiped file system must be gone before the first MiB is written, or that file system would be repaired.
-    let (start, rest): (Vec<_>, Vec<_>) = rest.into_iter().partition(|(number, _)| *number < 256);
-    for part in [rest, start, first] {
+    for part in [rest, first] {
         for (number, block) in part {
             let at = from.saturating_add(u64::from(number).saturating_mul(BLOCK_BYTES));
             to.write_all_at(block, at).map_err(TemplateError::Write)?;

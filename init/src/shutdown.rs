@@ -140,7 +140,7 @@ pub(crate) fn finish(shutdown: &Shutdown) {
         exit_native(shutdown);
     }
     for device in &shutdown.wipes {
-        match partition_table::blank(device) {
+        match partition_table::wipe(device) {
             Ok(()) => info(&format!("{} is blank", device.display())),
             Err(error) => warn(&format!("cannot wipe {}: {error}", device.display())),
         }

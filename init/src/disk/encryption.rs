@@ -2,7 +2,7 @@
 //! MiB.
 //!
 //! The header contains no key, only the data needed to recover it ([`podium_init::sealing`]). It is a single sector, so updates are atomic
-//! on power loss.
+//! on power loss. A second copy precedes the file system, because the data is lost with the header.
 
 use std::fs::File;
 use std::io;
@@ -23,6 +23,7 @@ mod tests;
 
 const MAGIC: &[u8; 8] = b"PODVLT\x00\x01";
 const HEADER_BYTES: usize = 512;
+const BACKUP_HEADER_AT: u64 = (1 << 20) - 4096;
 /// Offset of the file system in the partition.
 const OFFSET_SECTORS: u64 = 2048;
 
@@ -85,21 +86,40 @@ impl EncryptionHeader {
 
     /// Reads a partition's header. Returns `None` if the partition is not encrypted.
     pub(crate) fn read(device: &Path) -> io::Result<Option<Self>> {
-        let mut sector = [0; HEADER_BYTES];
-        File::open(device)?.read_exact_at(&mut sector, 0)?;
-        let head = sector.strip_prefix(MAGIC).map(postcard::from_bytes);
-        head.transpose().map_err(io::Error::other)
+        let file = File::open(device)?;
+        let primary = Self::read_at(&file, 0);
+        if matches!(primary, Ok(Some(_))) || super::ext4::has_signature(&file)? {
+            return primary;
+        }
+        match Self::read_at(&file, BACKUP_HEADER_AT)? {
+            Some(backup) => Ok(Some(backup)),
+            None => primary,
+        }
     }
 
+    fn read_at(file: &File, offset: u64) -> io::Result<Option<Self>> {
+        let mut sector = [0; HEADER_BYTES];
+        file.read_exact_at(&mut sector, offset)?;
+        let header = sector.strip_prefix(MAGIC).map(postcard::from_bytes);
+        header.transpose().map_err(io::Error::other)
+    }
+
+    /// Writes the copies that differ from this header.
     pub(crate) fn write(&self, device: &Path) -> Result<(), VaultError> {
-        let write = || {
-            let mut sector = [0; HEADER_BYTES];
-            postcard::to_slice(&(MAGIC, self), &mut sector).map_err(io::Error::other)?;
-            let file = File::options().write(true).open(device)?;
-            file.write_all_at(&sector, 0)?;
-            file.sync_all()
-        };
-        write().map_err(VaultError::Header)
+        let mut offsets = [0, BACKUP_HEADER_AT].into_iter();
+        offsets.try_for_each(|offset| self.write_at(device, offset)).map_err(VaultError::Header)
+    }
+
+    fn write_at(&self, device: &Path, offset: u64) -> io::Result<()> {
+        let mut sector = [0; HEADER_BYTES];
+        postcard::to_slice(&(MAGIC, self), &mut sector).map_err(io::Error::other)?;
+        let file = File::options().read(true).write(true).open(device)?;
+        let mut stored = [0; HEADER_BYTES];
+        if file.read_exact_at(&mut stored, offset).is_ok() && stored == sector {
+            return Ok(());
+        }
+        file.write_all_at(&sector, offset)?;
+        file.sync_all()
     }
 
     pub(crate) fn verifies(&self, secret: &Secret) -> bool {

@@ -17,14 +17,19 @@ use crate::hardware_wait;
 /// The empty file system, in the initramfs.
 pub(crate) const TEMPLATE: &str = "/lib/podium/state.template";
 const SUPERBLOCK_AT: usize = 1024;
+/// The description of [`PartitionContents::Zeroed`].
+pub(crate) const ZEROED: &str = "holds a file system whose first MiB is zeroed; it is left alone, so that e2fsck on another \
+computer can recover files";
 
 /// Result of probing a partition.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum PartitionContents {
-    /// The first block is zeroed or starts with [`UNFORMATTED`].
+    /// The first block starts with [`UNFORMATTED`], or is zeroed and no used file system follows.
     Empty,
     /// An ext4 file system.
     Ext4,
+    /// A used file system without its first MiB: damage, or a reset by 0.3.0 or earlier. It is neither repaired nor formatted.
+    Zeroed,
     /// Unrecognized data.
     Foreign,
 }
@@ -34,12 +39,12 @@ pub(crate) fn probe(device: &Path) -> io::Result<PartitionContents> {
     let mut start = vec![0u8; usize::try_from(scan::END_BYTES).map_err(io::Error::other)?];
     fs::File::open(device)?.read_exact_at(&mut start, 0)?;
     let contents = classify(&start);
-    // A wipe zeroes all of `start`, and leaves the backup superblocks.
-    let is_wiped = start.starts_with(UNFORMATTED) || start.iter().all(|byte| *byte == 0);
-    if contents != PartitionContents::Ext4 && !is_wiped && has_lost_superblock(device, &start)? {
-        return Ok(PartitionContents::Ext4);
+    let is_certain = contents == PartitionContents::Ext4 || start.starts_with(UNFORMATTED);
+    if is_certain || !has_lost_superblock(device, &start)? {
+        return Ok(contents);
     }
-    Ok(contents)
+    let is_zeroed = start.iter().all(|byte| *byte == 0);
+    Ok(if is_zeroed { PartitionContents::Zeroed } else { PartitionContents::Ext4 })
 }
 
 /// Whether the partition holds a used file system whose first superblock is damaged. Another file system that has replaced ours may have
@@ -54,6 +59,13 @@ fn has_lost_superblock(device: &Path, start: &[u8]) -> io::Result<bool> {
     let is_ours = start.get(4096..4108) == Some(&block_numbers);
     let is_zeroed = classify(start) == PartitionContents::Empty;
     Ok((is_ours || is_zeroed) && has_backup_superblock(device)?)
+}
+
+/// Whether the partition starts with a superblock or with [`UNFORMATTED`]. Any other signature on it is then a leftover.
+pub(super) fn has_signature(partition: &fs::File) -> io::Result<bool> {
+    let mut start = [0; 2 * SUPERBLOCK_AT];
+    partition.read_exact_at(&mut start, 0)?;
+    Ok(start.starts_with(UNFORMATTED) || classify(&start) == PartitionContents::Ext4)
 }
 
 fn classify(start: &[u8]) -> PartitionContents {
@@ -139,7 +151,8 @@ mod tests {
         assert_eq!(probe_after((128 << 20) + 0x2c, &[1; 4]), PartitionContents::Ext4);
         assert_eq!(probe_after(0, &[7; 4096]), PartitionContents::Ext4);
         assert_eq!(probe_after(0, &[7; 8192]), PartitionContents::Foreign);
-        assert_eq!(probe_after(0, &vec![0; 1 << 20]), PartitionContents::Empty, "wiped");
+        assert_eq!(probe_after(0, &vec![0; 1 << 20]), PartitionContents::Zeroed);
+        assert_eq!(probe_after(0, UNFORMATTED), PartitionContents::Empty);
     }
 
     #[test]

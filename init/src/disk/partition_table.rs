@@ -53,6 +53,22 @@ pub(crate) fn blank(device: &Path) -> io::Result<()> {
     zero(device, 0, scan::END_BYTES)
 }
 
+/// Allows the partition at this offset to be formatted. Zeros alone may also be damage.
+pub(crate) fn mark_unformatted(device: &Path, offset: u64) -> io::Result<()> {
+    let file = File::options().write(true).open(device)?;
+    file.write_all_at(podium_init::ext4::UNFORMATTED, offset)?;
+    file.sync_all()
+}
+
+/// Wipes a device for a reset.
+pub(crate) fn wipe(device: &Path) -> io::Result<()> {
+    blank(device)?;
+    if scan::is_partition(device) {
+        mark_unformatted(device, 0)?;
+    }
+    Ok(())
+}
+
 /// Writes zeros and syncs them.
 pub(crate) fn zero(device: &Path, at: u64, bytes: u64) -> io::Result<()> {
     let file = File::options().write(true).open(device)?;

@@ -100,6 +100,10 @@ pub(crate) fn partition_device(disk: &str, number: u32) -> PathBuf {
     PathBuf::from(format!("{disk}{separator}{number}"))
 }
 
+pub(crate) fn is_partition(device: &Path) -> bool {
+    Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("partition").exists()
+}
+
 /// The size of a disk or a partition.
 pub(crate) fn bytes_of(device: &Path) -> u64 {
     let size = Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("size");

@@ -61,6 +61,8 @@ pub(crate) enum StateError {
     /// The partition holds unrecognized data.
     #[error("{0} has the type of STATE but holds no ext4 file system; it is left alone")]
     Foreign(PathBuf),
+    #[error("{0} {zeroed}; to discard it, replace the disk or write the disk image again", zeroed = ext4::ZEROED)]
+    Zeroed(PathBuf),
     #[error("creating the file system on {device}")]
     Make {
         device: PathBuf,
@@ -194,6 +196,7 @@ impl StatePartition {
         match (ext4::probe(&device).map_err(unreadable)?, machine) {
             (PartitionContents::Ext4, _) => mount(&device, &device, false),
             (PartitionContents::Foreign, _) => Err(StateError::Foreign(device)),
+            (PartitionContents::Zeroed, _) => Err(StateError::Zeroed(device)),
             (PartitionContents::Empty, None) => Ok(refused(NOT_CREATED)),
             (PartitionContents::Empty, Some(Machine { encryption: None, .. })) => {
                 make_file_system(&device)?;
@@ -218,7 +221,7 @@ impl StatePartition {
     ) -> Result<StateStatus, StateError> {
         let secret = match self.secret.take() {
             Some(secret) => {
-                if let Err(error) = head.reseal(&secret).and_then(|()| head.write(device)) {
+                if let Err(error) = head.reseal(&secret) {
                     warn(&format!(
                         "cannot reseal the STATE key, so the next boot will also need the recovery key: {}",
                         chain(&error)
@@ -234,6 +237,10 @@ impl StatePartition {
                 }
             },
         };
+        // The secret has verified this header, so it may replace a copy that is damaged, old or missing.
+        if let Err(error) = head.write(device) {
+            warn(&chain(&error));
+        }
         mount(device, &encryption::open(device, &secret, modules)?, false)
     }
 }
@@ -286,7 +293,9 @@ fn create_directories() {
 fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
     let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return Ok(()) };
     let new = partition_table::new(disk.sector_size, disk.bytes, &[(STATE_TYPE, STATE_NAME, None)]);
-    partition_table::write(path, &new, disk.bytes)
+    let start = new.offsets().next().unwrap_or_default();
+    partition_table::mark_unformatted(Path::new(path), start)
+        .and_then(|()| partition_table::write(path, &new, disk.bytes))
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
 }
 

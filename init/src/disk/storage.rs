@@ -36,6 +36,7 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
         PartitionContents::Foreign => {
             return Err(format!("{} does not contain an ext4 file system", device.display()));
         }
+        PartitionContents::Zeroed => return Err(format!("{} {}", device.display(), ext4::ZEROED)),
         PartitionContents::Empty => {
             ext4::make(Path::new(ext4::TEMPLATE), &device).map_err(|error| chain(&error))?;
             true
@@ -114,7 +115,10 @@ fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
     drop(fs::File::options().read(true).custom_flags(exclusive).open(path)?);
     let new = partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, name, None)]);
     partition_table::blank(path)?;
-    new.offsets().try_for_each(|start| partition_table::zero(path, start, scan::END_BYTES))?;
+    for start in new.offsets() {
+        partition_table::zero(path, start, scan::END_BYTES)?;
+        partition_table::mark_unformatted(path, start)?;
+    }
     partition_table::write(&disk.path, &new, disk.bytes)
 }
 

@@ -61,6 +61,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     for offset in new.offsets() {
         partition_table::zero(disk, offset, CLEARED_BYTES)?;
     }
+    partition_table::mark_unformatted(disk, new.offsets().last().unwrap_or_default())?;
     let file = File::options().write(true).open(disk)?;
     for (number, block) in blocks {
         file.write_all_at(

@@ -90,3 +90,18 @@ fn state_header_format_matches_its_fixtures() {
         .postcard::<EncryptionHeader>("header")
         .check();
 }
+
+#[test]
+fn backup_header_replaces_a_damaged_one_but_not_a_reset() {
+    let file = tempfile::NamedTempFile::new().unwrap();
+    file.as_file().set_len(2 << 20).unwrap();
+    let header = EncryptionHeader { challenge: [1; 32], check: [2; 32], sealed: None };
+    header.write(file.path()).unwrap();
+    let read_after = |start: &[u8]| {
+        file.as_file().write_all_at(start, 0).unwrap();
+        EncryptionHeader::read(file.path()).unwrap().map(|header| header.challenge)
+    };
+    assert_eq!(read_after(&[0; 4096]), Some([1; 32]));
+    assert_eq!(read_after(&[9; 4096]), Some([1; 32]));
+    assert_eq!(read_after(podium_init::ext4::UNFORMATTED), None);
+}
