@@ -173,6 +173,7 @@ check-macos:
 # Compares Podium with its peers, on an idle host: docs/reference/benchmarks.md. PARTS=api,boot selects benchmarks.
 bench: test-deps image
 	$(call install,nginx-light wrk dnsperf crun)
+	@scripts/fetch-tools.sh restic
 	cargo build $(PROGRAMS) -p podium-bench -p podium-scale $(if $(findstring losses,$(PARTS)),-p podium-sim)
 	$(SUDO) $(RELEASE)/podium-bench --image $(IMAGE) --programs $(RELEASE) --kubernetes $(TOOLS) \
 	--page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) \

@@ -32,7 +32,7 @@ e2e = PODIUM=$(PODIUM) PODIUM_IMAGE=$(abspath $(IMAGE)) PODIUM_BUILD_PROFILE=$(B
 test-deps: run-deps
 	$(call install,$(TEST_PACKAGES))
 	@scripts/check-host.sh tests
-	@scripts/fetch-tools.sh cargo-deny cargo-nextest etcd kube-apiserver
+	@scripts/fetch-tools.sh cargo-deny cargo-nextest etcd kube-apiserver minio
 
 kube-apiserver: test-deps
 
@@ -176,7 +176,7 @@ full-long-faults: test-build image
 
 full-long-other: test-build image
 	$(call install,buildah mmdebstrap)
-	@scripts/fetch-tools.sh crane minio
+	@scripts/fetch-tools.sh crane
 	$(call e2e,$(EXTENDED) - $(PLANTED) - package(podium-differential) - ($(END_TO_END) & ($(BOOT) + $(FAULTS))))
 
 # The traffic tests in QEMU cover the image's kernel and WireGuard.

@@ -19,6 +19,7 @@ mod protocol;
 mod writer;
 
 pub use failure::MachineFault;
+pub use image::{create_work_directory, prepare_command, unpack};
 pub use pgbench::Pgbench;
 
 use protocol::Connection;

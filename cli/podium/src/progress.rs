@@ -1,10 +1,12 @@
 //! Progress messages on stderr for operations that take over a second, and a polling helper.
 //!
-//! A terminal gets a transient line with the elapsed seconds. Other outputs get the line once.
+//! A terminal gets a transient line with the elapsed seconds. Other outputs get the line once, and its details every ten seconds.
 
+use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::mpsc::{self, RecvTimeoutError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use crate::output::sanitize;
@@ -16,6 +18,16 @@ const CLEAR: &str = "\r\x1b[K";
 
 /// Whether progress is being shown. Only the outermost operation shows it.
 static TELLING: AtomicBool = AtomicBool::new(false);
+
+/// Sets one of the details of the operation whose progress is being shown.
+pub(crate) fn set_detail(topic: &'static str, detail: &str) {
+    lock_details().insert(topic, format!("; {}", sanitize(detail)));
+}
+
+fn lock_details() -> MutexGuard<'static, BTreeMap<&'static str, String>> {
+    static DETAILS: Mutex<BTreeMap<&'static str, String>> = Mutex::new(BTreeMap::new());
+    DETAILS.lock().unwrap_or_else(PoisonError::into_inner)
+}
 
 /// Prints a permanent progress line.
 pub(crate) fn note(words: impl AsRef<str>) {
@@ -41,6 +53,7 @@ pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> T) -> T {
         drop(done);
         if let Some(teller) = teller {
             let _ = teller.join();
+            lock_details().clear();
             TELLING.store(false, Ordering::Relaxed);
         }
         result
@@ -81,8 +94,14 @@ fn tell(
     let mut seconds = 0;
     while goes_on() {
         seconds += 1;
+        let details: String = lock_details().values().map(String::as_str).collect();
+        let line = format!("{what}… {seconds} s{details}");
         if is_terminal {
-            out.write_all(format!("{CLEAR}{what}… {seconds} s").as_bytes())?;
+            // A line that wraps cannot be cleared.
+            let columns = usize::from(console::Term::stderr().size().1).saturating_sub(1);
+            out.write_all(format!("{CLEAR}{line:.columns$}").as_bytes())?;
+        } else if seconds % 10 == 0 && !details.is_empty() {
+            writeln!(out, "{line}")?;
         } else if seconds == 1 {
             writeln!(out, "{what}…")?;
         }

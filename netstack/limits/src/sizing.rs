@@ -111,6 +111,8 @@ limits! {
     CONTAINER_STARTS: "container-starts", 1 / 1, |machine| (machine.cpus * 2).clamp(8, 64);
     /// Concurrent image pulls. More wait.
     IMAGE_PULLS: "image-pulls", 1 / 1, |machine| machine.cpus.clamp(4, by_memory(machine, [4, 4, 16]));
+    /// Buffers for a backup job, which then waits. The bucket may have one pack per 64 bytes of it; with more, the job fails.
+    BACKUP_BUFFER_BYTES: "backup-buffer-bytes", 1 / 1, |machine| by_memory(machine, [16, 96, 192]) * MIB;
     /// Events that a node has yet to write. More are dropped.
     QUEUED_EVENTS: "queued-events", 1 / 1, |machine| by_memory(machine, [1024, 4096, 16_384]);
     /// Threads for requests and pods, and as many again for long computations.

@@ -4,6 +4,7 @@
 //! print their tables.
 
 mod api;
+mod backups;
 mod boot;
 mod bootstrap;
 mod comparison;
@@ -62,7 +63,7 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
 ];
 
 /// The benchmarks that return Markdown tables.
-const SECTIONS: [Benchmark<String>; 9] = [
+const SECTIONS: [Benchmark<String>; 11] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),
@@ -72,6 +73,8 @@ const SECTIONS: [Benchmark<String>; 9] = [
     ("wireguard", throughput::wireguard),
     ("upgrade", upgrade::measure),
     ("volumes", volumes::measure),
+    ("backups", backups::measure),
+    ("backup-memory", backups::measure_memory),
 ];
 
 fn names() -> Vec<&'static str> {

@@ -93,13 +93,13 @@ fn empty_tables(made: &Path) -> anyhow::Result<()> {
     debian::run(compile).map(drop)
 }
 
-pub(super) fn unpack(cache: &Path) -> anyhow::Result<PathBuf> {
+pub fn unpack(cache: &Path) -> anyhow::Result<PathBuf> {
     let packages: Vec<&str> = PACKAGES.split_whitespace().collect();
     Ok(debian::unpack(cache, "postgres", &packages)?.canonicalize()?)
 }
 
 /// Prepares a PostgreSQL program of the unpacked `tree` to run on the host.
-pub(super) fn prepare_command(tree: &Path, name: &str) -> anyhow::Result<Command> {
+pub fn prepare_command(tree: &Path, name: &str) -> anyhow::Result<Command> {
     let mut command = Command::new(tree.join(PROGRAMS).join(name));
     let libraries = std::env::join_paths(folders(tree))?;
     command.env_clear().env("LD_LIBRARY_PATH", libraries).current_dir("/");
@@ -111,7 +111,7 @@ pub(super) fn prepare_command(tree: &Path, name: &str) -> anyhow::Result<Command
 }
 
 /// Creates a temporary directory that the user of [`prepare_command`] can write.
-pub(super) fn create_work_directory() -> anyhow::Result<tempfile::TempDir> {
+pub fn create_work_directory() -> anyhow::Result<tempfile::TempDir> {
     let work = tempfile::tempdir()?;
     fs::set_permissions(work.path(), fs::Permissions::from_mode(0o777))?;
     Ok(work)

@@ -87,7 +87,7 @@ impl Rig {
 }
 
 /// A child process that is killed on drop.
-pub(crate) struct Background(pub(crate) Child);
+pub struct Background(pub Child);
 
 impl Drop for Background {
     fn drop(&mut self) {

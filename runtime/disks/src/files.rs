@@ -20,6 +20,8 @@ use crate::origin::ModuleLoader;
 use crate::repair::{self, Repairs};
 use crate::sparse_copy::{self, Extent};
 
+pub use transfer::{Checkpoint, Part};
+
 const MIB: u64 = 1 << 20;
 /// The name of the volume directory on disks other than the STATE partition.
 const FOLDER: &str = "podium-volumes";

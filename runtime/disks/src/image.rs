@@ -4,11 +4,13 @@ use std::fs::File;
 use std::path::PathBuf;
 use std::time::SystemTime;
 
+use podium_init::ext4::BLOCK_BYTES;
 use rustix::fs::{OFlags, SeekFrom, seek};
 
 use crate::capture::Capture;
 use crate::disk::{Disk, VolumeFile};
 use crate::error::{DiskError, failed};
+use crate::free_blocks::{FreeBlocks, clear_free};
 use crate::sparse_copy::{self, BUFFER_BYTES, Buffer, Data, Extent, open_direct};
 
 /// The contents of a volume at one instant. Dropping it frees its temporary space, and can block.
@@ -22,6 +24,7 @@ pub struct VolumeImage {
     path: PathBuf,
     head_bytes: u64,
     bytes: u64,
+    is_block: bool,
     pub(crate) captured_at: SystemTime,
 }
 
@@ -38,6 +41,7 @@ impl VolumeImage {
             path: source.path.clone(),
             head_bytes: source.form.head_bytes(),
             bytes: source.bytes,
+            is_block: source.form.block,
             captured_at: SystemTime::now(),
         })
     }
@@ -67,6 +71,39 @@ impl VolumeImage {
             Ok(Some((chunk.at, self.read(&mut buffer, chunk)?.to_vec())))
         };
         std::iter::from_fn(move || read_next().transpose())
+    }
+
+    /// Like [`Self::into_chunks`] for 1 MiB, with the free blocks of a file system zeroed. A chunk that is all free is empty and is not read.
+    pub fn into_used_chunks(self) -> impl Iterator<Item = Result<(u64, Vec<u8>), DiskError>> {
+        let mut buffer = Buffer::new();
+        let mut free_blocks = if self.is_block {
+            None
+        } else {
+            FreeBlocks::open(&mut |block| self.read_block(&mut buffer, block))
+        };
+        let mut offset = 0;
+        let mut read_next = move || {
+            let Some(chunk) = self.find_chunk(offset, BUFFER_BYTES)? else { return Ok(None) };
+            offset = chunk.end();
+            let bits = free_blocks.as_mut().map(|free| {
+                free.read_bits(chunk, &mut |block| self.read_block(&mut buffer, block))
+            });
+            if bits.is_some_and(|bits| bits.iter().all(|byte| *byte == 0)) {
+                return Ok(Some((chunk.at, Vec::new())));
+            }
+            let mut data = self.read(&mut buffer, chunk)?.to_vec();
+            if let Some(bits) = bits {
+                clear_free(&mut data, bits);
+            }
+            Ok(Some((chunk.at, data)))
+        };
+        std::iter::from_fn(move || read_next().transpose())
+    }
+
+    /// After an error here, all blocks count as used, and reading them reports it.
+    fn read_block(&self, buffer: &mut Buffer, block: u64) -> Option<Vec<u8>> {
+        let at = block.checked_mul(BLOCK_BYTES).filter(|at| *at < self.bytes)?;
+        Some(self.read(buffer, Extent { at, bytes: BLOCK_BYTES }).ok()?.to_vec())
     }
 
     /// Fails unless a sparse copy fits on the disk. Reads the data only if the written ranges do not fit, since many may be zeroes.

@@ -23,6 +23,7 @@ mod capture;
 mod disk;
 mod error;
 mod files;
+mod free_blocks;
 mod image;
 mod locks;
 mod loop_device;
@@ -37,7 +38,7 @@ mod sparse_copy;
 mod staging;
 
 pub use error::DiskError;
-pub use files::{Disks, FileSpec, Layout};
+pub use files::{Checkpoint, Disks, FileSpec, Layout, Part};
 pub use image::VolumeImage;
 pub use origin::{ModuleLoader, SNAPSHOT_MODULES};
 pub use repair::RepairReport;

@@ -446,3 +446,78 @@ fn file_system_that_has_stopped_after_an_error_can_be_snapshotted() {
     let clone = machine.mounted(&FileSpec { source: "a", ..order("b", 16) });
     assert_eq!(fs::read(clone.join("file")).unwrap(), b"kept");
 }
+
+#[test]
+fn free_blocks_are_skipped_only_if_the_bitmaps_can_be_trusted() {
+    let machine = Machine::new();
+    let folder = machine.mounted(&order("a", 32));
+    write_synced(&folder.join("deleted"), &vec![0xdd; 5_000_000]).unwrap();
+    write_synced(&folder.join("kept"), &vec![0xcc; 3_000_000]).unwrap();
+    fs::remove_file(folder.join("deleted")).unwrap();
+    let read = |name| {
+        machine
+            .disks
+            .capture(&[name])
+            .unwrap()
+            .remove(0)
+            .into_used_chunks()
+            .map(Result::unwrap)
+            .collect::<Vec<_>>()
+    };
+    let has_deleted = |name| {
+        read(name).iter().any(|(_, data)| data.chunks(4096).any(|block| block == [0xdd; 4096]))
+    };
+    assert!(!has_deleted("a"));
+    machine.disks.fill(&order("b", 32), read("a").into_iter().map(Ok)).unwrap();
+    assert!(ext4::is_intact(&machine.file("b.ext4")).unwrap());
+    assert!(
+        fs::read(machine.mounted(&order("b", 32)).join("kept")).unwrap() == vec![0xcc; 3_000_000]
+    );
+
+    let crashed = fs::read(machine.file("a.ext4")).unwrap();
+    machine.disks.close("a").unwrap();
+    let clean = fs::read(machine.file("a.ext4")).unwrap();
+    let mut wrong_bitmap = clean.clone();
+    wrong_bitmap[usize::from(clean[4096]) * 4096] = 0;
+    for (spec, contents) in [
+        (order("c", 32), crashed),
+        (order("c", 32), wrong_bitmap),
+        (FileSpec { block: true, ..order("c", 32) }, clean),
+    ] {
+        machine.disks.fill(&spec, [Ok((0, contents))].into_iter()).unwrap();
+        assert!(has_deleted("c"));
+        machine.disks.erase("c").unwrap();
+    }
+}
+
+#[test]
+fn import_continues_from_its_checkpoint_and_yields_its_space() {
+    use podium_disks::{Checkpoint, Part};
+    let machine = Machine::new();
+    let import = |name, version: &str, cursor, parts: Vec<std::io::Result<Part<&[u8]>>>| {
+        machine.disks.import(
+            &order(name, 150),
+            Some(&Checkpoint { version: version.into(), cursor }),
+            parts.into_iter(),
+        )
+    };
+    for name in ["abandoned", "a"] {
+        let parts = vec![
+            Ok(Part::Data(0, &b"one"[..])),
+            Ok(Part::Checkpoint(7)),
+            Err(std::io::ErrorKind::UnexpectedEof.into()),
+        ];
+        assert!(import(name, "v1", 0, parts).is_err());
+        machine.disks.remove_abandoned_imports().unwrap();
+        assert_eq!(
+            (machine.disks.find_import_cursor(name, "v1"), machine.disks.size(name).unwrap()),
+            (Some(7), None)
+        );
+        assert!(machine.disks.measure_import_space()["data"] > 150 * MIB);
+    }
+    for (name, version, cursor) in [("abandoned", "v1", 7), ("a", "v2", 7), ("a", "v1", 8)] {
+        assert!(matches!(import(name, version, cursor, vec![]), Err(DiskError::Missing(_))));
+    }
+    import("a", "v1", 7, vec![Ok(Part::Data(3, b"two"))]).unwrap();
+    assert!(fs::read(machine.file("a.ext4")).unwrap().starts_with(b"onetwo\0"));
+}

@@ -3,6 +3,9 @@
 //! The BackupPlan schedules automatic backups. [`restore`] restores one.
 
 mod contents;
+mod delivery;
+mod inspect;
+mod jobs;
 mod partial;
 pub(crate) mod restore;
 pub(crate) mod resume;
@@ -17,23 +20,15 @@ use std::time::Duration;
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use podium_backup::archive::Archive;
-use podium_backup::format::BackupManifest;
 use podium_backup::{Key, Reader, wire};
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::backup_plan::CONDITIONS;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::objects::{list, text};
 use super::socket;
 use crate::connect::{Api, ClusterArgs, api};
 use crate::{output, progress, secret};
-use source::{KeyFile, Source, runtime};
+use source::{KeyFile, Source};
 
-const PLAN: &str = "/apis/podium.dev/v1/backupplans/cluster";
-/// The first backup of large volumes takes hours.
-const BACKUP_TIMEOUT: Duration = Duration::from_secs(24 * 3600);
-/// Poll interval for the BackupPlan's status.
-const PAUSE: Duration = Duration::from_millis(500);
 /// Connect and read timeout for a worker.
 const WORKER_TIMEOUT: Duration = Duration::from_secs(60);
 
@@ -44,7 +39,13 @@ pub(crate) enum Command {
     /// Save a backup to a file.
     Save(SaveArgs),
     /// Run the BackupPlan now and wait for it.
-    Now(ClusterArgs),
+    Now(jobs::NowArgs),
+    /// Stop the BackupPlan's running task. The next backup reuses what was uploaded.
+    Cancel(ClusterArgs),
+    /// Apply the BackupPlan's retention now, as after each backup, and wait for it.
+    Prune(ClusterArgs),
+    /// Destructive: delete the backup that `--backup` names from a bucket. The next prune frees its space.
+    Delete(inspect::DeleteArgs),
     /// List the backups in a bucket or file.
     List(Source),
     /// Read an entire backup and verify it.
@@ -103,11 +104,15 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
         Command::Key(options) => give_key(&options.at.api(dir)?, options),
         Command::Save(options) => save(&options.at.api(dir)?, options),
-        Command::Now(at) => now(&at.api(dir)?),
-        Command::List(source) => show(source),
+        Command::Now(arguments) => jobs::run_now(&arguments.at.api(dir)?, arguments),
+        Command::Cancel(at) => jobs::cancel(&at.api(dir)?),
+        Command::Prune(at) => jobs::prune(&at.api(dir)?),
+        Command::Delete(arguments) => inspect::delete(arguments),
+        Command::List(source) => inspect::list(source),
         Command::Check(source) => {
-            let (key, shelf) = source.open()?;
-            tell(&check(Reader { key: &key, storage: &*shelf }, source.backup.as_deref())?)
+            let (key, storage) = source.open()?;
+            inspect::check(Reader { key: &key, storage: &*storage }, source.backup.as_deref())?
+                .print()
         }
         Command::Contents(arguments) => contents::list(arguments),
         Command::Extract(arguments) => contents::extract(arguments),
@@ -192,108 +197,8 @@ fn keep(
         tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;
     write(new.as_file_mut())?;
     new.as_file().sync_all()?;
-    let root = check(Reader { key, storage: &Archive::open(new.reopen()?)? }, None)?;
+    let checked = inspect::check(Reader { key, storage: &Archive::open(new.reopen()?)? }, None)?;
     new.persist(file).with_context(|| file.display().to_string())?;
     std::fs::File::open(folder)?.sync_all()?;
-    tell(&root)
-}
-
-fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<BackupManifest> {
-    let rehearse = async {
-        let root = reader.root(name).await?;
-        reader.rehearse(&root).await?;
-        anyhow::Ok(root)
-    };
-    let runtime = runtime()?;
-    progress::during("checking the backup", || runtime.block_on(rehearse))
-}
-
-/// Prints a backup's summary, and then fails if a volume is missing from it.
-fn tell(root: &BackupManifest) -> anyhow::Result<()> {
-    let (object, words) = described(root);
-    output::print_result(&object, format!("{words}; it can be restored"))?;
-    if root.failed.is_empty() {
-        return Ok(());
-    }
-    let lines: Vec<String> =
-        root.failed.iter().map(|(_, why)| format!("\n  {}", output::sanitize(why))).collect();
-    Err(ExitReason::Trouble
-        .because(format!("the volumes of these claims could not be read:{}", lines.concat())))
-}
-
-fn described(root: &BackupManifest) -> (Value, String) {
-    let BackupManifest { records, volumes, failed, .. } = root;
-    let volume = |it: &podium_backup::format::Volume| json!({"handle": it.handle, "node": it.node, "bytes": it.bytes, "taken": it.taken});
-    let object = json!({
-        "name": root.name(), "records": records, "volumes": volumes.iter().map(volume).collect::<Vec<_>>(),
-        "failed": failed.iter().map(|(handle, why)| json!({"handle": handle, "why": why})).collect::<Vec<_>>(),
-    });
-    let lacking =
-        if failed.is_empty() { String::new() } else { format!(", failed: {}", failed.len()) };
-    (object, format!("{}  records: {records}, volumes: {}{lacking}", root.name(), volumes.len()))
-}
-
-fn show(source: &Source) -> anyhow::Result<()> {
-    let (key, shelf) = source.open()?;
-    let (reader, runtime) = (Reader { key: &key, storage: &*shelf }, runtime()?);
-    let mut names = runtime.block_on(reader.names())?;
-    names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
-    if names.is_empty() {
-        return Err(ExitReason::NotFound
-            .because(format!("no backup found for the key {}", key.fingerprint())));
-    }
-    let one = |name: &String| match runtime.block_on(reader.root(Some(name))) {
-        Ok(root) => described(&root),
-        Err(error) => {
-            (json!({"name": name, "error": error.to_string()}), format!("{name}  {error}"))
-        }
-    };
-    let (backups, lines): (Vec<Value>, Vec<String>) = names.iter().map(one).unzip();
-    output::print_result(&json!({"backups": backups}), lines.join("\n"))
-}
-
-fn now(api: &Api) -> anyhow::Result<()> {
-    let requested = json!({"spec": {"requested": jiff::Timestamp::now().to_string()}});
-    let plan = api.send("PATCH", PLAN, &requested).map_err(|error| match ExitReason::of(&error) {
-ExitReason::NotFound => ExitReason::NotFound.because("the cluster has no BackupPlan: create one, or back up to a file with `podium backup save FILE`"),
-_ => error,
-})?;
-    anyhow::ensure!(plan["spec"]["suspend"] != true, "the BackupPlan is suspended (spec.suspend)");
-    let generation = plan["metadata"]["generation"].as_i64();
-    let look = || {
-        let plan = api.read(PLAN)?;
-        let is_new = |it: &&Value| it["observedGeneration"].as_i64() >= generation;
-        let said: Vec<Value> =
-            list(&plan, "/status/conditions").iter().filter(is_new).cloned().collect();
-        let wanted =
-            match (plan["spec"]["s3"].is_null(), plan["status"]["backup"]["succeeded"].is_null()) {
-                (true, _) => 1,
-                // There is no backup to verify.
-                (false, true) => CONDITIONS.len() - 1,
-                (false, false) => CONDITIONS.len(),
-            };
-        Ok((said.len() >= wanted).then_some(said))
-    };
-    let said = progress::during("running the BackupPlan", || {
-        progress::until(BACKUP_TIMEOUT, PAUSE, look)
-    })?
-    .ok_or_else(|| {
-        ExitReason::Late.because(
-            "timed out waiting for the backup; check its progress with `kubectl get backupplan`",
-        )
-    })?;
-    let line = |it: &Value| {
-        format!("{:12}{:7}{}", text(it, "/type"), text(it, "/status"), text(it, "/message"))
-    };
-    output::print_result(
-        &json!({"conditions": said}),
-        said.iter().map(line).collect::<Vec<_>>().join("\n"),
-    )?;
-    match said.iter().find(|it| it["status"] != "True") {
-        Some(wrong) => {
-            Err(ExitReason::Trouble
-                .because(format!("the BackupPlan is not {}", text(wrong, "/type"))))
-        }
-        None => Ok(()),
-    }
+    checked.print()
 }

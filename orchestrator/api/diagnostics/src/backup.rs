@@ -15,7 +15,7 @@ use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
 const RUN_SECONDS_MAX: i64 = 6 * 3600;
 /// For each of [`CONDITIONS`]: the reason, summary and remedy to report when it is false.
-const FAILURES: [(Reason, &str, &str); 3] = [
+const FAILURES: [(Reason, &str, &str); 4] = [
     (
         Reason::BackupFailed,
         "The last backup failed or is incomplete",
@@ -24,12 +24,17 @@ const FAILURES: [(Reason, &str, &str); 3] = [
     (
         Reason::RehearsalFailed,
         "The latest backup cannot be restored",
-        "Run `podium backup now`, which rewrites all data and repeats the restore test",
+        "Run `podium backup now`, which uploads the damaged data again and repeats the restore test",
     ),
     (
         Reason::BackupFailed,
         "Not all workers have a recent copy of the cluster state",
         "Bring the workers back online, then run `podium backup now`",
+    ),
+    (
+        Reason::BackupFailed,
+        "Old backups are not being deleted",
+        "Fix the cause, then run `podium backup prune`",
     ),
 ];
 
@@ -40,8 +45,11 @@ pub(crate) fn plan(cache: &ObjectCache<'_>) -> Trouble {
     if let Some(mark) = mark.filter(|it: &Value| it["phase"] != "Done") {
         let because =
             format!("the restore of {} has not finished", shell_safe(text(&mark, &["backup"])));
-        let finding =
-            Finding::new(Reason::Restoring, because, "Wait for `podium restore`, or run it again");
+        let finding = Finding::new(
+            Reason::Restoring,
+            because,
+            "Wait for `podium backup restore`, or run it again",
+        );
         return finding.with(Severity::Critical).into_trouble(&about, "No controllers are running");
     }
     let system = cache.get(resources::NAMESPACES, "", namespace::SYSTEM);
@@ -69,6 +77,14 @@ pub(crate) fn plan(cache: &ObjectCache<'_>) -> Trouble {
                 .into_trouble(&about, what),
         )
     };
+    let progress = &plan["status"]["progress"];
+    if !text(progress, &["error"]).is_empty() {
+        let next = "Check the bucket and the network; the task continues once it responds, and `podium backup cancel` stops it";
+        let summary =
+            format!("The {} is waiting for the bucket", shell_safe(text(progress, &["task"])));
+        return Finding::new(Reason::BackupFailed, quote(text(progress, &["error"])), next)
+            .into_trouble(&about, &summary);
+    }
     CONDITIONS
         .into_iter()
         .zip(FAILURES)
@@ -77,7 +93,23 @@ pub(crate) fn plan(cache: &ObjectCache<'_>) -> Trouble {
             check_age(cache, &plan)
                 .map(|finding| finding.into_trouble(&about, "The latest backup is old"))
         })
-        .unwrap_or_else(|| about.fine("is active"))
+        .or_else(|| {
+            check_rehearsal(&plan).map(|finding| {
+                finding.into_trouble(&about, "The latest backup has not been verified")
+            })
+        })
+        .unwrap_or_else(|| match progress["message"].as_str() {
+            Some(message) => about.fine(&format!("is running its {}", quote(message))),
+            None => about.fine("is active"),
+        })
+}
+
+/// Reports a rehearsal that ended without a result.
+fn check_rehearsal(plan: &Value) -> Option<Finding> {
+    let rehearsed = condition(plan, CONDITIONS[1]);
+    let next = "Fix the cause, then run `podium backup now`";
+    (rehearsed["status"] == "Unknown")
+        .then(|| Finding::new(Reason::RehearsalFailed, quote(text(rehearsed, &["message"])), next))
 }
 
 /// Reports a backup that was due more than [`RUN_SECONDS_MAX`] ago. No condition shows that if the run hangs or never starts.
@@ -92,7 +124,11 @@ fn check_age(cache: &ObjectCache<'_>, plan: &Value) -> Option<Finding> {
     let finding = Finding::new(
         Reason::BackupOverdue,
         format!("the one due at {due:.0} has not finished"),
-        "Run `podium backup now`",
+        if plan["status"]["progress"].is_object() {
+            "Wait for the running task; `kubectl get backupplan` shows its progress"
+        } else {
+            "Run `podium backup now`"
+        },
     );
     (!cache.is_within(RUN_SECONDS_MAX, Some(due))).then(|| finding.since(Some(due)))
 }

@@ -11,12 +11,14 @@ use podium_api::Status;
 use podium_api::http::{BackupRequest, BackupResponse};
 use podium_api::machines::ImageBody;
 use podium_backup::{Key, Writer, archive, wire};
+use podium_peer::frame::FrameError;
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES};
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
-use super::{Backups, KEY, key, restore};
+use super::progress::Progress;
+use super::{Backups, KEY, Unavailable, key, restore};
 
 pub struct BackupHandler(pub Arc<Backups>);
 
@@ -36,6 +38,9 @@ impl podium_api::http::Backups for BackupHandler {
             };
             answer.map_err(|error| match error.downcast_ref() {
                 Some(of_store) => Status::from_store(of_store),
+                None if error.is::<Unavailable>() || error.is::<FrameError>() => {
+                    Status::service_unavailable(format!("{error:#}"))
+                }
                 None => Status::bad_request(format!("{error:#}")),
             })
         })
@@ -47,16 +52,20 @@ impl BackupHandler {
         let (backups, BackupRequest { method, path, about, body }) = (&*self.0, request);
         match (method, path) {
             ("GET", wire::KEY) => {
-                let key = key(&backups.store.read().await?).ok();
+                let view = backups.store.read().await?;
+                let key = key(&view).ok();
                 let fingerprint = key.map(|key| key.fingerprint());
                 return Ok(
-                    json!({"fingerprint": fingerprint, "restoreHold": true, "partialRestore": true}),
+                    json!({"fingerprint": fingerprint, "restoreHold": true, "partialRestore": true, "resumableRestore": restore::can_resume(&view)}),
                 );
             }
             ("GET", wire::RESTORE) => {
                 return Ok(json!(restore::mark(&backups.store.read().await?).map(|it| it.0)));
             }
             ("POST", wire::RESTORE) => return Ok(json!(backups.begin(read(body).await?).await?)),
+            ("POST", wire::PROBE) => {
+                return Ok(json!(backups.probe(about, read(body).await?).await?));
+            }
             ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?).await?,
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
             ("POST", wire::PARTIAL_VOLUME) => {
@@ -86,7 +95,7 @@ impl BackupHandler {
         podium_tasks::spawn(async move {
             let mut writer = Writer::new(&key, &sink);
             let write = async {
-                let root = backups.take(&mut writer, view).await?;
+                let root = backups.take(&mut writer, view, &Progress::new()).await?;
                 anyhow::Ok(writer.finish(&root).await?)
             };
             let failure = write.await.err().map(|error| format!("{error:#}"));

@@ -88,7 +88,7 @@ impl Backups {
     }
 
     /// Finds a reachable machine that can capture all volumes of the group.
-    async fn choose_node(&self, view: &View, group: &[Source]) -> Option<String> {
+    pub(super) async fn choose_node(&self, view: &View, group: &[Source]) -> Option<String> {
         for node in list_common_nodes(view, group) {
             if self.connect(&node).await.is_ok() {
                 return Some(node);

@@ -1,6 +1,7 @@
 //! Creates a backup: first all API objects at one store revision, then the volumes. Those of one pod are captured at one instant.
 //!
 //! If a volume cannot be read, the backup records that for its whole group and continues. An error in writing the backup fails it.
+//! A group whose snapshots are lost on the way is captured again as a whole. The writer still knows the chunks that it has sent.
 
 use std::time::Duration;
 
@@ -8,17 +9,18 @@ use anyhow::{Context as _, bail, ensure};
 use bytes::Bytes;
 use futures::StreamExt as _;
 use podium_api::machines::MachineCommand;
-use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Records, Volume};
+use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Records, Volume, VolumeKind};
 use podium_backup::wire::{FRAME_BYTES, MachineRequest, MachineResponse, VolumeChunk};
-use podium_backup::{BackupError, Index, Writer};
+use podium_backup::{BackupError, Writer};
 use podium_peer::frame;
 use podium_store::{StoreHandle as _, View};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use serde_json::Value;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep, timeout};
 
 use super::capture::{Captured, list_common_nodes};
+use super::progress::Progress;
 use super::snapshots::{self, Source};
 use super::{Backups, FRAME_TIMEOUT, Session, groups, read_response};
 
@@ -30,27 +32,54 @@ const TIMEOUT_PER_CHUNK: Duration = Duration::from_secs(10);
 const CONFIG_TIMEOUT: Duration = Duration::from_secs(15);
 const CONCURRENT_CONFIGS: usize = 64;
 
+/// The most captures of one group. Beyond the first few, each must get further than the one before.
+const CAPTURES_MAX: u32 = 10;
+const UNCONDITIONAL_CAPTURES: u32 = 3;
+/// The time for a machine to restart, or for its volumes to fail over, before they are captured again.
+const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
+const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+/// The transfer of a group's volumes.
+struct Transfer<'a, 'w> {
+    writer: &'a mut Writer<'w>,
+    progress: &'a Progress,
+    /// The number of volumes in later groups.
+    waiting: usize,
+    /// The number of parts received since the last capture.
+    parts: u64,
+}
+
 impl Backups {
     /// Writes all objects of a backup except its root, the top-level object that commits the backup.
     pub(super) async fn take(
         &self,
         writer: &mut Writer<'_>,
         view: View,
+        progress: &Progress,
     ) -> anyhow::Result<BackupManifest> {
+        progress.set_step("cluster state");
         let mut sources = snapshots::sources(&view);
         let mut root = self.take_state(writer, view.clone()).await?;
         let _alone = self.snapshots.lock().await;
         while !sources.is_empty() {
             self.drop_snapshots().await?;
             let first = sources.remove(0);
-            let pods = list_pods(&self.store.local(), &first)?;
+            if first.volume.sort == VolumeKind::Snapshot
+                && let Some(volume) = writer.reuse(&first.volume.handle).await?
+            {
+                root.volumes.push(Volume { node: first.volume.node, ..volume });
+                continue;
+            }
             // A pod that is being recreated is missing from one of the two views.
             let mut known_pods = list_pods(&view, &first)?;
-            known_pods.extend_from_slice(&pods);
+            known_pods.extend(list_pods(&self.store.local(), &first)?);
             let is_on_one_machine =
                 |group: &[Source]| !list_common_nodes(&self.store.local(), group).is_empty();
             let group = groups::take_group(first, &mut sources, &known_pods, is_on_one_machine);
-            match self.take_group(writer, &group, pods).await {
+            match self
+                .take_group(Transfer { writer, progress, waiting: sources.len(), parts: 0 }, &group)
+                .await
+            {
                 Ok(volumes) => root.volumes.extend(volumes),
                 Err(error) if is_destination_error(&error) => {
                     self.drop_snapshots().await?;
@@ -100,11 +129,9 @@ impl Backups {
             .filter_map(|record| Some(ObjectKey::parse(&record.key)?.name))
             .collect();
         let read = |name: String| async move {
-            let response = tokio::time::timeout(
-                CONFIG_TIMEOUT,
-                self.machines.order(&name, MachineCommand::ShowConfig),
-            )
-            .await;
+            let response =
+                timeout(CONFIG_TIMEOUT, self.machines.order(&name, MachineCommand::ShowConfig))
+                    .await;
             let text = response
                 .ok()
                 .and_then(Result::ok)
@@ -121,24 +148,63 @@ impl Backups {
 
     async fn take_group(
         &self,
-        writer: &mut Writer<'_>,
+        mut transfer: Transfer<'_, '_>,
         group: &[Source],
-        pods: Vec<Value>,
     ) -> anyhow::Result<Vec<Volume>> {
-        let captured = self.capture_with_hooks(group, pods).await?;
+        let mut captures = 0_u32;
+        loop {
+            transfer.progress.set_step(&format!("taking a snapshot of {}", group[0].claim));
+            let pods = list_pods(&self.store.local(), &group[0])?;
+            let captured = self.capture_with_hooks(group, pods).await?;
+            captures = captures.saturating_add(1);
+            let earlier_parts = std::mem::take(&mut transfer.parts);
+            let error = match self.receive_group(&mut transfer, group, captured).await {
+                Err(error) if !is_destination_error(&error) => error,
+                result => return result,
+            };
+            transfer.writer.volume(Volume::default()).await?;
+            let may_succeed = captures < UNCONDITIONAL_CAPTURES
+                || (captures < CAPTURES_MAX && transfer.parts > earlier_parts);
+            if transfer.parts == 0 || !may_succeed {
+                return Err(error);
+            }
+            tracing::warn!(
+                claim = group[0].claim,
+                "a backup has lost its snapshot, and will take another: {error:#}"
+            );
+            transfer.progress.set_step(&format!("waiting for the machine of {}", group[0].claim));
+            timeout(RECOVERY_TIMEOUT, self.wait_for_node(group)).await.map_err(|_| error)?;
+            self.drop_snapshots().await?;
+        }
+    }
+
+    async fn wait_for_node(&self, group: &[Source]) {
+        while self.choose_node(&self.store.local(), group).await.is_none() {
+            sleep(RECOVERY_POLL_INTERVAL).await;
+        }
+    }
+
+    async fn receive_group(
+        &self,
+        transfer: &mut Transfer<'_, '_>,
+        group: &[Source],
+        captured: Captured,
+    ) -> anyhow::Result<Vec<Volume>> {
         let taken = self.pipeline.now().wall.as_second();
         let mut volumes = Vec::new();
         match captured {
             Captured::Session { node, mut session } => {
                 for source in group {
-                    volumes.push(receive_volume(writer, source, taken, &node, &mut session).await?);
+                    volumes
+                        .push(receive_volume(transfer, source, taken, &node, &mut session).await?);
                 }
             }
             Captured::Files(files) => {
                 for (source, (node, name)) in group.iter().zip(files) {
                     let mut session = self.connect(&node).await?;
                     frame::send(&mut session, &MachineRequest::Give(name), FRAME_TIMEOUT).await?;
-                    volumes.push(receive_volume(writer, source, taken, &node, &mut session).await?);
+                    volumes
+                        .push(receive_volume(transfer, source, taken, &node, &mut session).await?);
                 }
             }
         }
@@ -160,7 +226,7 @@ fn list_pods(view: &View, source: &Source) -> serde_json::Result<Vec<Value>> {
 }
 
 async fn receive_volume(
-    writer: &mut Writer<'_>,
+    transfer: &mut Transfer<'_, '_>,
     source: &Source,
     taken: i64,
     node: &str,
@@ -173,7 +239,7 @@ async fn receive_volume(
         bytes <= source.bytes_max,
         "node {node} reports a snapshot of {bytes} bytes, which exceeds the volume's size"
     );
-    let (mut index, mut patience) = (Index::default(), FRAME_TIMEOUT);
+    let mut patience = FRAME_TIMEOUT;
     loop {
         let asked = Instant::now();
         let piece = frame::receive(session, FRAME_BYTES, patience).await;
@@ -187,15 +253,21 @@ async fn receive_volume(
             VolumeChunk::Bytes(at, data) => {
                 let fits = at < bytes && data.len() as u64 <= bytes.saturating_sub(at);
                 ensure!(fits, "node {node} sent snapshot data beyond the end of the volume");
-                writer.part(&mut index, at, data).await?;
+                let position = format!("{} at {} of {} MiB", source.claim, at >> 20, bytes >> 20);
+                transfer
+                    .progress
+                    .set_step(&format!("{position}, {} volumes waiting", transfer.waiting));
+                transfer.parts = transfer.parts.saturating_add(1);
+                transfer.writer.part(at, data).await?;
             }
             VolumeChunk::End => break,
+            VolumeChunk::Checkpoint(_) => bail!("unexpected message from {node}"),
             VolumeChunk::Failed(why) => {
                 bail!("node {node} cannot read the volume snapshot: {why:.300}")
             }
         }
     }
-    Ok(writer.volume(index, Volume { bytes, taken, ..source.volume.clone() }).await?)
+    Ok(transfer.writer.volume(Volume { bytes, taken, ..source.volume.clone() }).await?)
 }
 
 /// Whether the backup destination caused the error. A misaligned or out-of-order chunk is the source machine's fault instead.

@@ -20,9 +20,11 @@ mod create;
 mod distribution;
 mod groups;
 mod hooks;
+mod jobs;
 mod metrics;
 mod node_handler;
 mod plan_controller;
+mod progress;
 mod restore;
 mod snapshots;
 mod worker_copy;
@@ -71,11 +73,18 @@ pub struct Backups {
     pub admin: AdminKey,
     /// CA certificates from the machine config, in PEM.
     pub authorities: Option<String>,
+    /// A directory on STATE, for temporary files.
+    pub scratch: std::path::PathBuf,
     /// Held while this voter uses volume snapshots, so that cleanup does not mistake them for orphans.
     pub snapshots: tokio::sync::Mutex<()>,
     /// Held while this voter starts a restore.
     pub beginning: tokio::sync::Mutex<()>,
 }
+
+/// A machine cannot serve a request now, but may later.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+struct Unavailable(String);
 
 /// A stream to one machine for a single request.
 type Session = tokio::io::Join<Reader, Writer>;
@@ -100,8 +109,8 @@ impl Backups {
     async fn connect(&self, machine: &str) -> anyhow::Result<Session> {
         let opened = tokio::time::timeout(FRAME_TIMEOUT, self.machines.backups(machine)).await;
         let connection = opened
-            .with_context(|| format!("timed out connecting to {machine}"))?
-            .map_err(status_error)?;
+            .map_err(|_| Unavailable(format!("timed out connecting to {machine}")))?
+            .map_err(|status| Unavailable(status.message))?;
         Ok(tokio::io::join(connection.reader, connection.writer))
     }
 }
@@ -113,6 +122,9 @@ async fn read_response(
 ) -> anyhow::Result<MachineResponse> {
     match frame::receive(session, FRAME_BYTES, patience).await? {
         MachineResponse::Refused(why) => bail!("{why:.300}"),
+        MachineResponse::Busy => {
+            bail!(Unavailable("another transfer of the volume has not ended".to_owned()))
+        }
         answer => Ok(answer),
     }
 }

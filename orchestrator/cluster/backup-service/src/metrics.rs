@@ -3,10 +3,7 @@
 
 use podium_store::View;
 use podium_telemetry::Exposition;
-use podium_types::kinds::podium::backup_plan::CONDITIONS;
-
-/// Values of the metrics' `task` label, in the order of [`CONDITIONS`].
-const TASKS: [&str; 3] = ["backup", "rehearsal", "workers"];
+use podium_types::kinds::podium::backup_plan::{CONDITIONS, TASKS};
 
 pub fn write(page: &mut Exposition, state: &View) {
     let Some(plan) = super::plan_of(state) else { return };
@@ -19,7 +16,9 @@ pub fn write(page: &mut Exposition, state: &View) {
     }
     let help = "Unix time of the last attempt that ran to completion, or 0 if there is none.";
     page.gauge("podium_backup_last_success_timestamp_seconds", help);
-    for (task, run) in TASKS.into_iter().zip([status.backup, status.rehearsal, status.workers]) {
+    for (task, run) in
+        TASKS.into_iter().zip([status.backup, status.rehearsal, status.workers, status.prune])
+    {
         let seconds = run.succeeded.map_or(0, |time| time.as_second().unsigned_abs());
         page.count(&[("task", task)], seconds);
     }

@@ -8,9 +8,12 @@ use std::time::Duration;
 use anyhow::Context as _;
 use bytes::Bytes;
 use podium_api::streams::Connection;
-use podium_backup::format::CHUNK_BYTES;
-use podium_backup::wire::{FRAME_BYTES, File, MachineRequest, MachineResponse, VolumeChunk};
-use podium_disks::{DiskError, Disks, FileSpec, VolumeImage};
+use podium_backup::bucket::OUTAGE_LIMIT;
+use podium_backup::wire::{
+    DiskStatus, FRAME_BYTES, File, FileStatus, FileVersion, MachineRequest, MachineResponse,
+    Resume, VolumeChunk, is_zero,
+};
+use podium_disks::{Checkpoint, DiskError, Disks, FileSpec, Part, VolumeImage};
 use podium_peer::frame;
 use podium_tasks::spawn_blocking;
 use tokio::io::DuplexStream;
@@ -21,7 +24,7 @@ use super::{FRAME_TIMEOUT, WorkerCopyStore};
 /// Size of the pipe buffer between the handler and the session.
 const BUFFER_BYTES: usize = 128 * 1024;
 /// Timeout for the voter, which may be retrying bucket requests or serving a slow client.
-const VOTER_TIMEOUT: Duration = Duration::from_secs(600);
+const VOTER_TIMEOUT: Duration = OUTAGE_LIMIT.saturating_add(Duration::from_secs(300));
 /// The interval at which a machine shows the voter that it is still capturing volumes.
 const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(5);
 
@@ -55,16 +58,23 @@ impl BackupAgent {
         let Ok(ask) = frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await else {
             return Ok(());
         };
-        match ask {
+        let response = match ask {
             MachineRequest::Give(name) => {
                 let messages = self.read_images(move |disks| Ok(vec![disks.open_snapshot(&name)?]));
                 return forward(session, messages).await;
             }
             MachineRequest::Capture(names) => return self.capture(session, names).await,
-            MachineRequest::Take(file) => self.take(session, file).await?,
-            MachineRequest::Keep(copy) => self.spare.keep(session, copy).await?,
-        }
-        Ok(frame::send(session, &MachineResponse::Done, FRAME_TIMEOUT).await?)
+            MachineRequest::Take(file) => self.take(session, file, None).await?,
+            MachineRequest::Resume(file, resume) => self.take(session, file, Some(resume)).await?,
+            MachineRequest::Keep(copy) => {
+                self.spare.keep(session, copy).await.map(|()| MachineResponse::Done)?
+            }
+            MachineRequest::Probe(files) => {
+                let disks = Arc::clone(&self.disks);
+                MachineResponse::Status(spawn_blocking(move || probe(&disks, &files)).await??)
+            }
+        };
+        Ok(frame::send(session, &response, FRAME_TIMEOUT).await?)
     }
 
     async fn capture(&self, session: &mut DuplexStream, names: Vec<String>) -> anyhow::Result<()> {
@@ -103,7 +113,7 @@ impl BackupAgent {
             };
             for image in images {
                 sender.blocking_send(Message::Size(image.bytes()))?;
-                for chunk in image.into_chunks(CHUNK_BYTES as u64) {
+                for chunk in image.into_used_chunks() {
                     match chunk {
                         Ok(chunk) => sender.blocking_send(Message::Chunk(piece(chunk)))?,
                         Err(error) => {
@@ -120,16 +130,23 @@ impl BackupAgent {
         receiver
     }
 
-    async fn take(&self, session: &mut DuplexStream, file: File) -> anyhow::Result<()> {
+    async fn take(
+        &self,
+        session: &mut DuplexStream,
+        file: File,
+        resume: Option<Resume>,
+    ) -> anyhow::Result<MachineResponse> {
+        let is_resumable = resume.is_some();
         let disks = Arc::clone(&self.disks);
         let (want, wanted) = tokio::sync::oneshot::channel();
-        let (pieces, mut coming) = mpsc::channel(1);
+        let (pieces, mut coming) = mpsc::channel(4);
         let mut want = Some(want);
         let parts = std::iter::from_fn(move || {
             // Request the data only after checking that the file does not exist and that there is enough space.
             let _ = want.take().map(|want| want.send(()));
             match coming.blocking_recv() {
-                Some(VolumeChunk::Bytes(at, data)) => Some(Ok((at, data))),
+                Some(VolumeChunk::Bytes(at, data)) => Some(Ok(Part::Data(at, data))),
+                Some(VolumeChunk::Checkpoint(cursor)) => Some(Ok(Part::Checkpoint(cursor))),
                 Some(VolumeChunk::End) => None,
                 Some(VolumeChunk::Failed(_)) | None => {
                     Some(Err(io::ErrorKind::UnexpectedEof.into()))
@@ -139,8 +156,11 @@ impl BackupAgent {
         let filled = spawn_blocking(move || {
             let File { name, bytes, block, snapshot, disk } = &file;
             let (bytes, block, snapshot) = (*bytes, *block, *snapshot);
-            disks.fill(
-                &FileSpec { name, bytes, block, snapshot, disk, ..FileSpec::default() },
+            let copy = resume.as_ref().is_some_and(|resume| resume.replica);
+            let start = resume.map(|Resume { version, cursor, .. }| Checkpoint { version, cursor });
+            disks.import(
+                &FileSpec { name, bytes, block, snapshot, copy, disk, source: "" },
+                start.as_ref(),
                 parts,
             )
         });
@@ -149,14 +169,32 @@ impl BackupAgent {
             loop {
                 let piece: VolumeChunk =
                     frame::receive(session, FRAME_BYTES, VOTER_TIMEOUT).await?;
-                let is_last = !matches!(piece, VolumeChunk::Bytes(..));
+                let is_last = matches!(piece, VolumeChunk::End | VolumeChunk::Failed(_));
                 if pieces.send(piece).await.is_err() || is_last {
                     break;
                 }
             }
         }
-        filled.await?.map(drop).context("cannot create the volume file")
+        match filled.await? {
+            Err(DiskError::InUse(_)) if is_resumable => Ok(MachineResponse::Busy),
+            result => {
+                result.map(|_| MachineResponse::Done).context("cannot create the volume file")
+            }
+        }
     }
+}
+
+fn probe(disks: &Disks, files: &[FileVersion]) -> Result<DiskStatus, DiskError> {
+    let mut status = DiskStatus { free_bytes: disks.measure_import_space(), files: Vec::new() };
+    for FileVersion { name, version } in files {
+        status.files.push(match disks.size(name)? {
+            Some(_) => FileStatus::Complete,
+            None => disks
+                .find_import_cursor(name, version)
+                .map_or(FileStatus::Absent, FileStatus::Partial),
+        });
+    }
+    Ok(status)
 }
 
 /// The output of the thread that reads images.
@@ -189,8 +227,5 @@ async fn forward(
 
 /// Converts a chunk and its offset to a stream message. An all-zero chunk is sent without data, so that the voter still sees progress.
 fn piece((at, data): (u64, Vec<u8>)) -> VolumeChunk {
-    VolumeChunk::Bytes(
-        at,
-        if data.iter().all(|byte| *byte == 0) { Bytes::new() } else { data.into() },
-    )
+    VolumeChunk::Bytes(at, if is_zero(&data) { Bytes::new() } else { data.into() })
 }

@@ -1,39 +1,31 @@
-//! Controller for the BackupPlan object, which holds the backup schedule and destination. The leader runs the scheduled jobs one at a time
-//! and reports the results in the plan's status.
+//! Controller for the BackupPlan object, which holds the backup schedule and destination. The leader runs the scheduled [jobs](super::jobs)
+//! one at a time, and reports their progress and results in the plan's status.
 //!
-//! # Single writer
-//!
-//! A backup reuses chunks in the bucket, and pruning deletes chunks that no root (a backup's top-level object) references, so the two must
-//! never overlap. The leader first sets `writing` in the status, and confirms its leadership before it writes a root or deletes anything. A
-//! leader that finds `writing` set waits until the previous leader's last request has ended.
+//! A job ends when its leader does. It is then still due, and the next leader continues with what the bucket has.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context as _, ensure};
-use base64::Engine as _;
-use base64::engine::general_purpose::STANDARD;
+use anyhow::ensure;
 use futures::future::BoxFuture;
-use podium_backup::format::BackupManifest;
+use podium_backup::BackupError;
 use podium_backup::schedule::{self, Job, JobOutcome, NextAction};
-use podium_backup::{Bucket, Key, Reader, Writer, count_since, prunable};
-use podium_node_common::http_client;
 use podium_store::{LeaderState, StoreHandle, View};
-use podium_types::kind::resources;
-use podium_types::kinds::podium::backup_plan::BackupPlan;
-use podium_types::{ObjectKey, Step, namespace, time};
+use podium_types::kinds::podium::backup_plan::{BackupPlan, BackupProgress, CANCEL};
+use podium_types::{Step, quantity};
 use podium_uplink::informer::Informer;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{Instant, sleep, timeout};
 
-use super::{Backups, key, object, plan_key, plan_of, status_error};
+use super::jobs::JobRun;
+use super::progress::Progress;
+use super::{Backups, key, plan_key, plan_of, status_error};
 
 /// Maximum sleep between schedule checks, because the clock may be stepped during a wait.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(300);
 /// Retry delay after a store error.
 const RETRY_DELAY: Duration = Duration::from_secs(5);
-/// Number of backup objects deleted concurrently between two checks that this member is still the leader.
-const DELETE_BATCH: usize = 16;
+const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
 
 impl Backups {
     /// Reconciles the BackupPlan whenever this member is the leader.
@@ -76,36 +68,99 @@ impl Backups {
         }
         let Some(plan) = plan_of(&self.confirm(standing).await?) else { return Ok(None) };
         let now = self.pipeline.now().wall;
-        let job = match schedule::next(&plan, now) {
-            NextAction::Do(job) => job,
+        match schedule::next(&plan, now) {
+            NextAction::Do(job) => {
+                self.run_job(job, &plan, standing).await.map(|()| Some(Duration::ZERO))
+            }
             NextAction::Wait(until) => {
-                return Ok(until
-                    .map(|until| until.duration_since(now).unsigned_abs().min(RESYNC_INTERVAL)));
-            }
-        };
-        let mut latest = None;
-        let ended = match job {
-            Job::Backup => {
-                if plan.status.writing {
-                    sleep(Bucket::REQUEST_TIMEOUT.saturating_mul(2)).await;
+                if plan.status.progress.is_some() {
+                    self.patch_status(&plan, json!({"progress": null, "writing": false}), standing)
+                        .await?;
                 }
-                self.patch_status(&plan, json!({"writing": true}), standing).await?;
-                self.back_up(&plan, standing, &mut latest).await
+                Ok(until.map(|until| until.duration_since(now).unsigned_abs().min(RESYNC_INTERVAL)))
             }
-            Job::Rehearsal => self.rehearse(&plan).await,
-            Job::Workers => self.supply_workers().await,
+        }
+    }
+
+    async fn run_job(
+        &self,
+        job: Job,
+        plan: &BackupPlan,
+        standing: LeaderState,
+    ) -> anyhow::Result<()> {
+        let continued = plan.status.progress.clone().filter(|progress| progress.task == job.name());
+        let report = continued.unwrap_or_else(|| BackupProgress {
+            id: self.store.local().revision().0.to_string(),
+            task: job.name().to_owned(),
+            started: self.pipeline.now().wall,
+            message: job.name().to_owned(),
+            error: String::new(),
+        });
+        // A leader of 0.3.0 that finds `writing` set waits for this one's requests to end.
+        let writing = matches!(job, Job::Backup | Job::Prune);
+        self.patch_status(plan, json!({"writing": writing, "progress": report}), standing).await?;
+        let progress = Progress::new();
+        let mut run = JobRun { backups: self, plan: plan.clone(), standing, progress: &progress };
+        let result = tokio::select! {
+            biased;
+            result = self.supervise(job, plan, standing, &progress, report) => result,
+            result = run.execute(job) => result,
         };
-        let ending = ended.unwrap_or_else(|error| JobOutcome::Failed(format!("{error:#}")));
-        tracing::info!(?job, ?ending, "BackupPlan job finished");
-        let mut status = schedule::after(&plan, job, &ending, self.pipeline.now().wall);
-        status.latest = latest.unwrap_or(status.latest);
-        status.writing &= job != Job::Backup;
-        self.patch_status(&plan, json!(status), standing).await?;
-        Ok(Some(Duration::ZERO))
+        let outcome = result.map_or_else(|error| classify(&error), Some);
+        if outcome == Some(JobOutcome::Cancelled) {
+            // The requests and edits that waited for this run are cancelled with it.
+            run.plan = plan_of(&self.store.local()).unwrap_or(run.plan);
+        }
+        tracing::info!(?job, ?outcome, "BackupPlan job ended");
+        if let Some(outcome) = outcome {
+            let status = schedule::after(&run.plan, job, &outcome, self.pipeline.now().wall);
+            self.patch_status(plan, json!(status), standing).await?;
+        }
+        self.clean_up().await;
+        Ok(())
+    }
+
+    /// Reports a job's progress and applies the rate limit, until the job is cancelled or superseded.
+    async fn supervise(
+        &self,
+        job: Job,
+        plan: &BackupPlan,
+        standing: LeaderState,
+        progress: &Progress,
+        mut report: BackupProgress,
+    ) -> anyhow::Result<JobOutcome> {
+        let mut changes = Informer::new(self.store.clone(), plan_key().storage_key());
+        let first_key = key(&self.store.local()).ok();
+        let mut reported_at = Instant::now();
+        loop {
+            let current = plan_of(&self.store.local()).unwrap_or_default();
+            if schedule::read_annotation(&current, CANCEL) == report.id {
+                return Ok(JobOutcome::Cancelled);
+            }
+            ensure!(
+                !is_superseded(job, plan, &current) && key(&self.store.local()).ok() == first_key,
+                BackupError::Superseded
+            );
+            progress.link.set_rate_limit(
+                quantity::of(&current.spec.rate_limit).map(|rate| rate.value().unsigned_abs()),
+            );
+            if reported_at.elapsed() >= PROGRESS_INTERVAL {
+                report.message = progress.describe(job.name());
+                report.error = progress.link.retried_error().unwrap_or_default();
+                if let Err(error) =
+                    self.patch_status(plan, json!({"progress": report}), standing).await
+                {
+                    tracing::debug!("cannot report the progress of a backup job: {error:#}");
+                }
+                reported_at = Instant::now();
+            }
+            // Either a change or the timeout starts the next round.
+            let _ = timeout(PROGRESS_INTERVAL, changes.next()).await;
+        }
     }
 
     /// Returns the current state if this member is still the leader in the same term.
-    async fn confirm(&self, standing: LeaderState) -> anyhow::Result<View> {
+    pub(super) async fn confirm(&self, standing: LeaderState) -> anyhow::Result<View> {
         let view = self.store.read().await?;
         ensure!(self.store.standing() == standing, "this machine is no longer the leader");
         Ok(view)
@@ -122,117 +177,22 @@ impl Backups {
         let step = Step::Patch { key: plan_key(), subresource: Some("status"), patch };
         self.call(step).await.map(drop).map_err(status_error)
     }
-
-    async fn back_up(
-        &self,
-        plan: &BackupPlan,
-        standing: LeaderState,
-        latest: &mut Option<String>,
-    ) -> anyhow::Result<JobOutcome> {
-        let (key, bucket) = self.bucket(plan)?;
-        let (reader, mut writer) =
-            (Reader { key: &key, storage: &bucket }, Writer::new(&key, &bucket));
-        // After a failed rehearsal, do not reuse chunks: an unreadable chunk would corrupt all future backups.
-        let rehearsal = &plan.status.rehearsal;
-        let is_suspect = rehearsal.has_failed() && rehearsal.tried >= plan.status.backup.succeeded;
-        if !is_suspect {
-            writer.reuse_chunks(&bucket).await?;
-        }
-        let mut root = self.take(&mut writer, self.confirm(standing).await?).await?;
-        if !root.failed.is_empty() {
-            writer.reuse_chunks(&bucket).await?;
-            writer.carry_over(reader, &mut root).await?;
-        }
-        self.confirm(standing).await?;
-        writer.finish(&root).await?;
-        *latest = Some(root.name());
-        let words = summary(&root, writer.sent_bytes());
-        Ok(
-            match (
-                self.prune(reader, &bucket, (&root.name(), plan), standing).await,
-                root.failed.is_empty(),
-            ) {
-                (Ok(()), true) => JobOutcome::Done(words),
-                (Ok(()), false) => JobOutcome::Partly(words),
-                (Err(error), _) => {
-                    JobOutcome::Partly(format!("cannot prune old backups: {error:#}; {words}"))
-                }
-            },
-        )
-    }
-
-    async fn prune(
-        &self,
-        reader: Reader<'_>,
-        bucket: &Bucket,
-        (own, plan): (&str, &BackupPlan),
-        standing: LeaderState,
-    ) -> anyhow::Result<()> {
-        let mut keep = plan.spec.keep;
-        if let Some(period) = &plan.spec.keep_for {
-            let period = time::parse_period(period)
-                .with_context(|| format!("spec.keepFor {}", time::PERIOD_SYNTAX))?;
-            let cutoff = self.pipeline.now().wall.checked_sub(period).unwrap_or_default();
-            keep = keep.max(count_since(&reader.names().await?, cutoff));
-        }
-        for names in prunable(reader, own, keep).await? {
-            for some in names.chunks(DELETE_BATCH) {
-                self.confirm(standing).await?;
-                let removals: Vec<_> = some.iter().map(|name| bucket.delete(name)).collect();
-                futures::future::join_all(removals).await.into_iter().collect::<Result<(), _>>()?;
-            }
-        }
-        Ok(())
-    }
-
-    async fn rehearse(&self, plan: &BackupPlan) -> anyhow::Result<JobOutcome> {
-        let (key, bucket) = self.bucket(plan)?;
-        let reader = Reader { key: &key, storage: &bucket };
-        // Read the latest backup by name, so that the rehearsal fails if the bucket has lost it.
-        let name = Some(plan.status.latest.as_str()).filter(|name| !name.is_empty());
-        let root = reader.root(name).await?;
-        let read = reader.rehearse(&root).await.with_context(|| root.name())?;
-        let (name, volumes, mebibytes) = (root.name(), root.volumes.len(), read.bytes >> 20);
-        Ok(JobOutcome::Done(format!(
-            "backup {name} can be restored: it has {} records, and {mebibytes} MiB in {volumes} volumes",
-            read.records
-        )))
-    }
-
-    fn bucket(&self, plan: &BackupPlan) -> anyhow::Result<(Key, Bucket)> {
-        let (view, at) = (
-            self.store.local(),
-            plan.spec.s3.as_ref().context("the BackupPlan has no bucket: set spec.s3")?,
-        );
-        let (key, name) = (key(&view)?, &at.secret_name);
-        let secret = ObjectKey::new(resources::SECRETS, namespace::SYSTEM, name.clone());
-        let secret: Value = object(&view, &secret).unwrap_or_default();
-        let field = |field: &str| {
-            let bytes = secret["data"][field].as_str().and_then(|it| STANDARD.decode(it).ok());
-            let text = bytes.map(|it| String::from_utf8_lossy(it.trim_ascii()).into_owned());
-            text.with_context(|| {
-                format!("Secret {name} in kube-system does not exist or has no key {field}")
-            })
-        };
-        let access = (field("AWS_ACCESS_KEY_ID")?, field("AWS_SECRET_ACCESS_KEY")?);
-        let trust =
-            http_client::trust(self.authorities.as_deref()).and(STANDARD.decode(&at.ca_bundle)?);
-        let client = http_client::client(trust)?;
-        let bucket = Bucket::new(client, at, access, &key)?;
-        Ok((key, bucket))
-    }
 }
 
-fn summary(root: &BackupManifest, sent_bytes: u64) -> String {
-    let (name, volumes, kibibytes) = (root.name(), root.volumes.len(), sent_bytes >> 10);
-    let has = format!(
-        "backup {name} has {} records and {volumes} volumes; uploaded {kibibytes} KiB",
-        root.records
-    );
-    match root.failed.first() {
-        None => has,
-        Some((_, why)) => {
-            format!("{} volumes could not be read, including {why}; {has}", root.failed.len())
-        }
+/// Whether a job that began with `plan` must start again. Pruning must never follow an old plan.
+pub(super) fn is_superseded(job: Job, plan: &BackupPlan, current: &BackupPlan) -> bool {
+    current.metadata.uid != plan.metadata.uid
+        || current.spec.s3 != plan.spec.s3
+        || (job == Job::Prune && current.metadata.generation != plan.metadata.generation)
+}
+
+/// Returns `None` if the job is to start again.
+fn classify(error: &anyhow::Error) -> Option<JobOutcome> {
+    match error.downcast_ref::<BackupError>() {
+        Some(BackupError::Superseded) => None,
+        Some(cause) if cause.is_full() => Some(JobOutcome::BucketFull(format!(
+            "the bucket is full: retain fewer backups, or raise its quota ({error:#})"
+        ))),
+        Some(_) | None => Some(JobOutcome::Failed(format!("{error:#}"))),
     }
 }

@@ -19,7 +19,8 @@ use podium_api::machines::ImageBody;
 use podium_backup::format::Records;
 use podium_backup::restore::{KeyScope, belongs, shows_use};
 use podium_backup::wire::{
-    MachineRequest, MachineResponse, Phase, RestoreProgress, RestoreRequest, VolumeDelivery,
+    DiskStatus, FileVersion, MachineRequest, MachineResponse, Phase, RestoreProgress,
+    RestoreRequest, VolumeDelivery,
 };
 use podium_store::{
     Guard, OPERATION_LIMIT, Operation, Outcome, Revision, StoreHandle, Transaction, TransactionId,
@@ -27,6 +28,7 @@ use podium_store::{
 };
 use podium_types::kind::resources;
 use podium_types::kinds::podium::backup_plan::RESTORE_KEY;
+use podium_types::version_gate::Version;
 use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
@@ -58,7 +60,28 @@ pub(super) fn mark(view: &View) -> Option<(RestoreProgress, Guard)> {
     Some((serde_json::from_slice(&record.value).ok()?, guard))
 }
 
+/// Whether every machine can continue an interrupted transfer. That came with the release that has copy-on-write snapshots.
+pub(super) fn can_resume(view: &View) -> bool {
+    let machines: Vec<Value> = all(view, &resources::MACHINES);
+    machines
+        .iter()
+        .filter_map(|machine| machine["status"]["version"].as_str())
+        .all(Version::has_copy_on_write)
+}
+
 impl Backups {
+    pub(super) async fn probe(
+        &self,
+        machine: &str,
+        files: Vec<FileVersion>,
+    ) -> anyhow::Result<DiskStatus> {
+        let count = files.len();
+        match self.send_request(machine, &MachineRequest::Probe(files)).await? {
+            (_, MachineResponse::Status(status)) if status.files.len() == count => Ok(status),
+            _ => bail!("unexpected response from {machine}"),
+        }
+    }
+
     /// Starts a restore by clearing the cluster, unless it was already cleared for this backup.
     pub(super) async fn begin(&self, beginning: RestoreRequest) -> anyhow::Result<RestoreProgress> {
         let _alone = self.beginning.lock().await;
@@ -141,9 +164,12 @@ impl Backups {
         delivery: VolumeDelivery,
         mut body: ImageBody,
     ) -> anyhow::Result<()> {
-        let VolumeDelivery { machine, file, .. } = delivery;
-        let (mut session, answer) =
-            self.send_request(&machine, &MachineRequest::Take(file)).await?;
+        let VolumeDelivery { machine, file, resume, .. } = delivery;
+        let request = match resume {
+            Some(resume) => MachineRequest::Resume(file, resume),
+            None => MachineRequest::Take(file),
+        };
+        let (mut session, answer) = self.send_request(&machine, &request).await?;
         if answer == MachineResponse::Go {
             while let Some(part) = body.next().await {
                 // If the machine stops reading, its response gives the reason.

@@ -85,8 +85,11 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         .filter(|volume| !is_in_trash(view, &volume.metadata))
         .filter_map(|it| {
             // A pod's volumes share a primary, so using the primary restores them to the same machine.
-            let home =
-                it.writer().or_else(|| it.in_sync().next()).or_else(|| it.spec.members().next())?;
+            let home = it
+                .writer()
+                .filter(|primary| it.spec.is_member(primary.id))
+                .or_else(|| it.in_sync().next())
+                .or_else(|| it.spec.members().next())?;
             let (node, disk) = (home.node_name.clone(), home.disk.clone());
             let (block, bytes, sort) = (it.spec.block, it.spec.bytes, VolumeKind::Replicated);
             let volume = Volume {

@@ -1,4 +1,4 @@
-//! Backup archive format: the objects that a bucket would hold, concatenated into one file or stream.
+//! Backup archive format: the objects of the [loose layout](crate::format), concatenated into one file or stream.
 //!
 //! ```text
 //!   BEGINNING │ entry … │ end          entry: u8 length of the name │ u32 length of the object, little-endian │ name │ object
@@ -13,10 +13,11 @@ use std::os::unix::fs::FileExt as _;
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream};
 
 use crate::error::{BackupError, run_blocking};
 use crate::format::OBJECT_BYTES_MAX;
-use crate::object_store::ObjectSource;
+use crate::object_store::{ListedObject, ObjectSource};
 
 /// Magic bytes at the start of an archive.
 pub const MAGIC: &[u8; 16] = b"podium backup 1\n";
@@ -85,9 +86,11 @@ pub(crate) fn places(file: &mut (impl Read + Seek)) -> Result<OffsetIndex, Backu
 }
 
 impl ObjectSource for Archive {
-    fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
-        let names = self.places.keys().filter(|name| name.starts_with(prefix));
-        Box::pin(std::future::ready(Ok(names.cloned().collect())))
+    fn list<'a>(&'a self, prefix: &'a str) -> BoxStream<'a, Result<ListedObject, BackupError>> {
+        let found = self.places.iter().filter(move |(name, _)| name.starts_with(prefix));
+        Box::pin(stream::iter(found.map(|(name, (_, length))| {
+            Ok(ListedObject { name: name.clone(), bytes: *length as u64 })
+        })))
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {

@@ -4,117 +4,161 @@
 //! carry `Content-MD5`, which buckets with Object Lock require. Deletes name no version, so in such a bucket they add a delete marker and
 //! the locked data stays.
 
+mod link;
+mod retry;
+
+use std::ops::Range;
+use std::sync::Arc;
 use std::time::Duration;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use bytes::Bytes;
 use futures::future::BoxFuture;
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
 use md5::{Digest as _, Md5};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 use reqwest::{RequestBuilder, StatusCode, Url};
 use rusty_s3::actions::{ListObjectsV2, ListObjectsV2Response};
-use rusty_s3::{Credentials, S3Action as _, UrlStyle};
+use rusty_s3::{S3Action as _, UrlStyle};
 
 use crate::error::{BackupError, run_blocking};
-use crate::format::OBJECT_BYTES_MAX;
 use crate::key::Key;
-use crate::object_store::{ObjectSink, ObjectSource};
+use crate::object_store::{ListedObject, ObjectSink, ObjectSource, ObjectStore, cut};
+use link::Response;
+pub use link::{Link, STALL_TIMEOUT};
+use retry::Backoff;
+pub use retry::OUTAGE_LIMIT;
+pub use rusty_s3::Credentials;
 
 /// How long a presigned URL is valid. It equals the clock skew that S3 servers tolerate.
 const SIGNATURE_VALIDITY: Duration = Duration::from_secs(900);
-/// Retry delays. Servers throttle occasionally, and a backup makes thousands of requests.
-const RETRY_DELAYS: [Duration; 3] =
-    [Duration::from_millis(100), Duration::from_secs(1), Duration::from_secs(4)];
-/// Maximum number of listing pages, of 1,000 names each. A listing of more than 10 TB of chunks is treated as endless.
-const PAGES_MAX: usize = 10_000;
 const CONTENT_MD5: &str = "content-md5";
+/// An empty object. After a failed upload, it tests the bucket so that the data is not sent in vain.
+const PROBE: &str = "v2/probe";
 
-#[derive(Debug)]
+/// Returns the current credentials. Temporary ones are replaced during a long backup.
+pub type CredentialSource = Box<dyn Fn() -> Credentials + Send + Sync>;
+
 pub struct Bucket {
     client: reqwest::Client,
     bucket: rusty_s3::Bucket,
-    credentials: Credentials,
+    credentials: CredentialSource,
     /// Object key prefix, ending with a slash.
     folder: String,
+    link: Arc<Link>,
+}
+
+/// Creates credentials from the values of `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. Fails with the name of a
+/// required value that is missing.
+pub fn read_credentials(
+    read: impl Fn(&str) -> Option<String>,
+) -> Result<Credentials, &'static str> {
+    let read = |name: &'static str| {
+        read(name)
+            .map(|value| value.trim().to_owned())
+            .filter(|value| !value.is_empty())
+            .ok_or(name)
+    };
+    let id = read("AWS_ACCESS_KEY_ID")?;
+    let secret = read("AWS_SECRET_ACCESS_KEY")?;
+    Ok(match read("AWS_SESSION_TOKEN") {
+        Ok(token) => Credentials::new_with_token(id, secret, token),
+        Err(_) => Credentials::new(id, secret),
+    })
 }
 
 impl Bucket {
-    /// Timeout for each request to the bucket.
-    pub const REQUEST_TIMEOUT: Duration = Duration::from_secs(60);
-
-    /// Creates a client without contacting the server. `access` is the access key ID and secret. Fails if the endpoint and bucket do not
-    /// form a valid URL.
+    /// Creates a client without contacting the server. `client` must have no read timeout, which would end long uploads.
     pub fn new(
         client: reqwest::Client,
         at: &BackupBucket,
-        access: (String, String),
+        credentials: CredentialSource,
         key: &Key,
+        link: Arc<Link>,
     ) -> Result<Self, BackupError> {
-        let unfit = |why: String| BackupError::Bucket(format!("has an invalid URL: {why}"));
-        let endpoint = Url::parse(&at.endpoint).map_err(|error| unfit(error.to_string()))?;
+        let invalid = |cause: String| BackupError::Bucket(format!("has an invalid URL: {cause}"));
+        let endpoint = Url::parse(&at.endpoint).map_err(|error| invalid(error.to_string()))?;
         let style = if at.virtual_hosted { UrlStyle::VirtualHost } else { UrlStyle::Path };
         let bucket = rusty_s3::Bucket::new(endpoint, style, at.bucket.clone(), at.region.clone());
+        let bucket = bucket.map_err(|error| invalid(error.to_string()))?;
         let parts = at.prefix.split('/').filter(|part| !part.is_empty());
         let prefix: String = parts.flat_map(|part| [part, "/"]).collect();
         Ok(Self {
             client,
-            bucket: bucket.map_err(|error| unfit(error.to_string()))?,
-            credentials: Credentials::new(access.0, access.1),
+            bucket,
+            credentials,
             folder: format!("{prefix}{}/", key.fingerprint()),
+            link,
         })
-    }
-
-    /// Deletes an object if it exists. Never retries, because the object may be needed again by then.
-    pub async fn delete(&self, name: &str) -> Result<(), BackupError> {
-        let path = self.path(name);
-        let url =
-            self.bucket.delete_object(Some(&self.credentials), &path).sign(SIGNATURE_VALIDITY);
-        match attempt(self.client.delete(url)).await? {
-            (StatusCode::NOT_FOUND, _) => Ok(()),
-            answer => accepted(name, answer).map(drop),
-        }
     }
 
     fn path(&self, name: &str) -> String {
         format!("{}{name}", self.folder)
     }
 
-    fn listing(&self, prefix: &str, token: Option<String>) -> Url {
-        let mut list = self.bucket.list_objects_v2(Some(&self.credentials));
-        list.with_prefix(self.path(prefix));
-        if let Some(token) = token {
-            list.with_continuation_token(token);
-        }
-        list.sign(SIGNATURE_VALIDITY)
-    }
-}
-
-type S3Response = (StatusCode, Vec<u8>);
-
-async fn with_retries(request: impl Fn() -> RequestBuilder) -> Result<S3Response, BackupError> {
-    let is_transient = |status: &StatusCode| status.is_server_error() || status.as_u16() == 429;
-    for pause in RETRY_DELAYS {
-        match attempt(request()).await {
-            Ok(answer) if !is_transient(&answer.0) => return Ok(answer),
-            Ok(_) | Err(_) => tokio::time::sleep(pause).await,
+    /// Sends a request without a body, and signs it anew for each attempt.
+    async fn call(
+        &self,
+        name: &str,
+        sign: &(dyn Fn(&Credentials) -> RequestBuilder + Sync),
+    ) -> Result<Response, BackupError> {
+        let mut backoff = Backoff::default();
+        loop {
+            match self.link.send(name, sign(&(self.credentials)()), None).await {
+                Ok(response) => return Ok(response),
+                Err(error) => backoff.wait(&self.link, error).await?,
+            }
         }
     }
-    attempt(request()).await
-}
 
-async fn attempt(request: RequestBuilder) -> Result<S3Response, BackupError> {
-    // A presigned URL is a credential.
-    let unreached = |error: reqwest::Error| BackupError::Unreachable(error.without_url());
-    let mut response = request.timeout(Bucket::REQUEST_TIMEOUT).send().await.map_err(unreached)?;
-    let mut body = Vec::new();
-    while let Some(part) = response.chunk().await.map_err(unreached)? {
-        if body.len() + part.len() > OBJECT_BYTES_MAX {
-            return Err(BackupError::Bucket(format!("sent more than {OBJECT_BYTES_MAX} bytes")));
-        }
-        body.extend_from_slice(&part);
+    fn sign_get(&self, credentials: &Credentials, name: &str) -> RequestBuilder {
+        self.client.get(
+            self.bucket.get_object(Some(credentials), &self.path(name)).sign(SIGNATURE_VALIDITY),
+        )
     }
-    Ok((response.status(), body))
+
+    async fn put_once(&self, name: &str, body: Bytes) -> Result<Response, BackupError> {
+        let hashed = body.clone();
+        let checksum = run_blocking(move || Ok(STANDARD.encode(Md5::digest(&hashed)))).await?;
+        let credentials = (self.credentials)();
+        let path = self.path(name);
+        let mut action = self.bucket.put_object(Some(&credentials), &path);
+        action.headers_mut().insert(CONTENT_MD5, checksum.as_str());
+        let request =
+            self.client.put(action.sign(SIGNATURE_VALIDITY)).header(CONTENT_MD5, &checksum);
+        self.link.send(name, request, Some(body)).await
+    }
+
+    /// Returns one page of a listing, and the token for the next. The first page has an empty token.
+    async fn list_page(
+        &self,
+        prefix: &str,
+        token: String,
+    ) -> Result<(Vec<ListedObject>, Option<String>), BackupError> {
+        let sign = |credentials: &Credentials| {
+            let mut action = self.bucket.list_objects_v2(Some(credentials));
+            action.with_prefix(self.path(prefix));
+            if !token.is_empty() {
+                action.with_continuation_token(token.clone());
+            }
+            self.client.get(action.sign(SIGNATURE_VALIDITY))
+        };
+        let body = self.call(prefix, &sign).await?.body;
+        let page = parse_listing(&body)?;
+        let next = page.next_continuation_token.filter(|next| !next.is_empty());
+        let is_truncated = String::from_utf8_lossy(&body).contains("<IsTruncated>true<");
+        if next.as_ref().map_or(is_truncated, |next| *next == token) {
+            return Err(BackupError::Bucket("sent a listing that cannot be continued".to_owned()));
+        }
+        let objects = page.contents.iter().filter_map(|entry| {
+            Some(ListedObject {
+                name: entry.key.strip_prefix(&self.folder)?.to_owned(),
+                bytes: entry.size.unwrap_or_default(),
+            })
+        });
+        Ok((objects.collect(), next))
+    }
 }
 
 /// Parses an S3 listing in any default XML namespace. The parser requires Amazon's namespace, but Google Cloud Storage uses another and
@@ -130,60 +174,79 @@ fn parse_listing(body: &[u8]) -> Result<ListObjectsV2Response, BackupError> {
     ListObjectsV2::parse_response(&[root, content].concat()).map_err(|it| invalid(it.to_string()))
 }
 
-/// Returns the body of a successful response. Errors report only the S3 error code, because the rest may quote the request.
-fn accepted(name: &str, (status, body): S3Response) -> Result<Vec<u8>, BackupError> {
-    if status.is_success() {
-        return Ok(body);
-    }
-    let text = String::from_utf8_lossy(&body);
-    let behind = text.split_once("<Code>").unwrap_or_default().1;
-    let code: String = behind.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
-    Err(match code.as_str() {
-        "NoSuchKey" => BackupError::Missing(name.to_owned()),
-        _ => BackupError::Bucket(format!("returned {} {code} for {name}", status.as_u16())),
-    })
-}
-
 impl ObjectSource for Bucket {
-    fn list<'a>(&'a self, prefix: &'a str) -> BoxFuture<'a, Result<Vec<String>, BackupError>> {
-        Box::pin(async move {
-            let (mut names, mut token) = (Vec::new(), None);
-            for _ in 0..PAGES_MAX {
-                let url = self.listing(prefix, token);
-                let answer = with_retries(|| self.client.get(url.clone())).await?;
-                let page = parse_listing(&accepted(prefix, answer)?)?;
-                let own = page.contents.iter().filter_map(|it| it.key.strip_prefix(&self.folder));
-                names.extend(own.map(str::to_owned));
-                token = page.next_continuation_token;
-                if token.is_none() {
-                    return Ok(names);
-                }
-            }
-            Err(BackupError::Bucket("sent a listing that exceeds the page limit".to_owned()))
-        })
+    fn list<'a>(&'a self, prefix: &'a str) -> BoxStream<'a, Result<ListedObject, BackupError>> {
+        let pages = stream::try_unfold(Some(String::new()), move |token| async move {
+            let Some(token) = token else { return Ok(None) };
+            self.list_page(prefix, token).await.map(Some)
+        });
+        pages.map_ok(|objects| stream::iter(objects).map(Ok)).try_flatten().boxed()
     }
 
     fn get<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
-        let path = self.path(name);
-        let url = self.bucket.get_object(Some(&self.credentials), &path).sign(SIGNATURE_VALIDITY);
-        Box::pin(
-            async move { accepted(name, with_retries(|| self.client.get(url.clone())).await?) },
-        )
+        Box::pin(async move {
+            Ok(self.call(name, &|credentials| self.sign_get(credentials, name)).await?.body)
+        })
+    }
+
+    fn get_range<'a>(
+        &'a self,
+        name: &'a str,
+        range: Range<usize>,
+    ) -> BoxFuture<'a, Result<Vec<u8>, BackupError>> {
+        Box::pin(async move {
+            let header = format!("bytes={}-{}", range.start, range.end.saturating_sub(1));
+            match self
+                .call(name, &|credentials| {
+                    self.sign_get(credentials, name).header("range", &header)
+                })
+                .await
+            {
+                Ok(Response { status: StatusCode::PARTIAL_CONTENT, body }) => Ok(body),
+                // A server may ignore the range (RFC 9110, 14.2).
+                Ok(whole) => Ok(cut(&whole.body, &range)),
+                Err(BackupError::Rejected { status: 416, .. }) => Ok(Vec::new()),
+                Err(error) => Err(error),
+            }
+        })
+    }
+
+    fn buffer_bytes(&self) -> usize {
+        self.link.buffer_bytes
     }
 }
 
 impl ObjectSink for Bucket {
-    fn put<'a>(&'a self, name: &'a str, sealed: Vec<u8>) -> BoxFuture<'a, Result<(), BackupError>> {
-        let path = self.path(name);
+    fn put<'a>(&'a self, name: &'a str, sealed: Bytes) -> BoxFuture<'a, Result<(), BackupError>> {
         Box::pin(async move {
-            let hash = move || Ok((STANDARD.encode(Md5::digest(&sealed)), Bytes::from(sealed)));
-            let (checksum, body) = run_blocking(hash).await?;
-            let mut put = self.bucket.put_object(Some(&self.credentials), &path);
-            put.headers_mut().insert(CONTENT_MD5, checksum.as_str());
-            let url = put.sign(SIGNATURE_VALIDITY);
-            let request =
-                || self.client.put(url.clone()).header(CONTENT_MD5, &checksum).body(body.clone());
-            accepted(name, with_retries(request).await?).map(drop)
+            let mut backoff = Backoff::default();
+            while let Err(error) = self.put_once(name, sealed.clone()).await {
+                backoff.wait(&self.link, error).await?;
+                while let Err(error) = self.put_once(PROBE, Bytes::new()).await {
+                    backoff.wait(&self.link, error).await?;
+                }
+            }
+            Ok(())
+        })
+    }
+}
+
+impl ObjectStore for Bucket {
+    fn delete<'a>(&'a self, name: &'a str) -> BoxFuture<'a, Result<(), BackupError>> {
+        Box::pin(async move {
+            let path = self.path(name);
+            let sign = |credentials: &Credentials| {
+                self.client.delete(
+                    self.bucket.delete_object(Some(credentials), &path).sign(SIGNATURE_VALIDITY),
+                )
+            };
+            match self.call(name, &sign).await {
+                Ok(_)
+                | Err(BackupError::Missing(_) | BackupError::Rejected { status: 404, .. }) => {
+                    Ok(())
+                }
+                Err(error) => Err(error),
+            }
         })
     }
 }

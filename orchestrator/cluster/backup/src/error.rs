@@ -26,7 +26,32 @@ pub enum BackupError {
     NoArchive(String),
     #[error("cannot read the backup file")]
     File(#[from] io::Error),
-    /// Invalid bucket name or endpoint, or an error response.
+    #[error("cannot keep the backup's temporary index on this machine's disk")]
+    Index(#[source] io::Error),
+    #[error(
+        "the bucket has reached {0} packs, the limit for this machine's memory: retain fewer backups, or give the voters more memory"
+    )]
+    TooManyPacks(usize),
+    #[error(
+        "the bucket has the later backup {0}: if another cluster wrote it, give this cluster another prefix"
+    )]
+    Foreign(String),
+    #[error(
+        "nothing was deleted, because the backup {0} cannot be read; `podium backup delete SOURCE --backup {0}` gives it up"
+    )]
+    RetainedUnreadable(String, #[source] Box<Self>),
+    #[error(
+        "nothing was deleted, because the latest backup, {0}, is damaged; run `podium backup now`"
+    )]
+    LatestDamaged(String),
+    #[error("the BackupPlan or the leader has changed")]
+    Superseded,
+    /// An error response, with its HTTP status and S3 error code.
+    #[error("the bucket returned {status} {code} for {name}")]
+    Rejected { status: u16, code: String, name: String },
+    #[error("the S3 bucket stopped responding")]
+    Stalled,
+    /// An invalid bucket name, endpoint or response.
     #[error("the bucket {0}")]
     Bucket(String),
     #[error("cannot reach the S3 bucket")]
@@ -34,6 +59,57 @@ pub enum BackupError {
     /// The stream's receiver or the encryption thread has gone away.
     #[error("the backup was aborted because its destination stopped accepting data")]
     Abandoned,
+}
+
+impl BackupError {
+    /// Whether the storage has answered, and its data is wrong.
+    #[must_use]
+    pub fn is_damage(&self) -> bool {
+        matches!(self, Self::Damaged(_) | Self::Missing(_) | Self::Inconsistent(_))
+    }
+
+    /// Whether the bucket is out of space or quota. The codes are those of Ceph and MinIO.
+    #[must_use]
+    pub fn is_full(&self) -> bool {
+        let Self::Rejected { status, code, .. } = self else { return false };
+        *status == 507
+            || matches!(code.as_str(), "QuotaExceeded" | "XMinioAdminBucketQuotaExceeded")
+    }
+
+    /// Whether the same request may succeed later.
+    pub(crate) fn is_transient(&self) -> bool {
+        match self {
+            Self::Unreachable(_) | Self::Stalled => true,
+            Self::Rejected { status: 408 | 429 | 500 | 502.., .. } => !self.is_full(),
+            Self::Rejected { code, .. } => {
+                matches!(
+                    code.as_str(),
+                    "RequestTimeout"
+                        | "IncompleteBody"
+                        | "BadDigest"
+                        | "OperationAborted"
+                        | "SlowDown"
+                )
+            }
+            _ => false,
+        }
+    }
+
+    /// Formats the error with its causes.
+    #[must_use]
+    pub fn describe(&self) -> String {
+        let causes =
+            std::iter::successors(Some(self as &dyn std::error::Error), |error| error.source());
+        causes.map(ToString::to_string).collect::<Vec<_>>().join(": ")
+    }
+}
+
+/// Returns `None` for damage, and passes on other errors.
+pub(crate) fn ignore_damage<T>(result: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
+    match result {
+        Err(error) if error.is_damage() => Ok(None),
+        result => result.map(Some),
+    }
 }
 
 /// Runs CPU-bound or blocking work on another thread, because the caller's thread must keep sending heartbeats.

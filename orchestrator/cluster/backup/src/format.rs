@@ -1,6 +1,7 @@
 //! Backup data format. The postcard encoding must not change: a new layout needs a new variant of `VersionedManifest`.
 //!
-//! A backup is a tree. Its root references index pages, which list the chunks that hold the data.
+//! A backup is a tree. Its root references index pages, which list the chunks that hold the data. In the loose layout, each
+//! of them is an object. Buckets have the [packed](crate::packed) layout instead.
 //!
 //! ```text
 //!   root ──► index pages of the state ──► chunks of records, in key order
@@ -15,9 +16,9 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::error::BackupError;
-use crate::key::hex;
+use crate::key::{hex, parse_hex};
 
-/// Volume chunk size: large enough to amortize a round trip, small enough to keep incremental backups cheap.
+/// The size of a volume chunk in the loose layout, and of the parts in which machines send volumes.
 pub const CHUNK_BYTES: usize = 1 << 20;
 /// Maximum size of a backup object, enough for the manifest of a cluster with 100,000 volumes.
 pub const OBJECT_BYTES_MAX: usize = 32 << 20;
@@ -40,12 +41,7 @@ impl ContentId {
 
     /// Parses the ID from an object name. Returns `None` for an unrelated object under the chunk prefix.
     pub(crate) fn of(name: &str) -> Option<Self> {
-        let digits = name.strip_prefix(CHUNKS)?;
-        let mut id = Self([0; 32]);
-        for (at, byte) in id.0.iter_mut().enumerate() {
-            *byte = u8::from_str_radix(digits.get(2 * at..2 * at + 2)?, 16).ok()?;
-        }
-        (id.name() == name).then_some(id)
+        parse_hex(name.strip_prefix(CHUNKS)?).map(Self)
     }
 }
 
@@ -53,6 +49,14 @@ impl ContentId {
 pub type Records = Vec<(String, Bytes)>;
 /// An index page: chunk IDs with their offsets in a volume.
 pub(crate) type ChunkIndex = Vec<(u64, ContentId)>;
+
+/// How pages and chunks are stored. The version of the root says which.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum Layout {
+    #[default]
+    Loose,
+    Packed,
+}
 
 /// The manifest of one backup.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -69,8 +73,10 @@ pub struct BackupManifest {
     pub state: Vec<ContentId>,
     /// Volumes whose data is in the backup.
     pub volumes: Vec<Volume>,
-    /// Unreadable volumes, each with its error. Such a volume may still be included with data from an earlier backup.
+    /// Unreadable volumes: the handle, and `CLAIM: CAUSE`. Such a volume may still be included with data from an earlier backup.
     pub failed: Vec<(String, String)>,
+    #[serde(skip)]
+    pub layout: Layout,
 }
 
 /// The backup of one volume or snapshot.
@@ -93,6 +99,26 @@ pub struct Volume {
     pub chunks: u64,
     /// IDs of the index pages that list the volume's chunks.
     pub pages: Vec<ContentId>,
+    #[serde(skip)]
+    pub layout: Layout,
+}
+
+impl Volume {
+    /// The size of the chunks, uncompressed.
+    #[must_use]
+    pub fn data_bytes(&self) -> u64 {
+        let chunk_bytes = match self.layout {
+            Layout::Loose => CHUNK_BYTES,
+            Layout::Packed => crate::packed::CHUNK_BYTES,
+        };
+        self.chunks.saturating_mul(chunk_bytes as u64)
+    }
+
+    /// Identifies this version of the volume's data.
+    #[must_use]
+    pub fn version(&self) -> String {
+        crate::wire::Digest::of(&encode(&(self.bytes, &self.pages))).name()
+    }
 }
 
 /// The type of a [`Volume`].
@@ -111,6 +137,20 @@ pub enum VolumeKind {
 #[derive(Serialize, Deserialize)]
 pub(crate) enum VersionedManifest {
     First(BackupManifest),
+    Packed(BackupManifest),
+}
+
+impl From<VersionedManifest> for BackupManifest {
+    fn from(versioned: VersionedManifest) -> Self {
+        match versioned {
+            VersionedManifest::First(root) => root,
+            VersionedManifest::Packed(mut root) => {
+                root.layout = Layout::Packed;
+                root.volumes.iter_mut().for_each(|volume| volume.layout = Layout::Packed);
+                root
+            }
+        }
+    }
 }
 
 impl BackupManifest {
@@ -120,10 +160,30 @@ impl BackupManifest {
         let taken = Timestamp::from_second(self.taken).unwrap_or_default();
         format!("{}-{}", taken.strftime("%Y%m%dT%H%M%SZ"), self.revision)
     }
+
+    pub(crate) fn list_pages(&self) -> Vec<ContentId> {
+        self.state
+            .iter()
+            .chain(self.volumes.iter().flat_map(|volume| &volume.pages))
+            .copied()
+            .collect()
+    }
+
+    pub(crate) fn encode(&self) -> Result<Vec<u8>, BackupError> {
+        let contents = encode(&match self.layout {
+            Layout::Loose => VersionedManifest::First(self.clone()),
+            Layout::Packed => VersionedManifest::Packed(self.clone()),
+        });
+        if contents.len() + 1024 > OBJECT_BYTES_MAX {
+            return Err(BackupError::Inconsistent("it has too many volumes".to_owned()));
+        }
+        Ok(contents)
+    }
 }
 
 /// Parses the revision from a backup name. Returns `None` if the name is invalid.
-pub(crate) fn revision_of(name: &str) -> Option<u64> {
+#[must_use]
+pub fn revision_of(name: &str) -> Option<u64> {
     let (time, revision) = name.split_once('-')?;
     time.bytes().all(|it| it.is_ascii_alphanumeric()).then(|| revision.parse().ok())?
 }
@@ -143,11 +203,13 @@ mod tests {
 
     #[test]
     fn backup_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup", 1)
+        podium_formats::Format::new("backup", 2)
             .bytes("archive-magic", crate::archive::MAGIC)
             .postcard::<VersionedManifest>("root")
             .postcard::<ChunkIndex>("page")
             .postcard::<Records>("records")
+            .postcard::<crate::packed::page::HashedPage>("packed-page")
+            .postcard::<Vec<crate::packed::pack::Slot>>("pack-header")
             .check();
     }
 }

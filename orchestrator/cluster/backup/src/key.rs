@@ -99,7 +99,7 @@ impl Key {
         LessSafeKey::new(key.expect("it takes 32 bytes"))
     }
 
-    fn derive(&self, purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
+    pub(crate) fn derive(&self, purpose: &str, parts: &[&[u8]]) -> [u8; 32] {
         let own = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, &self.0), purpose.as_bytes());
         let mut mac = hmac::Context::with_key(&hmac::Key::new(hmac::HMAC_SHA256, own.as_ref()));
         for part in parts {
@@ -133,6 +133,19 @@ fn inflate(packed: &[u8]) -> Option<Vec<u8>> {
         DeflateDecoder::new(packed).take((OBJECT_BYTES_MAX as u64).saturating_add(1));
     unpacker.read_to_end(&mut contents).ok().filter(|bytes| *bytes <= OBJECT_BYTES_MAX)?;
     Some(contents)
+}
+
+/// Parses the output of [`hex`].
+pub(crate) fn parse_hex<const BYTES: usize>(digits: &str) -> Option<[u8; BYTES]> {
+    let is_digit = |byte: u8| matches!(byte, b'0'..=b'9' | b'a'..=b'f');
+    if digits.len() != 2 * BYTES || !digits.bytes().all(is_digit) {
+        return None;
+    }
+    let mut bytes = [0; BYTES];
+    for (index, byte) in bytes.iter_mut().enumerate() {
+        *byte = u8::from_str_radix(&digits[2 * index..][..2], 16).ok()?;
+    }
+    Some(bytes)
 }
 
 pub(crate) fn hex(bytes: &[u8]) -> String {

@@ -1,15 +1,14 @@
 //! Encrypted, deduplicated backups of the cluster store and volume data.
 //!
 //! ```text
-//!   backups/<name> ─ root ──► index pages ──► chunks       chunks/<id> ─ content-addressed, stored once
-//!
 //!   writer ──► bucket, file or worker                      bucket or file ──► reader ──► rehearsal (verification) or restore
 //! ```
 //!
 //! - [`Key`]: encryption, decryption and content addressing.
-//! - [`format`]: roots, index pages and chunks.
+//! - [`format`]: the manifest, and the loose layout of files and of buckets up to 0.3.0.
+//! - [`packed`]: the layout of buckets.
 //! - [`archive`], [`Bucket`]: storage in a single file or in S3.
-//! - [`schedule`]: job scheduling, without I/O.
+//! - [`schedule`], [`Retention`]: job scheduling and the choice of backups to keep, without I/O.
 //! - [`restore`]: adapting a backup to different machines, without I/O.
 //! - [`partial`]: restoring some objects into a running cluster.
 //! - [`wire`]: the protocol between the CLI, voters and workers.
@@ -21,29 +20,37 @@
 //! - Only authenticated data is parsed, except for archive framing and bucket listings.
 //! - A root is written after everything it references, and deleted before any of it.
 //! - Unreadable data is never treated as empty: nothing is deleted while a retained backup cannot be traversed.
+//! - Only an answer of the storage proves damage. An outage never does ([`BackupError::is_damage`]).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 pub mod archive;
-mod bucket;
+pub mod bucket;
 mod error;
 pub mod format;
 #[doc(hidden)]
 pub mod fuzz;
+pub mod gaps;
 mod key;
+mod loose;
 mod object_store;
+pub mod packed;
 pub mod partial;
+mod prune;
 mod read;
 pub mod restore;
 mod retention;
 pub mod schedule;
+mod verify;
 pub mod wire;
 mod write;
 
 pub use bucket::Bucket;
 pub use error::BackupError;
 pub use key::Key;
-pub use object_store::{ObjectSink, ObjectSource};
-pub use read::{Reader, VerifyReport};
-pub use retention::{count_since, prunable};
-pub use write::{Index, Writer};
+pub use object_store::{ListedObject, ObjectSink, ObjectSource, ObjectStore, Repository};
+pub use prune::{PruneReport, Pruner, delete_backup};
+pub use read::{Batch, Reader};
+pub use retention::Retention;
+pub use verify::VerifyReport;
+pub use write::Writer;

@@ -14,8 +14,8 @@ mod placement;
 
 pub use hold::{needs_hold, pause, set_hold};
 pub use keys::{KeyScope, belongs, shows_use};
-pub use objects::ObjectRewriter;
-pub use placement::{FreeSpace, place};
+pub use objects::{ObjectRewriter, describe_file, name_source};
+pub use placement::{FirstReplica, FreeSpace, assign_disks, place};
 
 use crate::format::BackupManifest;
 

@@ -1,57 +1,107 @@
-//! Backup retention: finds the objects in a bucket that no retained backup references.
+//! Decides which backups to retain. Does no I/O.
+//!
+//! A tier retains the last backup of each of its most recent periods. As in restic, only periods that have a backup count, so a time
+//! without backups deletes none.
 
 use std::collections::BTreeSet;
 
-use crate::error::BackupError;
-use crate::format::{CHUNKS, ContentId, ROOTS};
-use crate::read::Reader;
+use jiff::Timestamp;
+use jiff::civil::{Date, DateTime};
+use jiff::tz::TimeZone;
+use podium_types::kinds::batch::cron_job::named_zone;
+use podium_types::kinds::podium::backup_plan::BackupPlanSpec;
+use podium_types::time::parse_period;
 
-/// Returns the root objects and the chunks that can be deleted while retaining the latest `keep` backups. Deleting the roots first leaves
-/// every remaining backup complete, even if deletion is interrupted. No backup may be written concurrently. `own` names the backup just
-/// written.
-///
-/// # Errors
-/// `own` is not the latest backup, or a retained backup cannot be traversed, so its references are unknown.
-pub async fn prunable(
-    reader: Reader<'_>,
-    own: &str,
-    keep: usize,
-) -> Result<[Vec<String>; 2], BackupError> {
-    let names = reader.names().await?;
-    let latest = names.last().ok_or(BackupError::Empty)?;
-    // A rebuilt cluster has lower revisions and would prune each of its own backups as the oldest.
-    if latest != own {
-        return Err(BackupError::Bucket(format!(
-            "has {latest} as its latest backup, not {own}: if another cluster wrote it, give this cluster another prefix"
-        )));
-    }
-    let (old, retained) = names.split_at(names.len().saturating_sub(keep.max(1)));
-    let mut pages = BTreeSet::new();
-    for name in retained {
-        let root = reader.root(Some(name)).await?;
-        pages.extend(root.state);
-        pages.extend(root.volumes.into_iter().flat_map(|volume| volume.pages));
-    }
-    let mut needed = BTreeSet::new();
-    reader.mark(&Vec::from_iter(pages), &mut needed).await?;
-    let mut chunks = reader.storage.list(CHUNKS).await?;
-    chunks.retain(|name| ContentId::of(name).is_some_and(|id| !needed.contains(&id)));
-    Ok([old.iter().map(|name| format!("{ROOTS}{name}")).collect(), chunks])
+/// Identifies the day, week or month of a date.
+type PeriodOf = fn(Date) -> (i16, i16);
+
+#[derive(Clone, Copy)]
+pub struct Retention<'a> {
+    pub spec: &'a BackupPlanSpec,
+    pub now: Timestamp,
 }
 
-/// Returns how many of the latest backups must be retained to include every one taken since `cutoff`. `names` is ordered oldest first.
-#[must_use]
-pub fn count_since(names: &[String], cutoff: jiff::Timestamp) -> usize {
-    let cutoff = cutoff.strftime("%Y%m%dT%H%M%SZ").to_string();
-    names.iter().skip_while(|name| **name < cutoff).count()
+impl Retention<'_> {
+    /// Selects the backups to retain. `names` is ordered oldest first. A setting or time that cannot be parsed retains more.
+    #[must_use]
+    pub fn select<'a>(&self, names: &'a [String]) -> BTreeSet<&'a String> {
+        let spec = self.spec;
+        let Some(zone) = spec.time_zone.as_deref().map_or(Some(TimeZone::UTC), named_zone) else {
+            return names.iter().collect();
+        };
+        let mut retained: BTreeSet<&String> = names.iter().rev().take(spec.keep.max(1)).collect();
+        retained.extend(names.iter().filter(|name| parse_time(name).is_none()));
+        if let Some(period) = &spec.keep_for {
+            let cutoff = parse_period(period).and_then(|period| self.now.checked_sub(period).ok());
+            // A backup that follows a young one is young too, even if the clock went back.
+            retained.extend(names.iter().skip_while(|name| parse_time(name) < cutoff));
+        }
+        let tiers: [(usize, PeriodOf); 3] = [
+            (spec.keep_daily, |date| (date.year(), date.day_of_year())),
+            (spec.keep_weekly, |date| {
+                (date.iso_week_date().year(), date.iso_week_date().week().into())
+            }),
+            (spec.keep_monthly, |date| (date.year(), date.month().into())),
+        ];
+        for (count, period_of) in tiers {
+            let mut periods = BTreeSet::new();
+            let dated = names
+                .iter()
+                .rev()
+                .filter_map(|name| Some((name, zone.to_datetime(parse_time(name)?).date())));
+            retained.extend(
+                dated
+                    .filter(|(_, date)| periods.insert(period_of(*date)))
+                    .take(count)
+                    .map(|(name, _)| name),
+            );
+        }
+        retained
+    }
+}
+
+fn parse_time(name: &str) -> Option<Timestamp> {
+    let time: DateTime = name.split_once("Z-")?.0.parse().ok()?;
+    TimeZone::UTC.to_timestamp(time).ok()
 }
 
 #[cfg(test)]
 mod tests {
+    use serde_json::{Value, json};
+
     use super::*;
 
+    fn select(spec: Value, now: &str, names: &[String]) -> Vec<String> {
+        let retention =
+            Retention { spec: &serde_json::from_value(spec).unwrap(), now: now.parse().unwrap() };
+        retention.select(names).into_iter().cloned().collect()
+    }
+
     #[test]
-    fn backups_since_the_cutoff_are_counted_despite_a_clock_that_went_back() {
+    fn nightly_pruning_builds_up_the_tiers_and_a_pause_deletes_nothing() {
+        let spec = json!({"keep": 1, "keepDaily": 3, "keepWeekly": 3, "keepMonthly": 4});
+        let mut names = Vec::new();
+        for (revision, date) in
+            jiff::civil::date(2026, 1, 1).series(jiff::Span::new().days(1)).take(372).enumerate()
+        {
+            names.push(format!("{}T030000Z-{revision}", date.strftime("%Y%m%d")));
+            names = select(spec.clone(), "2040-01-01T00:00:00Z", &names);
+        }
+        let days: Vec<&str> = names.iter().map(|name| &name[4..8]).collect();
+        assert_eq!(days, ["1031", "1130", "1227", "1231", "0103", "0105", "0106", "0107"]);
+    }
+
+    #[test]
+    fn days_follow_the_time_zone() {
+        let names = ["20270101T220000Z-1", "20270101T233000Z-2"].map(String::from);
+        let count = |zone| {
+            select(json!({"keepDaily": 2, "timeZone": zone}), "2027-01-02T00:00:00Z", &names).len()
+        };
+        assert_eq!(["UTC", "Europe/Berlin"].map(count), [1, 2]);
+    }
+
+    #[test]
+    fn young_backups_are_retained_despite_a_clock_that_went_back() {
         let names = [
             "20270101T030000Z-1",
             "20270102T030000Z-2",
@@ -59,10 +109,10 @@ mod tests {
             "20270104T030000Z-4",
         ]
         .map(String::from);
-        let count = |cutoff: &str| count_since(&names, cutoff.parse().unwrap());
+        let count = |now| select(json!({"keepFor": "3d"}), now, &names).len();
         assert_eq!(
-            ["2027-01-02T03:00:00Z", "2027-01-02T03:00:01Z", "2028-01-01T00:00:00Z"].map(count),
-            [3, 1, 0]
+            ["2027-01-05T03:00:00Z", "2027-01-05T03:00:01Z", "2028-01-01T00:00:00Z"].map(count),
+            [3, 1, 1]
         );
     }
 }

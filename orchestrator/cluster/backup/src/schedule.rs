@@ -1,32 +1,39 @@
 //! Decides when the backup jobs of a BackupPlan are due, and computes the plan's status. Does no I/O.
 //!
-//! A job is due when the plan has changed, when a scheduled time has passed since its last attempt, or a few minutes after a failure.
-//! Missed times result in a single catch-up run.
+//! A job is due when the plan has changed, on request, when a scheduled time has passed since its last attempt, or a few minutes after a
+//! failure. Missed times result in a single catch-up run. Pruning has no schedule: it follows each backup, also a failed one.
 
 use jiff::{SignedDuration, Timestamp};
 use podium_types::kinds::batch::cron_job::Schedule;
 use podium_types::kinds::podium::backup_plan::{
-    BackupPlan, BackupPlanStatus, BackupRun, CONDITIONS,
+    BackupPlan, BackupPlanStatus, BackupRun, CONDITIONS, RUN_BACKUP, RUN_PRUNE, TASKS,
 };
 use podium_types::time::print_time;
-use serde_json::json;
+use serde_json::{Value, json};
 
 /// Delay before a failed job is retried. Most bucket outages are over by then, and each failed attempt costs two writes.
 const RETRY: SignedDuration = SignedDuration::from_mins(10);
 /// An attempt dated further than this in the future was recorded with a wrong clock and is ignored.
 const SKEW: SignedDuration = SignedDuration::from_hours(1);
 /// Maximum length of a condition message, in characters.
-const MESSAGE_CHARS_MAX: usize = 1000;
+const MESSAGE_CHARS_MAX: usize = 4000;
+/// Condition reasons.
+const INCOMPLETE: &str = "Incomplete";
+const BUCKET_FULL: &str = "BucketFull";
+const DAMAGED: &str = "Damaged";
+const CANCELLED: &str = "Cancelled";
 
 /// The scheduled jobs of a BackupPlan, in the order of [`CONDITIONS`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Job {
-    /// Upload a backup to the bucket and prune old ones.
+    /// Upload a backup to the bucket.
     Backup,
     /// Read and verify the latest backup in the bucket.
     Rehearsal,
     /// Send the state backup to each worker.
     Workers,
+    /// Delete expired backups and unused data.
+    Prune,
 }
 
 /// The next action for a plan.
@@ -45,148 +52,235 @@ pub enum JobOutcome {
     Done(String),
     /// The job finished with an incomplete result. It is not retried before its next scheduled time.
     Partly(String),
+    /// Pruning has succeeded and freed space.
+    Freed(String),
     /// The job did not finish.
     Failed(String),
+    /// The job did not finish for lack of space in the bucket.
+    BucketFull(String),
+    /// A rehearsal has found damage.
+    Damaged(String),
+    /// The job is not retried before its next scheduled time.
+    Cancelled,
 }
 
 impl Job {
-    fn run(self, status: &mut BackupPlanStatus) -> &mut BackupRun {
+    pub const ALL: [Self; 4] = [Self::Backup, Self::Workers, Self::Rehearsal, Self::Prune];
+
+    #[must_use]
+    pub fn name(self) -> &'static str {
+        TASKS[self as usize]
+    }
+
+    #[must_use]
+    pub fn last_run(self, status: &BackupPlanStatus) -> &BackupRun {
+        [&status.backup, &status.rehearsal, &status.workers, &status.prune][self as usize]
+    }
+
+    #[must_use]
+    pub fn find_condition(self, status: &BackupPlanStatus) -> Option<&Value> {
+        status.conditions.iter().find(|condition| condition["type"] == CONDITIONS[self as usize])
+    }
+
+    /// Whether the plan has what the job needs.
+    #[must_use]
+    pub fn applies_to(self, plan: &BackupPlan) -> bool {
+        match self {
+            Self::Workers => true,
+            Self::Backup | Self::Prune => plan.spec.s3.is_some(),
+            Self::Rehearsal => plan.spec.s3.is_some() && plan.status.backup.succeeded.is_some(),
+        }
+    }
+
+    /// Whether the job has yet to answer a change of the plan or a request.
+    #[must_use]
+    pub fn is_pending(self, plan: &BackupPlan) -> bool {
+        self.applies_to(plan)
+            && (Some(self.last_run(&plan.status).generation) != plan.metadata.generation
+                || (self != Self::Rehearsal && self.is_requested(plan)))
+    }
+
+    fn is_requested(self, plan: &BackupPlan) -> bool {
+        !["", &self.last_run(&plan.status).request].contains(&self.read_request(plan))
+    }
+
+    fn read_request(self, plan: &BackupPlan) -> &str {
+        match self {
+            Self::Backup => read_annotation(plan, RUN_BACKUP),
+            Self::Prune => read_annotation(plan, RUN_PRUNE),
+            Self::Rehearsal => &plan.spec.requested,
+            Self::Workers => "",
+        }
+    }
+
+    fn last_run_mut(self, status: &mut BackupPlanStatus) -> &mut BackupRun {
         match self {
             Self::Backup => &mut status.backup,
             Self::Rehearsal => &mut status.rehearsal,
             Self::Workers => &mut status.workers,
+            Self::Prune => &mut status.prune,
         }
     }
+
+    fn has_reason(self, plan: &BackupPlan, reason: &str) -> bool {
+        self.find_condition(&plan.status).is_some_and(|condition| condition["reason"] == reason)
+    }
+
+    fn find_scheduled_time(self, plan: &BackupPlan) -> Option<Timestamp> {
+        let schedule = match self {
+            Self::Backup => &plan.spec.schedule,
+            Self::Rehearsal => &plan.spec.rehearsal_schedule,
+            Self::Workers => &plan.spec.worker_schedule,
+            Self::Prune => return None,
+        };
+        Schedule::parse(schedule, plan.spec.time_zone.as_deref())
+            .ok()?
+            .next(self.last_run(&plan.status).tried?)
+    }
+}
+
+#[must_use]
+pub fn read_annotation<'a>(plan: &'a BackupPlan, name: &str) -> &'a str {
+    plan.metadata
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(name))
+        .map_or("", String::as_str)
+}
+
+#[must_use]
+pub fn is_bucket_full(plan: &BackupPlan) -> bool {
+    Job::Backup.has_reason(plan, BUCKET_FULL)
+}
+
+/// Whether a rehearsal must read all data. After a mere edit of the plan, it reads only the data that is new.
+#[must_use]
+pub fn needs_full_rehearsal(plan: &BackupPlan, now: Timestamp) -> bool {
+    let job = Job::Rehearsal;
+    job.is_requested(plan)
+        || plan.status.rehearsal.has_failed()
+        || job.find_scheduled_time(plan).is_some_and(|time| time <= now)
 }
 
 /// Returns the job that is due, or the time of the next one.
 #[must_use]
 pub fn next(plan: &BackupPlan, now: Timestamp) -> NextAction {
-    let jobs = [Job::Backup, Job::Workers, Job::Rehearsal].into_iter();
-    let times: Vec<_> = jobs.filter_map(|job| Some((job, due(plan, job, now)?))).collect();
+    let order = if is_bucket_full(plan) {
+        [Job::Prune, Job::Backup, Job::Workers, Job::Rehearsal]
+    } else {
+        Job::ALL
+    };
     // Pick the most overdue job, so that a backup that takes longer than its period cannot starve other jobs.
-    match times.into_iter().min_by_key(|(_, at)| *at) {
+    match order
+        .into_iter()
+        .filter_map(|job| Some((job, due(plan, job, now)?)))
+        .min_by_key(|(_, at)| *at)
+    {
         Some((job, at)) if at <= now => NextAction::Do(job),
         first => NextAction::Wait(first.map(|(_, at)| at)),
     }
 }
 
 fn due(plan: &BackupPlan, job: Job, now: Timestamp) -> Option<Timestamp> {
-    let BackupPlan { metadata, spec, status } = plan;
-    let (schedule, run, is_wanted) = match job {
-        Job::Backup => (&spec.schedule, status.backup, spec.s3.is_some()),
-        Job::Workers => (&spec.worker_schedule, status.workers, true),
-        Job::Rehearsal => {
-            let has_backup = spec.s3.is_some() && status.backup.succeeded.is_some();
-            (&spec.rehearsal_schedule, status.rehearsal, has_backup)
-        }
-    };
-    if spec.suspend || !is_wanted {
+    if plan.spec.suspend || !job.applies_to(plan) {
         return None;
     }
-    let is_current = |tried: &Timestamp| {
-        Some(run.generation) == metadata.generation && tried.duration_since(now) <= SKEW
-    };
-    let Some(tried) = run.tried.filter(is_current) else { return Some(Timestamp::MIN) };
-    // A rehearsal reads everything, so retry it only after a newer backup.
-    let may_help = job != Job::Rehearsal || status.backup.succeeded > run.tried;
-    let again = tried.checked_add(RETRY).ok().filter(|_| run.has_failed() && may_help);
-    let planned = Schedule::parse(schedule, spec.time_zone.as_deref()).ok();
-    planned.and_then(|it| it.next(tried)).into_iter().chain(again).min()
+    let run = job.last_run(&plan.status);
+    let Some(tried) = run.tried else { return Some(Timestamp::MIN) };
+    if job.is_pending(plan) || tried.duration_since(now) > SKEW {
+        return Some(Timestamp::MIN);
+    }
+    // Only a newer backup can change a rehearsal's verdict.
+    let has_verdict = job == Job::Rehearsal
+        && (job.has_reason(plan, DAMAGED) || job.has_reason(plan, INCOMPLETE));
+    let is_retried = run.has_failed() && !has_verdict && !job.has_reason(plan, CANCELLED);
+    let retry = if is_retried { tried.checked_add(RETRY).ok() } else { None };
+    job.find_scheduled_time(plan).into_iter().chain(retry).min()
 }
 
-/// Returns the plan's status after a job.
+/// Returns the plan's status after a job. Cancelling one also cancels those that wait for the bucket.
 #[must_use]
-pub fn after(plan: &BackupPlan, job: Job, ending: &JobOutcome, now: Timestamp) -> BackupPlanStatus {
-    let (mut status, generation) = (plan.status.clone(), plan.metadata.generation);
-    let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
-    let (holds, reason, message) = match ending {
-        JobOutcome::Done(words) => ("True", "Done", words),
-        JobOutcome::Partly(words) => ("False", "Incomplete", words),
-        JobOutcome::Failed(words) => ("False", "Failed", words),
-    };
-    let run = job.run(&mut status);
-    // A failure in the same second as a success must not be mistaken for that success.
-    let before = run.succeeded.filter(|before| *before == now);
-    (run.tried, run.generation) = (Some(now), generation.unwrap_or_default());
-    if !matches!(ending, JobOutcome::Failed(_)) {
-        run.succeeded = Some(now);
-    } else if before.is_some() {
-        run.tried = now.checked_add(SignedDuration::from_secs(1)).ok();
+pub fn after(
+    plan: &BackupPlan,
+    job: Job,
+    outcome: &JobOutcome,
+    now: Timestamp,
+) -> BackupPlanStatus {
+    let mut status = BackupPlanStatus { writing: false, progress: None, ..plan.status.clone() };
+    record(plan, &mut status, job, outcome, now);
+    // A job without a generation is pending.
+    match (job, outcome) {
+        (_, JobOutcome::Cancelled) => {
+            for other in [Job::Backup, Job::Rehearsal, Job::Prune] {
+                if other != job && other.is_pending(plan) {
+                    record(plan, &mut status, other, outcome, now);
+                }
+            }
+        }
+        (Job::Backup, _) => {
+            status.prune.generation = 0;
+            let may_be_repaired =
+                Job::Rehearsal.has_reason(plan, DAMAGED) && !status.backup.has_failed();
+            let is_complete_again = Job::Rehearsal.has_reason(plan, INCOMPLETE)
+                && matches!(outcome, JobOutcome::Done(_));
+            if may_be_repaired || is_complete_again {
+                status.rehearsal.generation = 0;
+            }
+        }
+        (Job::Prune, JobOutcome::Freed(_)) if is_bucket_full(plan) => status.backup.generation = 0,
+        _ => {}
     }
-    let kind = CONDITIONS[job as usize];
-    let same = status.conditions.iter().find(|it| it["type"] == kind && it["status"] == holds);
-    let since = same.map_or_else(|| json!(print_time(now)), |it| it["lastTransitionTime"].clone());
-    // Without a bucket, the bucket conditions would stay stale forever.
-    let has_bucket = plan.spec.s3.is_some();
-    status.conditions.retain(|it| it["type"] != kind && has_bucket);
-    status.conditions.push(json!({
-        "type": kind, "status": holds, "reason": reason, "lastTransitionTime": since,
-        "message": message.chars().take(MESSAGE_CHARS_MAX).collect::<String>(), "observedGeneration": generation,
-    }));
     status
 }
 
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn at(time: &str) -> Timestamp {
-        format!("2027-03-{time}:00Z").parse().expect("a time")
+fn record(
+    plan: &BackupPlan,
+    status: &mut BackupPlanStatus,
+    job: Job,
+    outcome: &JobOutcome,
+    now: Timestamp,
+) {
+    let generation = plan.metadata.generation;
+    let now = Timestamp::from_second(now.as_second()).unwrap_or(now);
+    let run = job.last_run_mut(status);
+    run.tried = Some(now);
+    run.generation = generation.unwrap_or_default();
+    job.read_request(plan).clone_into(&mut run.request);
+    if matches!(outcome, JobOutcome::Done(_) | JobOutcome::Freed(_) | JobOutcome::Partly(_)) {
+        run.succeeded = Some(now);
+    } else if run.succeeded == Some(now) {
+        // A failure in the same second as a success must not be mistaken for that success.
+        run.tried = now.checked_add(SignedDuration::from_secs(1)).ok();
     }
-
-    /// Builds the test plan. The tests start on 1 March 2027, a Monday.
-    fn plan() -> BackupPlan {
-        let spec = json!({"schedule": "0 3 * * *", "rehearsalSchedule": "0 4 * * 0", "workerSchedule": "@every 6h", "s3": {}});
-        serde_json::from_value(json!({"metadata": {"generation": 1}, "spec": spec}))
-            .expect("a plan")
-    }
-
-    /// Runs the jobs due at the given time, failing the listed ones.
-    fn live(plan: &mut BackupPlan, time: &str, failing: &[Job]) -> Vec<Job> {
-        let mut done = Vec::new();
-        while let NextAction::Do(job) = next(plan, at(time)) {
-            assert!(!done.contains(&job), "{job:?} twice");
-            let end = if failing.contains(&job) { JobOutcome::Failed } else { JobOutcome::Done };
-            plan.status = after(plan, job, &end("words".to_owned()), at(time));
-            done.push(job);
+    let before = job.find_condition(&plan.status).unwrap_or(&Value::Null);
+    let unfinished = if job == Job::Rehearsal { "Unknown" } else { "False" };
+    let (value, reason, message) = match outcome {
+        JobOutcome::Done(message) | JobOutcome::Freed(message) => {
+            ("True", "Done", message.as_str())
         }
-        done
-    }
-
-    #[test]
-    fn new_plan_runs_all_jobs_once_then_follows_schedule() {
-        let (mut plan, all) = (plan(), [Job::Backup, Job::Workers, Job::Rehearsal]);
-        assert_eq!(live(&mut plan, "01T10:00", &[]), all);
-        assert_eq!(next(&plan, at("01T10:01")), NextAction::Wait(Some(at("01T12:00"))));
-        assert_eq!(live(&mut plan, "02T03:00", &[]), [Job::Workers, Job::Backup]);
-        assert_eq!(live(&mut plan, "20T10:00", &[]).len(), 3, "what was missed, once");
-        assert_eq!(live(&mut plan, "05T10:00", &[]), all, "the clock was wrong");
-        plan.metadata.generation = Some(2);
-        assert_eq!(live(&mut plan, "05T10:01", &[]), all);
-        (plan.metadata.generation, plan.spec.suspend) = (Some(3), true);
-        assert_eq!(next(&plan, at("25T10:00")), NextAction::Wait(None));
-    }
-
-    #[test]
-    fn failed_backup_is_retried_soon_but_failed_rehearsal_waits_for_next_backup() {
-        let mut plan = plan();
-        assert_eq!(live(&mut plan, "01T10:00", &[Job::Backup]), [Job::Backup, Job::Workers]);
-        assert_eq!(live(&mut plan, "01T10:09", &[]), []);
-        assert_eq!(live(&mut plan, "01T10:10", &[Job::Rehearsal]), [Job::Backup, Job::Rehearsal]);
-        let last = plan.status.conditions.last().expect("a condition");
-        assert_eq!((&last["type"], &last["status"]), (&json!("Rehearsed"), &json!("False")));
-        assert_eq!(live(&mut plan, "01T11:00", &[]), []);
-        assert_eq!(live(&mut plan, "02T03:00", &[]), [Job::Workers, Job::Backup, Job::Rehearsal]);
-        assert!(plan.status.conditions.iter().all(|it| it["status"] == "True"));
-    }
-
-    #[test]
-    fn plan_without_bucket_only_distributes_to_workers() {
-        let mut plan = plan();
-        live(&mut plan, "01T10:00", &[Job::Backup]);
-        (plan.metadata.generation, plan.spec.s3) = (Some(2), None);
-        assert_eq!(live(&mut plan, "01T10:01", &[]), [Job::Workers]);
-        assert_eq!(plan.status.conditions.len(), 1);
-    }
+        JobOutcome::Partly(message) => ("False", INCOMPLETE, message.as_str()),
+        JobOutcome::Damaged(message) => ("False", DAMAGED, message.as_str()),
+        // An unfinished rehearsal does not disprove damage.
+        _ if job.has_reason(plan, DAMAGED) => {
+            ("False", DAMAGED, before["message"].as_str().unwrap_or_default())
+        }
+        JobOutcome::Failed(message) => (unfinished, "Failed", message.as_str()),
+        JobOutcome::BucketFull(message) => (unfinished, BUCKET_FULL, message.as_str()),
+        JobOutcome::Cancelled => (unfinished, CANCELLED, "the run was cancelled"),
+    };
+    let kind = CONDITIONS[job as usize];
+    let since = if before["status"] == value {
+        before["lastTransitionTime"].clone()
+    } else {
+        json!(print_time(now))
+    };
+    // Without a bucket, the bucket conditions would stay stale forever.
+    status.conditions.retain(|condition| condition["type"] != kind && plan.spec.s3.is_some());
+    status.conditions.push(json!({
+        "type": kind, "status": value, "reason": reason, "lastTransitionTime": since,
+        "message": message.chars().take(MESSAGE_CHARS_MAX).collect::<String>(), "observedGeneration": generation,
+    }));
 }
+
+#[cfg(test)]
+mod tests;

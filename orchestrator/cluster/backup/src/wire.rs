@@ -15,6 +15,7 @@ use crate::key::hex;
 pub const PATH: &str = "/podium/v1/backup/";
 /// GET returns `{"fingerprint": …}` (null without a key), plus `"restoreHold": true` if this version enforces the hold. PUT sets the key
 /// from its text form. `"partialRestore": true` says that this version has [`PARTIAL_VOLUME`] and paused namespaces.
+/// `"resumableRestore": true` says that all machines have [`PROBE`] and [`Resume`].
 pub const KEY: &str = "key";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";
@@ -24,6 +25,8 @@ pub const RESTORE: &str = "restore";
 pub const VOLUME: &str = "restore/volume";
 /// POST: like [`VOLUME`], for a partial restore into a running cluster.
 pub const PARTIAL_VOLUME: &str = "partial/volume";
+/// POST: a list of [`FileVersion`]s for the machine that [`ABOUT`] names. Returns its [`DiskStatus`] in JSON.
+pub const PROBE: &str = "restore/probe";
 /// POST: [`Records`] of objects, for the backup that [`ABOUT`] names.
 pub const RECORDS: &str = "restore/records";
 /// POST: the [`Records`] of the cluster's identity. Completes the restore of the backup that [`ABOUT`] names.
@@ -75,6 +78,10 @@ pub enum MachineRequest {
     /// Capture these volumes at one instant, for the lifetime of the session. The machine repeats [`MachineResponse::Go`] while it works,
     /// sends [`MachineResponse::Done`], and then sends each volume as for [`Self::Give`]. Needs Podium 0.4.0.
     Capture(Vec<String>),
+    /// The machine sends [`MachineResponse::Status`]. Needs Podium 0.4.0.
+    Probe(Vec<FileVersion>),
+    /// Like [`Self::Take`], but an interrupted transfer can be continued. Needs Podium 0.4.0.
+    Resume(File, Resume),
 }
 
 /// A machine's response to a voter's backup or restore request.
@@ -90,6 +97,9 @@ pub enum MachineResponse {
     Size(u64),
     /// Indices into [`WorkerCopy::entries`] of the entries that the machine lacks.
     Wanted(Vec<u32>),
+    Status(DiskStatus),
+    /// Another transfer still has the file.
+    Busy,
 }
 
 /// One message of a volume data stream.
@@ -101,6 +111,47 @@ pub enum VolumeChunk {
     End,
     /// A read error that aborts the stream.
     Failed(String),
+    /// Sync the data, and record that a transfer may continue from this cursor.
+    Checkpoint(u64),
+}
+
+/// Whether all bytes are zero.
+#[must_use]
+pub fn is_zero(data: &[u8]) -> bool {
+    static ZEROES: [u8; 4096] = [0; 4096];
+    data.chunks(ZEROES.len()).all(|block| ZEROES.starts_with(block))
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct FileVersion {
+    pub name: String,
+    /// The volume's [version](crate::format::Volume::version).
+    pub version: String,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DiskStatus {
+    /// The exact space for volumes on each disk, including that of interrupted transfers.
+    pub free_bytes: BTreeMap<String, u64>,
+    /// In the order of the request.
+    pub files: Vec<FileStatus>,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum FileStatus {
+    Absent,
+    /// The cursor of the last checkpoint.
+    Partial(u64),
+    Complete,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Resume {
+    pub version: String,
+    /// Where the data starts. The machine must have all that precedes it.
+    pub cursor: u64,
+    /// Whether the file is the first replica of a replicated volume.
+    pub replica: bool,
 }
 
 /// The file of a volume or a snapshot.
@@ -135,6 +186,8 @@ pub struct VolumeDelivery {
     /// The target machine.
     pub machine: String,
     pub file: File,
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub resume: Option<Resume>,
 }
 
 /// A request to start a restore, which the cluster validates before it is cleared.
@@ -179,7 +232,7 @@ mod tests {
 
     #[test]
     fn backup_transfer_format_matches_its_fixtures() {
-        podium_formats::Format::new("backup-transfer", 2)
+        podium_formats::Format::new("backup-transfer", 3)
             .postcard::<MachineRequest>("request")
             .postcard::<MachineResponse>("response")
             .postcard::<VolumeChunk>("piece")

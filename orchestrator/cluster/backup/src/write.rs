@@ -1,64 +1,53 @@
-//! Incremental backup writer. It encrypts and sends only the chunks that the destination lacks.
+//! The backup writer. It cuts the state and the volumes into chunks, for either layout.
 //!
-//! The boundaries of chunks and index pages depend on the content, not on offsets, so adding a record changes one chunk and one index page.
-
-use std::collections::BTreeSet;
+//! The boundaries of the state's chunks depend on the keys, so adding a record changes one chunk.
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use ring::digest::{SHA256, digest};
 
-use crate::error::{BackupError, run_blocking};
+use crate::error::{BackupError, ignore_damage};
 use crate::format::{
-    BackupManifest, CHUNK_BYTES, CHUNKS, ChunkIndex, ContentId, OBJECT_BYTES_MAX, ROOTS, Records,
-    VersionedManifest, Volume, encode,
+    BackupManifest, CHUNK_BYTES, ContentId, Layout, ROOTS, Records, Volume, encode,
 };
-use crate::key::Key;
-use crate::object_store::{ObjectSink, ObjectSource};
-use crate::read::Reader;
+use crate::loose::LooseWriter;
+use crate::packed::write::{Integrity, PackWriter};
+use crate::{Key, ObjectSink, Repository, packed};
 
 /// Average number of records per chunk. Chunks thus have tens of KiB, which is what a worker rewrites when one object changes.
 const RECORDS_IN_CHUNK: u8 = 32;
-/// Maximum entries per index page. A page normally ends at a chunk ID that qualifies (1 in 256), but a run of identical chunks may have
-/// none.
-const PAGE_MAX: usize = 4096;
 /// Key prefix of Events, which are excluded from backups because they are short-lived and change constantly.
 const EVENTS: &str = "/registry/core/events/";
 const SECRETS: &str = "/registry/core/secrets/";
 
 pub struct Writer<'a> {
-    key: &'a Key,
-    sink: &'a dyn ObjectSink,
-    /// Chunks already at the destination.
-    stored: BTreeSet<ContentId>,
-    sent_bytes: u64,
-}
-
-/// The chunk index of a volume being written.
-#[derive(Debug, Default)]
-pub struct Index {
-    pages: Vec<ContentId>,
-    open: ChunkIndex,
+    backend: Backend<'a>,
+    /// The number of chunks in the open volume.
     chunks: u64,
-    /// End offset of the last chunk.
+    /// The end of its last part.
     end: u64,
 }
 
+enum Backend<'a> {
+    Loose(LooseWriter<'a>),
+    Packed(Box<PackWriter>),
+}
+
 impl<'a> Writer<'a> {
-    /// Creates a writer that assumes no usable chunks at the destination.
+    /// Creates a writer for a backup that stands alone, in the loose layout.
     #[must_use]
     pub fn new(key: &'a Key, sink: &'a dyn ObjectSink) -> Self {
-        Self { key, sink, stored: BTreeSet::new(), sent_bytes: 0 }
+        Self { backend: Backend::Loose(LooseWriter::new(key, sink)), chunks: 0, end: 0 }
     }
 
-    /// Reuses the chunks already in this storage.
-    pub async fn reuse_chunks(&mut self, shelf: &dyn ObjectSource) -> Result<(), BackupError> {
-        self.stored.extend(shelf.list(CHUNKS).await?.iter().filter_map(|name| ContentId::of(name)));
-        Ok(())
-    }
-
-    #[must_use]
-    pub fn sent_bytes(&self) -> u64 {
-        self.sent_bytes
+    /// Creates a writer for the backup of this store revision. It reuses the chunks of the latest backup and of unfinished ones.
+    pub async fn open(
+        repository: &Repository,
+        revision: u64,
+        now: jiff::Timestamp,
+    ) -> Result<Self, BackupError> {
+        let writer = PackWriter::open(repository.clone(), revision, now).await?;
+        Ok(Self { backend: Backend::Packed(Box::new(writer)), chunks: 0, end: 0 })
     }
 
     /// Writes the store's records, which must be in key order, and adds them to the manifest `root`. Skips Events.
@@ -67,133 +56,134 @@ impl<'a> Writer<'a> {
         root: &mut BackupManifest,
         mut records: impl Iterator<Item = (String, Bytes)>,
     ) -> Result<(), BackupError> {
-        let (mut index, mut chunk, mut bytes) = (Index::default(), Records::new(), 0);
-        let mut next = records.find(|it| !it.0.starts_with(EVENTS));
+        let is_kept = |(key, _): &(String, Bytes)| !key.starts_with(EVENTS);
+        let mut chunk = Records::new();
+        let mut bytes = 0;
+        let mut next = records.find(is_kept);
         while let Some((key, value)) = next {
-            next = records.find(|it| !it.0.starts_with(EVENTS));
+            next = records.find(is_kept);
             bytes += key.len() + value.len();
-            let ends = next.as_ref().is_none_or(|(next, _)| resource(next) != resource(&key))
+            let is_last = next.as_ref().is_none_or(|(next, _)| resource(next) != resource(&key))
                 || digest(&SHA256, key.as_bytes()).as_ref()[0].is_multiple_of(RECORDS_IN_CHUNK)
                 || bytes >= CHUNK_BYTES;
             // With compression, an attacker who can write one Secret and observe sizes could guess a neighbouring Secret byte by byte.
-            let pack = key.starts_with("/registry/") && !key.starts_with(SECRETS);
+            let may_compress = key.starts_with("/registry/") && !key.starts_with(SECRETS);
             chunk.push((key, value));
-            if ends {
+            if is_last {
                 root.records = root.records.saturating_add(chunk.len() as u64);
-                let id = self.chunk(encode(&chunk).into(), pack).await?;
-                self.add_to_index(&mut index, 0, id).await?;
-                (chunk, bytes) = (Records::new(), 0);
+                let contents = encode(&std::mem::take(&mut chunk)).into();
+                bytes = 0;
+                match &mut self.backend {
+                    Backend::Loose(writer) => writer.add(0, contents, may_compress).await?,
+                    Backend::Packed(writer) => writer.add_state(contents, may_compress).await?,
+                }
             }
         }
-        self.flush_page(&mut index).await?;
-        root.state = index.pages;
+        root.state = self.take_pages().await?;
+        root.layout = self.layout();
         Ok(())
     }
 
-    /// Writes the next chunk of a volume. All-zero chunks are not stored. Fails with [`BackupError::Inconsistent`] if the chunk is
-    /// misaligned or out of order.
-    pub async fn part(
-        &mut self,
-        index: &mut Index,
-        at: u64,
-        data: Bytes,
-    ) -> Result<(), BackupError> {
-        let fits = at >= index.end && at.is_multiple_of(CHUNK_BYTES as u64);
-        let end = at.checked_add(CHUNK_BYTES as u64).filter(|_| fits && data.len() <= CHUNK_BYTES);
-        index.end = end.ok_or_else(|| {
-            BackupError::Inconsistent(format!("invalid backup chunk at offset {at}"))
-        })?;
-        if data.iter().all(|byte| *byte == 0) {
-            return Ok(());
+    /// Writes the next part of a volume, of up to 1 MiB. Chunks of zeroes are not stored. Fails with [`BackupError::Inconsistent`] if the
+    /// part is misaligned or out of order.
+    pub async fn part(&mut self, mut offset: u64, mut data: Bytes) -> Result<(), BackupError> {
+        let chunk_bytes =
+            if self.layout() == Layout::Loose { CHUNK_BYTES } else { packed::CHUNK_BYTES };
+        if offset < self.end
+            || !offset.is_multiple_of(chunk_bytes as u64)
+            || data.len() > CHUNK_BYTES
+        {
+            return Err(BackupError::Inconsistent(format!(
+                "invalid backup chunk at offset {offset}"
+            )));
         }
-        let id = self.chunk(data, true).await?;
-        self.add_to_index(index, at, id).await
+        self.end = offset.saturating_add(data.len().max(1) as u64);
+        while !data.is_empty() {
+            let chunk = data.split_to(data.len().min(chunk_bytes));
+            if !crate::wire::is_zero(&chunk) {
+                self.chunks = self.chunks.saturating_add(1);
+                match &mut self.backend {
+                    Backend::Loose(writer) => writer.add(offset, chunk, true).await?,
+                    Backend::Packed(writer) => writer.add(offset, chunk, true).await?,
+                }
+            }
+            offset = offset.saturating_add(chunk_bytes as u64);
+        }
+        Ok(())
     }
 
-    /// Flushes the index and returns the volume with its written chunks.
-    pub async fn volume(
-        &mut self,
-        mut index: Index,
-        volume: Volume,
-    ) -> Result<Volume, BackupError> {
-        self.flush_page(&mut index).await?;
-        Ok(Volume { chunks: index.chunks, pages: index.pages, ..volume })
+    /// Ends the open volume, and returns it with its chunks. A volume that could not be read to its end must be ended too.
+    pub async fn volume(&mut self, volume: Volume) -> Result<Volume, BackupError> {
+        self.end = 0;
+        let chunks = std::mem::take(&mut self.chunks);
+        Ok(Volume { chunks, pages: self.take_pages().await?, layout: self.layout(), ..volume })
     }
 
-    /// For each volume that could not be read, copies its entry from the previous backup into the manifest. An unreadable volume thus keeps
-    /// its last good data, however few backups are retained. Corrupt or missing data is skipped; other storage errors are returned.
-    pub async fn carry_over(
-        &self,
-        earlier: Reader<'_>,
-        root: &mut BackupManifest,
-    ) -> Result<(), BackupError> {
-        let Some(before) = unless_lost(earlier.root(None).await)? else { return Ok(()) };
-        for volume in before.volumes {
-            let mut needed = BTreeSet::new();
-            if root.failed.iter().any(|(handle, _)| *handle == volume.handle)
-                && unless_lost(earlier.mark(&volume.pages, &mut needed).await)?.is_some()
-                && needed.is_subset(&self.stored)
-            {
+    /// Returns the previous backup's entry for a volume that never changes, if all its data is still there.
+    pub async fn reuse(&mut self, handle: &str) -> Result<Option<Volume>, BackupError> {
+        let Backend::Packed(writer) = &mut self.backend else { return Ok(None) };
+        let Some(volume) = writer.find_previous(handle) else { return Ok(None) };
+        let is_usable =
+            volume.layout == Layout::Packed && writer.adopt(&volume).await? == Integrity::Complete;
+        Ok(is_usable.then_some(volume))
+    }
+
+    /// Adds the previous backup's data for each volume that could not be read, so that pruning never removes its last copy.
+    pub async fn carry_over(&mut self, root: &mut BackupManifest) -> Result<(), BackupError> {
+        for (handle, _) in &root.failed {
+            let Backend::Packed(writer) = &mut self.backend else { break };
+            let Some(volume) = writer.find_previous(handle) else { continue };
+            if volume.layout == Layout::Loose {
+                let repository = writer.repository.clone();
+                let copied = ignore_damage(self.copy(&repository, &volume).await)?;
+                let volume = self.volume(volume).await?;
+                root.volumes.extend(copied.map(|()| volume));
+            } else if writer.adopt(&volume).await? != Integrity::LacksPages {
                 root.volumes.push(volume);
             }
         }
         Ok(())
     }
 
+    /// Copies a volume out of the loose layout, whose chunks an older release would prune after a rollback.
+    async fn copy(&mut self, repository: &Repository, volume: &Volume) -> Result<(), BackupError> {
+        let mut parts = repository.reader().parts(volume);
+        while let Some((offset, data)) = parts.try_next().await? {
+            self.part(offset, data).await?;
+        }
+        Ok(())
+    }
+
+    /// Waits for all uploads, and checks that the storage has every pack that the backup needs.
+    pub async fn flush(&mut self) -> Result<(), BackupError> {
+        match &mut self.backend {
+            Backend::Loose(_) => Ok(()),
+            Backend::Packed(writer) => writer.flush().await,
+        }
+    }
+
     /// Writes the root (the backup's top-level object), which commits the backup.
     pub async fn finish(&mut self, root: &BackupManifest) -> Result<(), BackupError> {
-        let (name, contents) =
-            (format!("{ROOTS}{}", root.name()), encode(&VersionedManifest::First(root.clone())));
-        if contents.len() + 1024 > OBJECT_BYTES_MAX {
-            return Err(BackupError::Inconsistent("it has too many volumes".to_owned()));
+        match &mut self.backend {
+            Backend::Loose(writer) => {
+                writer.send(format!("{ROOTS}{}", root.name()), root.encode()?.into(), false).await
+            }
+            Backend::Packed(writer) => writer.commit(root).await,
         }
-        self.send(name, contents.into(), false).await
     }
 
-    async fn add_to_index(
-        &mut self,
-        index: &mut Index,
-        at: u64,
-        id: ContentId,
-    ) -> Result<(), BackupError> {
-        index.open.push((at, id));
-        index.chunks = index.chunks.saturating_add(1);
-        if id.0[0] == 0 || index.open.len() >= PAGE_MAX {
-            self.flush_page(index).await?;
+    fn layout(&self) -> Layout {
+        match self.backend {
+            Backend::Loose(_) => Layout::Loose,
+            Backend::Packed(_) => Layout::Packed,
         }
-        Ok(())
     }
 
-    async fn flush_page(&mut self, index: &mut Index) -> Result<(), BackupError> {
-        if !index.open.is_empty() {
-            let page = encode(&std::mem::take(&mut index.open));
-            index.pages.push(self.chunk(page.into(), false).await?);
+    async fn take_pages(&mut self) -> Result<Vec<ContentId>, BackupError> {
+        match &mut self.backend {
+            Backend::Loose(writer) => writer.take_pages().await,
+            Backend::Packed(writer) => writer.take_pages().await,
         }
-        Ok(())
-    }
-
-    async fn chunk(&mut self, contents: Bytes, pack: bool) -> Result<ContentId, BackupError> {
-        let (key, named) = (self.key.clone(), contents.clone());
-        let id = run_blocking(move || Ok(key.id(&named))).await?;
-        if !self.stored.contains(&id) {
-            self.send(id.name(), contents, pack).await?;
-            self.stored.insert(id);
-        }
-        Ok(id)
-    }
-
-    async fn send(&mut self, name: String, contents: Bytes, pack: bool) -> Result<(), BackupError> {
-        let (key, sealed_as) = (self.key.clone(), name.clone());
-        let sealed = run_blocking(move || Ok(key.seal(&sealed_as, &contents, pack))).await?;
-        self.sent_bytes = self.sent_bytes.saturating_add(sealed.len() as u64);
-        self.sink.put(&name, sealed).await
-    }
-}
-
-fn unless_lost<T>(read: Result<T, BackupError>) -> Result<Option<T>, BackupError> {
-    match read {
-        Err(BackupError::Empty | BackupError::Missing(_) | BackupError::Damaged(_)) => Ok(None),
-        read => read.map(Some),
     }
 }
 

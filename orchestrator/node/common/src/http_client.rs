@@ -18,6 +18,11 @@ pub fn client(trust: TrustStore) -> anyhow::Result<reqwest::Client> {
     client_with_proxy(trust, &Proxy::from_env())
 }
 
+/// A client without a read timeout, which would also end a long upload. Its user detects stalls.
+pub fn upload_client(trust: TrustStore) -> anyhow::Result<reqwest::Client> {
+    Ok(podium_tls::http_client(trust, &Proxy::from_env()).connect_timeout(TIMEOUT).build()?)
+}
+
 /// A client with an explicit proxy, for a config that is not active yet.
 pub fn client_with_proxy(trust: TrustStore, proxy: &Proxy) -> anyhow::Result<reqwest::Client> {
     let client = podium_tls::http_client(trust, proxy);

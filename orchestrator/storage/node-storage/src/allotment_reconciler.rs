@@ -129,6 +129,12 @@ impl AllotmentReconciler {
                     driver_error(error)
                 );
             }
+            if let Err(error) = reconciler.disks.remove_abandoned_imports() {
+                tracing::warn!(
+                    "cannot remove the file of an abandoned restore: {}",
+                    driver_error(error)
+                );
+            }
             // An Allotment can be erased while its source is being captured.
             let view = reconciler.state.local();
             reconciler.disks.retain_begun_snapshots(|name| {

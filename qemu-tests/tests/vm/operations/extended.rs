@@ -1,7 +1,10 @@
 //! Backup, pruning and restore of one machine against MinIO with a self-signed certificate and Object Lock.
 
+mod interruptions;
 #[path = "../../../../orchestrator/cluster/backup/tests/backup/minio.rs"]
 mod minio;
+#[path = "../../../../orchestrator/cluster/backup/tests/backup/proxy.rs"]
+mod proxy;
 
 use std::process::Command;
 

@@ -1,17 +1,48 @@
 //! Export and import of volume files. Only written extents are transferred.
+//!
+//! An unfinished import records its last checkpoint in an extended attribute of its file. It is removed after a day without progress, or
+//! when another import needs its space.
 
-use std::fs::File;
+use std::collections::BTreeMap;
+use std::fs::{self, File};
 use std::io;
-use std::os::unix::fs::FileExt as _;
+use std::os::unix::fs::{FileExt as _, MetadataExt as _};
+use std::time::Duration;
+
+use rustix::fs::XattrFlags;
 
 use super::{Disks, FileSpec, finish};
 use crate::disk::{Disk, Purpose};
 use crate::error::{DiskError, failed};
 use crate::image::VolumeImage;
-use crate::sparse_copy::Extent;
+use crate::sparse_copy::{self, Extent};
 
-/// An offset and its data, or the error that ends the stream.
-type Chunk<Data> = io::Result<(u64, Data)>;
+/// Holds `CURSOR VERSION`.
+const CHECKPOINT: &str = "user.podium.checkpoint";
+const ABANDONED_AFTER: Duration = Duration::from_secs(24 * 3600);
+
+pub enum Part<Data> {
+    /// An offset and its data.
+    Data(u64, Data),
+    /// The cursor of a checkpoint that includes all earlier parts.
+    Checkpoint(u64),
+}
+
+/// A position in an import. The sender defines both fields.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Checkpoint {
+    /// Identifies the contents.
+    pub version: String,
+    /// Grows from 0.
+    pub cursor: u64,
+}
+
+struct UnfinishedImport {
+    name: String,
+    disk: Disk,
+    checkpoint: Checkpoint,
+    metadata: fs::Metadata,
+}
 
 impl Disks {
     /// Opens a snapshot's file. Fails if it is missing or is not a snapshot, because a volume could change while it is read.
@@ -28,41 +59,178 @@ impl Disks {
     /// On error, including an error from `parts`, no partial file remains.
     pub fn fill<Data: AsRef<[u8]>>(
         &self,
-        order: &FileSpec<'_>,
-        parts: impl Iterator<Item = Chunk<Data>>,
+        spec: &FileSpec<'_>,
+        parts: impl Iterator<Item = io::Result<(u64, Data)>>,
     ) -> Result<u64, DiskError> {
-        let _turn = self.turns.take(order.name)?;
-        if let Some(found) = self.find(order.name)? {
-            return found.disk.sync().map(|()| found.bytes);
-        }
-        self.remove_partial(order.name)?;
-        let named =
-            self.write_parts(order, parts).and_then(|(disk, file)| finish(&disk, &file, order));
-        named.inspect_err(|_| drop(self.remove_partial(order.name)))
+        self.import(
+            spec,
+            None,
+            parts.map(|part| part.map(|(offset, data)| Part::Data(offset, data))),
+        )
     }
 
-    fn write_parts<Data: AsRef<[u8]>>(
+    /// Like [`Self::fill`]. With `start`, the parts continue from that checkpoint, and the partial file remains after an error.
+    pub fn import<Data: AsRef<[u8]>>(
         &self,
-        order: &FileSpec<'_>,
-        parts: impl Iterator<Item = Chunk<Data>>,
-    ) -> Result<(Disk, File), DiskError> {
-        let (disk, file) =
-            self.begin(order, order.bytes, if order.snapshot { 0 } else { order.bytes })?;
-        let path = disk.unfinished(order.name);
-        if !order.snapshot {
-            disk.reserve(&file, &[Extent { at: 0, bytes: order.bytes }])?;
+        spec: &FileSpec<'_>,
+        start: Option<&Checkpoint>,
+        parts: impl Iterator<Item = io::Result<Part<Data>>>,
+    ) -> Result<u64, DiskError> {
+        let _turn = self.turns.take(spec.name)?;
+        if let Some(found) = self.find(spec.name)? {
+            return found.disk.sync().map(|()| found.bytes);
         }
-        for part in parts {
-            let (at, data) = part.map_err(failed("receive", &path))?;
-            let bytes = data.as_ref().len() as u64;
-            if at.saturating_add(bytes) > order.bytes {
-                return Err(failed("receive", &path)(io::Error::from(io::ErrorKind::FileTooLarge)));
+        let version = start.map_or("", |start| &start.version);
+        let (disk, file) = match start {
+            Some(start) if start.cursor > 0 => self.reopen_import(spec, start)?,
+            Some(_) | None => self
+                .begin_import(spec, version)
+                .inspect_err(|_| drop(self.remove_partial(spec.name)))?,
+        };
+        let result = write_parts(spec, version, &disk, &file, parts)
+            .and_then(|()| finish(&disk, &file, spec));
+        if result.is_err() && start.is_none() {
+            drop(self.remove_partial(spec.name));
+        }
+        result
+    }
+
+    /// Returns the cursor from which an unfinished import of this version can continue.
+    #[must_use]
+    pub fn find_import_cursor(&self, name: &str, version: &str) -> Option<u64> {
+        self.find_import(name, version).map(|import| import.checkpoint.cursor)
+    }
+
+    /// Like [`Self::room`], including the space of unfinished imports.
+    #[must_use]
+    pub fn measure_import_space(&self) -> BTreeMap<String, u64> {
+        let mut space: BTreeMap<String, u64> = self.room().into_iter().collect();
+        for import in self.list_imports() {
+            space.entry(import.disk.name).and_modify(|bytes| {
+                *bytes = bytes.saturating_add(import.metadata.blocks().saturating_mul(512));
+            });
+        }
+        space
+    }
+
+    /// Call it periodically.
+    pub fn remove_abandoned_imports(&self) -> Result<(), DiskError> {
+        self.remove_imports(ABANDONED_AFTER)
+    }
+
+    fn remove_imports(&self, least_idle: Duration) -> Result<(), DiskError> {
+        for import in self.list_imports() {
+            let idle = import
+                .metadata
+                .modified()
+                .ok()
+                .and_then(|time| time.elapsed().ok())
+                .unwrap_or_default();
+            if idle >= least_idle && !self.turns.is_locked(&import.name) {
+                let _turn = self.turns.take(&import.name)?;
+                self.remove_partial(&import.name)?;
+                // ext4 frees the blocks with its next commit.
+                import.disk.sync()?;
             }
-            if order.snapshot && bytes > 0 {
-                disk.reserve(&file, &[Extent { at, bytes }])?;
-            }
-            file.write_all_at(data.as_ref(), at).map_err(failed("write", &path))?;
+        }
+        Ok(())
+    }
+
+    fn list_imports(&self) -> impl Iterator<Item = UnfinishedImport> {
+        self.all().flat_map(|disk| {
+            // A disk without volumes has no directory.
+            let entries = fs::read_dir(&disk.folder).into_iter().flatten().flatten();
+            entries.filter_map(move |entry| read_import(&disk, &entry))
+        })
+    }
+
+    fn find_import(&self, name: &str, version: &str) -> Option<UnfinishedImport> {
+        self.list_imports()
+            .find(|import| import.name == name && import.checkpoint.version == version)
+    }
+
+    fn reopen_import(
+        &self,
+        spec: &FileSpec<'_>,
+        start: &Checkpoint,
+    ) -> Result<(Disk, File), DiskError> {
+        let import = self
+            .find_import(spec.name, &start.version)
+            .filter(|import| import.checkpoint.cursor >= start.cursor);
+        let disk = import.ok_or_else(|| DiskError::Missing(spec.name.to_owned()))?.disk;
+        let path = disk.unfinished(spec.name);
+        Ok((disk, File::options().write(true).open(&path).map_err(failed("open", &path))?))
+    }
+
+    fn begin_import(&self, spec: &FileSpec<'_>, version: &str) -> Result<(Disk, File), DiskError> {
+        self.remove_partial(spec.name)?;
+        let bytes = spec.form().head_bytes().saturating_add(spec.bytes);
+        if self.choose_disk(spec.disk)?.check_space(bytes).is_err() {
+            self.remove_imports(Duration::ZERO)?;
+        }
+        let (disk, file) = self.begin(spec, bytes, if spec.snapshot { 0 } else { bytes })?;
+        write_checkpoint(&file, version, 0).map_err(failed("mark a file in", &disk.folder))?;
+        if !spec.snapshot {
+            disk.reserve(&file, &[Extent { at: 0, bytes }])?;
         }
         Ok((disk, file))
     }
+}
+
+fn write_parts<Data: AsRef<[u8]>>(
+    spec: &FileSpec<'_>,
+    version: &str,
+    disk: &Disk,
+    file: &File,
+    parts: impl Iterator<Item = io::Result<Part<Data>>>,
+) -> Result<(), DiskError> {
+    let path = disk.unfinished(spec.name);
+    for part in parts {
+        match part.map_err(failed("receive", &path))? {
+            Part::Checkpoint(cursor) => {
+                write_checkpoint(file, version, cursor).map_err(failed("sync", &path))?;
+            }
+            Part::Data(at, data) => {
+                let extent = Extent { at, bytes: data.as_ref().len() as u64 };
+                if extent.end() > spec.bytes {
+                    return Err(failed("receive", &path)(io::Error::from(
+                        io::ErrorKind::FileTooLarge,
+                    )));
+                }
+                if spec.snapshot && extent.bytes > 0 {
+                    disk.reserve(file, &[extent])?;
+                }
+                file.write_all_at(data.as_ref(), spec.form().head_bytes().saturating_add(at))
+                    .map_err(failed("write", &path))?;
+            }
+        }
+    }
+    Ok(())
+}
+
+/// The data is durable before the attribute. A power loss may leave the previous checkpoint.
+fn write_checkpoint(file: &File, version: &str, cursor: u64) -> io::Result<()> {
+    file.sync_all()?;
+    sparse_copy::forget(file);
+    Ok(rustix::fs::fsetxattr(
+        file,
+        CHECKPOINT,
+        format!("{cursor} {version}").as_bytes(),
+        XattrFlags::empty(),
+    )?)
+}
+
+/// Returns `None` for any other file. An import whose checkpoint is unreadable starts again.
+fn read_import(disk: &Disk, entry: &fs::DirEntry) -> Option<UnfinishedImport> {
+    let name = entry.file_name().to_str()?.strip_suffix(".new")?.to_owned();
+    let mut buffer = [0; 128];
+    let length = rustix::fs::getxattr(entry.path(), CHECKPOINT, &mut buffer).ok()?;
+    let (cursor, version) = str::from_utf8(&buffer[..length]).ok()?.split_once(' ')?;
+    let checkpoint = Checkpoint { version: version.to_owned(), cursor: cursor.parse().ok()? };
+    Some(UnfinishedImport {
+        name,
+        disk: disk.clone(),
+        checkpoint,
+        metadata: entry.metadata().ok()?,
+    })
 }

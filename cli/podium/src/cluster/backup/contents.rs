@@ -210,6 +210,9 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
         match backup.find_volume(key) {
             _ if !volumes || key.resource != resources::PERSISTENT_VOLUME_CLAIMS => {}
             Some(volume) => {
+                let mut stale = podium_backup::gaps::list(&backup.root);
+                stale.retain(|gap| gap.handle == volume.handle);
+                super::inspect::check_stale(stale, true)?;
                 let name = format!("{}_{}.img", escaped(&key.namespace), escaped(&key.name));
                 progress::during(&format!("writing {name}"), || {
                     backup.write_image(volume, out, &name)

@@ -6,14 +6,17 @@ use std::collections::BTreeMap;
 use anyhow::Context as _;
 use podium_backup::format::{BackupManifest, Volume, VolumeKind};
 use podium_backup::partial::{self, Item, Source};
-use podium_backup::wire::{self, File};
+use podium_backup::restore::{FirstReplica, name_source};
+use podium_backup::{gaps, wire};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
 use super::contents::{Backup, PLACE};
-use super::restore::{Options, Restore};
+use super::delivery::VolumeSender;
+use super::inspect;
+use super::restore::Options;
 use crate::cluster::object_restore::{Client, REPEAT};
 use crate::cluster::objects::text;
 use crate::connect::Api;
@@ -22,7 +25,7 @@ use crate::{progress, secret};
 const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
 const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 
-pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
+pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
     let backup = Backup::open(&arguments.source)?;
     let mut options = arguments.selection.resolve(&backup.restorable_keys(), PLACE)?;
     let named = options.named.clone();
@@ -30,24 +33,29 @@ pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
     let mut handles = BTreeMap::new();
     for volume in selected
         .keys()
+        .filter(|key| !arguments.run.skip.iter().any(|skipped| skipped.matches(key)))
         .filter_map(|key| backup.find_volume(key))
         .filter(|volume| !arguments.without_volumes.contains(&volume.handle))
     {
-        if backup.root.failed.iter().any(|(handle, _)| *handle == volume.handle) {
-            progress::note(format!(
-                "podium: warning: the data of {} is from an earlier backup, at {}",
-                volume.handle,
-                jiff::Timestamp::from_second(volume.taken)?
-            ));
-        }
         handles.insert(
             volume.handle.clone(),
             format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
         );
     }
+    let mut stale = gaps::list(&backup.root);
+    stale.retain(|gap| handles.contains_key(gap.handle));
+    inspect::check_stale(stale, arguments.stale_volumes || arguments.run.dry_run)?;
     options.source = Source::Backup { name: backup.root.name(), handles };
     let copier = VolumeCopier {
         api,
+        sender: VolumeSender {
+            api,
+            reader: backup.reader(),
+            runtime: &backup.runtime,
+            endpoint: wire::PARTIAL_VOLUME,
+            backup: backup.root.name(),
+            can_resume,
+        },
         backup: &backup,
         arguments,
         places: backup
@@ -66,6 +74,7 @@ pub(super) fn run(api: &Api, arguments: &Options) -> anyhow::Result<()> {
 
 struct VolumeCopier<'a> {
     api: &'a Api,
+    sender: VolumeSender<'a>,
     backup: &'a Backup,
     arguments: &'a Options,
     /// The machine that receives the volumes of each old machine. They stay together, because a pod may need several.
@@ -89,7 +98,7 @@ impl VolumeCopier<'_> {
             return self.copy_replicated(volume, &handle, spec);
         }
         spec["madeFor"] = json!(object::uid(claim));
-        let machine = self.upload(volume, &handle, spec)?;
+        let machine = self.create_allotment(volume, &handle, &handle, spec)?;
         let requirement =
             json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [machine]});
         persistent_volume["spec"]["nodeAffinity"] =
@@ -97,20 +106,23 @@ impl VolumeCopier<'_> {
         Ok(())
     }
 
-    /// The first replica is cloned from a temporary snapshot, which is erased once the clone is complete.
+    /// A temporary snapshot, if one is needed, is erased once the first replica has been cloned from it.
     fn copy_replicated(
         &self,
         volume: &Volume,
         handle: &str,
         mut spec: Value,
     ) -> anyhow::Result<()> {
-        let snapshot = format!("restored-{handle}");
+        let snapshot = name_source(handle);
         if self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))?.is_none() {
-            let machine = self.upload(
-                volume,
-                &snapshot,
-                json!({"snapshot": true, "block": volume.block, "claim": spec["claim"]}),
-            )?;
+            let machine = match self.sender.first_replica() {
+                FirstReplica::Written => self.upload(volume, handle, &spec)?,
+                FirstReplica::Cloned => {
+                    let snapshot_spec =
+                        json!({"snapshot": true, "block": volume.block, "claim": spec["claim"]});
+                    self.create_allotment(volume, handle, &snapshot, snapshot_spec)?
+                }
+            };
             let original = self
                 .backup
                 .objects
@@ -136,47 +148,21 @@ impl VolumeCopier<'_> {
     }
 
     /// Sends the data to a machine and creates its Allotment. Returns the machine.
-    fn upload(&self, volume: &Volume, name: &str, mut spec: Value) -> anyhow::Result<String> {
+    fn create_allotment(
+        &self,
+        volume: &Volume,
+        handle: &str,
+        name: &str,
+        mut spec: Value,
+    ) -> anyhow::Result<String> {
         let place = &self.places[volume.node.as_str()];
         if let Some(allotment) = self.api.find(&format!("{ALLOTMENTS}/{name}"))? {
             let machine = text(&allotment, "/spec/nodeName").to_owned();
             place.get_or_init(|| machine.clone());
             return Ok(machine);
         }
-        let root = BackupManifest { volumes: vec![volume.clone()], ..BackupManifest::default() };
-        let restore = Restore {
-            api: self.api,
-            reader: self.backup.reader(),
-            runtime: &self.backup.runtime,
-            root: &root,
-        };
-        let requested = self
-            .arguments
-            .place
-            .iter()
-            .find(|(old, _)| *old == volume.node)
-            .map(|(_, new)| new)
-            .or(place.get());
-        let mut places = restore.places(
-            &requested.map(|new| (volume.node.clone(), new.clone())).into_iter().collect(),
-            true,
-        )?;
-        let machine = places.remove(&volume.node).context("no machine has space for the volume")?;
-        place.get_or_init(|| machine.clone());
+        let machine = self.upload(volume, handle, &spec)?;
         let snapshot = spec["snapshot"] == true;
-        let file = File {
-            name: name.to_owned(),
-            bytes: volume.bytes,
-            block: volume.block,
-            snapshot,
-            disk: volume.disk.clone(),
-        };
-        progress::note(format!(
-            "copying {} MiB of {} to {machine}",
-            volume.chunks,
-            text(&spec, "/claim")
-        ));
-        restore.send_volume(wire::PARTIAL_VOLUME, volume, &machine, file)?;
         spec["nodeName"] = json!(machine);
         if !volume.disk.is_empty() {
             spec["disk"] = json!(volume.disk);
@@ -184,6 +170,39 @@ impl VolumeCopier<'_> {
         let mut allotment = build_storage("Allotment", name, &spec);
         object::set_label(&mut allotment, wire::LABEL, snapshot.then_some(""));
         self.api.send("POST", ALLOTMENTS, &allotment)?;
+        Ok(machine)
+    }
+
+    /// Sends the data to a machine, and returns the machine.
+    fn upload(&self, volume: &Volume, handle: &str, spec: &Value) -> anyhow::Result<String> {
+        let place = &self.places[volume.node.as_str()];
+        let machine = match self.sender.find_earlier_transfer(volume, handle)? {
+            Some(machine) => machine,
+            None => {
+                let requested = self
+                    .arguments
+                    .place
+                    .iter()
+                    .find(|(old, _)| *old == volume.node)
+                    .map(|(_, new)| new)
+                    .or(place.get());
+                let wished =
+                    requested.map(|new| (volume.node.clone(), new.clone())).into_iter().collect();
+                let root =
+                    BackupManifest { volumes: vec![volume.clone()], ..BackupManifest::default() };
+                self.sender
+                    .place(&root, &wished)?
+                    .remove(&volume.node)
+                    .context("no machine has space for the volume")?
+            }
+        };
+        place.get_or_init(|| machine.clone());
+        progress::note(format!(
+            "copying {} MiB of {} to {machine}",
+            volume.data_bytes() >> 20,
+            text(spec, "/claim")
+        ));
+        self.sender.send_all(&machine, &[(volume, handle)])?;
         Ok(machine)
     }
 }

@@ -13,6 +13,7 @@ use podium_types::storage::SELECTED_NODE;
 use podium_types::time::print_time;
 use serde_json::{Value, json};
 
+use super::FirstReplica;
 use crate::error::BackupError;
 use crate::format::{BackupManifest, Records, Volume, VolumeKind};
 use crate::wire::File;
@@ -26,31 +27,36 @@ pub struct ObjectRewriter<'a> {
     /// Volumes by handle, each with its target machine.
     volumes: BTreeMap<&'a str, (&'a Volume, &'a str)>,
     taken: String,
+    first_replica: FirstReplica,
+}
+
+/// The `spec.source` of a restored ReplicatedVolume. Even if no such snapshot exists, it keeps an empty replica from counting as in sync.
+#[must_use]
+pub fn name_source(handle: &str) -> String {
+    format!("restored-{handle}")
+}
+
+/// Describes the file into which a volume is restored under `handle`.
+#[must_use]
+pub fn describe_file(volume: &Volume, handle: &str, first_replica: FirstReplica) -> File {
+    let is_cloned = volume.sort == VolumeKind::Replicated && first_replica == FirstReplica::Cloned;
+    let name = if is_cloned { name_source(handle) } else { handle.to_owned() };
+    let snapshot = is_cloned || volume.sort == VolumeKind::Snapshot;
+    File { name, bytes: volume.bytes, block: volume.block, snapshot, disk: volume.disk.clone() }
 }
 
 impl<'a> ObjectRewriter<'a> {
     /// Creates a rewriter. `places` maps old machines to target machines, as returned by [`place`](super::place).
     #[must_use]
-    pub fn new(root: &'a BackupManifest, places: &'a BTreeMap<String, String>) -> Self {
+    pub fn new(
+        root: &'a BackupManifest,
+        places: &'a BTreeMap<String, String>,
+        first_replica: FirstReplica,
+    ) -> Self {
         let placed =
             |it: &'a Volume| Some((it.handle.as_str(), (it, places.get(&it.node)?.as_str())));
         let taken = print_time(jiff::Timestamp::from_second(root.taken).unwrap_or_default());
-        Self { volumes: root.volumes.iter().filter_map(placed).collect(), taken }
-    }
-
-    /// Returns a volume's target machine and the file to create there.
-    #[must_use]
-    pub fn file(&self, volume: &Volume) -> Option<(&'a str, File)> {
-        let (_, machine) = self.volumes.get(volume.handle.as_str())?;
-        let name = match volume.sort {
-            VolumeKind::Local | VolumeKind::Snapshot => volume.handle.clone(),
-            VolumeKind::Replicated => format!("restored-{}", volume.handle),
-        };
-        let (bytes, block, disk) = (volume.bytes, volume.block, volume.disk.clone());
-        Some((
-            machine,
-            File { name, bytes, block, snapshot: volume.sort != VolumeKind::Local, disk },
-        ))
+        Self { volumes: root.volumes.iter().filter_map(placed).collect(), taken, first_replica }
     }
 
     /// Returns the records to store for one backup record, usually the record itself. Fails if an object cannot be parsed.
@@ -131,18 +137,18 @@ impl<'a> ObjectRewriter<'a> {
         vec![allotment]
     }
 
-    /// Restores a replicated volume as a clone of a snapshot created for the purpose.
+    /// Restores a replicated volume with one replica.
     fn replicated(&self, mut record: Value) -> Vec<Value> {
         remove_fields(&mut record["spec"], &["snapshot", "acceptedLoss"]);
-        let found = self.volumes.get(object::name(&record)).map(|(volume, _)| *volume);
-        let Some((machine, file)) = found.and_then(|it| self.file(it)) else {
+        let Some(&(volume, machine)) = self.volumes.get(object::name(&record)) else {
             return lost_everywhere(record);
         };
         let (uid, claim) = (
             object::uid(&record).to_owned(),
             str_at(&record, &["spec", "claim"]).unwrap_or_default(),
         );
-        let File { name, bytes, block, disk, .. } = file;
+        let Volume { handle, bytes, block, disk, .. } = volume;
+        let name = name_source(handle);
         let mut first = json!({"id": FIRST_COPY, "nodeName": machine});
         let mut spec = json!({"nodeName": machine, "block": block, "snapshot": true, "claim": claim, "madeFor": uid});
         if !disk.is_empty() {
@@ -160,7 +166,10 @@ impl<'a> ObjectRewriter<'a> {
         record["spec"]["lastCopy"] = json!(FIRST_COPY);
         record["spec"]["source"] = json!(name);
         reset_status(&mut record, json!({}));
-        vec![source, record]
+        match self.first_replica {
+            FirstReplica::Written => vec![record],
+            FirstReplica::Cloned => vec![source, record],
+        }
     }
 }
 

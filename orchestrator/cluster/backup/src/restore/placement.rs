@@ -3,7 +3,21 @@
 
 use std::collections::BTreeMap;
 
-use crate::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
+use crate::format::{BackupManifest, Volume, VolumeKind};
+
+/// The size of a replica's header.
+const REPLICA_HEADER_BYTES: u64 = 1 << 20;
+/// The most steps of the search for a distribution over one machine's disks.
+const SEARCH_STEPS: usize = 100_000;
+
+/// How a replicated volume gets its first replica.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum FirstReplica {
+    /// The restore writes the replica's file.
+    Written,
+    /// It is cloned from a temporary snapshot, on machines before 0.4.0.
+    Cloned,
+}
 
 /// Free bytes for volumes, by machine and disk.
 pub type FreeSpace = BTreeMap<String, BTreeMap<String, u64>>;
@@ -14,6 +28,7 @@ pub fn place(
     root: &BackupManifest,
     mut capacities: FreeSpace,
     wished: &BTreeMap<String, String>,
+    first_replica: FirstReplica,
 ) -> Result<BTreeMap<String, String>, String> {
     let mut groups = BTreeMap::<&str, Vec<&Volume>>::new();
     for volume in &root.volumes {
@@ -23,7 +38,7 @@ pub fn place(
         return Err(format!("the backup has no volumes from machine {other}"));
     }
     let sum = |volumes: &[&Volume]| {
-        volumes.iter().map(|it| required_bytes(it)).fold(0, u64::saturating_add)
+        volumes.iter().map(|it| required_bytes(it, first_replica)).fold(0, u64::saturating_add)
     };
     let mut groups = Vec::from_iter(groups);
     groups.sort_by_key(|(old, volumes)| {
@@ -37,8 +52,10 @@ pub fn place(
     for (old, volumes) in groups {
         let allowed =
             capacities.iter().filter(|(name, _)| wished.get(old).is_none_or(|it| it == *name));
-        let fitting =
-            allowed.filter_map(|(name, capacity)| Some((name, take(capacity, &volumes)?)));
+        let fitting = allowed.filter_map(|(name, capacity)| {
+            let mut left = capacity.clone();
+            assign_disks(&mut left, &volumes, first_replica).map(|_| (name, left))
+        });
         let best = fitting.min_by_key(|(name, left)| {
             let assigned = places.values().filter(|it| it == name).count();
             (
@@ -61,26 +78,64 @@ pub fn place(
     Ok(places)
 }
 
-/// Returns the disk space needed. A replicated volume needs space for a snapshot and for the first replica cloned from it.
-fn required_bytes(volume: &Volume) -> u64 {
-    let written = volume.chunks.saturating_mul(CHUNK_BYTES as u64);
-    match volume.sort {
-        VolumeKind::Local => volume.bytes,
-        VolumeKind::Snapshot => written,
-        VolumeKind::Replicated => volume.bytes.saturating_add(written),
+fn required_bytes(volume: &Volume, first_replica: FirstReplica) -> u64 {
+    match (volume.sort, first_replica) {
+        (VolumeKind::Local, _) => volume.bytes,
+        (VolumeKind::Snapshot, _) => volume.data_bytes(),
+        (VolumeKind::Replicated, FirstReplica::Written) => {
+            volume.bytes.saturating_add(REPLICA_HEADER_BYTES)
+        }
+        (VolumeKind::Replicated, FirstReplica::Cloned) => {
+            volume.bytes.saturating_add(volume.data_bytes())
+        }
     }
 }
 
-/// Returns the free space left after placing each volume on the disk with the most free space, as the target machine will do.
-fn take(capacity: &BTreeMap<String, u64>, volumes: &[&Volume]) -> Option<BTreeMap<String, u64>> {
-    let mut capacity = capacity.clone();
-    for volume in volumes {
-        let meant =
-            capacity.iter_mut().filter(|(disk, _)| volume.disk.is_empty() || **disk == volume.disk);
-        let left = meant.map(|(_, left)| left).max()?;
-        *left = left.checked_sub(required_bytes(volume))?;
+/// Chooses a disk of one machine for each volume, by handle, and deducts the space. It backtracks, because volumes that were created one by
+/// one may fit in only one way.
+pub fn assign_disks(
+    free: &mut BTreeMap<String, u64>,
+    volumes: &[&Volume],
+    first_replica: FirstReplica,
+) -> Option<BTreeMap<String, String>> {
+    let mut volumes: Vec<(&Volume, u64)> =
+        volumes.iter().map(|volume| (*volume, required_bytes(volume, first_replica))).collect();
+    volumes.sort_by_key(|(volume, bytes)| (volume.disk.is_empty(), std::cmp::Reverse(*bytes)));
+    // For each placed volume: its disk, and the disks that are left to try.
+    let mut placed: Vec<(String, Vec<String>)> = Vec::new();
+    let mut untried = None;
+    for _ in 0..SEARCH_STEPS + volumes.len() {
+        let Some(&(volume, bytes)) = volumes.get(placed.len()) else {
+            return Some(
+                volumes
+                    .iter()
+                    .zip(placed)
+                    .map(|((volume, _), (disk, _))| (volume.handle.clone(), disk))
+                    .collect(),
+            );
+        };
+        let mut disks = untried.take().unwrap_or_else(|| list_fitting_disks(free, volume, bytes));
+        if let Some(disk) = disks.pop() {
+            free.insert(disk.clone(), free[&disk].saturating_sub(bytes));
+            placed.push((disk, disks));
+        } else {
+            let (disk, others) = placed.pop()?;
+            free.insert(disk.clone(), free[&disk].saturating_add(volumes[placed.len()].1));
+            untried = Some(others);
+        }
     }
-    Some(capacity)
+    None
+}
+
+/// The disk with the most free space is last.
+fn list_fitting_disks(free: &BTreeMap<String, u64>, volume: &Volume, bytes: u64) -> Vec<String> {
+    let mut disks: Vec<String> = free
+        .keys()
+        .filter(|disk| free[*disk] >= bytes && ["", disk].contains(&volume.disk.as_str()))
+        .cloned()
+        .collect();
+    disks.sort_by_key(|disk| free[disk]);
+    disks
 }
 
 #[cfg(test)]
@@ -105,12 +160,31 @@ mod tests {
             .iter()
             .map(|(name, bytes)| ((*name).into(), [(String::new(), *bytes)].into()));
         let wished = wished.iter().map(|(old, new)| ((*old).into(), (*new).into())).collect();
-        match place(&root, capacities.collect(), &wished) {
+        match place(&root, capacities.collect(), &wished, FirstReplica::Written) {
             Ok(places) => {
                 places.iter().map(|(old, new)| format!("{old}>{new}")).collect::<Vec<_>>().join(" ")
             }
             Err(why) => why,
         }
+    }
+
+    #[test]
+    fn volumes_that_filled_two_disks_fit_them_again() {
+        let volume = |(handle, bytes): (&str, u64)| Volume {
+            handle: handle.into(),
+            bytes,
+            ..Volume::default()
+        };
+        let volumes = [("a", 3), ("b", 3), ("c", 2), ("d", 2), ("e", 2)].map(volume);
+        let assign = |second| {
+            assign_disks(
+                &mut [("x".into(), 6), ("y".into(), second)].into(),
+                &volumes.each_ref(),
+                FirstReplica::Written,
+            )
+        };
+        assert_eq!(assign(6).unwrap().into_values().collect::<String>(), "yyxxx");
+        assert_eq!(assign(5), None);
     }
 
     #[test]

@@ -1,4 +1,4 @@
-//! MinIO on loopback, with a self-signed certificate and the bucket `backups` under Object Lock. The VM tests use it too.
+//! MinIO on loopback, with the bucket `backups`. The VM tests and the benchmarks use it too.
 //!
 //! The server is conda-forge's `minio-server`, installed into `.podium/cache` on first use, unless `minio` is on the `PATH`.
 
@@ -14,20 +14,35 @@ const RETENTION: &str = "<ObjectLockConfiguration><ObjectLockEnabled>Enabled</Ob
 /// A running MinIO server, which is stopped on drop.
 pub(crate) struct Minio {
     pub(crate) address: SocketAddr,
-    /// The server's certificate, as a PEM file.
+    /// The server's certificate, as a PEM file. It exists only with TLS.
     pub(crate) certificate: PathBuf,
     process: Child,
     _directory: tempfile::TempDir,
 }
 
 impl Minio {
-    /// Starts the server. `names` is its certificate's `subjectAltName`, and must include `IP:127.0.0.1`.
+    /// Starts the server with TLS and Object Lock. `names` is its certificate's `subjectAltName`, and must include `IP:127.0.0.1`.
     pub(crate) fn start(names: &str) -> Self {
-        let (mut command, directory) = (Command::new(executable()), tempfile::tempdir().unwrap());
+        let directory = tempfile::tempdir().unwrap();
         let request = format!(
             "req -x509 -newkey rsa:2048 -nodes -subj /CN=minio -addext subjectAltName={names} -keyout private.key -out public.crt"
         );
         run(Command::new("openssl").args(request.split(' ')).current_dir(&directory));
+        let minio = Self::spawn(directory);
+        minio.request("", &["-XPUT", "-H", "x-amz-bucket-object-lock-enabled: true"]);
+        minio.request("?object-lock=", &["-XPUT", "-H", "content-type: text/xml", "-d", RETENTION]);
+        minio
+    }
+
+    /// Starts the server without TLS, for a proxy to stand in front of it.
+    pub(crate) fn start_plain() -> Self {
+        let minio = Self::spawn(tempfile::tempdir().unwrap());
+        minio.request("", &["-XPUT"]);
+        minio
+    }
+
+    fn spawn(directory: tempfile::TempDir) -> Self {
+        let mut command = Command::new(executable());
         let address = TcpListener::bind("127.0.0.1:0").unwrap().local_addr().unwrap();
         command
             .args([
@@ -44,11 +59,7 @@ impl Minio {
             .current_dir(&directory)
             .stdout(Stdio::null());
         let certificate = directory.path().join("public.crt");
-        let minio =
-            Self { address, certificate, process: command.spawn().unwrap(), _directory: directory };
-        minio.request("", &["-XPUT", "-H", "x-amz-bucket-object-lock-enabled: true"]);
-        minio.request("?object-lock=", &["-XPUT", "-H", "content-type: text/xml", "-d", RETENTION]);
-        minio
+        Self { address, certificate, process: command.spawn().unwrap(), _directory: directory }
     }
 
     /// Counts the stored versions and the delete markers among the backups' root objects.
@@ -62,13 +73,14 @@ impl Minio {
     /// Sends a signed request for the bucket, retrying while the server starts.
     pub(crate) fn request(&self, path: &str, options: &[&str]) -> String {
         let common = "-sS --fail-with-body --noproxy * --retry 60 --retry-delay 1 --retry-connrefused \
-            --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD --cacert";
+            --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
+        let scheme = if self.certificate.exists() { "https" } else { "http" };
         run(Command::new("curl")
             .args(common.split(' '))
-            .arg(&self.certificate)
+            .env("CURL_CA_BUNDLE", &self.certificate)
             .args(["--user", &format!("{ACCESS_KEY}:{SECRET}")])
             .args(options)
-            .arg(format!("https://{}/backups{path}", self.address)))
+            .arg(format!("{scheme}://{}/backups{path}", self.address)))
     }
 }
 

@@ -44,6 +44,7 @@ impl NodeContext {
             settings: settings.map(|(field, value)| (field.to_owned(), value)).into(),
             admin: AdminKey(cluster.admin_key.clone()),
             authorities: self.config.machine.certificates.clone(),
+            scratch: STATE.into(),
             snapshots: tokio::sync::Mutex::default(),
             beginning: tokio::sync::Mutex::default(),
         });

@@ -15,7 +15,7 @@ use crate::time::time_of;
 use crate::validation::{Path, Report, metadata, text};
 use crate::{GroupResource, names, workload};
 
-pub use schedule::{Schedule, ScheduleError};
+pub use schedule::{Schedule, ScheduleError, named_zone};
 
 /// The API resource `cronjobs.batch`.
 pub const RESOURCE: GroupResource = GroupResource::new("batch", "cronjobs");

@@ -16,16 +16,25 @@ use crate::object::{at, child_mut, list_at, map_of};
 use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
-use crate::{GroupResource, names, time};
+use crate::{GroupResource, names, quantity, time};
 
 /// The API resource `backupplans.podium.dev`.
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "backupplans");
 
 /// The name of the cluster's only BackupPlan.
 pub const CLUSTER: &str = "cluster";
-/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, and on the copies of the cluster
-/// state that workers keep.
-pub const CONDITIONS: [&str; 3] = ["BackedUp", "Rehearsed", "WorkersKeep"];
+/// The condition types of a BackupPlan. They report on the last backup to the bucket, on its restore test, on the copies of the cluster
+/// state that workers keep, and on pruning.
+pub const CONDITIONS: [&str; 4] = ["BackedUp", "Rehearsed", "WorkersKeep", "Pruned"];
+/// The names of those tasks in the status and in metrics.
+pub const TASKS: [&str; 4] = ["backup", "rehearsal", "workers", "prune"];
+/// Annotations that run one task whenever their value changes.
+pub const RUN_BACKUP: &str = "podium.dev/run-backup";
+pub const RUN_PRUNE: &str = "podium.dev/run-prune";
+/// The annotation that cancels the run with this [ID](BackupProgress::id).
+pub const CANCEL: &str = "podium.dev/cancel";
+/// With less, concurrent requests would look stalled.
+const LEAST_RATE: i64 = 64 << 10;
 /// The store key that marks a running or finished restore. It is not an API object.
 pub const RESTORE_KEY: &str = "/podium/restore";
 
@@ -62,6 +71,14 @@ pub struct BackupPlanSpec {
     /// Backups younger than this period are retained too.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub keep_for: Option<String>,
+    /// The numbers of days, weeks and months whose last backup is retained too.
+    pub keep_daily: usize,
+    pub keep_weekly: usize,
+    pub keep_monthly: usize,
+    /// A quantity of bytes per second, or null.
+    pub rate_limit: Value,
+    /// Changing it runs all tasks.
+    pub requested: String,
     /// Prevents new tasks from starting.
     pub suspend: bool,
     /// The destination bucket. If unset, only workers keep copies.
@@ -101,12 +118,30 @@ pub struct BackupPlanStatus {
     pub rehearsal: BackupRun,
     /// The last copy of the cluster state to the workers.
     pub workers: BackupRun,
+    pub prune: BackupRun,
+    /// The name of the last backup in which a rehearsal found no damage.
+    pub verified: String,
+    pub progress: Option<BackupProgress>,
     /// The plan's conditions, whose types are listed in [`CONDITIONS`].
     pub conditions: Vec<Value>,
 }
 
+/// The task that is running.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BackupProgress {
+    /// It stays the same when another leader continues the run.
+    pub id: String,
+    /// One of [`TASKS`].
+    pub task: String,
+    pub started: Timestamp,
+    pub message: String,
+    /// The error of a request that is being retried, or empty.
+    pub error: String,
+}
+
 /// The last run of a backup task.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct BackupRun {
     /// When the last attempt ended.
@@ -115,6 +150,8 @@ pub struct BackupRun {
     pub succeeded: Option<Timestamp>,
     /// The plan's generation when the last attempt started.
     pub generation: i64,
+    /// The request that the last attempt has answered.
+    pub request: String,
 }
 
 impl BackupRun {
@@ -173,6 +210,20 @@ impl Rules for BackupPlanRules {
         {
             report.invalid(&path.child("keepFor"), period, time::PERIOD_SYNTAX);
         }
+        for field in ["keepDaily", "keepWeekly", "keepMonthly"] {
+            if let Some(count) = spec[field].as_i64().filter(|count| *count < 0) {
+                report.invalid(&path.child(field), count, "must be at least 0");
+            }
+        }
+        if let Some(rate) =
+            quantity::of(&spec["rateLimit"]).filter(|rate| rate.value() < LEAST_RATE)
+        {
+            report.invalid(
+                &path.child("rateLimit"),
+                rate.to_string().as_str(),
+                "must be at least 64Ki (bytes per second)",
+            );
+        }
         if spec["s3"].is_object() {
             check_bucket(report, &path.child("s3"), &spec["s3"]);
         }
@@ -186,6 +237,8 @@ impl Rules for BackupPlanRules {
             string("Rehearsed", "Whether the last restore test succeeded."),
             string("Workers-keep", "Whether all workers have a copy of the cluster state."),
             AGE,
+            string("Pruned", "Whether the last prune succeeded."),
+            string("Progress", "The task that is running."),
         ]
     }
 
@@ -195,10 +248,19 @@ impl Rules for BackupPlanRules {
             let found = conditions.iter().find(|it| it["type"] == kind);
             table::text(found.unwrap_or(&Value::Null), &["status"], "<none>")
         };
-        let mut cells = vec![name(object), table::text(object, &["status", "latest"], "<none>")];
-        cells.extend(CONDITIONS.map(status_cell));
-        cells.push(since_creation(object, now));
-        cells
+        let [backed_up, rehearsed, workers, pruned] = CONDITIONS.map(status_cell);
+        let latest = table::text(object, &["status", "latest"], "<none>");
+        let progress = table::text(object, &["status", "progress", "message"], "<none>");
+        vec![
+            name(object),
+            latest,
+            backed_up,
+            rehearsed,
+            workers,
+            since_creation(object, now),
+            pruned,
+            progress,
+        ]
     }
 }
 
@@ -238,6 +300,8 @@ mod tests {
             ("workerSchedule", json!("@every 1s")),
             ("timeZone", json!("Moon")),
             ("keep", json!(0)),
+            ("keepWeekly", json!(-1)),
+            ("rateLimit", json!("10m")),
             ("s3.endpoint", json!("s3://b")),
             ("s3.bucket", json!("a/b")),
             ("s3.secretName", json!("")),

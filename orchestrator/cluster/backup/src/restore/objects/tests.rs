@@ -21,7 +21,7 @@ fn moved(resource: GroupResource, name: &str, mut object: Value) -> Vec<Value> {
     );
     object["metadata"]["name"] = json!(name);
     let key = ObjectKey::new(resource, "", name).storage_key();
-    let records = ObjectRewriter::new(&root, &places)
+    let records = ObjectRewriter::new(&root, &places, FirstReplica::Cloned)
         .rewrite(key, object.to_string().into())
         .expect("an object");
     let read = |(key, value): &(String, Bytes)| {

@@ -1,0 +1,346 @@
+//! Sends a backup's volumes to the machines. A transfer continues from its last checkpoint, within one command or in the next.
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context as _, anyhow};
+use futures::StreamExt as _;
+use podium_backup::bucket::OUTAGE_LIMIT;
+use podium_backup::format::{BackupManifest, CHUNK_BYTES, Volume, VolumeKind};
+use podium_backup::restore::{FirstReplica, FreeSpace, assign_disks, describe_file, place};
+use podium_backup::wire::{
+    self, DiskStatus, FileStatus, FileVersion, Resume, VolumeChunk, VolumeDelivery,
+};
+use podium_backup::{BackupError, Batch, Reader};
+use podium_client::conditions::is_ready;
+use podium_client::exit::ExitReason;
+use podium_client::https::Session;
+use serde::Serialize;
+use serde_json::Value;
+use tokio::runtime::Runtime;
+use tokio::sync::mpsc;
+
+use super::path;
+use crate::cluster::objects::{MACHINES, NODES, list, text};
+use crate::connect::Api;
+use crate::connect::api::{self, escaped};
+use crate::progress;
+
+/// The time for a machine to write the data between two checkpoints.
+const WRITE_TIMEOUT: Duration = Duration::from_secs(120);
+/// The same for a whole volume, on a machine that has no checkpoints.
+const WHOLE_WRITE_TIMEOUT: Duration = Duration::from_secs(1800);
+/// A checkpoint follows this much data or time. The data is dirty in the machine's memory until then.
+const CHECKPOINT_BYTES: usize = 64 << 20;
+const CHECKPOINT_INTERVAL: Duration = Duration::from_secs(2);
+/// A machine reports its storage capacity within seconds of joining.
+const CAPACITY_TIMEOUT: Duration = Duration::from_secs(60);
+const RETRY_DELAY: Duration = Duration::from_secs(1);
+
+pub(super) struct VolumeSender<'a> {
+    pub(super) api: &'a Api,
+    pub(super) reader: Reader<'a>,
+    pub(super) runtime: &'a Runtime,
+    /// The API path that receives volumes.
+    pub(super) endpoint: &'static str,
+    pub(super) backup: String,
+    /// Whether the cluster has checkpoints.
+    pub(super) can_resume: bool,
+}
+
+/// Repeats an idempotent request while the cluster or a machine is unavailable.
+pub(super) fn retry<T>(mut request: impl FnMut() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let mut outage = Outage::default();
+    loop {
+        match request() {
+            Ok(response) => return Ok(response),
+            Err(error) => outage.wait(error)?,
+        }
+    }
+}
+
+#[derive(Default)]
+struct Outage {
+    started: Option<Instant>,
+}
+
+impl Outage {
+    /// Waits for the next attempt, or returns the error if there is none.
+    fn wait(&mut self, error: anyhow::Error) -> anyhow::Result<()> {
+        let is_transient =
+            matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Trouble);
+        if !is_transient || self.started.is_some_and(|started| started.elapsed() > OUTAGE_LIMIT) {
+            return Err(error);
+        }
+        if self.started.is_none() {
+            progress::note(format!(
+                "podium: warning: {error:#}; retrying for {} minutes",
+                OUTAGE_LIMIT.as_secs() / 60
+            ));
+            self.started = Some(Instant::now());
+        }
+        std::thread::sleep(RETRY_DELAY);
+        Ok(())
+    }
+}
+
+pub(super) fn post(
+    api: &Api,
+    end: &str,
+    about: &str,
+    body: &impl Serialize,
+) -> anyhow::Result<Value> {
+    api::json(&api.request(
+        "POST",
+        &format_path(end, about),
+        "application/octet-stream",
+        &postcard::to_stdvec(body)?,
+    )?)
+}
+
+fn format_path(end: &str, about: &str) -> String {
+    format!("{}?{}={}", path(end), wire::ABOUT, escaped(about))
+}
+
+impl VolumeSender<'_> {
+    pub(super) fn first_replica(&self) -> FirstReplica {
+        if self.can_resume { FirstReplica::Written } else { FirstReplica::Cloned }
+    }
+
+    /// Maps the old machines of these volumes to machines with enough space.
+    pub(super) fn place(
+        &self,
+        root: &BackupManifest,
+        wished: &BTreeMap<String, String>,
+    ) -> anyhow::Result<BTreeMap<String, String>> {
+        let mut space =
+            if root.volumes.is_empty() { FreeSpace::new() } else { self.read_reported_space()? };
+        if self.can_resume {
+            // Machines report less space than they have.
+            for (machine, disks) in &mut space {
+                match self.probe(machine, &[]) {
+                    Ok(status) => *disks = status.free_bytes,
+                    Err(error) => progress::note(format!(
+                        "podium: warning: cannot measure the space of {machine}: {error:#}"
+                    )),
+                }
+            }
+        }
+        place(root, space, wished, self.first_replica()).map_err(|why| anyhow!(why))
+    }
+
+    /// Finds the machine that has all or a part of a volume from an earlier run.
+    pub(super) fn find_earlier_transfer(
+        &self,
+        volume: &Volume,
+        handle: &str,
+    ) -> anyhow::Result<Option<String>> {
+        if !self.can_resume {
+            return Ok(None);
+        }
+        // Without an answer, the volume is sent again.
+        let has_file = |machine: &String| {
+            self.probe(machine, &[(volume, handle)])
+                .is_ok_and(|status| status.files != [FileStatus::Absent])
+        };
+        Ok(self.read_reported_space()?.into_keys().find(has_file))
+    }
+
+    fn read_reported_space(&self) -> anyhow::Result<FreeSpace> {
+        let mut space = FreeSpace::new();
+        progress::until(CAPACITY_TIMEOUT, RETRY_DELAY, || {
+            let mut machines = self.api.items(MACHINES)?;
+            machines.retain(|machine| !machine["spec"]["identityKey"].is_null());
+            if self.endpoint == wire::PARTIAL_VOLUME {
+                let nodes = self.api.items(NODES)?;
+                machines.retain(|machine| {
+                    nodes.iter().any(|node| {
+                        node["metadata"]["name"] == machine["metadata"]["name"] && is_ready(node)
+                    })
+                });
+            }
+            let read_disk = |disk: &Value| {
+                (text(disk, "/disk").to_owned(), disk["bytes"].as_u64().unwrap_or_default())
+            };
+            let read_machine = |machine: &Value| {
+                (
+                    text(machine, "/metadata/name").to_owned(),
+                    list(machine, "/status/room").iter().map(read_disk).collect(),
+                )
+            };
+            space = machines.iter().map(read_machine).collect();
+            Ok(space.values().all(|disks| !disks.is_empty()).then_some(()))
+        })?;
+        Ok(space)
+    }
+
+    fn probe(&self, machine: &str, volumes: &[(&Volume, &str)]) -> anyhow::Result<DiskStatus> {
+        let files: Vec<FileVersion> = volumes
+            .iter()
+            .map(|(volume, handle)| FileVersion {
+                name: (*handle).to_owned(),
+                version: volume.version(),
+            })
+            .collect();
+        Ok(serde_json::from_value(post(self.api, wire::PROBE, machine, &files)?)?)
+    }
+
+    /// Sends volumes to a machine, each under the given handle.
+    pub(super) fn send_all(
+        &self,
+        machine: &str,
+        volumes: &[(&Volume, &str)],
+    ) -> anyhow::Result<()> {
+        let mut disks = BTreeMap::new();
+        if self.can_resume {
+            let mut status = retry(|| self.probe(machine, volumes))?;
+            let unsent: Vec<&Volume> = volumes
+                .iter()
+                .zip(status.files)
+                .filter(|(_, file)| *file != FileStatus::Complete)
+                .map(|((volume, _), _)| *volume)
+                .collect();
+            // If they no longer fit, the machine says what is lacking.
+            disks = assign_disks(&mut status.free_bytes, &unsent, self.first_replica())
+                .unwrap_or_default();
+        }
+        for &(volume, handle) in volumes {
+            let mut file = describe_file(volume, handle, self.first_replica());
+            file.disk = disks.remove(&volume.handle).unwrap_or(file.disk);
+            let delivery = VolumeDelivery {
+                backup: self.backup.clone(),
+                machine: machine.to_owned(),
+                file,
+                resume: None,
+            };
+            self.send(volume, delivery)
+                .with_context(|| format!("restore the volume {} to {machine}", volume.handle))?;
+        }
+        Ok(())
+    }
+
+    fn send(&self, volume: &Volume, mut delivery: VolumeDelivery) -> anyhow::Result<()> {
+        if !self.can_resume {
+            return self.send_once(volume, &delivery);
+        }
+        let mut outage = Outage::default();
+        loop {
+            let cursor =
+                match retry(|| self.probe(&delivery.machine, &[(volume, &delivery.file.name)]))?
+                    .files[..]
+                {
+                    [FileStatus::Partial(cursor)] => cursor,
+                    _ => 0,
+                };
+            let resume = Resume {
+                version: volume.version(),
+                cursor,
+                replica: volume.sort == VolumeKind::Replicated,
+            };
+            if delivery.resume.replace(resume).is_some_and(|earlier| earlier.cursor < cursor) {
+                outage = Outage::default();
+            }
+            match self.send_once(volume, &delivery) {
+                Ok(()) => return Ok(()),
+                Err(error) => outage.wait(error)?,
+            }
+        }
+    }
+
+    fn send_once(&self, volume: &Volume, delivery: &VolumeDelivery) -> anyhow::Result<()> {
+        let path = format_path(self.endpoint, &serde_json::to_string(delivery)?);
+        // The machine declines the body if it already has the volume.
+        let headers = "Transfer-Encoding: chunked\r\nExpect: 100-continue\r\n";
+        let timeout = if self.can_resume { WRITE_TIMEOUT } else { WHOLE_WRITE_TIMEOUT };
+        let mut session = self.api.begin("POST", &path, headers, Some(timeout))?;
+        let mut response = session.answer().map_err(describe_disconnect)?;
+        if response.status == 100 {
+            let cursor = delivery.resume.as_ref().map_or(0, |resume| resume.cursor);
+            let (sender, receiver) = mpsc::channel(2);
+            let mut batches = self.reader.batches(volume, cursor);
+            let download = async move {
+                let forward = async {
+                    while let Some(batch) = batches.next().await
+                        && sender.send(batch).await.is_ok()
+                    {}
+                };
+                tokio::select! {
+                    () = forward => {}
+                    () = sender.closed() => {}
+                }
+            };
+            let runtime = self.runtime;
+            // The scope passes on a panic of the download, so that it never counts as the end of the data.
+            std::thread::scope(|scope| {
+                scope.spawn(move || runtime.block_on(download));
+                self.send_batches(&mut session, volume, cursor, receiver)
+            })?;
+            send_message(&mut session, &VolumeChunk::End)?;
+            response = session
+                .send_raw(b"0\r\n\r\n")
+                .and_then(|()| session.answer())
+                .map_err(describe_disconnect)?;
+        }
+        api::json(&response).map(drop)
+    }
+
+    fn send_batches(
+        &self,
+        session: &mut Session,
+        volume: &Volume,
+        cursor: u64,
+        mut batches: mpsc::Receiver<Result<Batch, BackupError>>,
+    ) -> anyhow::Result<()> {
+        let scope = if cursor == 0 { "of" } else { "since resuming, of" };
+        let mut sent_bytes = 0;
+        let mut synced_bytes = 0;
+        let mut synced_at = Instant::now();
+        while let Some(batch) = batches.blocking_recv() {
+            let Batch { mut chunks, cursor } = batch?;
+            chunks.sort_by_key(|(offset, _)| *offset);
+            for adjacent in
+                chunks.chunk_by(|(offset, data), (next, _)| offset + data.len() as u64 == *next)
+            {
+                for joined in adjacent.chunks(CHUNK_BYTES.div_ceil(adjacent[0].1.len().max(1))) {
+                    let data =
+                        joined.iter().map(|(_, data)| &data[..]).collect::<Vec<_>>().concat();
+                    sent_bytes += data.len();
+                    send_message(session, &VolumeChunk::Bytes(joined[0].0, data.into()))?;
+                }
+            }
+            if self.can_resume
+                && (sent_bytes - synced_bytes >= CHECKPOINT_BYTES
+                    || synced_at.elapsed() >= CHECKPOINT_INTERVAL)
+            {
+                send_message(session, &VolumeChunk::Checkpoint(cursor))?;
+                synced_bytes = sent_bytes;
+                synced_at = Instant::now();
+            }
+            progress::set_detail(
+                "restore",
+                &format!(
+                    "{} MiB {scope} {} MiB of {}",
+                    sent_bytes >> 20,
+                    volume.data_bytes() >> 20,
+                    volume.handle
+                ),
+            );
+        }
+        Ok(())
+    }
+}
+
+/// Sends one frame as an HTTP chunk.
+fn send_message(session: &mut Session, message: &VolumeChunk) -> anyhow::Result<()> {
+    let payload = postcard::to_stdvec(message)?;
+    let length = u32::try_from(payload.len())?.to_le_bytes();
+    let size_line = format!("{:x}\r\n", length.len() + payload.len());
+    session
+        .send_raw(&[size_line.as_bytes(), &length, &payload, b"\r\n"].concat())
+        .map_err(describe_disconnect)
+}
+
+fn describe_disconnect(error: anyhow::Error) -> anyhow::Error {
+    ExitReason::Unreachable
+        .because(format!("the transfer to the cluster was interrupted: {error:#}"))
+}

@@ -1,0 +1,206 @@
+//! The jobs of a BackupPlan that use its bucket: backup, rehearsal and pruning.
+
+use std::sync::Arc;
+
+use anyhow::{Context as _, anyhow};
+use base64::Engine as _;
+use base64::engine::general_purpose::STANDARD;
+use futures::FutureExt as _;
+use podium_backup::bucket::{Credentials, STALL_TIMEOUT, read_credentials};
+use podium_backup::format::{BackupManifest, Volume, revision_of};
+use podium_backup::schedule::{self, Job, JobOutcome};
+use podium_backup::{
+    BackupError, Bucket, PruneReport, Pruner, Repository, Retention, Writer, gaps,
+};
+use podium_node_common::http_client;
+use podium_store::{LeaderState, StoreHandle as _, View};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::backup_plan::BackupPlan;
+use podium_types::{ObjectKey, namespace};
+use serde_json::Value;
+
+use super::plan_controller::is_superseded;
+use super::progress::Progress;
+use super::{Backups, key, object, plan_of};
+
+/// The share of STATE that the index leaves free. Pods are evicted below 10 %.
+const RESERVED_PERCENT: u64 = 11;
+
+pub(super) struct JobRun<'a> {
+    pub(super) backups: &'a Backups,
+    /// The plan at the job's start. The job updates the backup names in its status.
+    pub(super) plan: BackupPlan,
+    pub(super) standing: LeaderState,
+    pub(super) progress: &'a Progress,
+}
+
+impl JobRun<'_> {
+    pub(super) async fn execute(&mut self, job: Job) -> anyhow::Result<JobOutcome> {
+        let interrupted = self.plan.status.progress.as_ref();
+        // Only in a full bucket does pruning delete packs that a backup may reuse. Its last requests must have ended.
+        if schedule::is_bucket_full(&self.plan)
+            && interrupted.is_some_and(|run| run.task == Job::Prune.name())
+        {
+            self.progress.set_step("waiting for the requests of an interrupted prune");
+            tokio::time::sleep(STALL_TIMEOUT).await;
+        }
+        match job {
+            Job::Backup => self.back_up().boxed().await,
+            Job::Rehearsal => self.rehearse().boxed().await,
+            Job::Workers => self.backups.supply_workers().await,
+            Job::Prune => self.prune().boxed().await,
+        }
+    }
+
+    async fn back_up(&mut self) -> anyhow::Result<JobOutcome> {
+        let repository = self.open_repository()?;
+        let view = self.backups.confirm(self.standing).await?;
+        let started = self.backups.pipeline.now().wall;
+        self.progress.set_step("reading the bucket's index");
+        let mut writer = Writer::open(&repository, view.revision().0, started).await?;
+        let mut root = self.backups.take(&mut writer, view, self.progress).await?;
+        root.taken = started.as_second();
+        self.progress.set_step("finishing");
+        writer.carry_over(&mut root).await?;
+        writer.flush().await?;
+        self.confirm(Job::Backup).await?;
+        writer.finish(&root).await?;
+        self.plan.status.latest = root.name();
+        let kibibytes = self.progress.link.sent_bytes() >> 10;
+        let summary = format!(
+            "backup {} has {} records and {} volumes; uploaded {kibibytes} KiB",
+            root.name(),
+            root.records,
+            root.volumes.len()
+        );
+        Ok(match describe_gaps(&root) {
+            None => JobOutcome::Done(summary),
+            Some(gaps) => JobOutcome::Partly(format!("{gaps}; {summary}")),
+        })
+    }
+
+    async fn rehearse(&mut self) -> anyhow::Result<JobOutcome> {
+        let repository = self.open_repository()?;
+        let reader = repository.reader();
+        // Read the latest backup by name, so that the rehearsal fails if the bucket has lost it.
+        let name = self.plan.status.latest.clone();
+        let root = match reader.root(Some(&name)).await {
+            Err(error) if error.is_damage() => return Ok(JobOutcome::Damaged(error.describe())),
+            root => root?,
+        };
+        let is_full = schedule::needs_full_rehearsal(&self.plan, self.backups.pipeline.now().wall);
+        let verified = if is_full { None } else { revision_of(&self.plan.status.verified) };
+        let mebibytes = root.volumes.iter().map(Volume::data_bytes).sum::<u64>() >> 20;
+        self.progress.set_step(&format!("{name} has {mebibytes} MiB"));
+        let report = reader.verify(&root, verified.unwrap_or_default()).await?;
+        if !report.damage.is_empty() {
+            let mut problems = report.describe_damage();
+            if let Err(error) = report.mark_damaged_packs(&repository).await {
+                problems.push(format!(
+                    "cannot mark the damage for the next backup: {}",
+                    error.describe()
+                ));
+            }
+            return Ok(JobOutcome::Damaged(format!("{name}: {}", problems.join("; "))));
+        }
+        let scope = verified
+            .map(|_| format!("; the data up to {} was verified earlier", self.plan.status.verified))
+            .unwrap_or_default();
+        let contents = format!(
+            "it has {} records, and {mebibytes} MiB in {} volumes{scope}",
+            report.records,
+            root.volumes.len()
+        );
+        self.plan.status.verified.clone_from(&name);
+        Ok(match describe_gaps(&root) {
+            None => JobOutcome::Done(format!("backup {name} can be restored: {contents}")),
+            Some(gaps) => JobOutcome::Partly(format!(
+                "{gaps}; the rest of backup {name} is intact: {contents}"
+            )),
+        })
+    }
+
+    async fn prune(&self) -> anyhow::Result<JobOutcome> {
+        let repository = self.open_repository()?;
+        let pruner = Pruner {
+            repository: &repository,
+            retention: Retention { spec: &self.plan.spec, now: self.backups.pipeline.now().wall },
+            revision: self.backups.store.local().revision().0,
+            known_revision: revision_of(&self.plan.status.latest).unwrap_or_default(),
+            is_full: schedule::is_bucket_full(&self.plan),
+            confirm: &|| self.confirm(Job::Prune).boxed(),
+        };
+        let PruneReport { retained, deleted, freed_bytes } = pruner.run().await?;
+        let message = format!(
+            "deleted {deleted} backups and freed {} KiB; {retained} backups remain",
+            freed_bytes >> 10
+        );
+        Ok(if freed_bytes > 0 { JobOutcome::Freed(message) } else { JobOutcome::Done(message) })
+    }
+
+    /// Checks with a quorum that this machine still leads, and that the plan still asks for the job.
+    async fn confirm(&self, job: Job) -> Result<(), BackupError> {
+        match self.backups.confirm(self.standing).await.ok().as_ref().and_then(plan_of) {
+            Some(current) if !is_superseded(job, &self.plan, &current) => Ok(()),
+            Some(_) | None => Err(BackupError::Superseded),
+        }
+    }
+
+    fn open_repository(&self) -> anyhow::Result<Repository> {
+        let location =
+            self.plan.spec.s3.as_ref().context("the BackupPlan has no bucket: set spec.s3")?;
+        let store = Arc::clone(&self.backups.store);
+        let key = key(&store.local())?;
+        let name = location.secret_name.clone();
+        let first = read_secret(&store.local(), &name).map_err(|field| {
+            anyhow!("Secret {name} in kube-system does not exist or has no key {field}")
+        })?;
+        // A Secret that is being replaced is briefly absent.
+        let credentials =
+            Box::new(move || read_secret(&store.local(), &name).unwrap_or_else(|_| first.clone()));
+        let trust = http_client::trust(self.backups.authorities.as_deref())
+            .and(STANDARD.decode(&location.ca_bundle)?);
+        // After a failure, the job is retried soon in any case.
+        let status = &self.plan.status;
+        if status.progress.is_some()
+            || (status.backup.succeeded.is_some() && !status.backup.has_failed())
+        {
+            self.progress.link.assume_reachable();
+        }
+        let bucket = Bucket::new(
+            http_client::upload_client(trust)?,
+            location,
+            credentials,
+            &key,
+            Arc::clone(&self.progress.link),
+        )?;
+        Ok(Repository {
+            key,
+            store: Arc::new(bucket),
+            scratch: self.backups.scratch.clone(),
+            reserved_percent: RESERVED_PERCENT,
+        })
+    }
+}
+
+/// Fails with the name of a missing key.
+fn read_secret(view: &View, name: &str) -> Result<Credentials, &'static str> {
+    let secret: Value = object(view, &ObjectKey::new(resources::SECRETS, namespace::SYSTEM, name))
+        .unwrap_or_default();
+    read_credentials(|field| {
+        String::from_utf8(STANDARD.decode(secret["data"][field].as_str()?).ok()?).ok()
+    })
+}
+
+fn describe_gaps(root: &BackupManifest) -> Option<String> {
+    let gaps = gaps::list(root);
+    let first = gaps.first()?;
+    let names: Vec<String> = gaps.iter().map(ToString::to_string).collect();
+    Some(format!(
+        "{} volumes could not be read: {} ({}: {})",
+        gaps.len(),
+        names.join("; "),
+        first.claim,
+        first.cause
+    ))
+}

@@ -1,0 +1,30 @@
+//! The progress of a running job.
+
+use std::sync::{Arc, Mutex, PoisonError};
+
+use podium_backup::bucket::Link;
+use podium_limits::sizing::BACKUP_BUFFER_BYTES;
+
+pub(super) struct Progress {
+    pub(super) link: Arc<Link>,
+    step: Mutex<String>,
+}
+
+impl Progress {
+    pub(super) fn new() -> Self {
+        Self { link: Link::new(BACKUP_BUFFER_BYTES.get()), step: Mutex::default() }
+    }
+
+    pub(super) fn set_step(&self, step: &str) {
+        *self.step.lock().unwrap_or_else(PoisonError::into_inner) = format!("{step}; ");
+    }
+
+    pub(super) fn describe(&self, task: &str) -> String {
+        let step = self.step.lock().unwrap_or_else(PoisonError::into_inner);
+        format!(
+            "{task}: {step}{} MiB uploaded, {} MiB downloaded",
+            self.link.sent_bytes() >> 20,
+            self.link.received_bytes() >> 20
+        )
+    }
+}

@@ -1,0 +1,198 @@
+//! Single HTTP exchanges with a bucket: rate limit, stall detection and traffic counters.
+
+use std::convert::Infallible;
+use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use bytes::Bytes;
+use reqwest::{Body, RequestBuilder, StatusCode};
+use tokio::sync::Notify;
+use tokio::time::{Instant, sleep, timeout};
+
+use crate::error::BackupError;
+use crate::format::OBJECT_BYTES_MAX;
+
+/// The time without progress after which a request is abandoned. A request that makes progress has no deadline.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(60);
+const PIECE_BYTES: usize = 64 << 10;
+/// The traffic that may exceed the rate limit at once. It makes up for the timer's granularity.
+const BURST: Duration = Duration::from_millis(50);
+
+/// The state that all requests of one job share.
+pub struct Link {
+    pub(super) buffer_bytes: usize,
+    state: Mutex<LinkState>,
+}
+
+#[derive(Default)]
+struct LinkState {
+    sent_bytes: u64,
+    received_bytes: u64,
+    bytes_per_second: Option<u64>,
+    /// The time until which the traffic so far uses up the rate limit.
+    busy_until: Option<Instant>,
+    has_worked: bool,
+    retried_error: Option<String>,
+}
+
+pub(super) struct Response {
+    pub(super) status: StatusCode,
+    pub(super) body: Vec<u8>,
+}
+
+impl Link {
+    #[must_use]
+    pub fn new(buffer_bytes: usize) -> Arc<Self> {
+        Arc::new(Self { buffer_bytes, state: Mutex::default() })
+    }
+
+    /// Limits uploads and downloads together, also those in progress.
+    pub fn set_rate_limit(&self, bytes_per_second: Option<u64>) {
+        self.lock().bytes_per_second = bytes_per_second;
+    }
+
+    /// Treats an unreachable server as an outage, and not as a wrong address.
+    pub fn assume_reachable(&self) {
+        self.lock().has_worked = true;
+    }
+
+    /// Includes failed attempts.
+    pub fn sent_bytes(&self) -> u64 {
+        self.lock().sent_bytes
+    }
+
+    pub fn received_bytes(&self) -> u64 {
+        self.lock().received_bytes
+    }
+
+    /// The error of a request that is being retried, unless another has succeeded since.
+    pub fn retried_error(&self) -> Option<String> {
+        self.lock().retried_error.clone()
+    }
+
+    pub(super) fn has_worked(&self) -> bool {
+        self.lock().has_worked
+    }
+
+    pub(super) fn report_retry(&self, error: &BackupError) {
+        self.lock().retried_error = Some(error.describe());
+    }
+
+    /// Sends a request for the object `name` once.
+    pub(super) async fn send(
+        self: &Arc<Self>,
+        name: &str,
+        mut request: RequestBuilder,
+        body: Option<Bytes>,
+    ) -> Result<Response, BackupError> {
+        let progress = Arc::new(Notify::new());
+        if let Some(body) = body {
+            request = request
+                .header("content-length", body.len())
+                .body(self.stream_body(body, &progress));
+        }
+        let stalled = async { while timeout(STALL_TIMEOUT, progress.notified()).await.is_ok() {} };
+        let response = tokio::select! {
+            biased;
+            response = self.receive(request, &progress) => response?,
+            () = stalled => return Err(BackupError::Stalled),
+        };
+        if !response.status.is_success() {
+            return Err(parse_error(name, &response));
+        }
+        let mut state = self.lock();
+        state.has_worked = true;
+        state.retried_error = None;
+        Ok(response)
+    }
+
+    fn stream_body(self: &Arc<Self>, body: Bytes, progress: &Arc<Notify>) -> Body {
+        let start = (Arc::clone(self), Arc::clone(progress), body);
+        Body::wrap_stream(futures::stream::unfold(start, |(link, progress, mut rest)| async move {
+            if rest.is_empty() {
+                return None;
+            }
+            let piece = rest.split_to(rest.len().min(PIECE_BYTES));
+            link.pace(piece.len(), |state| &mut state.sent_bytes).await;
+            progress.notify_one();
+            Some((Ok::<_, Infallible>(piece), (link, progress, rest)))
+        }))
+    }
+
+    async fn receive(
+        &self,
+        request: RequestBuilder,
+        progress: &Notify,
+    ) -> Result<Response, BackupError> {
+        // A presigned URL is a credential.
+        let unreachable = |error: reqwest::Error| BackupError::Unreachable(error.without_url());
+        let mut response = request.send().await.map_err(unreachable)?;
+        let announced = response.content_length().unwrap_or_default().min(OBJECT_BYTES_MAX as u64);
+        let mut body = Vec::with_capacity(announced as usize);
+        while let Some(part) = response.chunk().await.map_err(unreachable)? {
+            if body.len() + part.len() > OBJECT_BYTES_MAX {
+                return Err(BackupError::Bucket(format!(
+                    "sent more than {OBJECT_BYTES_MAX} bytes"
+                )));
+            }
+            body.extend_from_slice(&part);
+            for piece in part.chunks(PIECE_BYTES) {
+                self.pace(piece.len(), |state| &mut state.received_bytes).await;
+                progress.notify_one();
+            }
+        }
+        Ok(Response { status: response.status(), body })
+    }
+
+    async fn pace(&self, bytes: usize, select_counter: fn(&mut LinkState) -> &mut u64) {
+        let delay = {
+            let mut state = self.lock();
+            let counter = select_counter(&mut state);
+            *counter = counter.saturating_add(bytes as u64);
+            state.reserve(bytes, Instant::now())
+        };
+        if !delay.is_zero() {
+            sleep(delay).await;
+        }
+    }
+
+    fn lock(&self) -> MutexGuard<'_, LinkState> {
+        self.state.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl LinkState {
+    /// Returns how long these bytes must wait for the rate limit.
+    fn reserve(&mut self, bytes: usize, now: Instant) -> Duration {
+        let Some(rate) = self.bytes_per_second else { return Duration::ZERO };
+        let start = self.busy_until.unwrap_or(now).max(now);
+        self.busy_until =
+            start.checked_add(Duration::from_secs_f64(bytes as f64 / rate.max(1) as f64));
+        start.duration_since(now).saturating_sub(BURST)
+    }
+}
+
+/// Reports only the S3 error code, because the rest may quote the request.
+fn parse_error(name: &str, response: &Response) -> BackupError {
+    let text = String::from_utf8_lossy(&response.body);
+    let rest = text.split_once("<Code>").unwrap_or_default().1;
+    let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
+    if response.status == StatusCode::NOT_FOUND && code == "NoSuchKey" {
+        return BackupError::Missing(name.to_owned());
+    }
+    BackupError::Rejected { status: response.status.as_u16(), code, name: name.to_owned() }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn rate_limit_spaces_traffic_and_saves_no_credit() {
+        let mut state = LinkState { bytes_per_second: Some(1000), ..LinkState::default() };
+        let start = Instant::now();
+        let delays = [0, 0, 0, 60, 60]
+            .map(|seconds| state.reserve(500, start + Duration::from_secs(seconds)).as_millis());
+        assert_eq!(delays, [0, 450, 950, 0, 450]);
+    }
+}

@@ -1,0 +1,97 @@
+//! The list of a bucket's packs. It is the only part of a repository that a job keeps in memory.
+
+use futures::TryStreamExt as _;
+
+use super::{DAMAGED, PACKS, PackId};
+use crate::ObjectSource;
+use crate::error::BackupError;
+
+/// One pack is allowed for this much of the storage's buffer. Pruning takes about twice as much for each.
+const BUFFER_BYTES_PER_PACK: usize = 64;
+
+#[derive(Clone, Copy)]
+pub(crate) struct ListedPack {
+    pub(crate) id: PackId,
+    pub(crate) bytes: u32,
+    pub(crate) is_damaged: bool,
+    /// Whether the backup that is being written refers to the pack, and has yet to confirm that it exists.
+    pub(crate) is_needed: bool,
+}
+
+pub(crate) struct Catalog {
+    /// The listed packs in order, and then the new ones.
+    pub(crate) packs: Vec<ListedPack>,
+    listed: usize,
+    limit: usize,
+}
+
+impl Catalog {
+    pub(crate) async fn load(storage: &dyn ObjectSource) -> Result<Self, BackupError> {
+        let mut catalog = Self {
+            packs: Vec::new(),
+            listed: 0,
+            limit: storage.buffer_bytes() / BUFFER_BYTES_PER_PACK,
+        };
+        let mut listing = storage.list(PACKS);
+        while let Some(object) = listing.try_next().await? {
+            if let Some(id) = PackId::parse(PACKS, &object.name) {
+                catalog.add(id, u32::try_from(object.bytes).unwrap_or(u32::MAX))?;
+            }
+        }
+        catalog.packs.sort_unstable_by_key(|pack| pack.id);
+        catalog.packs.dedup_by_key(|pack| pack.id);
+        catalog.listed = catalog.packs.len();
+        let mut marks = storage.list(DAMAGED);
+        while let Some(mark) = marks.try_next().await? {
+            if let Some(number) = PackId::parse(DAMAGED, &mark.name).and_then(|id| catalog.find(id))
+            {
+                catalog.packs[number].is_damaged = true;
+            }
+        }
+        Ok(catalog)
+    }
+
+    /// Adds a pack. New packs must be added in the order of their IDs.
+    pub(crate) fn add(&mut self, id: PackId, bytes: u32) -> Result<(), BackupError> {
+        if self.packs.len() >= self.limit {
+            return Err(BackupError::TooManyPacks(self.limit));
+        }
+        self.packs.push(ListedPack { id, bytes, is_damaged: false, is_needed: false });
+        Ok(())
+    }
+
+    /// Returns the pack's number.
+    pub(crate) fn find(&self, id: PackId) -> Option<usize> {
+        let (listed, new) = self.packs.split_at(self.listed);
+        let search = |packs: &[ListedPack]| packs.binary_search_by_key(&id, |pack| pack.id).ok();
+        search(listed).or_else(|| Some(self.listed + search(new)?))
+    }
+
+    pub(crate) fn find_intact(&self, id: PackId) -> Option<usize> {
+        self.find(id).filter(|number| !self.packs[*number].is_damaged)
+    }
+
+    /// Fails unless the storage lists every needed pack. A lifecycle rule or another cluster may have deleted one during a long backup.
+    pub(crate) async fn confirm_needed(
+        &mut self,
+        storage: &dyn ObjectSource,
+    ) -> Result<(), BackupError> {
+        let mut listing = storage.list(PACKS);
+        let mut unconfirmed = self.packs.iter().filter(|pack| pack.is_needed).count();
+        while unconfirmed > 0
+            && let Some(object) = listing.try_next().await?
+        {
+            if let Some(number) = PackId::parse(PACKS, &object.name).and_then(|id| self.find(id)) {
+                unconfirmed -= usize::from(std::mem::take(&mut self.packs[number].is_needed));
+            }
+        }
+        // A listing may lag behind the uploads.
+        for pack in &mut self.packs {
+            if pack.is_needed {
+                storage.get_range(&pack.id.name(), 0..1).await?;
+                pack.is_needed = false;
+            }
+        }
+        Ok(())
+    }
+}

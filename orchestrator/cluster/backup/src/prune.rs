@@ -1,0 +1,270 @@
+//! Pruning: deletes expired backups, and the data that no retained backup refers to.
+//!
+//! ```text
+//!   mark ──► delete roots ──► delete unused packs, pages and loose chunks ──► compact mostly unused packs
+//! ```
+//!
+//! Each request leaves every listed backup complete, so pruning may stop anywhere. Only the last step needs space in the bucket.
+
+mod usage;
+
+use std::collections::BTreeSet;
+
+use futures::future::{BoxFuture, try_join_all};
+use futures::stream::{self, BoxStream, StreamExt as _, TryStreamExt as _};
+
+use crate::error::{BackupError, ignore_damage, run_blocking};
+use crate::format::{CHUNKS, ContentId, ROOTS, revision_of};
+use crate::packed::catalog::ListedPack;
+use crate::packed::{self, DAMAGED, HASHES, PAGES, PackId, count_minutes, pack};
+use crate::{ListedObject, ObjectStore, Repository, Retention};
+use usage::{Usage, shorten};
+
+/// The number of objects that are deleted between two confirmations.
+const DELETE_BATCH: usize = 16;
+/// A pack is compacted once this share of it is unused. At a half, compaction never uploads more than it frees.
+const UNUSED_PERCENT: u64 = 50;
+const UNUSED_PERCENT_IF_FULL: u64 = 10;
+/// Less is not worth the requests. It also exceeds the size of a header's empty slots.
+const LEAST_SAVING_BYTES: u32 = 8 << 10;
+/// In a full bucket, the packs of unfinished backups are deleted at this age. Until then, a raised quota lets a backup continue.
+const UNFINISHED_MINUTES: u32 = 24 * 60;
+/// The most packs of unfinished backups that are deleted to make room for compaction.
+const SACRIFICED_MAX: usize = 16;
+/// The memory for compacting one pack.
+const COMPACTION_BYTES: usize = 32 << 20;
+
+pub struct Pruner<'a> {
+    pub repository: &'a Repository,
+    pub retention: Retention<'a>,
+    /// The cluster's store revision.
+    pub revision: u64,
+    /// The revision of the latest backup that the cluster remembers, in case the bucket does not list it.
+    pub known_revision: u64,
+    /// Whether the last backup failed for lack of space.
+    pub is_full: bool,
+    /// Checks that this job may still change the bucket.
+    pub confirm: &'a (dyn Fn() -> BoxFuture<'a, Result<(), BackupError>> + Sync),
+}
+
+#[derive(Debug, Default, PartialEq, Eq)]
+pub struct PruneReport {
+    pub retained: usize,
+    pub deleted: usize,
+    pub freed_bytes: u64,
+}
+
+/// Deletes a backup's roots. The next prune deletes its data.
+pub async fn delete_backup(store: &dyn ObjectStore, name: &str) -> Result<(), BackupError> {
+    store.delete(&format!("{ROOTS}{name}")).await?;
+    store.delete(&format!("{}{name}", packed::ROOTS)).await
+}
+
+impl Pruner<'_> {
+    pub async fn run(&self) -> Result<PruneReport, BackupError> {
+        let names = self.repository.reader().names().await?;
+        let latest = names.last().cloned().unwrap_or_default();
+        let latest_revision = revision_of(&latest).unwrap_or_default();
+        // A rebuilt cluster has lower revisions, and would prune each of its own backups as the oldest.
+        if latest_revision > self.revision {
+            return Err(BackupError::Foreign(latest));
+        }
+        let selected = self.retention.select(&names);
+        let (retained, expired): (Vec<&String>, Vec<&String>) =
+            names.iter().rev().partition(|name| selected.contains(name));
+        let (usage, latest_pages) = self.mark(&retained).await?;
+        for name in expired.iter().rev() {
+            (self.confirm)().await?;
+            delete_backup(&*self.repository.store, name).await?;
+        }
+        let freed = [
+            self.delete_packs(&usage, latest_revision).await?,
+            self.delete_pages(PAGES, &usage.pages, latest_revision).await?,
+            self.delete_pages(HASHES, &latest_pages, latest_revision).await?,
+            // A listing without any backup proves nothing.
+            if names.is_empty() { 0 } else { self.delete_loose_chunks(&usage).await? },
+            self.compact_packs(&usage, latest_revision).await?,
+        ];
+        Ok(PruneReport {
+            retained: retained.len(),
+            deleted: expired.len(),
+            freed_bytes: freed.iter().sum(),
+        })
+    }
+
+    /// Marks the backups, which are ordered latest first. Also returns the pages of the latest.
+    async fn mark(
+        &self,
+        retained: &[&String],
+    ) -> Result<(Usage, BTreeSet<ContentId>), BackupError> {
+        let mut usage = Usage::new(self.repository).await?;
+        let mut latest_pages = BTreeSet::new();
+        for (age, &name) in retained.iter().enumerate() {
+            let root = match usage.mark(self.repository.reader(), name).await {
+                Err(error) if error.is_damage() => {
+                    return Err(BackupError::RetainedUnreadable(name.clone(), Box::new(error)));
+                }
+                root => root?,
+            };
+            if age == 0 {
+                // An expired backup may be the last one that can be restored.
+                if usage.has_damage {
+                    return Err(BackupError::LatestDamaged(name.clone()));
+                }
+                latest_pages.extend(root.list_pages());
+            }
+        }
+        Ok((usage, latest_pages))
+    }
+
+    fn is_unfinished(&self, pack: PackId, latest_revision: u64) -> bool {
+        pack.revision > latest_revision.max(self.known_revision) && pack.revision <= self.revision
+    }
+
+    async fn delete_packs(&self, usage: &Usage, latest_revision: u64) -> Result<u64, BackupError> {
+        let cutoff = count_minutes(self.retention.now).saturating_sub(UNFINISHED_MINUTES);
+        let is_deleted = |number: usize| {
+            let id = usage.catalog.packs[number].id;
+            let is_abandoned =
+                self.is_full && self.is_unfinished(id, latest_revision) && id.minute < cutoff;
+            usage.packs[number].is_unused() && (id.revision <= latest_revision || is_abandoned)
+        };
+        let deleted = (0..usage.packs.len()).filter_map(|number| {
+            let pack = usage.catalog.packs[number];
+            is_deleted(number)
+                .then(|| Ok(ListedObject { name: pack.id.name(), bytes: pack.bytes.into() }))
+        });
+        let freed_bytes = self.delete_all(stream::iter(deleted).boxed()).await?;
+        let is_obsolete = |name: &str| {
+            PackId::parse(DAMAGED, name)
+                .is_some_and(|id| usage.catalog.find(id).is_none_or(is_deleted))
+        };
+        self.delete_listed(DAMAGED, &is_obsolete).await?;
+        Ok(freed_bytes)
+    }
+
+    async fn delete_pages(
+        &self,
+        prefix: &str,
+        needed: &BTreeSet<ContentId>,
+        latest_revision: u64,
+    ) -> Result<u64, BackupError> {
+        let is_unused = |name: &str| {
+            ContentId::parse(prefix, name)
+                .is_some_and(|id| id.revision() <= latest_revision && !needed.contains(&id))
+        };
+        self.delete_listed(prefix, &is_unused).await
+    }
+
+    async fn delete_loose_chunks(&self, usage: &Usage) -> Result<u64, BackupError> {
+        usage.loose_chunks.optimize().await?;
+        let unused = self.repository.store.list(CHUNKS).try_filter_map(|object| async move {
+            let Some(id) = ContentId::of(&object.name) else { return Ok(None) };
+            let index = usage.loose_chunks.clone();
+            let is_used = usage.pages.contains(&id)
+                || run_blocking(move || index.read().find(&shorten(id))).await?.is_some();
+            Ok((!is_used).then_some(object))
+        });
+        self.delete_all(unused.boxed()).await
+    }
+
+    async fn delete_listed(
+        &self,
+        prefix: &str,
+        is_unused: &(dyn Fn(&str) -> bool + Sync),
+    ) -> Result<u64, BackupError> {
+        let unused = self
+            .repository
+            .store
+            .list(prefix)
+            .try_filter(|object| std::future::ready(is_unused(&object.name)))
+            .boxed();
+        self.delete_all(unused).await
+    }
+
+    async fn delete_all(
+        &self,
+        objects: BoxStream<'_, Result<ListedObject, BackupError>>,
+    ) -> Result<u64, BackupError> {
+        let mut freed_bytes = 0_u64;
+        let mut batches = objects.try_chunks(DELETE_BATCH);
+        while let Some(batch) = batches.next().await {
+            let batch = batch.map_err(|error| error.1)?;
+            (self.confirm)().await?;
+            let deletions: Vec<_> =
+                batch.iter().map(|object| self.repository.store.delete(&object.name)).collect();
+            try_join_all(deletions).await?;
+            freed_bytes =
+                batch.iter().map(|object| object.bytes).fold(freed_bytes, u64::saturating_add);
+        }
+        Ok(freed_bytes)
+    }
+
+    async fn compact_packs(&self, usage: &Usage, latest_revision: u64) -> Result<u64, BackupError> {
+        let packs = &usage.catalog.packs;
+        let is_candidate = |number: &usize| {
+            !usage.packs[*number].is_unused()
+                && self.is_wasteful(&packs[*number], usage.packs[*number].bytes)
+        };
+        let mut candidates: Vec<usize> = (0..packs.len()).filter(is_candidate).collect();
+        // The smallest result is the likeliest to fit.
+        candidates.sort_by_key(|number| usage.packs[*number].bytes);
+        if !self.is_full {
+            let compactions = stream::iter(candidates).map(|number| self.compact(usage, number));
+            let freed = compactions
+                .buffer_unordered(self.repository.store.buffer_bytes().div_ceil(COMPACTION_BYTES));
+            return freed
+                .try_fold(0, |sum, bytes| std::future::ready(Ok(bytes.saturating_add(sum))))
+                .await;
+        }
+        let mut unfinished: Vec<PackId> = packs
+            .iter()
+            .rev()
+            .map(|pack| pack.id)
+            .filter(|id| self.is_unfinished(*id, latest_revision))
+            .take(SACRIFICED_MAX)
+            .collect();
+        let mut freed_bytes = 0_u64;
+        for number in candidates {
+            let mut result = self.compact(usage, number).await;
+            while result.as_ref().is_err_and(BackupError::is_full)
+                && let Some(pack) = unfinished.pop()
+            {
+                self.repository.store.delete(&pack.name()).await?;
+                result = self.compact(usage, number).await;
+            }
+            freed_bytes = freed_bytes.saturating_add(result?);
+        }
+        Ok(freed_bytes)
+    }
+
+    fn is_wasteful(&self, pack: &ListedPack, used_bytes: u32) -> bool {
+        let percent = if self.is_full { UNUSED_PERCENT_IF_FULL } else { UNUSED_PERCENT };
+        let saving = pack.bytes.saturating_sub(used_bytes);
+        !pack.is_damaged
+            && saving >= LEAST_SAVING_BYTES
+            && u64::from(saving).saturating_mul(100)
+                >= u64::from(pack.bytes).saturating_mul(percent)
+    }
+
+    /// Returns the number of bytes freed. A damaged pack stays as it is, and is marked.
+    async fn compact(&self, usage: &Usage, number: usize) -> Result<u64, BackupError> {
+        let store = &self.repository.store;
+        let id = usage.catalog.packs[number].id;
+        let Some(old) = ignore_damage(store.get(&id.name()).await)? else { return Ok(0) };
+        let old_bytes = old.len();
+        let key = self.repository.key.clone();
+        let used = usage.packs[number].clone();
+        let compacted =
+            run_blocking(move || pack::compact(&key, id, &old, |slot| used.contains(slot))).await;
+        (self.confirm)().await?;
+        let Some(new) = ignore_damage(compacted)? else {
+            return store.put(&id.name_under(DAMAGED), bytes::Bytes::new()).await.map(|()| 0);
+        };
+        let freed_bytes = old_bytes.saturating_sub(new.len()) as u64;
+        if freed_bytes > 0 {
+            store.put(&id.name(), new).await?;
+        }
+        Ok(freed_bytes)
+    }
+}

@@ -1,0 +1,113 @@
+use super::Job::{Backup, Prune, Rehearsal, Workers};
+use super::*;
+
+fn at(time: &str) -> Timestamp {
+    format!("2027-03-{time}:00Z").parse().expect("a time")
+}
+
+/// Builds the test plan. The tests start on 1 March 2027, a Monday.
+fn plan() -> BackupPlan {
+    let spec = json!({"schedule": "0 3 * * *", "rehearsalSchedule": "0 4 * * 0", "workerSchedule": "@every 6h", "s3": {}});
+    serde_json::from_value(json!({"metadata": {"generation": 1}, "spec": spec})).expect("a plan")
+}
+
+type Outcome = fn(String) -> JobOutcome;
+
+/// Runs the jobs due at the given time. The first run of each listed job has the given outcome.
+fn live(plan: &mut BackupPlan, time: &str, outcomes: &[(Job, Outcome)]) -> Vec<Job> {
+    let mut done = Vec::new();
+    while let NextAction::Do(job) = next(plan, at(time)) {
+        assert!(done.len() < 9, "{done:?}");
+        let listed = outcomes.iter().find(|(listed, _)| *listed == job && !done.contains(&job));
+        let outcome = listed.map_or(JobOutcome::Done as Outcome, |(_, outcome)| *outcome);
+        plan.status = after(plan, job, &outcome("message".to_owned()), at(time));
+        done.push(job);
+    }
+    done
+}
+
+fn rehearsed(plan: &BackupPlan) -> &Value {
+    &Rehearsal.find_condition(&plan.status).unwrap()["status"]
+}
+
+#[test]
+fn new_plan_runs_all_jobs_once_then_follows_schedule() {
+    let mut plan = plan();
+    assert_eq!(live(&mut plan, "01T10:00", &[]), Job::ALL);
+    assert_eq!(next(&plan, at("01T10:01")), NextAction::Wait(Some(at("01T12:00"))));
+    assert_eq!(live(&mut plan, "02T03:00", &[]), [Workers, Backup, Prune]);
+    assert_eq!(live(&mut plan, "20T10:00", &[]).len(), 4, "what was missed, once");
+    assert_eq!(live(&mut plan, "05T10:00", &[]), Job::ALL, "the clock was wrong");
+    plan.metadata.generation = Some(2);
+    assert_eq!(live(&mut plan, "05T10:01", &[]), Job::ALL);
+    (plan.metadata.generation, plan.spec.suspend) = (Some(3), true);
+    assert_eq!(next(&plan, at("25T10:00")), NextAction::Wait(None));
+}
+
+#[test]
+fn outage_is_retried_soon_but_damage_waits_for_the_next_backup() {
+    let mut plan = plan();
+    assert_eq!(
+        live(&mut plan, "01T10:00", &[(Backup, JobOutcome::Failed)]),
+        [Backup, Workers, Prune]
+    );
+    assert_eq!(live(&mut plan, "01T10:09", &[]), []);
+    assert_eq!(
+        live(&mut plan, "01T10:10", &[(Rehearsal, JobOutcome::Failed)]),
+        [Backup, Rehearsal, Prune]
+    );
+    assert_eq!(rehearsed(&plan), "Unknown");
+    assert_eq!(live(&mut plan, "01T10:20", &[(Rehearsal, JobOutcome::Damaged)]), [Rehearsal]);
+    assert_eq!(live(&mut plan, "01T11:00", &[]), []);
+    live(&mut plan, "02T03:00", &[(Rehearsal, JobOutcome::Failed)]);
+    assert_eq!(rehearsed(&plan), "False");
+    assert_eq!(live(&mut plan, "03T03:00", &[]), [Workers, Backup, Rehearsal, Prune]);
+    assert!(plan.status.conditions.iter().all(|it| it["status"] == "True"));
+}
+
+#[test]
+fn full_bucket_is_pruned_and_the_backup_repeated_only_if_that_freed_space() {
+    let full = (Backup, JobOutcome::BucketFull as Outcome);
+    assert_eq!(live(&mut plan(), "01T10:00", &[full]), [Backup, Prune, Workers]);
+    assert_eq!(
+        live(&mut plan(), "01T10:00", &[full, (Prune, JobOutcome::Freed)]),
+        [Backup, Prune, Backup, Workers, Rehearsal, Prune]
+    );
+}
+
+#[test]
+fn cancelled_run_waits_for_its_schedule_or_a_request() {
+    let mut plan = plan();
+    live(&mut plan, "01T09:00", &[]);
+    plan.metadata.generation = Some(2);
+    assert_eq!(
+        live(&mut plan, "01T10:00", &[(Backup, |_| JobOutcome::Cancelled)]),
+        [Backup, Workers]
+    );
+    assert_eq!(live(&mut plan, "01T11:00", &[]), []);
+    plan.metadata.annotations = Some([(RUN_PRUNE.into(), "1".into())].into());
+    assert_eq!(live(&mut plan, "01T11:00", &[]), [Prune]);
+    plan.metadata.annotations = Some([(RUN_BACKUP.into(), "1".into())].into());
+    assert_eq!(live(&mut plan, "01T11:00", &[]), [Backup, Prune]);
+}
+
+#[test]
+fn rehearsal_reads_everything_on_schedule_and_on_request_but_not_after_an_edit() {
+    let mut plan = plan();
+    live(&mut plan, "01T09:00", &[]);
+    plan.metadata.generation = Some(2);
+    assert!(
+        !needs_full_rehearsal(&plan, at("02T09:00")) && needs_full_rehearsal(&plan, at("07T04:00"))
+    );
+    plan.spec.requested = "now".into();
+    assert!(needs_full_rehearsal(&plan, at("02T09:00")));
+}
+
+#[test]
+fn plan_without_bucket_only_distributes_to_workers() {
+    let mut plan = plan();
+    live(&mut plan, "01T10:00", &[(Backup, JobOutcome::Failed)]);
+    (plan.metadata.generation, plan.spec.s3) = (Some(2), None);
+    assert_eq!(live(&mut plan, "01T10:01", &[]), [Workers]);
+    assert_eq!(plan.status.conditions.len(), 1);
+}

@@ -1,0 +1,151 @@
+//! Pruning: what it frees, when it refuses, and power loss in the middle.
+
+use podium_backup::delete_backup;
+use podium_backup::format::revision_of;
+
+use super::memory::Memory;
+use super::*;
+
+#[tokio::test]
+async fn pruning_deletes_nothing_when_in_doubt() {
+    let (memory, repository) = Memory::create();
+    let mut names = Vec::new();
+    for revision in 1..=3 {
+        names.push(Cluster::with_chunks(revision).back_up(&repository, revision).await.unwrap());
+    }
+    memory.lock().objects.retain(|name, _| !name.starts_with("v2/pages/0000000000000002"));
+    let before = memory.lock().objects.clone();
+    assert!(
+        matches!(prune(&repository, 2).await, Err(BackupError::RetainedUnreadable(name, _)) if name == names[1])
+    );
+    assert!(matches!(
+        prune_with(&repository, 1, |pruner| pruner.revision = 2).await,
+        Err(BackupError::Foreign(_))
+    ));
+    let superseded = prune_with(&repository, 1, |pruner| {
+        pruner.confirm = &|| Box::pin(async { Err(BackupError::Superseded) });
+    });
+    assert!(matches!(superseded.await, Err(BackupError::Superseded)));
+    assert!(memory.lock().objects == before);
+
+    delete_backup(&*memory, &names[1]).await.unwrap();
+    assert_eq!(prune(&repository, 2).await.unwrap().retained, 2);
+    Cluster::of(3).back_up_loosely(&repository, 4).await.unwrap();
+    memory.lock().objects.retain(|name, _| !name.contains("Z-"));
+    assert_eq!(prune(&repository, 1).await.unwrap(), PruneReport::default(), "no root is listed");
+}
+
+#[tokio::test]
+async fn full_bucket_is_compacted_at_the_cost_of_an_unfinished_backup() {
+    let (memory, repository) = Memory::create();
+    let mut cluster = Cluster::with_chunks(300);
+    cluster.back_up(&repository, 1).await.unwrap();
+    cluster.parts.retain(|(offset, _)| !(offset / MIB).is_multiple_of(3));
+    cluster.back_up(&repository, 2).await.unwrap();
+    memory.lock().quota = Some(375 * CHUNK_BYTES);
+    cluster.parts.extend((300..420).map(|number| (number * MIB, noise(number, CHUNK_BYTES))));
+    assert!(cluster.back_up(&repository, 3).await.unwrap_err().is_full());
+    let used = memory.lock().measure("");
+    memory.lock().quota = Some(used);
+    prune_with(&repository, 1, |pruner| pruner.is_full = true).await.unwrap();
+    cluster.back_up(&repository, 4).await.unwrap();
+    cluster.assert_is_in(repository.reader(), None).await;
+}
+
+#[tokio::test]
+async fn unfinished_backup_is_deleted_only_from_a_full_bucket_after_a_day() {
+    const LATER: Timestamp = Timestamp::constant(1_800_090_000, 0);
+    let (memory, repository) = Memory::create();
+    Cluster::of(3).write(&mut Writer::open(&repository, 1, NOW).await.unwrap(), 1).await.unwrap();
+    prune_with(&repository, 1, |pruner| pruner.is_full = true).await.unwrap();
+    prune_with(&repository, 1, |pruner| pruner.retention.now = LATER).await.unwrap();
+    prune_with(&repository, 1, |pruner| {
+        (pruner.is_full, pruner.retention.now, pruner.known_revision) = (true, LATER, 1);
+    })
+    .await
+    .unwrap();
+    assert!(memory.lock().measure("v2/packs/") > 0);
+    prune_with(&repository, 1, |pruner| (pruner.is_full, pruner.retention.now) = (true, LATER))
+        .await
+        .unwrap();
+    assert_eq!(memory.lock().measure("v2/packs/"), 0);
+}
+
+/// Backups and prunes lose power at seeded points. The requests that a prune had in flight arrive after the next backup.
+async fn run_sequence(seed: u64) -> usize {
+    let mut random = noise(seed, 4096).into_iter();
+    let mut draw = |below: u64| u64::from(random.next().unwrap()) % below;
+    let (memory, repository) = Memory::create();
+    let mut cluster = Cluster {
+        parts: (0..24).map(|number| (number << 27, noise(number, 6000))).collect(),
+        ..Cluster::of(3)
+    };
+    let mut history = BTreeMap::new();
+    let mut late_requests: Vec<(String, Option<Bytes>)> = Vec::new();
+    let mut interrupted_prunes = 0;
+    for revision in 1..=12 {
+        // Few values, so that pruned contents return.
+        (0..draw(16)).for_each(|_| cluster.parts[draw(24) as usize].1 = noise(draw(48), 6000));
+        history.insert(revision, cluster.clone());
+        if revision <= 2 {
+            cluster.back_up_loosely(&repository, revision).await.unwrap();
+            continue;
+        }
+        memory.lock().changes_left = Some(draw(30));
+        let result = cluster.back_up(&repository, revision).await;
+        assert!(matches!(result, Ok(_) | Err(BackupError::Stalled)), "{result:?}");
+        memory.lock().changes_left = None;
+        memory.lock().in_flight.clear();
+        late_requests
+            .into_iter()
+            .for_each(|(name, data)| memory.lock().change(&name, data).unwrap());
+
+        let keep = 1 + draw(3) as usize;
+        let before = repository.reader().names().await.unwrap();
+        memory.lock().changes_left = Some(draw(24));
+        let result = prune(&repository, keep).await;
+        assert!(matches!(result, Ok(_) | Err(BackupError::Stalled)), "{result:?}");
+        interrupted_prunes += usize::from(result.is_err());
+        late_requests = std::mem::take(&mut memory.lock().in_flight);
+        let listed = repository.reader().names().await.unwrap();
+        assert!(listed.ends_with(&before[before.len().saturating_sub(keep)..]));
+        for name in listed {
+            history[&revision_of(&name).unwrap()]
+                .assert_is_in(repository.reader(), Some(&name))
+                .await;
+        }
+    }
+    memory.lock().changes_left = None;
+    cluster.back_up(&repository, 13).await.unwrap();
+    prune(&repository, 1).await.unwrap();
+    cluster.assert_is_in(repository.reader(), None).await;
+    let stored = memory.lock();
+    assert!(
+        stored.measure("chunks/") == 0 && stored.measure("") < 2 * 24 * 6000,
+        "{}",
+        stored.measure("")
+    );
+    interrupted_prunes
+}
+
+async fn run_sequences(seeds: u64) {
+    let mut interrupted_prunes = 0;
+    for seed in 0..seeds {
+        println!("seed {seed}");
+        interrupted_prunes += run_sequence(seed).await;
+    }
+    println!("{interrupted_prunes} prunes lost power");
+    assert!(interrupted_prunes as u64 > 2 * seeds);
+}
+
+#[tokio::test]
+async fn power_loss_damages_no_listed_backup() {
+    run_sequences(10).await;
+}
+
+mod extended {
+    #[tokio::test]
+    async fn power_loss_damages_no_listed_backup() {
+        super::run_sequences(300).await;
+    }
+}

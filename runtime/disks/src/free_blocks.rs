@@ -1,0 +1,113 @@
+//! Finds the free blocks of an ext4 image by its block bitmaps (Linux, Documentation/filesystems/ext4).
+//!
+//! A block counts as free only if the file system is frozen or cleanly unmounted, has the layout of the volume templates, and the checksums
+//! of the superblock, the group descriptor and the bitmap all match. In any other case it counts as used.
+
+use crate::sparse_copy::Extent;
+
+const BLOCK_BYTES: usize = 4096;
+const GROUP_BLOCKS: usize = 8 * BLOCK_BYTES;
+const DESCRIPTOR_BYTES: usize = 64;
+const DESCRIPTORS_PER_BLOCK: usize = BLOCK_BYTES / DESCRIPTOR_BYTES;
+/// `filetype`, `meta_bg`, `extent`, `64bit`, `flex_bg` and `metadata_csum_seed`; not `needs_recovery`.
+const INCOMPATIBLE_FEATURES: u32 = 0x22d2;
+const SPARSE_SUPER: u32 = 0x1;
+const BIGALLOC: u32 = 0x200;
+const METADATA_CSUM: u32 = 0x400;
+const ERROR_STATE: u32 = 2;
+const BLOCK_UNINIT: u32 = 2;
+
+/// Reads the block with this number. It returns `None` for an error or a block outside the image.
+pub(crate) type ReadBlock<'a> = &'a mut dyn FnMut(u64) -> Option<Vec<u8>>;
+
+pub(crate) struct FreeBlocks {
+    checksum_seed: u32,
+    groups: u64,
+    /// The last group that was read, and its bitmap.
+    cached: Option<(usize, Vec<u8>)>,
+}
+
+impl FreeBlocks {
+    /// Returns `None` unless the bitmaps can be trusted.
+    pub(crate) fn open(read_block: ReadBlock<'_>) -> Option<Self> {
+        let block = read_block(0)?;
+        let superblock = block.get(1024..2048)?;
+        let field = |offset, bytes| read_number(superblock, offset, bytes);
+        let checks = [
+            (field(0x38, 2), 0xef53),
+            (field(0x3fc, 4), checksum(!0, &superblock[..0x3fc])),
+            (field(0x3a, 2) & ERROR_STATE, 0),
+            // The logarithm of the block size in KiB.
+            (field(0x18, 4), 2),
+            (field(0x20, 4), GROUP_BLOCKS as u32),
+            (field(0x60, 4), INCOMPATIBLE_FEATURES),
+            (
+                field(0x64, 4) & (SPARSE_SUPER | BIGALLOC | METADATA_CSUM),
+                SPARSE_SUPER | METADATA_CSUM,
+            ),
+            (field(0xfe, 2), DESCRIPTOR_BYTES as u32),
+        ];
+        let blocks = u64::from(field(0x150, 4)) << 32 | u64::from(field(0x4, 4));
+        let free_blocks = Self {
+            checksum_seed: field(0x270, 4),
+            groups: blocks.div_ceil(GROUP_BLOCKS as u64),
+            cached: None,
+        };
+        checks.iter().all(|(found, expected)| found == expected).then_some(free_blocks)
+    }
+
+    /// Returns one bit for each block of an aligned extent of 1 MiB, set if the block is used.
+    pub(crate) fn read_bits(&mut self, extent: Extent, read_block: ReadBlock<'_>) -> &[u8] {
+        let first_block = extent.at as usize / BLOCK_BYTES;
+        let group = first_block / GROUP_BLOCKS;
+        let bitmap = match self.cached.take() {
+            Some((cached, bitmap)) if cached == group => bitmap,
+            _ => self.read_bitmap(group, read_block).unwrap_or_else(|| vec![0xff; BLOCK_BYTES]),
+        };
+        &self.cached.insert((group, bitmap)).1[first_block % GROUP_BLOCKS / 8..]
+            [..(extent.bytes as usize).div_ceil(8 * BLOCK_BYTES)]
+    }
+
+    fn read_bitmap(&self, group: usize, read_block: ReadBlock<'_>) -> Option<Vec<u8>> {
+        if group as u64 >= self.groups {
+            return None;
+        }
+        // The descriptors start their meta group. Of the groups that have a superblock, only group 0 starts one.
+        let first_group = group - group % DESCRIPTORS_PER_BLOCK;
+        let mut descriptors = read_block((first_group * GROUP_BLOCKS).max(1) as u64)?;
+        let descriptor = descriptors.chunks_exact_mut(DESCRIPTOR_BYTES).nth(group - first_group)?;
+        let stored = read_number(descriptor, 0x1e, 2);
+        descriptor[0x1e..0x20].fill(0);
+        let computed =
+            checksum(checksum(self.checksum_seed, &(group as u32).to_le_bytes()), descriptor)
+                & 0xffff;
+        let field = |offset, bytes| read_number(descriptor, offset, bytes);
+        if stored != computed || field(0x12, 2) & BLOCK_UNINIT != 0 {
+            return None;
+        }
+        let bitmap = read_block(u64::from(field(0x20, 4)) << 32 | u64::from(field(0, 4)))?;
+        let has_checksum =
+            checksum(self.checksum_seed, &bitmap) == field(0x38, 2) << 16 | field(0x18, 2);
+        let has_count = bitmap.iter().map(|byte| byte.count_zeros()).sum::<u32>()
+            == field(0x2c, 2) << 16 | field(0xc, 2);
+        (has_checksum && has_count).then_some(bitmap)
+    }
+}
+
+/// Zeroes the blocks whose bits are clear.
+pub(crate) fn clear_free(data: &mut [u8], bits: &[u8]) {
+    for (index, block) in data.chunks_mut(BLOCK_BYTES).enumerate() {
+        if bits[index / 8] & (1 << (index % 8)) == 0 {
+            block.fill(0);
+        }
+    }
+}
+
+fn read_number(data: &[u8], offset: usize, bytes: usize) -> u32 {
+    data[offset..offset + bytes].iter().rev().fold(0, |number, byte| number << 8 | u32::from(*byte))
+}
+
+/// The kernel's CRC-32C, which does not invert its input and output.
+fn checksum(seed: u32, data: &[u8]) -> u32 {
+    !crc32c::crc32c_append(!seed, data)
+}
