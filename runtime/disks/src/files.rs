@@ -5,7 +5,7 @@ mod transfer;
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::os::unix::fs::OpenOptionsExt as _;
+use std::os::unix::fs::{MetadataExt as _, OpenOptionsExt as _};
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
 
@@ -142,22 +142,32 @@ impl Disks {
         let (path, bytes) = (&found.path, whole_mib(bytes).max(found.bytes));
         let file = File::options().write(true).open(path).map_err(failed("open", path))?;
         if bytes > found.bytes {
-            let head = found.form.head_bytes();
-            // Space that an interrupted attempt allocated past the end of the file would be counted twice.
-            let shorten =
-                || file.set_len(head.saturating_add(found.bytes)).map_err(failed("shorten", path));
-            shorten()?;
-            let more = Extent {
-                at: head.saturating_add(found.bytes),
-                bytes: bytes.saturating_sub(found.bytes),
-            };
-            found.disk.reserve(&file, &[more]).inspect_err(|_| drop(shorten()))?;
-            file.set_len(head.saturating_add(bytes)).map_err(failed("lengthen", path))?;
+            let length = found.form.head_bytes().saturating_add(bytes);
+            let allocated =
+                file.metadata().map_err(failed("stat", path))?.blocks().saturating_mul(512);
+            if allocated < length {
+                allocate_tail(&found, &file, bytes)?;
+            }
+            fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length)
+                .map_err(failed("allocate space for", path))?;
+            file.set_len(length).map_err(failed("lengthen", path))?;
+            // Setting the same length releases the rest of a larger reservation.
+            file.set_len(length).map_err(failed("shorten", path))?;
         }
         // The new size must be durable before a file system relies on it.
         file.sync_all().map_err(failed("sync", path))?;
         self.grow_open(name, &found, bytes)?;
         Ok(bytes)
+    }
+
+    /// Allocates the space for a later [`Self::grow`] to `bytes`, in place of any earlier reservation.
+    pub fn reserve_growth(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
+        let _turn = self.turns.take(name)?;
+        let found = self.get(name)?;
+        let file =
+            File::options().write(true).open(&found.path).map_err(failed("open", &found.path))?;
+        allocate_tail(&found, &file, whole_mib(bytes))?;
+        found.sync()
     }
 
     /// Deletes a volume file and any partial file of that name. Returns [`DiskError::InUse`] while the volume is open.
@@ -299,6 +309,22 @@ fn finish(disk: &Disk, file: &File, spec: &FileSpec<'_>) -> Result<u64, DiskErro
         .map_err(failed("stat", &path))?
         .len()
         .saturating_sub(spec.form().head_bytes()))
+}
+
+/// Allocates the space past the end of a file for a volume of `bytes`. It first releases what is there, which would be counted twice.
+fn allocate_tail(found: &VolumeFile, file: &File, bytes: u64) -> Result<(), DiskError> {
+    let tail = Extent {
+        at: found.form.head_bytes().saturating_add(found.bytes),
+        bytes: bytes.saturating_sub(found.bytes),
+    };
+    let release = || {
+        file.set_len(tail.at).and_then(|()| file.sync_all()).map_err(failed("shorten", &found.path))
+    };
+    release()?;
+    if tail.bytes == 0 {
+        return Ok(());
+    }
+    found.disk.reserve(file, &[tail]).inspect_err(|_| drop(release()))
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {

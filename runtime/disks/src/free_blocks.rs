@@ -111,3 +111,49 @@ fn read_number(data: &[u8], offset: usize, bytes: usize) -> u32 {
 fn checksum(seed: u32, data: &[u8]) -> u32 {
     !crc32c::crc32c_append(!seed, data)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::os::unix::fs::FileExt as _;
+    use std::process::Command;
+
+    use super::*;
+
+    #[test]
+    fn bitmap_in_a_later_meta_group_agrees_with_e2fsprogs() {
+        let image = tempfile::NamedTempFile::new().unwrap();
+        image.as_file().set_len(20 << 30).unwrap();
+        let run = |program: &str, arguments: &[&str]| {
+            let output = Command::new(format!("/usr/sbin/{program}"))
+                .args(arguments)
+                .arg(image.path())
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+            String::from_utf8(output.stdout).unwrap()
+        };
+        run(
+            "mke2fs",
+            &[
+                "-qFb4096",
+                "-Onone,sparse_super,filetype,extent,flex_bg,metadata_csum,metadata_csum_seed,64bit,meta_bg",
+            ],
+        );
+        let listing = run("dumpe2fs", &[]);
+        let range =
+            listing.split_once("Group 144:").unwrap().1.split_once("Free blocks: ").unwrap().1;
+        let first_free: u64 = range.split_once('-').unwrap().0.parse().unwrap();
+        let read_block = &mut |number: u64| {
+            let mut block = vec![0; BLOCK_BYTES];
+            image.as_file().read_exact_at(&mut block, number * 4096).ok().map(|()| block)
+        };
+        let mut free = FreeBlocks::open(read_block).unwrap();
+        let mut data = vec![1; 1 << 20];
+        clear_free(
+            &mut data,
+            free.read_bits(Extent { at: (first_free / 256) << 20, bytes: 1 << 20 }, read_block),
+        );
+        let (used, cleared) = data.split_at(first_free as usize % 256 * BLOCK_BYTES);
+        assert!(!used.is_empty() && !used.contains(&0) && !cleared.contains(&1));
+    }
+}

@@ -521,3 +521,14 @@ fn import_continues_from_its_checkpoint_and_yields_its_space() {
     import("a", "v1", 7, vec![Ok(Part::Data(3, b"two"))]).unwrap();
     assert!(fs::read(machine.file("a.ext4")).unwrap().starts_with(b"onetwo\0"));
 }
+
+#[test]
+fn reserved_growth_takes_space_without_changing_the_size() {
+    let machine = Machine::new();
+    machine.disks.make(&order("a", 16)).unwrap();
+    machine.disks.reserve_growth("a", 180 * MIB).unwrap();
+    assert_eq!(machine.disks.size("a").unwrap(), Some(16 * MIB));
+    assert!(matches!(machine.disks.make(&order("b", 80)), Err(DiskError::NoRoom { .. })));
+    assert_eq!(machine.disks.grow("a", 100 * MIB).unwrap(), 100 * MIB);
+    machine.disks.make(&order("b", 80)).unwrap();
+}

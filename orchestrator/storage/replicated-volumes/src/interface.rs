@@ -203,6 +203,8 @@ pub enum DiskOperation {
     },
     /// Expand the replica file to at least this size.
     Enlarge(u64),
+    /// Allocate the space for this size without expanding the file, or release it.
+    Reserve(Option<u64>),
     /// Erase the replica file.
     Erase,
     /// Revoke the replica's current export (fence it), then export it under a name that was never used before.
@@ -270,6 +272,7 @@ impl fmt::Display for DiskOperation {
         match self {
             Self::Make { .. } => out.write_str("create the replica"),
             Self::Enlarge(bytes) => write!(out, "expand the replica to {bytes} bytes"),
+            Self::Reserve(_) => out.write_str("reserve space for the expansion"),
             Self::Erase => out.write_str("erase the replica"),
             Self::Offer => out.write_str("export the replica"),
             Self::Fence => out.write_str("fence the replica"),

@@ -88,6 +88,7 @@ struct InFlight {
 struct File {
     /// The size for which the file was created or expanded.
     sized_for: Option<u64>,
+    reservation: Reservation,
     is_erased: bool,
     /// The epoch in which the replica was fenced, if it has not been exported since.
     fenced_in: Option<u64>,
@@ -97,6 +98,15 @@ struct File {
     snapshot: Option<CopySnapshot>,
     /// The error of the last operation on the file.
     last_error: String,
+}
+
+/// The result of the last [`DiskOperation::Reserve`].
+#[derive(Debug, Default, PartialEq, Eq)]
+enum Reservation {
+    #[default]
+    Unknown,
+    Made(Option<u64>),
+    Failed,
 }
 
 /// State that is valid only while the volume is open.
@@ -474,8 +484,14 @@ impl File {
             // An existing file keeps its size.
             (DiskOperation::Make { .. }, Ok(())) => {
                 (self.sized_for, self.is_erased) = (Some(0), false);
+                self.reservation = Reservation::Unknown;
             }
-            (DiskOperation::Enlarge(bytes), Ok(())) => self.sized_for = Some(*bytes),
+            (DiskOperation::Enlarge(bytes), Ok(())) => {
+                self.sized_for = Some(*bytes);
+                self.reservation = Reservation::Made(None);
+            }
+            (DiskOperation::Reserve(bytes), Ok(())) => self.reservation = Reservation::Made(*bytes),
+            (DiskOperation::Reserve(_), Err(_)) => self.reservation = Reservation::Failed,
             (DiskOperation::Erase, Ok(())) => (self.sized_for, self.is_erased) = (None, true),
             (DiskOperation::Offer, Ok(())) => self.fresh_offer = Some(None),
             (DiskOperation::Fence, Ok(())) => {

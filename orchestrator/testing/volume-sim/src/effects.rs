@@ -58,6 +58,7 @@ impl Simulation {
             DiskOperation::Enlarge(bytes) => {
                 self.file(node).map(|it| it.size = it.size.max(*bytes))
             }
+            DiskOperation::Reserve(_) => self.file(node).map(drop),
             DiskOperation::Erase => self.erase(node),
             DiskOperation::Offer => self.offer(node),
             DiskOperation::Fence => self.fence(node),

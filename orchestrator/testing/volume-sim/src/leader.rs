@@ -92,6 +92,9 @@ impl Simulation {
             7 => self.place(None),
             8..11 if members.len() <= volume.spec.replicas as usize => self.order_copy(),
             8..12 if members.len() > 1 => self.order_erasure(copy.id),
+            12 if volume.spec.bytes > volume.committed_bytes() => {
+                self.order(|spec| spec.bytes -= 1);
+            }
             12 => self.order(|spec| spec.bytes = (spec.bytes + 1).min(BLOCKS as u64)),
             13..16 if volume.spec.snapshot.is_none() => self.order_snapshot(copy.id),
             16 if self.dice.one_in(2) => {

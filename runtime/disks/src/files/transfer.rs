@@ -208,16 +208,13 @@ fn write_parts<Data: AsRef<[u8]>>(
     Ok(())
 }
 
-/// The data is durable before the attribute. A power loss may leave the previous checkpoint.
+/// The data is durable before the attribute.
 fn write_checkpoint(file: &File, version: &str, cursor: u64) -> io::Result<()> {
     file.sync_all()?;
     sparse_copy::forget(file);
-    Ok(rustix::fs::fsetxattr(
-        file,
-        CHECKPOINT,
-        format!("{cursor} {version}").as_bytes(),
-        XattrFlags::empty(),
-    )?)
+    let value = format!("{cursor} {version}");
+    rustix::fs::fsetxattr(file, CHECKPOINT, value.as_bytes(), XattrFlags::empty())?;
+    file.sync_all()
 }
 
 /// Returns `None` for any other file. An import whose checkpoint is unreadable starts again.

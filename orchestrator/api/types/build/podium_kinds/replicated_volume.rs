@@ -81,6 +81,7 @@ fn status_schemas() -> [(&'static str, Value); 6] {
         "bytes": number("int64", "Volume size that the replica's file can hold, in bytes."),
         "message": text("Error on the replica's node."),
         "wanted": flag("Whether a pod on the replica's node is waiting for it to be in sync."),
+        "reserved": number("int64", "The size of a pending expansion for which the replica's node has allocated space, or 0 if that has failed."),
         "hung": flag("Whether the replica's disk hangs, so that its node cannot close the volume."),
         "boot": text("Boot of the node in which the replica was last exported."),
         "offer": own("CopyOffer", "Export through which the primary reaches the replica."),

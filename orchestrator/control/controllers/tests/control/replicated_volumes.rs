@@ -318,6 +318,32 @@ fn expansion_requires_space_on_all_replicas() {
     assert_eq!((setup.volume(DATA).status.bytes, setup.conditions(DATA).as_str()), (2 * GIB, ""));
 }
 
+#[test]
+fn expansion_that_one_machine_refuses_grows_no_replica_and_can_be_lowered() {
+    for node in ["n2", "n3"] {
+        let mut setup = with_database(&["", ""]);
+        setup.size_limits.insert(node.to_owned(), 2 * GIB);
+        setup
+            .cluster
+            .respec(&claim_key(DATA), json!({"resources": {"requests": {"storage": "3Gi"}}}));
+        setup.until(10, |it| {
+            it.conditions(DATA).contains("no space")
+                && it.volume(DATA).status.copies.iter().all(|copy| copy.reserved.is_some())
+        });
+        let mut volume = setup.volume(DATA);
+        volume.status.in_sync.retain(|id| Some(*id) == volume.status.writer);
+        assert_eq!(volume.committed_bytes(), GIB);
+        setup
+            .cluster
+            .respec(&claim_key(DATA), json!({"resources": {"requests": {"storage": "2Gi"}}}));
+        setup.until(20, |it| it.cluster.status(&claim_key(DATA))["capacity"]["storage"] == "2Gi");
+        assert_eq!(
+            (setup.volume(DATA).committed_bytes(), setup.conditions(DATA).as_str()),
+            (2 * GIB, "")
+        );
+    }
+}
+
 /// Creates a snapshot class, and the PVC `data` with a pod on `n2` and a secondary on `n3`.
 fn with_snapshot_source() -> ReplicatedCluster {
     let mut setup = machines(&["", "", ""]);

@@ -31,6 +31,8 @@ pub struct ReplicatedCluster {
     pub broken: BTreeSet<String>,
     /// Nodes whose disks complete no writes, so that volumes are neither unstaged nor closed.
     pub hung: BTreeSet<String>,
+    /// The largest replica that fits on a node.
+    pub size_limits: BTreeMap<String, u64>,
     off: BTreeSet<String>,
     /// The state of each replica, by node and volume handle.
     kept: BTreeMap<(String, String), ReplicaState>,
@@ -47,8 +49,8 @@ struct ReplicaState {
 
 impl ReplicatedCluster {
     pub fn new(cluster: Cluster) -> Self {
-        let (broken, hung, off, kept, filled) = Default::default();
-        Self { cluster, is_slow: false, broken, hung, off, kept, filled, offers: 0 }
+        let (broken, hung, size_limits, off, kept, filled) = Default::default();
+        Self { cluster, is_slow: false, broken, hung, size_limits, off, kept, filled, offers: 0 }
     }
 
     /// Powers a machine off or on. Its files are kept.
@@ -218,6 +220,12 @@ impl ReplicatedCluster {
             (DiskOperation::Make { .. }, _) if self.broken.contains(node) => {
                 return Err("I/O error".to_owned());
             }
+            (DiskOperation::Reserve(Some(bytes)) | DiskOperation::Enlarge(bytes), _)
+                if self.size_limits.get(node).is_some_and(|limit| bytes > *limit) =>
+            {
+                return Err("no space".to_owned());
+            }
+            (DiskOperation::Reserve(_), _) => {}
             (DiskOperation::Make { bytes, .. } | DiskOperation::Enlarge(bytes), _) => {
                 seen.bytes = seen.bytes.max(Some(bytes));
             }

@@ -78,6 +78,9 @@ impl Replicator {
                 ..plain
             }),
             DiskOperation::Enlarge(bytes) => disks.grow(handle, *bytes).map(drop),
+            DiskOperation::Reserve(bytes) => {
+                disks.reserve_growth(handle, bytes.unwrap_or_default())
+            }
             DiskOperation::Erase => disks.erase(handle),
             DiskOperation::Offer => mirror.offer(self.address, &secret()?),
             DiskOperation::Fence => mirror.fence(),

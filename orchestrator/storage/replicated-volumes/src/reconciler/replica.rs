@@ -7,6 +7,7 @@ use podium_types::kinds::podium::replicated_volume::{
 };
 
 use super::ReconcilePass;
+use super::Reservation;
 use crate::interface::{DiskOperation, MountRequest};
 use crate::planted_bugs::{self, Bug};
 
@@ -37,7 +38,7 @@ impl ReconcilePass<'_> {
         let (spec, id) = (&self.volume.spec, self.me.id);
         let Some(bytes) = self.reconciler.file.sized_for.and(self.seen.bytes) else {
             self.todo.works.push(DiskOperation::Make {
-                bytes: spec.bytes.max(self.volume.status.bytes),
+                bytes: self.volume.committed_bytes(),
                 block: spec.block,
                 disk: self.me.disk.clone(),
                 source: if id == FIRST_COPY { spec.source.clone() } else { String::new() },
@@ -69,14 +70,34 @@ impl ReconcilePass<'_> {
             return;
         };
         self.next.copy_mut(id).phase = Some(AllotmentPhase::Ready);
-        let size = self.volume.spec.bytes.max(status.bytes);
+        let size = self.volume.committed_bytes();
         // Before the volume is first opened, replicas of equal size are assumed identical, which an expanded one would not be.
-        if status.epoch == 0 || status.copy(id).bytes >= size {
+        if status.epoch == 0 {
             return;
         }
-        match self.reconciler.file.sized_for >= Some(size) {
-            true => self.next.copy_mut(id).bytes = bytes,
-            false => self.todo.works.push(DiskOperation::Enlarge(size)),
+        if status.copy(id).bytes >= size {
+            self.reserve((self.volume.spec.bytes > size).then_some(self.volume.spec.bytes));
+        } else if self.reconciler.file.sized_for >= Some(size) {
+            let copy = self.next.copy_mut(id);
+            copy.bytes = bytes;
+            copy.reserved = None;
+        } else {
+            self.todo.works.push(DiskOperation::Enlarge(size));
+        }
+    }
+
+    fn reserve(&mut self, bytes: Option<u64>) {
+        let reported = self.volume.status.copy(self.me.id).reserved;
+        match self.reconciler.file.reservation {
+            Reservation::Made(made) if made == bytes => {
+                self.next.copy_mut(self.me.id).reserved = bytes;
+            }
+            Reservation::Unknown if reported == bytes => {}
+            Reservation::Failed => {
+                self.next.copy_mut(self.me.id).reserved = Some(0);
+                self.todo.works.push(DiskOperation::Reserve(bytes));
+            }
+            _ => self.todo.works.push(DiskOperation::Reserve(bytes)),
         }
     }
 

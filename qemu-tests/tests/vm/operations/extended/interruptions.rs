@@ -35,7 +35,7 @@ impl Fixture {
         let mut rig = Rig::boot(&options)?;
         let key = rig.cluster.layout().cluster().join("backup.key").display().to_string();
         rig.podium(&["backup", "key", &key])?;
-        let claims = ["data", "wal"].map(|name| claim(name, "local", "200Mi", "")).concat();
+        let claims = ["data", "wal"].map(|name| claim(name, "local", "256Mi", "")).concat();
         let manifests =
             claims + &pod("db", &["data", "wal"], &select_machine(options.machines - 1));
         rig.until("the ServiceAccount", |rig| rig.apply(&manifests).map(Some))?;
@@ -187,7 +187,7 @@ fn backup_and_restore_continue_through_outages_and_power_loss() -> anyhow::Resul
 fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyhow::Result<()> {
     let mut fixture = Fixture::start(native_options("backup-gaps", 1)?.with_workers(1), 40)?;
     fixture.create_plan()?;
-    fixture.wait_for_plan(".status.progress.message", "of 200 MiB")?;
+    fixture.wait_for_plan(".status.progress.message", "of 256 MiB")?;
     ensure!(fixture.rig.podium(&["backup", "cancel"])?.contains("Cancelled the backup"));
     refused(fixture.run("list", &[]), "no backup found")?;
 

@@ -181,6 +181,9 @@ pub struct CopyStatus {
     pub phase: Option<AllotmentPhase>,
     /// The volume size that the replica's file can hold.
     pub bytes: u64,
+    /// The larger size for which its node has allocated space, or 0 if that has failed.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub reserved: Option<u64>,
     /// The error on the replica's node, or empty.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub message: String,
@@ -262,6 +265,7 @@ static EMPTY_STATUS: CopyStatus = CopyStatus {
     message: String::new(),
     wanted: false,
     hung: false,
+    reserved: None,
     boot: String::new(),
     offer: None,
     snapshot: None,
@@ -340,6 +344,26 @@ impl ReplicatedVolume {
     pub fn can_snapshot(&self, id: CopyId) -> bool {
         let is_detached = self.status.serving && self.status.writer != Some(id);
         !is_detached || self.min_in_sync() == 1 || self.in_sync().count() > self.min_in_sync()
+    }
+
+    /// The size to which the replicas' files grow. A larger request counts only once every in-sync replica has the space, because a volume
+    /// opens at the size of its primary's file, and smaller replicas would have to leave.
+    #[must_use]
+    pub fn committed_bytes(&self) -> u64 {
+        let largest = self
+            .spec
+            .members()
+            .map(|copy| self.status.copy(copy.id).bytes)
+            .fold(self.status.bytes, u64::max);
+        let mut in_sync = self.in_sync().map(|copy| self.status.copy(copy.id));
+        // Each opening of the volume makes the secondaries stale for a moment.
+        let is_refused =
+            self.spec.members().any(|copy| self.status.copy(copy.id).reserved == Some(0));
+        if !is_refused && in_sync.all(|copy| copy.reserved >= Some(self.spec.bytes)) {
+            largest.max(self.spec.bytes)
+        } else {
+            largest
+        }
     }
 
     /// The primary replica.

@@ -95,6 +95,7 @@ fn grow(
     let is_to_be_ordered = match holding {
         // The request may also decrease, when a failed expansion is withdrawn.
         BackingVolume::Single(_) => ordered != wanted && ordered.max(wanted) > has,
+        BackingVolume::Replicated(record) if wanted < ordered => wanted >= record.committed_bytes(),
         BackingVolume::Replicated(_) if wanted <= ordered.max(has) => false,
         BackingVolume::Replicated(record) => {
             match replicated::space_shortage(cache, record, wanted) {

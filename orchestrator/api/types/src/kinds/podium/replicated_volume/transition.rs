@@ -57,7 +57,10 @@ pub fn check_spec(
     let spec = &old.spec;
     require(new.block == spec.block, ("block", "may not change"))?;
     require(new.source == spec.source, ("source", "may not change"))?;
-    require(new.bytes >= spec.bytes, ("bytes", "may not be lowered"))?;
+    require(
+        new.bytes >= spec.bytes.min(old.committed_bytes()),
+        ("bytes", "may not be lowered once the replicas grow"),
+    )?;
     require(new.last_copy >= spec.last_copy, ("lastCopy", "may not be lowered"))?;
     require(new.erase || !spec.erase, ("erase", "may not be unset"))?;
     let lasting = new.copies.iter().all(|copy| match spec.copy(copy.id) {
@@ -210,5 +213,5 @@ impl Transition<'_> {
 
 /// The status fields that only a replica's own node may set.
 fn self_reported(copy: &CopyStatus) -> impl PartialEq {
-    (copy.phase, copy.bytes, &copy.message, copy.wanted, copy.hung, &copy.boot)
+    (copy.phase, copy.bytes, copy.reserved, &copy.message, copy.wanted, copy.hung, &copy.boot)
 }

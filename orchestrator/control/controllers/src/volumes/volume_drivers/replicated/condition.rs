@@ -6,8 +6,8 @@ use podium_types::Now;
 use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 
+use super::is_node_available;
 use super::placement::free_space;
-use super::{available_replicas, is_node_available};
 use crate::cache::Cache;
 use crate::plan::Plan;
 use crate::pod::remaining_delay;
@@ -79,8 +79,9 @@ pub(in crate::volumes::volume_drivers) fn space_shortage(
     bytes: u64,
 ) -> Option<String> {
     let more = bytes.saturating_sub(volume.spec.bytes);
-    let short = available_replicas(cache, volume)
-        .find(|it| free_space(cache, &it.node_name, &it.disk) < more)?;
+    let mut reachable =
+        volume.spec.members().filter(|copy| is_node_available(cache, &copy.node_name));
+    let short = reachable.find(|it| free_space(cache, &it.node_name, &it.disk) < more)?;
     Some(format!("on {}: not enough free space to grow by {}", short.node_name, quantity(more)))
 }
 

@@ -144,7 +144,10 @@ pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
         cache.named::<Machine>("", node).and_then(|it| capacity::free_bytes(it, disk).max());
     let pending = volumes_on_node(cache, node).filter_map(|volume| {
         let copy = volume.spec.members().find(|it| it.node_name == node)?;
-        Some(volume.spec.bytes.saturating_sub(volume.status.copy(copy.id).bytes))
+        let status = volume.status.copy(copy.id);
+        Some(
+            volume.spec.bytes.saturating_sub(status.bytes.max(status.reserved.unwrap_or_default())),
+        )
     });
     let available =
         reported.map_or(0, |free| free.saturating_add(trash::measure(cache, node, disk)));
