@@ -89,6 +89,7 @@ struct Entry {
     keys: Vec<ObjectKey>,
     user: String,
     time: String,
+    is_partial: bool,
 }
 
 /// Returns the retention in seconds, and the entries, newest first.
@@ -105,6 +106,7 @@ fn list_entries(api: &Api) -> anyhow::Result<(u64, Vec<Entry>)> {
             keys: list(entry, "/objects").iter().map(parse_key).collect::<Option<_>>()?,
             user: text(entry, "/deletedBy").to_owned(),
             time: text(entry, "/deletedAt").to_owned(),
+            is_partial: entry["partial"] == true,
         })
     };
     let entries = list(&listing, "/entries").iter().map(parse).collect::<Option<_>>();
@@ -156,7 +158,16 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
         Some(only) if deletions.len() == 1 => format!("{REPEAT} with --id {only:.8}"),
         _ => format!("run {}", commands.join(" and ")),
     };
-    run.report(&items, json!({}), &named, &retry)
+    run.report(&items, json!({}), &named, &retry)?;
+    let names_only_claims =
+        named.iter().all(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS);
+    anyhow::ensure!(
+        names_only_claims
+            || !entries.iter().any(|entry| entry.is_partial && deletions.contains_key(&entry.id)),
+        "the trash kept only the claims and volumes of this deletion, because the store was nearly full; restore the other objects from \
+         their manifests or a backup"
+    );
+    Ok(())
 }
 
 fn format_undelete(key: &ObjectKey, id: &str) -> String {
@@ -199,7 +210,7 @@ fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let describe = |entry: &Entry| {
         json!({
             "id": entry.id, "namespace": entry.root.namespace, "object": format_key(&entry.root),
-            "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(),
+            "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(), "partial": entry.is_partial,
         })
     };
     let text = match entries[..] {
@@ -214,7 +225,7 @@ fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
 }
 
 fn format_entries(entries: &[Entry]) -> String {
-    let rows = entries.iter().map(|Entry { id, root, keys, user, time }| {
+    let rows = entries.iter().map(|Entry { id, root, keys, user, time, is_partial }| {
         let claims =
             keys.iter().filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS).count();
         [
@@ -223,7 +234,7 @@ fn format_entries(entries: &[Entry]) -> String {
             format_key(root),
             user.clone(),
             time.clone(),
-            keys.len().to_string(),
+            format!("{}{}", keys.len(), if *is_partial { "(partial)" } else { "" }),
             claims.to_string(),
         ]
     });
@@ -243,9 +254,9 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-/// Whether the cluster would purge an entry at once under this retention.
+/// Whether an entry is older than this retention.
 fn is_expired(entry: &Entry, retention: Duration, now: Timestamp) -> bool {
-    let Ok(deleted_at) = entry.time.parse::<Timestamp>() else { return true };
+    let Ok(deleted_at) = entry.time.parse::<Timestamp>() else { return retention.is_zero() };
     retention.is_zero() || deleted_at.checked_add(retention).is_ok_and(|expiry| expiry <= now)
 }
 
@@ -256,14 +267,17 @@ fn set_retention(
 ) -> anyhow::Result<()> {
     let (mut seconds, mut entries) = list_entries(api)?;
     // The API server rejects an invalid period.
-    if let Some(retention) = period.and_then(trash::parse_retention) {
-        entries.retain(|entry| is_expired(entry, retention, Timestamp::now()));
-        if !entries.is_empty() {
-            progress::note(format_entries(&entries));
-            confirmation.warn(&[
-                "this permanently removes these objects and erases their volumes".to_owned(),
-            ])?;
-        }
+    let shorter = period
+        .and_then(trash::parse_retention)
+        .filter(|retention| retention.is_zero() || retention.as_secs() < seconds);
+    entries.retain(|entry| {
+        shorter.is_some_and(|retention| is_expired(entry, retention, Timestamp::now()))
+    });
+    if !entries.is_empty() {
+        progress::note(format_entries(&entries));
+        confirmation.warn(&[
+            "this permanently removes these objects and erases their volumes".to_owned()
+        ])?;
     }
     if let Some(period) = period {
         api.send(
@@ -271,6 +285,8 @@ fn set_retention(
             "/api/v1/namespaces/kube-system",
             &json!({"metadata": {"annotations": {trash::RETENTION: period}}}),
         )?;
+        // The setting alone erases no volume.
+        purge_entries(api, &entries)?;
         seconds = list_entries(api)?.0;
     }
     let text = match seconds {
@@ -300,12 +316,16 @@ fn purge(api: &Api, arguments: &PurgeArgs) -> anyhow::Result<()> {
             .confirmation
             .require("Permanently remove these objects and erase their volumes?")?;
     }
-    // By ID, so that a deletion made during the prompt is not purged unseen.
-    for entry in &entries {
-        api.send("DELETE", &format!("{}/{}", trash::PATH, entry.id), &Value::Null)?;
-    }
+    purge_entries(api, &entries)?;
     output::print_result(
         &json!({"purged": entries.len()}),
         format!("Purged {} deletions.", entries.len()),
     )
+}
+
+/// Purges by ID, so that a deletion made during a prompt is not purged unseen.
+fn purge_entries(api: &Api, entries: &[Entry]) -> anyhow::Result<()> {
+    entries.iter().try_for_each(|entry| {
+        api.send("DELETE", &format!("{}/{}", trash::PATH, entry.id), &Value::Null).map(drop)
+    })
 }

@@ -29,6 +29,7 @@ mod service_account;
 mod startup_taint;
 mod storage_class;
 mod system_events;
+mod trash_settings;
 mod trust_bundles;
 mod version_gate;
 mod webhooks;
@@ -117,6 +118,7 @@ impl AdmissionChain {
                 Arc::new(StartupTaint),
                 Arc::new(IngressAdmission),
                 Arc::new(RestoreHold),
+                Arc::new(trash_settings::TrashSettings),
                 Arc::new(pause::PausedNamespaces),
                 Arc::new(CertificateRequests),
             ],

@@ -89,6 +89,7 @@ pub use pod_cidrs::PodRange;
 pub use podium_types::cidr::{Cidr, CidrError};
 pub use read::Listing;
 pub use served_object::ServedObject;
+pub use trash::TrashTimers;
 pub use watch::{WatchEvent, WatchKind, Watcher};
 
 /// Maximum attempts of a write that keeps conflicting with other writes. Normal contention needs far fewer.
@@ -390,10 +391,10 @@ impl Pipeline {
         &self.store
     }
 
-    /// Returns the size of the store without the trash, which gives way to any write.
+    /// Returns the size of the store without the part of the trash that gives way to any write.
     #[must_use]
     pub fn measure_live_bytes(view: &View) -> u64 {
-        (view.bytes() as u64).saturating_sub(trash::measure_all(view))
+        (view.bytes() as u64).saturating_sub(trash::measure_evictable(view))
     }
 
     /// Returns false if this server has seen the storage quota exceeded.
@@ -549,7 +550,7 @@ impl Pipeline {
         match (outcome.map_err(|error| Status::from_store(&error))?, limit) {
             // While the trash has entries, the caller's next attempt can make room.
             (Outcome::Refused { guard, .. }, Some(limit))
-                if guard == others && trash::measure_all(&view) == 0 =>
+                if guard == others && trash::measure_evictable(&view) == 0 =>
             {
                 Err(self.alarm.reject(&view, quota, limit))
             }

@@ -16,6 +16,8 @@ pub const PATH: &str = "/podium/v1/trash";
 pub const RETENTION: &str = "podium.dev/trash-retention";
 /// The value of [`RETENTION`] in a new cluster.
 pub const DEFAULT_RETENTION: &str = "24h";
+/// The label of `kube-system` whose value `off` makes a claim wait, instead of erasing volumes in the trash for their space.
+pub const EVICTION: &str = "podium.dev/trash-eviction";
 /// The label of an Allotment or ReplicatedVolume whose claim is in the trash. Its value is that claim's UID.
 pub const VOLUME_LABEL: &str = "podium.dev/trash";
 /// The annotation that accompanies [`VOLUME_LABEL`] with the time of the deletion.
@@ -65,7 +67,9 @@ pub fn parse_retention(text: &str) -> Option<Duration> {
 #[must_use]
 pub fn is_restorable(resource: &GroupResource, object: &Value) -> bool {
     let is_recreated = object::controller_of(object).is_some_and(|owner| {
-        RECREATED.contains(resource) || (owner.api_version, owner.kind) == ("v1", "Pod")
+        let belongs_to_pod = (owner.api_version, owner.kind) == ("v1", "Pod")
+            && !is_lasting_claim(resource, object, owner.name);
+        RECREATED.contains(resource) || belongs_to_pod
     });
     let is_generated = (*resource == resources::CONFIG_MAPS
         && object::name(object) == "kube-root-ca.crt")
@@ -75,6 +79,14 @@ pub fn is_restorable(resource: &GroupResource, object: &Value) -> bool {
         || is_recreated
         || is_generated
         || has_finished(resource, object))
+}
+
+/// Whether an object that a pod controls is a claim, and not that of a generic ephemeral volume. Those are named `POD-VOLUME`. A StatefulSet
+/// hands its claims, named `TEMPLATE-POD`, to a pod when it scales down.
+fn is_lasting_claim(resource: &GroupResource, object: &Value, pod: &str) -> bool {
+    let name = object::name(object);
+    *resource == resources::PERSISTENT_VOLUME_CLAIMS
+        && (!name.starts_with(&format!("{pod}-")) || name.ends_with(&format!("-{pod}")))
 }
 
 /// A finished Job or pod would run a second time.

@@ -390,9 +390,10 @@ async fn fence(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>, run: RunId)
 }
 
 async fn sweep_trash(pipeline: Pipeline, surroundings: Arc<dyn LeaderEnv>) -> TaskResult {
+    let mut timers = podium_api::pipeline::TrashTimers::default();
     loop {
         surroundings.sleep(TRASH_SWEEP_INTERVAL).await;
-        if let Err(status) = pipeline.sweep_trash().await {
+        if let Err(status) = pipeline.sweep_trash(&mut timers).await {
             tracing::warn!(message = status.message, "cannot sweep the trash; retrying");
         }
     }

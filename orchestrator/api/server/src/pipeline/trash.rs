@@ -8,10 +8,12 @@
 //! ```
 //!
 //! An object is copied by the transaction that begins its deletion ([`capture`]), so power loss cannot separate the two. An entry is removed
-//! header first ([`eviction`]), so one with a header is complete. Restoring is the client's job, and uses ordinary requests.
+//! header first ([`eviction`]), so one with a header is complete unless the header says otherwise. One that holds a
+//! volume is removed only by its [`expiry`] or by a purge. Restoring is the client's job, and uses ordinary requests.
 
 mod capture;
 mod eviction;
+mod expiry;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -29,15 +31,26 @@ use crate::status::Status;
 use crate::stored::parse;
 use crate::stored_objects::lookup;
 
+pub use expiry::TrashTimers;
+
 const ROOT: &str = "/trash/";
 const ENTRIES: &str = "/trash/entries/";
 const OBJECTS: &str = "/trash/objects/";
 
-#[derive(Debug, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 struct EntryHeader {
     user: String,
     /// Unix time in seconds.
     time: i64,
+    /// The longest retention since the deletion, in seconds. It is 0 in an entry of 0.3.0.
+    #[serde(default)]
+    retention: u64,
+    /// The seconds for which leaders have kept the entry's volumes since their release.
+    #[serde(default)]
+    kept: u64,
+    /// Whether objects were removed, because the store needed their space.
+    #[serde(default)]
+    partial: bool,
 }
 
 /// An object in the trash.
@@ -55,6 +68,12 @@ impl<'a> Member<'a> {
         let (entry, storage_key) = rest.split_at(rest.find('/')?);
         Some(Self { uid, entry, storage_key, record })
     }
+
+    /// Whether restoring the entry's volumes may need this object.
+    fn is_essential(&self) -> bool {
+        // The prefix also matches claims.
+        self.uid == self.entry || self.storage_key.starts_with("/registry/core/persistentvolume")
+    }
 }
 
 struct Entry<'a> {
@@ -62,6 +81,8 @@ struct Entry<'a> {
     /// `None` if the entry's removal was interrupted.
     header: Option<&'a Arc<Record>>,
     members: Vec<Member<'a>>,
+    /// Whether a volume's data is kept for one of its claims.
+    has_volume: bool,
 }
 
 impl Entry<'_> {
@@ -69,8 +90,20 @@ impl Entry<'_> {
         self.header.into_iter().chain(self.members.iter().map(|member| member.record))
     }
 
-    fn bytes(&self) -> u64 {
-        self.records().map(measure).sum()
+    /// The records that give way to writes.
+    fn list_evictable(&self) -> Vec<&Arc<Record>> {
+        if !self.has_volume {
+            return self.records().collect();
+        }
+        self.members
+            .iter()
+            .filter(|member| !member.is_essential())
+            .map(|member| member.record)
+            .collect()
+    }
+
+    fn evictable_bytes(&self) -> u64 {
+        self.list_evictable().into_iter().map(measure).sum()
     }
 
     fn read_header(&self) -> Option<EntryHeader> {
@@ -82,9 +115,40 @@ fn measure(record: &Arc<Record>) -> u64 {
     (record.key.len() + record.value.len()) as u64
 }
 
-/// Returns the space that the trash takes in the store.
-pub(super) fn measure_all(view: &View) -> u64 {
-    view.range(ROOT).map(measure).sum()
+/// Returns the space in the store that the trash gives up for a write.
+pub(super) fn measure_evictable(view: &View) -> u64 {
+    let has_claim =
+        view.range(OBJECTS).any(|record| record.key.contains("/persistentvolumeclaims/"));
+    if !has_claim {
+        return view.range(ROOT).map(measure).sum();
+    }
+    list_entries(view).iter().map(Entry::evictable_bytes).sum()
+}
+
+/// An Allotment or ReplicatedVolume that is kept for a deleted claim.
+struct KeptVolume {
+    key: ObjectKey,
+    revision: String,
+    claim_uid: String,
+    object: Value,
+}
+
+fn list_kept_volumes(view: &View) -> Vec<KeptVolume> {
+    let prefixes = [resources::ALLOTMENTS, resources::REPLICATED_VOLUMES]
+        .map(|resource| ObjectKey::prefix(&resource, None));
+    let read = |record: &Arc<Record>| {
+        memchr::memmem::find(&record.value, trash::VOLUME_LABEL.as_bytes())?;
+        let object = parse(record);
+        let claim_uid = object::label(&object, trash::VOLUME_LABEL)?.to_owned();
+        Some(KeptVolume {
+            key: ObjectKey::parse(&record.key)?,
+            revision: record.mod_revision.to_string(),
+            claim_uid,
+            object,
+        })
+    };
+    let labelled = prefixes.iter().flat_map(|prefix| view.range(prefix)).filter_map(read);
+    labelled.filter(|volume| object::deletion_timestamp(&volume.object).is_none()).collect()
 }
 
 /// Returns the entries, oldest first.
@@ -93,8 +157,16 @@ fn list_entries(view: &View) -> Vec<Entry<'_>> {
     for member in view.range(OBJECTS).filter_map(Member::read) {
         members.entry(member.entry).or_default().push(member);
     }
-    let complete =
-        |(id, members)| Entry { id, header: view.get(&format!("{ENTRIES}{id}")), members };
+    let with_volume: BTreeSet<String> = list_kept_volumes(view)
+        .iter()
+        .filter_map(|volume| find_entry(view, &volume.claim_uid))
+        .collect();
+    let complete = |(id, members)| Entry {
+        id,
+        header: view.get(&format!("{ENTRIES}{id}")),
+        members,
+        has_volume: with_volume.contains(id),
+    };
     let mut entries: Vec<Entry<'_>> = members.into_iter().map(complete).collect();
     entries.sort_by_key(|entry| entry.header.map(|header| header.create_revision));
     entries
@@ -121,11 +193,16 @@ impl Pipeline {
         let view = self.view().await?;
         let describe = |entry: &Entry<'_>| {
             let header = entry.read_header();
-            let root = entry.members.iter().find(|member| member.uid == entry.id);
+            let root = entry
+                .members
+                .iter()
+                .find(|member| member.uid == entry.id)
+                .or(entry.members.first());
             json!({
                 "id": entry.id,
                 "deletedBy": header.as_ref().map(|header| &header.user),
                 "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
+                "partial": header.as_ref().is_some_and(|header| header.partial),
                 "key": root.map(|member| member.storage_key),
                 "objects": entry.members.iter().map(|member| member.storage_key).collect::<Value>(),
             })
@@ -188,6 +265,6 @@ fn find_dependent(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
 mod tests {
     #[test]
     fn trash_entry_format_matches_its_fixtures() {
-        podium_formats::Format::new("trash-entry", 1).json::<super::EntryHeader>("header").check();
+        podium_formats::Format::new("trash-entry", 2).json::<super::EntryHeader>("header").check();
     }
 }

@@ -1,5 +1,6 @@
 //! Tests of what the trash keeps, and for how long.
 
+use podium_api::pipeline::TrashTimers;
 use podium_types::GroupResource;
 use podium_types::trash::RETENTION;
 
@@ -48,7 +49,7 @@ fn deleted_object_is_kept_outside_the_api_until_it_expires() {
         );
         for (seconds, count) in [(24 * 3600 - 1, 1), (1, 0)] {
             world.clock.advance(seconds);
-            world.pipeline.sweep_trash().await.unwrap();
+            world.pipeline.sweep_trash(&mut TrashTimers::default()).await.unwrap();
             assert_eq!(list_names(&world).await.len(), count);
         }
         assert_eq!(world.store.local().range("/trash/").count(), 0);
@@ -56,15 +57,143 @@ fn deleted_object_is_kept_outside_the_api_until_it_expires() {
 }
 
 #[test]
-fn trash_is_off_without_the_setting_and_an_invalid_one_is_refused() {
+fn only_an_administrator_turns_the_trash_off_and_only_explicitly() {
     block_on(async {
         let world = with_trash(None).await;
         assert!(error_of(set_retention(&world, json!("tomorrow")).await).2.contains(RETENTION));
-        for retention in [Value::Null, json!("Off")] {
+        for (name, retention) in [("kept", Value::Null), ("gone", json!("Off"))] {
             set_retention(&world, retention).await.unwrap();
-            discard(&world, resources::CONFIG_MAPS, config_map("settings")).await;
-            assert!(list_names(&world).await.is_empty());
+            discard(&world, resources::CONFIG_MAPS, config_map(name)).await;
+            assert_eq!(list_names(&world).await, ["kept"]);
         }
+        let subject = json!({"kind": "User", "name": world.admin.name});
+        let binding = json!({"metadata": {"name": "gitops"}, "subjects": [subject], "roleRef": {"kind": "ClusterRole", "name": "cluster-admin"}});
+        world.create(resources::CLUSTER_ROLE_BINDINGS, binding).await.unwrap();
+        let mut world = world;
+        world.admin.groups.clear();
+        set_retention(&world, json!("7d")).await.unwrap();
+        assert!(
+            error_of(set_retention(&world, json!("1h")).await).2.contains("only system:masters")
+        );
+    });
+}
+
+/// Creates the bound claim `shop/NAME` with a `local` volume of that name.
+async fn create_claim(world: &Fixture, name: &str, owners: Value) -> ObjectKey {
+    let _ = world.create(resources::NAMESPACES, json!({"metadata": {"name": "shop"}})).await;
+    let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, "shop", name);
+    let (modes, size) = (json!(["ReadWriteOnce"]), json!({"storage": "1Gi"}));
+    let spec = json!({"accessModes": modes, "resources": {"requests": size}, "volumeName": name});
+    world.create(key.resource.clone(), json!({"metadata": {"name": name, "namespace": "shop", "ownerReferences": owners}, "spec": spec})).await.unwrap();
+    let volume = json!({
+        "metadata": {"name": name, "annotations": {podium_types::storage::PROVISIONED_BY: "local.podium.dev"}},
+        "spec": {
+            "accessModes": modes, "capacity": size, "persistentVolumeReclaimPolicy": "Delete", "csi": {"driver": "local.podium.dev", "volumeHandle": name},
+            "claimRef": {"namespace": "shop", "name": name, "uid": object::uid(&world.get(&key).await.unwrap())},
+        },
+    });
+    world.create(resources::PERSISTENT_VOLUMES, volume).await.unwrap();
+    let spec = json!({"nodeName": "n1", "bytes": 1 << 30, "claim": format!("shop/{name}")});
+    world
+        .create(resources::ALLOTMENTS, json!({"metadata": {"name": name}, "spec": spec}))
+        .await
+        .unwrap();
+    key
+}
+
+async fn collect(world: &Fixture, key: &ObjectKey) {
+    let target = world.pipeline.target(key).unwrap();
+    world
+        .pipeline
+        .delete(&podium_api::User::system("garbage-collector"), &target, &DeleteOptions::default())
+        .await
+        .unwrap();
+}
+
+/// Does what the controllers do once no pod uses a deleted claim.
+async fn release(world: &Fixture, claim: &ObjectKey) {
+    for key in [claim, &ObjectKey::new(resources::PERSISTENT_VOLUMES, "", &claim.name)] {
+        collect(world, key).await;
+        world.merge(key, "", json!({"metadata": {"finalizers": null}})).await.unwrap();
+    }
+}
+
+async fn has_data(world: &Fixture) -> bool {
+    world
+        .get(&ObjectKey::new(resources::ALLOTMENTS, "", "data"))
+        .await
+        .is_ok_and(|storage| object::deletion_timestamp(&storage).is_none())
+}
+
+#[test]
+fn collected_claims_reach_the_trash_unless_they_are_ephemeral() {
+    block_on(async {
+        let world = with_trash(None).await;
+        for (name, kind) in [("data-db-0", "Pod"), ("db-0-scratch", "Pod"), ("owned", "ConfigMap")]
+        {
+            let owners = json!([{"apiVersion": "v1", "kind": kind, "name": "db-0", "uid": "1", "controller": true}]);
+            collect(&world, &create_claim(&world, name, owners).await).await;
+        }
+        assert_eq!(list_names(&world).await, ["owned", "data-db-0"]);
+    });
+}
+
+#[test]
+fn volume_is_kept_for_its_retention_as_measured_by_leaders_from_its_release() {
+    block_on(async {
+        let world = with_trash(None).await;
+        let claim = create_claim(&world, "data", Value::Null).await;
+        let survives = async |timers: &mut TrashTimers, hours: u64| {
+            world.clock.advance(hours * 3600);
+            world.pipeline.sweep_trash(timers).await.unwrap();
+            has_data(&world).await
+        };
+        let [first, second] = &mut <[TrashTimers; 2]>::default();
+        collect(&world, &claim).await;
+        set_retention(&world, json!("off")).await.unwrap();
+        assert!(survives(first, 0).await && survives(first, 99).await);
+        release(&world, &claim).await;
+        assert!(survives(first, 0).await && survives(first, 20).await);
+        assert!(survives(second, 9000).await, "the next leader's clock is a year ahead");
+        assert!(survives(second, 3).await && !survives(second, 1).await);
+        let view = world.store.local();
+        let mut events = view.range("/registry/core/events/");
+        assert!(events.any(|event| {
+            String::from_utf8_lossy(&event.value).contains("deleted claim shop/data")
+        }));
+    });
+}
+
+#[test]
+fn full_store_takes_the_other_objects_of_a_deletion_last_and_never_its_volume() {
+    block_on(async {
+        let world = with_trash(Some(512 * 1024)).await;
+        let large = |namespace: &str, name: usize, bytes| json!({"metadata": {"name": name.to_string(), "namespace": namespace}, "data": {"a": "x".repeat(bytes)}});
+        let claim = create_claim(&world, "data", Value::Null).await;
+        world.create(resources::CONFIG_MAPS, large("shop", 0, 150_000)).await.unwrap();
+        world.delete(&ObjectKey::of_namespace("shop"), &DeleteOptions::default()).await.unwrap();
+        collect(&world, &ObjectKey::new(resources::CONFIG_MAPS, "shop", "0")).await;
+        release(&world, &claim).await;
+        let describe = async || {
+            world.pipeline.sweep_trash(&mut TrashTimers::default()).await.unwrap();
+            let listing = world.pipeline.list_trash().await.unwrap();
+            let entry = object::list_at(&listing, &["entries"]).last().unwrap();
+            (
+                object::list_at(entry, &["objects"]).len(),
+                entry["partial"] == true,
+                has_data(&world).await,
+            )
+        };
+        for number in 0..40 {
+            discard(&world, resources::CONFIG_MAPS, large("default", number, 20_000)).await;
+        }
+        assert_eq!(describe().await, (4, false, true));
+        let mut created = 0;
+        while world.create(resources::CONFIG_MAPS, large("default", created, 20_000)).await.is_ok()
+        {
+            created += 1;
+        }
+        assert_eq!(describe().await, (3, true, true));
     });
 }
 
@@ -124,7 +253,7 @@ fn ten_thousand_jobs_do_not_push_out_a_namespace() {
             let job = json!({"metadata": {"name": format!("job-{number}"), "namespace": "default"}, "spec": {"template": template}});
             discard(&world, resources::JOBS, job).await;
             if number % 100 == 0 {
-                world.pipeline.sweep_trash().await.unwrap();
+                world.pipeline.sweep_trash(&mut TrashTimers::default()).await.unwrap();
             }
         }
         let names = list_names(&world).await;

@@ -164,7 +164,10 @@ fn is_blank_account(item: &Item, live: &Value) -> bool {
 
 fn check_new(item: &Item) -> State {
     let Item { key, original, object, .. } = item;
-    if object::deletion_timestamp(original).is_some() {
+    // A deleted claim stays in use for as long as its pod runs.
+    if object::deletion_timestamp(original).is_some()
+        && key.resource != resources::PERSISTENT_VOLUME_CLAIMS
+    {
         State::Skipped("it was being deleted")
     } else if key.resource.group == "snapshot.storage.k8s.io"
         && key.resource.resource != "volumesnapshotclasses"

@@ -70,6 +70,18 @@ impl<'a> PodGroup<'a> {
 
     /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods, including this one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
+        let best = self.choose_by_score(candidates, left)?;
+        if self.volumes.are_ready() {
+            return Some(best);
+        }
+        // A volume in the trash is erased only if no other node will do.
+        self.volumes.spares_trash = true;
+        let other = self.volumes.objection(candidates, best).and_then(|_| self.scan(candidates));
+        self.volumes.spares_trash = false;
+        Some(other.unwrap_or(best))
+    }
+
+    fn choose_by_score(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
         if let Some(last) = self.volumes.rejected_node().and_then(|node| candidates.find(node)) {
             let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
             return in_turn.find(|node| self.score(candidates, *node).is_some());

@@ -15,14 +15,14 @@ use std::time::Duration;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::problem::NodeRejection;
-use podium_types::{Now, ObjectKey, Step, restore_hold};
+use podium_types::{Now, ObjectKey, Quantity, Step, restore_hold};
 
 use super::candidates::Candidates;
 use crate::cache::{Cache, Change, NodeInfo};
 use crate::object::TypedView;
 use crate::pod::{ClaimUse, Pod, Spec};
 use crate::volumes::storage::{self, Claim, Driver, NodeDrivers, Volume};
-use crate::volumes::volume_drivers::replicated;
+use crate::volumes::volume_drivers::{measure_trash, replicated};
 
 mod capacity;
 
@@ -55,6 +55,8 @@ pub(super) struct Volumes<'a> {
     /// A reason why the pod is unschedulable on every node.
     pub(super) obstacle: Option<String>,
     needs: Vec<ClaimRequirement<'a>>,
+    /// Whether the space of volumes in the trash counts as used.
+    pub(super) spares_trash: bool,
 }
 
 struct ClaimRequirement<'a> {
@@ -90,8 +92,10 @@ pub(super) struct PreBind {
 impl<'a> Volumes<'a> {
     pub(super) fn new(cache: &'a Cache, namespace: &str, spec: &Spec) -> Self {
         match spec.claims.iter().map(|wanted| need(cache, namespace, wanted)).collect() {
-            Ok(needs) => Self { obstacle: None, needs },
-            Err(obstacle) => Self { obstacle: Some(obstacle), needs: Vec::new() },
+            Ok(needs) => Self { obstacle: None, needs, spares_trash: false },
+            Err(obstacle) => {
+                Self { obstacle: Some(obstacle), needs: Vec::new(), spares_trash: false }
+            }
         }
     }
 
@@ -163,7 +167,12 @@ impl<'a> Volumes<'a> {
                 State::Asked(selected) if *selected == &*node_info.name => {}
                 State::Open(_) if promises.served.contains(&*claim.head.key) && !is_elsewhere => {}
                 State::Open(offers) if !promises.served.contains(&*claim.head.key) => {
-                    let choice = offers.choose(claim, node, promises, &chosen)?;
+                    let withheld = if self.spares_trash {
+                        measure_trash(candidates.cache, &node_info.name, offers.class)
+                    } else {
+                        Quantity::from_value(0)
+                    };
+                    let choice = offers.choose(claim, node, promises, &chosen, withheld)?;
                     chosen.push((claim, choice));
                 }
                 State::Asked(_) | State::Open(_) => {

@@ -55,6 +55,7 @@ pub use replicated::{FailoverController, ReplicaController, ReplicaRebalancer, S
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;
 pub use trash::TrashReclaimer;
+pub(crate) use trash::measure_trash;
 
 use backing::BackingVolume;
 

@@ -379,3 +379,48 @@ fn volume_in_the_trash_is_kept_until_a_claim_needs_its_space() {
     assert_eq!(cluster.event_messages("TrashEvicted").len(), 1);
     assert_at_rest(&cluster);
 }
+
+#[test]
+fn claim_avoids_the_space_of_the_trash_and_waits_if_eviction_is_off() {
+    use podium_types::trash::{EVICTION, VOLUME_LABEL};
+    for (spare_node, eviction, expected) in [
+        ("n1", "on", Some("n1")),
+        ("n2", "on", Some("n2")),
+        ("", "on", Some("n1")),
+        ("", "off", None),
+    ] {
+        let mut cluster = with_disks();
+        for node in ["n1", "n2"] {
+            let room = if node == spare_node { 8 * GIB } else { GIB };
+            cluster.patch(
+                &ObjectKey::new(MACHINES, "", node),
+                Some("status"),
+                json!({"status": {"room": [{"bytes": room}]}}),
+            );
+            let metadata = json!({"name": node, "labels": {VOLUME_LABEL: node}});
+            cluster.make_with(json!({"apiVersion": "podium.dev/v1", "kind": "Allotment", "metadata": metadata, "spec": {"nodeName": node}}), json!({"bytes": 6 * GIB}));
+        }
+        run_nodes(&mut cluster);
+        cluster.patch(
+            &ObjectKey::of_namespace("kube-system"),
+            None,
+            json!({"metadata": {"labels": {EVICTION: eviction}}}),
+        );
+        let key = claim(
+            &mut cluster,
+            "data",
+            "local",
+            &json!({"resources": {"requests": {"storage": "6Gi"}}}),
+        );
+        pod_with(&mut cluster, "data");
+        cluster.settle();
+        assert_eq!(
+            object::annotation(
+                &cluster.api.get(&key).unwrap(),
+                podium_types::storage::SELECTED_NODE
+            ),
+            expected,
+            "{spare_node} {eviction}"
+        );
+    }
+}

@@ -36,6 +36,11 @@ impl Pipeline {
         let is_recreated = object::controller_of(stored).is_some() && !has_data;
         let entry = match find_cause(view, target, stored) {
             Some(entry) => entry,
+            None if *resource == resources::PERSISTENT_VOLUME_CLAIMS
+                && stored["spec"]["volumeName"].is_string() =>
+            {
+                uid.to_owned()
+            }
             None if user.is_cluster() || is_recreated => return,
             None => uid.to_owned(),
         };
@@ -45,7 +50,12 @@ impl Pipeline {
         }
         write.put(key.into(), record.value.clone());
         if entry == uid {
-            let header = EntryHeader { user: user.name.clone(), time: self.now().wall.as_second() };
+            let header = EntryHeader {
+                user: user.name.clone(),
+                time: self.now().wall.as_second(),
+                retention: read_retention(view).as_secs(),
+                ..EntryHeader::default()
+            };
             write.put(format!("{ENTRIES}{entry}").into(), json!(header).to_string());
         }
         if *resource == resources::PERSISTENT_VOLUME_CLAIMS {

@@ -1,41 +1,59 @@
 //! Removes entries from the trash: when they expire, when the store needs their space, and on request.
 
-use podium_store::{Operation, Transaction, TransactionId, View};
-use podium_types::kind::resources;
-use podium_types::{ObjectKey, object, trash};
+use std::sync::Arc;
 
-use super::{Entry, find_entry, list_entries, measure_all, read_retention};
+use podium_store::{Guard, Operation, Outcome, Record, Transaction, TransactionId, View};
+use podium_types::kind::resources;
+use podium_types::{EventRecord, ObjectKey, Regarding, Severity, object};
+use serde_json::json;
+
+use super::expiry::{TrashTimers, Verdict};
+use super::{
+    ENTRIES, Entry, EntryHeader, KeptVolume, find_entry, list_entries, list_kept_volumes,
+    measure_evictable, read_retention,
+};
 use crate::authentication::User;
-use crate::pipeline::{DeleteOptions, Pipeline};
+use crate::pipeline::{DeleteOptions, Pipeline, WriteOptions};
 use crate::status::Status;
-use crate::stored::parse;
 
 const DELETES_PER_TRANSACTION: usize = 512;
 
 impl Pipeline {
     /// Removes expired entries, shrinks the trash to its limit, and erases the volumes of removed entries. The leader calls it periodically.
-    pub async fn sweep_trash(&self) -> Result<(), Status> {
+    pub async fn sweep_trash(&self, timers: &mut TrashTimers) -> Result<(), Status> {
         let view = self.store.local();
         let entries = list_entries(&view);
+        timers.retain(&entries);
         if !entries.is_empty() {
-            let retention = i64::try_from(read_retention(&view).as_secs()).unwrap_or(i64::MAX);
-            let cutoff = self.now().wall.as_second().saturating_sub(retention);
-            let is_expired = |entry: &Entry<'_>| {
-                retention == 0
-                    || entry.header.is_none()
-                    || entry.read_header().is_some_and(|header| header.time <= cutoff)
-            };
-            let (expired, current): (Vec<_>, Vec<_>) = entries.into_iter().partition(is_expired);
+            let retention = read_retention(&view).as_secs();
+            let mut expired = Vec::new();
+            for entry in entries {
+                match timers.judge(&view, &entry, retention, self.now()) {
+                    Verdict::Keep => {}
+                    // After a conflict, the next sweep tries again.
+                    Verdict::Update(header) => drop(self.write_header(&entry, &header).await?),
+                    Verdict::Remove => expired.push(entry),
+                }
+            }
             self.remove_entries(&expired).await?;
-
-            let quota = self.store_quota();
-            let live_bytes = Self::measure_live_bytes(&view);
-            // The store's alarm starts at nine tenths of the quota.
-            let limit = (quota / 4).min(quota.saturating_sub(quota / 8).saturating_sub(live_bytes));
-            let excess = current.iter().map(Entry::bytes).sum::<u64>().saturating_sub(limit);
-            self.remove_entries(&select_evicted(current, excess, quota)).await?;
+            self.shrink_trash(&self.store.local()).await?;
         }
         self.erase_volumes(&self.store.local()).await
+    }
+
+    async fn shrink_trash(&self, view: &View) -> Result<(), Status> {
+        let quota = self.store_quota();
+        let entries = list_entries(view);
+        let plain_bytes: u64 =
+            entries.iter().filter(|entry| !entry.has_volume).map(Entry::evictable_bytes).sum();
+        // The store's alarm starts at nine tenths of the quota.
+        let store_excess = (view.bytes() as u64).saturating_sub(quota.saturating_sub(quota / 8));
+        self.evict(select_evicted(
+            entries,
+            store_excess.max(plain_bytes.saturating_sub(quota / 4)),
+            quota,
+        ))
+        .await
     }
 
     /// Removes one entry or all, and returns their number. The caller authorizes the request.
@@ -55,7 +73,7 @@ impl Pipeline {
         operations: &[Operation],
         limit: u64,
     ) -> Result<bool, Status> {
-        let trash_bytes = measure_all(view);
+        let trash_bytes = measure_evictable(view);
         if !view.has_room_for(operations, limit.saturating_add(trash_bytes)) {
             return Ok(false);
         }
@@ -66,77 +84,166 @@ impl Pipeline {
         while !view.has_room_for(operations, limit.saturating_add(excess)) {
             excess = excess.saturating_add(step);
         }
-        self.remove_entries(&select_evicted(list_entries(view), excess, quota)).await?;
+        self.evict(select_evicted(list_entries(view), excess, quota)).await?;
         Ok(true)
     }
 
-    async fn remove_entries(&self, entries: &[Entry<'_>]) -> Result<(), Status> {
-        let deletes: Vec<Operation> = entries
-            .iter()
-            .flat_map(Entry::records)
-            .map(|record| Operation::Delete { key: record.key.clone() })
+    async fn evict(&self, entries: Vec<Entry<'_>>) -> Result<(), Status> {
+        let mut records = Vec::new();
+        for entry in &entries {
+            if entry.has_volume {
+                let header =
+                    EntryHeader { partial: true, ..entry.read_header().unwrap_or_default() };
+                if !matches!(self.write_header(entry, &header).await?, Outcome::Committed { .. }) {
+                    continue;
+                }
+                tracing::warn!(
+                    entry = entry.id,
+                    "the store is nearly full, so the trash keeps only the volumes of this deletion"
+                );
+            }
+            records.extend(entry.list_evictable());
+        }
+        self.remove_records(&records).await
+    }
+
+    async fn write_header(
+        &self,
+        entry: &Entry<'_>,
+        header: &EntryHeader,
+    ) -> Result<Outcome, Status> {
+        let key: Arc<str> = format!("{ENTRIES}{}", entry.id).into();
+        // An entry without a header may be in the middle of a purge.
+        let guards = entry
+            .records()
+            .take(1)
+            .map(|record| Guard::At(record.key.clone(), record.mod_revision))
             .collect();
-        for batch in deletes.chunks(DELETES_PER_TRANSACTION) {
-            let transaction = Transaction {
-                id: TransactionId(self.ids.random()),
-                guards: Vec::new(),
-                operations: batch.to_vec(),
-            };
-            self.store.submit(transaction).await.map_err(|error| Status::from_store(&error))?;
+        self.submit_to_trash(
+            guards,
+            vec![Operation::Put { key, value: json!(header).to_string().into() }],
+        )
+        .await
+    }
+
+    /// The claims follow their header at once, so that the next sweep finishes an interrupted removal.
+    async fn remove_entries(&self, entries: &[Entry<'_>]) -> Result<(), Status> {
+        let mut records = Vec::new();
+        for entry in entries {
+            let (essential, others): (Vec<_>, Vec<_>) =
+                entry.members.iter().partition(|member| member.is_essential());
+            records.extend(entry.header);
+            records.extend(essential.into_iter().chain(others).map(|member| member.record));
+        }
+        self.remove_records(&records).await
+    }
+
+    async fn remove_records(&self, records: &[&Arc<Record>]) -> Result<(), Status> {
+        for batch in records.chunks(DELETES_PER_TRANSACTION) {
+            let deletions =
+                batch.iter().map(|record| Operation::Delete { key: record.key.clone() }).collect();
+            self.submit_to_trash(Vec::new(), deletions).await?;
         }
         Ok(())
     }
 
+    async fn submit_to_trash(
+        &self,
+        guards: Vec<Guard>,
+        operations: Vec<Operation>,
+    ) -> Result<Outcome, Status> {
+        let transaction = Transaction { id: TransactionId(self.ids.random()), guards, operations };
+        self.store.submit(transaction).await.map_err(|error| Status::from_store(&error))
+    }
+
     async fn erase_volumes(&self, view: &View) -> Result<(), Status> {
-        for (key, revision) in find_abandoned_volumes(view) {
-            let options =
-                DeleteOptions { resource_version: Some(revision), ..DeleteOptions::default() };
-            match self.delete(&User::system("trash"), &self.target(&key)?, &options).await {
-                Err(status) if ![404, 409].contains(&status.code) => return Err(status),
+        let mut volumes = list_kept_volumes(view);
+        volumes.retain(|volume| is_abandoned(view, volume));
+        for volume in volumes {
+            let options = DeleteOptions {
+                resource_version: Some(volume.revision.clone()),
+                ..DeleteOptions::default()
+            };
+            match self.delete(&User::system("trash"), &self.target(&volume.key)?, &options).await {
+                Ok(_) => {
+                    if let Err(status) = Box::pin(self.report_erasure(volume)).await {
+                        tracing::warn!(
+                            message = status.message,
+                            "cannot report the erasure of a volume"
+                        );
+                    }
+                }
                 // The next sweep looks at a changed volume again.
-                Ok(_) | Err(_) => {}
+                Err(status) if [404, 409].contains(&status.code) => {}
+                Err(status) => return Err(status),
             }
+        }
+        Ok(())
+    }
+
+    async fn report_erasure(
+        &self,
+        KeptVolume { key, object: storage, .. }: KeptVolume,
+    ) -> Result<(), Status> {
+        let read = |path: &[&str]| object::str_at(&storage, path).unwrap_or_default().to_owned();
+        let event = EventRecord {
+            regarding: Regarding {
+                key,
+                api_version: read(&["apiVersion"]),
+                kind: read(&["kind"]),
+                uid: read(&["metadata", "uid"]),
+                resource_version: String::new(),
+                field_path: String::new(),
+            },
+            severity: Severity::Normal,
+            reason: "TrashErased".to_owned(),
+            message: format!(
+                "Erasing the data of the deleted claim {}, which has expired or was purged",
+                read(&["spec", "claim"])
+            ),
+            action: "Erasing",
+            component: "trash",
+        };
+        if let podium_types::Step::Create { resource, object } = event.record(None, self.now()) {
+            let key = object::key_of(resource, &object);
+            self.create(
+                &User::system("trash"),
+                &self.target(&key)?,
+                object.into(),
+                &WriteOptions::default(),
+            )
+            .await?;
         }
         Ok(())
     }
 }
 
 /// Selects the oldest entries that add up to `bytes`. Entries of a single object go first while they take more than a 32nd of the quota,
-/// so that routine deletions do not push out a namespace or a volume.
-fn select_evicted(entries: Vec<Entry<'_>>, mut bytes: u64, quota: u64) -> Vec<Entry<'_>> {
+/// so that routine deletions do not push out a namespace. Entries with a volume go last.
+fn select_evicted(mut entries: Vec<Entry<'_>>, mut bytes: u64, quota: u64) -> Vec<Entry<'_>> {
+    entries.retain(|entry| !entry.has_volume || entry.evictable_bytes() > 0);
+    entries.sort_by_key(|entry| entry.has_volume);
     let is_single = |entry: &Entry<'_>| entry.members.len() == 1;
     let mut single_bytes: u64 =
-        entries.iter().filter(|entry| is_single(entry)).map(Entry::bytes).sum();
+        entries.iter().filter(|entry| is_single(entry)).map(Entry::evictable_bytes).sum();
     let (first, rest): (Vec<_>, Vec<_>) = entries.into_iter().partition(|entry| {
         let goes_first = is_single(entry) && single_bytes > quota / 32;
         if goes_first {
-            single_bytes = single_bytes.saturating_sub(entry.bytes());
+            single_bytes = single_bytes.saturating_sub(entry.evictable_bytes());
         }
         goes_first
     });
     let is_needed = |entry: &Entry<'_>| {
         let is_needed = bytes > 0;
-        bytes = bytes.saturating_sub(entry.bytes());
+        bytes = bytes.saturating_sub(entry.evictable_bytes());
         is_needed
     };
     first.into_iter().chain(rest).take_while(is_needed).collect()
 }
 
-/// Returns the key and resourceVersion of each volume that was kept for a claim that has left the trash without being restored.
-fn find_abandoned_volumes(view: &View) -> Vec<(ObjectKey, String)> {
-    let prefixes = [resources::ALLOTMENTS, resources::REPLICATED_VOLUMES]
-        .map(|resource| ObjectKey::prefix(&resource, None));
-    let records = prefixes.iter().flat_map(|prefix| view.range(prefix));
-    let abandoned = records.filter_map(|record| {
-        memchr::memmem::find(&record.value, trash::VOLUME_LABEL.as_bytes())?;
-        let storage = parse(record);
-        let claim_uid = object::label(&storage, trash::VOLUME_LABEL)?;
-        let key = ObjectKey::parse(&record.key)?;
-        let volume = ObjectKey::new(resources::PERSISTENT_VOLUMES, "", &key.name);
-        let is_wanted =
-            find_entry(view, claim_uid).is_some() || view.get(&volume.storage_key()).is_some();
-        (!is_wanted && object::deletion_timestamp(&storage).is_none())
-            .then(|| (key, record.mod_revision.to_string()))
-    });
-    abandoned.collect()
+/// Whether the volume's claim has left the trash without being restored.
+fn is_abandoned(view: &View, volume: &KeptVolume) -> bool {
+    let persistent_volume = ObjectKey::new(resources::PERSISTENT_VOLUMES, "", &volume.key.name);
+    find_entry(view, &volume.claim_uid).is_none()
+        && view.get(&persistent_volume.storage_key()).is_none()
 }

@@ -14,7 +14,7 @@ use crate::volumes::volume_drivers;
 
 /// The available PVs and storage capacity for one PVC.
 pub(super) struct AvailableStorage<'a> {
-    class: &'a Class,
+    pub(super) class: &'a Class,
     free: ByLabel<'a, Volume>,
     /// The CSIStorageCapacities of the PVC's class; `None` if the driver does not publish capacity.
     capacities: Option<ByLabel<'a, Capacity>>,
@@ -46,13 +46,14 @@ impl<'a> AvailableStorage<'a> {
     }
 
     /// Returns the smallest available PV that the node can access, or `None` if a new volume can be provisioned there instead. `chosen`
-    /// holds the decisions for the pod's other PVCs.
+    /// holds the decisions for the pod's other PVCs. `withheld` is capacity that must stay free.
     pub(super) fn choose(
         &self,
         claim: &Claim,
         node: &Node,
         promises: &AssumedBindings<'_>,
         chosen: &[BindingChoice<'_>],
+        withheld: Quantity,
     ) -> Result<Option<&'a Volume>, &'static str> {
         let is_taken = |volume: &Volume| {
             promises.given.contains(&*volume.head.key)
@@ -80,7 +81,7 @@ impl<'a> AvailableStorage<'a> {
             let own = chosen.iter().filter(|it| it.1.is_none()).map(|it| it.0);
             let all =
                 others.map(|it| it.0).chain(own).filter(|it| it.shape.class == self.class.name);
-            let size = claim.shape.size;
+            let size = claim.shape.size + withheld;
             let total = all.map(|it| it.shape.size).sum::<Quantity>() + size;
             capacity.largest.or(capacity.free).is_some_and(|largest| size <= largest)
                 && capacity.free.is_none_or(|free| total <= free)

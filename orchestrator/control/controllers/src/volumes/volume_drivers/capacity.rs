@@ -113,6 +113,6 @@ fn reported_capacity(machine: &Machine) -> &[DiskCapacity] {
     machine.status.as_ref().map(|status| status.room.as_slice()).unwrap_or_default()
 }
 
-fn uses_local_disks(class: &Class) -> bool {
+pub(super) fn uses_local_disks(class: &Class) -> bool {
     class.provisioner.as_deref().is_some_and(is_on_disks)
 }

@@ -1,10 +1,11 @@
 //! Volumes in the trash. Their space counts as free, and the oldest one on a node is erased when another volume fails for lack of it.
+//! Placement prefers nodes on which that is not needed, and [`EVICTION`] turns it off.
 //!
 //! The API server labels a volume when its claim is deleted, and deletes the volume when the claim leaves the trash.
 
 use podium_types::kinds::podium::allotment::Allotment;
-use podium_types::trash::{VOLUME_DELETED_AT, VOLUME_LABEL};
-use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
+use podium_types::trash::{EVICTION, VOLUME_DELETED_AT, VOLUME_LABEL};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step, namespace};
 use serde_json::json;
 
 use super::backing::VolumeFile;
@@ -13,7 +14,7 @@ use crate::cache::{Cache, Change};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::volumes::storage::{IndexKey, Volume};
+use crate::volumes::storage::{Class, IndexKey, Volume};
 
 /// Erases volumes in the trash to make room. Keyed by Machine.
 #[derive(Debug, Clone, Copy, Default)]
@@ -92,6 +93,9 @@ pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>
 
 /// Returns the nodes on which a change may alter [`measure`].
 pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Vec<&'a str> {
+    if change.key.name == namespace::SYSTEM && change.sides().any(forbids_eviction) {
+        return cache.all::<Machine>().map(|(key, _)| key.name.as_str()).collect();
+    }
     let of_volumes = change
         .sides_of::<Volume>()
         .filter_map(|volume| Some(BackingVolume::named(cache, handle_of(volume)?)?.1));
@@ -106,6 +110,19 @@ pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Ve
 /// Returns the bytes that emptying the trash would free on a node's disk, or on all of its disks if `disk` is empty.
 pub(super) fn measure(cache: &Cache, node: &str, disk: &str) -> u64 {
     list_on_node(cache, node, disk).map(|(.., bytes)| bytes).fold(0, u64::saturating_add)
+}
+
+/// Returns the part of a class's published capacity on a node that is in the trash.
+pub(crate) fn measure_trash(cache: &Cache, node: &str, class: &Class) -> podium_types::Quantity {
+    super::quantity(if capacity::uses_local_disks(class) {
+        measure(cache, node, capacity::disk_of(class))
+    } else {
+        0
+    })
+}
+
+fn forbids_eviction(system: &Object) -> bool {
+    system.metadata.labels.get(EVICTION).is_some_and(|value| value == "off")
 }
 
 /// Returns the files of a volume that failed for lack of space, and that fit once the trash has given way.
@@ -127,7 +144,7 @@ pub(super) fn list_waiting_files<'a>(
     })
 }
 
-/// Lists the volumes in the trash that take space on a node, with that space. One that names no disk may be on any.
+/// Lists the volumes in the trash that may be erased on a node, with their space. One that names no disk may be on any.
 fn list_on_node<'a>(
     cache: &'a Cache,
     node: &'a str,
@@ -139,6 +156,9 @@ fn list_on_node<'a>(
         singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
     volumes.filter_map(move |volume| {
         find_claim_uid(volume)?;
+        if cache.object(&ObjectKey::of_namespace(namespace::SYSTEM)).is_some_and(forbids_eviction) {
+            return None;
+        }
         let name = volume.metadata().name.as_deref()?;
         let file = volume.files().into_iter().find(|file| file.node == node && file.bytes > 0)?;
         let is_on_disk = disk.is_empty() || file.disk.is_empty() || file.disk == disk;

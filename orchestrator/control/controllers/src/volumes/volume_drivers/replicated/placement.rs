@@ -64,6 +64,12 @@ impl<'a> PlacementConstraints<'a> {
             && free_space(self.cache, &node_info.name, self.disk) >= self.bytes
     }
 
+    /// Whether a new replica fits on a machine without erasing a volume in the trash.
+    pub(super) fn spares_trash(&self, node: &str) -> bool {
+        free_space(self.cache, node, self.disk)
+            >= self.bytes.saturating_add(trash::measure(self.cache, node, self.disk))
+    }
+
     /// Scores a replica on `node`, given replicas on `others`.
     pub(super) fn score(&self, node: &str, others: &[&str]) -> PlacementScore {
         let cache = self.cache;
@@ -84,7 +90,7 @@ impl<'a> PlacementConstraints<'a> {
         let books = self.cache.nodes().all().map(|(_, node_info)| node_info);
         let open = books.filter(|node_info| free(&node_info.name) && self.allows(node_info));
         let names = open.map(|node_info| &*node_info.name);
-        names.max_by_key(|name| (self.score(name, others), Reverse(*name)))
+        names.max_by_key(|name| (self.spares_trash(name), self.score(name, others), Reverse(*name)))
     }
 }
 

@@ -125,7 +125,10 @@ fn find_move<'a>(
             let after = zones(from, &to.name);
             let evens =
                 copies + 2 <= source_load && case.wants.siblings.is_empty() && suits(&to.name);
-            if (after > before || (after == before && evens)) && case.wants.allows(to) {
+            if (after > before || (after == before && evens))
+                && case.wants.allows(to)
+                && case.wants.spares_trash(&to.name)
+            {
                 let why = format!("rebalancing away from {}", from.node_name);
                 return case.add(&to.name, Some(from.id), &why);
             }

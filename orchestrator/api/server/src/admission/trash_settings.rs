@@ -1,0 +1,63 @@
+//! Admission plugin that protects the settings of the trash on `kube-system`. Weakening them makes later deletions permanent.
+//!
+//! An update that omits a setting keeps it, because `kubectl replace` and GitOps tools do that by accident. Only administrators, who may
+//! also purge the trash, may weaken one.
+
+use futures::future::BoxFuture;
+use podium_types::kind::resources;
+use podium_types::trash::{EVICTION, RETENTION, parse_retention};
+use podium_types::{namespace, object};
+use serde_json::Value;
+
+use super::{AdmissionRequest, MutatingPlugin};
+use crate::authentication::MASTERS;
+use crate::status::Status;
+
+#[derive(Debug)]
+pub(super) struct TrashSettings;
+
+impl MutatingPlugin for TrashSettings {
+    fn admit<'a>(
+        &'a self,
+        request: AdmissionRequest<'a>,
+        object: &'a mut Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        let is_system = *request.resource.stored_as() == resources::NAMESPACES
+            && request.name == namespace::SYSTEM;
+        let result = match request.old {
+            Some(old) if is_system && object.is_object() => protect(&request, old, object),
+            Some(_) | None => Ok(()),
+        };
+        Box::pin(std::future::ready(result))
+    }
+}
+
+fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Result<(), Status> {
+    let refuse =
+        |cause: &str| Err(Status::forbidden(&resources::NAMESPACES, namespace::SYSTEM, cause));
+    let old_retention = object::annotation(old, RETENTION);
+    if old_retention.is_some() && object::annotation(new, RETENTION).is_none() {
+        object::set_annotation(new, RETENTION, old_retention);
+        request
+            .warnings
+            .say(format!("the annotation {RETENTION} was kept; the value off turns the trash off"));
+    }
+    let was_protected = object::label(old, EVICTION) == Some("off");
+    match object::label(new, EVICTION) {
+        None if was_protected => {
+            object::set_label(new, EVICTION, Some("off"));
+            request
+                .warnings
+                .say(format!("the label {EVICTION} was kept; the value on restores the default"));
+        }
+        None | Some("on" | "off") => {}
+        Some(_) => return refuse(&format!("the label {EVICTION} must be on or off")),
+    }
+    let is_shorter = object::annotation(new, RETENTION).and_then(parse_retention)
+        < old_retention.and_then(parse_retention);
+    let is_weaker = is_shorter || (was_protected && object::label(new, EVICTION) == Some("on"));
+    if is_weaker && !request.user.is_in(MASTERS) {
+        return refuse(&format!("only {MASTERS} may shorten {RETENTION} or turn {EVICTION} on"));
+    }
+    Ok(())
+}
