@@ -44,7 +44,7 @@ pub(crate) enum Command {
     Cancel(ClusterArgs),
     /// Apply the BackupPlan's retention now, as after each backup, and wait for it.
     Prune(ClusterArgs),
-    /// Destructive: delete the backup that `--backup` names from a bucket. The next prune frees its space.
+    /// Destructive: delete the backup that `--backup` names from a bucket. Its space is freed after the next backup.
     Delete(inspect::DeleteArgs),
     /// List the backups in a bucket or file.
     List(Source),
@@ -198,7 +198,15 @@ fn keep(
     write(new.as_file_mut())?;
     new.as_file().sync_all()?;
     let checked = inspect::check(Reader { key, storage: &Archive::open(new.reopen()?)? }, None)?;
-    new.persist(file).with_context(|| file.display().to_string())?;
+    let mut file = file.to_owned();
+    if !checked.is_complete() && file.try_exists()? {
+        progress::note(format!(
+            "podium: warning: {0} is left unchanged, and the new backup is in {0}.incomplete",
+            file.display()
+        ));
+        file.as_mut_os_string().push(".incomplete");
+    }
+    new.persist(&file).with_context(|| file.display().to_string())?;
     std::fs::File::open(folder)?.sync_all()?;
     checked.print()
 }

@@ -95,7 +95,7 @@ impl BackupHandler {
         podium_tasks::spawn(async move {
             let mut writer = Writer::new(&key, &sink);
             let write = async {
-                let root = backups.take(&mut writer, view, &Progress::new()).await?;
+                let root = backups.take(&mut writer, view, &Progress::new()).await?.root;
                 anyhow::Ok(writer.finish(&root).await?)
             };
             let failure = write.await.err().map(|error| format!("{error:#}"));

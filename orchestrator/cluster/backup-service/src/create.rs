@@ -3,6 +3,7 @@
 //! If a volume cannot be read, the backup records that for its whole group and continues. An error in writing the backup fails it.
 //! A group whose snapshots are lost on the way is captured again as a whole. The writer still knows the chunks that it has sent.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
@@ -22,7 +23,7 @@ use tokio::time::{Instant, sleep, timeout};
 use super::capture::{Captured, list_common_nodes};
 use super::progress::Progress;
 use super::snapshots::{self, Source};
-use super::{Backups, FRAME_TIMEOUT, Session, groups, read_response};
+use super::{Backups, FRAME_TIMEOUT, Session, Unavailable, groups, hook_lock, read_response};
 
 /// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other volumes without
 /// limit. The snapshot shares its disk with a volume that may be saturated.
@@ -38,6 +39,12 @@ const UNCONDITIONAL_CAPTURES: u32 = 3;
 /// The time for a machine to restart, or for its volumes to fail over, before they are captured again.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(90);
 const RECOVERY_POLL_INTERVAL: Duration = Duration::from_secs(3);
+
+pub(super) struct Taken {
+    pub(super) root: BackupManifest,
+    /// The machines whose absence made a volume unreadable.
+    pub(super) unreachable: BTreeSet<String>,
+}
 
 /// The transfer of a group's volumes.
 struct Transfer<'a, 'w> {
@@ -56,13 +63,12 @@ impl Backups {
         writer: &mut Writer<'_>,
         view: View,
         progress: &Progress,
-    ) -> anyhow::Result<BackupManifest> {
+    ) -> anyhow::Result<Taken> {
         progress.set_step("cluster state");
         let mut sources = snapshots::sources(&view);
         let mut root = self.take_state(writer, view.clone()).await?;
-        let _alone = self.snapshots.lock().await;
+        let mut unreachable = BTreeSet::new();
         while !sources.is_empty() {
-            self.drop_snapshots().await?;
             let first = sources.remove(0);
             if first.volume.sort == VolumeKind::Snapshot
                 && let Some(volume) = writer.reuse(&first.volume.handle).await?
@@ -82,10 +88,16 @@ impl Backups {
             {
                 Ok(volumes) => root.volumes.extend(volumes),
                 Err(error) if is_destination_error(&error) => {
-                    self.drop_snapshots().await?;
+                    self.clean_up().await;
                     return Err(error);
                 }
                 Err(error) => {
+                    let node = &group[0].volume.node;
+                    if !unreachable.contains(node)
+                        && (error.is::<Unavailable>() || self.connect(node).await.is_err())
+                    {
+                        unreachable.insert(node.clone());
+                    }
                     for source in group {
                         root.failed
                             .push((source.volume.handle, format!("{}: {error:#}", source.claim)));
@@ -93,8 +105,8 @@ impl Backups {
                 }
             }
         }
-        self.drop_snapshots().await?;
-        Ok(root)
+        self.clean_up().await;
+        Ok(Taken { root, unreachable })
     }
 
     /// Writes the cluster state part of a backup: neither the volumes nor the top-level (root) object.
@@ -154,6 +166,8 @@ impl Backups {
         let mut captures = 0_u32;
         loop {
             transfer.progress.set_step(&format!("taking a snapshot of {}", group[0].claim));
+            self.clean_up().await;
+            let _using_snapshots = self.snapshots.read().await;
             let pods = list_pods(&self.store.local(), &group[0])?;
             let captured = self.capture_with_hooks(group, pods).await?;
             captures = captures.saturating_add(1);
@@ -174,7 +188,6 @@ impl Backups {
             );
             transfer.progress.set_step(&format!("waiting for the machine of {}", group[0].claim));
             timeout(RECOVERY_TIMEOUT, self.wait_for_node(group)).await.map_err(|_| error)?;
-            self.drop_snapshots().await?;
         }
     }
 
@@ -277,5 +290,5 @@ fn is_destination_error(error: &anyhow::Error) -> bool {
 
 /// A purged object must not live on in backups that were taken after its deletion.
 fn is_backed_up((key, _): &(String, Bytes)) -> bool {
-    !key.starts_with("/trash/")
+    !key.starts_with("/trash/") && key != hook_lock::KEY
 }

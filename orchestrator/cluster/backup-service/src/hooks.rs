@@ -12,6 +12,7 @@ use tokio::io::AsyncReadExt as _;
 use super::Backups;
 use super::capture::Captured;
 use super::groups::uses;
+use super::hook_lock::HookLock;
 use super::snapshots::Source;
 
 const BEFORE: &str = "podium.dev/pre-backup";
@@ -43,15 +44,25 @@ impl Backups {
         pods.retain(|pod| {
             pod["status"]["phase"] == "Running" && group.iter().any(|source| uses(pod, source))
         });
+        pods.retain(|pod| {
+            [BEFORE, AFTER].iter().any(|hook| object::annotation(pod, hook).is_some())
+        });
+        if pods.is_empty() {
+            return self.capture(group).await;
+        }
+        let lock = HookLock::acquire(self.store.clone()).await?;
         let (prepared, preparation) = oneshot::channel();
         let (snapshot_running, snapshot_ended) = oneshot::channel::<()>();
         let (finished, cleanup) = oneshot::channel();
         let streams = Arc::clone(&self.pods);
-        // A task of its own runs the second hook even if the backup is cancelled, in which case nobody receives the results.
+        // A task of its own runs the second hook even if the backup is cancelled, in which case the results have no receiver.
         podium_tasks::spawn(async move {
-            let _ = prepared.send(run_all(&*streams, &pods, BEFORE).await);
-            let _ = snapshot_ended.await;
-            let _ = finished.send(run_all(&*streams, &pods, AFTER).await);
+            let hooks = async {
+                let _ = prepared.send(run_all(&*streams, &pods, BEFORE).await);
+                let _ = snapshot_ended.await;
+                run_all(&*streams, &pods, AFTER).await
+            };
+            let _ = finished.send(lock.hold(hooks).await.flatten());
         });
         let snapshot = match preparation.await? {
             Ok(()) => self.capture(group).await,

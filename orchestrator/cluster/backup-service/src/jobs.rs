@@ -19,6 +19,7 @@ use podium_types::kinds::podium::backup_plan::BackupPlan;
 use podium_types::{ObjectKey, namespace};
 use serde_json::Value;
 
+use super::create::Taken;
 use super::plan_controller::is_superseded;
 use super::progress::Progress;
 use super::{Backups, key, object, plan_of};
@@ -28,7 +29,7 @@ const RESERVED_PERCENT: u64 = 11;
 
 pub(super) struct JobRun<'a> {
     pub(super) backups: &'a Backups,
-    /// The plan at the job's start. The job updates the backup names in its status.
+    /// The plan at the job's start. The job adds its findings to the status.
     pub(super) plan: BackupPlan,
     pub(super) standing: LeaderState,
     pub(super) progress: &'a Progress,
@@ -58,14 +59,20 @@ impl JobRun<'_> {
         let started = self.backups.pipeline.now().wall;
         self.progress.set_step("reading the bucket's index");
         let mut writer = Writer::open(&repository, view.revision().0, started).await?;
-        let mut root = self.backups.take(&mut writer, view, self.progress).await?;
+        let Taken { mut root, unreachable } =
+            self.backups.take(&mut writer, view, self.progress).await?;
         root.taken = started.as_second();
         self.progress.set_step("finishing");
-        writer.carry_over(&mut root).await?;
+        writer.carry_over(&repository, &mut root).await?;
         writer.flush().await?;
         self.confirm(Job::Backup).await?;
         writer.finish(&root).await?;
         self.plan.status.latest = root.name();
+        self.plan.status.awaited_machines = if schedule::is_repeat(&self.plan) {
+            Vec::new()
+        } else {
+            unreachable.into_iter().collect()
+        };
         let kibibytes = self.progress.link.sent_bytes() >> 10;
         let summary = format!(
             "backup {} has {} records and {} volumes; uploaded {kibibytes} KiB",
@@ -122,19 +129,45 @@ impl JobRun<'_> {
 
     async fn prune(&self) -> anyhow::Result<JobOutcome> {
         let repository = self.open_repository()?;
+        // An administrator may have deleted the latest backup.
+        let known_revision = match revision_of(&self.plan.status.latest) {
+            Some(revision) => {
+                match repository.reader().root(Some(&self.plan.status.latest)).await {
+                    Err(BackupError::Missing(_)) => 0,
+                    Err(error) if !error.is_damage() => return Err(error.into()),
+                    Ok(_) | Err(_) => revision,
+                }
+            }
+            None => 0,
+        };
+        let system: Value =
+            object(&self.backups.store.local(), &ObjectKey::of_namespace(namespace::SYSTEM))
+                .unwrap_or_default();
+        let founded = podium_types::object::creation_timestamp(&system)
+            .context("kube-system has no creationTimestamp")?;
         let pruner = Pruner {
             repository: &repository,
-            retention: Retention { spec: &self.plan.spec, now: self.backups.pipeline.now().wall },
+            retention: Retention {
+                founded,
+                spec: &self.plan.spec,
+                now: self.backups.pipeline.now().wall,
+            },
             revision: self.backups.store.local().revision().0,
-            known_revision: revision_of(&self.plan.status.latest).unwrap_or_default(),
+            known_revision,
+            is_known_damaged: schedule::has_damage(&self.plan),
             is_full: schedule::is_bucket_full(&self.plan),
             confirm: &|| self.confirm(Job::Prune).boxed(),
         };
-        let PruneReport { retained, deleted, freed_bytes } = pruner.run().await?;
-        let message = format!(
+        let PruneReport { retained, foreign, deleted, freed_bytes } = pruner.run().await?;
+        let mut message = format!(
             "deleted {deleted} backups and freed {} KiB; {retained} backups remain",
             freed_bytes >> 10
         );
+        if foreign > 0 {
+            message = format!(
+                "{message}; {foreign} of them are older than this cluster, and only `podium backup delete` removes those"
+            );
+        }
         Ok(if freed_bytes > 0 { JobOutcome::Freed(message) } else { JobOutcome::Done(message) })
     }
 

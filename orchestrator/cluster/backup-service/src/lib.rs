@@ -19,6 +19,7 @@ mod capture;
 mod create;
 mod distribution;
 mod groups;
+mod hook_lock;
 mod hooks;
 mod jobs;
 mod metrics;
@@ -76,7 +77,7 @@ pub struct Backups {
     /// A directory on STATE, for temporary files.
     pub scratch: std::path::PathBuf,
     /// Held while this voter uses volume snapshots, so that cleanup does not mistake them for orphans.
-    pub snapshots: tokio::sync::Mutex<()>,
+    pub snapshots: tokio::sync::RwLock<()>,
     /// Held while this voter starts a restore.
     pub beginning: tokio::sync::Mutex<()>,
 }

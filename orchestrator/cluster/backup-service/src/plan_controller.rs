@@ -7,7 +7,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use anyhow::ensure;
-use futures::future::BoxFuture;
+use futures::future::{BoxFuture, FutureExt as _, select_ok};
 use podium_backup::BackupError;
 use podium_backup::schedule::{self, Job, JobOutcome, NextAction};
 use podium_store::{LeaderState, StoreHandle, View};
@@ -77,9 +77,34 @@ impl Backups {
                     self.patch_status(&plan, json!({"progress": null, "writing": false}), standing)
                         .await?;
                 }
+                if !plan.spec.suspend && !plan.status.awaited_machines.is_empty() {
+                    return self
+                        .repeat_if_reachable(&plan, standing)
+                        .await
+                        .map(|()| Some(RETRY_DELAY));
+                }
                 Ok(until.map(|until| until.duration_since(now).unsigned_abs().min(RESYNC_INTERVAL)))
             }
         }
+    }
+
+    /// Makes the backup pending again once an awaited machine responds.
+    async fn repeat_if_reachable(
+        &self,
+        plan: &BackupPlan,
+        standing: LeaderState,
+    ) -> anyhow::Result<()> {
+        let connections =
+            plan.status.awaited_machines.iter().map(|machine| self.connect(machine).boxed());
+        if matches!(timeout(RETRY_DELAY, select_ok(connections)).await, Ok(Ok(_))) {
+            self.patch_status(
+                plan,
+                json!({"awaitedMachines": [], "backup": {"generation": 0}}),
+                standing,
+            )
+            .await?;
+        }
+        Ok(())
     }
 
     async fn run_job(

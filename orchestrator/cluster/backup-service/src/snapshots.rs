@@ -230,7 +230,7 @@ impl Backups {
     }
 
     /// Deletes the snapshots taken by this voter and by former voters. The caller holds [`Backups::snapshots`].
-    pub(super) async fn drop_snapshots(&self) -> anyhow::Result<()> {
+    async fn drop_snapshots(&self) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let prefix = ObjectKey::new(resources::ALLOTMENTS, "", PREFIX).storage_key();
         let found: Vec<Allotment> =
@@ -270,7 +270,7 @@ impl Backups {
 
     /// Deletes orphaned snapshots, unless a backup is running. A running backup does its own cleanup.
     pub(super) async fn clean_up(&self) {
-        let Ok(_alone) = self.snapshots.try_lock() else { return };
+        let Ok(_alone) = self.snapshots.try_write() else { return };
         if let Err(error) = self.drop_snapshots().await {
             tracing::debug!("cannot clean up backup snapshots: {error:#}");
         }

@@ -41,7 +41,7 @@ pub enum BackupError {
     )]
     RetainedUnreadable(String, #[source] Box<Self>),
     #[error(
-        "nothing was deleted, because the latest backup, {0}, is damaged; run `podium backup now`"
+        "nothing was deleted, because the latest backup, {0}, is damaged; `podium backup now` replaces it, and `podium backup delete` makes room for that"
     )]
     LatestDamaged(String),
     #[error("the BackupPlan or the leader has changed")]
@@ -49,6 +49,11 @@ pub enum BackupError {
     /// An error response, with its HTTP status and S3 error code.
     #[error("the bucket returned {status} {code} for {name}")]
     Rejected { status: u16, code: String, name: String },
+    /// Such as the error page of a proxy.
+    #[error(
+        "the response with status {0} is not from an S3 server; check the endpoint and any proxy"
+    )]
+    NotS3(u16),
     #[error("the S3 bucket stopped responding")]
     Stalled,
     /// An invalid bucket name, endpoint or response.

@@ -41,6 +41,8 @@ pub struct Pruner<'a> {
     pub revision: u64,
     /// The revision of the latest backup that the cluster remembers, in case the bucket does not list it.
     pub known_revision: u64,
+    /// Whether a rehearsal has found damage in that backup. A full bucket cannot store the marks.
+    pub is_known_damaged: bool,
     /// Whether the last backup failed for lack of space.
     pub is_full: bool,
     /// Checks that this job may still change the bucket.
@@ -50,6 +52,8 @@ pub struct Pruner<'a> {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct PruneReport {
     pub retained: usize,
+    /// How many of the retained backups are [another cluster's](Retention::is_foreign).
+    pub foreign: usize,
     pub deleted: usize,
     pub freed_bytes: u64,
 }
@@ -87,6 +91,7 @@ impl Pruner<'_> {
         ];
         Ok(PruneReport {
             retained: retained.len(),
+            foreign: names.iter().filter(|name| self.retention.is_foreign(name)).count(),
             deleted: expired.len(),
             freed_bytes: freed.iter().sum(),
         })
@@ -108,7 +113,9 @@ impl Pruner<'_> {
             };
             if age == 0 {
                 // An expired backup may be the last one that can be restored.
-                if usage.has_damage {
+                if usage.has_damage
+                    || (self.is_known_damaged && root.revision == self.known_revision)
+                {
                     return Err(BackupError::LatestDamaged(name.clone()));
                 }
                 latest_pages.extend(root.list_pages());
@@ -117,16 +124,17 @@ impl Pruner<'_> {
         Ok((usage, latest_pages))
     }
 
-    fn is_unfinished(&self, pack: PackId, latest_revision: u64) -> bool {
-        pack.revision > latest_revision.max(self.known_revision) && pack.revision <= self.revision
+    fn is_unfinished(&self, revision: u64, latest_revision: u64) -> bool {
+        revision > latest_revision.max(self.known_revision) && revision <= self.revision
     }
 
     async fn delete_packs(&self, usage: &Usage, latest_revision: u64) -> Result<u64, BackupError> {
         let cutoff = count_minutes(self.retention.now).saturating_sub(UNFINISHED_MINUTES);
         let is_deleted = |number: usize| {
             let id = usage.catalog.packs[number].id;
-            let is_abandoned =
-                self.is_full && self.is_unfinished(id, latest_revision) && id.minute < cutoff;
+            let is_abandoned = self.is_full
+                && self.is_unfinished(id.revision, latest_revision)
+                && id.minute < cutoff;
             usage.packs[number].is_unused() && (id.revision <= latest_revision || is_abandoned)
         };
         let deleted = (0..usage.packs.len()).filter_map(|number| {
@@ -149,6 +157,14 @@ impl Pruner<'_> {
         needed: &BTreeSet<ContentId>,
         latest_revision: u64,
     ) -> Result<u64, BackupError> {
+        // No backup reuses an unfinished page. These do not count as freed, because the next attempt writes them again.
+        let is_abandoned = |name: &str| {
+            ContentId::parse(prefix, name)
+                .is_some_and(|id| self.is_unfinished(id.revision(), latest_revision))
+        };
+        if self.is_full {
+            self.delete_listed(prefix, &is_abandoned).await?;
+        }
         let is_unused = |name: &str| {
             ContentId::parse(prefix, name)
                 .is_some_and(|id| id.revision() <= latest_revision && !needed.contains(&id))
@@ -221,7 +237,7 @@ impl Pruner<'_> {
             .iter()
             .rev()
             .map(|pack| pack.id)
-            .filter(|id| self.is_unfinished(*id, latest_revision))
+            .filter(|id| self.is_unfinished(id.revision, latest_revision))
             .take(SACRIFICED_MAX)
             .collect();
         let mut freed_bytes = 0_u64;

@@ -19,9 +19,17 @@ type PeriodOf = fn(Date) -> (i16, i16);
 pub struct Retention<'a> {
     pub spec: &'a BackupPlanSpec,
     pub now: Timestamp,
+    /// When the cluster was created. A restored cluster has the time of the original.
+    pub founded: Timestamp,
 }
 
 impl Retention<'_> {
+    /// Whether another cluster took this backup. A cluster that was rebuilt from its manifests must not expire its predecessor's data.
+    #[must_use]
+    pub fn is_foreign(&self, name: &str) -> bool {
+        parse_time(name).is_none_or(|time| time < self.founded)
+    }
+
     /// Selects the backups to retain. `names` is ordered oldest first. A setting or time that cannot be parsed retains more.
     #[must_use]
     pub fn select<'a>(&self, names: &'a [String]) -> BTreeSet<&'a String> {
@@ -29,12 +37,15 @@ impl Retention<'_> {
         let Some(zone) = spec.time_zone.as_deref().map_or(Some(TimeZone::UTC), named_zone) else {
             return names.iter().collect();
         };
-        let mut retained: BTreeSet<&String> = names.iter().rev().take(spec.keep.max(1)).collect();
-        retained.extend(names.iter().filter(|name| parse_time(name).is_none()));
+        let (foreign, own): (Vec<&String>, Vec<&String>) =
+            names.iter().partition(|name| self.is_foreign(name));
+        let names = own.into_iter();
+        let mut retained: BTreeSet<&String> =
+            names.clone().rev().take(spec.keep.max(1)).chain(foreign).collect();
         if let Some(period) = &spec.keep_for {
             let cutoff = parse_period(period).and_then(|period| self.now.checked_sub(period).ok());
             // A backup that follows a young one is young too, even if the clock went back.
-            retained.extend(names.iter().skip_while(|name| parse_time(name) < cutoff));
+            retained.extend(names.clone().skip_while(|name| parse_time(name) < cutoff));
         }
         let tiers: [(usize, PeriodOf); 3] = [
             (spec.keep_daily, |date| (date.year(), date.day_of_year())),
@@ -46,7 +57,7 @@ impl Retention<'_> {
         for (count, period_of) in tiers {
             let mut periods = BTreeSet::new();
             let dated = names
-                .iter()
+                .clone()
                 .rev()
                 .filter_map(|name| Some((name, zone.to_datetime(parse_time(name)?).date())));
             retained.extend(
@@ -72,8 +83,11 @@ mod tests {
     use super::*;
 
     fn select(spec: Value, now: &str, names: &[String]) -> Vec<String> {
-        let retention =
-            Retention { spec: &serde_json::from_value(spec).unwrap(), now: now.parse().unwrap() };
+        let retention = Retention {
+            spec: &serde_json::from_value(spec).unwrap(),
+            founded: Timestamp::MIN,
+            now: now.parse().unwrap(),
+        };
         retention.select(names).into_iter().cloned().collect()
     }
 
@@ -89,6 +103,17 @@ mod tests {
         }
         let days: Vec<&str> = names.iter().map(|name| &name[4..8]).collect();
         assert_eq!(days, ["1031", "1130", "1227", "1231", "0103", "0105", "0106", "0107"]);
+    }
+
+    #[test]
+    fn backups_from_before_the_cluster_existed_are_retained_and_not_counted() {
+        let names =
+            ["20270103T030000Z-1", "20270104T030000Z-2", "20270101T030000Z-3"].map(String::from);
+        let founded = "2027-01-02T00:00:00Z".parse().unwrap();
+        assert_eq!(
+            Retention { spec: &BackupPlanSpec::default(), now: founded, founded }.select(&names),
+            [&names[1], &names[2]].into()
+        );
     }
 
     #[test]

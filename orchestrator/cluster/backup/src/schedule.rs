@@ -153,6 +153,17 @@ pub fn is_bucket_full(plan: &BackupPlan) -> bool {
     Job::Backup.has_reason(plan, BUCKET_FULL)
 }
 
+#[must_use]
+pub fn has_damage(plan: &BackupPlan) -> bool {
+    Job::Rehearsal.has_reason(plan, DAMAGED)
+}
+
+/// Whether the pending backup repeats an incomplete one. It is not repeated again, because many repeats would expire the older backups.
+#[must_use]
+pub fn is_repeat(plan: &BackupPlan) -> bool {
+    plan.status.backup.generation == 0 && Job::Backup.has_reason(plan, INCOMPLETE)
+}
+
 /// Whether a rehearsal must read all data. After a mere edit of the plan, it reads only the data that is new.
 #[must_use]
 pub fn needs_full_rehearsal(plan: &BackupPlan, now: Timestamp) -> bool {

@@ -9,6 +9,7 @@ use serde::de::IgnoredAny;
 use crate::error::BackupError;
 use crate::format::{BackupManifest, Layout, Volume};
 use crate::gaps::Claims;
+use crate::packed::catalog::Catalog;
 use crate::packed::{self, PackId};
 use crate::restore::{FirstReplica, ObjectRewriter};
 use crate::{Reader, Repository};
@@ -68,7 +69,7 @@ impl Reader<'_> {
         }
     }
 
-    /// Finds all damage in the state, and in the volume data that was uploaded after the revision `verified`.
+    /// Finds all damage in the state, and in the volume data that was uploaded after the revision `verified`. Older packs must be listed.
     pub async fn verify(
         &self,
         root: &BackupManifest,
@@ -85,6 +86,15 @@ impl Reader<'_> {
                 ..Volume::default()
             };
             self.verify_volume(&state, 0, &mut report).await?;
+        }
+        if verified > 0 && root.layout == Layout::Packed {
+            let mut catalog = Catalog::load(self.storage).await?;
+            for volume in &root.volumes {
+                catalog
+                    .require(*self, volume)
+                    .await
+                    .or_else(|error| report.record(&volume.handle, error))?;
+            }
         }
         for volume in &root.volumes {
             let chunks = self.verify_volume(volume, verified, &mut report).await?;

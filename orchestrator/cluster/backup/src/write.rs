@@ -2,16 +2,18 @@
 //!
 //! The boundaries of the state's chunks depend on the keys, so adding a record changes one chunk.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use bytes::Bytes;
 use futures::TryStreamExt as _;
 use ring::digest::{SHA256, digest};
 
 use crate::error::{BackupError, ignore_damage};
 use crate::format::{
-    BackupManifest, CHUNK_BYTES, ContentId, Layout, ROOTS, Records, Volume, encode,
+    BackupManifest, CHUNK_BYTES, ContentId, Layout, ROOTS, Records, Volume, encode, revision_of,
 };
 use crate::loose::LooseWriter;
-use crate::packed::write::{Integrity, PackWriter};
+use crate::packed::write::PackWriter;
 use crate::{Key, ObjectSink, Repository, packed};
 
 /// Average number of records per chunk. Chunks thus have tens of KiB, which is what a worker rewrites when one object changes.
@@ -123,26 +125,64 @@ impl<'a> Writer<'a> {
     pub async fn reuse(&mut self, handle: &str) -> Result<Option<Volume>, BackupError> {
         let Backend::Packed(writer) = &mut self.backend else { return Ok(None) };
         let Some(volume) = writer.find_previous(handle) else { return Ok(None) };
-        let is_usable =
-            volume.layout == Layout::Packed && writer.adopt(&volume).await? == Integrity::Complete;
+        let is_usable = volume.layout == Layout::Packed
+            && ignore_damage(writer.adopt(&volume).await)?.is_some();
         Ok(is_usable.then_some(volume))
     }
 
-    /// Adds the previous backup's data for each volume that could not be read, so that pruning never removes its last copy.
-    pub async fn carry_over(&mut self, root: &mut BackupManifest) -> Result<(), BackupError> {
-        for (handle, _) in &root.failed {
-            let Backend::Packed(writer) = &mut self.backend else { break };
-            let Some(volume) = writer.find_previous(handle) else { continue };
-            if volume.layout == Layout::Loose {
-                let repository = writer.repository.clone();
-                let copied = ignore_damage(self.copy(&repository, &volume).await)?;
-                let volume = self.volume(volume).await?;
-                root.volumes.extend(copied.map(|()| volume));
-            } else if writer.adopt(&volume).await? != Integrity::LacksPages {
-                root.volumes.push(volume);
+    /// Adds the latest complete copy of each volume that could not be read, so that pruning never removes its last one. Volumes that were
+    /// captured together come from one backup.
+    pub async fn carry_over(
+        &mut self,
+        repository: &Repository,
+        root: &mut BackupManifest,
+    ) -> Result<(), BackupError> {
+        let mut wanted: BTreeSet<String> =
+            root.failed.iter().map(|(handle, _)| handle.clone()).collect();
+        let mut names =
+            if wanted.is_empty() { Vec::new() } else { repository.reader().names().await? };
+        names.retain(|name| revision_of(name) < Some(root.revision));
+        while !wanted.is_empty()
+            && let Some(name) = names.pop()
+        {
+            let Some(earlier) = ignore_damage(repository.reader().root(Some(&name)).await)? else {
+                continue;
+            };
+            let mut groups = BTreeMap::<_, Vec<Volume>>::new();
+            for volume in
+                earlier.volumes.into_iter().filter(|volume| wanted.contains(&volume.handle))
+            {
+                groups.entry((volume.taken, volume.node.clone())).or_default().push(volume);
+            }
+            for group in groups.into_values() {
+                for volume in
+                    ignore_damage(self.adopt_all(repository, group).await)?.unwrap_or_default()
+                {
+                    wanted.remove(&volume.handle);
+                    root.volumes.push(volume);
+                }
             }
         }
         Ok(())
+    }
+
+    async fn adopt_all(
+        &mut self,
+        repository: &Repository,
+        mut group: Vec<Volume>,
+    ) -> Result<Vec<Volume>, BackupError> {
+        for volume in &mut group {
+            if let Backend::Packed(writer) = &mut self.backend
+                && volume.layout == Layout::Packed
+            {
+                writer.adopt(volume).await?;
+                continue;
+            }
+            let copied = self.copy(repository, volume).await;
+            *volume = self.volume(volume.clone()).await?;
+            copied?;
+        }
+        Ok(group)
     }
 
     /// Copies a volume out of the loose layout, whose chunks an older release would prune after a rollback.

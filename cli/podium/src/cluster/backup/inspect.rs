@@ -41,6 +41,10 @@ pub(super) fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Ch
 }
 
 impl Checked {
+    pub(super) fn is_complete(&self) -> bool {
+        self.root.failed.is_empty()
+    }
+
     /// Prints the summary, and then fails if a volume is missing or stale.
     pub(super) fn print(&self) -> anyhow::Result<()> {
         let gaps = gaps::list(&self.root);
@@ -80,6 +84,19 @@ pub(super) fn format_excluded(claims: &[String]) -> String {
 pub(super) fn encode_gaps(root: &BackupManifest) -> Value {
     let encode = |(gap, (_, why)): (Gap<'_>, &(String, String))| json!({"handle": gap.handle, "why": why, "claim": gap.claim, "carriedFrom": gap.carried_from});
     gaps::list(root).into_iter().zip(&root.failed).map(encode).collect()
+}
+
+pub(super) fn warn_of_unknown(root: &BackupManifest, handles: &[String]) {
+    let known = root
+        .volumes
+        .iter()
+        .map(|volume| &volume.handle)
+        .chain(root.failed.iter().map(|(handle, _)| handle));
+    for handle in handles.iter().filter(|handle| known.clone().all(|known| known != *handle)) {
+        progress::note(format!(
+            "podium: warning: --without-volumes: the backup has no volume {handle}"
+        ));
+    }
 }
 
 /// Fails if the restore would start a pod on data from an older backup, unless that is allowed.

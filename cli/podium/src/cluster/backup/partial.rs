@@ -28,6 +28,7 @@ const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
     let backup = Backup::open(&arguments.source)?;
     let mut options = arguments.selection.resolve(&backup.restorable_keys(), PLACE)?;
+    inspect::warn_of_unknown(&backup.root, &arguments.without_volumes);
     let named = options.named.clone();
     let selected = partial::select(&backup.objects, &named);
     let mut handles = BTreeMap::new();
@@ -68,6 +69,12 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
     let copy_data = |item: &Item, claim: &Value, volume: Option<&mut Value>| {
         volume.map_or(Ok(()), |volume| copier.copy(item, claim, volume))
     };
+    if arguments.source.backup.is_none() {
+        progress::note(format!(
+            "Using the latest backup. To continue after an interruption, add --backup {}.",
+            backup.root.name()
+        ));
+    }
     let items = arguments.run.run(&Client::new(api, &copy_data), &selected, options)?;
     arguments.run.report(&items, json!({"backup": backup.root.name()}), &named, REPEAT)
 }

@@ -18,6 +18,7 @@ use podium_backup::restore::{
 };
 use podium_backup::wire::{self, Phase, RestoreProgress, RestoreRequest};
 use podium_client::exit::ExitReason;
+use podium_types::{object, restore_hold};
 use serde_json::{Value, json};
 
 use super::delivery::{VolumeSender, post, retry};
@@ -105,6 +106,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         begun.as_ref().filter(|it| it.phase != Phase::Done).map(|it| it.backup.as_str());
     let mut root =
         runtime.block_on(reader.root(options.source.backup.as_deref().or(unfinished)))?;
+    inspect::warn_of_unknown(&root, &options.without_volumes);
     root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
     root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));
     inspect::check_stale(gaps::list(&root), options.stale_volumes)?;
@@ -133,17 +135,24 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         };
         restore.begin(places, identity.clone())
     })?;
-    if restoring.phase != Phase::Done {
-        let moving = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
-        let rest = (|| {
-            steps.take("volumes", || send_volumes(&sender, &root, &restoring.places))?;
-            steps.take("objects", || restore.objects(&moving, is_held, run.paused))?;
-            steps.take("identity", || post(&api, wire::END, &name, &identity))
-        })();
-        rest.context(
+    if restoring.phase == Phase::Done {
+        let result = json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": check_finished(&api, &root, options)?});
+        return report(
+            &root,
+            &claims,
+            result,
+            &format!("An earlier run has restored {name}. Nothing was changed."),
+        );
+    }
+    let moving = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
+    let rest = (|| {
+        steps.take("volumes", || send_volumes(&sender, &root, &restoring.places))?;
+        steps.take("objects", || restore.objects(&moving, is_held, run.paused))?;
+        steps.take("identity", || post(&api, wire::END, &name, &identity))
+    })();
+    rest.context(
             "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
-    }
     let moved =
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
     let words = format!(
@@ -156,6 +165,33 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
     report(&root, &claims, result, &words)
+}
+
+/// Fails if a finished restore differs from the one that is asked for now. Returns whether the cluster is on hold.
+fn check_finished(api: &Api, root: &BackupManifest, options: &Options) -> anyhow::Result<bool> {
+    let refusal = "nothing was changed, because an earlier run has finished this restore";
+    let system = api.read("/api/v1/namespaces/kube-system")?;
+    let is_held = restore_hold::is_held(&system);
+    let is_paused = object::label(&system, podium_types::pause::NAME).is_some();
+    ensure!(is_paused || !options.run.paused, "{refusal}; its workloads are not paused");
+    ensure!(!(is_held && options.take_over), "{refusal}; run `podium backup take-over`");
+    let mut storage = api.items("/apis/podium.dev/v1/allotments")?;
+    storage.extend(api.items("/apis/podium.dev/v1/replicatedvolumes")?);
+    let is_lost = |status: &Value| status["phase"] == "Lost";
+    for volume in storage
+        .iter()
+        .filter(|volume| root.volumes.iter().any(|saved| saved.handle == object::name(volume)))
+    {
+        let has_no_replica = volume["status"]["copies"]
+            .as_array()
+            .is_some_and(|copies| !copies.is_empty() && copies.iter().all(is_lost));
+        ensure!(
+            !is_lost(&volume["status"]) && !has_no_replica,
+            "{refusal}; the volume of {} is Lost: delete that claim, and restore it as pvc/NAME",
+            volume["spec"]["claim"]
+        );
+    }
+    Ok(is_held)
 }
 
 /// Prints the result, and then fails if the backup lacks a volume.

@@ -51,6 +51,7 @@ pub(super) fn definitions() -> [(&'static str, Value); 6] {
         "workers": own("BackupRun", "Last run of the copy to the workers."),
         "prune": own("BackupRun", "Last run of the deletion of expired backups."),
         "verified": text("The name of the last backup in which a restore test found no damage."),
+        "awaitedMachines": list(&json!({"type": "string"}), "The machines that the last backup could not reach. It is repeated once when one returns."),
         "progress": own("BackupProgress", "The task that is running."),
         "conditions": list(&json!({"$ref": CONDITION}), "BackedUp, Rehearsed, WorkersKeep and Pruned."),
     });

@@ -127,6 +127,14 @@ impl Link {
         // A presigned URL is a credential.
         let unreachable = |error: reqwest::Error| BackupError::Unreachable(error.without_url());
         let mut response = request.send().await.map_err(unreachable)?;
+        let is_html = response
+            .headers()
+            .get("content-type")
+            .is_some_and(|kind| kind.as_bytes().starts_with(b"text/html"));
+        // Google Cloud Storage gives its empty responses this type.
+        if is_html && response.status() == StatusCode::OK && response.content_length() != Some(0) {
+            return Err(BackupError::NotS3(200));
+        }
         let announced = response.content_length().unwrap_or_default().min(OBJECT_BYTES_MAX as u64);
         let mut body = Vec::with_capacity(announced as usize);
         while let Some(part) = response.chunk().await.map_err(unreachable)? {
@@ -179,6 +187,9 @@ fn parse_error(name: &str, response: &Response) -> BackupError {
     let code: String = rest.chars().take_while(char::is_ascii_alphanumeric).take(64).collect();
     if response.status == StatusCode::NOT_FOUND && code == "NoSuchKey" {
         return BackupError::Missing(name.to_owned());
+    }
+    if code.is_empty() && matches!(response.status.as_u16(), 300..=405) {
+        return BackupError::NotS3(response.status.as_u16());
     }
     BackupError::Rejected { status: response.status.as_u16(), code, name: name.to_owned() }
 }

@@ -43,6 +43,7 @@ fn choose_delay(error: &BackupError, has_worked: bool, failing_for: Duration) ->
             Duration::from_secs(120)
         }
         BackupError::Unreachable(_) | BackupError::Stalled if !has_worked => FIRST_CONTACT_LIMIT,
+        BackupError::NotS3(_) if has_worked => OUTAGE_LIMIT,
         _ if error.is_transient() => OUTAGE_LIMIT,
         _ => return None,
     };

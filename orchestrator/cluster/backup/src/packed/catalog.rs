@@ -2,9 +2,11 @@
 
 use futures::TryStreamExt as _;
 
-use super::{DAMAGED, PACKS, PackId};
-use crate::ObjectSource;
+use super::page::{Group, Page};
+use super::{DAMAGED, PACKS, PAGES, PackId};
 use crate::error::BackupError;
+use crate::format::Volume;
+use crate::{ObjectSource, Reader};
 
 /// One pack is allowed for this much of the storage's buffer. Pruning takes about twice as much for each.
 const BUFFER_BYTES_PER_PACK: usize = 64;
@@ -67,8 +69,33 @@ impl Catalog {
         search(listed).or_else(|| Some(self.listed + search(new)?))
     }
 
-    pub(crate) fn find_intact(&self, id: PackId) -> Option<usize> {
-        self.find(id).filter(|number| !self.packs[*number].is_damaged)
+    /// Returns the number of a group's pack, unless that is missing, marked as damaged, or too small for the group.
+    pub(crate) fn find_complete(&self, group: &Group) -> Option<usize> {
+        let number = self.find(group.pack)?;
+        let pack = self.packs[number];
+        let is_truncated = (1..group.measure_least_bytes()).contains(&(pack.bytes as usize));
+        (!pack.is_damaged && !is_truncated).then_some(number)
+    }
+
+    /// Marks a volume's packs as needed. Fails if a page is unreadable or a pack is not [complete](Self::find_complete).
+    pub(crate) async fn require(
+        &mut self,
+        reader: Reader<'_>,
+        volume: &Volume,
+    ) -> Result<(), BackupError> {
+        for id in &volume.pages {
+            for group in reader.decode::<Page>(id.name_under(PAGES)).await?.groups {
+                let describe = if self.find(group.pack).is_some() {
+                    BackupError::Damaged
+                } else {
+                    BackupError::Missing
+                };
+                let number =
+                    self.find_complete(&group).ok_or_else(|| describe(group.pack.name()))?;
+                self.packs[number].is_needed = true;
+            }
+        }
+        Ok(())
     }
 
     /// Fails unless the storage lists every needed pack. A lifecycle rule or another cluster may have deleted one during a long backup.

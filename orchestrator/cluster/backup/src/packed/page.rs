@@ -88,6 +88,13 @@ impl Group {
         }
     }
 
+    /// Returns a lower bound for the size of the pack.
+    pub(crate) fn measure_least_bytes(&self) -> usize {
+        let mut slots: Vec<u16> = self.list_chunks().map(|(slot, _)| slot).collect();
+        slots.dedup();
+        slots.len() * (self.mean_bytes as usize).saturating_sub(SIZE_UNIT + super::pack::SLOT_BYTES)
+    }
+
     /// Lists each chunk's slot, and its offset within the page. A slot can occur repeatedly.
     pub(crate) fn list_chunks(&self) -> impl Iterator<Item = (u16, u64)> {
         self.runs.iter().flat_map(|run| {

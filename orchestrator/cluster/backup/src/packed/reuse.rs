@@ -111,12 +111,13 @@ async fn load_page(
     contents.id = Some(id);
     let mut hashes = hashed.chunks.into_iter();
     for group in &hashed.page.groups {
-        let number = catalog.find_intact(group.pack);
-        for ((slot, _), (id, size)) in group.list_chunks().zip(&mut hashes) {
-            contents
-                .chunks
-                .extend(number.map(|number| (id, Location { pack: number as u32, slot, size })));
-        }
+        let chunks: Vec<_> = group.list_chunks().zip(&mut hashes).collect();
+        let Some(number) = catalog.find_complete(group) else { continue };
+        contents.chunks.extend(
+            chunks
+                .into_iter()
+                .map(|((slot, _), (id, size))| (id, Location { pack: number as u32, slot, size })),
+        );
     }
     Ok(contents)
 }

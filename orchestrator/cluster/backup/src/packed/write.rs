@@ -4,31 +4,25 @@
 //!   chunks ──► batches ──► threads: hash, look up, encrypt if new ──► in order: open pack and open page ──► uploads
 //! ```
 
-use std::collections::{BTreeMap, VecDeque};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 
 use bytes::Bytes;
+use futures::TryStreamExt as _;
 use tokio::task::JoinHandle;
 
 use super::index::{Location, SharedIndex};
 use super::pack::{Codec, PackBuilder, SLOTS_MAX};
-use super::page::{Entry, HashedPage, PAGE_SPAN, Page, to_size};
+use super::page::{Entry, HashedPage, PAGE_SPAN, to_size};
 use super::reuse::Reusable;
 use super::upload::Uploader;
 use super::{CHUNK_BYTES, ChunkId, HASHES, PAGES, PackId, ROOTS, count_minutes, draw_random};
-use crate::error::{BackupError, ignore_damage, run_blocking};
+use crate::error::{BackupError, run_blocking};
 use crate::format::{self, BackupManifest, ContentId, Volume, encode};
 use crate::{Key, Repository};
 
 const BATCH_BYTES: usize = 1 << 20;
 /// A reader holds one page of the state in memory, to put it in order.
 const STATE_PAGE_BYTES: usize = 4 << 20;
-
-#[derive(Debug, PartialEq, Eq)]
-pub(crate) enum Integrity {
-    Complete,
-    LacksPacks,
-    LacksPages,
-}
 
 struct Chunk {
     offset: u64,
@@ -48,7 +42,7 @@ enum ChunkData {
 }
 
 pub(crate) struct PackWriter {
-    pub(crate) repository: Repository,
+    repository: Repository,
     known: Reusable,
     uploader: Uploader,
     batch: Vec<Chunk>,
@@ -134,21 +128,9 @@ impl PackWriter {
         self.known.previous.volumes.iter().find(|volume| volume.handle == handle).cloned()
     }
 
-    /// Prepares to refer to a volume of the previous backup.
-    pub(crate) async fn adopt(&mut self, volume: &Volume) -> Result<Integrity, BackupError> {
-        let mut integrity = Integrity::Complete;
-        for id in &volume.pages {
-            let page =
-                ignore_damage(self.repository.reader().decode::<Page>(id.name_under(PAGES)).await)?;
-            let Some(page) = page else { return Ok(Integrity::LacksPages) };
-            for group in page.groups {
-                match self.known.catalog.find_intact(group.pack) {
-                    Some(number) => self.known.catalog.packs[number].is_needed = true,
-                    None => integrity = Integrity::LacksPacks,
-                }
-            }
-        }
-        Ok(integrity)
+    /// Prepares to refer to a volume of an earlier backup. Fails with the damage that shows without reading its chunks.
+    pub(crate) async fn adopt(&mut self, volume: &Volume) -> Result<(), BackupError> {
+        self.known.catalog.require(self.repository.reader(), volume).await
     }
 
     pub(crate) async fn flush(&mut self) -> Result<(), BackupError> {
@@ -161,9 +143,23 @@ impl PackWriter {
             return Err(BackupError::Inconsistent("its packs have another revision".to_owned()));
         }
         self.flush().await?;
+        self.confirm_pages(root).await?;
         for prefix in [ROOTS, format::ROOTS] {
             self.upload(format!("{prefix}{}", root.name()), root.encode()?).await?;
             self.uploader.finish_all().await?;
+        }
+        Ok(())
+    }
+
+    async fn confirm_pages(&self, root: &BackupManifest) -> Result<(), BackupError> {
+        let mut unlisted: BTreeSet<String> =
+            root.list_pages().iter().map(|id| id.name_under(PAGES)).collect();
+        let mut listing = self.repository.store.list(PAGES);
+        while let Some(object) = listing.try_next().await? {
+            unlisted.remove(&object.name);
+        }
+        for name in unlisted {
+            self.repository.store.get(&name).await?;
         }
         Ok(())
     }

@@ -83,6 +83,8 @@ async fn every_kind_of_request_is_retried(proxy: &Proxy) {
         Fault::Reject(503, "SlowDown"),
         Fault::Reject(400, "RequestTimeout"),
         Fault::Disconnect(20),
+        Fault::Reject(404, ""),
+        Fault::Reject(200, ""),
     ]
     .into_iter()
     .zip(2..)

@@ -133,13 +133,17 @@ async fn prune_with(
     keep: usize,
     adjust: fn(&mut Pruner<'_>),
 ) -> Result<PruneReport, BackupError> {
-    let retention =
-        Retention { spec: &BackupPlanSpec { keep, ..BackupPlanSpec::default() }, now: NOW };
+    let retention = Retention {
+        spec: &BackupPlanSpec { keep, ..BackupPlanSpec::default() },
+        founded: NOW,
+        now: NOW,
+    };
     let mut pruner = Pruner {
         repository,
         retention,
         revision: 5000,
         known_revision: 0,
+        is_known_damaged: false,
         is_full: false,
         confirm: &|| Box::pin(async { Ok(()) }),
     };

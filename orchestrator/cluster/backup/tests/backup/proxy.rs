@@ -101,7 +101,7 @@ impl Proxy {
             Some(Fault::Reject(status, code)) => {
                 return write!(
                     client,
-                    "HTTP/1.1 {status} -\r\nConnection: close\r\n\r\n<Error><Code>{code}</Code></Error>"
+                    "HTTP/1.1 {status} -\r\nContent-Type: text/html\r\nConnection: close\r\n\r\n<Error><Code>{code}</Code></Error>"
                 );
             }
             Some(Fault::Disconnect(bytes)) => bytes,

@@ -26,6 +26,10 @@ async fn pruning_deletes_nothing_when_in_doubt() {
         pruner.confirm = &|| Box::pin(async { Err(BackupError::Superseded) });
     });
     assert!(matches!(superseded.await, Err(BackupError::Superseded)));
+    let unmarked = prune_with(&repository, 1, |pruner| {
+        (pruner.known_revision, pruner.is_known_damaged) = (3, true);
+    });
+    assert!(matches!(unmarked.await, Err(BackupError::LatestDamaged(_))));
     assert!(memory.lock().objects == before);
 
     delete_backup(&*memory, &names[1]).await.unwrap();

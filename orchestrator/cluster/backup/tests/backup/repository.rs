@@ -154,13 +154,15 @@ async fn damage_to_any_object_is_harmless_or_found_and_the_next_backup_resends_o
 }
 
 #[tokio::test]
-async fn backup_is_not_committed_if_a_reused_pack_disappears_meanwhile() {
-    let (memory, repository) = Memory::create();
-    let first = Cluster::of(3).back_up(&repository, 1).await.unwrap();
-    let writer = Writer::open(&repository, 2, NOW).await.unwrap();
-    memory.lock().objects.retain(|name, _| !name.contains("/packs/"));
-    assert!(matches!(Cluster::of(3).commit(writer, 2).await, Err(BackupError::Missing(_))));
-    assert_eq!(repository.reader().names().await.unwrap(), [first]);
+async fn backup_is_not_committed_if_a_reused_object_disappears_meanwhile() {
+    for kind in ["/packs/", "/pages/"] {
+        let (memory, repository) = Memory::create();
+        let first = Cluster::of(3).back_up(&repository, 1).await.unwrap();
+        let writer = Writer::open(&repository, 2, NOW).await.unwrap();
+        memory.lock().objects.retain(|name, _| !name.contains(kind));
+        assert!(matches!(Cluster::of(3).commit(writer, 2).await, Err(BackupError::Missing(_))));
+        assert_eq!(repository.reader().names().await.unwrap(), [first]);
+    }
 }
 
 #[tokio::test]
@@ -174,7 +176,7 @@ async fn unreadable_volume_keeps_its_last_backup_even_if_an_older_release_prunes
         let mut root = Cluster::with_chunks(1).write(&mut writer, revision).await.unwrap();
         root.volumes.clear();
         root.failed.push(("pvc-1".to_owned(), "shop/db: n1 is unreachable".to_owned()));
-        writer.carry_over(&mut root).await.expect("carried over");
+        writer.carry_over(&repository, &mut root).await.expect("carried over");
         writer.finish(&root).await.expect("a root");
         // These are the only prefixes that 0.3.0 deletes from.
         memory
@@ -183,5 +185,32 @@ async fn unreadable_volume_keeps_its_last_backup_even_if_an_older_release_prunes
             .retain(|name, _| !name.starts_with("chunks/") && !name.starts_with("backups/"));
         prune(&repository, 1).await.expect("pruned");
         cluster.assert_is_in(repository.reader(), None).await;
+    }
+}
+
+#[tokio::test]
+async fn lost_or_truncated_pack_is_neither_carried_over_nor_reused_nor_verified() {
+    for remains in [None, Some(Bytes::from(vec![0; 1000]))] {
+        let (memory, repository) = Memory::create();
+        Cluster::with_chunks(1).back_up(&repository, 1).await.unwrap();
+        Cluster::with_chunks(2).back_up(&repository, 2).await.unwrap();
+        let pack =
+            memory.lock().objects.keys().rfind(|name| name.contains("/packs/")).unwrap().clone();
+        memory.lock().change(&pack, remains).unwrap();
+        let reader = repository.reader();
+        assert_eq!(
+            reader.verify(&reader.root(None).await.unwrap(), 2).await.unwrap().damage.len(),
+            1
+        );
+
+        let mut writer = Writer::open(&repository, 3, NOW).await.unwrap();
+        let mut root = Cluster::with_chunks(2).write(&mut writer, 3).await.unwrap();
+        reader.rehearse(&root).await.unwrap();
+        root.volumes.clear();
+        root.failed.push(("pvc-1".to_owned(), "shop/db: n1 is unreachable".to_owned()));
+        writer.carry_over(&repository, &mut root).await.unwrap();
+        writer.finish(&root).await.unwrap();
+        prune(&repository, 1).await.unwrap();
+        Cluster::with_chunks(1).assert_is_in(reader, None).await;
     }
 }

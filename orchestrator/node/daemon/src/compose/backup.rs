@@ -45,7 +45,7 @@ impl NodeContext {
             admin: AdminKey(cluster.admin_key.clone()),
             authorities: self.config.machine.certificates.clone(),
             scratch: STATE.into(),
-            snapshots: tokio::sync::Mutex::default(),
+            snapshots: tokio::sync::RwLock::default(),
             beginning: tokio::sync::Mutex::default(),
         });
         server.set_backups(Arc::new(BackupHandler(Arc::clone(&backups))));

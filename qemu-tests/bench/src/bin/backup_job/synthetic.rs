@@ -70,7 +70,8 @@ impl Job {
             keep_monthly: 12,
             ..BackupPlanSpec::default()
         };
-        let retention = Retention { spec: &spec, now: Timestamp::UNIX_EPOCH };
+        let retention =
+            Retention { spec: &spec, founded: Timestamp::MIN, now: Timestamp::UNIX_EPOCH };
         let started = Instant::now();
         match self.step {
             Step::Create => return store.create(retention),
@@ -81,6 +82,7 @@ impl Job {
                     retention,
                     revision: u64::MAX,
                     known_revision: 0,
+                    is_known_damaged: false,
                     is_full: false,
                     confirm: &|| Box::pin(async { Ok(()) }),
                 };

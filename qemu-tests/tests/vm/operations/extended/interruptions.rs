@@ -218,11 +218,25 @@ fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyh
     );
     refused(fixture.run("check", &[]), stale)?;
     refused(fixture.run("restore", &["pvc/wal", "--as", "copy", "--yes"]), stale)?;
+    let file = format!("{}.backup", fixture.key);
+    std::fs::write(&file, "complete")?;
+    refused(
+        fixture.rig.podium(&["backup", "save", &file, "--key", &fixture.key]),
+        "default/wal is missing",
+    )?;
+    ensure!(std::fs::read(&file)? == b"complete", "an incomplete backup has replaced the file");
+
+    fixture.rig.cluster.machine(1).power_on()?;
+    fixture.wait_for_plan(".status.conditions[?(@.type=='BackedUp')].status", "True")?;
+    fixture.rig.cluster.machine(1).cut_power()?;
+    refused(fixture.rig.podium(&["backup", "now", "--no-rehearsal"]), "not BackedUp")?;
+    fixture.patch_plan(&json!({"suspend": true}))?;
     fixture.rig.cluster.machine(1).power_on()?;
     fixture.replace_disks()?;
     refused(fixture.run("restore", &[]), stale)?;
     fixture.run("restore", &["--stale-volumes"])?;
     fixture.reconnect()?;
     ensure!(fixture.shell(CHECKSUM)? == checksum, "the backup mixes two instants");
-    Ok(())
+    refused(fixture.run("restore", &["--stale-volumes", "--paused"]), "nothing was changed")
+        .map(drop)
 }

@@ -121,6 +121,8 @@ pub struct BackupPlanStatus {
     pub prune: BackupRun,
     /// The name of the last backup in which a rehearsal found no damage.
     pub verified: String,
+    /// The machines that the last backup could not reach. It is repeated once when one of them returns.
+    pub awaited_machines: Vec<String>,
     pub progress: Option<BackupProgress>,
     /// The plan's conditions, whose types are listed in [`CONDITIONS`].
     pub conditions: Vec<Value>,

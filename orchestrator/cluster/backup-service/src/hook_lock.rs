@@ -1,0 +1,109 @@
+//! The cluster-wide lease on backup hooks. Without it, the second hook of a cancelled or concurrent backup could undo the first hook of
+//! another before its snapshot.
+
+use std::sync::Arc;
+use std::time::Duration;
+
+use podium_api::host_traits::{IdSource as _, SystemIds};
+use podium_store::{Guard, Operation, Outcome, StoreHandle, Transaction, TransactionId};
+use tokio::time::{Instant, sleep};
+
+/// Its value identifies the holder.
+pub(super) const KEY: &str = "/backup/hook-lock";
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+const RENEW_INTERVAL: Duration = Duration::from_secs(5);
+/// The time without a renewal after which the holder counts as dead.
+const EXPIRY: Duration = Duration::from_secs(30);
+
+pub(super) struct HookLock {
+    store: Arc<dyn StoreHandle>,
+    holder: String,
+}
+
+impl HookLock {
+    pub(super) async fn acquire(store: Arc<dyn StoreHandle>) -> anyhow::Result<Self> {
+        let lock = Self { store, holder: SystemIds.random().to_string() };
+        let mut seen = None;
+        let mut seen_at = Instant::now();
+        loop {
+            let revision = lock.store.read().await?.get(KEY).map(|record| record.mod_revision);
+            if std::mem::replace(&mut seen, revision) != revision {
+                seen_at = Instant::now();
+            }
+            let guard = revision.map_or_else(
+                || Guard::Absent(KEY.into()),
+                |revision| Guard::At(KEY.into(), revision),
+            );
+            if (revision.is_none() || seen_at.elapsed() >= EXPIRY)
+                && lock.submit(guard, lock.build_renewal()).await?
+            {
+                return Ok(lock);
+            }
+            sleep(POLL_INTERVAL).await;
+        }
+    }
+
+    /// Renews the lease while `work` runs, and then releases it. Fails if another backup may have had it meanwhile.
+    pub(super) async fn hold<T>(self, work: impl Future<Output = T>) -> anyhow::Result<T> {
+        let mut work = std::pin::pin!(work);
+        let output = loop {
+            if let Ok(output) = tokio::time::timeout(RENEW_INTERVAL, &mut work).await {
+                break output;
+            }
+            if let Err(error) = self.change(self.build_renewal()).await {
+                tracing::debug!("cannot renew the lease on backup hooks: {error:#}");
+            }
+        };
+        self.change(Operation::Delete { key: KEY.into() }).await.map(|()| output)
+    }
+
+    /// The value differs each time, so that each renewal has a new revision.
+    fn build_renewal(&self) -> Operation {
+        Operation::Put {
+            key: KEY.into(),
+            value: format!("{} {}", self.holder, SystemIds.random()).into(),
+        }
+    }
+
+    async fn change(&self, operation: Operation) -> anyhow::Result<()> {
+        let view = self.store.read().await?;
+        match view.get(KEY).filter(|record| record.value.starts_with(self.holder.as_bytes())) {
+            Some(record)
+                if self.submit(Guard::At(KEY.into(), record.mod_revision), operation).await? =>
+            {
+                Ok(())
+            }
+            Some(_) | None => anyhow::bail!("another backup has run its hooks meanwhile"),
+        }
+    }
+
+    async fn submit(&self, guard: Guard, operation: Operation) -> anyhow::Result<bool> {
+        let transaction = Transaction {
+            id: TransactionId(SystemIds.random()),
+            guards: vec![guard],
+            operations: vec![operation],
+        };
+        Ok(matches!(self.store.submit(transaction).await?, Outcome::Committed { .. }))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::EphemeralStore;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn lease_waits_for_a_live_holder_and_replaces_a_dead_one() {
+        let store = Arc::new(EphemeralStore::default());
+        let started = Instant::now();
+        let acquire =
+            async || (HookLock::acquire(store.clone()).await.unwrap(), started.elapsed().as_secs());
+        let (first, _) = acquire().await;
+        let (held, (dead, seconds)) =
+            tokio::join!(first.hold(sleep(Duration::from_millis(299_500))), acquire());
+        assert!(held.is_ok() && seconds == 300, "{seconds}");
+        assert_eq!(acquire().await.1, 330);
+        assert!(dead.hold(async {}).await.is_err());
+    }
+}
