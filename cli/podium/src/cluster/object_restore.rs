@@ -180,6 +180,11 @@ impl RunArgs {
         }
         output::print_result(&result, text)?;
         conflicts::check(items, named, retry)?;
+        for item in items.iter().filter(|item| named.contains(&item.key)) {
+            if let State::Skipped(reason) = item.state {
+                anyhow::bail!("{} was not restored: {reason}", format_key(&item.key));
+            }
+        }
         let failed = items.iter().filter(|item| matches!(item.state, State::Failed(_))).count();
         anyhow::ensure!(
             failed == 0,

@@ -16,6 +16,7 @@ use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::kinds::podium::replicated_volume::{ReplicatedVolume, SOURCE_PREFIX};
+use podium_types::object::creation_timestamp;
 use podium_types::trash::{VOLUME_LABEL, find_storage};
 use podium_types::{Machine, ObjectKey, Propagation, Step};
 use podium_uplink::informer::Informer;
@@ -103,12 +104,6 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
             };
             (!it.spec.erase).then_some((volume, it.spec.claim))
         });
-    let is_wanted = |claim: &str| {
-        let (namespace, name) = claim.split_once('/').unwrap_or_default();
-        let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, namespace, name);
-        object::<Value>(view, &key)
-            .is_none_or(|it| it["metadata"]["annotations"][ANNOTATION] != "false")
-    };
     let mut bound = list_bound_claims(view);
     let mut sources = Vec::new();
     for (volume, first_claim) in singles.chain(replicated) {
@@ -116,12 +111,29 @@ pub(super) fn sources(view: &View) -> Vec<Source> {
         let claim = bound.remove(&volume.handle).unwrap_or(first_claim);
         // A new claim may have the name of a released volume's claim.
         let is_released = !is_bound && volume.sort != VolumeKind::Snapshot;
-        if is_released || is_wanted(&claim) {
+        if is_released || !opts_out(view, &claim, &volume) {
             let bytes_max = volume.bytes.saturating_mul(2).saturating_add(SLACK_BYTES);
             sources.push(Source { volume, claim, is_bound, bytes_max });
         }
     }
     sources
+}
+
+fn opts_out(view: &View, claim: &str, volume: &Volume) -> bool {
+    let read = |key: ObjectKey| object::<Value>(view, &key).unwrap_or_default();
+    let (namespace, name) = claim.split_once('/').unwrap_or_default();
+    let claim = read(ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, namespace, name));
+    // A claim that is younger than a snapshot only has the name of its source.
+    let is_younger = || {
+        creation_timestamp(&claim)
+            > creation_timestamp(&read(ObjectKey::new(
+                resources::ALLOTMENTS,
+                "",
+                volume.handle.as_str(),
+            )))
+    };
+    claim["metadata"]["annotations"][ANNOTATION] == "false"
+        && !(volume.sort == VolumeKind::Snapshot && is_younger())
 }
 
 /// The `namespace/name` of each built-in volume's PVC, by volume handle.

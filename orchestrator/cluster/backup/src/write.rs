@@ -131,7 +131,7 @@ impl<'a> Writer<'a> {
     }
 
     /// Adds the latest complete copy of each volume that could not be read, so that pruning never removes its last one. Volumes that were
-    /// captured together come from one backup.
+    /// captured together come from one backup, unless none has them all complete.
     pub async fn carry_over(
         &mut self,
         repository: &Repository,
@@ -142,17 +142,23 @@ impl<'a> Writer<'a> {
         let mut names =
             if wanted.is_empty() { Vec::new() } else { repository.reader().names().await? };
         names.retain(|name| revision_of(name) < Some(root.revision));
-        while !wanted.is_empty()
-            && let Some(name) = names.pop()
-        {
-            let Some(earlier) = ignore_damage(repository.reader().root(Some(&name)).await)? else {
+        let searches: Vec<(bool, &String)> = [true, false]
+            .into_iter()
+            .flat_map(|together| names.iter().rev().map(move |name| (together, name)))
+            .collect();
+        for (together, name) in searches {
+            if wanted.is_empty() {
+                break;
+            }
+            let Some(earlier) = ignore_damage(repository.reader().root(Some(name)).await)? else {
                 continue;
             };
             let mut groups = BTreeMap::<_, Vec<Volume>>::new();
             for volume in
                 earlier.volumes.into_iter().filter(|volume| wanted.contains(&volume.handle))
             {
-                groups.entry((volume.taken, volume.node.clone())).or_default().push(volume);
+                let scope = if together { &volume.node } else { &volume.handle };
+                groups.entry((volume.taken, scope.clone())).or_default().push(volume);
             }
             for group in groups.into_values() {
                 for volume in

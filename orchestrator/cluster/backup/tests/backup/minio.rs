@@ -5,6 +5,7 @@
 use std::net::{SocketAddr, TcpListener};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
+use std::time::{Duration, Instant};
 
 pub(crate) const ACCESS_KEY: &str = "podium";
 pub(crate) const SECRET: &str = "podium-test-secret";
@@ -59,7 +60,15 @@ impl Minio {
             .current_dir(&directory)
             .stdout(Stdio::null());
         let certificate = directory.path().join("public.crt");
-        Self { address, certificate, process: command.spawn().unwrap(), _directory: directory }
+        let minio =
+            Self { address, certificate, process: command.spawn().unwrap(), _directory: directory };
+        // curl's own retries would obey the `Retry-After` of a server that is starting, which is a minute.
+        let started = Instant::now();
+        while !minio.prepare_request("", &[]).output().unwrap().status.success() {
+            assert!(started.elapsed() < Duration::from_secs(120), "MinIO did not start");
+            std::thread::sleep(Duration::from_millis(100));
+        }
+        minio
     }
 
     /// Counts the stored versions and the delete markers among the backups' root objects.
@@ -70,17 +79,22 @@ impl Minio {
             .map(|tag| listing.split(tag).skip(1).filter(is_root).count())
     }
 
-    /// Sends a signed request for the bucket, retrying while the server starts.
+    /// Sends a signed request for the bucket.
     pub(crate) fn request(&self, path: &str, options: &[&str]) -> String {
-        let common = "-sS --fail-with-body --noproxy * --retry 60 --retry-delay 1 --retry-connrefused \
+        run(&mut self.prepare_request(&format!("backups{path}"), options))
+    }
+
+    fn prepare_request(&self, path: &str, options: &[&str]) -> Command {
+        let common = "-sS --fail-with-body --noproxy * \
             --aws-sigv4 aws:amz:us-east-1:s3 -H x-amz-content-sha256:UNSIGNED-PAYLOAD";
         let scheme = if self.certificate.exists() { "https" } else { "http" };
-        run(Command::new("curl")
-            .args(common.split(' '))
+        let mut curl = Command::new("curl");
+        curl.args(common.split(' '))
             .env("CURL_CA_BUNDLE", &self.certificate)
             .args(["--user", &format!("{ACCESS_KEY}:{SECRET}")])
             .args(options)
-            .arg(format!("{scheme}://{}/backups{path}", self.address)))
+            .arg(format!("{scheme}://{}/{path}", self.address));
+        curl
     }
 }
 

@@ -214,3 +214,26 @@ async fn lost_or_truncated_pack_is_neither_carried_over_nor_reused_nor_verified(
         Cluster::with_chunks(1).assert_is_in(reader, None).await;
     }
 }
+
+#[tokio::test]
+async fn intact_volume_is_carried_over_although_the_other_of_its_pod_is_lost() {
+    let (memory, repository) = Memory::create();
+    let mut writer = Writer::open(&repository, 1, NOW).await.unwrap();
+    let mut root = Cluster::of(3).write(&mut writer, 1).await.unwrap();
+    writer.part(0, noise(1, 99).into()).await.unwrap();
+    root.volumes.push(
+        writer.volume(Volume { handle: "pvc-2".into(), ..root.volumes[0].clone() }).await.unwrap(),
+    );
+    writer.finish(&root).await.unwrap();
+    let pack = memory.lock().objects.keys().rfind(|name| name.contains("/packs/")).unwrap().clone();
+    memory.lock().objects.remove(&pack);
+    let failed = ["pvc-1", "pvc-2"].map(|handle| (handle.to_owned(), String::new())).into();
+    let mut next = BackupManifest { revision: 2, failed, ..BackupManifest::default() };
+    Writer::open(&repository, 2, NOW)
+        .await
+        .unwrap()
+        .carry_over(&repository, &mut next)
+        .await
+        .unwrap();
+    assert_eq!(next.volumes, root.volumes[..1]);
+}
