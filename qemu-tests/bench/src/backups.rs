@@ -13,6 +13,7 @@ use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use podium_init::heap;
 use podium_local_cluster::debian;
 use podium_qemu_tests::postgres::{create_work_directory, prepare_command, unpack};
 
@@ -125,7 +126,11 @@ impl Comparison<'_> {
         let endpoint = format!("http://{}", self.proxy.address);
         let prepare = |program: PathBuf, arguments: String| {
             let mut command = Command::new(program);
-            command.args(arguments.split(' ')).current_dir(self.work).env_clear();
+            command
+                .args(arguments.split(' '))
+                .current_dir(self.work)
+                .env_clear()
+                .envs([heap::SETTINGS]);
             command.envs([
                 ("AWS_ACCESS_KEY_ID", minio::ACCESS_KEY),
                 ("AWS_SECRET_ACCESS_KEY", minio::SECRET),
@@ -177,7 +182,7 @@ pub(crate) fn measure_memory(bench: &mut Bench) -> anyhow::Result<String> {
         let mut cells = vec![gibibytes.to_owned()];
         for step in ["create", "backup", "prune"] {
             let mut job = Command::new(bench.programs.join("backup_job"));
-            job.args(["synthetic", step, gibibytes]).arg(directory.path());
+            job.args(["synthetic", step, gibibytes]).arg(directory.path()).envs([heap::SETTINGS]);
             cells.push(String::from_utf8(debian::run(job)?)?.trim().to_owned());
         }
         table.row(&cells);

@@ -16,9 +16,6 @@ use podium_backup::format::{BackupManifest, CHUNK_BYTES, Layout, Volume};
 use podium_backup::{Bucket, Key, Repository, Writer};
 use podium_types::kinds::podium::backup_plan::BackupBucket;
 
-#[global_allocator]
-static ALLOCATOR: mimalloc::MiMalloc = mimalloc::MiMalloc;
-
 /// `backup-buffer-bytes` on the largest machines.
 const BUFFER_BYTES: usize = 192 << 20;
 
