@@ -58,7 +58,7 @@ impl Backups {
             ensure!(
                 group.len() == 1,
                 "cannot capture the pod's volumes at one instant, because its machine is unreachable or lacks an in-sync replica of one; \
-                 if that lasts, delete the pod so that it moves"
+                 if that lasts and all of them are replicated, delete the pod so that it moves"
             );
             return Ok(None);
         };

@@ -23,7 +23,9 @@ use tokio::time::{Instant, sleep, timeout};
 use super::capture::{Captured, list_common_nodes};
 use super::progress::Progress;
 use super::snapshots::{self, Source};
-use super::{Backups, FRAME_TIMEOUT, Session, Unavailable, groups, hook_lock, read_response};
+use super::{
+    Backups, FRAME_TIMEOUT, Session, Unavailable, groups, hook_lock, hooks, read_response,
+};
 
 /// Time allowed per MiB, on top of [`FRAME_TIMEOUT`] for the whole volume, so that a slow machine cannot delay other volumes without
 /// limit. The snapshot shares its disk with a volume that may be saturated.
@@ -290,5 +292,5 @@ fn is_destination_error(error: &anyhow::Error) -> bool {
 
 /// A purged object must not live on in backups that were taken after its deletion.
 fn is_backed_up((key, _): &(String, Bytes)) -> bool {
-    !key.starts_with("/trash/") && key != hook_lock::KEY
+    !key.starts_with("/trash/") && key != hook_lock::KEY && !key.starts_with(hooks::PENDING)
 }

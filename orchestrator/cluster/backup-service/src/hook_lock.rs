@@ -15,13 +15,21 @@ const RENEW_INTERVAL: Duration = Duration::from_secs(5);
 /// The time without a renewal after which the holder counts as dead.
 const EXPIRY: Duration = Duration::from_secs(30);
 
+#[derive(Debug, thiserror::Error)]
+pub(super) enum LockError {
+    #[error("another backup has run its hooks meanwhile")]
+    Lost,
+    #[error(transparent)]
+    Store(#[from] podium_store::StoreError),
+}
+
 pub(super) struct HookLock {
     store: Arc<dyn StoreHandle>,
     holder: String,
 }
 
 impl HookLock {
-    pub(super) async fn acquire(store: Arc<dyn StoreHandle>) -> anyhow::Result<Self> {
+    pub(super) async fn acquire(store: Arc<dyn StoreHandle>) -> Result<Self, LockError> {
         let lock = Self { store, holder: SystemIds.random().to_string() };
         let mut seen = None;
         let mut seen_at = Instant::now();
@@ -44,7 +52,7 @@ impl HookLock {
     }
 
     /// Renews the lease while `work` runs, and then releases it. Fails if another backup may have had it meanwhile.
-    pub(super) async fn hold<T>(self, work: impl Future<Output = T>) -> anyhow::Result<T> {
+    pub(super) async fn hold<T>(self, work: impl Future<Output = T>) -> Result<T, LockError> {
         let mut work = std::pin::pin!(work);
         let output = loop {
             if let Ok(output) = tokio::time::timeout(RENEW_INTERVAL, &mut work).await {
@@ -65,7 +73,7 @@ impl HookLock {
         }
     }
 
-    async fn change(&self, operation: Operation) -> anyhow::Result<()> {
+    async fn change(&self, operation: Operation) -> Result<(), LockError> {
         let view = self.store.read().await?;
         match view.get(KEY).filter(|record| record.value.starts_with(self.holder.as_bytes())) {
             Some(record)
@@ -73,11 +81,11 @@ impl HookLock {
             {
                 Ok(())
             }
-            Some(_) | None => anyhow::bail!("another backup has run its hooks meanwhile"),
+            Some(_) | None => Err(LockError::Lost),
         }
     }
 
-    async fn submit(&self, guard: Guard, operation: Operation) -> anyhow::Result<bool> {
+    async fn submit(&self, guard: Guard, operation: Operation) -> Result<bool, LockError> {
         let transaction = Transaction {
             id: TransactionId(SystemIds.random()),
             guards: vec![guard],

@@ -1,11 +1,19 @@
 //! Backup hooks: commands that run in a pod before and after its volumes are captured.
+//!
+//! The store records each pod from before its first hook until after its second. If a voter fails in between, the leader runs the second.
 
 use std::sync::Arc;
 use std::time::Duration;
 
+use anyhow::Context as _;
 use futures::channel::oneshot;
+use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::streams::{ExecExit, ExecRequest, PodStreams};
-use podium_types::object;
+use podium_store::{Operation, StoreHandle, Transaction, TransactionId};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::backup_plan::PRE_BACKUP_HOOK as BEFORE;
+use podium_types::{ObjectKey, object};
+use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::io::AsyncReadExt as _;
 
@@ -15,17 +23,21 @@ use super::groups::uses;
 use super::hook_lock::HookLock;
 use super::snapshots::Source;
 
-const BEFORE: &str = "podium.dev/pre-backup";
+/// Below it, the store key of each pod that awaits its second hook. The value is the pod's UID.
+pub(super) const PENDING: &str = "/backup/pending-hooks";
 const AFTER: &str = "podium.dev/post-backup";
 const CONTAINER: &str = "podium.dev/backup-container";
 /// Enough for a database checkpoint. A hook that hangs delays the other volumes by this time.
 const TIMEOUT: Duration = Duration::from_secs(300);
+const RETRY_DELAY: Duration = Duration::from_secs(5);
 const STDERR_BYTES: u64 = 300;
 
 #[derive(Debug, thiserror::Error)]
 enum HookError {
     #[error("the annotation must be a JSON array of strings, such as [\"sync\"]")]
     Syntax,
+    #[error("{CONTAINER} names no container of the pod")]
+    UnknownContainer,
     #[error("{0}")]
     Start(String),
     #[error("exit code {code}: {stderr}")]
@@ -54,15 +66,15 @@ impl Backups {
         let (prepared, preparation) = oneshot::channel();
         let (snapshot_running, snapshot_ended) = oneshot::channel::<()>();
         let (finished, cleanup) = oneshot::channel();
-        let streams = Arc::clone(&self.pods);
+        let runner = self.build_runner();
         // A task of its own runs the second hook even if the backup is cancelled, in which case the results have no receiver.
         podium_tasks::spawn(async move {
             let hooks = async {
-                let _ = prepared.send(run_all(&*streams, &pods, BEFORE).await);
+                let _ = prepared.send(runner.prepare(&pods).await);
                 let _ = snapshot_ended.await;
-                run_all(&*streams, &pods, AFTER).await
+                runner.finish(&pods).await
             };
-            let _ = finished.send(lock.hold(hooks).await.flatten());
+            let _ = finished.send(lock.hold(hooks).await.map_err(anyhow::Error::from).flatten());
         });
         let snapshot = match preparation.await? {
             Ok(()) => self.capture(group).await,
@@ -72,22 +84,114 @@ impl Backups {
         let cleanup = cleanup.await?;
         snapshot.and_then(|snapshot| cleanup.map(|()| snapshot))
     }
+
+    /// Runs the second hooks that a failed voter or an unreachable machine has left out. Never returns.
+    pub(super) async fn finish_pending_hooks(&self) {
+        let mut changes = Informer::new(self.store.clone(), PENDING.to_owned());
+        loop {
+            while self.store.local().range(PENDING).next().is_none() {
+                changes.next().await;
+            }
+            if let Err(error) = self.build_runner().finish_pending().await {
+                tracing::warn!("cannot finish the hooks of an interrupted backup: {error:#}");
+            }
+            tokio::time::sleep(RETRY_DELAY).await;
+        }
+    }
+
+    fn build_runner(&self) -> HookRunner {
+        HookRunner { store: self.store.clone(), streams: Arc::clone(&self.pods) }
+    }
 }
 
-/// Runs a hook in every pod that has it, and returns the first error.
-async fn run_all(streams: &dyn PodStreams, pods: &[Value], hook: &str) -> anyhow::Result<()> {
-    let mut outcome = Ok(());
-    for pod in pods {
-        let Some(command) = object::annotation(pod, hook) else { continue };
-        let result = tokio::time::timeout(TIMEOUT, run(streams, pod, command))
-            .await
-            .unwrap_or(Err(HookError::Timeout));
-        let result = anyhow::Context::with_context(result, || {
-            format!("{hook} of pod {} failed", object::name(pod))
-        });
-        outcome = outcome.and(result);
+struct HookRunner {
+    store: Arc<dyn StoreHandle>,
+    streams: Arc<dyn PodStreams>,
+}
+
+impl HookRunner {
+    async fn prepare(&self, pods: &[Value]) -> anyhow::Result<()> {
+        // It may fail because the interrupted backup never ran the first hook.
+        if let Err(error) = self.finish(pods).await {
+            tracing::warn!("cannot finish the hooks of an interrupted backup: {error:#}");
+        }
+        for pod in pods {
+            self.write(Operation::Put {
+                key: format_key(pod).into(),
+                value: object::uid(pod).to_owned().into(),
+            })
+            .await?;
+            self.run_hook(pod, BEFORE).await.with_context(|| describe_failure(pod, BEFORE))?;
+        }
+        Ok(())
     }
-    outcome
+
+    /// Runs the second hook in each of these pods that awaits it, and returns the first error.
+    async fn finish(&self, pods: &[Value]) -> anyhow::Result<()> {
+        let view = self.store.local();
+        let mut outcome = Ok(());
+        for pod in pods {
+            let key = format_key(pod);
+            if view.get(&key).is_none_or(|record| record.value != object::uid(pod)) {
+                continue;
+            }
+            let result = self.run_hook(pod, AFTER).await;
+            if !matches!(result, Err(HookError::Start(_))) {
+                outcome = outcome.and(self.write(Operation::Delete { key: key.into() }).await);
+            }
+            outcome = outcome.and(result.with_context(|| describe_failure(pod, AFTER)));
+        }
+        outcome
+    }
+
+    async fn finish_pending(&self) -> anyhow::Result<()> {
+        let lock = HookLock::acquire(self.store.clone()).await?;
+        lock.hold(async { self.finish(&self.list_pending_pods().await?).await }).await?
+    }
+
+    /// Also removes the records of pods that have ended.
+    async fn list_pending_pods(&self) -> anyhow::Result<Vec<Value>> {
+        let view = self.store.read().await?;
+        let records: Vec<_> = view.range(PENDING).cloned().collect();
+        let mut pods = Vec::new();
+        for record in records {
+            let key = record.key.strip_prefix(PENDING).and_then(ObjectKey::parse);
+            match key.and_then(|key| super::object::<Value>(&view, &key)) {
+                Some(pod)
+                    if record.value == object::uid(&pod) && pod["status"]["phase"] == "Running" =>
+                {
+                    pods.push(pod);
+                }
+                Some(_) | None => self.write(Operation::Delete { key: record.key.clone() }).await?,
+            }
+        }
+        Ok(pods)
+    }
+
+    /// Returns once the local state has the change.
+    async fn write(&self, operation: Operation) -> anyhow::Result<()> {
+        let id = TransactionId(SystemIds.random());
+        self.store
+            .submit(Transaction { id, guards: Vec::new(), operations: vec![operation] })
+            .await?;
+        self.store.read().await?;
+        Ok(())
+    }
+
+    async fn run_hook(&self, pod: &Value, hook: &str) -> Result<(), HookError> {
+        let Some(command) = object::annotation(pod, hook) else { return Ok(()) };
+        tokio::time::timeout(TIMEOUT, run(&*self.streams, pod, command))
+            .await
+            .unwrap_or(Err(HookError::Timeout))
+    }
+}
+
+fn format_key(pod: &Value) -> String {
+    format!("{PENDING}{}", object::key_of(resources::PODS, pod).storage_key())
+}
+
+fn describe_failure(pod: &Value, hook: &str) -> String {
+    format!("{hook} of pod {} failed", object::name(pod))
 }
 
 async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(), HookError> {
@@ -97,6 +201,12 @@ async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(),
         .ok_or(HookError::Syntax)?;
     let container =
         object::annotation(pod, CONTAINER).or(pod["spec"]["containers"][0]["name"].as_str());
+    let mut containers = ["containers", "initContainers"]
+        .into_iter()
+        .flat_map(|list| object::list_at(pod, &["spec", list]));
+    if !containers.any(|candidate| candidate["name"].as_str() == container) {
+        return Err(HookError::UnknownContainer);
+    }
     let request = ExecRequest {
         container: container.unwrap_or_default().to_owned(),
         command,

@@ -9,7 +9,7 @@
 //! Only voters (control-plane machines) hold the backup key and the bucket credentials, and all data passes through a voter. A worker
 //! therefore cannot read, write or delete a backup; it controls only the contents of its own volumes.
 //!
-//! Without a BackupPlan, the service runs only two single-key watches. The format and all decision logic are in `podium_backup`.
+//! Without a BackupPlan, the service runs only three narrow watches. The format and all decision logic are in `podium_backup`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

@@ -36,6 +36,7 @@ impl Backups {
                 let standing = self.store.standing();
                 tokio::select! {
                     () = self.lead(standing), if standing.leads => {}
+                    () = self.finish_pending_hooks(), if standing.leads => {}
                     _ = self.store.standing_other_than(standing) => {}
                 }
                 if standing.leads {

@@ -1,6 +1,6 @@
 //! Container streams for `kubectl exec` and `kubectl attach`.
 
-mod detached;
+pub(crate) mod detached;
 
 use std::fs::File;
 use std::io;
@@ -160,18 +160,18 @@ pub(crate) async fn exec(
     options: ExecOptions,
 ) -> Result<ExecSession, StreamError> {
     if options.tty {
-        return exec_on_terminal(shim, id, command, options).await.map(detached::outlive_client);
+        return exec_on_terminal(shim, id, command, options).await;
     }
     let (ends, stdio) = pipes(options)?;
     let (process, _) = shim.exec(id, command, ExecStdio::Streams(stdio)).await?;
     let exit = Box::pin(async move { Ok(ExecExit { code: process.wait().await?.code }) });
-    Ok(detached::outlive_client(ExecSession {
+    Ok(ExecSession {
         stdin: ends.stdin,
         stdout: ends.stdout,
         stderr: ends.stderr,
         resizer: None,
         exit,
-    }))
+    })
 }
 
 /// Attaches to the stdio of a container's first process.

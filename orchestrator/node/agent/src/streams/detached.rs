@@ -6,6 +6,8 @@ use std::pin::Pin;
 use std::task::{Context, Poll};
 use std::time::Duration;
 
+use podium_types::k8s::api::core::v1::Pod;
+use podium_types::kinds::podium::backup_plan::PRE_BACKUP_HOOK;
 use tokio::io::{AsyncRead, AsyncReadExt as _, ReadBuf};
 use tokio::runtime::Handle;
 
@@ -14,7 +16,16 @@ use super::{ExecSession, Output};
 /// The pause between reads of discarded output, which bounds the CPU that a process can cost the node.
 const DISCARD_PAUSE: Duration = Duration::from_millis(20);
 
-pub(super) fn outlive_client(session: ExecSession) -> ExecSession {
+/// Whether a command is the pod's pre-backup hook. That ends with its client, so that it cannot take a lock after the post-backup hook.
+pub(crate) fn is_pre_backup_hook(pod: &Pod, command: &[String]) -> bool {
+    let hook =
+        pod.metadata.annotations.as_ref().and_then(|annotations| annotations.get(PRE_BACKUP_HOOK));
+    hook.is_some_and(|hook| {
+        serde_json::from_str::<Vec<String>>(hook).is_ok_and(|words| words == command)
+    })
+}
+
+pub(crate) fn outlive_client(session: ExecSession) -> ExecSession {
     let keep_open = |output| Box::pin(DrainOnDrop { output, runtime: Handle::current() }) as Output;
     let waiting = podium_tasks::spawn(session.exit);
     ExecSession {

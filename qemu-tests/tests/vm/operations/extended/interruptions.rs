@@ -240,3 +240,18 @@ fn backup_is_cancelled_retakes_a_lost_snapshot_and_names_stale_volumes() -> anyh
     refused(fixture.run("restore", &["--stale-volumes", "--paused"]), "nothing was changed")
         .map(drop)
 }
+
+#[test]
+fn first_hook_is_killed_and_second_runs_after_the_voter_fails() -> anyhow::Result<()> {
+    let mut fixture = Fixture::start(native_options("backup-hooks", 1)?.with_workers(1), 1)?;
+    let before = r#"podium.dev/pre-backup=["sh", "-c", "touch /data/lock; sleep 777; true"]"#;
+    let after = r#"podium.dev/post-backup=["rm", "/data/lock"]"#;
+    fixture.rig.kubectl.run(&["annotate", "pod/db", before, after])?;
+    fixture.create_plan()?;
+    fixture.shell("test -e /data/lock")?;
+    fixture.patch_plan(&json!({"suspend": true}))?;
+    fixture.power_cycle(0)?;
+    fixture.shell("test ! -e /data/lock")?;
+    assert_eq!(fixture.shell("ps | grep -c 'sleep 77[7]' || true")?, "0");
+    Ok(())
+}

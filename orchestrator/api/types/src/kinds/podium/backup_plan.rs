@@ -33,6 +33,8 @@ pub const RUN_BACKUP: &str = "podium.dev/run-backup";
 pub const RUN_PRUNE: &str = "podium.dev/run-prune";
 /// The annotation that cancels the run with this [ID](BackupProgress::id).
 pub const CANCEL: &str = "podium.dev/cancel";
+/// The pod annotation with the command that runs before its volumes are captured, as a JSON array.
+pub const PRE_BACKUP_HOOK: &str = "podium.dev/pre-backup";
 /// With less, concurrent requests would look stalled.
 const LEAST_RATE: i64 = 64 << 10;
 /// The store key that marks a running or finished restore. It is not an API object.
