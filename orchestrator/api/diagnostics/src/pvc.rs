@@ -156,7 +156,7 @@ impl Claim<'_, '_> {
             )
         } else if let Some(lost) = true_condition(self.object, "VolumeLost") {
             let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and run \
-                        `podium restore BACKUP pvc/NAME`";
+                        `podium backup restore BACKUP pvc/NAME`";
             let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
             ("has lost its data", finding.with(Severity::Critical))
         } else if let Some(finding) = self.closed().or_else(|| self.check_damage()) {

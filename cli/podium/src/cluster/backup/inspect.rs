@@ -146,7 +146,10 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
         }
     };
     let (backups, lines): (Vec<Value>, Vec<String>) = names.iter().map(read).unzip();
-    output::print_result(&json!({"backups": backups}), lines.join("\n"))
+    output::print_result(&json!({"backups": backups}), lines.join("\n"))?;
+    let unreadable = backups.iter().filter(|backup| backup["error"].is_string()).count();
+    anyhow::ensure!(unreadable == 0, "{unreadable} backups cannot be read");
+    Ok(())
 }
 
 pub(super) fn delete(DeleteArgs { source, confirmation }: &DeleteArgs) -> anyhow::Result<()> {

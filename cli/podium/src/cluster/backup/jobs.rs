@@ -35,8 +35,14 @@ pub(super) fn run_now(api: &Api, arguments: &NowArgs) -> anyhow::Result<()> {
     }
     let mut jobs = Job::ALL.to_vec();
     // Before 0.4.0, pruning is a part of the backup.
-    if !api.read(&super::path(wire::KEY)).is_ok_and(|features| features["resumableRestore"] == true)
-    {
+    let has_prune_job = match api.read(&super::path(wire::KEY)) {
+        // A user who may edit the plan need not be an administrator.
+        Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
+            read_plan(api)?.status.prune.tried.is_some()
+        }
+        features => features?["resumableRestore"] == true,
+    };
+    if !has_prune_job {
         jobs.retain(|job| *job != Job::Prune);
     }
     request(api, &json!({"spec": {"requested": jiff::Timestamp::now()}}), &jobs)
