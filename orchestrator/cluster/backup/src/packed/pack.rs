@@ -25,6 +25,7 @@ pub(crate) const SLOT_BYTES: usize = 20;
 /// The first request for a header. It suffices for a pack of incompressible chunks.
 const FIRST_READ_BYTES: usize = 4096;
 const ZSTD_LEVEL: i32 = 1;
+const THOROUGH_ZSTD_LEVEL: i32 = 6;
 /// Compression tags. Their values are stored.
 const PLAIN: u8 = 1;
 const ZSTD: u8 = 2;
@@ -45,6 +46,10 @@ impl Codec {
             compressor: Compressor::new(ZSTD_LEVEL).expect("the level is valid"),
             decompressor: Decompressor::default(),
         }
+    }
+
+    pub(crate) fn compress_thoroughly(&mut self) {
+        self.compressor.set_compression_level(THOROUGH_ZSTD_LEVEL).expect("the level is valid");
     }
 
     pub(crate) fn hash(&self, contents: &[u8]) -> ChunkId {

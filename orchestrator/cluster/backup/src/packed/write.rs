@@ -288,10 +288,16 @@ fn encode_batch(
     batch: Vec<Chunk>,
 ) -> Result<Vec<EncodedChunk>, BackupError> {
     let mut codec = Codec::new(key);
+    let ids: Vec<_> = batch.iter().map(|chunk| codec.hash(&chunk.contents)).collect();
+    let locations = ids.iter().map(|id| index.read().find(id)).collect::<Result<Vec<_>, _>>()?;
+    // A quarter of the chunks at the higher level take about as long as all at the lower one.
+    if locations.iter().filter(|location| location.is_none()).count() <= batch.len() / 4 {
+        codec.compress_thoroughly();
+    }
     let mut encoded = Vec::new();
-    for Chunk { offset, contents, may_compress } in batch {
-        let id = codec.hash(&contents);
-        let location = index.read().find(&id)?;
+    for ((Chunk { offset, contents, may_compress }, id), location) in
+        batch.into_iter().zip(ids).zip(locations)
+    {
         let data = location.map_or_else(
             || ChunkData::New(codec.seal(&id, &contents, may_compress)),
             ChunkData::Stored,
