@@ -25,7 +25,7 @@ const ROUNDS: usize = 3;
 const REQUEST_DELAY: Duration = Duration::from_millis(50);
 /// pgbench's accounts at scale 200: 3 GB with the index.
 const POPULATE: &str = "create table accounts as select aid, aid / 100000 bid, 0 abalance, ''::char(84) filler \
-    from (select generate_series(1, 20000000) aid) numbers\nalter table accounts add primary key (aid)\nvacuum freeze\n";
+    from (select generate_series(1, 20000000) aid) numbers\nalter table accounts add primary key (aid)\nvacuum\n";
 const UPDATE: &str = "update accounts set abalance = 1 where aid = any (array(select generate_series(1, 20000000, 40000)))\n";
 
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -47,7 +47,7 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
     let minio = minio::Minio::start_plain();
     let comparison = Comparison { bench, work: work.path(), proxy: Proxy::start(minio.address) };
     comparison.run_tool(
-        "mke2fs -q -t ext4 -m 0 -E no_copy_xattrs,root_owner=65534:65534 volume.img 3800M",
+        "mke2fs -q -t ext4 -m 0 -E no_copy_xattrs,root_owner=65534:65534 volume.img 4500M",
     )?;
     let mut table = Table::new(
         "Backups",
@@ -98,10 +98,11 @@ impl Comparison<'_> {
     fn change_database(&self, step: Step) -> anyhow::Result<()> {
         self.run_tool("mount --mkdir -o loop volume.img mounted")?;
         let result = self.run_sql(step, self.work.join("mounted/db"));
+        self.run_tool("umount mounted").and(result)?;
         // A machine skips the free blocks of its volumes. restic gets the same advantage.
-        let trimmed =
-            self.run_tool("sync -f mounted").and_then(|()| self.run_tool("fstrim mounted"));
-        self.run_tool("umount mounted").and(result).and(trimmed)?;
+        self.run_tool("e2image -ra volume.img sparse.img")?;
+        self.run_tool("mv sparse.img volume.img")?;
+        self.run_tool("sync volume.img")?;
         // Both programs find the image in the page cache.
         self.run_tool("cksum volume.img")
     }
@@ -126,11 +127,9 @@ impl Comparison<'_> {
         let endpoint = format!("http://{}", self.proxy.address);
         let prepare = |program: PathBuf, arguments: String| {
             let mut command = Command::new(program);
-            command
-                .args(arguments.split(' '))
-                .current_dir(self.work)
-                .env_clear()
-                .envs([heap::SETTINGS]);
+            command.args(arguments.split(' ')).current_dir(self.work).env_clear();
+            // A backup runs in `node`, and a restore in the CLI.
+            command.envs((step != Step::Restore).then_some(heap::SETTINGS));
             command.envs([
                 ("AWS_ACCESS_KEY_ID", minio::ACCESS_KEY),
                 ("AWS_SECRET_ACCESS_KEY", minio::SECRET),
