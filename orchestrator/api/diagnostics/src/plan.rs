@@ -26,6 +26,8 @@ pub enum PlanRequest {
     Upgrade { max_unavailable: Option<u16> },
     /// Applies objects in order. `namespace` is the default for namespaced objects.
     Apply { namespace: String, objects: Vec<Value> },
+    /// Creates objects as `podium cluster import` does, and reports all their problems.
+    Import { objects: Vec<Value> },
     /// Reboot a machine without draining it.
     Reboot { machine: String },
     /// Delete objects, each given as `KIND/NAME` in any spelling that kubectl accepts.
@@ -49,6 +51,9 @@ pub struct PlanReport {
     pub reboots: Vec<String>,
     /// Everything that could make the real outcome differ.
     pub unknowns: Vec<String>,
+    /// For an import: the node of a pod that uses each claim, by `namespace/name`.
+    #[serde(skip_serializing_if = "BTreeMap::is_empty")]
+    pub claim_nodes: BTreeMap<String, String>,
 }
 
 /// The state of the Raft quorum after the action.

@@ -23,6 +23,7 @@ pub mod pod_security;
 mod policies;
 mod priority;
 mod rbac_escalation;
+mod reservation;
 mod restore_hold;
 mod runtime_class;
 mod service_account;
@@ -120,6 +121,7 @@ impl AdmissionChain {
                 Arc::new(RestoreHold),
                 Arc::new(trash_settings::TrashSettings),
                 Arc::new(pause::PausedNamespaces),
+                Arc::new(reservation::Reservations),
                 Arc::new(CertificateRequests),
             ],
             validating: vec![

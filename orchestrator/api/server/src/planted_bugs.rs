@@ -17,3 +17,11 @@ podium_planted_bugs::define! {
     /// A node's watch stream starts one revision too late.
     FeedSkipsRevision,
 }
+
+/// The bugs that the model test of restores detects.
+pub mod trash {
+    podium_planted_bugs::define! {
+        /// A claim that the garbage collector deletes does not reach the trash.
+        CollectedClaimIsErased,
+    }
+}

@@ -41,6 +41,7 @@ pub mod quantity;
 pub mod quota;
 pub mod re2;
 pub mod requirements;
+pub mod reservation;
 pub mod resource;
 pub mod restore_hold;
 pub mod schema;

@@ -44,3 +44,36 @@ pub fn resume(resource: &GroupResource, object: &Value) -> Option<Value> {
     }
     Some(patch)
 }
+
+/// Makes the webhooks that are served from a paused namespace match no request.
+pub fn pause_webhooks(configuration: &mut Value, is_paused: impl Fn(&str) -> bool) {
+    for webhook in
+        configuration.get_mut("webhooks").and_then(Value::as_array_mut).into_iter().flatten()
+    {
+        let mut conditions = list_at(webhook, &["matchConditions"]).to_vec();
+        if find_server_namespace(webhook).is_some_and(&is_paused)
+            && conditions.iter().all(|condition| condition["name"] != NAME)
+        {
+            conditions.push(json!({"name": NAME, "expression": "false"}));
+            webhook["matchConditions"] = conditions.into();
+        }
+    }
+}
+
+/// Undoes [`pause_webhooks`] for the webhooks that are served from a resumed namespace.
+pub fn resume_webhooks(configuration: &mut Value, is_resumed: impl Fn(&str) -> bool) {
+    for webhook in
+        configuration.get_mut("webhooks").and_then(Value::as_array_mut).into_iter().flatten()
+    {
+        if find_server_namespace(webhook).is_some_and(&is_resumed)
+            && let Some(conditions) =
+                webhook.get_mut("matchConditions").and_then(Value::as_array_mut)
+        {
+            conditions.retain(|condition| condition["name"] != NAME);
+        }
+    }
+}
+
+fn find_server_namespace(webhook: &Value) -> Option<&str> {
+    object::str_at(webhook, &["clientConfig", "service", "namespace"])
+}

@@ -97,7 +97,7 @@ pub(crate) fn rejection_reason(message: &str) -> &'static str {
 }
 
 /// Describes an error by its reason and field paths only, because the message can quote a Secret's values.
-fn redact(status: &Status) -> String {
+pub(crate) fn redact(status: &Status) -> String {
     let fields = status.details.causes.iter().map(|(_, _, field)| field.as_str());
     [status.reason].into_iter().chain(fields).collect::<Vec<_>>().join(" ")
 }
@@ -115,7 +115,7 @@ fn write(
     let options = WriteOptions {
         manager: "kubectl".to_owned(),
         field_validation: FieldValidation::Strict,
-        dry_run: false,
+        ..WriteOptions::default()
     };
     let mut manifest = manifest.clone();
     object::set_metadata(

@@ -20,9 +20,23 @@ const PREDICTABLE: [Reason; 11] = [
 ];
 
 pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) {
-    let pipeline = &simulation.fork.pipeline;
-    let [before, after] = [simulation.snapshot.view.clone(), simulation.fork.view()]
-        .map(|view| pipeline.diagnose(view));
+    let before = simulation.fork.pipeline.diagnose(simulation.snapshot.view.clone());
+    add_problems(simulation, &|trouble| {
+        let is_known = before
+            .troubles
+            .iter()
+            .any(|known| known.about == trouble.about && known.reason == trouble.reason);
+        // The simulation has not written the statuses of Gateway API objects.
+        let needs_status = trouble.reason == Reason::NotAccepted && trouble.about.kind != "Ingress";
+        !is_known && !needs_status
+    });
+}
+
+pub(crate) fn add_problems(
+    simulation: &mut Simulation<'_>,
+    is_relevant: &dyn Fn(&Trouble) -> bool,
+) {
+    let after = simulation.fork.pipeline.diagnose(simulation.fork.view());
     let findings = &mut simulation.findings;
     if after.more > 0 || after.troubles.iter().any(|trouble| trouble.reason == Reason::Incomplete) {
         findings.block(
@@ -31,16 +45,10 @@ pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) {
             "has too many objects or problems for a complete diagnosis".to_owned(),
         );
     }
-    for Trouble { about, reason, severity, cause, .. } in after.troubles {
-        let is_known =
-            before.troubles.iter().any(|known| known.about == about && known.reason == reason);
-        // The simulation does not write the statuses of Gateway API objects.
-        let needs_status = reason == Reason::NotAccepted && about.kind != "Ingress";
-        if is_known
-            || needs_status
-            || severity >= Severity::Waiting
-            || !PREDICTABLE.contains(&reason)
-        {
+    for Trouble { about, reason, severity, cause, .. } in
+        after.troubles.into_iter().filter(is_relevant)
+    {
+        if severity >= Severity::Waiting || !PREDICTABLE.contains(&reason) {
             continue;
         }
         let separator = if about.namespace.is_empty() { "" } else { "/" };

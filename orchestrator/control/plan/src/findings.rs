@@ -21,6 +21,8 @@ pub(crate) struct Findings {
     /// What `podium why` finds in the result. These are blockers of the objects that have no other.
     pub(crate) diagnosed: Vec<Finding>,
     pub(crate) unknowns: BTreeSet<String>,
+    /// See [`podium_diagnostics::plan::PlanReport::claim_nodes`].
+    pub(crate) claim_nodes: std::collections::BTreeMap<String, String>,
     /// The Services that had no Ready pod at some point.
     pub(crate) interrupted_services: BTreeSet<ObjectKey>,
     /// The scheduled pods that cannot start, and why.

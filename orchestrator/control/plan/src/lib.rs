@@ -17,6 +17,7 @@ mod delete;
 mod diagnosis;
 mod findings;
 mod fork;
+mod import;
 mod nodes;
 mod report;
 mod simulation;
@@ -85,6 +86,7 @@ impl<'a> Snapshot<'a> {
             PlanRequest::Upgrade { max_unavailable } => {
                 actions::upgrade(&mut simulation, *max_unavailable)?;
             }
+            PlanRequest::Import { objects } => import::run(&mut simulation, user, objects)?,
             PlanRequest::Apply { namespace, objects } => {
                 apply::run(&mut simulation, user, namespace, objects)?;
             }

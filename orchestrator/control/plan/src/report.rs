@@ -49,7 +49,7 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
         // Applying a manifest removes the pods of a workload on purpose.
         let is_intended = |pod: &Pod| {
             matches!(request, PlanRequest::Delete { .. })
-                || matches!(request, PlanRequest::Apply { .. })
+                || matches!(request, PlanRequest::Apply { .. } | PlanRequest::Import { .. })
                     && pod.metadata.controller().is_some()
         };
         if let Some(pod) = diff
@@ -89,6 +89,7 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
         .retain(|finding| findings.blockers.iter().all(|blocker| blocker.object != finding.object));
     findings.blockers.extend(findings.diagnosed);
     report.blockers = findings.blockers.into_iter().collect();
+    report.claim_nodes = findings.claim_nodes;
     report.warnings = findings.warnings.into_iter().collect();
     report.unknowns = general_unknowns(after).into_iter().chain(findings.unknowns).collect();
     report

@@ -37,7 +37,11 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
         list_at(spec, &["schedulingGates"]).iter().map(|it| text(it, &["name"])).collect();
     if !gates.is_empty() {
         let because = format!("blocked by scheduling gate {}", quote(&gates.join(" and ")));
-        let next = "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates";
+        let next = if gates.contains(&podium_types::reservation::NAME) {
+            "Wait for the restore, undelete or import of its data, or repeat that command if it was interrupted"
+        } else {
+            "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates"
+        };
         return Finding {
             next: next.to_owned(),
             ..Finding::waiting(Reason::NotScheduled, because)

@@ -8,6 +8,7 @@ use http::Method;
 use http::header::USER_AGENT;
 use hyper::body::Incoming;
 use podium_types::resource::ReviewKind;
+use podium_types::trash::{ENTRY_PARAMETER, RESTORE_PARAMETER};
 use podium_types::{Propagation, Resource, object};
 use serde_json::json;
 
@@ -390,7 +391,13 @@ fn write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
             ));
         }
     };
-    Ok(WriteOptions { dry_run: dry_run(context)?, field_validation, manager: manager(context)? })
+    Ok(WriteOptions {
+        dry_run: dry_run(context)?,
+        field_validation,
+        manager: manager(context)?,
+        restores: context.query.flag(RESTORE_PARAMETER),
+        trash_entry: context.query.get(ENTRY_PARAMETER).map(str::to_owned),
+    })
 }
 
 /// Returns the field manager: the `fieldManager` parameter, or the first part of the user agent.
@@ -425,6 +432,7 @@ fn delete_options(
 ) -> Result<DeleteOptions, Status> {
     let mut options = DeleteOptions::from_object(body)?;
     let query = &context.query;
+    options.trash_entry = query.get(ENTRY_PARAMETER).map(str::to_owned);
     options.dry_run |= dry_run(context)?;
     if object::at(body, &["gracePeriodSeconds"]).is_null() {
         options.grace_period_seconds = query.number("gracePeriodSeconds")?;

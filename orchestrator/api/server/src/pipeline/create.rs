@@ -396,6 +396,9 @@ impl Pipeline {
             return Err(other_name(object::name(&object), target.name));
         }
         self.stamp(resource, &mut object);
+        if options.restores {
+            self.keep_status(user, target, wanted, &mut object).await?;
+        }
         self.accept_crd_names(target, &mut object);
         allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
         let write = validation::Write {
@@ -467,6 +470,29 @@ impl Pipeline {
         object::set_metadata(object, "uid", Some(json!(host_traits::uid(self.ids.random()))));
         object::set_metadata(object, "creationTimestamp", Some(json!(self.now().time())));
         strategy::prepare_create(&resource.definition, object);
+    }
+
+    /// Gives a restored object the status that it had, and the generation that the status refers to.
+    async fn keep_status(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+        wanted: &Value,
+        object: &mut Value,
+    ) -> Result<(), Status> {
+        let definition = &target.resource.definition;
+        // Other built-in statuses are recomputed, and some have their own authorization.
+        let is_kept = definition.custom.is_some()
+            || [resources::JOBS, resources::STATEFUL_SETS].contains(target.resource.stored_as());
+        if !is_kept || wanted["status"].is_null() {
+            return Ok(());
+        }
+        if definition.has_status() {
+            self.authorize_target(user, "update", &target.clone().part("status")?).await?;
+            object["status"] = wanted["status"].clone();
+        }
+        object::set_metadata(object, "generation", Some(object::generation(wanted).max(1).into()));
+        Ok(())
     }
 
     /// Returns the object's Namespace, which must exist and not be terminating until the write commits.

@@ -22,6 +22,7 @@ use super::evict::DisruptionCheck;
 use super::read::check_verb;
 use super::read_basis::ReadBasis;
 use super::served_object::parse;
+use super::trash::Capture;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, DeleteOptions, ListOptions, Pipeline, ServedObject, Target};
 use crate::authentication::User;
@@ -193,7 +194,18 @@ impl Pipeline {
             if let Some(disrupt) = disrupt {
                 disrupt(&view, &mut stored, &mut write)?;
             }
-            self.copy_to_trash(user, target, (&record, &stored), &view, &mut write);
+            let capture = Capture {
+                pipeline: self,
+                user,
+                target,
+                record: &record,
+                stored: &stored,
+                view: &view,
+            };
+            match &options.trash_entry {
+                Some(entry) => capture.keep_replaced(entry, &mut write)?,
+                None => capture.keep_deleted(&mut write),
+            }
             let present = record.mod_revision.0;
             let step = plan(resource, &stored, options, self.now().wall);
             let gone = match step {
@@ -341,6 +353,7 @@ impl DeleteOptions {
             uid: text(&["preconditions", "uid"]),
             resource_version: text(&["preconditions", "resourceVersion"]),
             propagation,
+            trash_entry: None,
         })
     }
 }

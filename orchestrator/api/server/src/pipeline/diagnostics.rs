@@ -179,6 +179,15 @@ impl Pipeline {
         self.gather_inputs(view).look().survey("")
     }
 
+    /// Runs the gateway's route builder, and returns the status updates and Events that the leader would write.
+    #[must_use]
+    pub fn plan_routes(&self, view: &View) -> podium_gateway_routes::Plan {
+        let cluster = GatewayView(view);
+        podium_gateway_routes::translate(&cluster, &mut CertificateCache::default())
+            .statuses
+            .plan(&cluster, self.now().wall)
+    }
+
     /// Returns the names of the voters in Raft's membership, or `None` for a store without Raft.
     #[must_use]
     pub fn read_voters(&self, view: &View) -> Option<Vec<String>> {

@@ -110,6 +110,12 @@ impl Pipeline {
         sent: &Value,
         object: &mut Value,
     ) {
+        if options.restores {
+            // The trash and backups have the entries in their stored form, which may be compact.
+            note(object, Some(sent.clone()));
+            let managers = compact_managers::managers_of(definition, object);
+            return Owners::Known(managers).note(definition, object);
+        }
         let kind = &definition.forms[0].kind;
         let Some(mut managers) =
             Managers::read(kind.api_version(), sent).filter(|it| !it.is_empty())

@@ -15,6 +15,10 @@ pub struct WriteOptions {
     pub field_validation: FieldValidation,
     /// The field manager for `metadata.managedFields`. Empty if unspecified.
     pub manager: String,
+    /// See [`podium_types::trash::RESTORE_PARAMETER`].
+    pub restores: bool,
+    /// See [`podium_types::trash::ENTRY_PARAMETER`].
+    pub trash_entry: Option<String>,
 }
 
 /// The `resourceVersionMatch` mode.
@@ -105,4 +109,6 @@ pub struct DeleteOptions {
     pub resource_version: Option<String>,
     /// The propagation policy. Defaults to the one that the object's finalizers imply, or else to background deletion.
     pub propagation: Option<Propagation>,
+    /// See [`podium_types::trash::ENTRY_PARAMETER`].
+    pub trash_entry: Option<String>,
 }

@@ -1,6 +1,7 @@
 //! The trash: copies of deleted objects, outside `/registry/` and therefore invisible to the Kubernetes API.
 //!
-//! An *entry* is one deletion that a user requested, with everything that it took along. Its ID is the UID of the deleted object.
+//! An *entry* is one deletion that a user requested, with everything that it took along. Its ID is the UID of the deleted object. All that one
+//! restore replaces is an entry too, with an ID that the client chooses.
 //!
 //! ```text
 //!   /trash/entries/ID                        who deleted it, and when
@@ -27,10 +28,12 @@ use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::Pipeline;
+use crate::registry::definition_key;
 use crate::status::Status;
 use crate::stored::parse;
 use crate::stored_objects::lookup;
 
+pub(super) use capture::Capture;
 pub use expiry::TrashTimers;
 
 const ROOT: &str = "/trash/";
@@ -51,6 +54,9 @@ struct EntryHeader {
     /// Whether objects were removed, because the store needed their space.
     #[serde(default)]
     partial: bool,
+    /// Whether a restore has replaced the objects.
+    #[serde(default)]
+    replaced: bool,
 }
 
 /// An object in the trash.
@@ -203,6 +209,7 @@ impl Pipeline {
                 "deletedBy": header.as_ref().map(|header| &header.user),
                 "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
                 "partial": header.as_ref().is_some_and(|header| header.partial),
+                "replaced": header.as_ref().is_some_and(|header| header.replaced),
                 "key": root.map(|member| member.storage_key),
                 "objects": entry.members.iter().map(|member| member.storage_key).collect::<Value>(),
             })
@@ -218,20 +225,62 @@ impl Pipeline {
 
     /// Returns an entry's `objects` by store key. While the deletion is in progress, `waitsFor` names a remaining object instead.
     pub async fn read_trash(&self, id: &str) -> Result<Value, Status> {
-        let view = self.view().await?;
-        let entry =
-            list_entries(&view).into_iter().find(|entry| entry.id == id && entry.header.is_some());
-        let entry = entry
-            .ok_or_else(|| Status::path_not_found(format!("the trash has no entry {id:?}")))?;
-        if let Some(remaining) =
-            find_terminating(&view, &entry).or_else(|| find_dependent(&view, &entry))
-        {
-            return Ok(json!({"waitsFor": remaining.to_string()}));
-        }
-        let objects: Value =
-            entry.members.iter().map(|member| (member.storage_key, parse(member.record))).collect();
-        Ok(json!({"objects": objects}))
+        let mut contents = self.read_trash_contents(&[id]).await?;
+        Ok(match contents["waitsFor"].take() {
+            Value::Null => json!({"objects": contents["entries"][id].take()}),
+            remaining => json!({"waitsFor": remaining}),
+        })
     }
+
+    /// Returns the objects that these `entries` have so far. `waitsFor` names an object whose deletion has not finished, and `missing` one
+    /// that has yet to reach the trash.
+    pub async fn read_trash_contents(&self, ids: &[&str]) -> Result<Value, Status> {
+        let view = self.view().await?;
+        let mut ids: BTreeSet<&str> = ids.iter().copied().collect();
+        let mut entries = list_entries(&view);
+        entries.retain(|entry| entry.header.is_some() && ids.remove(entry.id));
+        if let Some(id) = ids.first() {
+            return Err(Status::path_not_found(format!("the trash has no entry {id:?}")));
+        }
+        let missing = find_content(&view, &entries)
+            .or_else(|| find_dependent(&view, &entries))
+            .map(|key| key.to_string());
+        let terminating = entries
+            .iter()
+            .find_map(|entry| find_terminating(&view, entry))
+            .map(|key| key.to_string());
+        let read = |entry: &Entry<'_>| {
+            entry
+                .members
+                .iter()
+                .map(|member| (member.storage_key, parse(member.record)))
+                .collect::<Value>()
+        };
+        let mut contents = json!({"waitsFor": terminating.or(missing.clone()), "missing": missing});
+        contents["entries"] = entries.iter().map(|entry| (entry.id, read(entry))).collect();
+        Ok(contents)
+    }
+}
+
+/// Finds an object that the deletion of its namespace or CRD has yet to reach.
+fn find_content(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
+    let members = entries.iter().flat_map(|entry| &entry.members);
+    let roots = members.filter(|member| {
+        member.uid == member.entry
+            && view
+                .get(member.storage_key)
+                .is_some_and(|live| object::uid(&parse(live)) == member.uid)
+    });
+    let terminating: BTreeSet<&str> = roots.map(|member| member.storage_key).collect();
+    terminating.first()?;
+    view.range("/registry/").find_map(|record| {
+        let key = ObjectKey::parse(&record.key)?;
+        let containers =
+            [ObjectKey::of_namespace(&key.namespace).storage_key(), definition_key(&key.resource)];
+        let is_content =
+            containers.iter().any(|container| terminating.contains(container.as_str()));
+        (is_content && object::deletion_timestamp(&parse(record)).is_none()).then_some(key)
+    })
 }
 
 fn find_terminating(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
@@ -239,15 +288,18 @@ fn find_terminating(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
         let live = parse(view.get(member.storage_key)?);
         let key = ObjectKey::parse(member.storage_key)?;
         let is_reclaimed = key.resource == resources::PERSISTENT_VOLUMES
-            && capture::find_erased_storage(&live).is_some();
+            && trash::find_erased_storage(&live).is_some();
         let is_terminating = is_reclaimed || object::deletion_timestamp(&live).is_some();
         (object::uid(&live) == member.uid && is_terminating).then_some(key)
     })
 }
 
 /// Finds an object that the garbage collector has yet to process.
-fn find_dependent(view: &View, entry: &Entry<'_>) -> Option<ObjectKey> {
-    let deleted = entry.members.iter().filter(|member| view.get(member.storage_key).is_none());
+fn find_dependent(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
+    let members = entries.iter().flat_map(|entry| &entry.members);
+    // A retained PersistentVolume is copied with its claim, but not deleted.
+    let deleted = members
+        .filter(|member| !member.storage_key.starts_with("/registry/core/persistentvolumes/"));
     let uids: BTreeSet<&str> = deleted.map(|member| member.uid).collect();
     let finder = memchr::memmem::Finder::new("\"ownerReferences\"");
     let dependent = view

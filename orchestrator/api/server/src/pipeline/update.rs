@@ -15,6 +15,7 @@ use super::read::check_verb;
 use super::read_basis::ReadBasis;
 use super::served_object::parse;
 use super::store_capacity::Growth;
+use super::trash::Capture;
 use super::version_skew::Skew;
 use super::write::PendingWrite;
 use super::{
@@ -220,6 +221,17 @@ impl Pipeline {
             let growth =
                 Growth::By(managed_fields::growth(&encoded, &record.value, &draft, &stored));
             self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
+            if let Some(entry) = &options.trash_entry {
+                let capture = Capture {
+                    pipeline: self,
+                    user,
+                    target,
+                    record: &record,
+                    stored: &stored,
+                    view: &view,
+                };
+                capture.keep_overwritten(entry, &mut write)?;
+            }
             write.limit_store_size(self.check_store_share(&view, user, target, growth)?);
             let stays = !delete::is_finished(&target.resource, &draft);
             let change = (Some(&stored), stays.then_some(&draft));

@@ -14,6 +14,8 @@ impl Version {
     const FIRST: Self = Self([0, 1, 0]);
     /// The first version whose nodes receive RuntimeClasses. Older nodes run every pod with the built-in runtime.
     pub const RUNTIME_HANDLERS: Self = Self([0, 2, 0]);
+    /// The first version whose API servers keep the status of a restored object, and reserve and replace objects for a restore.
+    pub const RESERVATIONS: Self = Self([0, 4, 0]);
     /// The first version whose nodes take a snapshot without blocking writes for its copy.
     const COPY_ON_WRITE: Self = Self([0, 4, 0]);
 

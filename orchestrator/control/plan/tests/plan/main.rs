@@ -398,3 +398,41 @@ fn reboot_interrupts_a_pinned_pod_that_then_returns() {
     assert_eq!((blocker_reasons(&report), report.quorum.available), (vec![], 2));
     assert_eq!(report.warnings[0].reason, "NoEndpoints");
 }
+
+#[test]
+fn import_is_checked_by_admission_the_scheduler_and_the_route_builder() {
+    let mut missing_class = deployment("gpu", 1, "1");
+    missing_class["spec"]["template"]["spec"]["runtimeClassName"] = json!("nvidia");
+    let class = json!({"apiVersion": "networking.k8s.io/v1", "kind": "IngressClass", "metadata": {"name": "nginx"}, "spec": {"controller": "podium.dev/gateway"}});
+    let closed = json!({
+        "apiVersion": "networking.k8s.io/v1", "kind": "Ingress",
+        "metadata": {"name": "web", "annotations": {"nginx.ingress.kubernetes.io/configuration-snippet": "deny all;"}},
+        "spec": {"ingressClassName": "nginx", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}},
+    });
+    let mut objects =
+        vec![class, json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "shop"}})];
+    for mut object in [
+        deployment("web", 1, "1"),
+        service("web"),
+        closed,
+        missing_class,
+        deployment("large", 1, "64"),
+    ] {
+        object["metadata"]["namespace"] = json!("shop");
+        objects.push(object);
+    }
+    let report = Cluster::new(1).plan(&PlanRequest::Import { objects });
+    let blockers: Vec<_> = report
+        .blockers
+        .iter()
+        .map(|blocker| format!("{} {}", blocker.reason, blocker.object))
+        .collect();
+    assert_eq!(
+        blockers,
+        [
+            "NotAccepted Ingress shop/web",
+            "Rejected Deployment shop/gpu",
+            "Unschedulable Deployment shop/large"
+        ]
+    );
+}

@@ -29,7 +29,10 @@ pub(in crate::http) async fn answer(
     }
     let document = match (context.method, parse_id(context.path)) {
         (&Method::GET, None) => pipeline.list_trash().await?,
-        (&Method::GET, Some(id)) => pipeline.read_trash(id).await?,
+        (&Method::GET, Some(id)) => match id.strip_prefix("contents/") {
+            Some(ids) => pipeline.read_trash_contents(&Vec::from_iter(ids.split(','))).await?,
+            None => pipeline.read_trash(id).await?,
+        },
         (&Method::DELETE, id) => json!({"purged": pipeline.purge_trash(id).await?}),
         _ => return Err(Status::method_not_allowed_on_path()),
     };

@@ -1,105 +1,201 @@
-//! Copies an object to the trash in the transaction that begins its deletion.
+//! Copies an object to the trash, in the transaction that begins its deletion or that replaces it.
+
+use std::sync::Arc;
 
 use podium_store::{KEY_LIMIT_BYTES, Record, View};
 use podium_types::kind::resources;
-use podium_types::storage::{PROVISIONED_BY, is_bound_to};
+use podium_types::storage::is_bound_to;
 use podium_types::{ObjectKey, canonical, object, trash};
 use serde_json::{Value, json};
 
-use super::{ENTRIES, EntryHeader, OBJECTS, find_entry, read_retention};
-use crate::authentication::User;
+use super::{ENTRIES, EntryHeader, Member, OBJECTS, find_entry, read_retention};
+use crate::authentication::{MASTERS, User};
 use crate::pipeline::write::PendingWrite;
 use crate::pipeline::{Pipeline, Target};
+use crate::planted_bugs::trash::{Bug, active};
 use crate::registry::definition_key;
+use crate::status::Status;
 use crate::stored::parse;
 
-impl Pipeline {
-    pub(in crate::pipeline) fn copy_to_trash(
-        &self,
-        user: &User,
-        target: &Target<'_>,
-        (record, stored): (&Record, &Value),
-        view: &View,
-        write: &mut PendingWrite,
-    ) {
-        let resource = target.resource.stored_as();
-        let uid = object::uid(stored);
-        let is_first_request = !uid.is_empty() && object::deletion_timestamp(stored).is_none();
-        if !is_first_request
-            || !trash::is_restorable(resource, stored)
-            || read_retention(view).is_zero()
-            || find_entry(view, uid).is_some()
+const ENTRY_ID_BYTES: std::ops::RangeInclusive<usize> = 8..=36;
+
+/// A stored object that a request is about to remove or overwrite.
+pub(in crate::pipeline) struct Capture<'a> {
+    pub(in crate::pipeline) pipeline: &'a Pipeline,
+    pub(in crate::pipeline) user: &'a User,
+    pub(in crate::pipeline) target: &'a Target<'a>,
+    pub(in crate::pipeline) record: &'a Record,
+    pub(in crate::pipeline) stored: &'a Value,
+    pub(in crate::pipeline) view: &'a View,
+}
+
+impl Capture<'_> {
+    pub(in crate::pipeline) fn keep_deleted(&self, write: &mut PendingWrite) {
+        let resource = self.target.resource.stored_as();
+        let is_history = trash::is_history(resource, self.stored);
+        if !(is_history || trash::is_restorable(resource, self.stored))
+            || !self.is_first_deletion()
+            || read_retention(self.view).is_zero()
         {
             return;
         }
-        let has_data = [resources::PERSISTENT_VOLUME_CLAIMS, resources::SECRETS].contains(resource);
-        let is_recreated = object::controller_of(stored).is_some() && !has_data;
-        let entry = match find_cause(view, target, stored) {
+        let uid = object::uid(self.stored);
+        let has_data = self.is_claim() || *resource == resources::SECRETS;
+        let has_volume = self.is_claim() && self.stored["spec"]["volumeName"].is_string();
+        let is_recreated = object::controller_of(self.stored).is_some() && !has_data;
+        let entry = match find_cause(self.view, self.target, self.stored) {
             Some(entry) => entry,
-            None if *resource == resources::PERSISTENT_VOLUME_CLAIMS
-                && stored["spec"]["volumeName"].is_string() =>
-            {
-                uid.to_owned()
-            }
-            None if user.is_cluster() || is_recreated => return,
+            None if has_volume && !active(Bug::CollectedClaimIsErased) => uid.to_owned(),
+            None if self.user.is_cluster() || is_recreated || is_history => return,
             None => uid.to_owned(),
         };
-        let key = format!("{OBJECTS}{uid}/{entry}{}", record.key);
-        if key.len() > KEY_LIMIT_BYTES {
-            return tracing::warn!(key = %record.key, "the object's name is too long for the trash");
-        }
-        write.put(key.into(), record.value.clone());
+        let Some(key) = self.format_key(uid, &entry) else {
+            return tracing::warn!(key = %self.record.key, "the object's name is too long for the trash");
+        };
+        write.put(key, self.record.value.clone());
         if entry == uid {
-            let header = EntryHeader {
-                user: user.name.clone(),
-                time: self.now().wall.as_second(),
-                retention: read_retention(view).as_secs(),
-                ..EntryHeader::default()
-            };
-            write.put(format!("{ENTRIES}{entry}").into(), json!(header).to_string());
+            write.put(format!("{ENTRIES}{entry}").into(), json!(self.build_header()).to_string());
         }
-        if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
-            self.keep_volume(stored, &entry, view, write);
+        self.keep_volume(&entry, write);
+    }
+
+    /// Keeps an object that a restore deletes, or fails.
+    pub(in crate::pipeline) fn keep_replaced(
+        &self,
+        entry: &str,
+        write: &mut PendingWrite,
+    ) -> Result<(), Status> {
+        if !self.is_first_deletion() {
+            return Ok(());
+        }
+        let key = self.open_entry(object::uid(self.stored), entry, write)?;
+        write.put(key, self.record.value.clone());
+        let Some((_, volume)) = self.find_volume() else { return Ok(()) };
+        if self
+            .view
+            .range(OBJECTS)
+            .filter_map(Member::read)
+            .any(|member| member.entry == entry && *member.storage_key == *self.record.key)
+        {
+            return Err(self.refuse("the trash entry already has a claim with this name"));
+        }
+        if !trash::is_retained(&volume) && trash::find_erased_storage(&volume).is_none() {
+            return Err(self.refuse("the trash cannot keep the data of its volume"));
+        }
+        self.keep_volume(entry, write);
+        Ok(())
+    }
+
+    /// Keeps the version that a restore overwrites, or fails. The copy gets its own UID, because the object lives on.
+    pub(in crate::pipeline) fn keep_overwritten(
+        &self,
+        entry: &str,
+        write: &mut PendingWrite,
+    ) -> Result<(), Status> {
+        // Release 0.3.0 lists only entries whose ID is the UID of a member.
+        let uid = if find_entry(self.view, entry).is_none() {
+            entry.to_owned()
+        } else {
+            self.pipeline.new_uid()
+        };
+        let key = self.open_entry(&uid, entry, write)?;
+        let mut copy = self.stored.clone();
+        object::set_metadata(&mut copy, "uid", Some(uid.into()));
+        object::set_resource_version(&mut copy, None);
+        write.put(key, canonical::encode(&copy));
+        Ok(())
+    }
+
+    /// Creates the entry of a restore if need be, and returns the object's key in it.
+    fn open_entry(
+        &self,
+        uid: &str,
+        entry: &str,
+        write: &mut PendingWrite,
+    ) -> Result<Arc<str>, Status> {
+        if !self.user.is_in(MASTERS) {
+            return Err(
+                self.refuse(&format!("{} needs the group {MASTERS}", trash::ENTRY_PARAMETER))
+            );
+        }
+        if !ENTRY_ID_BYTES.contains(&entry.len())
+            || !entry.bytes().all(|byte| byte.is_ascii_hexdigit() || byte == b'-')
+        {
+            return Err(Status::bad_request(format!(
+                "{} must have 8 to 36 hexadecimal digits or dashes",
+                trash::ENTRY_PARAMETER
+            )));
+        }
+        if read_retention(self.view).is_zero() {
+            return Err(self.refuse("the trash is off"));
+        }
+        let header = EntryHeader { replaced: true, ..self.build_header() };
+        let header_key = format!("{ENTRIES}{entry}");
+        if self.view.get(&header_key).is_none() {
+            write.put(header_key.into(), json!(header).to_string());
+        }
+        self.format_key(uid, entry).ok_or_else(|| self.refuse("its name is too long for the trash"))
+    }
+
+    fn refuse(&self, reason: &str) -> Status {
+        Status::forbidden(&self.target.resource.names, self.target.name, reason)
+    }
+
+    fn is_claim(&self) -> bool {
+        *self.target.resource.stored_as() == resources::PERSISTENT_VOLUME_CLAIMS
+    }
+
+    fn is_first_deletion(&self) -> bool {
+        let uid = object::uid(self.stored);
+        !uid.is_empty()
+            && object::deletion_timestamp(self.stored).is_none()
+            && find_entry(self.view, uid).is_none()
+    }
+
+    fn format_key(&self, uid: &str, entry: &str) -> Option<Arc<str>> {
+        let key = format!("{OBJECTS}{uid}/{entry}{}", self.record.key);
+        (key.len() <= KEY_LIMIT_BYTES).then(|| key.into())
+    }
+
+    fn build_header(&self) -> EntryHeader {
+        EntryHeader {
+            user: self.user.name.clone(),
+            time: self.pipeline.now().wall.as_second(),
+            retention: read_retention(self.view).as_secs(),
+            ..EntryHeader::default()
         }
     }
 
+    fn find_volume(&self) -> Option<(&Arc<Record>, Value)> {
+        let name = object::str_at(self.stored, &["spec", "volumeName"])?;
+        let record = self
+            .view
+            .get(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name).storage_key())?;
+        let volume = parse(record);
+        (self.is_claim() && is_bound_to(&volume, self.stored)).then_some((record, volume))
+    }
+
     /// Copies a claim's PersistentVolume, and labels its storage so that the reclaim policy does not erase it.
-    fn keep_volume(
-        &self,
-        claim: &Value,
-        entry: &str,
-        view: &View,
-        write: &mut PendingWrite,
-    ) -> Option<()> {
-        let name = object::str_at(claim, &["spec", "volumeName"])?;
-        let record =
-            view.get(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name).storage_key())?;
-        let volume = Some(parse(record)).filter(|volume| is_bound_to(volume, claim))?;
+    fn keep_volume(&self, entry: &str, write: &mut PendingWrite) -> Option<()> {
+        let (record, volume) = self.find_volume()?;
         write.guard_unchanged(record);
         write.put(
             format!("{OBJECTS}{}/{entry}{}", object::uid(&volume), record.key).into(),
             record.value.clone(),
         );
 
-        let record = view.get(&find_erased_storage(&volume)?.storage_key())?;
+        let record = self.view.get(&trash::find_erased_storage(&volume)?.storage_key())?;
         let mut storage = Some(parse(record)).filter(Value::is_object)?;
-        object::set_label(&mut storage, trash::VOLUME_LABEL, Some(object::uid(claim)));
+        object::set_label(&mut storage, trash::VOLUME_LABEL, Some(object::uid(self.stored)));
         object::set_annotation(
             &mut storage,
             trash::VOLUME_DELETED_AT,
-            Some(&self.now().micro_time()),
+            Some(&self.pipeline.now().micro_time()),
         );
         write.guard_unchanged(record);
         write.put(record.key.clone(), canonical::encode(&storage));
         Some(())
     }
-}
-
-/// Returns the storage on the machines' disks that the reclaim policy of a PersistentVolume erases.
-pub(super) fn find_erased_storage(volume: &Value) -> Option<ObjectKey> {
-    let is_erased = volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        && object::annotation(volume, PROVISIONED_BY).is_some();
-    trash::find_storage(volume).filter(|storage| is_erased && storage.name == object::name(volume))
 }
 
 /// Returns the entry of the deletion that takes this object along: that of its namespace, its CRD or an owner.

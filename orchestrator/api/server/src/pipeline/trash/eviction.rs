@@ -1,5 +1,6 @@
 //! Removes entries from the trash: when they expire, when the store needs their space, and on request.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use podium_store::{Guard, Operation, Outcome, Record, Transaction, TransactionId, View};
@@ -56,11 +57,14 @@ impl Pipeline {
         .await
     }
 
-    /// Removes one entry or all, and returns their number. The caller authorizes the request.
-    pub async fn purge_trash(&self, id: Option<&str>) -> Result<usize, Status> {
+    /// Removes the entries with these comma-separated IDs, or all, and returns their number. The caller authorizes the request.
+    pub async fn purge_trash(&self, ids: Option<&str>) -> Result<usize, Status> {
         let view = self.view().await?;
         let mut entries = list_entries(&view);
-        entries.retain(|entry| id.is_none_or(|id| entry.id == id));
+        if let Some(ids) = ids {
+            let ids: BTreeSet<&str> = ids.split(',').collect();
+            entries.retain(|entry| ids.contains(entry.id));
+        }
         self.remove_entries(&entries).await?;
         self.erase_volumes(&self.view().await?).await?;
         Ok(entries.len())

@@ -1,0 +1,75 @@
+//! Admission plugin that enforces the [reservations](podium_types::reservation) of a restore.
+
+use futures::future::{BoxFuture, FutureExt as _, ready};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object, reservation};
+use serde_json::{Value, json};
+
+use super::{AdmissionRequest, MutatingPlugin};
+use crate::pipeline::admission_chain::Options;
+use crate::status::Status;
+use crate::stored::parse;
+
+#[derive(Debug)]
+pub(super) struct Reservations;
+
+impl MutatingPlugin for Reservations {
+    fn admit<'a>(
+        &'a self,
+        review: AdmissionRequest<'a>,
+        object: &'a mut Value,
+    ) -> BoxFuture<'a, Result<(), Status>> {
+        ready(enforce(review, object)).boxed()
+    }
+}
+
+fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Status> {
+    let resource = review.resource.stored_as();
+    if let Some(old) = review.old {
+        // A manifest that replaces the Namespace does not end a restore. An empty value does.
+        if *resource == resources::NAMESPACES {
+            let value = object::annotation(object, reservation::NAME)
+                .or(object::annotation(old, reservation::NAME));
+            if let Some(value) = value.map(str::to_owned) {
+                object::set_annotation(
+                    object,
+                    reservation::NAME,
+                    (!value.is_empty()).then_some(&value),
+                );
+            }
+        }
+        return Ok(());
+    }
+    let namespace = review.state.get(&ObjectKey::of_namespace(review.namespace).storage_key());
+    let Some(namespace) = namespace.filter(|record| {
+        memchr::memmem::find(&record.value, reservation::NAME.as_bytes()).is_some()
+    }) else {
+        return Ok(());
+    };
+    let reservations = reservation::read(&parse(namespace));
+    let key = object::key_of(resource.clone(), object);
+    let reject = |reserved: &ObjectKey| {
+        let reason = format!(
+            "{reserved} is being restored; if that was interrupted, repeat the command, or give it up with `podium cluster resume -n {} --force`",
+            key.namespace
+        );
+        Err(Status::forbidden(resource, &key.name, &reason))
+    };
+    if reservations.contains_key(&key)
+        && !matches!(review.options, Options::Write(options) if options.restores)
+    {
+        return reject(&key);
+    }
+    if *resource == resources::PODS
+        && !reservation::is_gated(object)
+        && let Some(awaited) = reservation::find_awaited(object, &reservations)
+    {
+        if object["spec"]["nodeName"].is_string() {
+            return reject(&awaited);
+        }
+        let mut gates = object::list_at(object, &["spec", "schedulingGates"]).to_vec();
+        gates.push(json!({"name": reservation::NAME}));
+        object["spec"]["schedulingGates"] = gates.into();
+    }
+    Ok(())
+}
