@@ -361,6 +361,24 @@ fn volume_in_the_trash_is_kept_until_a_claim_needs_its_space() {
     assert!(cluster.names(&PERSISTENT_VOLUMES).is_empty());
     assert_eq!(cluster.status(&trashed)["phase"], "Ready");
 
+    let imported = claim(&mut cluster, "imported", "now", &six);
+    cluster.patch(
+        &imported,
+        None,
+        json!({"metadata": {"labels": {podium_types::trash::EVICTION: "off"}}}),
+    );
+    let (refused, _) =
+        cluster.api.list(&ALLOTMENTS).into_iter().find(|(key, _)| *key != trashed).unwrap();
+    cluster.patch(
+        &refused,
+        Some("status"),
+        json!({"status": {"phase": "Refused", "message": "no room"}}),
+    );
+    cluster.settle();
+    assert!(cluster.event_messages("TrashEvicted").is_empty());
+    cluster.delete(&imported, Propagation::Background);
+    run_nodes(&mut cluster);
+
     let new = claim(&mut cluster, "new", "now", &six);
     let (wanted, _) =
         cluster.api.list(&ALLOTMENTS).into_iter().find(|(key, _)| *key != trashed).unwrap();

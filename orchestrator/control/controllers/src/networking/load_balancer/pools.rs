@@ -8,6 +8,7 @@ use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Node, Service};
 use podium_types::kinds::podium::address_pool::{AddressPool, AddressRange};
 use podium_types::kinds::podium::announcement::Announcement;
+use podium_types::trash::PREVIOUS_ADDRESSES;
 
 use super::request::{AddressRequest, Family};
 use super::sharing::{can_share, is_sharing};
@@ -74,12 +75,32 @@ pub(super) fn choose(
         .map(|(_, other)| other)
         .filter(|other| own.is_some_and(|own| can_share(own, other)));
     let known = own.into_iter().chain(partners).flat_map(|it| status_addresses(it)).flatten();
+    let known = known.chain(own.into_iter().flat_map(|service| list_previous_addresses(service)));
     let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
     let taken = taken(cache, key);
-    let mut all = known.chain(spans.iter().flat_map(|span| span.addresses()));
+    let wanted_back: BTreeSet<IpAddr> =
+        cache.all::<Service>().flat_map(|(_, service)| list_previous_addresses(service)).collect();
+    let list_pooled = || spans.iter().flat_map(|span| span.addresses());
+    let mut all = known
+        .chain(list_pooled().filter(|address| !wanted_back.contains(address)))
+        .chain(list_pooled());
     all.find(|address| !taken.contains(address)).ok_or_else(|| {
         lack("PoolExhausted", format!("all {kind} addresses in this Service's pools are in use"))
     })
+}
+
+/// Returns the addresses that a restored Service had, at most one for each IP family.
+fn list_previous_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
+    let annotation = service
+        .metadata
+        .annotations
+        .as_ref()
+        .and_then(|annotations| annotations.get(PREVIOUS_ADDRESSES));
+    annotation
+        .into_iter()
+        .flat_map(|text| text.split(','))
+        .take(2)
+        .filter_map(|address| address.parse().ok())
 }
 
 /// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service that `key` cannot share with.

@@ -79,9 +79,12 @@ pub(super) fn find_claim_uid(storage: BackingVolume<'_>) -> Option<&str> {
 /// Takes storage out of the trash if it has a new claim, or its reclaim policy no longer erases it.
 pub(super) fn release(cache: &Cache, object: &Object, storage: BackingVolume<'_>) -> Option<Step> {
     let uid = find_claim_uid(storage)?;
+    // A claim that is deleted during its restore must not take the data along.
     let is_unchanged = |volume: &Volume| {
-        deleter::may_become_due(volume)
-            && volume.claim_ref.as_ref().and_then(|claim| claim.1.as_deref()) == Some(uid)
+        let claim_uid = volume.claim_ref.as_ref().and_then(|claim| claim.1.as_deref());
+        let has_new_claim = claim_uid != Some(uid)
+            && volume.claim(cache).is_some_and(|claim| !claim.head.terminating);
+        deleter::may_become_due(volume) && !has_new_claim
     };
     let volume = volumes_of(cache, &object.key.name).find(|volume| !is_unchanged(volume))?;
     let mut patch = json!({"metadata": {"labels": {VOLUME_LABEL: null}, "annotations": {VOLUME_DELETED_AT: null}}});
@@ -121,8 +124,8 @@ pub(crate) fn measure_trash(cache: &Cache, node: &str, class: &Class) -> podium_
     })
 }
 
-fn forbids_eviction(system: &Object) -> bool {
-    system.metadata.labels.get(EVICTION).is_some_and(|value| value == "off")
+fn forbids_eviction(object: &Object) -> bool {
+    object.metadata.labels.get(EVICTION).is_some_and(|value| value == "off")
 }
 
 /// Returns the files of a volume that failed for lack of space, and that fit once the trash has given way.
@@ -131,7 +134,11 @@ pub(super) fn list_waiting_files<'a>(
     volume: BackingVolume<'a>,
 ) -> impl Iterator<Item = VolumeFile<'a>> {
     let is_wanted = find_claim_uid(volume).is_none() && !volume.is_to_be_erased();
-    volume.files().into_iter().filter(move |file| is_wanted && file.has_error).filter(move |file| {
+    // A rebuilt replica waits instead, as does a volume that an import fills.
+    let is_awaited = cache.by_uid(volume.made_for()).is_some_and(|claim| !forbids_eviction(claim));
+    let may_evict =
+        move |file: &VolumeFile<'_>| is_wanted && file.has_error && (is_awaited || file.bytes > 0);
+    volume.files().into_iter().filter(may_evict).filter(move |file| {
         let source = BackingVolume::named(cache, volume.source()).filter(|_| volume.needs_source());
         let size = volume.bytes().0.max(source.map_or(0, |(_, source)| source.bytes().1));
         let needed = size.saturating_sub(file.bytes);
