@@ -15,6 +15,10 @@ pub(crate) struct Confirmation {
 }
 
 impl Confirmation {
+    pub(crate) fn is_given(self) -> bool {
+        self.yes
+    }
+
     /// Asks before continuing. Without a terminal, `--yes` is required.
     pub(crate) fn require(self, question: &str) -> anyhow::Result<()> {
         if self.yes {

@@ -100,6 +100,10 @@ enum Command {
     /// Supervise a local cluster's processes (started by `up` and `snapshot load`).
     #[command(hide = true, subcommand)]
     Supervise(rig::supervise::StartMode),
+    /// Read or write the files of a volume (started by `cluster import` in its temporary pods).
+    #[cfg(target_os = "linux")]
+    #[command(hide = true)]
+    VolumeFiles(import::files::FilesArgs),
     #[command(flatten)]
     Legacy(legacy::TopLevel),
 }
@@ -182,6 +186,8 @@ fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Image(command) => image::run(dir, command),
         Command::Completion { shell } => manual::completion(shell),
         Command::Man { folder } => manual::pages(&folder),
+        #[cfg(target_os = "linux")]
+        Command::VolumeFiles(arguments) => import::files::run(&arguments),
         Command::Supervise(beginning) => rig::supervise::run(dir, &beginning),
     }
 }

@@ -28,9 +28,8 @@ metadata: {name: web, namespace: shop}
 spec: {ingressClassName: traefik, defaultBackend: {service: {name: web, port: {number: 80}}}}
 ";
     const FILL: &str = "cd /data; echo welcome > index.html; mkdir db; head -c 5000000 /dev/urandom > db/rows; ln -s db/rows link; \
-        chown -R 999:998 .; chmod 2750 db; chmod 600 db/rows; chmod 751 .";
-    const DESCRIBE: &str =
-        "cd /data; stat -c '%n %u %g %a %F' . db db/rows; readlink link; md5sum db/rows";
+        truncate -s 64M index; chown -hR 1000680000:998 .; chmod 2750 db; chmod 600 db/rows; chmod 751 .";
+    const DESCRIBE: &str = "cd /data; stat -c '%n %u %g %a %F %y' . db db/rows index link; readlink link; md5sum db/rows";
 
     #[test]
     fn namespace_is_imported_with_its_classes_and_files() -> anyhow::Result<()> {
@@ -59,13 +58,12 @@ spec: {ingressClassName: traefik, defaultBackend: {service: {name: web, port: {n
         );
 
         rig.strict_shell("shop", "web", "echo again >> /data/index.html")?;
-        import(rig, &["shop", "--volumes"])?;
+        refused(import(rig, &["shop", "--volumes", "--allow-running"]), "with --replace")?;
         source.strict_shell("shop", "web", "echo newer > /data/index.html")?;
-        refused(import(rig, &["shop", "--volumes"]), "was not overwritten")?;
+        import(rig, &["shop", "--volumes", "--allow-running", "--replace"])?;
+        assert!(rig.podium(&["trash", "list"])?.contains("(replaced)"));
         let gateway = rig.forward_port(0, 80)?;
-        rig.until("the page", |_| {
-            Ok(http_get(gateway, "/")?.contains("welcome\nagain").then_some(()))
-        })?;
+        rig.until("the page", |_| Ok(http_get(gateway, "/")?.contains("newer").then_some(())))?;
         source.until("the helper to be gone", |source| {
             Ok((source.list("/api/v1/namespaces/shop/pods")?.len() == 1).then_some(()))
         })

@@ -70,6 +70,19 @@ mod native {
         )?;
         refused(rig.podium(&["undelete", "secret/password", "--yes"]), "was not overwritten")?;
         assert_eq!(rig.field("shop", "secret/password", ".data.word")?, "bmV3");
+        rig.podium(&["undelete", "secret/password", "--replace", "--yes"])?;
+        assert_eq!(rig.field("shop", "secret/password", ".data.word")?, "c3dvcmRmaXNo");
+
+        let layout = rig.cluster.layout();
+        Tool::helm(&layout.cache(), 37, &layout.kubeconfig())?.run(&[
+            "uninstall",
+            "-n",
+            "shop",
+            "shop",
+        ])?;
+        rig.podium(&["undelete", "--helm-release", "shop", "--yes"])?;
+        assert_eq!(rig.field("shop", "coupon/spring", ".percent")?, "20");
+        ensure!(upgrade_release(rig, "percent=30")?.contains("REVISION: 3"));
         refused(
             rig.kubectl.run(&["get", "--raw", "/podium/v1/trash", "--as", "someone"]),
             "Forbidden",
@@ -128,6 +141,12 @@ mod native {
         rig.wait_for_pods("copy", &["editor"])?;
         assert_eq!(rig.strict_shell("copy", "editor", "cat /data/hook")?, "before");
         assert_eq!(rig.strict_shell("notes", "editor", "cat /data/hook")?, "after");
+
+        let restore = ["backup", "restore", &file, "pvc/data", "--key", &key, "--yes"];
+        refused(rig.podium(&restore), "with --replace")?;
+        rig.podium(&[&restore[..], &["--replace"]].concat())?;
+        rig.wait_for_pods("notes", &["editor"])?;
+        assert_eq!(rig.strict_shell("notes", "editor", "cat /data/hook")?, "before");
         Ok(())
     }
 }

@@ -1,23 +1,33 @@
 //! `podium cluster import`: moves namespaces in from any Kubernetes cluster, with the mechanism of the partial restore.
 
 mod adapt;
+mod checks;
 mod exec;
+#[cfg(target_os = "linux")]
+pub(crate) mod files;
 mod findings;
+mod helper;
+mod protection;
+mod simulate;
 mod source;
+#[cfg(test)]
+mod tests;
+mod tools;
 mod volumes;
 
 use std::path::{Path, PathBuf};
 
 use anyhow::Context as _;
 use clap::Args;
-use podium_backup::partial::{Item, Options, Source};
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
-use serde_json::{Value, json};
+use podium_restore::{Input, Options, Selection, Source, State, VolumePlan};
+use serde_json::json;
 
-use super::object_restore::{Client, REPEAT, RunArgs};
+use super::object_restore::{Client, NoData, RunArgs, plan};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
+use findings::{Findings, Verdict};
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -39,8 +49,11 @@ pub(crate) struct ImportArgs {
     /// Copy a volume even while a pod uses it. The copy may be inconsistent.
     #[arg(long, requires = "volumes")]
     allow_running: bool,
-    /// Image of the temporary pods. It needs sh, sleep, tail and tar.
-    #[arg(long, value_name = "IMAGE", default_value = "busybox")]
+    /// Import applications even if they lose a login, an allowlist or a network policy.
+    #[arg(long, requires = "namespaces", hide_short_help = true)]
+    allow_unprotected: bool,
+    /// Image of the temporary pods. It needs a shell, and GNU tar if a node cannot run this program; the default is then Debian.
+    #[arg(long, value_name = "IMAGE", default_value = tools::DEFAULT_IMAGE, hide_short_help = true)]
     helper_image: String,
     #[command(flatten)]
     run: RunArgs,
@@ -64,44 +77,61 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let mut contents =
         progress::during("reading the source cluster", || source::read(&source, namespaces))
             .context("cannot read the source cluster")?;
-    let findings = findings::check(&contents, &findings::Destination::read(&destination)?);
-    let (result, text) = (json!({"findings": findings.to_json()}), findings.format());
+    let existing = source::read_destination(&destination)?;
+    let mut findings = Findings::default();
+    protection::check(&contents, &existing, &run.skip, &mut findings);
+    adapt::apply(&mut contents, &existing, &mut findings);
+    checks::check(&contents, &existing, &mut findings);
+
+    let selection =
+        Selection { objects: std::mem::take(&mut contents.objects), ..Selection::default() };
+    let options = Options {
+        source: Source::Import,
+        empty_volumes: arguments.empty_volumes,
+        skip: run.skip.clone(),
+        ..Options::default()
+    };
+    let items =
+        plan(&Client::new(&destination, &NoData)?, Input::Saved(&selection), &options)?.items;
+    let placement = progress::during("simulating the import", || {
+        simulate::run(&destination, &items, &mut findings)
+    });
+    findings.count_unchanged(&items);
+    let result = json!({"findings": findings.to_json()});
     if namespaces.is_empty() {
         return output::print_result(
             &result,
-            text + "Nothing was copied. To copy namespaces, add their names to the command.",
+            findings.format()
+                + "Nothing was copied. To copy namespaces, add their names to the command.",
         );
     }
-    progress::note(text);
+    progress::note(findings.format());
 
-    let mut claims = contents.objects.iter().filter(|(key, object)| {
-        volumes::has_data(object) && !run.skip.iter().any(|skipped| skipped.matches(key))
-    });
-    if let Some((key, _)) =
-        claims.next().filter(|_| !(arguments.volumes || arguments.empty_volumes || run.dry_run))
+    anyhow::ensure!(
+        arguments.allow_unprotected || run.dry_run || !findings.has(Verdict::Unprotected),
+        "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
+         or protect them in another way and pass --allow-unprotected"
+    );
+    let with_data =
+        items.iter().find(|item| item.state != State::Excluded && item.volume != VolumePlan::None);
+    if let Some(claim) = with_data
+        && !(arguments.volumes || run.dry_run)
     {
         return Err(ExitReason::Usage.because(format!(
-            "{key} has data: pass --volumes to copy it, or --empty-volumes to start without it"
+            "{} has data: pass --volumes to copy it, or --empty-volumes to start without it",
+            claim.key
         )));
     }
-    adapt::apply(&mut contents.objects, &destination)?;
-    let copier = volumes::Copier {
-        source: &source,
-        destination: &destination,
-        image: &arguments.helper_image,
-        allows_running: arguments.allow_running,
+    let outcome = if arguments.volumes {
+        let copier =
+            volumes::Copier::new([&source, &destination], arguments, &contents.others, placement)?;
+        let outcome = copier.helpers.clean_up_on_signal(|| {
+            run.run(&Client::new(&destination, &copier)?, Input::Saved(&selection), options)
+        })?;
+        copier.check_for_writers(&outcome.items)?;
+        outcome
+    } else {
+        run.run(&Client::new(&destination, &NoData)?, Input::Saved(&selection), options)?
     };
-    let copy_data = |item: &Item, claim: &Value, _: Option<&mut Value>| {
-        if arguments.volumes { copier.copy(&item.original, claim) } else { Ok(()) }
-    };
-    let items = run.run(
-        &Client::new(&destination, &copy_data),
-        &contents.objects,
-        Options {
-            source: Source::Import,
-            empty_volumes: arguments.empty_volumes,
-            ..Options::default()
-        },
-    )?;
-    run.report(&items, result, &[], REPEAT)
+    run.report(&outcome, result)
 }

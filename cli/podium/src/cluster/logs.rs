@@ -3,7 +3,7 @@
 //! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed machines. `--pod` prints a
 //! pod's log, which nodes keep for a day after deletion.
 
-mod times;
+pub(super) mod times;
 
 use std::io::IsTerminal as _;
 use std::path::Path;

@@ -118,7 +118,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
-fn fetch(api: &Api, request: &PlanRequest) -> anyhow::Result<PlanReport> {
+pub(super) fn fetch(api: &Api, request: &PlanRequest) -> anyhow::Result<PlanReport> {
     let response =
         api.request("POST", PLAN_PATH, "application/json", &serde_json::to_vec(request)?)?;
     let is_unknown_path = response.status == 404 && !response.body.starts_with(b"{");

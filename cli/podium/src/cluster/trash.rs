@@ -1,40 +1,47 @@
 //! `podium undelete` and `podium trash`: list, restore and purge deleted objects.
 
-use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::Duration;
 
-use anyhow::Context as _;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
-use podium_backup::partial::{self, Objects, Selector};
 use podium_client::exit::ExitReason;
-use podium_types::kind::resources;
-use podium_types::{ObjectKey, trash};
+use podium_restore::trash::{Entry, Listing, PLACE, Query};
+use podium_restore::{Input, Selector, find_key, format_key};
+use podium_types::trash;
 use serde_json::{Value, json};
 
-use super::object_restore::{
-    Client, REPEAT, RunArgs, SelectionArgs, find_key, finish, format_arguments, format_key,
-};
-use super::objects::{list, text};
+use super::logs::times::parse_since;
+use super::object_restore::{Client, NoData, RunArgs, SelectionArgs, add_exit_code, finish};
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
-/// Time for a deletion in progress to finish: several times a pod's default grace period.
-const DELETION_TIMEOUT: Duration = Duration::from_secs(120);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
 const OFF: &str = "The trash is off. Turn it on with `podium trash retention 24h`.";
-const PLACE: &str = "the trash; `podium trash list` lists it";
 
 /// Options of `podium undelete`.
 #[derive(Debug, Args)]
 pub(crate) struct UndeleteArgs {
     #[command(flatten)]
     selection: SelectionArgs,
-    /// Restore from the deletion with this ID. By default, an object's latest deletion is undone.
-    #[arg(long, requires = "objects")]
-    id: Option<String>,
+    /// Undo the deletions with these IDs. By default, an object's latest deletion is undone.
+    #[arg(long, value_delimiter = ',', value_parser = clap::builder::NonEmptyStringValueParser::new())]
+    id: Vec<String>,
+    /// Undo the deletions since a time such as `2027-03-01T12:00:00Z`, or within a period such as `10m`.
+    #[arg(long, value_name = "TIME", value_parser = parse_since)]
+    since: Option<Timestamp>,
+    /// Undo the deletions up to this time.
+    #[arg(long, value_name = "TIME", value_parser = parse_since, hide_short_help = true)]
+    until: Option<Timestamp>,
+    /// Undo the deletions of this user.
+    #[arg(long, value_name = "USER")]
+    deleted_by: Option<String>,
+    /// Undo the uninstall of this Helm release.
+    #[arg(long, value_name = "NAME", conflicts_with = "objects")]
+    helm_release: Option<String>,
+    /// Undo all deletions, or all in --namespace.
+    #[arg(long, conflicts_with = "objects")]
+    all: bool,
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
@@ -82,135 +89,55 @@ pub(crate) struct PurgeArgs {
     at: ClusterArgs,
 }
 
-/// One deletion.
-struct Entry {
-    id: String,
-    root: ObjectKey,
-    keys: Vec<ObjectKey>,
-    user: String,
-    time: String,
-    is_partial: bool,
-}
-
-/// Returns the retention in seconds, and the entries, newest first.
-fn list_entries(api: &Api) -> anyhow::Result<(u64, Vec<Entry>)> {
-    let listing = api.read(trash::PATH).map_err(|error| match ExitReason::of(&error) {
-        ExitReason::NotFound => error.context("the cluster has no trash before Podium 0.3.0"),
-        _ => error,
-    })?;
-    let parse_key = |key: &Value| ObjectKey::parse(key.as_str()?);
-    let parse = |entry: &Value| {
-        Some(Entry {
-            id: text(entry, "/id").to_owned(),
-            root: parse_key(&entry["key"])?,
-            keys: list(entry, "/objects").iter().map(parse_key).collect::<Option<_>>()?,
-            user: text(entry, "/deletedBy").to_owned(),
-            time: text(entry, "/deletedAt").to_owned(),
-            is_partial: entry["partial"] == true,
-        })
-    };
-    let entries = list(&listing, "/entries").iter().map(parse).collect::<Option<_>>();
-    listing["retentionSeconds"]
-        .as_u64()
-        .zip(entries)
-        .context("the cluster sent an invalid list of its trash")
+fn list_entries(api: &Api) -> anyhow::Result<Listing> {
+    finish(podium_restore::trash::list(&Client::new(api, &NoData)?))
 }
 
 pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<()> {
-    let UndeleteArgs { selection, id, run, at } = arguments;
+    let UndeleteArgs { selection, id, since, until, deleted_by, helm_release, all, run, at } =
+        arguments;
     let api = at.api(dir)?;
-    if selection.objects.is_empty() {
+    let has_filter = *all
+        || !id.is_empty()
+        || since.or(*until).is_some()
+        || deleted_by.is_some()
+        || helm_release.is_some();
+    if selection.objects.is_empty() && !has_filter {
+        if run.replace || selection.empty_volumes {
+            return Err(ExitReason::Usage.because(
+                "name the objects to restore, or select deletions with --id, --since or --all",
+            ));
+        }
         return print_entries(&api, selection.namespace.as_deref());
     }
-    let mut entries = list_entries(&api)?.1;
-    entries.retain(|entry| id.as_ref().is_none_or(|id| entry.id.starts_with(id)));
-    let options = selection.resolve(&entries.iter().flat_map(|entry| &entry.keys), PLACE)?;
-    let named = options.named.clone();
-    let mut deletions = BTreeMap::new();
-    let mut selected = Objects::new();
-    let mut commands = Vec::new();
-    for key in &named {
-        let entry = entries
-            .iter()
-            .find(|entry| entry.keys.contains(key))
-            .context("the entry has disappeared")?;
-        let objects = read_objects(&api, &entry.id)?;
-        selected.extend(partial::select(&objects, std::slice::from_ref(key)));
-        commands.push(format_undelete(key, &entry.id));
-        deletions.insert(&entry.id, objects);
+    if let Some(since) = since {
+        progress::note(format!(
+            "To select the same deletions in a later run, pass --since {since:.0}."
+        ));
     }
-    let client = Client::new(&api, &|_, _, _| Ok(()));
-    let items = run.run(&client, &selected, options)?;
-    if !run.dry_run {
-        for (id, objects) in &deletions {
-            if finish(partial::is_undone(&client, objects, &items))? {
-                api.send("DELETE", &format!("{}/{id}", trash::PATH), &Value::Null)?;
-            } else {
-                progress::note(format!(
-                    "The deletion {id:.8} stays in the trash until it expires, because not all of it is restored."
-                ));
-            }
-        }
-    }
-    // Deleting an object in the way makes that the latest deletion of its name.
-    let retry = match deletions.keys().next() {
-        _ if id.is_some() => REPEAT.to_owned(),
-        Some(only) if deletions.len() == 1 => format!("{REPEAT} with --id {only:.8}"),
-        _ => format!("run {}", commands.join(" and ")),
+    let query = Query {
+        objects: selection.objects.clone(),
+        namespace: selection.namespace.clone(),
+        ids: id.iter().map(|id| id.to_ascii_lowercase()).collect(),
+        user: deleted_by.clone(),
+        since: *since,
+        until: *until,
+        release: helm_release.clone(),
     };
-    run.report(&items, json!({}), &named, &retry)?;
-    let names_only_claims =
-        named.iter().all(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS);
-    anyhow::ensure!(
-        names_only_claims
-            || !entries.iter().any(|entry| entry.is_partial && deletions.contains_key(&entry.id)),
-        "the trash kept only the claims and volumes of this deletion, because the store was nearly full; restore the other objects from \
-         their manifests or a backup"
-    );
-    Ok(())
-}
-
-fn format_undelete(key: &ObjectKey, id: &str) -> String {
-    format!("`podium undelete {} --id {id:.8}`", format_arguments(key))
-}
-
-/// Waits until a deletion has finished, and returns its objects.
-fn read_objects(api: &Api, id: &str) -> anyhow::Result<Objects> {
-    let mut remaining = String::new();
-    let read = || {
-        let mut entry = api.read(&format!("{}/{id}", trash::PATH))?;
-        text(&entry, "/waitsFor").clone_into(&mut remaining);
-        Ok(entry["objects"].as_object_mut().map(std::mem::take))
-    };
-    let objects = progress::during("waiting for the deletion to finish", || {
-        progress::until(DELETION_TIMEOUT, POLL_INTERVAL, read)
-    })?;
-    let objects = objects.ok_or_else(|| {
-        ExitReason::Late.because(format!(
-            "the deletion must finish first, but {remaining} still exists; see `podium why`"
-        ))
-    })?;
-    objects
-        .into_iter()
-        .map(|(key, object)| {
-            Ok((
-                ObjectKey::parse(&key)
-                    .with_context(|| format!("invalid key {key:?} in the trash"))?,
-                object,
-            ))
-        })
-        .collect()
+    let outcome =
+        run.run(&Client::new(&api, &NoData)?, Input::Trash(&query), selection.to_options()?)?;
+    run.report(&outcome, json!({}))
 }
 
 fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
-    let (retention_seconds, mut entries) = list_entries(api)?;
+    let Listing { retention_seconds, mut entries } = list_entries(api)?;
     if let Some(namespace) = namespace {
         entries.retain(|entry| entry.keys.iter().any(|key| key.namespace == namespace));
     }
     let describe = |entry: &Entry| {
         json!({
             "id": entry.id, "namespace": entry.root.namespace, "object": format_key(&entry.root),
-            "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(), "partial": entry.is_partial,
+            "deletedBy": entry.user, "deletedAt": entry.time, "objects": entry.keys.len(), "partial": entry.is_partial, "replaced": entry.is_replaced,
         })
     };
     let text = match entries[..] {
@@ -225,17 +152,21 @@ fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
 }
 
 fn format_entries(entries: &[Entry]) -> String {
-    let rows = entries.iter().map(|Entry { id, root, keys, user, time, is_partial }| {
-        let claims =
-            keys.iter().filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS).count();
+    let rows = entries.iter().map(|entry| {
+        let Entry { id, root, keys, user, time, is_partial, is_replaced } = entry;
         [
             format!("{id:.8}"),
             root.namespace.clone(),
             format_key(root),
             user.clone(),
-            time.clone(),
-            format!("{}{}", keys.len(), if *is_partial { "(partial)" } else { "" }),
-            claims.to_string(),
+            time.to_string(),
+            format!(
+                "{}{}{}",
+                keys.len(),
+                if *is_partial { "(partial)" } else { "" },
+                if *is_replaced { "(replaced)" } else { "" }
+            ),
+            entry.list_claims().count().to_string(),
         ]
     });
     output::format_rows(
@@ -256,8 +187,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
 
 /// Whether an entry is older than this retention.
 fn is_expired(entry: &Entry, retention: Duration, now: Timestamp) -> bool {
-    let Ok(deleted_at) = entry.time.parse::<Timestamp>() else { return retention.is_zero() };
-    retention.is_zero() || deleted_at.checked_add(retention).is_ok_and(|expiry| expiry <= now)
+    retention.is_zero() || entry.time.checked_add(retention).is_ok_and(|expiry| expiry <= now)
 }
 
 fn set_retention(
@@ -265,7 +195,7 @@ fn set_retention(
     period: Option<&str>,
     confirmation: Confirmation,
 ) -> anyhow::Result<()> {
-    let (mut seconds, mut entries) = list_entries(api)?;
+    let Listing { retention_seconds: mut seconds, mut entries } = list_entries(api)?;
     // The API server rejects an invalid period.
     let shorter = period
         .and_then(trash::parse_retention)
@@ -287,7 +217,7 @@ fn set_retention(
         )?;
         // The setting alone erases no volume.
         purge_entries(api, &entries)?;
-        seconds = list_entries(api)?.0;
+        seconds = list_entries(api)?.retention_seconds;
     }
     let text = match seconds {
         0 => OFF.to_owned(),
@@ -300,14 +230,15 @@ fn set_retention(
 }
 
 fn purge(api: &Api, arguments: &PurgeArgs) -> anyhow::Result<()> {
-    let mut entries = list_entries(api)?.1;
+    let mut entries = list_entries(api)?.entries;
     if let Some(selector) = &arguments.object {
         let key = find_key(
             entries.iter().flat_map(|entry| &entry.keys),
             selector,
             arguments.namespace.as_deref(),
             PLACE,
-        )?;
+        )
+        .map_err(add_exit_code)?;
         entries.retain(|entry| entry.keys.contains(&key));
     }
     if !entries.is_empty() {
@@ -325,7 +256,6 @@ fn purge(api: &Api, arguments: &PurgeArgs) -> anyhow::Result<()> {
 
 /// Purges by ID, so that a deletion made during a prompt is not purged unseen.
 fn purge_entries(api: &Api, entries: &[Entry]) -> anyhow::Result<()> {
-    entries.iter().try_for_each(|entry| {
-        api.send("DELETE", &format!("{}/{}", trash::PATH, entry.id), &Value::Null).map(drop)
-    })
+    let ids: Vec<&str> = entries.iter().map(|entry| entry.id.as_str()).collect();
+    finish(podium_restore::trash::purge(&Client::new(api, &NoData)?, &ids))
 }

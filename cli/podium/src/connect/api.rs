@@ -5,7 +5,7 @@
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, ensure};
 use podium_client::exit::ExitReason;
@@ -30,6 +30,9 @@ const PAGE: usize = 500;
 /// Page limit (a million objects), to stop an endless list.
 const PAGES_MAX: usize = 2000;
 
+/// A connection is reused only this soon, so that the server cannot have closed it for being idle.
+const IDLE_LIMIT: Duration = Duration::from_millis(500);
+
 /// An API client for one cluster.
 pub(crate) struct Api {
     context: Context,
@@ -38,6 +41,14 @@ pub(crate) struct Api {
     current: AtomicUsize,
     login: Mutex<ClientAuth>,
     is_stale: AtomicBool,
+    /// `None` unless connections are reused.
+    idle: Mutex<Option<Vec<IdleConnection>>>,
+}
+
+struct IdleConnection {
+    server: usize,
+    session: Session,
+    since: Instant,
 }
 
 impl Api {
@@ -52,7 +63,20 @@ impl Api {
             current: AtomicUsize::new(0),
             login,
             is_stale: AtomicBool::new(false),
+            idle: Mutex::new(None),
         })
+    }
+
+    /// Reuses connections from now on, for a command that sends many requests.
+    pub(crate) fn reuse_connections(&self) {
+        self.idle.lock().unwrap_or_else(PoisonError::into_inner).get_or_insert_default();
+    }
+
+    fn take_idle(&self) -> Option<(usize, Session)> {
+        let IdleConnection { server, session, since } =
+            self.idle.lock().unwrap_or_else(PoisonError::into_inner).as_mut()?.pop()?;
+        (since.elapsed() < IDLE_LIMIT && server == self.current.load(Ordering::Relaxed))
+            .then_some((server, session))
     }
 
     pub(crate) fn context(&self) -> &Context {
@@ -160,6 +184,17 @@ impl Api {
         headers: &str,
         limit: Option<Duration>,
     ) -> anyhow::Result<Session> {
+        self.send_head(method, path, headers, limit).map(|(_, session)| session)
+    }
+
+    /// Also returns the index of the server.
+    fn send_head(
+        &self,
+        method: &str,
+        path: &str,
+        headers: &str,
+        limit: Option<Duration>,
+    ) -> anyhow::Result<(usize, Session)> {
         ensure!(
             path.bytes().all(|it| it.is_ascii_graphic()),
             "invalid characters in the API path {path:?}"
@@ -171,7 +206,10 @@ impl Api {
             let name = name.as_deref().unwrap_or(&server.name);
             HttpsClient::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
         };
-        let found = servers::first(&self.servers, self.current.load(Ordering::Relaxed), connect);
+        let found = match self.take_idle() {
+            Some(idle) => Ok(idle),
+            None => servers::first(&self.servers, self.current.load(Ordering::Relaxed), connect),
+        };
         let (index, mut session) = found.with_context(|| silent(&self.context.name))?;
         self.current.store(index, Ordering::Relaxed);
         session.limit(limit, ANSWER_BYTES_MAX)?;
@@ -182,7 +220,7 @@ impl Api {
             env!("CARGO_PKG_VERSION")
         );
         session.send_raw(head.as_bytes()).map_err(|error| self.broken(method, &error))?;
-        Ok(session)
+        Ok((index, session))
     }
 
     fn exchange(
@@ -197,7 +235,7 @@ impl Api {
         let mut may_repeat = reads && self.servers.len() > 1;
         let mut other_servers = if reads && !self.is_stale() { self.servers.len() - 1 } else { 0 };
         loop {
-            let mut session = self.begin(method, path, headers, Some(limit))?;
+            let (server, mut session) = self.send_head(method, path, headers, Some(limit))?;
             match session.send_raw(body).and_then(|()| session.answer()) {
                 Ok(answer)
                     if other_servers > 0
@@ -206,10 +244,17 @@ impl Api {
                     other_servers -= 1;
                 }
                 Ok(answer) => {
-                    if let Some(warning) = session.stale_warning
+                    if let Some(warning) = &session.stale_warning
                         && !self.is_stale.swap(true, Ordering::Relaxed)
                     {
                         progress::note(format!("podium: warning: {warning}"));
+                    }
+                    // The server may close the connection after it has rejected a body.
+                    if (answer.status < 300 || (reads && answer.status == 404))
+                        && let Some(idle) =
+                            &mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner)
+                    {
+                        idle.push(IdleConnection { server, session, since: Instant::now() });
                     }
                     return Ok(answer);
                 }

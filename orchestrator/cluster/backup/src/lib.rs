@@ -10,7 +10,6 @@
 //! - [`archive`], [`Bucket`]: storage in a single file or in S3.
 //! - [`schedule`], [`Retention`]: job scheduling and the choice of backups to keep, without I/O.
 //! - [`restore`]: adapting a backup to different machines, without I/O.
-//! - [`partial`]: restoring some objects into a running cluster.
 //! - [`wire`]: the protocol between the CLI, voters and workers.
 //!
 //! The backup service reads and writes the live state and volumes.
@@ -35,7 +34,6 @@ mod key;
 mod loose;
 mod object_store;
 pub mod packed;
-pub mod partial;
 mod prune;
 mod read;
 pub mod restore;

@@ -9,15 +9,16 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::TryStreamExt as _;
 use podium_backup::format::{BackupManifest, MACHINE_CONFIGS, Volume};
-use podium_backup::partial::{self, Objects, Selector};
 use podium_backup::{Key, ObjectSource, Reader};
+use podium_restore::{Objects, Selection, Selector, clean_metadata, find_key, format_key, select};
 use podium_types::kind::resources;
+use podium_types::storage::is_bound_to;
 use podium_types::{ObjectKey, trash};
 use serde_json::{Value, json};
 use tokio::runtime::Runtime;
 
 use super::source::{Source, runtime};
-use crate::cluster::object_restore::{find_key, format_key};
+use crate::cluster::object_restore::add_exit_code;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
 
@@ -177,12 +178,27 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     let backup = Backup::open(source)?;
     let mut keys = objects
         .iter()
-        .map(|selector| find_key(backup.listed_keys(), selector, namespace.as_deref(), PLACE))
+        .map(|selector| {
+            find_key(backup.listed_keys(), selector, namespace.as_deref(), PLACE)
+                .map_err(add_exit_code)
+        })
         .collect::<anyhow::Result<Vec<_>>>()?;
     if keys.is_empty() {
         keys.extend(backup.listed_keys().cloned());
     } else {
-        let selected = partial::select(&backup.objects, &keys);
+        let Selection { objects: mut selected, dependencies, .. } = select(&backup.objects, &keys);
+        // Secrets are written only if they were asked for.
+        let is_wanted = |key: &ObjectKey| {
+            !dependencies.contains(key) || key.resource == resources::CUSTOM_RESOURCE_DEFINITIONS
+        };
+        let is_wanted_volume = |volume: &Value| {
+            !dependencies.iter().any(|claim| is_bound_to(volume, &backup.objects[claim]))
+        };
+        selected.retain(|key, object| {
+            is_wanted(key)
+                && is_wanted_volume(object)
+                && trash::is_restorable(&key.resource, object)
+        });
         keys.retain(|key| !selected.contains_key(key));
         keys.extend(selected.into_keys());
     }
@@ -205,8 +221,14 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
             continue;
         }
         let mut object = backup.objects[key].clone();
-        partial::clean_metadata(&mut object);
+        clean_metadata(&mut object);
         manifests += &format!("---\n{}", serde_saphyr::to_string(&object)?);
+        if *volumes && object["kind"] == "VolumeSnapshot" {
+            progress::note(format!(
+                "podium: warning: the data of the snapshot {}/{} is not extracted",
+                key.namespace, key.name
+            ));
+        }
         match backup.find_volume(key) {
             _ if !volumes || key.resource != resources::PERSISTENT_VOLUME_CLAIMS => {}
             Some(volume) => {

@@ -1,13 +1,13 @@
 //! `podium backup restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a new one.
 
-use std::cell::OnceCell;
+use std::cell::RefCell;
 use std::collections::BTreeMap;
 
 use anyhow::Context as _;
 use podium_backup::format::{BackupManifest, Volume, VolumeKind};
-use podium_backup::partial::{self, Item, Source};
 use podium_backup::restore::{FirstReplica, name_source};
 use podium_backup::{gaps, wire};
+use podium_restore::{Input, Item, Source, State, VolumePlan, find_key, select};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
 use podium_types::{ObjectKey, object};
@@ -17,24 +17,36 @@ use super::contents::{Backup, PLACE};
 use super::delivery::VolumeSender;
 use super::inspect;
 use super::restore::Options;
-use crate::cluster::object_restore::{Client, REPEAT};
+use crate::cluster::object_restore::{Client, DataSource, add_exit_code};
 use crate::cluster::objects::text;
 use crate::connect::Api;
 use crate::{progress, secret};
 
 const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
 const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
+const NO_SPACE: &str = "A restore erases no volume, neither one that it replaces nor one in the trash. Choose another machine with \
+    --place OLD=NEW, or make space: `podium trash purge` erases the data of a deleted claim";
 
 pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
     let backup = Backup::open(&arguments.source)?;
-    let mut options = arguments.selection.resolve(&backup.restorable_keys(), PLACE)?;
+    let mut options = arguments.selection.to_options()?;
+    let find = |selector| {
+        find_key(
+            backup.restorable_keys(),
+            selector,
+            arguments.selection.namespace.as_deref(),
+            PLACE,
+        )
+        .map_err(add_exit_code)
+    };
+    let named = arguments.selection.objects.iter().map(find).collect::<anyhow::Result<Vec<_>>>()?;
     inspect::warn_of_unknown(&backup.root, &arguments.without_volumes);
-    let named = options.named.clone();
-    let selected = partial::select(&backup.objects, &named);
+    let mut selection = select(&backup.objects, &named);
+    selection.saved_at = jiff::Timestamp::from_second(backup.root.taken).ok();
     let mut handles = BTreeMap::new();
-    for volume in selected
+    for volume in selection
+        .objects
         .keys()
-        .filter(|key| !arguments.run.skip.iter().any(|skipped| skipped.matches(key)))
         .filter_map(|key| backup.find_volume(key))
         .filter(|volume| !arguments.without_volumes.contains(&volume.handle))
     {
@@ -43,9 +55,6 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
             format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
         );
     }
-    let mut stale = gaps::list(&backup.root);
-    stale.retain(|gap| handles.contains_key(gap.handle));
-    inspect::check_stale(stale, arguments.stale_volumes || arguments.run.dry_run)?;
     options.source = Source::Backup { name: backup.root.name(), handles };
     let copier = VolumeCopier {
         api,
@@ -59,15 +68,7 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
         },
         backup: &backup,
         arguments,
-        places: backup
-            .root
-            .volumes
-            .iter()
-            .map(|volume| (volume.node.as_str(), OnceCell::new()))
-            .collect(),
-    };
-    let copy_data = |item: &Item, claim: &Value, volume: Option<&mut Value>| {
-        volume.map_or(Ok(()), |volume| copier.copy(item, claim, volume))
+        places: RefCell::default(),
     };
     if arguments.source.backup.is_none() {
         progress::note(format!(
@@ -75,8 +76,9 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
             backup.root.name()
         ));
     }
-    let items = arguments.run.run(&Client::new(api, &copy_data), &selected, options)?;
-    arguments.run.report(&items, json!({"backup": backup.root.name()}), &named, REPEAT)
+    let outcome =
+        arguments.run.run(&Client::new(api, &copier)?, Input::Saved(&selection), options)?;
+    arguments.run.report(&outcome, json!({"backup": backup.root.name()}))
 }
 
 struct VolumeCopier<'a> {
@@ -85,17 +87,56 @@ struct VolumeCopier<'a> {
     backup: &'a Backup,
     arguments: &'a Options,
     /// The machine that receives the volumes of each old machine. They stay together, because a pod may need several.
-    places: BTreeMap<&'a str, OnceCell<String>>,
+    places: RefCell<BTreeMap<String, String>>,
 }
 
-impl VolumeCopier<'_> {
+impl DataSource for VolumeCopier<'_> {
+    fn check(&self, items: &[Item]) -> anyhow::Result<()> {
+        let copied = items
+            .iter()
+            .filter(|item| item.is_pending() && matches!(item.volume, VolumePlan::Create(_)));
+        let volumes: Vec<(&Item, &Volume)> =
+            copied.filter_map(|item| Some((item, self.backup.find_volume(&item.key)?))).collect();
+        let mut stale = gaps::list(&self.backup.root);
+        stale.retain(|gap| volumes.iter().any(|(_, volume)| volume.handle == gap.handle));
+        inspect::check_stale(stale, self.arguments.stale_volumes || self.arguments.run.dry_run)?;
+        let mut places = self.places.borrow_mut();
+        places.extend(self.arguments.place.iter().cloned());
+        let mut unsent = BackupManifest::default();
+        for (item, volume) in volumes {
+            let handle = item.live.as_ref().map_or("", |claim| text(claim, "/spec/volumeName"));
+            if item.state == State::Created
+                && let Some(machine) = self.find_earlier_copy(volume, handle)?
+            {
+                places.insert(volume.node.clone(), machine);
+                continue;
+            }
+            // The workload is known to run on the machine of the volume that is replaced.
+            if item.state == State::Replace
+                && let Some(machine) = self.find_machine(handle)?
+            {
+                places.entry(volume.node.clone()).or_insert(machine);
+            }
+            unsent.volumes.push(volume.clone());
+        }
+        let mut wished = places.clone();
+        wished.retain(|old, _| unsent.volumes.iter().any(|volume| volume.node == *old));
+        places.extend(
+            self.sender
+                .place(&unsent, &wished)
+                .map_err(|error| anyhow::anyhow!("{error:#}. {NO_SPACE}"))?,
+        );
+        Ok(())
+    }
+
     /// Creates the storage for a PersistentVolume, unless an earlier run did.
     fn copy(
         &self,
         item: &Item,
         claim: &Value,
-        persistent_volume: &mut Value,
+        persistent_volume: Option<&mut Value>,
     ) -> anyhow::Result<()> {
+        let persistent_volume = persistent_volume.context("the claim has no PersistentVolume")?;
         let volume =
             self.backup.find_volume(&item.key).context("the backup does not have the volume")?;
         let handle = object::name(persistent_volume).to_owned();
@@ -111,6 +152,29 @@ impl VolumeCopier<'_> {
         persistent_volume["spec"]["nodeAffinity"] =
             json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [requirement]}]}});
         Ok(())
+    }
+}
+
+impl VolumeCopier<'_> {
+    /// Finds the machine of a local volume.
+    fn find_machine(&self, handle: &str) -> anyhow::Result<Option<String>> {
+        let allotment = if handle.is_empty() {
+            None
+        } else {
+            self.api.find(&format!("{ALLOTMENTS}/{handle}"))?
+        };
+        Ok(allotment.map(|allotment| text(&allotment, "/spec/nodeName").to_owned()))
+    }
+
+    /// Finds the machine to which an earlier run has sent all or a part of a volume.
+    fn find_earlier_copy(&self, volume: &Volume, handle: &str) -> anyhow::Result<Option<String>> {
+        if let Some(replicated) = self.api.find(&format!("{REPLICATED_VOLUMES}/{handle}"))? {
+            return Ok(Some(text(&replicated, "/spec/copies/0/nodeName").to_owned()));
+        }
+        match self.find_machine(handle)? {
+            None => self.sender.find_earlier_transfer(volume, handle),
+            machine => Ok(machine),
+        }
     }
 
     /// A temporary snapshot, if one is needed, is erased once the first replica has been cloned from it.
@@ -162,10 +226,7 @@ impl VolumeCopier<'_> {
         name: &str,
         mut spec: Value,
     ) -> anyhow::Result<String> {
-        let place = &self.places[volume.node.as_str()];
-        if let Some(allotment) = self.api.find(&format!("{ALLOTMENTS}/{name}"))? {
-            let machine = text(&allotment, "/spec/nodeName").to_owned();
-            place.get_or_init(|| machine.clone());
+        if let Some(machine) = self.find_machine(name)? {
             return Ok(machine);
         }
         let machine = self.upload(volume, handle, &spec)?;
@@ -182,28 +243,12 @@ impl VolumeCopier<'_> {
 
     /// Sends the data to a machine, and returns the machine.
     fn upload(&self, volume: &Volume, handle: &str, spec: &Value) -> anyhow::Result<String> {
-        let place = &self.places[volume.node.as_str()];
-        let machine = match self.sender.find_earlier_transfer(volume, handle)? {
-            Some(machine) => machine,
-            None => {
-                let requested = self
-                    .arguments
-                    .place
-                    .iter()
-                    .find(|(old, _)| *old == volume.node)
-                    .map(|(_, new)| new)
-                    .or(place.get());
-                let wished =
-                    requested.map(|new| (volume.node.clone(), new.clone())).into_iter().collect();
-                let root =
-                    BackupManifest { volumes: vec![volume.clone()], ..BackupManifest::default() };
-                self.sender
-                    .place(&root, &wished)?
-                    .remove(&volume.node)
-                    .context("no machine has space for the volume")?
-            }
-        };
-        place.get_or_init(|| machine.clone());
+        let machine = self
+            .places
+            .borrow()
+            .get(&volume.node)
+            .cloned()
+            .context("the volume has not been placed")?;
         progress::note(format!(
             "copying {} MiB of {} to {machine}",
             volume.data_bytes() >> 20,

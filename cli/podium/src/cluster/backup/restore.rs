@@ -82,9 +82,15 @@ struct Inspection {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let Options { selection, run, .. } = options;
     let is_partial = !selection.objects.is_empty();
-    if !is_partial && (selection.namespace.is_some() || run.dry_run || !run.skip.is_empty()) {
+    if !is_partial
+        && (selection.namespace.is_some()
+            || selection.empty_volumes
+            || run.replace
+            || run.dry_run
+            || !run.skip.is_empty())
+    {
         return Err(ExitReason::Usage.because(
-            "--namespace, --dry-run and --skip need objects to restore, such as namespace/shop",
+            "--namespace, --empty-volumes, --replace, --dry-run and --skip need objects to restore, such as namespace/shop",
         ));
     }
     let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);

@@ -5,18 +5,21 @@ use std::path::Path;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_types::kind::resources;
-use podium_types::{object, pause};
-use serde_json::json;
+use podium_types::{object, pause, reservation, trash};
+use serde_json::{Value, json};
 
-use crate::connect::ClusterArgs;
 use crate::connect::api::escaped;
-use crate::output;
+use crate::connect::{Api, ClusterArgs};
+use crate::{output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     /// Resume only this namespace.
     #[arg(long, short)]
     namespace: Option<String>,
+    /// Also give up its interrupted restores. Their pods start on empty or incomplete volumes.
+    #[arg(long, requires = "namespace")]
+    force: bool,
     #[command(flatten)]
     at: ClusterArgs,
 }
@@ -30,6 +33,32 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut resumed = Vec::new();
     for namespace in &namespaces {
         let name = object::name(namespace);
+        let mut reservations = reservation::read(namespace);
+        if options.force && !reservations.is_empty() {
+            // From now on, a half-copied volume is the application's data, which a later undelete or restore must accept.
+            patch_all(
+                &api,
+                &format!("/api/v1/namespaces/{name}/persistentvolumeclaims"),
+                &|claim| {
+                    let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim);
+                    reservations
+                        .contains_key(&key)
+                        .then(|| json!({"metadata": {"labels": {trash::EVICTION: null}}}))
+                },
+            )?;
+            api.send(
+                "PATCH",
+                &format!("/api/v1/namespaces/{name}"),
+                &json!({"metadata": {"annotations": {reservation::NAME: ""}}}),
+            )?;
+            reservations.clear();
+            resumed.push(name);
+        }
+        for key in reservations.keys() {
+            progress::note(format!(
+                "podium: warning: the pods that use {key} wait for its restore; finish that, or pass -n {name} --force"
+            ));
+        }
         // The namespace goes first, so that no new pod is paused afterwards.
         if let Some(patch) = pause::resume(&resources::NAMESPACES, namespace) {
             api.send("PATCH", &format!("/api/v1/namespaces/{name}"), &patch)?;
@@ -37,17 +66,24 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         }
         for (group, resource) in [("api", resources::PODS), ("apis/batch", resources::CRON_JOBS)] {
             let collection = format!("/{group}/v1/namespaces/{name}/{}", resource.resource);
-            for object in api.items(&collection)? {
-                let Some(patch) = pause::resume(&resource, &object) else { continue };
-                match api.send("PATCH", &format!("{collection}/{}", object::name(&object)), &patch)
-                {
-                    Err(error) if ExitReason::of(&error) != ExitReason::NotFound => {
-                        return Err(error);
-                    }
-                    Ok(_) | Err(_) => resumed.push(name),
-                }
-            }
+            let has_paused =
+                patch_all(&api, &collection, &|object| pause::resume(&resource, object))?;
+            let has_gated = options.force
+                && patch_all(&api, &collection, &|pod| reservation::ungate(pod, &reservations))?;
+            resumed.extend((has_paused || has_gated).then_some(name));
         }
+    }
+    // These come last, because they may reject writes until their servers run.
+    for kind in ["mutating", "validating"] {
+        let collection =
+            format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
+        patch_all(&api, &collection, &|configuration| {
+            let mut active = configuration.clone();
+            pause::resume_webhooks(&mut active, |name| {
+                namespaces.iter().any(|namespace| object::name(namespace) == name)
+            });
+            (active != *configuration).then_some(active)
+        })?;
     }
     resumed.dedup();
     let text = if resumed.is_empty() {
@@ -56,4 +92,21 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         format!("Resumed {}.", resumed.join(", "))
     };
     output::print_result(&json!({"namespaces": resumed}), text)
+}
+
+/// Patches each object of a collection for which there is a patch, and returns whether there was any.
+fn patch_all(
+    api: &Api,
+    collection: &str,
+    build_patch: &dyn Fn(&Value) -> Option<Value>,
+) -> anyhow::Result<bool> {
+    let mut has_patched = false;
+    for object in api.items(collection)? {
+        let Some(patch) = build_patch(&object) else { continue };
+        match api.send("PATCH", &format!("{collection}/{}", object::name(&object)), &patch) {
+            Err(error) if ExitReason::of(&error) != ExitReason::NotFound => return Err(error),
+            Ok(_) | Err(_) => has_patched = true,
+        }
+    }
+    Ok(has_patched)
 }

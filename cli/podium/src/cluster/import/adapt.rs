@@ -1,68 +1,155 @@
-//! Removes what belongs to the source cluster's controllers, and adds classes under the names that the objects use.
+//! Removes what belongs to the source cluster's controllers and users, and adds classes under the names that the objects use. Does no I/O.
 
 use std::collections::BTreeSet;
 
-use podium_backup::partial::Objects;
+use podium_restore::{Mark, Objects, Origin, workload};
 use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS};
 use podium_types::kind::resources;
-use podium_types::kinds::networking::ingress::class_of;
+use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
-use podium_types::{GroupResource, ObjectKey, object};
+use podium_types::storage::BOUND_BY_CONTROLLER;
+use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
+use super::findings::{Findings, Verdict};
+use super::source::Contents;
 use crate::cluster::objects::{list, text};
-use crate::connect::Api;
 
-/// Nothing would remove these here.
-const FOREIGN_FINALIZERS: [&str; 3] = [
-    "service.kubernetes.io/load-balancer-cleanup",
-    "svccontroller.k3s.cattle.io/",
-    "wrangler.cattle.io/",
+/// Parts of the finalizers that nothing would remove here.
+const FOREIGN_FINALIZERS: [&str; 4] =
+    ["service.kubernetes.io/load-balancer-cleanup", ".cattle.io/", ".k8s.aws/", "gke.io/"];
+/// The controllers whose classes the gateway takes over, because [`super::protection`] knows where they keep access rules.
+const KNOWN_CONTROLLERS: [&str; 5] = [
+    CONTROLLER,
+    "k8s.io/ingress-nginx",
+    "traefik.io/ingress-controller",
+    "traefik.io/gateway-controller",
+    "gateway.envoyproxy.io/gatewayclass-controller",
 ];
+/// The names of those controllers' classes, which need no IngressClass object.
+const KNOWN_CLASSES: [&str; 2] = ["nginx", "traefik"];
 
-pub(super) fn apply(objects: &mut Objects, destination: &Api) -> anyhow::Result<()> {
-    let selecting = objects.iter().filter(|(key, service)| {
+pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
+    let selecting = contents.objects.iter().filter(|(key, service)| {
         key.resource == resources::SERVICES && service["spec"]["selector"].is_object()
     });
     let generated: BTreeSet<ObjectKey> = selecting
         .map(|(key, _)| ObjectKey::new(resources::ENDPOINTS, &key.namespace, &key.name))
         .collect();
-    objects.retain(|key, _| !generated.contains(key));
-    for (key, object) in &mut *objects {
-        if let Some(finalizers) =
-            object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut)
+    contents.objects.retain(|key, _| !generated.contains(key));
+    let was_imported = |(_, object): &(&ObjectKey, &Value)| {
+        Mark::read(object).is_some_and(|mark| matches!(mark.origin, Origin::Import { .. }))
+    };
+    let imported = contents.objects.iter().chain(existing.iter().filter(was_imported));
+    let namespaces: BTreeSet<String> = imported
+        .filter(|(key, _)| key.resource == resources::NAMESPACES)
+        .map(|(key, _)| key.name.clone())
+        .collect();
+    let default_class = find_default_class(contents).map(str::to_owned);
+    for (key, object) in &mut contents.objects {
+        let mut changes = remove_finalizers(object);
+        if [resources::ROLE_BINDINGS, resources::CLUSTER_ROLE_BINDINGS].contains(&key.resource) {
+            changes.extend(remove_subjects(object, &namespaces));
+        } else if key.resource == resources::CLUSTER_ROLES
+            && existing.get(key).is_none_or(|role| Mark::read(role).is_some())
         {
-            finalizers.retain(|name| {
-                !FOREIGN_FINALIZERS.iter().any(|start| text(name, "").starts_with(start))
-            });
-        }
-        // Its static volume stays behind, so it needs the default class.
-        if key.resource == resources::PERSISTENT_VOLUME_CLAIMS
-            && object["spec"]["storageClassName"] == ""
+            changes.extend(remove_aggregation(object));
+        } else if key.resource == resources::PERSISTENT_VOLUME_CLAIMS {
+            changes.extend(describe_static_claim(object, existing));
+        } else if key.resource == resources::INGRESSES
+            && ingress::class_of(object).is_none()
+            && let Some(class) = &default_class
         {
-            object["spec"]["storageClassName"] = Value::Null;
+            object["spec"]["ingressClassName"] = json!(class);
         }
-        object::set_annotation(object, super::volumes::COPIED_DIGEST, None);
+        for change in changes {
+            findings.add(Verdict::Changed, key, change);
+        }
     }
-    let can_replicate =
-        destination.find("/apis/storage.k8s.io/v1/storageclasses/replicated")?.is_some();
-    let classes: Vec<_> =
-        objects.iter().flat_map(|(key, object)| list_classes(key, object)).collect();
+    let classes: BTreeSet<ObjectKey> =
+        contents.objects.iter().flat_map(|(key, object)| list_classes(key, object)).collect();
     for key in classes {
-        objects.entry(key).or_insert_with_key(|key| build_class(key, can_replicate));
+        add_class(contents, key, existing, findings);
     }
-    Ok(())
+}
+
+pub(super) fn find_default_class(contents: &Contents) -> Option<&str> {
+    let classes = contents.iter_all().filter(|(key, _)| key.resource == resources::INGRESS_CLASSES);
+    ingress_class::default_among(classes.map(|(_, class)| class)).map(object::name)
+}
+
+fn remove_finalizers(object: &mut Value) -> Vec<String> {
+    let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut)
+    else {
+        return Vec::new();
+    };
+    let removed = finalizers
+        .extract_if(.., |name| FOREIGN_FINALIZERS.iter().any(|part| text(name, "").contains(part)));
+    removed.map(|name| format!("it loses the finalizer {}", text(&name, ""))).collect()
+}
+
+/// The same name may be another user, group or ServiceAccount here.
+fn remove_subjects(binding: &mut Value, namespaces: &BTreeSet<String>) -> Vec<String> {
+    let own_namespace = object::namespace(binding).to_owned();
+    let is_imported = |subject: &Value| {
+        let name = text(subject, "/name");
+        let namespace = match text(subject, "/kind") {
+            "ServiceAccount" => subject["namespace"].as_str().or(Some(&own_namespace)),
+            "Group" => name.strip_prefix("system:serviceaccounts:"),
+            _ => {
+                name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split(':').next())
+            }
+        };
+        namespace.is_some_and(|name| namespaces.contains(name))
+    };
+    let Some(subjects) = binding.get_mut("subjects").and_then(Value::as_array_mut) else {
+        return Vec::new();
+    };
+    let describe = |subject: Value| {
+        let scope = subject["namespace"]
+            .as_str()
+            .map(|namespace| format!("{namespace}/"))
+            .unwrap_or_default();
+        format!(
+            "it grants nothing to the {} {scope}{}, which is not imported",
+            text(&subject, "/kind"),
+            text(&subject, "/name")
+        )
+    };
+    subjects.extract_if(.., |subject| !is_imported(subject)).map(describe).collect()
+}
+
+fn remove_aggregation(role: &mut Value) -> Vec<String> {
+    let labels = ["admin", "edit", "view"]
+        .map(|name| format!("rbac.authorization.k8s.io/aggregate-to-{name}"));
+    let mut changes = Vec::new();
+    for label in labels {
+        if object::label(role, &label).is_some() {
+            object::set_label(role, &label, None);
+            changes.push(format!("it loses the label {label}, which would extend the permissions of this cluster's users"));
+        }
+    }
+    changes
+}
+
+fn describe_static_claim(claim: &Value, existing: &Objects) -> Option<String> {
+    let volume = claim["spec"]["volumeName"].as_str()?;
+    let is_static = claim["spec"]["storageClassName"] == ""
+        || (object::annotation(claim, BOUND_BY_CONTROLLER).is_none()
+            && Mark::read(claim).is_none());
+    (is_static && !existing.contains_key(&ObjectKey::new(resources::PERSISTENT_VOLUMES, "", volume)))
+        .then(|| format!("it gets a new volume, and its old manifest no longer applies; to avoid that, first create the PersistentVolume {volume}"))
 }
 
 pub(super) fn list_classes(key: &ObjectKey, object: &Value) -> Vec<ObjectKey> {
-    let mut classes: Vec<(GroupResource, &str)> = Vec::new();
+    let mut classes = Vec::new();
     if key.resource == resources::INGRESSES {
-        classes.extend(class_of(object).map(|name| (resources::INGRESS_CLASSES, name)));
+        classes.extend(ingress::class_of(object).map(|name| (resources::INGRESS_CLASSES, name)));
     } else if key.resource == GATEWAYS {
         classes.push((GATEWAY_CLASSES, text(object, "/spec/gatewayClassName")));
     }
-    let ephemeral = list(super::source::find_pod_spec(object), "/volumes")
+    let ephemeral = list(workload::find_template(object), "/spec/volumes")
         .iter()
         .map(|volume| &volume["ephemeral"]["volumeClaimTemplate"]);
     let claims = list(object, "/spec/volumeClaimTemplates").iter().chain(ephemeral).chain([object]);
@@ -76,19 +163,56 @@ pub(super) fn list_classes(key: &ObjectKey, object: &Value) -> Vec<ObjectKey> {
         .collect()
 }
 
-fn build_class(key: &ObjectKey, can_replicate: bool) -> Value {
-    let mut class = if key.resource == resources::INGRESS_CLASSES {
-        json!({"kind": "IngressClass", "spec": {"controller": CONTROLLER}})
-    } else if key.resource == GATEWAY_CLASSES {
-        json!({"kind": "GatewayClass", "spec": {"controllerName": CONTROLLER}})
-    } else {
+pub(super) fn read_controller(class: &Value) -> &str {
+    class["spec"]["controller"].as_str().unwrap_or_else(|| text(class, "/spec/controllerName"))
+}
+
+/// Whether an IngressClass or GatewayClass of the source has a controller that the gateway can stand in for.
+pub(super) fn is_known_class(contents: &Contents, key: &ObjectKey) -> bool {
+    contents.find(key).map_or(KNOWN_CLASSES.contains(&key.name.as_str()), |class| {
+        KNOWN_CONTROLLERS.contains(&read_controller(class))
+    })
+}
+
+fn add_class(contents: &mut Contents, key: ObjectKey, existing: &Objects, findings: &mut Findings) {
+    let original = contents.others.get(&key).unwrap_or(&Value::Null);
+    let policy = original["reclaimPolicy"].as_str().unwrap_or("Delete");
+    if let Some(class) = existing.get(&key) {
+        if policy == "Retain" && class["reclaimPolicy"] != policy {
+            findings.add(
+                Verdict::Changed,
+                &key,
+                "it exists without the reclaim policy Retain, which only the copied volumes keep",
+            );
+        }
+        return;
+    } else if contents.objects.contains_key(&key) {
+        return;
+    }
+    let mut class = if key.resource == resources::STORAGE_CLASSES {
+        findings.add(
+            Verdict::Replaced,
+            &key,
+            "by built-in volumes, which enforce the requested size",
+        );
+        let can_replicate =
+            existing.contains_key(&ObjectKey::new(resources::STORAGE_CLASSES, "", "replicated"));
         let is_local =
             !can_replicate || ["local", "hostpath"].iter().any(|word| key.name.contains(word));
         let provisioner = if is_local { LOCAL_DRIVER } else { REPLICATED_DRIVER };
-        json!({"kind": "StorageClass", "provisioner": provisioner, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true})
+        json!({"kind": "StorageClass", "provisioner": provisioner, "reclaimPolicy": policy, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true})
+    } else if is_known_class(contents, &key) {
+        findings.add(Verdict::Replaced, &key, "by the gateway, on all node addresses");
+        if key.resource == GATEWAY_CLASSES {
+            json!({"kind": "GatewayClass", "spec": {"controllerName": CONTROLLER}})
+        } else {
+            json!({"kind": "IngressClass", "spec": {"controller": CONTROLLER}})
+        }
+    } else {
+        return findings.add(Verdict::NotCopied, &key, format!("its controller may restrict access, so its routes are not served; install that, or create the class with the controller {CONTROLLER}"));
     };
     class["apiVersion"] = json!(format!("{}/v1", key.resource.group));
     class["metadata"] =
         json!({"name": key.name, "uid": format!("import-{}-{}", key.resource.resource, key.name)});
-    class
+    contents.objects.insert(key, class);
 }

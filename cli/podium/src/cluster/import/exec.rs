@@ -23,6 +23,19 @@ const CLOSE: u8 = 255;
 const SILENCE_MAX: Duration = Duration::from_secs(600);
 const STDERR_BYTES_MAX: usize = 4096;
 
+/// Keeps the connection from timing out while a command prints nothing.
+const HEARTBEAT: &str =
+    "(while sleep 20 2>&-; do echo >&2; done) </dev/null >/dev/null & heartbeat=$!";
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Input {
+    None,
+    /// The command knows how much to read. This works with Kubernetes before 1.30 too.
+    Counted,
+    /// The input ends with [`Exec::finish_input`].
+    Closed,
+}
+
 pub(super) struct Exec {
     socket: WebSocket<Session>,
     stderr: Vec<u8>,
@@ -33,16 +46,21 @@ impl Exec {
         api: &Api,
         pod_path: &str,
         script: &str,
-        has_input: bool,
+        input: Input,
     ) -> anyhow::Result<Self> {
         let mut nonce = [0; 16];
         getrandom::fill(&mut nonce).ok().context("no random numbers")?;
-        let (key, version) = (STANDARD.encode(nonce), if has_input { 5 } else { 4 });
+        let key = STANDARD.encode(nonce);
+        let version = if input == Input::Closed { 5 } else { 4 };
+        let has_input = input != Input::None;
         let headers = format!(
             "Connection: Upgrade\r\nUpgrade: websocket\r\nSec-WebSocket-Version: 13\r\nSec-WebSocket-Key: {key}\r\n\
              Sec-WebSocket-Protocol: v{version}.channel.k8s.io\r\n"
         );
-        let command = format!("command=sh&command=-c&command={}", escaped(script));
+        let command = format!(
+            "command=sh&command=-c&command={}",
+            escaped(&format!("{HEARTBEAT}; ({script}); code=$?; kill $heartbeat; exit $code"))
+        );
         let path = format!(
             "{pod_path}/exec?container=copy&stdin={has_input}&stdout=true&stderr=true&{command}"
         );
@@ -68,7 +86,7 @@ impl Exec {
             };
             match frame.split_first().filter(|(_, data)| !data.is_empty()) {
                 Some((&STDOUT, data)) => return Ok(Some(data.to_vec())),
-                Some((&STDERR, data)) if self.stderr.len() < STDERR_BYTES_MAX => {
+                Some((&STDERR, data)) if self.stderr.len() < STDERR_BYTES_MAX && data != b"\n" => {
                     self.stderr.extend(data);
                 }
                 Some((&STATUS, data)) => {
@@ -96,11 +114,15 @@ impl Exec {
     pub(super) fn finish_input(mut self) -> anyhow::Result<()> {
         // The exit status tells whether a failure here matters.
         drop(self.socket.send(Message::binary(vec![CLOSE, STDIN])));
-        self.wait()
+        self.wait().map(drop)
     }
 
-    fn wait(&mut self) -> anyhow::Result<()> {
-        while self.read_output()?.is_some() {}
-        Ok(())
+    /// Returns the rest of the output.
+    pub(super) fn wait(&mut self) -> anyhow::Result<String> {
+        let mut output = Vec::new();
+        while let Some(data) = self.read_output()? {
+            output.extend(data);
+        }
+        Ok(String::from_utf8_lossy(&output).trim().to_owned())
     }
 }

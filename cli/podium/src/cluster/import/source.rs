@@ -1,147 +1,213 @@
-//! Reads namespaces, and the cluster-scoped objects that they need, by API discovery. A list that fails is an error.
+//! Reads the two clusters, and selects the namespaces with the objects that they need. A list that fails is an error.
 
 use std::collections::BTreeSet;
 
-use podium_backup::partial::Objects;
+use podium_restore::{Objects, workload};
+use podium_types::gateway::GATEWAY_CLASSES;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object, trash};
-use serde_json::{Value, json};
+use serde_json::Value;
 
+use crate::cluster::object_restore::discovery;
 use crate::cluster::objects::{list, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
 pub(super) const SYSTEM_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
+const RELEASE_NAMESPACE: &str = "meta.helm.sh/release-namespace";
+/// These are read only in the chosen namespaces, because they are many and say nothing about other namespaces.
+const NUMEROUS: [GroupResource; 6] = [
+    resources::PODS,
+    resources::REPLICA_SETS,
+    resources::CONTROLLER_REVISIONS,
+    resources::JOBS,
+    resources::ENDPOINTS,
+    resources::ENDPOINT_SLICES,
+];
 
+#[derive(Default)]
 pub(super) struct Contents {
+    /// What is imported.
     pub(super) objects: Objects,
+    /// The rest of the source, without the values of its Secrets.
+    pub(super) others: Objects,
     /// The API groups of extension servers, whose objects are not read.
     pub(super) aggregated_groups: BTreeSet<String>,
+    /// Whether the whole source is being checked.
+    pub(super) is_whole: bool,
 }
 
-/// Reads all namespaces if `namespaces` is empty.
+/// Chooses all namespaces but the system's if `namespaces` is empty.
 pub(super) fn read(api: &Api, namespaces: &[String]) -> anyhow::Result<Contents> {
-    let services = api.items("/apis/apiregistration.k8s.io/v1/apiservices")?;
-    let aggregated = services.iter().filter(|service| service["spec"]["service"].is_object());
-    let mut contents = Contents {
-        objects: Objects::new(),
-        aggregated_groups: aggregated
-            .map(|service| text(service, "/spec/group").to_owned())
-            .collect(),
-    };
-    let mut scopes: Vec<String> =
-        namespaces.iter().map(|name| format!("/namespaces/{}", escaped(name))).collect();
-    for scope in &scopes {
-        api.read(&format!("/api/v1{scope}"))?;
+    for name in namespaces {
+        api.read(&format!("/api/v1/namespaces/{}", escaped(name)))?;
     }
-    scopes.extend(namespaces.is_empty().then(String::new));
-
-    let (mut seen, mut cluster_scoped) = (BTreeSet::new(), Objects::new());
-    for (group, api_version) in list_versions(api)?.into_iter().filter(|(group, _)| {
-        !contents.aggregated_groups.contains(group) && group != "events.k8s.io"
-    }) {
-        let base = format!("/{}/{api_version}", if group.is_empty() { "api" } else { "apis" });
-        for entry in list(&api.read(&base)?, "/resources") {
-            let resource = GroupResource::named(&group, text(entry, "/name"));
-            let is_stored =
-                ["list", "create"].iter().all(|verb| list(entry, "/verbs").contains(&json!(verb)));
-            if !is_stored
-                || !trash::is_restorable(&resource, &Value::Null)
-                || !seen.insert(resource.clone())
-            {
-                continue;
-            }
-            let (scopes, objects) = if entry["namespaced"] == true {
-                (scopes.clone(), &mut contents.objects)
-            } else {
-                (vec![String::new()], &mut cluster_scoped)
-            };
-            for scope in scopes {
-                for mut item in api
-                    .items(&format!("{base}{scope}/{}", resource.resource))?
-                    .into_iter()
-                    .filter(Value::is_object)
-                {
-                    (item["apiVersion"], item["kind"]) =
-                        (json!(api_version), entry["kind"].clone());
-                    objects.extend(
-                        trash::is_restorable(&resource, &item)
-                            .then(|| (object::key_of(resource.clone(), &item), item)),
-                    );
-                }
-            }
+    let mut all = Objects::new();
+    let everywhere = [String::new()];
+    for collection in discovery::list_collections(api)? {
+        let resource = &collection.resource;
+        if !trash::is_restorable(resource, &Value::Null) {
+            continue;
+        }
+        let scopes = if NUMEROUS.contains(resource) && !namespaces.is_empty() {
+            namespaces
+        } else {
+            &everywhere
+        };
+        for scope in scopes {
+            let kept = collection.list(api, scope)?.into_iter().filter(|object| {
+                trash::is_restorable(resource, object) || trash::is_history(resource, object)
+            });
+            all.extend(kept.map(|object| (object::key_of(resource.clone(), &object), object)));
         }
     }
-    add_needed(&mut contents.objects, cluster_scoped, namespaces);
-    Ok(contents)
+    Ok(Contents {
+        aggregated_groups: discovery::list_aggregated_groups(api)?,
+        ..Contents::select(all, namespaces)
+    })
 }
 
-/// Returns each group with each of its API versions, the preferred one first.
-fn list_versions(api: &Api) -> anyhow::Result<Vec<(String, String)>> {
-    let mut all = vec![(String::new(), "v1".to_owned())];
-    for group in list(&api.read("/apis")?, "/groups") {
-        let mut versions = list(group, "/versions").to_vec();
-        versions.sort_by_key(|version| *version != group["preferredVersion"]);
-        all.extend(versions.iter().map(|version| {
-            (text(group, "/name").to_owned(), text(version, "/groupVersion").to_owned())
-        }));
+/// Reads the objects of the destination that the checks depend on.
+pub(super) fn read_destination(api: &Api) -> anyhow::Result<Objects> {
+    let wanted = [
+        resources::NAMESPACES,
+        resources::STORAGE_CLASSES,
+        resources::INGRESS_CLASSES,
+        GATEWAY_CLASSES,
+        resources::PERSISTENT_VOLUMES,
+        resources::DEPLOYMENTS,
+        resources::STATEFUL_SETS,
+        resources::DAEMON_SETS,
+        resources::ROLES,
+        resources::ROLE_BINDINGS,
+        resources::CLUSTER_ROLES,
+        resources::CLUSTER_ROLE_BINDINGS,
+        podium_types::kinds::podium::address_pool::RESOURCE,
+    ];
+    api.reuse_connections();
+    let mut objects = Objects::new();
+    for collection in discovery::list_collections(api)?
+        .iter()
+        .filter(|collection| wanted.contains(&collection.resource))
+    {
+        objects.extend(
+            collection
+                .list(api, "")?
+                .into_iter()
+                .map(|object| (object::key_of(collection.resource.clone(), &object), object)),
+        );
     }
-    Ok(all)
+    Ok(objects)
 }
 
-fn add_needed(objects: &mut Objects, mut cluster_scoped: Objects, namespaces: &[String]) {
-    let is_chosen = |name: &str| namespaces.iter().any(|chosen| chosen == name);
-    let belongs = |key: &ObjectKey, object: &mut Value| {
-        let subjects = list(object, "/subjects");
-        (key.resource == resources::NAMESPACES && is_chosen(&key.name))
-            || object::annotation(object, "meta.helm.sh/release-namespace").is_some_and(is_chosen)
-            || (key.resource == resources::CLUSTER_ROLE_BINDINGS
-                && subjects.iter().any(|subject| is_chosen(text(subject, "/namespace"))))
-            || list(object, "/webhooks")
-                .iter()
-                .any(|webhook| is_chosen(text(webhook, "/clientConfig/service/namespace")))
-    };
-    objects.extend(cluster_scoped.extract_if(.., belongs));
-    loop {
+impl Contents {
+    pub(super) fn select(mut others: Objects, namespaces: &[String]) -> Self {
+        let is_whole = namespaces.is_empty();
+        let is_chosen = |name: &str| {
+            if is_whole {
+                !name.is_empty() && !SYSTEM_NAMESPACES.contains(&name)
+            } else {
+                namespaces.iter().any(|chosen| chosen == name)
+            }
+        };
+        let belongs = |key: &ObjectKey, object: &mut Value| {
+            // An operator often elects its leader in kube-system.
+            let is_system_role = SYSTEM_NAMESPACES.contains(&key.namespace.as_str())
+                && [resources::ROLES, resources::ROLE_BINDINGS].contains(&key.resource);
+            let is_shared = (key.namespace.is_empty()
+                && key.resource != resources::PERSISTENT_VOLUMES)
+                || is_system_role;
+            let serves_chosen = object::annotation(object, RELEASE_NAMESPACE)
+                .is_some_and(is_chosen)
+                || list(object, "/subjects")
+                    .iter()
+                    .any(|subject| is_chosen(text(subject, "/namespace")))
+                || list(object, "/webhooks")
+                    .iter()
+                    .any(|webhook| is_chosen(text(webhook, "/clientConfig/service/namespace")));
+            is_chosen(&key.namespace)
+                || (key.resource == resources::NAMESPACES && is_chosen(&key.name))
+                || (is_shared && serves_chosen)
+        };
+        let objects = others.extract_if(.., belongs).collect();
+        let mut contents = Self { objects, others, is_whole, ..Self::default() };
+        while contents.add_referenced() {}
+        for secret in contents.others.values_mut().filter(|object| object["kind"] == "Secret") {
+            secret["data"] = Value::Null;
+        }
+        contents
+    }
+
+    pub(super) fn iter_all(&self) -> impl Iterator<Item = (&ObjectKey, &Value)> + Clone {
+        self.objects.iter().chain(&self.others)
+    }
+
+    pub(super) fn find(&self, key: &ObjectKey) -> Option<&Value> {
+        self.objects.get(key).or(self.others.get(key))
+    }
+
+    pub(super) fn has_namespace(&self, name: &str) -> bool {
+        self.objects.contains_key(&ObjectKey::of_namespace(name))
+    }
+
+    /// Whether an object is a part of a Helm release in a chosen namespace.
+    pub(super) fn is_part_of_release(&self, object: &Value) -> bool {
+        object::annotation(object, RELEASE_NAMESPACE).is_some_and(|name| self.has_namespace(name))
+    }
+
+    /// Returns whether it added any.
+    fn add_referenced(&mut self) -> bool {
         let referenced: BTreeSet<ObjectKey> =
-            objects.iter().flat_map(|(key, object)| list_references(key, object)).collect();
+            self.objects.iter().flat_map(|(key, object)| list_references(key, object)).collect();
         // An operator needs the CRDs that its roles name, even those without objects.
-        let roles = objects.values().filter(|role| role["aggregationRule"].is_null());
-        let groups: BTreeSet<String> = roles
-            .flat_map(|role| list(role, "/rules"))
-            .flat_map(|rule| list(rule, "/apiGroups"))
-            .filter_map(|group| Some(group.as_str()?.to_owned()))
-            .collect();
-        let count = objects.len();
-        objects.extend(cluster_scoped.extract_if(.., |key, object| {
+        let groups: BTreeSet<&str> = self.objects.values().flat_map(list_granted_groups).collect();
+        let is_needed = |(key, object): &(&ObjectKey, &Value)| {
+            let definition = self.objects.get(&find_definition(key));
             referenced.contains(key)
                 || (key.resource == resources::CUSTOM_RESOURCE_DEFINITIONS
                     && groups.contains(text(object, "/spec/group")))
-        }));
-        if objects.len() == count {
-            return;
-        }
+                || (key.namespace.is_empty()
+                    && definition.is_some_and(|definition| self.is_part_of_release(definition)))
+        };
+        let needed: BTreeSet<ObjectKey> =
+            self.others.iter().filter(is_needed).map(|(key, _)| key.clone()).collect();
+        self.objects.extend(self.others.extract_if(.., |key, _| needed.contains(key)));
+        !needed.is_empty()
+    }
+}
+
+/// Returns the API groups that a role names itself.
+pub(super) fn list_granted_groups(role: &Value) -> impl Iterator<Item = &str> {
+    let rules = if role["aggregationRule"].is_null() { list(role, "/rules") } else { &[] };
+    rules.iter().flat_map(|rule| list(rule, "/apiGroups")).filter_map(Value::as_str)
+}
+
+pub(super) fn find_definition(key: &ObjectKey) -> ObjectKey {
+    ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", key.resource.to_string())
+}
+
+pub(super) fn find_role(binding: &Value) -> ObjectKey {
+    let name = text(binding, "/roleRef/name");
+    if binding["roleRef"]["kind"] == "Role" {
+        ObjectKey::new(resources::ROLES, object::namespace(binding), name)
+    } else {
+        ObjectKey::new(resources::CLUSTER_ROLES, "", name)
     }
 }
 
 fn list_references(key: &ObjectKey, object: &Value) -> [ObjectKey; 4] {
-    let role =
-        if object["roleRef"]["kind"] == "ClusterRole" { text(object, "/roleRef/name") } else { "" };
+    let issuer = match text(object, "/spec/issuerRef/kind") {
+        "ClusterIssuer" => text(object, "/spec/issuerRef/name"),
+        _ => object::annotation(object, "cert-manager.io/cluster-issuer").unwrap_or_default(),
+    };
     [
-        (resources::CUSTOM_RESOURCE_DEFINITIONS, key.resource.to_string().as_str()),
-        (resources::CLUSTER_ROLES, role),
-        (resources::PRIORITY_CLASSES, text(find_pod_spec(object), "/priorityClassName")),
-        (
-            GroupResource::new("cert-manager.io", "clusterissuers"),
-            object::annotation(object, "cert-manager.io/cluster-issuer").unwrap_or_default(),
+        find_definition(key),
+        find_role(object),
+        ObjectKey::new(
+            resources::PRIORITY_CLASSES,
+            "",
+            text(workload::find_template(object), "/spec/priorityClassName"),
         ),
+        ObjectKey::new(GroupResource::new("cert-manager.io", "clusterissuers"), "", issuer),
     ]
-    .map(|(resource, name)| ObjectKey::new(resource, "", name))
-}
-
-/// Returns null for an object that runs no pods.
-pub(super) fn find_pod_spec(object: &Value) -> &Value {
-    let specs = ["/spec", "/spec/template/spec", "/spec/jobTemplate/spec/template/spec"]
-        .map(|pointer| object.pointer(pointer));
-    specs.into_iter().flatten().find(|spec| spec["containers"].is_array()).unwrap_or(&Value::Null)
 }

@@ -1,207 +1,246 @@
-//! Copies the files of a claim from one cluster to another, as a tar stream between two temporary pods.
+//! Copies the files of a claim from one cluster to another, between two temporary pods, and verifies the copy.
 
-use std::time::{Duration, Instant};
+mod preflight;
 
 use anyhow::{Context as _, bail, ensure};
-use podium_backup::partial::{ContentDigest, Mark, RestoreError};
-use podium_types::object;
+use podium_restore::{Item, Objects, RestoreError, State, VolumePlan, workload};
+use podium_types::kind::resources;
+use podium_types::storage::SELECTED_NODE;
+use podium_types::{ObjectKey, object, trash};
 use serde_json::{Value, json};
 
-use super::exec::Exec;
-use crate::cluster::objects::{list, text};
+use super::ImportArgs;
+use super::exec::Input;
+use super::helper::{self, Helper, Helpers, format_collection, format_path};
+use super::simulate::Placement;
+use super::tools::{DEFAULT_IMAGE, LIST_FILES, REMOVE_FILES, TAR_IMAGE, Tool};
+use crate::cluster::object_restore::DataSource;
+use crate::cluster::objects::{NODES, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::progress;
 
-/// The annotation of a claim whose data is complete. Its value is the digest of the tar stream.
-pub(super) const COPIED_DIGEST: &str = "podium.dev/data-digest";
-/// The label of a temporary pod. Its value is the UID of its claim.
-const HELPER: &str = "podium.dev/import-helper";
-const PACK: &str = "tar -C /data --numeric-owner -cf - .";
-/// Messages are held back, because nothing reads them during the copy.
-const UNPACK: &str = r#"out=$(tar -C /data --numeric-owner -xpf - 2>&1 && sync) || { echo "$out" | tail -n 3 >&2; exit 1; }"#;
-const POD_TIMEOUT: Duration = Duration::from_secs(300);
-const POLL_INTERVAL: Duration = Duration::from_millis(500);
-const PROGRESS_INTERVAL: Duration = Duration::from_secs(5);
+/// The annotation of a claim whose volume was empty before the import wrote to it. Its value is the claim's UID.
+const COPY_STARTED: &str = "podium.dev/copy-started";
+const CLAIMS: &str = "persistentvolumeclaims";
 
 pub(super) struct Copier<'a> {
-    pub(super) source: &'a Api,
-    pub(super) destination: &'a Api,
-    pub(super) image: &'a str,
-    pub(super) allows_running: bool,
+    source: &'a Api,
+    destination: &'a Api,
+    pub(super) helpers: Helpers<'a>,
+    allows_running: bool,
+    /// Has the PersistentVolumes of the source.
+    source_objects: &'a Objects,
+    placement: Placement,
 }
 
-/// A pod that mounts a claim at `/data` until it is dropped.
-struct Helper<'a> {
-    api: &'a Api,
-    path: String,
-}
+impl DataSource for Copier<'_> {
+    fn check(&self, items: &[Item]) -> anyhow::Result<()> {
+        preflight::check(self, items)
+    }
 
-pub(super) fn has_data(object: &Value) -> bool {
-    object["kind"] == "PersistentVolumeClaim" && !text(object, "/spec/volumeName").is_empty()
-}
-
-impl Copier<'_> {
-    /// Copies the files, or checks that the copy of an earlier run is current.
-    pub(super) fn copy(&self, original: &Value, claim: &Value) -> anyhow::Result<()> {
-        if !has_data(original) {
+    fn copy(&self, item: &Item, claim: &Value, _: Option<&mut Value>) -> anyhow::Result<()> {
+        let name = format_name(claim);
+        let reader =
+            self.start_reader(self.source, &item.original).context("in the source cluster")?;
+        if item.volume == VolumePlan::Verify {
+            let [original, copy] = self
+                .compute_digests([&reader, &self.start_reader(self.destination, claim)?], &name)?;
+            ensure!(original == copy, RestoreError::OutdatedCopy);
             return Ok(());
-        }
-        if let Some(digest) = object::annotation(claim, COPIED_DIGEST) {
-            return self.verify(original, digest);
-        }
-        // A run with --empty-volumes has released the claim to its workload.
-        if Mark::read(claim).is_some_and(|mark| mark.is_complete) {
-            return Err(RestoreError::OutdatedCopy.into());
-        }
-        ensure!(
-            original["spec"]["volumeMode"] != "Block",
-            "a block volume cannot be copied; pass --skip for it"
-        );
-        let user = find_user(self.source, original)?;
-        if let Some(pod) = user.as_ref().filter(|_| !self.allows_running) {
-            bail!(
-                "the pod {} is using it; stop its workload in the source cluster, or pass --allow-running",
-                object::name(pod)
-            );
         }
         ensure!(
             find_user(self.destination, claim)?.is_none(),
             "a pod in this cluster is already using the new claim"
         );
-        let reader = self.start_reader(original, user)?;
-        let writer = Helper::start(self.destination, &build_pod(claim, self.image, false))?;
-        let digest = transfer(
-            &reader,
-            &writer,
-            &format!("{}/{}", object::namespace(claim), object::name(claim)),
-        )?;
-        let patch = json!({"metadata": {"uid": object::uid(claim), "annotations": {COPIED_DIGEST: digest}}});
-        self.destination
-            .send("PATCH", &format_path("persistentvolumeclaims", claim), &patch)
-            .map(drop)
+        let writer = self.helpers.start(self.destination, &self.build_writer(item, claim)?)?;
+        if !writer.run(LIST_FILES)?.is_empty() {
+            let [original, copy] = self.compute_digests([&reader, &writer], &name)?;
+            if original == copy {
+                return self.keep_reclaim_policy(item, claim);
+            }
+            // A static volume may be the very share that the source uses.
+            let is_static = item.object["spec"]["volumeName"].is_string();
+            ensure!(
+                !is_static && object::annotation(claim, COPY_STARTED) == Some(object::uid(claim)),
+                RestoreError::ForeignFiles
+            );
+            writer.run(REMOVE_FILES).context("cannot remove the files of an interrupted copy")?;
+        }
+        let patch = json!({"metadata": {"uid": object::uid(claim), "annotations": {COPY_STARTED: object::uid(claim)}}});
+        self.destination.send("PATCH", &format_path(CLAIMS, claim), &patch)?;
+        let sent = self.transfer(&reader, &writer, &name)?;
+        let [original, copy] = self.compute_digests([&reader, &writer], &name)?;
+        ensure!(
+            self.helpers.tool != Tool::Podium || copy == sent,
+            "the new volume does not have the files that were sent to it"
+        );
+        self.check_unused(&item.original)?;
+        if original != copy {
+            ensure!(
+                self.allows_running,
+                "its files have changed during the copy; stop what writes to them in the source cluster, or pass --allow-running"
+            );
+            progress::note(format!(
+                "podium: warning: the files of {name} have changed during the copy, which may be inconsistent"
+            ));
+        }
+        self.keep_reclaim_policy(item, claim)
+    }
+}
+
+impl<'a> Copier<'a> {
+    pub(super) fn new(
+        [source, destination]: [&'a Api; 2],
+        arguments: &'a ImportArgs,
+        source_objects: &'a Objects,
+        placement: Placement,
+    ) -> anyhow::Result<Self> {
+        let tool = Tool::choose(&[source.items(NODES)?, destination.items(NODES)?].concat());
+        let image = if tool == Tool::GnuTar && arguments.helper_image == DEFAULT_IMAGE {
+            TAR_IMAGE
+        } else {
+            &arguments.helper_image
+        };
+        Ok(Self {
+            source,
+            destination,
+            helpers: Helpers::new(tool, image),
+            allows_running: arguments.allow_running,
+            source_objects,
+            placement,
+        })
     }
 
-    fn verify(&self, original: &Value, copied_digest: &str) -> anyhow::Result<()> {
-        let (namespace, name) = (object::namespace(original), object::name(original));
-        progress::note(format!(
-            "{namespace}/{name}: checking whether the source has changed since it was copied"
-        ));
-        let user = find_user(self.source, original)?;
-        let reader = self.start_reader(original, user)?;
-        let mut pack = Exec::start(reader.api, &reader.path, PACK, false)?;
-        let mut digest = ContentDigest::default();
-        while let Some(data) = pack.read_output().context("cannot read the files")? {
-            digest.update(&data);
-        }
-        if digest.finish() != copied_digest {
-            return Err(RestoreError::OutdatedCopy.into());
+    /// Fails if a pod in the source has started on a volume since its copy.
+    pub(super) fn check_for_writers(&self, items: &[Item]) -> anyhow::Result<()> {
+        for item in items
+            .iter()
+            .filter(|item| item.state == State::Restored && item.volume != VolumePlan::None)
+        {
+            self.check_unused(&item.original).with_context(|| {
+                format!(
+                    "the copy of {} may be out of date; repeat the import with --replace",
+                    item.key
+                )
+            })?;
         }
         Ok(())
     }
 
-    /// Starts the pod in the source cluster, on the node of the pod that uses the claim, if any.
-    fn start_reader(&self, original: &Value, user: Option<Value>) -> anyhow::Result<Helper<'_>> {
-        let mut reader = build_pod(original, self.image, true);
-        reader["spec"]["nodeName"] = user.unwrap_or_default()["spec"]["nodeName"].clone();
-        reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
-        Helper::start(self.source, &reader).context("in the source cluster")
-    }
-}
-
-/// Returns the digest of the tar stream.
-fn transfer(reader: &Helper<'_>, writer: &Helper<'_>, name: &str) -> anyhow::Result<String> {
-    const CANNOT_WRITE: &str =
-        "cannot write the files (if the volume is full, raise the new claim's request)";
-    let mut unpack = Exec::start(writer.api, &writer.path, UNPACK, true)?;
-    let mut pack = Exec::start(reader.api, &reader.path, PACK, false)?;
-    let mut digest = ContentDigest::default();
-    let (mut bytes, mut reported_at) = (0, Instant::now());
-    while let Some(data) = pack.read_output().context("cannot read the files")? {
-        unpack.write_input(&data).context(CANNOT_WRITE)?;
-        digest.update(&data);
-        bytes += data.len();
-        if reported_at.elapsed() > PROGRESS_INTERVAL {
-            progress::note(format!("{name}: {} MiB so far", bytes >> 20));
-            reported_at = Instant::now();
+    fn check_unused(&self, original: &Value) -> anyhow::Result<()> {
+        if !self.allows_running
+            && let Some(pod) = find_user(self.source, original)?
+        {
+            bail!(
+                "the pod {} is using it; stop its workload in the source cluster, or pass --allow-running",
+                object::name(&pod)
+            );
         }
+        Ok(())
     }
-    unpack.finish_input().context(CANNOT_WRITE)?;
-    progress::note(format!("{name}: copied {} MiB", bytes.div_ceil(1 << 20)));
-    Ok(digest.finish())
+
+    /// Starts a pod that only reads, on the node of the pod that uses the claim, if any.
+    fn start_reader(&self, api: &'a Api, claim: &Value) -> anyhow::Result<Helper<'_, 'a>> {
+        let mut reader = self.helpers.build_pod(claim, true);
+        reader["spec"]["nodeName"] =
+            find_user(api, claim)?.unwrap_or_default()["spec"]["nodeName"].clone();
+        reader["spec"]["tolerations"] = json!([{"operator": "Exists"}]);
+        self.helpers.start(api, &reader)
+    }
+
+    /// The pod decides where a volume is created, so it goes where the claim's workload will run.
+    fn build_writer(&self, item: &Item, claim: &Value) -> anyhow::Result<Value> {
+        let mut writer = self.helpers.build_pod(claim, false);
+        let workload = &self.placement.templates.get(&item.key).unwrap_or(&Value::Null)["spec"];
+        writer["spec"]["nodeSelector"] = workload["nodeSelector"].clone();
+        writer["spec"]["tolerations"] = workload["tolerations"].clone();
+        writer["spec"]["affinity"] = json!({"nodeAffinity": workload["affinity"]["nodeAffinity"]});
+        let class = self.destination.find(&format!(
+            "/apis/storage.k8s.io/v1/storageclasses/{}",
+            escaped(text(claim, "/spec/storageClassName"))
+        ))?;
+        let is_open = claim["spec"]["volumeName"].is_null()
+            && object::annotation(claim, SELECTED_NODE).is_none();
+        if is_open
+            && class.is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
+            && let Some(node) = self.placement.nodes.get(&format_name(claim))
+        {
+            writer["spec"]["nodeSelector"] = json!({"kubernetes.io/hostname": node});
+        }
+        Ok(writer)
+    }
+
+    /// Returns the digest of the stream.
+    fn transfer(
+        &self,
+        reader: &Helper<'_, '_>,
+        writer: &Helper<'_, '_>,
+        name: &str,
+    ) -> anyhow::Result<String> {
+        const CANNOT_WRITE: &str =
+            "cannot write the files (if the volume is full, raise the new claim's request)";
+        let tool = self.helpers.tool;
+        let mut unpack = writer.start(
+            &format!("rmdir lost+found 2>/dev/null; {}", tool.format_unpack()),
+            Input::Closed,
+        )?;
+        let mut pack = reader.start(&tool.format_pack(), Input::None)?;
+        let mut digest = blake3::Hasher::new();
+        while let Some(data) = pack.read_output().context("cannot read the files")? {
+            unpack.write_input(&data).context(CANNOT_WRITE)?;
+            digest.update(&data);
+            progress::set_detail("volume", &format!("{} MiB of {name}", digest.count() >> 20));
+        }
+        unpack.finish_input().context(CANNOT_WRITE)?;
+        progress::note(format!("{name}: copied {} MiB", digest.count().div_ceil(1 << 20)));
+        Ok(digest.finalize().to_string())
+    }
+
+    /// Each pod reads its own files, so that no data crosses the network.
+    fn compute_digests(
+        &self,
+        helpers: [&Helper<'_, '_>; 2],
+        name: &str,
+    ) -> anyhow::Result<[String; 2]> {
+        progress::set_detail("volume", &format!("verifying {name}"));
+        let commands =
+            helpers.map(|helper| helper.start(&self.helpers.tool.format_digest(), Input::None));
+        let [original, copy] = commands.map(|command| command?.wait());
+        let digests = [original?, copy?];
+        ensure!(
+            digests.iter().all(|digest| !digest.is_empty()),
+            "a temporary pod has printed no digest"
+        );
+        Ok(digests)
+    }
+
+    fn keep_reclaim_policy(&self, item: &Item, claim: &Value) -> anyhow::Result<()> {
+        let original = ObjectKey::new(
+            resources::PERSISTENT_VOLUMES,
+            "",
+            text(&item.original, "/spec/volumeName"),
+        );
+        if !self.source_objects.get(&original).is_some_and(trash::is_retained) {
+            return Ok(());
+        }
+        let bound = self.destination.read(&format_path(CLAIMS, claim))?;
+        let path = format!("/api/v1/persistentvolumes/{}", text(&bound, "/spec/volumeName"));
+        self.destination
+            .send("PATCH", &path, &json!({"spec": {"persistentVolumeReclaimPolicy": "Retain"}}))
+            .map(drop)
+    }
 }
 
-fn format_collection(resource: &str, object: &Value) -> String {
-    format!("/api/v1/namespaces/{}/{resource}", escaped(object::namespace(object)))
-}
-
-fn format_path(resource: &str, object: &Value) -> String {
-    format!("{}/{}", format_collection(resource, object), escaped(object::name(object)))
+fn format_name(claim: &Value) -> String {
+    format!("{}/{}", object::namespace(claim), object::name(claim))
 }
 
 fn find_user(api: &Api, claim: &Value) -> anyhow::Result<Option<Value>> {
+    let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim);
     Ok(api.items(&format_collection("pods", claim))?.into_iter().find(|pod| {
-        let is_active = !text(pod, "/spec/nodeName").is_empty()
-            && !["Succeeded", "Failed"].contains(&text(pod, "/status/phase"));
-        let mounts_it = list(pod, "/spec/volumes")
-            .iter()
-            .any(|volume| volume["persistentVolumeClaim"]["claimName"] == object::name(claim));
-        is_active && mounts_it && object::label(pod, HELPER).is_none()
+        let is_active =
+            !text(pod, "/spec/nodeName").is_empty() && !trash::has_finished(&resources::PODS, pod);
+        is_active && workload::uses(pod, &key) && object::label(pod, helper::LABEL).is_none()
     }))
-}
-
-/// The claim controls the pod, so that one that is left over is not imported itself.
-fn build_pod(claim: &Value, image: &str, is_read_only: bool) -> Value {
-    let (name, uid) = (object::name(claim), object::uid(claim));
-    json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {
-            "generateName": "podium-import-", "namespace": object::namespace(claim), "labels": {HELPER: uid},
-            "ownerReferences": [{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "uid": uid, "controller": true}],
-        },
-        "spec": {
-            "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "automountServiceAccountToken": false,
-            "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}],
-            "containers": [{
-                "name": "copy", "image": image, "imagePullPolicy": "IfNotPresent", "command": ["sleep", "604800"],
-                "securityContext": {"runAsUser": 0},
-                "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}},
-                "volumeMounts": [{"name": "data", "mountPath": "/data", "readOnly": is_read_only}],
-            }],
-        },
-    })
-}
-
-impl<'a> Helper<'a> {
-    fn start(api: &'a Api, pod: &Value) -> anyhow::Result<Self> {
-        let pods = format_collection("pods", pod);
-        let selector =
-            escaped(&format!("{HELPER}={}", object::label(pod, HELPER).unwrap_or_default()));
-        for leftover in api.items(&format!("{pods}?labelSelector={selector}"))? {
-            drop(Self { api, path: format_path("pods", &leftover) });
-        }
-        let created = api.send("POST", &pods, pod)?;
-        let helper = Self { api, path: format_path("pods", &created) };
-        if !list(&created, "/spec/schedulingGates").is_empty() {
-            api.send("PATCH", &helper.path, &json!({"spec": {"schedulingGates": null}}))?;
-        }
-        let started = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
-            Ok((api.read(&helper.path)?["status"]["phase"] != "Pending").then_some(()))
-        })?;
-        started.with_context(|| {
-            format!(
-                "the pod {} did not start; see the Events of its namespace",
-                object::name(&created)
-            )
-        })?;
-        Ok(helper)
-    }
-}
-
-impl Drop for Helper<'_> {
-    fn drop(&mut self) {
-        if let Err(error) = self.api.send("DELETE", &self.path, &Value::Null) {
-            progress::note(format!("podium: warning: cannot delete {}: {error:#}", self.path));
-        }
-    }
 }

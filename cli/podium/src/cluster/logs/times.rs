@@ -4,7 +4,7 @@ use jiff::Timestamp;
 use podium_init::log_line::{CLOCK_MARK, Line};
 use podium_types::time::parse_period;
 
-pub(super) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+pub(crate) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
     let time = text.parse().ok().or_else(|| Timestamp::now().checked_sub(parse_period(text)?).ok());
     time.ok_or("expected a period such as 10m, or a time such as 2027-03-01T12:00:00Z")
 }

@@ -1,98 +1,103 @@
-//! Requests for objects of any kind. Their paths come from API discovery.
+//! The I/O of a restore in the CLI: API requests, the data of volumes, and progress.
 
-use std::cell::RefCell;
-use std::collections::BTreeMap;
+use std::cell::Cell;
+use std::sync::atomic::Ordering;
+use std::time::Duration;
 
-use podium_backup::partial::{Destination, Item, Reference, RestoreError};
+use podium_restore::{Destination, Item, Progress, Request, RestoreError};
 use serde_json::Value;
 
-use crate::cluster::objects::{list, text};
+use super::report::{format_table, format_undo};
+use super::requests::{Sender, interrupt};
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::{progress, secret};
 
-/// Implements [`Destination::copy_data`].
-type CopyData<'a> = dyn Fn(&Item, &Value, Option<&mut Value>) -> anyhow::Result<()> + 'a;
+/// Supplies the data of claims.
+pub(crate) trait DataSource {
+    /// See [`Destination::approve`].
+    fn check(&self, _items: &[Item]) -> anyhow::Result<()> {
+        Ok(())
+    }
+
+    /// See [`Destination::copy_data`].
+    fn copy(
+        &self,
+        _item: &Item,
+        _claim: &Value,
+        _volume: Option<&mut Value>,
+    ) -> anyhow::Result<()> {
+        Ok(())
+    }
+}
+
+/// For a restore that copies no data.
+pub(crate) struct NoData;
+
+impl DataSource for NoData {}
 
 pub(crate) struct Client<'a> {
-    api: &'a Api,
-    copy_data: &'a CopyData<'a>,
-    /// Discovery entries by API version and kind.
-    resources: RefCell<BTreeMap<(String, String), Value>>,
+    sender: Sender<'a>,
+    data: &'a dyn DataSource,
+    id: String,
+    shows_plan: Cell<bool>,
 }
 
 impl<'a> Client<'a> {
-    pub(crate) fn new(api: &'a Api, copy_data: &'a CopyData<'a>) -> Self {
-        Self { api, copy_data, resources: RefCell::default() }
+    pub(crate) fn new(api: &'a Api, data: &'a dyn DataSource) -> anyhow::Result<Self> {
+        let id = podium_init::os_image::hex(&secret::random()?[..16]);
+        Ok(Self { sender: Sender::new(api)?, data, id, shows_plan: Cell::new(false) })
     }
 
-    fn find_collection(&self, object: Reference<'_>) -> Result<String, RestoreError> {
-        let Reference { api_version, kind, namespace, .. } = object;
-        let base = match api_version.split_once('/') {
-            Some((group, version)) => format!("/apis/{}/{}", escaped(group), escaped(version)),
-            None => format!("/api/{}", escaped(api_version)),
-        };
-        let mut resources = self.resources.borrow_mut();
-        let key = (api_version.to_owned(), kind.to_owned());
-        if !resources.contains_key(&key) {
-            let discovery = ignore_not_found(self.send("GET", &base, None))?.unwrap_or_default();
-            for resource in list(&discovery, "/resources")
-                .iter()
-                .filter(|resource| !text(resource, "/name").contains('/'))
-            {
-                resources.insert(
-                    (api_version.to_owned(), text(resource, "/kind").to_owned()),
-                    resource.clone(),
-                );
-            }
-        }
-        let unknown = || RestoreError::Rejected {
-            code: 404,
-            message: format!("the cluster does not serve {kind} in {api_version}"),
-        };
-        let resource = resources.get(&key).ok_or_else(unknown)?;
-        let scope = if resource["namespaced"] == true {
-            format!("/namespaces/{}", escaped(namespace))
-        } else {
-            String::new()
-        };
-        Ok(format!("{base}{scope}/{}", text(resource, "/name")))
+    pub(super) fn show_next_plan(&self) {
+        self.shows_plan.set(true);
     }
 
-    fn find_path(&self, object: Reference<'_>) -> Result<String, RestoreError> {
-        Ok(format!("{}/{}", self.find_collection(object)?, escaped(object.name)))
-    }
-
-    fn send(&self, method: &str, path: &str, body: Option<&Value>) -> Result<Value, RestoreError> {
-        let media_type =
-            if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        let body = body.map(Value::to_string).unwrap_or_default();
-        let response = self
-            .api
-            .request(method, path, media_type, body.as_bytes())
-            .map_err(|error| interrupt(&error))?;
-        let document = serde_json::from_slice::<Value>(&response.body);
-        if (200..300).contains(&response.status) {
-            return document.map_err(|error| interrupt(&error.into()));
-        }
-        let message = document.map_or_else(
-            |_| format!("HTTP {}", response.status),
-            |status| text(&status, "/message").to_owned(),
-        );
-        Err(RestoreError::Rejected { code: response.status, message })
+    pub(super) fn has_written(&self) -> bool {
+        self.sender.has_written.load(Ordering::Relaxed)
     }
 }
 
 impl Destination for Client<'_> {
-    async fn get(&self, object: Reference<'_>) -> Result<Option<Value>, RestoreError> {
-        ignore_not_found(self.find_path(object).and_then(|path| self.send("GET", &path, None)))
+    async fn send(&self, request: Request<'_>) -> Result<Value, RestoreError> {
+        self.sender.send(request)
     }
 
-    async fn create(&self, object: &Value) -> Result<Value, RestoreError> {
-        self.send("POST", &self.find_collection(Reference::to(object))?, Some(object))
+    async fn send_all(&self, requests: &[Request<'_>]) -> Vec<Result<Value, RestoreError>> {
+        self.sender.send_all(requests)
     }
 
-    async fn patch(&self, object: Reference<'_>, patch: &Value) -> Result<(), RestoreError> {
-        self.send("PATCH", &self.find_path(object)?, Some(patch)).map(drop)
+    fn is_current(&self) -> bool {
+        self.sender.is_current
+    }
+
+    async fn sleep(&self) {
+        std::thread::sleep(Duration::from_secs(1));
+    }
+
+    fn generate_id(&self) -> String {
+        self.id.clone()
+    }
+
+    fn report(&self, progress: Progress<'_>) {
+        match progress {
+            Progress::Waiting(object) => {
+                progress::set_detail("objects", &format!("waiting for the deletion of {object}"));
+            }
+            Progress::Created { done, total } => {
+                progress::set_detail("objects", &format!("{done} of {total} objects"));
+            }
+            Progress::Replacing { entry } => progress::note(format_undo(entry)),
+            Progress::SideEffect(change) => progress::note(change),
+        }
+    }
+
+    fn approve(&self, items: &[Item]) -> Result<(), RestoreError> {
+        if self.shows_plan.take() && items.iter().any(Item::is_pending) {
+            progress::note(format_table(items.iter()));
+        }
+        self.data.check(items).map_err(|error| {
+            interrupt(if self.has_written() { error } else { error.context("nothing was changed") })
+        })
     }
 
     async fn copy_data(
@@ -101,21 +106,10 @@ impl Destination for Client<'_> {
         claim: &Value,
         volume: Option<&mut Value>,
     ) -> Result<(), RestoreError> {
-        (self.copy_data)(item, claim, volume).map_err(|error| {
+        self.data.copy(item, claim, volume).map_err(|error| {
             error.downcast().unwrap_or_else(|error| {
-                interrupt(&error.context(format!("cannot copy the data of {}", item.key)))
+                interrupt(error.context(format!("cannot copy the data of {}", item.key)))
             })
         })
-    }
-}
-
-fn interrupt(error: &anyhow::Error) -> RestoreError {
-    RestoreError::Interrupted(format!("{error:#}"))
-}
-
-fn ignore_not_found(result: Result<Value, RestoreError>) -> Result<Option<Value>, RestoreError> {
-    match result {
-        Err(RestoreError::Rejected { code: 404, .. }) => Ok(None),
-        result => result.map(Some),
     }
 }

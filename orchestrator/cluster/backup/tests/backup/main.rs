@@ -3,7 +3,6 @@
 mod bucket;
 mod memory;
 mod minio;
-mod partial;
 mod proxy;
 mod pruning;
 mod repository;

@@ -1,17 +1,22 @@
 //! Deletes a namespace and restores it with the code of `podium undelete`. All machines lose power during both.
 
+#[path = "../../../../cluster/restore/tests/restore/requests.rs"]
+mod requests;
+
 use std::cell::Cell;
 use std::time::Duration;
 
+use futures::future::{Either, join, select};
 use podium_api::User;
-use podium_backup::partial::{self, Destination, Objects, Options, Reference, RestoreError, State};
+use podium_restore::trash::Query;
+use podium_restore::{Destination, Input, Options, RestoreError, restore};
 use podium_types::kind::resources;
-use podium_types::{ObjectKey, kinds, object, trash};
+use podium_types::{ObjectKey, object, trash};
 use serde_json::{Value, json};
 
 use super::{PATIENCE, deployment, serving};
 use crate::agent::disks;
-use crate::api_client::{ApiClient, Outcome, Request, pipeline};
+use crate::api_client::{ApiClient, Request, pipeline};
 use crate::cluster::{Cluster, FIRST_CLIENT};
 use crate::consistency::Violation;
 use crate::executor::{self, Incarnation};
@@ -21,6 +26,7 @@ use crate::users::Users;
 const NAMESPACE: &str = "shop";
 /// The number of undeletes that are cut short.
 const INTERRUPTIONS: u32 = 3;
+const REQUEST_TIMEOUT: Duration = Duration::from_secs(5);
 
 pub(super) async fn check(cluster: &Cluster) -> Result<Duration, Violation> {
     let api = ApiClient::new(cluster.clone(), FIRST_CLIENT + 2, User::admin());
@@ -51,7 +57,7 @@ pub(super) async fn check(cluster: &Cluster) -> Result<Duration, Violation> {
         Sleep::after(Duration::from_secs(1)).await;
         let writes_left =
             (interruptions < INTERRUPTIONS).then(|| executor::with(|core| core.below(8)));
-        let client = Client { cluster, api: &api, writes_left: Cell::new(writes_left) };
+        let client = Client { cluster, writes_left: Cell::new(writes_left) };
         let Err(error) = undelete(&client, &id).await else { break };
         interruptions += u32::from(client.writes_left.get() != writes_left);
         if executor::with(|core| core.now()).saturating_sub(began) > 5 * PATIENCE {
@@ -128,6 +134,10 @@ async fn cut_power_during(
 ) {
     let api = api.clone();
     drop(spawn_in(Incarnation::HARNESS, async move { drop(api.call(request).await) }));
+    cut_power(cluster, longest_delay).await;
+}
+
+async fn cut_power(cluster: &Cluster, longest_delay: Duration) {
     Sleep::after(executor::with(|core| core.between(Duration::ZERO, longest_delay))).await;
     for node in cluster.numbers() {
         cluster.crash(node);
@@ -139,87 +149,70 @@ async fn cut_power_during(
 }
 
 async fn undelete(client: &Client<'_>, id: &str) -> Result<(), RestoreError> {
-    let cluster = client.cluster;
-    let leader =
-        cluster.leader().and_then(|node| Some(pipeline(cluster, node, cluster.store(node)?)));
-    let leader = leader.ok_or_else(|| RestoreError::Interrupted("no leader".to_owned()))?;
-    let entry =
-        leader.read_trash(id).await.map_err(|status| RestoreError::Interrupted(status.message))?;
-    let saved = entry["objects"]
-        .as_object()
-        .ok_or_else(|| RestoreError::Blocked(entry["waitsFor"].to_string()))?;
-    let saved: Objects = saved
-        .iter()
-        .filter_map(|(key, object)| Some((ObjectKey::parse(key)?, object.clone())))
-        .collect();
-    let options = Options { named: vec![ObjectKey::of_namespace(NAMESPACE)], ..Options::default() };
-    let mut items =
-        partial::plan(client, &partial::select(&saved, &options.named), &options).await?;
-    partial::execute(client, &mut items).await?;
-    if let Some(item) = items.iter().find(|item| item.state != State::Restored) {
-        return Err(RestoreError::Blocked(format!("{}: {:?}", item.key, item.state)));
+    let query = Query { ids: vec![id.to_owned()], ..Query::default() };
+    match restore(client, Input::Trash(&query), &Options::default()).await {
+        Ok(outcome) if outcome.is_success() => Ok(()),
+        Ok(outcome) => Err(RestoreError::Blocked(format!("{outcome:?}"))),
+        // The response to the purge was lost. The caller checks the objects.
+        Err(RestoreError::NotFound { .. }) => Ok(()),
+        Err(error) => Err(error),
     }
-    // A failed purge only leaves the entry to expire.
-    drop(leader.purge_trash(Some(id)).await);
-    Ok(())
 }
 
 struct Client<'a> {
     cluster: &'a Cluster,
-    api: &'a ApiClient,
     /// The number of writes before the one during which the power fails.
     writes_left: Cell<Option<u64>>,
 }
 
 impl Client<'_> {
-    async fn send(&self, request: Request) -> Result<Value, RestoreError> {
-        match self.api.call(request).await {
-            Outcome::Done { object } => Ok(object),
-            Outcome::Refused { status } => {
-                Err(RestoreError::Rejected { code: status.code, message: status.message })
-            }
-            Outcome::Unknown => Err(RestoreError::Interrupted("no response".to_owned())),
+    async fn ask_leader(
+        &self,
+        request: podium_restore::Request<'_>,
+    ) -> Result<Value, RestoreError> {
+        let cluster = self.cluster;
+        let leader =
+            cluster.leader().and_then(|node| Some(pipeline(cluster, node, cluster.store(node)?)));
+        let leader = leader.ok_or_else(|| RestoreError::Interrupted("no leader".to_owned()))?;
+        match select(
+            Box::pin(requests::send(&leader, request)),
+            Box::pin(Sleep::after(REQUEST_TIMEOUT)),
+        )
+        .await
+        {
+            Either::Left((result, _)) => result,
+            Either::Right(_) => Err(RestoreError::Interrupted("no response".to_owned())),
         }
-    }
-
-    async fn write(&self, request: Request) -> Result<Value, RestoreError> {
-        let writes_left = self.writes_left.get();
-        self.writes_left.set(writes_left.and_then(|count| count.checked_sub(1)));
-        if writes_left != Some(0) {
-            return self.send(request).await;
-        }
-        cut_power_during(self.cluster, self.api, request, Duration::from_millis(20)).await;
-        Err(RestoreError::Interrupted("power loss".to_owned()))
     }
 }
 
 impl Destination for Client<'_> {
-    async fn get(&self, object: Reference<'_>) -> Result<Option<Value>, RestoreError> {
-        match self.send(Request::Get { key: find_key(object)? }).await {
-            Err(RestoreError::Rejected { code: 404, .. }) => Ok(None),
-            result => result.map(Some),
+    async fn send(&self, request: podium_restore::Request<'_>) -> Result<Value, RestoreError> {
+        let is_write = matches!(
+            request,
+            podium_restore::Request::Create { .. } | podium_restore::Request::Patch(..)
+        );
+        let writes_left = self.writes_left.get();
+        self.writes_left.set(writes_left.and_then(|count| count.checked_sub(is_write.into())));
+        if !is_write || writes_left != Some(0) {
+            return self.ask_leader(request).await;
         }
+        drop(
+            join(self.ask_leader(request), cut_power(self.cluster, Duration::from_millis(20)))
+                .await,
+        );
+        Err(RestoreError::Interrupted("power loss".to_owned()))
     }
 
-    async fn create(&self, object: &Value) -> Result<Value, RestoreError> {
-        self.write(Request::Create {
-            resource: find_key(Reference::to(object))?.resource,
-            object: object.clone(),
-        })
-        .await
+    fn is_current(&self) -> bool {
+        true
     }
 
-    async fn patch(&self, object: Reference<'_>, patch: &Value) -> Result<(), RestoreError> {
-        self.write(Request::Patch { key: find_key(object)?, part: None, patch: patch.clone() })
-            .await
-            .map(drop)
+    async fn sleep(&self) {
+        Sleep::after(Duration::from_secs(1)).await;
     }
-}
 
-fn find_key(object: Reference<'_>) -> Result<ObjectKey, RestoreError> {
-    let resource = kinds::served().iter().find(|resource| resource.kind.name == object.kind);
-    let resource = resource
-        .ok_or_else(|| RestoreError::Interrupted(format!("unknown kind {}", object.kind)))?;
-    let namespace = if resource.namespaced() { object.namespace } else { "" };
-    Ok(ObjectKey::new(resource.stored_as().clone(), namespace, object.name))
+    fn generate_id(&self) -> String {
+        format!("{:032x}", executor::with(|core| core.below(u64::MAX)))
+    }
 }

@@ -13,14 +13,13 @@ use std::fmt;
 
 use podium_types::trash::RESTORED_FROM;
 use podium_types::{canonical, object};
-use ring::digest::{Context, SHA256};
 use serde_json::Value;
 
-use super::{Source, rewrite};
-use crate::key::hex;
+use crate::planted_bugs::{self, Bug};
+use crate::{Source, rewrite};
 
 /// The annotation of a claim that was given an empty volume in place of its data.
-pub(super) const RESTORED_EMPTY: &str = "podium.dev/restored-empty";
+pub(crate) const RESTORED_EMPTY: &str = "podium.dev/restored-empty";
 const INCOMPLETE: &str = "/incomplete";
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -42,7 +41,7 @@ pub struct Mark {
 
 impl Mark {
     /// Returns the mark that a copy of `original` is created with.
-    pub(super) fn new(original: &Value, source: &Source) -> Self {
+    pub(crate) fn new(original: &Value, source: &Source) -> Self {
         let origin = match source {
             Source::Trash => Origin::Trash,
             Source::Backup { name, .. } => Origin::Backup { name: name.clone() },
@@ -66,7 +65,15 @@ impl Mark {
         Some(Self { uid: uid.to_owned(), origin, is_complete })
     }
 
-    pub(super) fn to_complete(&self) -> Self {
+    /// Returns the mark of `object` if that was made from the same version.
+    pub(crate) fn find_on(&self, object: &Value) -> Option<Self> {
+        Self::read(object).filter(|mark| {
+            mark.uid == self.uid
+                && (mark.origin == self.origin || planted_bugs::active(Bug::OriginIsIgnored))
+        })
+    }
+
+    pub(crate) fn to_complete(&self) -> Self {
         Self { is_complete: true, ..self.clone() }
     }
 }
@@ -84,26 +91,6 @@ impl fmt::Display for Mark {
     }
 }
 
-/// A SHA-256 digest that identifies a version of an object or of a volume's files.
-pub struct ContentDigest(Context);
-
-impl Default for ContentDigest {
-    fn default() -> Self {
-        Self(Context::new(&SHA256))
-    }
-}
-
-impl ContentDigest {
-    pub fn update(&mut self, bytes: &[u8]) {
-        self.0.update(bytes);
-    }
-
-    #[must_use]
-    pub fn finish(self) -> String {
-        hex(self.0.finish().as_ref())
-    }
-}
-
 /// Returns a version that does not change with the object's status.
 fn compute_version(original: &Value) -> String {
     // A digest would let a reader of the metadata test guesses of a password.
@@ -112,7 +99,5 @@ fn compute_version(original: &Value) -> String {
     }
     let mut content = original.clone();
     rewrite::clean_metadata(&mut content);
-    let mut digest = ContentDigest::default();
-    digest.update(&canonical::encode_value(&content));
-    digest.finish()
+    blake3::hash(&canonical::encode_value(&content)).to_string()
 }

@@ -1,0 +1,213 @@
+//! Finds what a simulation cannot: add-ons that are built in, kinds that nothing acts on, and what stays behind. Does no I/O.
+
+use std::collections::BTreeSet;
+
+use podium_restore::{Objects, workload};
+use podium_types::custom_dns::{self, CustomDns};
+use podium_types::gateway::{
+    BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, REFERENCE_GRANTS,
+    TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
+};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::address_pool;
+use podium_types::{GroupResource, ObjectKey, kinds, object, trash};
+use serde_json::Value;
+
+use super::findings::{Findings, Verdict};
+use super::source::{Contents, find_definition, find_role, list_granted_groups};
+use crate::cluster::objects::{list, text};
+
+/// Parts of image names, with the feature that makes them unnecessary.
+const ADD_ONS: [(&str, &str); 7] = [
+    ("traefik: ingress-nginx/controller", "the gateway"),
+    ("metallb/ klipper-lb kube-vip", "AddressPools"),
+    ("coredns", "cluster DNS"),
+    ("local-path-provisioner", "local volumes"),
+    ("longhorn-manager", "replicated volumes"),
+    ("metrics-server", "the metrics API"),
+    ("flannel kube-proxy calico/node cilium/cilium", "the pod network"),
+];
+pub(super) const GATEWAY_KINDS: [GroupResource; 9] = [
+    BACKEND_TLS_POLICIES,
+    GATEWAY_CLASSES,
+    GATEWAYS,
+    GRPC_ROUTES,
+    HTTP_ROUTES,
+    REFERENCE_GRANTS,
+    TCP_ROUTES,
+    TLS_ROUTES,
+    UDP_ROUTES,
+];
+/// The starts of the annotations with which a Service or pod asks other network software for an address or interface.
+const NETWORK_ANNOTATIONS: [&str; 8] = [
+    "lbipam.cilium.io/",
+    "io.cilium/",
+    "kube-vip.io/loadbalancer",
+    "service.beta.kubernetes.io/",
+    "load-balancer.hetzner.cloud/",
+    "tailscale.com/",
+    "k8s.v1.cni.cncf.io/networks",
+    "cni.projectcalico.org/ipAddrs",
+];
+
+pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Findings) {
+    let controlled = list_controlled_groups(contents, existing);
+    for (key, object) in
+        contents.objects.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
+    {
+        let is_built_in =
+            kinds::stored(&key.resource).is_some() || GATEWAY_KINDS.contains(&key.resource);
+        if let Some((verdict, detail)) = check_add_on(key, object) {
+            findings.add(verdict, key, detail);
+        } else if !is_built_in && !controlled.contains(&*key.resource.group) {
+            findings.add(Verdict::CannotWork, key, "no workload here has a role for this kind, so nothing acts on it; import or install its controller");
+        } else {
+            for problem in list_problems(object, existing) {
+                findings.add(Verdict::CannotWork, key, problem);
+            }
+        }
+    }
+    for (key, object) in
+        contents.others.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
+    {
+        if contents.is_whole
+            && let Some((verdict, detail)) = check_add_on(key, object)
+        {
+            findings.add(verdict, key, detail);
+        } else if let Some(relation) = find_relation(contents, key, object)
+            && !existing.contains_key(key)
+            && !contents.objects.contains_key(key)
+        {
+            findings.add(
+                Verdict::NotCopied,
+                key,
+                format!("{relation}; apply it with kubectl if you need it"),
+            );
+        }
+    }
+    for group in contents.aggregated_groups.iter().filter(|group| *group != "metrics.k8s.io") {
+        findings.add(
+            Verdict::CannotWork,
+            &ObjectKey::new(resources::API_SERVICES, "", group),
+            "the objects of an extension API server are not copied",
+        );
+    }
+}
+
+/// Says how an object that stays behind concerns the imported ones.
+fn find_relation(contents: &Contents, key: &ObjectKey, object: &Value) -> Option<&'static str> {
+    if contents.is_part_of_release(object) {
+        Some("it is a part of an imported Helm release")
+    } else if list(object, "/subjects")
+        .iter()
+        .any(|subject| contents.has_namespace(text(subject, "/namespace")))
+    {
+        Some("it grants permissions to an imported ServiceAccount")
+    } else {
+        (key.namespace.is_empty() && contents.objects.contains_key(&find_definition(key)))
+            .then_some("its CRD is imported")
+    }
+}
+
+/// Returns the API groups for which a workload, imported or here already, has a role.
+fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> BTreeSet<&'a str> {
+    let imported = contents.objects.values().filter(|object| find_add_on(object).is_none());
+    let all = imported.chain(existing.values());
+    let workloads = all.clone().filter(|object| workload::locate_template(object).is_some());
+    let accounts: BTreeSet<(&str, &str)> = workloads
+        .map(|object| {
+            (
+                object::namespace(object),
+                workload::find_template(object)["spec"]["serviceAccountName"]
+                    .as_str()
+                    .unwrap_or("default"),
+            )
+        })
+        .collect();
+    let is_used = |binding: &&Value| {
+        list(binding, "/subjects").iter().any(|subject| {
+            accounts.contains(&(
+                subject["namespace"].as_str().unwrap_or(object::namespace(binding)),
+                text(subject, "/name"),
+            ))
+        })
+    };
+    let roles = all
+        .filter(is_used)
+        .map(find_role)
+        .filter_map(|key| existing.get(&key).or(contents.objects.get(&key)));
+    roles.flat_map(list_granted_groups).collect()
+}
+
+/// Returns the built-in feature that replaces a workload.
+pub(super) fn find_add_on(object: &Value) -> Option<&'static str> {
+    let containers = list(workload::find_template(object), "/spec/containers");
+    let runs =
+        |part: &str| containers.iter().any(|container| text(container, "/image").contains(part));
+    ADD_ONS.iter().find(|(parts, _)| parts.split(' ').any(runs)).map(|(_, feature)| *feature)
+}
+
+fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
+    if let Some(feature) = find_add_on(object) {
+        return Some((Verdict::Replaced, format!("by {feature}; leave it out")));
+    }
+    let (verdict, detail) = match (&*key.resource.group, text(object, "/kind")) {
+        ("traefik.io" | "traefik.containo.us", _) => (
+            Verdict::CannotWork,
+            "it needs Traefik; use an HTTPRoute, or an Ingress with ingress-nginx's annotations",
+        ),
+        ("helm.cattle.io", _) => (
+            Verdict::CannotWork,
+            "it needs the Helm controller of k3s; manage the release with helm",
+        ),
+        ("metallb.io", _) => {
+            (Verdict::Replaced, "by an AddressPool or a BGPPeer; create one with the same name")
+        }
+        ("snapshot.storage.k8s.io", "VolumeSnapshot") => {
+            (Verdict::CannotWork, "the data of a snapshot is not copied")
+        }
+        ("", "ConfigMap") if key.name == custom_dns::CONFIG_MAP => match CustomDns::parse(object)
+            .warnings
+            .pop()
+        {
+            Some(warning) => return Some((Verdict::CannotWork, warning)),
+            None => (Verdict::Replaced, "by cluster DNS, which reads it; apply it with kubectl"),
+        },
+        _ => return None,
+    };
+    Some((verdict, detail.to_owned()))
+}
+
+fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
+    let template = workload::find_template(object);
+    let host_paths = list(template, "/spec/volumes")
+        .iter()
+        .filter_map(|volume| volume["hostPath"]["path"].as_str());
+    let mut problems: Vec<String> = host_paths
+        .map(|path| format!("the hostPath {path} is not copied, and may be absent or read-only"))
+        .collect();
+    let annotations =
+        object::annotations(object).chain(object::annotations(template)).map(|(name, _)| name);
+    let ignored =
+        annotations.filter(|name| NETWORK_ANNOTATIONS.iter().any(|start| name.starts_with(start)));
+    problems.extend(ignored.map(|name| format!("Podium ignores the annotation {name}")));
+    if object["spec"]["type"] == "LoadBalancer"
+        && !existing.keys().any(|key| key.resource == address_pool::RESOURCE)
+    {
+        problems.push("it gets no address until you create an AddressPool".to_owned());
+    }
+    let is_shared =
+        list(object, "/spec/accessModes").iter().any(|mode| text(mode, "").ends_with("Many"));
+    let is_prepared = [
+        (resources::STORAGE_CLASSES, "/spec/storageClassName"),
+        (resources::PERSISTENT_VOLUMES, "/spec/volumeName"),
+    ]
+    .into_iter()
+    .any(|(resource, name)| {
+        existing.contains_key(&ObjectKey::new(resource, "", text(object, name)))
+    });
+    if is_shared && !is_prepared {
+        problems.push("for access from several nodes, first create its class with a driver that can share volumes".to_owned());
+    }
+    problems
+}

@@ -1,0 +1,184 @@
+//! The temporary pods that mount a claim during its copy.
+
+use std::collections::BTreeMap;
+use std::sync::{Mutex, MutexGuard, PoisonError};
+use std::time::Duration;
+
+use anyhow::Context as _;
+use podium_types::object;
+use serde_json::{Value, json};
+use signal_hook::consts::{SIGHUP, SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use super::exec::{Exec, Input};
+use super::tools::{PROGRAM, Tool};
+use crate::cluster::objects::{list, text};
+use crate::connect::Api;
+use crate::connect::api::escaped;
+use crate::progress;
+
+/// The label of a temporary pod. Its value is the UID of its claim.
+pub(super) const LABEL: &str = "podium.dev/import-helper";
+const POD_TIMEOUT: Duration = Duration::from_secs(300);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+const UPLOAD_CHUNK_BYTES: usize = 32 << 10;
+
+pub(super) struct Helpers<'a> {
+    pub(super) tool: Tool,
+    image: &'a str,
+    /// The cluster of each pod that exists, by its path.
+    running: Mutex<BTreeMap<String, &'a Api>>,
+}
+
+/// A pod that exists until it is dropped.
+pub(super) struct Helper<'h, 'a> {
+    helpers: &'h Helpers<'a>,
+    api: &'a Api,
+    path: String,
+}
+
+impl<'a> Helpers<'a> {
+    pub(super) fn new(tool: Tool, image: &'a str) -> Self {
+        Self { tool, image, running: Mutex::default() }
+    }
+
+    /// Runs `work`. If a signal ends the program meanwhile, the pods are deleted first.
+    pub(super) fn clean_up_on_signal<T>(
+        &self,
+        work: impl FnOnce() -> anyhow::Result<T>,
+    ) -> anyhow::Result<T> {
+        let mut signals = Signals::new([SIGHUP, SIGINT, SIGTERM])?;
+        let handle = signals.handle();
+        std::thread::scope(|scope| {
+            scope.spawn(move || {
+                if let Some(signal) = signals.forever().next() {
+                    let running = self.lock();
+                    running.iter().for_each(|(path, api)| delete_pod(api, path));
+                    std::process::exit(128 + signal);
+                }
+            });
+            let result = work();
+            handle.close();
+            result
+        })
+    }
+
+    /// The claim controls the pod, so that one that is left over is not imported itself.
+    pub(super) fn build_pod(&self, claim: &Value, is_read_only: bool) -> Value {
+        let name = object::name(claim);
+        let uid = object::uid(claim);
+        json!({
+            "apiVersion": "v1", "kind": "Pod",
+            "metadata": {
+                "generateName": "podium-import-", "namespace": object::namespace(claim), "labels": {LABEL: uid},
+                "ownerReferences": [{"apiVersion": "v1", "kind": "PersistentVolumeClaim", "name": name, "uid": uid, "controller": true}],
+            },
+            "spec": {
+                "restartPolicy": "Never", "terminationGracePeriodSeconds": 1, "automountServiceAccountToken": false,
+                "volumes": [{"name": "data", "persistentVolumeClaim": {"claimName": name}}, {"name": "tools", "emptyDir": {}}],
+                "containers": [{
+                    "name": "copy", "image": self.image, "imagePullPolicy": "IfNotPresent", "command": ["sleep", "604800"],
+                    "securityContext": {"runAsUser": 0},
+                    "resources": {"requests": {"cpu": "10m", "memory": "16Mi"}, "limits": {"cpu": "1", "memory": "256Mi"}},
+                    "volumeMounts": [{"name": "data", "mountPath": "/data", "readOnly": is_read_only}, {"name": "tools", "mountPath": "/tools"}],
+                }],
+            },
+        })
+    }
+
+    pub(super) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
+        let pods = format_collection("pods", pod);
+        let selector =
+            escaped(&format!("{LABEL}={}", object::label(pod, LABEL).unwrap_or_default()));
+        let leftovers = format!("{pods}?labelSelector={selector}");
+        for leftover in api.items(&leftovers)? {
+            delete_pod(api, &format_path("pods", &leftover));
+        }
+        let gone = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
+            Ok(api.items(&leftovers)?.is_empty().then_some(()))
+        })?;
+        gone.context("the temporary pod of an earlier import does not stop")?;
+
+        let mut running = self.lock();
+        let mut pod = api.send("POST", &pods, pod)?;
+        let helper = Helper { helpers: self, api, path: format_path("pods", &pod) };
+        running.insert(helper.path.clone(), api);
+        drop(running);
+        if !list(&pod, "/spec/schedulingGates").is_empty() {
+            api.send("PATCH", &helper.path, &json!({"spec": {"schedulingGates": null}}))?;
+        }
+        let started = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
+            pod = api.read(&helper.path)?;
+            progress::set_detail(
+                "volume",
+                &format!("starting the pod {} {}", object::name(&pod), describe_delay(&pod)),
+            );
+            Ok((pod["status"]["phase"] != "Pending").then_some(()))
+        })?;
+        started.with_context(|| {
+            format!("the pod {} did not start: {}", object::name(&pod), describe_delay(&pod))
+        })?;
+        helper.install_tool()?;
+        Ok(helper)
+    }
+
+    fn lock(&self) -> MutexGuard<'_, BTreeMap<String, &'a Api>> {
+        self.running.lock().unwrap_or_else(PoisonError::into_inner)
+    }
+}
+
+impl Helper<'_, '_> {
+    /// Starts a shell command in the volume.
+    pub(super) fn start(&self, script: &str, input: Input) -> anyhow::Result<Exec> {
+        Exec::start(self.api, &self.path, &format!("cd /data || exit; {script}"), input)
+    }
+
+    pub(super) fn run(&self, script: &str) -> anyhow::Result<String> {
+        self.start(script, Input::None)?.wait()
+    }
+
+    fn install_tool(&self) -> anyhow::Result<()> {
+        if self.helpers.tool == Tool::GnuTar {
+            return self
+                .run("tar --version | grep GNU")
+                .map(drop)
+                .context("--helper-image needs GNU tar, because a node cannot run this program");
+        }
+        let program = std::fs::read("/proc/self/exe").context("cannot read this program")?;
+        let mut upload = self.start(
+            &format!("head -c {} >{PROGRAM} && chmod +x {PROGRAM}", program.len()),
+            Input::Counted,
+        )?;
+        program.chunks(UPLOAD_CHUNK_BYTES).try_for_each(|chunk| upload.write_input(chunk))?;
+        upload.wait().map(drop).context("cannot copy this program to the temporary pod")
+    }
+}
+
+impl Drop for Helper<'_, '_> {
+    fn drop(&mut self) {
+        let mut running = self.helpers.lock();
+        delete_pod(self.api, &self.path);
+        running.remove(&self.path);
+    }
+}
+
+fn describe_delay(pod: &Value) -> &str {
+    let messages =
+        ["/status/containerStatuses/0/state/waiting/message", "/status/conditions/0/message"]
+            .map(|pointer| text(pod, pointer));
+    messages.into_iter().find(|message| !message.is_empty()).unwrap_or("(see its Events)")
+}
+
+fn delete_pod(api: &Api, path: &str) {
+    if let Err(error) = api.send("DELETE", path, &Value::Null) {
+        progress::note(format!("podium: warning: cannot delete {path}: {error:#}"));
+    }
+}
+
+pub(super) fn format_collection(resource: &str, object: &Value) -> String {
+    format!("/api/v1/namespaces/{}/{resource}", escaped(object::namespace(object)))
+}
+
+pub(super) fn format_path(resource: &str, object: &Value) -> String {
+    format!("{}/{}", format_collection(resource, object), escaped(object::name(object)))
+}

@@ -1,0 +1,206 @@
+//! Tests of what an import selects, changes and reports, and of the tools that copy files.
+
+use podium_restore::Objects;
+use podium_types::{GroupResource, object};
+use serde_json::{Value, json};
+
+use super::findings::Findings;
+use super::source::Contents;
+use super::{adapt, checks, protection};
+
+const INGRESS: &str = "ingresses.networking.k8s.io shop/web: {spec: {ingressClassName: nginx}}";
+const NGINX: &str = "deployments.apps edge/nginx: {kind: Deployment, spec: {template: {metadata: {labels: {app: nginx}},
+  spec: {containers: [{image: ingress-nginx/controller, args: ['--configmap=$(POD_NAMESPACE)/settings']}]}}}}";
+const ROUTE: &str = "httproutes.gateway.networking.k8s.io shop/web: {kind: HTTPRoute, spec: {parentRefs: [{name: main, namespace: edge}]}}
+gateways.gateway.networking.k8s.io edge/main: {kind: Gateway}";
+
+/// Parses lines of the form `RESOURCE NAMESPACE/NAME: OBJECT`.
+fn parse(text: &str) -> Objects {
+    let objects: serde_json::Map<String, Value> =
+        serde_saphyr::from_str(&format!("namespaces /shop: {{}}\n{text}")).unwrap();
+    let complete = |(key, mut object): (String, Value)| {
+        let [resource, namespace, name] = key.split([' ', '/']).collect::<Vec<_>>()[..] else {
+            panic!("{key}")
+        };
+        let (plural, group) = resource.split_once('.').unwrap_or((resource, ""));
+        object["metadata"]["namespace"] = json!(namespace);
+        object["metadata"]["name"] = json!(name);
+        (object::key_of(GroupResource::named(group, plural), &object), object)
+    };
+    objects.into_iter().map(complete).collect()
+}
+
+/// Returns the imported objects by name, and the report.
+fn import(source: &[&str], existing: &str) -> (Value, String) {
+    let mut contents = Contents::select(parse(&source.join("\n")), &["shop".to_owned()]);
+    let mut findings = Findings::default();
+    let existing = parse(existing);
+    protection::check(&contents, &existing, &[], &mut findings);
+    adapt::apply(&mut contents, &existing, &mut findings);
+    checks::check(&contents, &existing, &mut findings);
+    (
+        contents.objects.into_iter().map(|(key, object)| (key.name, object)).collect(),
+        findings.list_rows().map(|row| row.join(" ") + "\n").collect(),
+    )
+}
+
+#[test]
+fn lost_protection_is_found_in_any_namespace() {
+    let cases: [&[&str]; 7] = [
+        &[INGRESS, NGINX, "configmaps edge/settings: {data: {global-auth-url: 'http://login'}}"],
+        &[
+            INGRESS,
+            NGINX,
+            "services edge/nginx: {spec: {selector: {app: nginx}, loadBalancerSourceRanges: [10.0.0.0/8]}}",
+        ],
+        &[
+            "ingresses.networking.k8s.io shop/web: {}",
+            "daemonsets.apps edge/traefik: {kind: DaemonSet, spec: {template: {spec: {containers: [{image: 'traefik:3', args: [--entryPoints.web.http.middlewares=sso]}]}}}}",
+        ],
+        &[
+            "ingresses.networking.k8s.io shop/web: {spec: {ingressClassName: nginx-internal}}",
+            "ingressclasses.networking.k8s.io /nginx-internal: {spec: {controller: k8s.io/ingress-nginx}}",
+        ],
+        &[
+            ROUTE,
+            "securitypolicies.gateway.envoyproxy.io edge/login: {spec: {targetRefs: [{kind: Gateway, name: main}]}}",
+        ],
+        &[
+            "ciliumclusterwidenetworkpolicies.cilium.io /web: {kind: CiliumClusterwideNetworkPolicy}",
+        ],
+        &[
+            "services shop/web: {metadata: {annotations: {networking.gke.io/load-balancer-type: Internal}}, spec: {type: LoadBalancer}}",
+        ],
+    ];
+    for case in cases {
+        assert!(import(case, "").1.contains("/web unprotected"), "{case:?}");
+    }
+    let harmless = [
+        INGRESS,
+        NGINX,
+        ROUTE,
+        "configmaps edge/settings: {data: {use-gzip: 'true', enable-modsecurity: 'false'}}",
+        "securitypolicies.gateway.envoyproxy.io edge/login: {spec: {targetRefs: [{kind: Gateway, name: other}]}}",
+        "ciliumnetworkpolicies.cilium.io blog/deny: {kind: CiliumNetworkPolicy}",
+    ];
+    assert!(!import(&harmless, "").1.contains("unprotected"));
+}
+
+#[test]
+fn only_known_controllers_lose_their_classes_and_reclaim_policies_stay() {
+    let (objects, report) = import(
+        &[
+            INGRESS,
+            "ingresses.networking.k8s.io shop/admin: {}",
+            "ingressclasses.networking.k8s.io /ts: {metadata: {annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}}, spec: {controller: tailscale.com/ts-ingress}}",
+            "persistentvolumeclaims shop/data: {spec: {storageClassName: safe}}",
+            "storageclasses.storage.k8s.io /safe: {reclaimPolicy: Retain}",
+        ],
+        "",
+    );
+    assert_eq!(
+        [
+            &objects["nginx"]["spec"]["controller"],
+            &objects["admin"]["spec"]["ingressClassName"],
+            &objects["safe"]["reclaimPolicy"]
+        ],
+        ["podium.dev/gateway", "ts", "Retain"]
+    );
+    assert!(objects["ts"].is_null() && report.contains("ingressclass/ts not copied"), "{report}");
+}
+
+#[test]
+fn nothing_is_granted_to_subjects_that_are_not_imported() {
+    let (objects, report) = import(&[
+        "clusterrolebindings.rbac.authorization.k8s.io /ci: {roleRef: {name: deploy}, subjects: [{kind: ServiceAccount, namespace: shop, name: ci},
+  {kind: ServiceAccount, namespace: default, name: default}, {kind: User, name: ops}, {kind: Group, name: 'system:serviceaccounts'}]}",
+        "clusterroles.rbac.authorization.k8s.io /deploy: {metadata: {labels: {rbac.authorization.k8s.io/aggregate-to-view: 'true'}}}",
+    ], "namespaces /default: {}");
+    assert_eq!(
+        objects["ci"]["subjects"],
+        json!([{"kind": "ServiceAccount", "namespace": "shop", "name": "ci"}])
+    );
+    assert_eq!(
+        (object::labels(&objects["deploy"]).count(), report.matches(" changed ").count()),
+        (0, 4),
+        "{report}"
+    );
+}
+
+#[test]
+fn custom_object_needs_a_controller() {
+    let sealed = ["sealedsecrets.bitnami.com shop/login: {}"];
+    assert!(import(&sealed, "").1.contains("nothing acts on it"));
+    let controller = "deployments.apps ops/unsealer: {spec: {template: {spec: {containers: []}}}}
+clusterrolebindings.rbac.authorization.k8s.io /unsealer: {roleRef: {name: unsealer}, subjects: [{namespace: ops, name: default}]}
+clusterroles.rbac.authorization.k8s.io /unsealer: {rules: [{apiGroups: [bitnami.com]}]}";
+    assert_eq!(import(&sealed, controller).1, "");
+}
+
+#[cfg(target_os = "linux")]
+mod files {
+    use std::os::unix::fs::MetadataExt as _;
+    use std::path::Path;
+
+    use super::super::files::{pack, unpack};
+    use super::super::tools::{LIST_FILES, REMOVE_FILES, Tool};
+
+    const FILL: &str = r#"mkdir -p db/empty ..odd; head -c 3000000 /dev/urandom >db/rows; ln db/rows hard; ln -s /missing link; mkfifo fifo
+        truncate -s 8M sparse; echo end >>sparse; truncate -s 20M sparse; : >"$(printf '.a\nb\377')"
+        [ "$(id -u)" != 0 ] || chown -hR 1000680000:999 .; chmod 4750 db/rows; chmod 2770 db; touch -hd '2001-02-03 04:05:06.789' link db ."#;
+
+    fn run(directory: &Path, script: &str) -> String {
+        let output = std::process::Command::new("sh")
+            .args(["-ec", script])
+            .current_dir(directory)
+            .output()
+            .unwrap();
+        assert!(output.status.success(), "{script}: {output:?}");
+        String::from_utf8_lossy(&output.stdout).into_owned()
+    }
+
+    fn read_stream(directory: &Path) -> Vec<u8> {
+        let mut stream = Vec::new();
+        pack(directory, &mut stream).unwrap();
+        stream
+    }
+
+    #[test]
+    fn podium_and_gnu_tar_copy_everything_and_verify_each_other() {
+        let directories = [(); 3].map(|()| tempfile::tempdir().unwrap());
+        let [source, own, by_tar] = directories.each_ref().map(tempfile::TempDir::path);
+        let set_attribute = |value: &[u8]| {
+            rustix::fs::setxattr(
+                source.join("db"),
+                "user.checksum",
+                value,
+                rustix::fs::XattrFlags::empty(),
+            )
+            .unwrap()
+        };
+        run(source, FILL);
+        set_attribute(b"\0\xff");
+        let stream = read_stream(source);
+        assert!(unpack(own, &stream[..stream.len() - 9]).is_err());
+        assert_ne!(run(own, LIST_FILES), "");
+        assert_eq!(run(own, &format!("{REMOVE_FILES}; {LIST_FILES}")), "");
+        unpack(own, &stream[..]).unwrap();
+        let tar = Tool::GnuTar;
+        run(
+            source,
+            &format!(
+                "({}) | (cd {}; {})",
+                tar.format_pack(),
+                by_tar.display(),
+                tar.format_unpack()
+            ),
+        );
+        let digest = run(source, &tar.format_digest());
+        for copy in [own, by_tar] {
+            assert!(read_stream(copy) == stream && run(copy, &tar.format_digest()) == digest);
+            assert!(copy.join("sparse").metadata().unwrap().blocks() < 64);
+        }
+        set_attribute(b"other");
+        assert!(read_stream(source) != stream && run(source, &tar.format_digest()) != digest);
+    }
+}

@@ -1,0 +1,64 @@
+//! The shell commands that read and write a volume in a temporary pod. They run in the volume's directory.
+//!
+//! BusyBox's tar loses large owner IDs, holes and extended attributes. So the pods run this program, which is static, or else GNU tar.
+
+use serde_json::Value;
+
+pub(super) const DEFAULT_IMAGE: &str = "busybox";
+pub(super) const TAR_IMAGE: &str = "debian:stable-slim";
+pub(super) const PROGRAM: &str = "/tools/podium";
+/// Prints something unless the volume is as good as new.
+pub(super) const LIST_FILES: &str = "find . -mindepth 1 ! -path ./lost+found -print | head -n 1";
+pub(super) const REMOVE_FILES: &str = "rm -rf ./* ./.[!.]* ./..?*";
+
+const TAR: &str = "tar --numeric-owner --xattrs --xattrs-include='user.*' --xattrs-include='system.posix_acl_*' --xattrs-include=security.capability";
+/// Makes the archive depend only on the files.
+const TAR_CREATE: &str = "--create --file=- --format=posix --sort=name --pax-option=exthdr.name=%d/%f,delete=atime,delete=ctime";
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Tool {
+    Podium,
+    GnuTar,
+}
+
+impl Tool {
+    /// Chooses the tool that all nodes of both clusters can run.
+    pub(super) fn choose(nodes: &[Value]) -> Self {
+        let is_portable = cfg!(all(target_os = "linux", target_feature = "crt-static"));
+        let is_compatible = |node: &Value| {
+            node["status"]["nodeInfo"]["architecture"] == podium_types::HOST_ARCHITECTURE
+        };
+        if is_portable && nodes.iter().all(is_compatible) { Self::Podium } else { Self::GnuTar }
+    }
+
+    /// Writes the files to standard output.
+    pub(super) fn format_pack(self) -> String {
+        match self {
+            Self::Podium => format!("{PROGRAM} volume-files pack"),
+            // Exit code 1 means that a file has changed, which the digest shows too.
+            Self::GnuTar => format!("{TAR} {TAR_CREATE} --sparse . || [ $? = 1 ]"),
+        }
+    }
+
+    /// Reads the files from standard input, and syncs them.
+    pub(super) fn format_unpack(self) -> String {
+        match self {
+            Self::Podium => format!("{PROGRAM} volume-files unpack"),
+            // Messages are held back, because nothing reads them during the copy.
+            Self::GnuTar => format!(
+                r#"out=$({TAR} --extract --preserve-permissions --file=- 2>&1 && sync -f .) || {{ echo "$out" | tail -n 3 >&2; exit 1; }}"#
+            ),
+        }
+    }
+
+    /// Prints a digest of the files and their metadata.
+    pub(super) fn format_digest(self) -> String {
+        match self {
+            Self::Podium => format!("{PROGRAM} volume-files digest"),
+            // A failure gives a digest that matches no other.
+            Self::GnuTar => {
+                format!("({TAR} {TAR_CREATE} . || cat /proc/sys/kernel/random/uuid) | sha256sum")
+            }
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Checks that every volume of an import can be copied, before anything is created or replaced.
+
+use std::collections::BTreeMap;
+
+use anyhow::{Context as _, bail, ensure};
+use podium_diagnostics::plan::PlanRequest;
+use podium_restore::{Item, State, VolumePlan, format_key, remove_fields, workload};
+use podium_types::kind::resources;
+use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
+use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
+use podium_types::{object, storage};
+use serde_json::{Value, json};
+
+use super::{Copier, format_name};
+use crate::cluster::import::helper::format_collection;
+use crate::cluster::objects::{MACHINES, list, text};
+use crate::cluster::plan;
+
+pub(super) fn check(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<()> {
+    let claims: Vec<&Item> =
+        items.iter().filter(|item| item.is_pending() && item.volume != VolumePlan::None).collect();
+    let mut space = Space::read(copier, items)?;
+    for claim in &claims {
+        check_claim(copier, claim, items)
+            .and_then(|()| space.take(copier, claim))
+            .with_context(|| format!("cannot copy the data of {}", claim.key))?;
+    }
+    check_destination_admission(copier, &claims, items)
+}
+
+fn check_claim(copier: &Copier<'_>, claim: &Item, items: &[Item]) -> anyhow::Result<()> {
+    ensure!(
+        !storage::is_block(&claim.original),
+        "a block volume cannot be copied; pass --skip for it"
+    );
+    ensure!(
+        object::deletion_timestamp(&claim.original).is_none(),
+        "it is being deleted in the source, so no new pod can mount it; do not stop its pod, but copy the files from it with `kubectl cp`, and pass --skip for the claim"
+    );
+    copier.check_unused(&claim.original)?;
+    let unplaced = items.iter().find(|item| {
+        copier.placement.unplaced.contains(&item.key) && workload::uses(&item.object, &claim.key)
+    });
+    if let Some(workload) = unplaced
+        && claim.state == State::Planned
+        && !copier.placement.nodes.contains_key(&format_name(&claim.object))
+    {
+        bail!(
+            "its volume needs the node of {0}, which can run on none; fix that, or pass --skip {0}",
+            format_key(&workload.key)
+        );
+    }
+    let path = format!("{}?dryRun=All", format_collection("pods", &claim.original));
+    if let Err(error) =
+        copier.source.send("POST", &path, &copier.helpers.build_pod(&claim.original, true))
+    {
+        bail!(
+            "the source rejects the temporary pod: {error:#}. {}",
+            describe_remedy(&claim.key.namespace)
+        );
+    }
+    Ok(())
+}
+
+/// The namespaces may not exist yet, so the pods are simulated.
+fn check_destination_admission(
+    copier: &Copier<'_>,
+    claims: &[&Item],
+    items: &[Item],
+) -> anyhow::Result<()> {
+    for namespace in items.iter().filter(|item| item.key.resource == resources::NAMESPACES) {
+        let Some(claim) = claims.iter().find(|claim| claim.key.namespace == namespace.key.name)
+        else {
+            continue;
+        };
+        let mut pod = copier.helpers.build_pod(&claim.original, false);
+        remove_fields(&mut pod, "/metadata", &["ownerReferences"]);
+        pod["metadata"]["name"] = json!("podium-import");
+        let objects = namespace
+            .is_pending()
+            .then(|| namespace.object.clone())
+            .into_iter()
+            .chain([pod])
+            .collect();
+        // The report has said so if the cluster cannot simulate.
+        let report =
+            plan::fetch(copier.destination, &PlanRequest::Import { objects }).unwrap_or_default();
+        let name = format!("Pod {}/podium-import", namespace.key.name);
+        if let Some(blocker) = report
+            .blockers
+            .iter()
+            .find(|blocker| blocker.object == name && blocker.reason == "Rejected")
+        {
+            bail!(
+                "in this cluster, the temporary pod {}. {}",
+                blocker.message,
+                describe_remedy(&namespace.key.name)
+            );
+        }
+    }
+    Ok(())
+}
+
+fn describe_remedy(namespace: &str) -> String {
+    format!(
+        "It runs as root, to keep the owners of files. If Pod Security forbids that, run `kubectl label --overwrite namespace {namespace} \
+         pod-security.kubernetes.io/enforce=baseline` where the namespace exists, and set the level back in both clusters after the import"
+    )
+}
+
+/// The space for built-in volumes, without that of the trash.
+struct Space {
+    /// The free bytes of each disk, by machine.
+    disks: BTreeMap<String, Vec<u64>>,
+    classes: Vec<Value>,
+}
+
+impl Space {
+    fn read(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<Self> {
+        let read_disks = |machine: &Value| {
+            list(machine, "/status/room").iter().filter_map(|disk| disk["bytes"].as_u64()).collect()
+        };
+        let disks = copier
+            .destination
+            .items(MACHINES)?
+            .iter()
+            .map(|machine| (object::name(machine).to_owned(), read_disks(machine)))
+            .collect();
+        let mut classes = copier.destination.items("/apis/storage.k8s.io/v1/storageclasses")?;
+        classes.extend(
+            items
+                .iter()
+                .filter(|item| item.key.resource == resources::STORAGE_CLASSES)
+                .map(|item| item.object.clone()),
+        );
+        Ok(Self { disks, classes })
+    }
+
+    fn take(&mut self, copier: &Copier<'_>, claim: &Item) -> anyhow::Result<()> {
+        let name = storage::class_of(&claim.object);
+        let class = self.classes.iter().find(|class| {
+            if name.is_empty() { storage::is_default(class) } else { object::name(class) == name }
+        });
+        let is_built_in = class.is_some_and(|class| {
+            [LOCAL_DRIVER, REPLICATED_DRIVER].contains(&text(class, "/provisioner"))
+        });
+        if claim.state == State::Created
+            || !is_built_in
+            || claim.object["spec"]["volumeName"].is_string()
+        {
+            return Ok(());
+        }
+        let bytes = storage::requested(&claim.object).value().unsigned_abs();
+        let node = copier.placement.nodes.get(&format_name(&claim.object));
+        let disks = self
+            .disks
+            .iter_mut()
+            .filter(|(name, _)| node.is_none_or(|node| node == *name))
+            .flat_map(|(_, disks)| disks);
+        let Some(free) = disks.max().filter(|free| **free >= bytes) else {
+            bail!(
+                "its {} MiB do not fit on {}. An import erases no volume, neither one that it replaces nor one in the trash; `podium trash purge` erases the data of a deleted claim",
+                bytes >> 20,
+                node.map_or("any machine", String::as_str)
+            );
+        };
+        *free -= bytes;
+        Ok(())
+    }
+}

@@ -1,0 +1,188 @@
+//! Prints the plan and the result of a restore, with the remedies for a failure.
+
+use std::collections::BTreeSet;
+
+use podium_restore::trash::Remainder;
+use podium_restore::{Item, Origin, Outcome, Role, State, VolumePlan, format_key};
+use serde_json::{Value, json};
+
+use super::RunArgs;
+use crate::{output, progress};
+
+impl RunArgs {
+    /// Prints the result with additional JSON fields, and then fails unless the requested version is in place.
+    pub(crate) fn report(&self, outcome: &Outcome, mut result: Value) -> anyhow::Result<()> {
+        let items = &outcome.items;
+        let rows = items.iter().map(describe);
+        result["objects"] = rows.map(|[namespace, object, state, detail]| json!({"namespace": namespace, "object": object, "state": state, "detail": detail})).collect();
+        result["replacedId"] = json!(outcome.replaced);
+        // A namespace or CRD that is merely needed is no news.
+        let requested = items.iter().filter(|item| {
+            !(item.role == Role::Dependency
+                && item.is_container()
+                && matches!(item.state, State::Skipped(_)))
+        });
+        let mut notable = requested
+            .clone()
+            .filter(|item| !item.is_in_place() || !item.notes.is_empty())
+            .peekable();
+        let mut text = if notable.peek().is_some() { format_table(notable) } else { String::new() };
+        if !self.dry_run {
+            let count = |state: State| items.iter().filter(|item| item.state == state).count();
+            text +=
+                &format!("Restored {} of {} objects.", count(State::Restored), requested.count());
+            if let unchanged @ 1.. = count(State::Unchanged) {
+                text += &format!(" {unchanged} already had the requested content.");
+            }
+            if self.paused {
+                text += " Their workloads are paused until `podium cluster resume`.";
+            }
+        }
+        output::print_result(&result, text)?;
+        let (losses, hints): (Vec<_>, Vec<_>) =
+            outcome.remainders.iter().partition(|remainder| remainder.has_data());
+        hints
+            .into_iter()
+            .map(describe_remainder)
+            .chain(describe_reservations(outcome))
+            .for_each(progress::note);
+        if outcome.is_success() {
+            if items.iter().any(|item| matches!(item.state, State::Exists { .. })) {
+                progress::note(
+                    "The objects that exist have other content; --replace restores those too.",
+                );
+            }
+            return Ok(());
+        }
+        let mut lines = list_remedies(outcome);
+        lines.extend(losses.into_iter().map(describe_remainder));
+        anyhow::bail!(lines.join("\n"))
+    }
+}
+
+fn list_remedies(outcome: &Outcome) -> Vec<String> {
+    let format_keys = |items: &[&Item]| {
+        items.iter().map(|item| format_key(&item.key)).collect::<Vec<_>>().join(",")
+    };
+    let obstacles = outcome.list_obstacles();
+    let failed = outcome.items.iter().filter(|item| item.is_unresolved()).count();
+    let mut lines = Vec::new();
+    if !obstacles.is_empty() {
+        lines.push("the requested version is not in place, because another one exists and was not overwritten".to_owned());
+        lines.push("To stop the pods that use it, move it to the trash and restore, repeat the command with --replace.".to_owned());
+        if obstacles.iter().all(|item| item.role != Role::Named && item.state != State::Terminating)
+        {
+            lines.push(format!(
+                "To keep it and restore the rest, add --skip {}.",
+                format_keys(&obstacles)
+            ));
+        }
+    } else if failed > 0 {
+        lines.push(format!("{failed} objects cannot be restored; fix the causes and run the command again, or pass --skip"));
+        let is_released_copy = |item: &&Item| {
+            item.state == State::Restored
+                && item.volume != VolumePlan::None
+                && item.mark.origin != Origin::Trash
+                && !outcome.reserved.contains(&item.new_key())
+        };
+        let released: Vec<&Item> = outcome.items.iter().filter(is_released_copy).collect();
+        lines.extend((!released.is_empty()).then(|| {
+            format!(
+                "Pods may write to the restored volumes by then, so add --skip {}.",
+                format_keys(&released)
+            )
+        }));
+    }
+    lines
+}
+
+fn describe_reservations(outcome: &Outcome) -> impl Iterator<Item = String> {
+    let namespaces: BTreeSet<&String> = outcome.reserved.iter().map(|key| &key.namespace).collect();
+    namespaces.into_iter().map(|namespace| {
+        let names: Vec<String> = outcome.reserved.iter().filter(|key| key.namespace == *namespace).map(format_key).collect();
+        format!("New pods that use {} wait until its restore has finished. `podium cluster resume -n {namespace} --force` gives that up.", names.join(", "))
+    })
+}
+
+fn describe_remainder(remainder: &Remainder) -> String {
+    match remainder {
+        Remainder::Kept(id) => format!(
+            "The deletion {id:.8} stays in the trash until it expires, because not all of it is restored."
+        ),
+        Remainder::Partial(id) => format!(
+            "the trash kept only the claims and volumes of the deletion {id:.8}, because the store was nearly full; restore the other objects from their manifests or a backup"
+        ),
+        Remainder::Unfinished(object) => format!(
+            "the deletion has not reached {object} yet; `podium why` shows what it waits for"
+        ),
+        Remainder::Claim { key, id } => format!(
+            "{} was deleted separately, and its data is still in the trash; run `podium undelete --id {id:.8}`",
+            format_key(key)
+        ),
+        Remainder::Related(count) => format!(
+            "The same user made {count} other deletions at about that time. `podium trash list` shows them, and --since undoes them together."
+        ),
+        Remainder::ReleaseRecord(release) => format!(
+            "The trash has no record of the release {release}. If `helm history` shows it as uninstalled, run `helm rollback {release} REVISION`."
+        ),
+    }
+}
+
+pub(super) fn format_undo(entry: &str) -> String {
+    format!(
+        "The replaced objects go to the trash. To get them back, run `podium undelete --id {entry:.8} --replace`."
+    )
+}
+
+fn describe(item: &Item) -> [String; 4] {
+    let (state, detail) = match &item.state {
+        State::Planned | State::Created => ("create", describe_volume(item).to_owned()),
+        State::Replace => ("replace", describe_volume(item).to_owned()),
+        State::Restored => ("restored", String::new()),
+        State::Unchanged => ("exists", "it has the requested content".to_owned()),
+        State::Exists { origin, .. } => ("exists", describe_existing(origin.as_ref())),
+        State::Terminating => {
+            ("failed", "an object with this name is still being deleted".to_owned())
+        }
+        State::Excluded => ("skipped", "--skip".to_owned()),
+        State::Skipped(reason) => ("skipped", (*reason).to_owned()),
+        State::Failed(error) => ("failed", error.to_string()),
+    };
+    let details: Vec<&str> = [&detail]
+        .into_iter()
+        .chain(&item.notes)
+        .map(String::as_str)
+        .filter(|text| !text.is_empty())
+        .collect();
+    let key = item.new_key();
+    [key.namespace.clone(), format_key(&key), state.to_owned(), details.join("; ")]
+}
+
+fn describe_volume(item: &Item) -> &'static str {
+    match item.volume {
+        VolumePlan::None if item.is_claim() && item.object["spec"]["volumeName"].is_string() => {
+            "with the volume that it names"
+        }
+        VolumePlan::None if item.is_claim() => "with a new volume",
+        VolumePlan::None => "",
+        VolumePlan::Copy => "with a copy of its files",
+        VolumePlan::Verify => "by verifying an earlier copy",
+        VolumePlan::Rebind(_) => "with its existing volume",
+        VolumePlan::Create(_) => "with its data",
+    }
+}
+
+fn describe_existing(origin: Option<&Origin>) -> String {
+    let source = match origin {
+        None => return "left unchanged".to_owned(),
+        Some(Origin::Trash) => "an earlier undelete",
+        Some(Origin::Backup { name }) => &format!("the backup {name}"),
+        Some(Origin::Import { .. }) => "an earlier import",
+        Some(Origin::Unknown) => "a restore of an unknown version",
+    };
+    format!("left unchanged; it came from {source}, and may have changed since")
+}
+
+pub(super) fn format_table<'a>(items: impl Iterator<Item = &'a Item>) -> String {
+    output::format_rows(["NAMESPACE", "OBJECT", "ACTION", "DETAIL"], items.map(describe))
+}

@@ -1,0 +1,97 @@
+//! Decides whether an existing object is the requested version. [`crate::volumes`] does that for the data of claims.
+
+use podium_types::kind::resources;
+use podium_types::object;
+use serde_json::{Value, json};
+
+use crate::item::is_terminating;
+use crate::rewrite::{self, ANNOTATIONS, remove_fields};
+use crate::{Item, Mark, Origin, State, addresses};
+
+/// Annotations that say how an object was written, not what it is.
+const BOOKKEEPING: [&str; 3] = [
+    "kubectl.kubernetes.io/last-applied-configuration",
+    "deployment.kubernetes.io/revision",
+    "deprecated.daemonset.template.generation",
+];
+
+/// Returns the state of an item whose name is taken by `live`.
+pub(crate) fn classify(item: &Item, live: &Value) -> State {
+    if is_terminating(live) {
+        return State::Terminating;
+    }
+    if has_other_values(item, live) {
+        return describe_obstacle(item, live);
+    }
+    let mark = item.mark.find_on(live);
+    // A claim that had no volume has no data either.
+    let is_same =
+        || item.is_history() || item.is_claim() || has_same_content(item, live, mark.is_some());
+    match &mark {
+        Some(mark) if !mark.is_complete => State::Created,
+        Some(_) if is_same() => State::Restored,
+        None if is_blank_account(live) && object::uid(live) != item.mark.uid => State::Planned,
+        None if !item.has_volume() && is_same() => State::Unchanged,
+        Some(_) | None => describe_obstacle(item, live),
+    }
+}
+
+pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
+    State::Exists {
+        origin: Mark::read(live).map(|mark| mark.origin),
+        has_other_data: item.has_volume() || has_other_values(item, live),
+    }
+}
+
+pub(crate) fn has_other_values(item: &Item, live: &Value) -> bool {
+    let differs = |field: &str| {
+        let [requested, present] = [&item.object, live]
+            .map(|object| object[field].as_object().filter(|values| !values.is_empty()));
+        requested != present
+    };
+    item.has_values() && (differs("data") || differs("binaryData"))
+}
+
+fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
+    let is_import = matches!(item.mark.origin, Origin::Import { .. });
+    let [requested, present] = [&item.object, live].map(|object| {
+        let mut content = rewrite::strip(&item.key.resource, object);
+        remove_fields(&mut content, "/metadata", &["finalizers"]);
+        remove_fields(&mut content, ANNOTATIONS, &BOOKKEEPING);
+        object::metadata_mut(&mut content).retain(|_, value| *value != json!({}));
+        if item.key.resource == resources::SERVICES && (has_same_mark || is_import) {
+            addresses::release_cluster_ips(&mut content);
+            addresses::release_node_ports(&mut content);
+        }
+        content
+    });
+    // Another API server has other defaults.
+    contains(&present, &requested)
+        && ((is_import && has_same_mark) || contains(&requested, &present))
+}
+
+/// Whether `whole` has every field of `part`. The API server fills in zero values that the store omits.
+fn contains(whole: &Value, part: &Value) -> bool {
+    match (whole, part) {
+        (Value::Object(_), Value::Object(fields)) => fields.iter().all(|(name, value)| {
+            let is_filled_in = whole[name].is_null()
+                && ["resources", "metadata", "status", "spec"].contains(&name.as_str())
+                && *value == json!({});
+            is_filled_in || contains(&whole[name], value)
+        }),
+        (Value::Array(all), Value::Array(items)) => {
+            all.len() == items.len()
+                && all.iter().zip(items).all(|(whole, part)| contains(whole, part))
+        }
+        (Value::Null, Value::Array(items)) => items.is_empty(),
+        _ => whole == part,
+    }
+}
+
+/// Whether `live` is the ServiceAccount that the cluster has created in a new namespace. It has no settings to overwrite.
+fn is_blank_account(live: &Value) -> bool {
+    let mut content = live.clone();
+    rewrite::clean_metadata(&mut content);
+    content
+        == json!({"apiVersion": "v1", "kind": "ServiceAccount", "metadata": {"name": "default", "namespace": object::namespace(live)}})
+}

@@ -1,0 +1,365 @@
+//! Creates the objects of a plan.
+
+use std::collections::BTreeMap;
+
+use podium_types::kind::resources;
+use podium_types::storage::is_bound_to;
+use podium_types::{ObjectKey, Propagation, object, trash};
+use serde_json::{Value, json};
+
+use crate::compare::{classify, describe_obstacle};
+use crate::destination::get;
+use crate::observe::refer_to_owner;
+use crate::plan::can_own;
+use crate::remove::Remover;
+use crate::{
+    Destination, Item, Progress, Reference, Request, RestoreError, Stage, State, VolumePlan,
+    addresses, rewrite, workload,
+};
+
+/// The number of objects between two progress reports.
+const BATCH_OBJECTS: usize = 128;
+
+pub(crate) struct Executor<'a, D> {
+    pub(crate) cluster: &'a D,
+    pub(crate) remover: &'a Remover<'a, D>,
+}
+
+impl<D: Destination> Executor<'_, D> {
+    /// Restores the pending items up to a stage, and records each result in its state. Fails only if the cluster stops responding.
+    pub(crate) async fn execute(
+        &self,
+        items: &mut [Item],
+        last: Stage,
+    ) -> Result<(), RestoreError> {
+        let total = items.len();
+        let waves: Vec<usize> = items
+            .chunk_by(|left, right| (left.stage(), left.wave) == (right.stage(), right.wave))
+            .map(<[Item]>::len)
+            .collect();
+        let mut done = 0;
+        for length in waves {
+            if items[done].stage() > last {
+                break;
+            }
+            let (earlier, later) = items.split_at_mut(done);
+            block(earlier, &mut later[..length]);
+            for batch in later[..length].chunks_mut(BATCH_OBJECTS) {
+                self.create_batch(batch).await?;
+                done += batch.len();
+                self.cluster.report(Progress::Created { done, total });
+            }
+            // An operator should see its dependents as its own as soon as possible.
+            self.complete(items, done).await?;
+        }
+        Ok(())
+    }
+
+    async fn create_batch(&self, batch: &mut [Item]) -> Result<(), RestoreError> {
+        let mut new: Vec<&mut Item> = Vec::new();
+        for item in batch.iter_mut().filter(|item| item.is_pending()) {
+            match (&item.state, item.live.clone()) {
+                (State::Replace, Some(live)) => {
+                    item.state = record(self.replace(item, &live).await)?;
+                }
+                (State::Created, Some(live)) if item.filled.is_none() => {
+                    item.state = record(self.fill(item, &live).await)?;
+                }
+                (State::Created, _) => {}
+                _ => new.push(item),
+            }
+        }
+        let objects: Vec<Value> = new.iter().map(|item| self.build(item)).collect();
+        let requests: Vec<Request<'_>> =
+            objects.iter().map(|object| Request::Create { object, dry_run: false }).collect();
+        for (item, result) in new.into_iter().zip(self.cluster.send_all(&requests).await) {
+            item.state = record(self.follow_creation(item, result).await)?;
+        }
+        Ok(())
+    }
+
+    /// Whether creating the object is not enough.
+    fn needs_completion(&self, item: &Item) -> bool {
+        item.is_claim()
+            || !self.cluster.is_current()
+            || object::owner_references(&item.original).next().is_some()
+    }
+
+    fn build(&self, item: &Item) -> Value {
+        let mut object = item.object.clone();
+        let mark =
+            if self.needs_completion(item) { item.mark.clone() } else { item.mark.to_complete() };
+        object::set_annotation(&mut object, trash::RESTORED_FROM, Some(&mark.to_string()));
+        if mark.is_complete {
+            object::set_metadata(
+                &mut object,
+                "managedFields",
+                item.original["metadata"].get("managedFields").cloned(),
+            );
+        }
+        object
+    }
+
+    async fn follow_creation(
+        &self,
+        item: &mut Item,
+        result: Result<Value, RestoreError>,
+    ) -> Result<State, RestoreError> {
+        let live = match self.retry_without_addresses(item, result, false).await {
+            Ok(created) if self.needs_completion(item) => return self.fill(item, &created).await,
+            Ok(_) => return Ok(State::Restored),
+            // Admission may reject a second copy before the server notices that the name is taken.
+            Err(error @ RestoreError::Rejected { .. }) => {
+                get(self.cluster, Reference::to(&item.object)).await?.ok_or(error)?
+            }
+            Err(error) => return Err(error),
+        };
+        match classify(item, &live) {
+            State::Planned => {
+                let mut settings = self.build(item);
+                settings["metadata"]["resourceVersion"] =
+                    live["metadata"]["resourceVersion"].clone();
+                self.cluster.send(Request::Patch(Reference::to(&live), &settings)).await?;
+                Ok(if self.needs_completion(item) { State::Created } else { State::Restored })
+            }
+            State::Created => self.fill(item, &live).await,
+            // A concurrent run has restored it, and may have released it to its pods.
+            State::Restored if item.has_volume() => Ok(describe_obstacle(item, &live)),
+            state => Ok(state),
+        }
+    }
+
+    /// The addresses of a Service may be outside this cluster's ranges.
+    async fn retry_without_addresses(
+        &self,
+        item: &Item,
+        mut result: Result<Value, RestoreError>,
+        dry_run: bool,
+    ) -> Result<Value, RestoreError> {
+        if item.key.resource == resources::SERVICES {
+            let mut service = self.build(item);
+            for release in [addresses::release_cluster_ips, addresses::release_node_ports] {
+                if matches!(result, Err(RestoreError::Rejected { code: 422, .. })) {
+                    release(&mut service);
+                    result = self.cluster.send(Request::Create { object: &service, dry_run }).await;
+                }
+            }
+        }
+        result
+    }
+
+    /// Checks that admission would accept an item once its name is free.
+    pub(crate) async fn check_admission(&self, item: &Item) -> Result<(), RestoreError> {
+        let result =
+            self.cluster.send(Request::Create { object: &self.build(item), dry_run: true }).await;
+        match self.retry_without_addresses(item, result, true).await {
+            Ok(_) | Err(RestoreError::Rejected { code: 409, .. }) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
+    /// Updates the object in place, so that a policy is never absent and no operator runs its cleanup. Only a built-in object with other
+    /// immutable fields is deleted.
+    async fn replace(&self, item: &mut Item, planned: &Value) -> Result<State, RestoreError> {
+        if let Some(live) = get(self.cluster, Reference::to(planned)).await? {
+            let mut object = item.object.clone();
+            object::set_annotation(&mut object, trash::RESTORED_FROM, Some(&item.mark.to_string()));
+            for field in ["uid", "resourceVersion", "finalizers", "ownerReferences"] {
+                object::set_metadata(&mut object, field, live["metadata"].get(field).cloned());
+            }
+            match self.remover.overwrite(&object).await {
+                Err(RestoreError::Rejected { code: 422, .. })
+                    if item.stage() != Stage::Custom && !item.is_container() => {}
+                result => return result.map(|()| State::Created),
+            }
+            self.check_admission(item).await?;
+            // Any other object may own claims.
+            let owns_only_generated = [
+                resources::SERVICES,
+                resources::JOBS,
+                resources::DEPLOYMENTS,
+                resources::DAEMON_SETS,
+                resources::PODS,
+            ]
+            .contains(&item.key.resource);
+            self.remover
+                .delete(
+                    &live,
+                    if owns_only_generated { Propagation::Background } else { Propagation::Orphan },
+                )
+                .await?;
+            self.remover.wait_until_gone(&live).await?;
+        }
+        let result =
+            self.cluster.send(Request::Create { object: &self.build(item), dry_run: false }).await;
+        self.follow_creation(item, result).await
+    }
+
+    /// Gives a claim its data.
+    async fn fill(&self, item: &mut Item, claim: &Value) -> Result<State, RestoreError> {
+        match &item.volume {
+            VolumePlan::None => {}
+            VolumePlan::Copy | VolumePlan::Verify => {
+                self.cluster.copy_data(item, claim, None).await?;
+                let patch = json!({"metadata": {"uid": object::uid(claim), "labels": {trash::EVICTION: null}}});
+                self.cluster.send(Request::Patch(Reference::to(claim), &patch)).await?;
+            }
+            VolumePlan::Rebind(volume) | VolumePlan::Create(volume) => {
+                self.bind(item, claim, volume).await?;
+            }
+        }
+        item.filled = item.is_claim().then(|| object::uid(claim).to_owned());
+        Ok(State::Created)
+    }
+
+    /// The claim records the volume's name, so a repeated run uses the same one.
+    async fn bind(&self, item: &Item, claim: &Value, saved: &Value) -> Result<(), RestoreError> {
+        let name = claim["spec"]["volumeName"].as_str().unwrap_or_default();
+        let reference = Reference::core("PersistentVolume", "", name);
+        let claim_ref = json!({
+            "apiVersion": "v1", "kind": "PersistentVolumeClaim",
+            "namespace": object::namespace(claim), "name": object::name(claim), "uid": object::uid(claim),
+        });
+        if let Some(live) = get(self.cluster, reference).await? {
+            let holder = &live["spec"]["claimRef"];
+            if is_bound_to(&live, claim) {
+                return Ok(());
+            } else if !holder.is_null() && !is_bound_to(&live, &item.original) {
+                return Err(RestoreError::VolumeTaken(
+                    holder["name"].as_str().unwrap_or_default().to_owned(),
+                ));
+            } else if matches!(item.volume, VolumePlan::Rebind(_)) {
+                let patch = json!({"metadata": {"resourceVersion": object::resource_version(&live)}, "spec": {"claimRef": claim_ref}});
+                return self.cluster.send(Request::Patch(reference, &patch)).await.map(drop);
+            }
+            self.remover.wait_until_gone(&live).await?;
+        }
+        let mut volume = saved.clone();
+        rewrite::clean_metadata(&mut volume);
+        volume["metadata"]["name"] = json!(name);
+        volume["spec"]["claimRef"] = claim_ref;
+        self.cluster.copy_data(item, claim, Some(&mut volume)).await?;
+        self.cluster.send(Request::Create { object: &volume, dry_run: false }).await.map(drop)
+    }
+
+    /// Completes those of the first `done` items whose owners exist by now.
+    async fn complete(&self, items: &mut [Item], done: usize) -> Result<(), RestoreError> {
+        let by_uid: BTreeMap<&str, &Item> =
+            items.iter().map(|item| (item.mark.uid.as_str(), item)).collect();
+        let is_awaited = |uid: &str| {
+            by_uid.get(uid).is_some_and(|owner| {
+                matches!(
+                    owner.state,
+                    State::Planned | State::Replace | State::Failed(_) | State::Terminating
+                )
+            })
+        };
+        let mut owners = BTreeMap::new();
+        let mut patches = Vec::new();
+        for (index, item) in items[..done].iter().enumerate() {
+            if item.state == State::Created
+                && !object::owner_references(&item.original).any(|owner| is_awaited(owner.uid))
+            {
+                patches.push((
+                    index,
+                    build_completion(item, self.resolve_owners(item, &by_uid, &mut owners).await?),
+                ));
+            }
+        }
+        let requests: Vec<Request<'_>> = patches
+            .iter()
+            .map(|(index, patch)| Request::Patch(Reference::to(&items[*index].object), patch))
+            .collect();
+        for ((index, _), result) in patches.iter().zip(self.cluster.send_all(&requests).await) {
+            let item = &mut items[*index];
+            item.state = match result {
+                // Its controller has pruned it.
+                Err(RestoreError::Rejected { code: 404, .. }) if item.is_history() => {
+                    State::Restored
+                }
+                result => record(result.map(|_| State::Restored))?,
+            };
+        }
+        Ok(())
+    }
+
+    /// Returns an item's owner references with the new UIDs. `cache` has the owners that were read before.
+    async fn resolve_owners<'i>(
+        &self,
+        item: &'i Item,
+        by_uid: &BTreeMap<&str, &'i Item>,
+        cache: &mut BTreeMap<Reference<'i>, Option<Value>>,
+    ) -> Result<Vec<Value>, RestoreError> {
+        let mut references = Vec::new();
+        let saved: Vec<_> = object::owner_references(&item.original)
+            .zip(object::list_at(&item.original, &["metadata", "ownerReferences"]))
+            .collect();
+        for (mut owner, reference) in saved {
+            match by_uid.get(owner.uid) {
+                Some(restored) => owner.name = object::name(&restored.object),
+                // The owner of the original would treat a renamed copy as surplus.
+                None if object::name(&item.object) != item.key.name => continue,
+                None => {}
+            }
+            let name = refer_to_owner(item, &owner);
+            if let std::collections::btree_map::Entry::Vacant(slot) = cache.entry(name) {
+                slot.insert(get(self.cluster, name).await?);
+            }
+            if let Some(live) = cache[&name].as_ref().filter(|live| can_own(live, &owner)) {
+                let mut reference = reference.clone();
+                reference["name"] = json!(owner.name);
+                reference["uid"] = json!(object::uid(live));
+                references.push(reference);
+            }
+        }
+        Ok(references)
+    }
+}
+
+/// Sets the owner references, and the managed fields without which the next server-side apply would conflict.
+fn build_completion(item: &Item, owners: Vec<Value>) -> Value {
+    let mut metadata =
+        json!({"annotations": {trash::RESTORED_FROM: item.mark.to_complete().to_string()}});
+    if let Some(uid) = &item.filled {
+        metadata["uid"] = json!(uid);
+    }
+    if !owners.is_empty() {
+        metadata["ownerReferences"] = owners.into();
+    }
+    if let Some(managers) = item.original["metadata"].get("managedFields") {
+        metadata["managedFields"] = managers.clone();
+    }
+    json!({"metadata": metadata})
+}
+
+/// Keeps workloads and the objects of operators from starting without their data.
+fn block(earlier: &[Item], wave: &mut [Item]) {
+    let missing: Vec<(ObjectKey, &Item)> = earlier
+        .iter()
+        .filter(|item| item.stage() == Stage::Data && item.is_unresolved())
+        .map(|item| (item.new_key(), item))
+        .collect();
+    for item in wave.iter_mut().filter(|item| item.is_pending() && item.stage() >= Stage::Workloads)
+    {
+        let is_awaited = |(key, data): &&(ObjectKey, &Item)| match item.stage() {
+            // Their servers may be among the blocked workloads.
+            Stage::Extensions => true,
+            stage => {
+                data.key.namespace == item.key.namespace
+                    && (data.blocks_namespace()
+                        || stage == Stage::Custom
+                        || workload::uses(&item.object, key))
+            }
+        };
+        if let Some((key, _)) = missing.iter().find(is_awaited) {
+            item.state = State::Failed(RestoreError::Blocked(key.to_string()));
+        }
+    }
+}
+
+pub(crate) fn record(result: Result<State, RestoreError>) -> Result<State, RestoreError> {
+    match result {
+        Ok(_) | Err(RestoreError::Interrupted(_)) => result,
+        Err(error) => Ok(State::Failed(error)),
+    }
+}

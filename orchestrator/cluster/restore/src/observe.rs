@@ -1,0 +1,151 @@
+//! Reads everything that a plan depends on.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::kind::resources;
+use podium_types::object::{self, OwnerReference};
+use podium_types::reservation::{self, Reservations};
+use podium_types::{GroupResource, ObjectKey};
+use serde_json::Value;
+
+use crate::destination::{ignore_not_found, to_objects};
+use crate::{Destination, Item, Objects, Reference, Request, RestoreError, Stage};
+
+/// Up to this many objects of a collection are read one by one.
+const GETS_MAX: usize = 8;
+
+/// The part of the cluster that concerns a restore.
+#[derive(Debug, Default)]
+pub(crate) struct Observation {
+    pub(crate) objects: Objects,
+    /// The objects that have the names of owners which are not being restored.
+    pub(crate) owners: Vec<Value>,
+    pub(crate) reservations: Reservations,
+    pub(crate) is_current: bool,
+}
+
+impl Observation {
+    pub(crate) fn list<'a>(
+        &'a self,
+        resource: &GroupResource,
+    ) -> impl Iterator<Item = (&'a ObjectKey, &'a Value)> + use<'a> {
+        let resource = resource.clone();
+        self.objects
+            .range(ObjectKey::new(resource.clone(), "", "")..)
+            .take_while(move |(key, _)| key.resource == resource)
+    }
+
+    /// Returns the pods that use a claim, Secret or ConfigMap.
+    pub(crate) fn list_users<'a>(
+        &'a self,
+        input: &'a ObjectKey,
+    ) -> impl Iterator<Item = &'a Value> {
+        self.list(&resources::PODS)
+            .map(|(_, pod)| pod)
+            .filter(|pod| crate::workload::uses(pod, input))
+    }
+}
+
+pub(crate) fn refer_to_owner<'a>(item: &'a Item, owner: &OwnerReference<'a>) -> Reference<'a> {
+    Reference {
+        api_version: owner.api_version,
+        kind: owner.kind,
+        namespace: object::namespace(&item.object),
+        name: owner.name,
+    }
+}
+
+pub(crate) async fn observe(
+    cluster: &impl Destination,
+    items: &[Item],
+) -> Result<Observation, RestoreError> {
+    let mut observed = Observation { is_current: cluster.is_current(), ..Observation::default() };
+    let (resources, requests): (Vec<_>, Vec<_>) = list_reads(items).into_iter().unzip();
+    for (resource, response) in resources.into_iter().zip(cluster.send_all(&requests).await) {
+        let objects = to_objects(ignore_not_found(response)?).into_iter();
+        observed
+            .objects
+            .extend(objects.map(|object| (object::key_of(resource.clone(), &object), object)));
+    }
+    let uids: BTreeSet<&str> = items.iter().map(|item| object::uid(&item.original)).collect();
+    let mut owners = BTreeSet::new();
+    for item in items {
+        owners.extend(
+            object::owner_references(&item.original)
+                .filter(|owner| !uids.contains(owner.uid))
+                .map(|owner| refer_to_owner(item, &owner)),
+        );
+    }
+    for response in
+        cluster.send_all(&owners.into_iter().map(Request::Get).collect::<Vec<_>>()).await
+    {
+        observed.owners.extend(ignore_not_found(response)?);
+    }
+    observed.reservations = observed
+        .list(&resources::NAMESPACES)
+        .flat_map(|(_, namespace)| reservation::read(namespace))
+        .collect();
+    Ok(observed)
+}
+
+fn list_reads(items: &[Item]) -> Vec<(GroupResource, Request<'_>)> {
+    let mut lists = BTreeSet::new();
+    let mut names = BTreeMap::<_, BTreeSet<&str>>::new();
+    let core = |resource, kind, namespace| (resource, Reference::core(kind, namespace, ""));
+    for item in items {
+        let reference = Reference::to(&item.object);
+        names
+            .entry((item.key.resource.clone(), Reference { name: "", ..reference }))
+            .or_default()
+            .insert(reference.name);
+        let namespaces = if item.key.resource == resources::NAMESPACES {
+            [reference.name, &item.key.name]
+        } else {
+            [reference.namespace, &item.key.namespace]
+        };
+        for namespace in namespaces.into_iter().filter(|name| !name.is_empty()) {
+            names
+                .entry(core(resources::NAMESPACES, "Namespace", ""))
+                .or_default()
+                .insert(namespace);
+            lists.extend([
+                core(resources::PODS, "Pod", namespace),
+                core(resources::PERSISTENT_VOLUME_CLAIMS, "PersistentVolumeClaim", namespace),
+            ]);
+        }
+        if item.key.resource == resources::SERVICES
+            || (item.stage() == Stage::Workloads && reference.name != item.key.name)
+        {
+            lists.insert(core(resources::SERVICES, "Service", ""));
+        }
+        if item.is_claim() || item.key.resource == resources::NAMESPACES {
+            lists.insert(core(resources::PERSISTENT_VOLUMES, "PersistentVolume", ""));
+            for (resource, kind) in [
+                (resources::ALLOTMENTS, "Allotment"),
+                (resources::REPLICATED_VOLUMES, "ReplicatedVolume"),
+            ] {
+                lists.insert((
+                    resource,
+                    Reference { api_version: "podium.dev/v1", kind, namespace: "", name: "" },
+                ));
+            }
+        }
+    }
+    let mut reads = Vec::new();
+    for (collection, names) in names {
+        if names.len() > GETS_MAX || lists.contains(&collection) {
+            lists.insert(collection);
+        } else {
+            let (resource, reference) = collection;
+            reads.extend(
+                names
+                    .into_iter()
+                    .map(|name| (resource.clone(), Request::Get(Reference { name, ..reference }))),
+            );
+        }
+    }
+    reads.extend(
+        lists.into_iter().map(|(resource, reference)| (resource, Request::List(reference))),
+    );
+    reads
+}

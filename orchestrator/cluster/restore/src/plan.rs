@@ -1,0 +1,380 @@
+//! The planner: decides from saved objects and an observation of the cluster what to create or replace, in which order. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_types::kind::resources;
+use podium_types::object::{self, OwnerReference};
+use podium_types::storage::is_bound_to;
+use podium_types::{ObjectKey, pause, trash};
+use serde_json::{Value, json};
+
+use crate::item::is_terminating;
+use crate::observe::Observation;
+use crate::select::volume_key;
+use crate::volumes::{VolumePlanner, find_unprotected};
+use crate::{
+    Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
+    addresses, compare, helm, rename, rewrite, workload,
+};
+
+/// Limits the search for an object's depth, because owner references can form a cycle.
+const OWNER_DEPTH_MAX: usize = 16;
+/// The most pods that one note names.
+const NAMED_PODS_MAX: usize = 5;
+
+/// Returns an item for each object, as if the cluster were empty. The PersistentVolume of a claim is part of the claim's item.
+pub(crate) fn prepare(selection: &Selection, options: &Options) -> Vec<Item> {
+    let saved = &selection.objects;
+    let by_uid: BTreeMap<&str, &Value> =
+        saved.values().map(|object| (object::uid(object), object)).collect();
+    let claimed: BTreeSet<ObjectKey> =
+        saved.iter().filter_map(|(key, object)| volume_key(key, object)).collect();
+    let mut items = Vec::new();
+    for (key, original) in saved.iter().filter(|(key, _)| !claimed.contains(key)) {
+        let mut item = prepare_item(selection, key, options);
+        // Dependents come before their owners, so that an operator finds them instead of making new ones. Custom objects without a
+        // status come first of all, because they are the definitions that the others refer to.
+        let owners = std::iter::successors(Some(original), |object| {
+            object::owner_references(object).find_map(|owner| by_uid.get(owner.uid).copied())
+        });
+        let is_active = item.stage() == Stage::Custom && !original["status"].is_null();
+        item.wave =
+            OWNER_DEPTH_MAX * (1 + usize::from(is_active)) - owners.take(OWNER_DEPTH_MAX).count();
+        items.push(item);
+    }
+    items
+}
+
+fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> Item {
+    let original = &selection.objects[key];
+    let role = if selection.named.contains(key) {
+        Role::Named
+    } else if selection.dependencies.contains(key) {
+        Role::Dependency
+    } else {
+        Role::Content
+    };
+    let mut item = Item {
+        key: key.clone(),
+        original: original.clone(),
+        object: rewrite::strip(&key.resource, original),
+        live: None,
+        mark: Mark::new(original, &options.source),
+        role,
+        volume: VolumePlan::None,
+        state: State::Planned,
+        notes: Vec::new(),
+        lacks_status: false,
+        filled: None,
+        wave: 0,
+    };
+    if let Some(status) = rewrite::find_lasting_status(&key.resource, original) {
+        item.object["status"] = status;
+        item.object["metadata"]["generation"] = json!(object::generation(original));
+    }
+    if options.source == Source::Trash && helm::is_uninstalled(original) {
+        match helm::mark_deployed(&item.object) {
+            Some(record) => item.object = record,
+            None => item
+                .notes
+                .push("the release needs `helm rollback` before its next upgrade".to_owned()),
+        }
+    }
+    if let Some((named, new_name)) = selection.named.first().zip(options.new_name.as_deref()) {
+        rename::apply(&mut item, named, new_name);
+    }
+    if options.paused {
+        pause::pause(&key.resource, &mut item.object);
+        if item.stage() == Stage::Extensions {
+            pause::pause_webhooks(&mut item.object, |namespace| {
+                selection.objects.contains_key(&ObjectKey::of_namespace(namespace))
+            });
+        }
+    }
+    item
+}
+
+/// Decides the state of each prepared item, and sorts the items into the order of creation.
+pub(crate) fn plan(
+    selection: &Selection,
+    mut items: Vec<Item>,
+    observed: &Observation,
+    options: &Options,
+) -> Result<Vec<Item>, RestoreError> {
+    for selector in &options.skip {
+        let mut skipped = items.iter_mut().filter(|item| selector.matches(&item.key)).peekable();
+        skipped.peek().ok_or_else(|| RestoreError::UnusedSkip(selector.to_string()))?;
+        skipped.for_each(|item| item.state = State::Excluded);
+    }
+    let planner = Planner {
+        selection,
+        observed,
+        options,
+        saved_uids: selection.objects.values().map(object::uid).collect(),
+    };
+    for item in &mut items {
+        item.live = observed.objects.get(&item.new_key()).cloned();
+        rename::isolate_workload(item, observed);
+        if item.state == State::Planned {
+            planner.decide(item);
+        }
+    }
+    follow_owners(&mut items);
+    refuse_partial_replacement(&mut items);
+    if options.paused {
+        check_paused(observed, &items)?;
+    }
+    items.sort_by_cached_key(|item| (item.stage(), item.wave));
+    Ok(items)
+}
+
+struct Planner<'a> {
+    selection: &'a Selection,
+    observed: &'a Observation,
+    options: &'a Options,
+    saved_uids: BTreeSet<&'a str>,
+}
+
+impl Planner<'_> {
+    fn decide(&self, item: &mut Item) {
+        let namespace = ObjectKey::of_namespace(object::namespace(&item.object));
+        if self.observed.objects.get(&namespace).is_some_and(is_terminating) {
+            if !self.selection.objects.contains_key(&ObjectKey::of_namespace(&item.key.namespace)) {
+                item.state = State::Failed(RestoreError::NamespaceTerminating(namespace.name));
+                return;
+            }
+            if !self.options.replace {
+                item.state = State::Failed(RestoreError::Blocked(namespace.to_string()));
+                return;
+            }
+            item.live = None;
+        }
+        if item.role == Role::Dependency && self.is_satisfied(item) {
+            item.state = State::Skipped("it exists, and was not named");
+            return;
+        }
+        item.state = match &item.live {
+            Some(live) => compare::classify(item, live),
+            None => self.check_new(item),
+        };
+        if let Some(volume) = volume_key(&item.key, &item.original) {
+            let saved = self
+                .selection
+                .objects
+                .get(&volume)
+                .filter(|volume| is_bound_to(volume, &item.original));
+            VolumePlanner { observed: self.observed, options: self.options, saved }.plan(item);
+        }
+        if self.options.replace && matches!(item.state, State::Exists { .. } | State::Terminating) {
+            self.plan_replacement(item);
+        }
+        if item.key.resource == resources::SERVICES
+            && item.is_pending()
+            && item.new_key() == item.key
+        {
+            addresses::plan(item, self.observed);
+        }
+        self.add_notes(item);
+    }
+
+    /// Whether an existing object can stand in for a dependency. A claim must be the one that the saved workload used.
+    fn is_satisfied(&self, item: &Item) -> bool {
+        let Some(live) = item.live.as_ref().filter(|live| !is_terminating(live)) else {
+            return false;
+        };
+        let mark = Mark::read(live);
+        if self.observed.reservations.contains_key(&item.key)
+            || item.mark.find_on(live).is_some_and(|mark| !mark.is_complete)
+        {
+            return false;
+        }
+        !item.is_claim()
+            || object::uid(live) == item.mark.uid
+            || mark.is_some_and(|mark| {
+                mark.uid == item.mark.uid && self.options.source != Source::Trash
+            })
+            || object::creation_timestamp(live) < self.selection.saved_at
+    }
+
+    fn check_new(&self, item: &Item) -> State {
+        let Item { key, original, .. } = item;
+        // A deleted claim stays in use for as long as its pod runs.
+        if is_terminating(original) && !item.is_claim() && item.role == Role::Content {
+            State::Skipped("it was being deleted")
+        } else if item.role == Role::Content && self.is_orphan(item) {
+            State::Skipped("its owner no longer exists")
+        } else if key.resource.group == "snapshot.storage.k8s.io"
+            && key.resource.resource != "volumesnapshotclasses"
+        {
+            State::Failed(RestoreError::Snapshot)
+        } else if key.resource == resources::PERSISTENT_VOLUMES && !trash::is_retained(original) {
+            State::Failed(RestoreError::NoClaim)
+        } else if !self.observed.is_current && trash::has_finished(&key.resource, original) {
+            State::Skipped("a cluster before 0.4.0 would run it again")
+        } else if self.options.paused && key.resource == resources::API_SERVICES {
+            State::Skipped("API discovery would fail while its server is paused")
+        } else if let Some(claim) = self.find_missing_claim(item) {
+            State::Failed(RestoreError::MissingClaim(claim.name))
+        } else {
+            State::Planned
+        }
+    }
+
+    /// Finds a claim that a StatefulSet would create anew.
+    fn find_missing_claim(&self, item: &Item) -> Option<ObjectKey> {
+        if item.key.resource != resources::STATEFUL_SETS
+            || self.options.empty_volumes
+            || self.options.source == Source::Import
+        {
+            return None;
+        }
+        let mut claims = workload::list_first_claims(&item.original).into_iter();
+        claims.find(|claim| {
+            !self.selection.objects.contains_key(claim)
+                && !self.observed.objects.contains_key(claim)
+        })
+    }
+
+    fn is_orphan(&self, item: &Item) -> bool {
+        let exists = |owner: OwnerReference<'_>| {
+            let mut in_scope = self.observed.owners.iter().filter(|live| {
+                ["", object::namespace(&item.object)].contains(&object::namespace(live))
+            });
+            self.saved_uids.contains(owner.uid) || in_scope.any(|live| can_own(live, &owner))
+        };
+        let mut owners = object::owner_references(&item.original).peekable();
+        item.stage() != Stage::Data && owners.peek().is_some() && !owners.any(exists)
+    }
+
+    fn plan_replacement(&self, item: &mut Item) {
+        let key = item.new_key();
+        let is_namespace = key.resource == resources::NAMESPACES;
+        if let State::Exists { origin, .. } = &item.state {
+            // Other applications may depend on a cluster-scoped object that was here before.
+            let is_shared = key.namespace.is_empty()
+                && !is_namespace
+                && item.role != Role::Named
+                && origin.is_none();
+            if is_shared || key.resource == resources::PERSISTENT_VOLUMES {
+                item.state = State::Skipped(
+                    "it exists with other content, which the rest of the cluster may depend on",
+                );
+                return;
+            }
+        }
+        let is_removed = |claim: &&ObjectKey| {
+            **claim == key
+                || (is_namespace && item.state == State::Terminating && claim.namespace == key.name)
+        };
+        let mut removed_claims = self
+            .observed
+            .list(&resources::PERSISTENT_VOLUME_CLAIMS)
+            .map(|(claim, _)| claim)
+            .filter(is_removed);
+        item.state = match removed_claims.find_map(|claim| find_unprotected(self.observed, claim)) {
+            Some(volume) => State::Failed(RestoreError::WouldErase(volume.to_owned())),
+            None => State::Replace,
+        };
+    }
+
+    fn add_notes(&self, item: &mut Item) {
+        if item.stage() == Stage::Data && (item.state == State::Replace || item.has_conflict()) {
+            let key = item.new_key();
+            let pods: Vec<&str> =
+                self.observed.list_users(&key).map(object::name).take(NAMED_PODS_MAX).collect();
+            item.notes
+                .extend((!pods.is_empty()).then(|| format!("used by pod {}", pods.join(", "))));
+        }
+        if item.key.resource == resources::JOBS
+            && item.state == State::Planned
+            && !item.is_history()
+        {
+            item.notes.push("its unfinished work runs again".to_owned());
+        }
+        if item.key.resource == resources::STATEFUL_SETS {
+            if object::name(&item.object) != item.key.name
+                && !workload::list_first_claims(&item.original).is_empty()
+            {
+                item.notes.push("its claim templates give it new, empty volumes".to_owned());
+            }
+        } else if !item.object["status"].is_null() {
+            let has_own_status = item.live.as_ref().is_some_and(|live| {
+                item.mark.find_on(live).is_none()
+                    && !is_terminating(live)
+                    && live["status"] != item.object["status"]
+            });
+            item.lacks_status = has_own_status || !self.observed.is_current;
+            if item.lacks_status {
+                item.notes.push("its status is not restored".to_owned());
+            }
+        }
+    }
+}
+
+/// Whether an object takes the place of an owner. A new user with an old name does not inherit the old one's permissions, and a new pod
+/// must not take an old one's claim along.
+pub(crate) fn can_own(live: &Value, owner: &OwnerReference<'_>) -> bool {
+    let needs_same_uid =
+        matches!((owner.api_version, owner.kind), ("podium.dev/v1", "Person") | ("v1", "Pod"));
+    live["kind"] == owner.kind
+        && object::name(live) == owner.name
+        && !is_terminating(live)
+        && (!needs_same_uid || object::uid(live) == owner.uid)
+}
+
+/// Makes the revisions of a workload follow it: they run pods only if the workload is created too.
+fn follow_owners(items: &mut [Item]) {
+    let states: BTreeMap<String, State> =
+        items.iter().map(|item| (item.mark.uid.clone(), item.state.clone())).collect();
+    for item in items.iter_mut().filter(|item| item.is_history() && item.state == State::Planned) {
+        let Some(owner) = object::controller_of(&item.original) else { continue };
+        match states.get(owner.uid) {
+            Some(State::Planned) => {}
+            Some(State::Excluded | State::Skipped(_) | State::Failed(_)) => {
+                item.state = State::Skipped("its owner is not restored");
+            }
+            _ if item.key.resource == resources::REPLICA_SETS => {
+                item.object["spec"]["replicas"] = json!(0);
+            }
+            _ => {}
+        }
+    }
+}
+
+/// Replaces nothing in a namespace unless all its data can be restored, because an application must not run on a mix of versions.
+pub(crate) fn refuse_partial_replacement(items: &mut [Item]) {
+    let failed = items.iter().filter(|item| {
+        (item.stage() == Stage::Data || item.is_container()) && item.is_unresolved()
+    });
+    let scope = |key: &ObjectKey| {
+        if key.resource == resources::NAMESPACES { key.name.clone() } else { key.namespace.clone() }
+    };
+    let causes: BTreeMap<String, ObjectKey> =
+        failed.map(|item| (scope(&item.key), item.new_key())).collect();
+    for item in items.iter_mut().filter(|item| item.state == State::Replace) {
+        if let Some(cause) = causes.get(&scope(&item.key)) {
+            item.state = State::Failed(RestoreError::Blocked(cause.to_string()));
+        }
+    }
+}
+
+fn check_paused(observed: &Observation, items: &[Item]) -> Result<(), RestoreError> {
+    let pending = items.iter().filter(|item| item.is_pending());
+    let namespaces: BTreeSet<ObjectKey> = pending
+        .clone()
+        .filter(|item| item.stage() >= Stage::Workloads)
+        .map(|item| ObjectKey::of_namespace(object::namespace(&item.object)))
+        .collect();
+    for key in namespaces {
+        let is_running = observed
+            .objects
+            .get(&key)
+            .is_some_and(|namespace| object::label(namespace, pause::NAME).is_none());
+        if is_running
+            && !pending.clone().any(|item| item.state == State::Replace && item.new_key() == key)
+        {
+            return Err(RestoreError::NotPaused(key.name));
+        }
+    }
+    Ok(())
+}

@@ -1,0 +1,221 @@
+//! Moves what is in the way to the trash, and stops the pods that use it.
+
+use std::sync::OnceLock;
+
+use podium_types::kind::resources;
+use podium_types::reservation::{self, Reservations};
+use podium_types::{Propagation, object, trash};
+use serde_json::{Value, json};
+
+use crate::destination::{get, list, to_objects};
+use crate::item::is_terminating;
+use crate::reserve::list_namespaces;
+use crate::{
+    Destination, Item, Progress, Reference, Request, RestoreError, State, VolumePlan, rewrite,
+    workload,
+};
+
+/// The time for a deletion to finish, on top of a pod's grace period.
+const DELETION_SECONDS: i64 = 180;
+/// The time for an operator to remove its own finalizer.
+const FINALIZER_SECONDS: i64 = 10;
+
+pub(crate) struct Remover<'a, D> {
+    pub(crate) cluster: &'a D,
+    /// The trash entry of all that this run replaces. Its ID is the UID of its first object.
+    pub(crate) entry: OnceLock<String>,
+}
+
+impl<D: Destination> Remover<'_, D> {
+    /// Removes the claims and the Terminating objects in the way.
+    pub(crate) async fn clear(
+        &self,
+        items: &[Item],
+        reservations: &Reservations,
+    ) -> Result<(), RestoreError> {
+        let obstacles: Vec<&Value> = items
+            .iter()
+            .filter(|item| item.needs_removal())
+            .filter_map(|item| item.live.as_ref())
+            .collect();
+        // A claim stays Terminating while pods use it, so a rejected deletion stops none.
+        for live in &obstacles {
+            self.delete(live, Propagation::Background).await?;
+        }
+        self.stop_users(items, reservations).await?;
+        for live in obstacles {
+            self.wait_until_gone(live).await?;
+        }
+        Ok(())
+    }
+
+    /// Deletes the pods that use reserved data and have no gate. Their successors wait for the release.
+    pub(crate) async fn stop_users(
+        &self,
+        items: &[Item],
+        reservations: &Reservations,
+    ) -> Result<(), RestoreError> {
+        let is_changing = |item: &&Item| {
+            let is_replaced = |uid: &String| !uid.is_empty() || item.volume == VolumePlan::Copy;
+            (item.is_pending() || item.state == State::Restored)
+                && reservations.get(&item.new_key()).is_some_and(is_replaced)
+        };
+        let changing: Vec<Item> = items.iter().filter(is_changing).cloned().collect();
+        let mut pods = Vec::new();
+        for namespace in list_namespaces(&changing) {
+            pods.extend(list(self.cluster, Reference::core("Pod", namespace, "")).await?);
+        }
+        let has_finished = |pod: &Value| trash::has_finished(&resources::PODS, pod);
+        let must_stop = |pod: &Value, item: &Item| {
+            workload::uses(pod, &item.new_key()) && (item.is_claim() || !has_finished(pod))
+        };
+        pods.retain(|pod| {
+            !reservation::is_gated(pod) && changing.iter().any(|item| must_stop(pod, item))
+        });
+        for pod in &pods {
+            self.cluster.report(Progress::SideEffect(&format!("stopping {}", describe(pod))));
+            // The trash keeps a pod without a controller, in case the restore is interrupted before it creates the pod again.
+            self.send_deletion(pod, Propagation::Background, None).await?;
+        }
+        for pod in &pods {
+            self.wait_until_gone(pod).await?;
+            if object::controller_of(pod).is_none() && !has_finished(pod) && !is_terminating(pod) {
+                match self
+                    .cluster
+                    .send(Request::Create {
+                        object: &rewrite::strip(&resources::PODS, pod),
+                        dry_run: false,
+                    })
+                    .await
+                {
+                    Ok(_) | Err(RestoreError::Rejected { code: 409, .. }) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Deletes an object if the trash can keep it.
+    pub(crate) async fn delete(
+        &self,
+        live: &Value,
+        propagation: Propagation,
+    ) -> Result<(), RestoreError> {
+        if is_terminating(live) {
+            return Ok(());
+        }
+        let entry = self.entry.get().map_or(object::uid(live), String::as_str);
+        if self.send_deletion(live, propagation, Some(entry)).await? {
+            self.record_entry(entry);
+        }
+        Ok(())
+    }
+
+    /// Updates an object if the trash can keep its old version.
+    pub(crate) async fn overwrite(&self, object: &Value) -> Result<(), RestoreError> {
+        let entry = self.entry.get().cloned().unwrap_or_else(|| self.cluster.generate_id());
+        self.cluster.send(Request::Overwrite { object, entry: &entry }).await?;
+        self.record_entry(&entry);
+        Ok(())
+    }
+
+    fn record_entry(&self, entry: &str) {
+        if self.entry.set(entry.to_owned()).is_ok() {
+            self.cluster.report(Progress::Replacing { entry });
+        }
+    }
+
+    /// Returns false if the object was already gone.
+    async fn send_deletion(
+        &self,
+        object: &Value,
+        propagation: Propagation,
+        entry: Option<&str>,
+    ) -> Result<bool, RestoreError> {
+        match self.cluster.send(Request::Delete { object, propagation, entry }).await {
+            Err(RestoreError::Rejected { code: 404 | 409, .. }) => Ok(false),
+            result => result.map(|_| true),
+        }
+    }
+
+    pub(crate) async fn wait_until_gone(&self, deleted: &Value) -> Result<(), RestoreError> {
+        let grace_seconds =
+            object::i64_at(deleted, &["spec", "terminationGracePeriodSeconds"]).unwrap_or_default();
+        for second in 1..DELETION_SECONDS.saturating_add(grace_seconds) {
+            let live = get(self.cluster, Reference::to(deleted)).await?;
+            let Some(live) = live.filter(|live| object::uid(live) == object::uid(deleted)) else {
+                return Ok(());
+            };
+            self.cluster.report(Progress::Waiting(&describe(&live)));
+            if second % FINALIZER_SECONDS == 0 {
+                for object in self.list_contents(&live).await?.iter().chain([&live]) {
+                    self.remove_finalizers(object).await?;
+                }
+            }
+            self.cluster.sleep().await;
+        }
+        Err(RestoreError::StillDeleting(describe(deleted)))
+    }
+
+    async fn list_contents(&self, container: &Value) -> Result<Vec<Value>, RestoreError> {
+        let read = |pointer| container.pointer(pointer).and_then(Value::as_str).unwrap_or_default();
+        match read("/kind") {
+            "Namespace" => Ok(to_objects(Some(
+                self.cluster.send(Request::ListContents(object::name(container))).await?,
+            ))),
+            "CustomResourceDefinition" => {
+                let served = object::list_at(container, &["spec", "versions"])
+                    .iter()
+                    .find(|version| version["served"] == true);
+                let api_version = format!(
+                    "{}/{}",
+                    read("/spec/group"),
+                    served.and_then(|version| version["name"].as_str()).unwrap_or_default()
+                );
+                list(
+                    self.cluster,
+                    Reference {
+                        api_version: &api_version,
+                        kind: read("/spec/names/kind"),
+                        namespace: "",
+                        name: "",
+                    },
+                )
+                .await
+            }
+            _ => Ok(Vec::new()),
+        }
+    }
+
+    /// Removes the finalizers of operators, which were often deleted with the object. The cluster's own finalizers protect data, and stay.
+    async fn remove_finalizers(&self, live: &Value) -> Result<(), RestoreError> {
+        let is_built_in = |finalizer: &&str| {
+            let domain = finalizer.split('/').next().unwrap_or_default();
+            ["orphan", "foregroundDeletion"].contains(finalizer)
+                || ["kubernetes.io", ".k8s.io", "podium.dev"]
+                    .iter()
+                    .any(|ending| domain.ends_with(ending))
+        };
+        let (kept, removed): (Vec<&str>, Vec<&str>) =
+            object::finalizers(live).partition(is_built_in);
+        if removed.is_empty() || !is_terminating(live) {
+            return Ok(());
+        }
+        self.cluster.report(Progress::SideEffect(&format!(
+            "removing the finalizer {} from {}",
+            removed.join(", "),
+            describe(live)
+        )));
+        let patch = json!({"metadata": {"resourceVersion": object::resource_version(live), "finalizers": kept}});
+        match self.cluster.send(Request::Patch(Reference::to(live), &patch)).await {
+            Err(RestoreError::Rejected { code: 404 | 409, .. }) => Ok(()),
+            result => result.map(drop),
+        }
+    }
+}
+
+fn describe(object: &Value) -> String {
+    let Reference { kind, name, .. } = Reference::to(object);
+    format!("{}/{name}", kind.to_ascii_lowercase())
+}

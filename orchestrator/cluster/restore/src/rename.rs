@@ -1,0 +1,162 @@
+//! Makes a copy under another name, which takes no traffic or volume from its original.
+
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_types::object::{self, list_at};
+use serde_json::{Value, json};
+
+use crate::observe::Observation;
+use crate::rewrite::{ANNOTATIONS, remove_fields};
+use crate::{Item, RestoreError, Role, Stage, State, addresses, format_key, helm, workload};
+
+/// The endings of the kinds that claim a hostname or a port, for the built-in gateway and for other controllers.
+const ROUTE_KINDS: [&str; 10] = [
+    "Ingress",
+    "Gateway",
+    "ListenerSet",
+    "Route",
+    "RouteTCP",
+    "RouteUDP",
+    "VirtualService",
+    "VirtualServer",
+    "HTTPProxy",
+    "DNSEndpoint",
+];
+/// The endings of the annotations with which a Service requests an address or a DNS name.
+const ADDRESS_ANNOTATIONS: [&str; 8] = [
+    "podium.dev/addresses",
+    "/loadBalancerIPs",
+    "/loadbalancerIPs",
+    "/allow-shared-ip",
+    "/ips",
+    "/lb-ipam-ips",
+    "/hostname",
+    "/internal-hostname",
+];
+
+/// Gives the named object, or the namespace of its contents, the new name.
+pub(crate) fn apply(item: &mut Item, named: &ObjectKey, new_name: &str) {
+    let Item { key, object, .. } = item;
+    if key == named {
+        object::set_metadata(object, "name", Some(json!(new_name)));
+        if key.resource == resources::NAMESPACES {
+            object::set_label(object, "kubernetes.io/metadata.name", Some(new_name));
+        } else if key.resource == resources::STATEFUL_SETS {
+            remove_fields(object, "", &["status"]);
+        }
+    } else if *named == ObjectKey::of_namespace(&key.namespace) {
+        object::set_metadata(object, "namespace", Some(json!(new_name)));
+        if object::annotation(object, helm::NAMESPACE) == Some(&named.name) {
+            object::set_annotation(object, helm::NAMESPACE, Some(new_name));
+        }
+        if key.resource == resources::ROLE_BINDINGS {
+            let subjects =
+                object.get_mut("subjects").and_then(Value::as_array_mut).into_iter().flatten();
+            subjects
+                .filter(|subject| subject["namespace"] == named.name)
+                .for_each(|subject| subject["namespace"] = json!(new_name));
+        }
+    } else {
+        if item.role == Role::Content || item.is_claim() {
+            item.state = State::Skipped("it belongs to the original");
+        }
+        return;
+    }
+    let kind = object["kind"].as_str().unwrap_or_default();
+    if ROUTE_KINDS.iter().any(|ending| kind.ends_with(ending)) {
+        item.state = State::Skipped("a copy would take the hostnames or ports of the original");
+    } else if helm::is_record(object) {
+        item.state = State::Skipped("Helm would use this record to change the original release");
+    } else if key.resource == resources::SERVICES {
+        isolate_service(item);
+    }
+}
+
+fn isolate_service(item: &mut Item) {
+    let service = &mut item.object;
+    addresses::release_cluster_ips(service);
+    addresses::release_node_ports(service);
+    if let Some(annotations) = service.pointer_mut(ANNOTATIONS).and_then(Value::as_object_mut) {
+        annotations
+            .retain(|name, _| !ADDRESS_ANNOTATIONS.iter().any(|ending| name.ends_with(ending)));
+    }
+    // Any address of a pool may be the one that the original gets back, and a pool of node addresses has only one of each port.
+    if service["spec"]["type"] == "LoadBalancer" {
+        service["spec"]["type"] = json!("ClusterIP");
+        item.notes.push(
+            "its type is ClusterIP, so that it takes no address from the original".to_owned(),
+        );
+    }
+    if service["spec"]["type"] != "NodePort" {
+        remove_fields(service, "/spec", &["externalTrafficPolicy"]);
+    }
+    remove_fields(
+        service,
+        "/spec",
+        &[
+            "externalIPs",
+            "loadBalancerIP",
+            "loadBalancerClass",
+            "loadBalancerSourceRanges",
+            "allocateLoadBalancerNodePorts",
+        ],
+    );
+}
+
+/// Keeps the pods of a copied workload from starting if they would share something with the original's.
+pub(crate) fn isolate_workload(item: &mut Item, observed: &Observation) {
+    if item.stage() != Stage::Workloads
+        || item.new_key() == item.key
+        || item.state != State::Planned
+    {
+        return;
+    }
+    let Some(shared) = find_shared(item, observed) else { return };
+    if item.object["spec"]["replicas"].is_number() {
+        item.object["spec"]["replicas"] = json!(0);
+        item.notes.push(format!(
+            "it is scaled to zero, because its pods would share {shared} with the original"
+        ));
+    } else if [resources::JOBS, resources::CRON_JOBS].contains(&item.key.resource) {
+        item.object["spec"]["suspend"] = json!(true);
+        item.notes.push(format!(
+            "it is suspended, because its pods would share {shared} with the original"
+        ));
+    } else {
+        item.state = State::Failed(RestoreError::SharedWithOriginal(shared));
+    }
+}
+
+fn find_shared(item: &Item, observed: &Observation) -> Option<String> {
+    let spec = &workload::find_template(&item.object)["spec"];
+    let containers =
+        list_at(spec, &["containers"]).iter().chain(list_at(spec, &["initContainers"]));
+    let is_written = |volume: &&Value| {
+        let mut mounts =
+            containers.clone().flat_map(|container| list_at(container, &["volumeMounts"]));
+        mounts.any(|mount| mount["name"] == volume["name"] && mount["readOnly"] != true)
+    };
+    let mut written = list_at(spec, &["volumes"]).iter().filter(is_written);
+    if let Some(path) = written
+        .find_map(|volume| volume["hostPath"]["path"].as_str().or(volume["nfs"]["path"].as_str()))
+    {
+        return Some(format!("the directory {path}"));
+    }
+    if spec["hostNetwork"] == true
+        || containers
+            .flat_map(|container| list_at(container, &["ports"]))
+            .any(|port| port["hostPort"].is_number())
+    {
+        return Some("host ports".to_owned());
+    }
+    if object::namespace(&item.object) != item.key.namespace {
+        return None;
+    }
+    let claim = workload::list_inputs(&item.object)
+        .into_iter()
+        .find(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS);
+    let service = observed
+        .list(&resources::SERVICES)
+        .find(|(_, service)| workload::is_selected_by(&item.object, service));
+    claim.as_ref().or(service.map(|(key, _)| key)).map(format_key)
+}

@@ -1,0 +1,112 @@
+//! Takes and releases the [reservations](podium_types::reservation) of a restore.
+
+use std::collections::BTreeSet;
+
+use podium_types::reservation::{self, Reservations};
+use podium_types::{ObjectKey, object};
+use serde_json::json;
+
+use crate::compare::has_other_values;
+use crate::destination::{get, list};
+use crate::{Destination, Item, Mark, Reference, Request, RestoreError, State};
+
+const ATTEMPTS_MAX: usize = 10;
+
+/// Reserves the names of the claims that will be created, and of all data that will be replaced. Returns all reservations.
+pub(crate) async fn reserve(
+    cluster: &impl Destination,
+    items: &[Item],
+) -> Result<Reservations, RestoreError> {
+    let mut all = Reservations::new();
+    for namespace in list_namespaces(items) {
+        let add = |reservations: &mut Reservations| {
+            for item in items.iter().filter(|item| object::namespace(&item.object) == namespace) {
+                match (&item.state, &item.live) {
+                    (State::Replace, Some(live))
+                        if item.is_claim() || has_other_values(item, live) =>
+                    {
+                        reservations.insert(item.new_key(), object::uid(live).to_owned());
+                    }
+                    (State::Planned, _) if item.has_volume() => {
+                        reservations.entry(item.new_key()).or_default();
+                    }
+                    _ => {}
+                }
+            }
+        };
+        all.extend(change(cluster, namespace, &add).await?);
+    }
+    Ok(all)
+}
+
+/// Releases the names whose data is in place, and lets their pods start. Returns the names that stay reserved.
+pub(crate) async fn release(
+    cluster: &impl Destination,
+    items: &[Item],
+) -> Result<Vec<ObjectKey>, RestoreError> {
+    let mut remaining = Vec::new();
+    for namespace in list_namespaces(items) {
+        let contents = items.iter().filter(|item| object::namespace(&item.object) == namespace);
+        let is_blocked = contents.clone().any(Item::blocks_namespace);
+        let released: BTreeSet<ObjectKey> =
+            contents.filter(|item| !is_blocked && is_settled(item)).map(Item::new_key).collect();
+        let reservations = change(cluster, namespace, &|reservations| {
+            reservations.retain(|key, _| !released.contains(key));
+        })
+        .await?;
+        for pod in list(cluster, Reference::core("Pod", namespace, "")).await? {
+            let Some(patch) = reservation::ungate(&pod, &reservations) else { continue };
+            match cluster.send(Request::Patch(Reference::to(&pod), &patch)).await {
+                Ok(_) | Err(RestoreError::Rejected { code: 404 | 409, .. }) => {}
+                Err(error) => return Err(error),
+            }
+        }
+        remaining.extend(reservations.into_keys());
+    }
+    Ok(remaining)
+}
+
+/// Whether pods may use what has the item's name. `--skip` does not release a half-copied volume.
+fn is_settled(item: &Item) -> bool {
+    match item.state {
+        State::Created | State::Restored | State::Unchanged => true,
+        State::Excluded | State::Skipped(_) => {
+            item.live.as_ref().and_then(Mark::read).is_none_or(|mark| mark.is_complete)
+        }
+        _ => false,
+    }
+}
+
+pub(crate) fn list_namespaces(items: &[Item]) -> BTreeSet<&str> {
+    items
+        .iter()
+        .map(|item| object::namespace(&item.object))
+        .filter(|name| !name.is_empty())
+        .collect()
+}
+
+async fn change(
+    cluster: &impl Destination,
+    name: &str,
+    edit: &impl Fn(&mut Reservations),
+) -> Result<Reservations, RestoreError> {
+    let reference = Reference::core("Namespace", "", name);
+    let mut attempts = 0..ATTEMPTS_MAX;
+    loop {
+        let Some(namespace) = get(cluster, reference).await? else {
+            return Ok(Reservations::new());
+        };
+        let before = reservation::read(&namespace);
+        let mut after = before.clone();
+        edit(&mut after);
+        if after == before {
+            return Ok(after);
+        }
+        let annotation = reservation::format(&after).unwrap_or_default();
+        let patch = json!({"metadata": {"resourceVersion": object::resource_version(&namespace), "annotations": {reservation::NAME: annotation}}});
+        match cluster.send(Request::Patch(reference, &patch)).await {
+            Err(RestoreError::Rejected { code: 404 | 409, .. }) if attempts.next().is_some() => {}
+            result => return result.map(|_| after),
+        }
+    }
+}

@@ -1,0 +1,247 @@
+//! The course of one restore.
+
+use std::borrow::Cow;
+use std::sync::OnceLock;
+
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+
+use crate::execute::{Executor, record};
+use crate::item::is_terminating;
+use crate::observe::observe;
+use crate::remove::Remover;
+use crate::reserve::{release, reserve};
+use crate::trash::{self, Deletions, Query, Remainder};
+use crate::{
+    Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, plan, verify,
+};
+
+/// The most time for a deletion in progress to finish: several times a pod's default grace period.
+const DELETION_SECONDS: u32 = 120;
+/// A deletion without progress for this long is stuck. A namespace keeps its contents for five seconds.
+const STALL_SECONDS: u32 = 8;
+/// How long server errors are retried. A restored webhook or conversion server needs this time to start.
+const RETRY_SECONDS: u32 = 60;
+const ADDRESS_SECONDS: u32 = 5;
+/// The most plans of one run. Each removal is followed by a new plan.
+const PLANS_MAX: u32 = 6;
+
+#[derive(Debug, Clone, Copy)]
+pub enum Input<'a> {
+    Saved(&'a Selection),
+    Trash(&'a Query),
+}
+
+#[derive(Debug, Default)]
+pub struct Outcome {
+    /// The final states, or the plan of a dry run.
+    pub items: Vec<Item>,
+    /// What the trash has, or had, beside the items.
+    pub remainders: Vec<Remainder>,
+    /// The trash entry that has the replaced objects.
+    pub replaced: Option<String>,
+    /// The names that are still reserved. The pods that use them wait.
+    pub reserved: Vec<ObjectKey>,
+}
+
+impl Outcome {
+    /// Whether the requested version is in place, with all its data.
+    #[must_use]
+    pub fn is_success(&self) -> bool {
+        self.list_obstacles().is_empty()
+            && !self.items.iter().any(Item::is_unresolved)
+            && !self.remainders.iter().any(Remainder::has_data)
+    }
+
+    /// Lists the items that need `--replace`. An object without data is among them if it was named, or if nothing could be restored.
+    #[must_use]
+    pub fn list_obstacles(&self) -> Vec<&Item> {
+        let has_work = self.items.iter().any(|item| {
+            item.is_pending()
+                || item.is_unresolved()
+                || matches!(item.state, State::Restored | State::Excluded)
+        });
+        let is_futile = !has_work && self.items.iter().any(|item| item.role == Role::Named);
+        self.items
+            .iter()
+            .filter(|item| {
+                item.has_conflict() || (is_futile && matches!(item.state, State::Exists { .. }))
+            })
+            .collect()
+    }
+}
+
+/// Restores objects with their data. After an error, the same call continues.
+pub async fn restore(
+    cluster: &impl Destination,
+    input: Input<'_>,
+    options: &Options,
+) -> Result<Outcome, RestoreError> {
+    if options.replace && !cluster.is_current() {
+        return Err(RestoreError::OldCluster);
+    }
+    if options.replace && trash::list(cluster).await?.retention_seconds == 0 {
+        return Err(RestoreError::TrashOff);
+    }
+    let remover = Remover { cluster, entry: OnceLock::new() };
+    let mut run = Run {
+        executor: Executor { cluster, remover: &remover },
+        input,
+        options,
+        deletions: Deletions::default(),
+    };
+    let mut outcome = Outcome { items: run.plan().await?, ..Outcome::default() };
+    if !options.dry_run {
+        run.carry_out(&mut outcome).await?;
+    }
+    outcome.remainders = std::mem::take(&mut run.deletions.remainders);
+    outcome.replaced = remover.entry.get().cloned();
+    if outcome.is_success() && !options.dry_run {
+        let undone = verify::list_undone(&run.deletions.objects, &outcome.items);
+        trash::purge(cluster, &undone).await?;
+        outcome.remainders.extend(
+            run.deletions
+                .objects
+                .keys()
+                .filter(|id| undone.binary_search(&id.as_str()).is_err())
+                .cloned()
+                .map(Remainder::Kept),
+        );
+    }
+    Ok(outcome)
+}
+
+struct Run<'a, D> {
+    executor: Executor<'a, D>,
+    input: Input<'a>,
+    options: &'a Options,
+    deletions: Deletions,
+}
+
+impl<D: Destination> Run<'_, D> {
+    /// Makes a plan, and checks it as far as that is possible without a change.
+    async fn plan(&mut self) -> Result<Vec<Item>, RestoreError> {
+        let mut items = self.plan_after_deletions().await?;
+        for item in items
+            .iter_mut()
+            .filter(|item| item.state == State::Replace && item.stage() == Stage::Data)
+        {
+            item.state =
+                record(self.executor.check_admission(item).await.map(|()| State::Replace))?;
+        }
+        plan::refuse_partial_replacement(&mut items);
+        self.executor.cluster.approve(&items)?;
+        Ok(items)
+    }
+
+    /// Waits for as long as the deletions that concern the plan make progress.
+    async fn plan_after_deletions(&mut self) -> Result<Vec<Item>, RestoreError> {
+        let cluster = self.executor.cluster;
+        let mut last_counts = None;
+        let mut stalled_seconds = 0;
+        let mut seconds = 0..DELETION_SECONDS;
+        loop {
+            let selection = match self.input {
+                Input::Saved(selection) => Cow::Borrowed(selection),
+                Input::Trash(query) => Cow::Owned(self.deletions.load(cluster, query).await?),
+            };
+            let items = plan::prepare(&selection, self.options);
+            let observed = observe(cluster, &items).await?;
+            let terminating = items
+                .iter()
+                .map(Item::new_key)
+                .find(|key| observed.objects.get(key).is_some_and(is_terminating));
+            let counts = (items.len(), observed.objects.len());
+            let has_progress = last_counts.replace(counts) != Some(counts)
+                || observed.list(&resources::PODS).any(|(_, pod)| is_terminating(pod));
+            stalled_seconds = if has_progress { 0 } else { stalled_seconds + 1 };
+            match self
+                .deletions
+                .waits_for
+                .clone()
+                .or(terminating.as_ref().map(ObjectKey::to_string))
+            {
+                Some(awaited) if stalled_seconds < STALL_SECONDS && seconds.next().is_some() => {
+                    cluster.report(Progress::Waiting(&awaited));
+                }
+                Some(_) | None => return plan::plan(&selection, items, &observed, self.options),
+            }
+            cluster.sleep().await;
+        }
+    }
+
+    async fn carry_out(&mut self, outcome: &mut Outcome) -> Result<(), RestoreError> {
+        let cluster = self.executor.cluster;
+        let items = &mut outcome.items;
+        let planned = self.restore_data(items).await?;
+        let mut seconds = 0..RETRY_SECONDS;
+        let mut observed = loop {
+            self.executor.execute(items, Stage::Extensions).await?;
+            let observed = observe(cluster, items).await?;
+            verify::verify(items, &observed);
+            outcome.reserved = release(cluster, items).await?;
+            if seconds.next().is_none() || !reset_transient_failures(items, &planned) {
+                break observed;
+            }
+            cluster.sleep().await;
+        };
+        let mut seconds = 0..ADDRESS_SECONDS;
+        while items.iter().any(|item| verify::awaits_address(item, &observed))
+            && seconds.next().is_some()
+        {
+            cluster.sleep().await;
+            observed = observe(cluster, items).await?;
+        }
+        for item in items {
+            verify::note_address_changes(item, &observed);
+            if item.state == State::Created {
+                item.state = State::Failed(RestoreError::Blocked("its owner".to_owned()));
+            }
+        }
+        Ok(())
+    }
+
+    /// Clears the way and restores the stages up to the data. Returns the states of the last plan.
+    async fn restore_data(&mut self, items: &mut Vec<Item>) -> Result<Vec<State>, RestoreError> {
+        let Executor { cluster, remover } = self.executor;
+        let mut plans = 1..PLANS_MAX;
+        loop {
+            if let Some(obstacle) = items.iter().find(|item| item.needs_removal()) {
+                plans
+                    .next()
+                    .ok_or_else(|| RestoreError::StillDeleting(obstacle.new_key().to_string()))?;
+                remover.clear(items, &reserve(cluster, items).await?).await?;
+            } else {
+                let planned = items.iter().map(|item| item.state.clone()).collect();
+                self.executor.execute(items, Stage::ClusterScoped).await?;
+                let reservations = reserve(cluster, items).await?;
+                if cluster.is_current() {
+                    remover.stop_users(items, &reservations).await?;
+                }
+                self.executor.execute(items, Stage::Data).await?;
+                // Another actor may have created an object between the plan and the reservation.
+                let has_lost_race = self.options.replace
+                    && items.iter().any(|item| matches!(item.state, State::Exists { .. }));
+                if !has_lost_race || plans.next().is_none() {
+                    return Ok(planned);
+                }
+            }
+            *items = self.plan().await?;
+        }
+    }
+}
+
+/// Makes the items pending again that may succeed later, and returns whether there are any.
+fn reset_transient_failures(items: &mut [Item], planned: &[State]) -> bool {
+    let is_transient =
+        |item: &Item| matches!(&item.state, State::Failed(error) if error.is_transient());
+    if !items.iter().zip(planned).any(|(item, state)| is_transient(item) && item.state != *state) {
+        return false;
+    }
+    for (item, state) in items.iter_mut().zip(planned) {
+        if is_transient(item) || matches!(item.state, State::Failed(RestoreError::Blocked(_))) {
+            item.state = state.clone();
+        }
+    }
+    true
+}

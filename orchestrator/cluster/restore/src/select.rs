@@ -1,0 +1,192 @@
+//! Selects the objects of a restore.
+
+use std::collections::BTreeSet;
+use std::fmt;
+use std::str::FromStr;
+
+use jiff::Timestamp;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, kinds, object, trash};
+use serde_json::Value;
+
+use crate::{Objects, RestoreError, workload};
+
+/// The saved objects of one restore.
+#[derive(Debug, Clone, Default)]
+pub struct Selection {
+    pub objects: Objects,
+    /// The objects that the user named. They are restored even if their owners are gone.
+    pub named: BTreeSet<ObjectKey>,
+    /// The objects that are included only because others need them.
+    pub dependencies: BTreeSet<ObjectKey>,
+    /// When the objects were deleted or backed up.
+    pub saved_at: Option<Timestamp>,
+}
+
+/// `KIND/NAME`, as in kubectl.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Selector {
+    kind: String,
+    name: String,
+}
+
+impl FromStr for Selector {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<Self, Self::Err> {
+        let parts =
+            text.split_once('/').filter(|(kind, name)| !kind.is_empty() && !name.is_empty());
+        let (kind, name) = parts.ok_or("expected KIND/NAME, such as namespace/shop")?;
+        Ok(Self { kind: kind.to_ascii_lowercase(), name: name.to_owned() })
+    }
+}
+
+impl fmt::Display for Selector {
+    fn fmt(&self, formatter: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(formatter, "{}/{}", self.kind, self.name)
+    }
+}
+
+impl Selector {
+    /// Whether a key has this kind and name. A custom kind is known only by its plural, because its CRD may be gone.
+    #[must_use]
+    pub fn matches(&self, key: &ObjectKey) -> bool {
+        let (kind, group) = self.kind.split_once('.').unwrap_or((&self.kind, &key.resource.group));
+        if key.name != self.name || key.resource.group != group {
+            return false;
+        }
+        if let Some(built_in) = kinds::stored(&key.resource) {
+            return built_in.definition.names.matches(kind);
+        }
+        let plural = &*key.resource.resource;
+        matches!(plural.strip_prefix(kind), Some("" | "s" | "es"))
+            || kind.strip_suffix('y').is_some_and(|stem| plural.strip_prefix(stem) == Some("ies"))
+    }
+}
+
+/// Finds the one key that a selector names. `place` says where the keys are, for the error.
+pub fn find_key<'a>(
+    keys: impl Iterator<Item = &'a ObjectKey>,
+    selector: &Selector,
+    namespace: Option<&str>,
+    place: &'static str,
+) -> Result<ObjectKey, RestoreError> {
+    let mut matches = keys.filter(|key| {
+        selector.matches(key)
+            && (key.namespace.is_empty() || namespace.is_none_or(|name| key.namespace == name))
+    });
+    let first = matches
+        .next()
+        .ok_or_else(|| RestoreError::NotFound { selector: selector.to_string(), place })?;
+    match matches.find(|other| *other != first) {
+        Some(second) => Err(RestoreError::AmbiguousName {
+            selector: selector.to_string(),
+            first: first.to_string(),
+            second: second.to_string(),
+        }),
+        None => Ok(first.clone()),
+    }
+}
+
+/// Formats a key as the `KIND/NAME` that selects it.
+#[must_use]
+pub fn format_key(key: &ObjectKey) -> String {
+    let kind = kinds::stored(&key.resource).map_or_else(
+        || key.resource.to_string(),
+        |resource| resource.kind.name.to_ascii_lowercase(),
+    );
+    format!("{kind}/{}", key.name)
+}
+
+/// Returns the named objects with everything that their deletion would take along, and with what those need.
+#[must_use]
+pub fn select(saved: &Objects, named: &[ObjectKey]) -> Selection {
+    let mut selection = Selection::default();
+    selection.add(saved, named);
+    for key in selection.list_needs(saved.keys()) {
+        selection.add_dependency(saved, &key);
+    }
+    selection
+}
+
+impl Selection {
+    /// Adds the named objects with everything that their deletion would take along. An earlier object with the same key stays.
+    pub(crate) fn add(&mut self, saved: &Objects, named: &[ObjectKey]) {
+        self.named.extend(named.iter().cloned());
+        let mut keys: BTreeSet<&ObjectKey> = named.iter().collect();
+        let mut uids = BTreeSet::new();
+        loop {
+            let count = uids.len();
+            for (key, object) in saved {
+                let is_taken_along = keys.contains(key)
+                    || keys.contains(&ObjectKey::of_namespace(&key.namespace))
+                    || keys.contains(&definition_key(key))
+                    || object::owner_references(object).any(|owner| uids.contains(owner.uid));
+                let is_kept = || {
+                    trash::is_restorable(&key.resource, object)
+                        || trash::is_history(&key.resource, object)
+                };
+                if is_taken_along && is_kept() && uids.insert(object::uid(object)) {
+                    keys.insert(key);
+                    self.insert(saved, key);
+                }
+            }
+            if uids.len() == count {
+                return;
+            }
+        }
+    }
+
+    /// Lists the namespaces, CRDs, claims, Secrets and ConfigMaps among `available` that the objects need and that are not selected.
+    pub(crate) fn list_needs<'a>(
+        &self,
+        available: impl Iterator<Item = &'a ObjectKey>,
+    ) -> BTreeSet<ObjectKey> {
+        let mut needed = BTreeSet::new();
+        for (key, object) in
+            self.objects.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
+        {
+            needed.extend([ObjectKey::of_namespace(&key.namespace), definition_key(key)]);
+            needed.extend(workload::list_inputs(object));
+        }
+        let sets: Vec<&Value> =
+            self.objects.values().filter(|object| object["kind"] == "StatefulSet").collect();
+        let unselected = available.filter(|key| !self.objects.contains_key(key));
+        unselected
+            .filter(|key| needed.contains(key) || sets.iter().any(|set| workload::uses(set, key)))
+            .cloned()
+            .collect()
+    }
+
+    pub(crate) fn add_dependency(&mut self, saved: &Objects, key: &ObjectKey) {
+        if saved.get(key).is_some_and(|object| trash::is_restorable(&key.resource, object)) {
+            self.insert(saved, key);
+            self.dependencies.insert(key.clone());
+        }
+    }
+
+    /// A claim comes with its PersistentVolume.
+    fn insert(&mut self, saved: &Objects, key: &ObjectKey) {
+        if !self.objects.contains_key(key)
+            && let Some(object) = saved.get(key)
+        {
+            self.objects.insert(key.clone(), object.clone());
+            if let Some((key, volume)) =
+                volume_key(key, object).and_then(|key| saved.get_key_value(&key))
+            {
+                self.objects.insert(key.clone(), volume.clone());
+            }
+        }
+    }
+}
+
+fn definition_key(key: &ObjectKey) -> ObjectKey {
+    ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", key.resource.to_string())
+}
+
+/// Returns the key of the PersistentVolume that a claim names.
+pub(crate) fn volume_key(key: &ObjectKey, claim: &Value) -> Option<ObjectKey> {
+    let name = object::str_at(claim, &["spec", "volumeName"])
+        .filter(|_| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)?;
+    Some(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name))
+}

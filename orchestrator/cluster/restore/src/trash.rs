@@ -1,0 +1,243 @@
+//! Reads the trash, and loads the deletions that a query selects.
+
+mod query;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use jiff::{SignedDuration, Timestamp};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use serde::Deserialize;
+use serde_json::Value;
+
+use crate::{Destination, Objects, Request, RestoreError, Selection};
+pub use query::{PLACE, Query};
+
+/// Keeps the path of a request below 8 KiB.
+const IDS_PER_REQUEST: usize = 200;
+/// Deletions this close together may be parts of one command.
+const RELATED_WITHIN: SignedDuration = SignedDuration::from_mins(2);
+
+pub struct Listing {
+    pub retention_seconds: u64,
+    /// Newest first.
+    pub entries: Vec<Entry>,
+}
+
+/// One deletion.
+#[derive(Debug, Clone)]
+pub struct Entry {
+    pub id: String,
+    pub root: ObjectKey,
+    pub keys: BTreeSet<ObjectKey>,
+    pub user: String,
+    pub time: Timestamp,
+    /// Whether the store has needed the space of its objects, other than claims.
+    pub is_partial: bool,
+    /// Whether a restore has replaced its objects. Only its ID selects such an entry, so that a repeated command does not undo itself.
+    pub is_replaced: bool,
+}
+
+/// Something that an undelete leaves behind. The strings are entry IDs, unless noted.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum Remainder {
+    /// Not all of this deletion is restored, so it stays in the trash.
+    Kept(String),
+    /// The trash has only the claims of this deletion.
+    Partial(String),
+    /// This object has yet to reach the trash.
+    Unfinished(String),
+    /// A claim of a restored namespace was deleted separately.
+    Claim { key: ObjectKey, id: String },
+    /// The same user made this many other deletions at about the same time.
+    Related(usize),
+    /// This Helm release was uninstalled with `--keep-history`, or not at all.
+    ReleaseRecord(String),
+}
+
+impl Remainder {
+    #[must_use]
+    pub fn has_data(&self) -> bool {
+        matches!(self, Self::Partial(_) | Self::Unfinished(_) | Self::Claim { .. })
+    }
+}
+
+impl Entry {
+    pub fn list_claims(&self) -> impl Iterator<Item = &ObjectKey> {
+        self.keys.iter().filter(|key| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)
+    }
+
+    fn parse(entry: &Value) -> Option<Self> {
+        let parse_key = |key: &Value| ObjectKey::parse(key.as_str()?);
+        Some(Self {
+            id: entry["id"].as_str()?.to_owned(),
+            root: parse_key(&entry["key"])?,
+            keys: entry["objects"].as_array()?.iter().map(parse_key).collect::<Option<_>>()?,
+            // An entry with an unreadable header can still be restored.
+            user: entry["deletedBy"].as_str().unwrap_or_default().to_owned(),
+            time: podium_types::time::time_of(&entry["deletedAt"]).unwrap_or(Timestamp::MAX),
+            is_partial: entry["partial"] == true,
+            is_replaced: entry["replaced"] == true,
+        })
+    }
+}
+
+pub async fn list(cluster: &impl Destination) -> Result<Listing, RestoreError> {
+    let listing = cluster.send(Request::ListTrash).await?;
+    let entries = listing["entries"]
+        .as_array()
+        .and_then(|entries| entries.iter().map(Entry::parse).collect());
+    let (retention_seconds, entries) =
+        listing["retentionSeconds"].as_u64().zip(entries).ok_or(RestoreError::InvalidTrash)?;
+    Ok(Listing { retention_seconds, entries })
+}
+
+/// Removes these entries, and erases the volumes that are not restored.
+pub async fn purge(cluster: &impl Destination, ids: &[&str]) -> Result<(), RestoreError> {
+    for batch in ids.chunks(choose_batch_size(cluster)) {
+        cluster.send(Request::PurgeTrash(batch)).await?;
+    }
+    Ok(())
+}
+
+fn choose_batch_size(cluster: &impl Destination) -> usize {
+    if cluster.is_current() { IDS_PER_REQUEST } else { 1 }
+}
+
+/// The response to [`Request::ReadTrash`].
+#[derive(Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Contents {
+    entries: BTreeMap<String, BTreeMap<String, Value>>,
+    waits_for: Option<String>,
+    missing: Option<String>,
+}
+
+/// The deletions that one undelete takes objects from.
+#[derive(Default)]
+pub(crate) struct Deletions {
+    /// The IDs of all entries at the start. Later deletions are not part of the undelete.
+    known: Option<BTreeSet<String>>,
+    pub(crate) objects: BTreeMap<String, Objects>,
+    /// An object whose deletion has not finished.
+    pub(crate) waits_for: Option<String>,
+    pub(crate) remainders: Vec<Remainder>,
+}
+
+impl Deletions {
+    /// Reads the selected objects. An entry grows while its deletion is in progress.
+    pub(crate) async fn load(
+        &mut self,
+        cluster: &impl Destination,
+        query: &Query,
+    ) -> Result<Selection, RestoreError> {
+        let mut entries = list(cluster).await?.entries;
+        let known = self
+            .known
+            .take()
+            .unwrap_or_else(|| entries.iter().map(|entry| entry.id.clone()).collect());
+        entries.retain(|entry| known.contains(&entry.id));
+        *self = Self { known: Some(known), ..Self::default() };
+        let mut choices = query.choose(&entries)?;
+        if let Some(release) = &query.release {
+            let mut candidates = Self::default();
+            candidates.read(cluster, choices.iter().map(|choice| choice.entry).collect()).await?;
+            self.remainders.extend(query.keep_release(
+                release,
+                &mut choices,
+                &candidates.objects,
+            )?);
+        }
+        query::check_claims(&choices)?;
+        self.read(cluster, choices.iter().map(|choice| choice.entry).collect()).await?;
+        let first = choices
+            .iter()
+            .map(|choice| choice.entry)
+            .min_by_key(|entry| entry.time)
+            .ok_or_else(query::describe_no_match)?;
+        let mut selection = Selection { saved_at: Some(first.time), ..Selection::default() };
+        for choice in &choices {
+            selection.add(&self.objects[&choice.entry.id], &choice.roots);
+            if choice.entry.is_partial
+                && choice.roots.iter().any(|key| {
+                    key.resource != resources::PERSISTENT_VOLUME_CLAIMS || query.objects.is_empty()
+                })
+            {
+                self.remainders.push(Remainder::Partial(choice.entry.id.clone()));
+            }
+        }
+        let usable: Vec<&Entry> = entries
+            .iter()
+            .filter(|entry| !entry.is_replaced || self.objects.contains_key(&entry.id))
+            .collect();
+        let distance = |entry: &Entry| entry.time.duration_since(first.time).abs();
+        for key in selection.list_needs(usable.iter().flat_map(|entry| &entry.keys)) {
+            let rank = |entry: &&&Entry| (!self.objects.contains_key(&entry.id), distance(entry));
+            let nearest =
+                usable.iter().rev().filter(|entry| entry.keys.contains(&key)).min_by_key(rank);
+            // A Secret that was deleted at another time may have been revoked.
+            if let Some(entry) = nearest.filter(|entry| {
+                key.resource == resources::PERSISTENT_VOLUME_CLAIMS
+                    || distance(entry) <= RELATED_WITHIN
+            }) {
+                self.read(cluster, vec![entry]).await?;
+                selection.add_dependency(&self.objects[&entry.id], &key);
+            }
+        }
+        let is_related = |entry: &&Entry| {
+            entry.user == first.user
+                && distance(entry) <= RELATED_WITHIN
+                && !selection.objects.contains_key(&entry.root)
+                && !self.objects.contains_key(&entry.id)
+        };
+        let related: Vec<&Entry> = usable.into_iter().filter(is_related).collect();
+        self.note_related(&related, &selection);
+        Ok(selection)
+    }
+
+    fn note_related(&mut self, related: &[&Entry], selection: &Selection) {
+        for entry in related {
+            let claims = entry.list_claims().filter(|key| {
+                selection.named.contains(&ObjectKey::of_namespace(&key.namespace))
+                    && !selection.objects.contains_key(key)
+            });
+            self.remainders.extend(
+                claims.map(|key| Remainder::Claim { key: key.clone(), id: entry.id.clone() }),
+            );
+        }
+        self.remainders.extend((!related.is_empty()).then_some(Remainder::Related(related.len())));
+    }
+
+    async fn read(
+        &mut self,
+        cluster: &impl Destination,
+        entries: Vec<&Entry>,
+    ) -> Result<(), RestoreError> {
+        let ids: BTreeSet<&str> = entries
+            .iter()
+            .map(|entry| entry.id.as_str())
+            .filter(|id| !self.objects.contains_key(*id))
+            .collect();
+        let ids = Vec::from_iter(ids);
+        let requests: Vec<Request<'_>> =
+            ids.chunks(choose_batch_size(cluster)).map(Request::ReadTrash).collect();
+        for response in cluster.send_all(&requests).await {
+            let contents: Contents =
+                serde_json::from_value(response?).map_err(|_| RestoreError::InvalidTrash)?;
+            self.waits_for = contents.waits_for.or(self.waits_for.take());
+            self.remainders.extend(contents.missing.map(Remainder::Unfinished));
+            for (id, objects) in contents.entries {
+                let objects: Option<Objects> = objects
+                    .into_iter()
+                    .map(|(key, object)| Some((ObjectKey::parse(&key)?, object)))
+                    .collect();
+                self.objects.insert(id, objects.ok_or(RestoreError::InvalidTrash)?);
+            }
+        }
+        if ids.iter().all(|id| self.objects.contains_key(*id)) {
+            Ok(())
+        } else {
+            Err(RestoreError::InvalidTrash)
+        }
+    }
+}

@@ -1,0 +1,248 @@
+//! Plans where the data of a claim comes from, and whether an existing claim has it. Does no I/O.
+
+use podium_types::kind::resources;
+use podium_types::storage::{self, is_bound_to};
+use podium_types::{ObjectKey, object, trash};
+use serde_json::{Value, json};
+
+use crate::compare::describe_obstacle;
+use crate::item::is_terminating;
+use crate::observe::Observation;
+use crate::origin::RESTORED_EMPTY;
+use crate::planted_bugs::{self, Bug};
+use crate::select::volume_key;
+use crate::{Item, Mark, Options, Origin, RestoreError, Source, State, VolumePlan, rewrite};
+
+pub(crate) struct VolumePlanner<'a> {
+    pub(crate) observed: &'a Observation,
+    pub(crate) options: &'a Options,
+    /// The claim's saved PersistentVolume.
+    pub(crate) saved: Option<&'a Value>,
+}
+
+impl VolumePlanner<'_> {
+    /// Completes the plan of a claim that had a volume.
+    pub(crate) fn plan(&self, item: &mut Item) {
+        let data = self.find_data(item);
+        let Some(live) = item.live.clone().filter(|live| !is_terminating(live)) else {
+            return self.apply(item, data);
+        };
+        let is_empty = object::annotation(&live, RESTORED_EMPTY).is_some();
+        let has_mark = matches!(item.state, State::Created | State::Restored);
+        match &data {
+            Err(_) | Ok(VolumePlan::None) if self.options.empty_volumes || data.is_ok() => {
+                if !has_mark {
+                    item.state = State::Skipped("it exists, and no data was requested for it");
+                }
+                return;
+            }
+            Err(RestoreError::NoData | RestoreError::ExternalData(_)) => {
+                item.state = State::Failed(RestoreError::NoOtherData);
+                return;
+            }
+            Ok(VolumePlan::Rebind(volume)) if is_bound_to(volume, &live) && !has_mark => {
+                item.state = if self.options.source == Source::Trash {
+                    State::Unchanged
+                } else {
+                    State::Failed(RestoreError::NoOtherData)
+                };
+                return;
+            }
+            _ => {}
+        }
+        self.apply(item, data);
+        if matches!(item.state, State::Failed(_)) {
+            return;
+        }
+        // The reservation has kept all pods away from a claim that was created under it.
+        let is_unused = self
+            .observed
+            .reservations
+            .get(&item.new_key())
+            .is_some_and(|replaced| replaced != object::uid(&live));
+        let has_original_volume = live["spec"]["volumeName"] == item.original["spec"]["volumeName"];
+        let can_continue = match item.volume {
+            _ if planted_bugs::active(Bug::OriginIsIgnored) => true,
+            VolumePlan::Copy
+                if has_mark && !is_unused && (!self.options.replace || has_original_volume) =>
+            {
+                item.volume = VolumePlan::Verify;
+                true
+            }
+            VolumePlan::Copy => is_unused,
+            _ if item.object["spec"]["volumeName"] == item.original["spec"]["volumeName"] => {
+                has_original_volume
+            }
+            _ => is_unused && !has_original_volume,
+        };
+        item.state = if has_mark && can_continue && !is_empty {
+            State::Created
+        } else if planted_bugs::active(Bug::ExistingClaimIsAccepted) {
+            State::Skipped("it exists")
+        } else {
+            describe_obstacle(item, &live)
+        };
+    }
+
+    fn apply(&self, item: &mut Item, data: Result<VolumePlan, RestoreError>) {
+        let claim = &mut item.object;
+        match &data {
+            Ok(VolumePlan::Create(volume) | VolumePlan::Rebind(volume)) => {
+                claim["spec"]["volumeName"] =
+                    json!(self.find_handle().map_or(object::name(volume), String::as_str));
+                // A claim does not bind to a smaller volume, as it would have to if its expansion had not finished.
+                if storage::requested(claim) > storage::capacity(volume) {
+                    claim["spec"]["resources"]["requests"]["storage"] =
+                        volume["spec"]["capacity"]["storage"].clone();
+                    item.notes
+                        .push("it has the size from before its unfinished expansion".to_owned());
+                }
+            }
+            Ok(VolumePlan::Copy) => {
+                object::set_label(claim, trash::EVICTION, Some("off"));
+                if !self.has_static_volume(item) {
+                    request_new_volume(&mut item.object);
+                }
+            }
+            Ok(VolumePlan::None | VolumePlan::Verify) => {}
+            Err(_) if self.options.empty_volumes => {
+                request_new_volume(claim);
+                object::set_annotation(claim, RESTORED_EMPTY, Some("true"));
+                item.notes.push("its volume is new and empty".to_owned());
+            }
+            Err(error) => item.state = State::Failed(error.clone()),
+        }
+        item.volume = data.unwrap_or(VolumePlan::None);
+    }
+
+    fn find_data(&self, item: &Item) -> Result<VolumePlan, RestoreError> {
+        if is_unfinished_copy(&item.original) && object::name(&item.object) == item.key.name {
+            return Err(RestoreError::UnfinishedCopy);
+        }
+        if self.options.source == Source::Import {
+            return match (self.options.empty_volumes, self.has_static_volume(item)) {
+                (false, _) => Ok(VolumePlan::Copy),
+                (true, true) => Ok(VolumePlan::None),
+                (true, false) => Err(RestoreError::NoData),
+            };
+        }
+        let Some(saved) = self.saved else {
+            // The claim of an unfinished restore names a volume that will never appear.
+            let was_waiting = item.original["status"]["phase"] == "Pending"
+                && Mark::read(&item.original).is_none();
+            return if was_waiting { Ok(VolumePlan::None) } else { Err(RestoreError::NoData) };
+        };
+        if self.find_handle().is_some() {
+            return Ok(VolumePlan::Create(saved.clone()));
+        }
+        let is_trash = self.options.source == Source::Trash;
+        if !is_trash && (item.new_key() != item.key || !trash::is_retained(saved)) {
+            return Err(RestoreError::NoData);
+        }
+        if let Some(volume) =
+            self.observed.objects.get(&object::key_of(resources::PERSISTENT_VOLUMES, saved))
+        {
+            let is_own = item
+                .live
+                .as_ref()
+                .is_some_and(|live| is_bound_to(volume, live) && !is_terminating(live));
+            let holder = &volume["spec"]["claimRef"];
+            let holder_key = ObjectKey::new(
+                resources::PERSISTENT_VOLUME_CLAIMS,
+                holder["namespace"].as_str().unwrap_or_default(),
+                holder["name"].as_str().unwrap_or_default(),
+            );
+            let is_held = self
+                .observed
+                .objects
+                .get(&holder_key)
+                .is_some_and(|claim| is_bound_to(volume, claim));
+            let is_released = holder.is_null()
+                || (is_bound_to(volume, &item.original)
+                    && (!is_held || holder_key == item.new_key()));
+            if is_own || (is_released && trash::is_retained(volume) && !is_terminating(volume)) {
+                return Ok(VolumePlan::Rebind(volume.clone()));
+            }
+            if !is_released {
+                return Err(RestoreError::VolumeTaken(format!(
+                    "{}/{}",
+                    holder_key.namespace, holder_key.name
+                )));
+            }
+        }
+        match trash::find_storage(saved) {
+            Some(storage) if is_trash => self.check_storage(item, &storage)?,
+            None if is_trash && trash::is_retained(saved) => {}
+            // The cluster that made the backup may still use external storage.
+            None if !is_trash => {
+                return Err(RestoreError::ExternalData(object::name(saved).to_owned()));
+            }
+            Some(_) | None => return Err(RestoreError::NoData),
+        }
+        Ok(VolumePlan::Create(saved.clone()))
+    }
+
+    fn check_storage(&self, item: &Item, key: &ObjectKey) -> Result<(), RestoreError> {
+        let storage = self
+            .observed
+            .objects
+            .get(key)
+            .filter(|storage| !is_terminating(storage))
+            .ok_or(RestoreError::NoData)?;
+        if object::label(storage, trash::VOLUME_LABEL).is_some_and(|claim| claim != item.mark.uid) {
+            return Err(RestoreError::DeletedAgain(
+                storage["spec"]["claim"].as_str().unwrap_or_default().to_owned(),
+            ));
+        }
+        Ok(())
+    }
+
+    /// Returns the name of the volume that receives the data from a backup.
+    fn find_handle(&self) -> Option<&String> {
+        let Source::Backup { handles, .. } = &self.options.source else { return None };
+        handles.get(&trash::find_storage(self.saved?)?.name)
+    }
+
+    /// Whether an administrator has created the PersistentVolume of an imported claim.
+    fn has_static_volume(&self, item: &Item) -> bool {
+        let volume =
+            volume_key(&item.key, &item.original).and_then(|key| self.observed.objects.get(&key));
+        volume.is_some_and(|volume| object::annotation(volume, storage::PROVISIONED_BY).is_none())
+    }
+}
+
+/// An import removes the label once the files are verified.
+fn is_unfinished_copy(claim: &Value) -> bool {
+    object::label(claim, trash::EVICTION).is_some()
+        && Mark::read(claim)
+            .is_some_and(|mark| !mark.is_complete && matches!(mark.origin, Origin::Import { .. }))
+}
+
+fn request_new_volume(claim: &mut Value) {
+    rewrite::remove_fields(
+        claim,
+        "/spec",
+        &["volumeName", "selector", "dataSource", "dataSourceRef"],
+    );
+    if claim["spec"]["storageClassName"] == "" {
+        rewrite::remove_fields(claim, "/spec", &["storageClassName"]);
+    }
+}
+
+/// Returns the name of a claim's PersistentVolume if the claim's removal would erase its data.
+pub(crate) fn find_unprotected<'a>(observed: &'a Observation, key: &ObjectKey) -> Option<&'a str> {
+    let claim = observed.objects.get(key)?;
+    let volume = observed
+        .objects
+        .get(&volume_key(key, claim)?)
+        .filter(|volume| is_bound_to(volume, claim))?;
+    // The trash may have been off when the deletion began.
+    let is_kept = trash::find_erased_storage(volume).is_some_and(|storage| {
+        !is_terminating(claim)
+            || observed
+                .objects
+                .get(&storage)
+                .is_none_or(|storage| object::label(storage, trash::VOLUME_LABEL).is_some())
+    });
+    (!is_kept && !trash::is_retained(volume)).then(|| object::name(volume))
+}

@@ -1,0 +1,85 @@
+//! What the pods of a workload use.
+
+use std::collections::BTreeSet;
+
+use podium_types::kind::resources;
+use podium_types::object::{self, list_at};
+use podium_types::{ObjectKey, reservation};
+use serde_json::Value;
+
+/// Returns the JSON pointer of an object's pod template, which is the object itself for a pod.
+#[must_use]
+pub fn locate_template(object: &Value) -> Option<&'static str> {
+    let has_containers = |pointer: &&str| {
+        object.pointer(pointer).is_some_and(|template| template["spec"]["containers"].is_array())
+    };
+    ["", "/spec/template", "/spec/jobTemplate/spec/template"].into_iter().find(has_containers)
+}
+
+/// Returns null for an object that runs no pods.
+#[must_use]
+pub fn find_template(object: &Value) -> &Value {
+    locate_template(object).and_then(|pointer| object.pointer(pointer)).unwrap_or(&Value::Null)
+}
+
+/// Returns the claims, Secrets and ConfigMaps that the pod template names.
+#[must_use]
+pub fn list_inputs(workload: &Value) -> BTreeSet<ObjectKey> {
+    reservation::list_inputs(object::namespace(workload), &find_template(workload)["spec"])
+}
+
+/// Whether the workload's pods use an object. A StatefulSet that is scaled to zero uses the claims of all ordinals.
+#[must_use]
+pub fn uses(workload: &Value, key: &ObjectKey) -> bool {
+    let replicas = workload["spec"]["replicas"].as_u64().unwrap_or(1);
+    key.namespace == object::namespace(workload)
+        && (find_replica(workload, key).is_some_and(|replica| replicas == 0 || replica < replicas)
+            || list_inputs(workload).contains(key))
+}
+
+/// Returns which replica of a StatefulSet, counted from 0, gets this claim from a template.
+#[must_use]
+pub fn find_replica(set: &Value, claim: &ObjectKey) -> Option<u64> {
+    if claim.resource != resources::PERSISTENT_VOLUME_CLAIMS
+        || claim.namespace != object::namespace(set)
+    {
+        return None;
+    }
+    let ordinal: u64 = list_claim_prefixes(set)
+        .find_map(|prefix| claim.name.strip_prefix(&prefix)?.parse().ok())?;
+    ordinal.checked_sub(read_first_ordinal(set))
+}
+
+/// Returns the claims of a StatefulSet's first replica. The controller creates them with the set, so they have existed.
+pub(crate) fn list_first_claims(set: &Value) -> Vec<ObjectKey> {
+    if set["spec"]["replicas"] == 0 {
+        return Vec::new();
+    }
+    let names =
+        list_claim_prefixes(set).map(|prefix| format!("{prefix}{}", read_first_ordinal(set)));
+    names
+        .map(|name| {
+            ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, object::namespace(set), name)
+        })
+        .collect()
+}
+
+/// Whether a Service sends traffic to the workload's pods.
+#[must_use]
+pub fn is_selected_by(workload: &Value, service: &Value) -> bool {
+    let labels = &find_template(workload)["metadata"]["labels"];
+    let selector = service["spec"]["selector"].as_object().filter(|selector| !selector.is_empty());
+    object::namespace(service) == object::namespace(workload)
+        && selector
+            .is_some_and(|selector| selector.iter().all(|(name, value)| labels[name] == *value))
+}
+
+fn list_claim_prefixes(set: &Value) -> impl Iterator<Item = String> {
+    list_at(set, &["spec", "volumeClaimTemplates"])
+        .iter()
+        .map(|template| format!("{}-{}-", object::name(template), object::name(set)))
+}
+
+fn read_first_ordinal(set: &Value) -> u64 {
+    set["spec"]["ordinals"]["start"].as_u64().unwrap_or_default()
+}

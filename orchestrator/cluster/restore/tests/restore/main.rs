@@ -1,0 +1,7 @@
+//! Tests of restores against the real API pipeline and controllers, with simulated disks and time.
+
+mod client;
+mod cluster;
+mod model;
+mod requests;
+mod scenarios;
