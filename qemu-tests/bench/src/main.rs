@@ -30,6 +30,7 @@ mod sizes;
 mod statistics;
 mod store;
 mod throughput;
+mod undelete;
 mod upgrade;
 mod volumes;
 
@@ -73,6 +74,7 @@ const SECTIONS: [Benchmark<String>; 11] = [
     ("wireguard", throughput::wireguard),
     ("upgrade", upgrade::measure),
     ("volumes", volumes::measure),
+    ("undelete", undelete::measure),
     ("backups", backups::measure),
     ("backup-memory", backups::measure_memory),
 ];
