@@ -18,7 +18,7 @@ use podium_backup::restore::{
 };
 use podium_backup::wire::{self, Phase, RestoreProgress, RestoreRequest};
 use podium_client::exit::ExitReason;
-use podium_types::{object, restore_hold};
+use podium_types::{ObjectKey, namespace, object, restore_hold};
 use serde_json::{Value, json};
 
 use super::delivery::{VolumeSender, post, retry};
@@ -77,6 +77,8 @@ struct Inspection {
     identity: Records,
     needs_hold: bool,
     claims: Claims,
+    /// The Namespace `kube-system`.
+    system: Records,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -126,7 +128,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         backup: name.clone(),
         can_resume,
     };
-    let Inspection { identity, needs_hold, claims } =
+    let Inspection { identity, needs_hold, claims, system } =
         steps.take("checking the state", || restore.inspect())?;
     let is_held = needs_hold && !options.take_over;
     ensure!(
@@ -150,10 +152,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             &format!("An earlier run has restored {name}. Nothing was changed."),
         );
     }
+    let is_paused = restore.settle_pause(run.paused, system)?;
     let moving = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
     let rest = (|| {
         steps.take("volumes", || send_volumes(&sender, &root, &restoring.places))?;
-        steps.take("objects", || restore.objects(&moving, is_held, run.paused))?;
+        steps.take("objects", || restore.objects(&moving, is_held, is_paused))?;
         steps.take("identity", || post(&api, wire::END, &name, &identity))
     })();
     rest.context(
@@ -166,7 +169,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
          BackupPlan is suspended.{}{}",
         moved.collect::<String>(),
         if is_held { ON_HOLD } else { "" },
-        if run.paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" }
+        if is_paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" }
     );
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
@@ -193,7 +196,7 @@ fn check_finished(api: &Api, root: &BackupManifest, options: &Options) -> anyhow
             .is_some_and(|copies| !copies.is_empty() && copies.iter().all(is_lost));
         ensure!(
             !is_lost(&volume["status"]) && !has_no_replica,
-            "{refusal}; the volume of {} is Lost: delete that claim, and restore it as pvc/NAME",
+            "{refusal}; the volume of {} is Lost: restore pvc/NAME with --replace",
             volume["spec"]["claim"]
         );
     }
@@ -260,10 +263,12 @@ impl Restore<'_> {
     /// Reads the whole state, so that a damaged backup is found before the cluster is cleared.
     fn inspect(&self) -> anyhow::Result<Inspection> {
         let mut found = Inspection::default();
+        let system_key = ObjectKey::of_namespace(namespace::SYSTEM).storage_key();
         let mut state = self.reader.state(self.root);
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             found.needs_hold = found.needs_hold || records.iter().any(needs_hold);
             found.claims.add(&records);
+            found.system.extend(records.iter().find(|(key, _)| *key == system_key).cloned());
             found
                 .identity
                 .extend(records.into_iter().filter(|(key, _)| belongs(key) == KeyScope::Identity));
@@ -280,6 +285,17 @@ impl Restore<'_> {
         let (backup, settings) = (self.root.name(), self.root.settings.clone());
         let beginning = RestoreRequest { backup, revision, settings, places, identity };
         Ok(serde_json::from_value(retry(|| post(self.api, wire::RESTORE, "", &beginning))?)?)
+    }
+
+    /// Returns whether this run or an interrupted one has asked for paused workloads. The label of `kube-system` records that.
+    fn settle_pause(&self, is_requested: bool, system: Records) -> anyhow::Result<bool> {
+        if is_requested {
+            let paused: Records = system.into_iter().map(podium_backup::restore::pause).collect();
+            return retry(|| post(self.api, wire::RECORDS, &self.root.name(), &paused))
+                .map(|_| true);
+        }
+        let system = retry(|| self.api.find("/api/v1/namespaces/kube-system"))?.unwrap_or_default();
+        Ok(object::label(&system, podium_types::pause::NAME).is_some())
     }
 
     fn objects(

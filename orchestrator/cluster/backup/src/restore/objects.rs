@@ -200,8 +200,10 @@ fn lost_everywhere(mut record: Value) -> Vec<Value> {
     vec![record]
 }
 
-/// Clears the PVC's selected node, which no longer exists.
+/// Clears the PVC's selected node, which no longer exists, and cancels its deletion. Only a running pod kept a Terminating claim, and the
+/// backup has no trash, so the restored volume would be erased at once.
 fn claim(mut claim: Value) -> Vec<Value> {
+    remove_fields(&mut claim["metadata"], &["deletionTimestamp", "deletionGracePeriodSeconds"]);
     object::set_annotation(&mut claim, SELECTED_NODE, None);
     vec![claim]
 }

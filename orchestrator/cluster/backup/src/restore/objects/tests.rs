@@ -106,3 +106,12 @@ fn restored_volume_keeps_a_failed_repair_and_loses_its_repair_request() {
         assert_eq!(after["status"]["repair"]["failed"], true);
     }
 }
+
+#[test]
+fn deletion_of_a_claim_in_use_is_cancelled() {
+    let claim = json!({"metadata": {"deletionTimestamp": "2027-01-01T00:00:00Z"}, "spec": {}});
+    assert_eq!(
+        object::deletion_timestamp(&moved(resources::PERSISTENT_VOLUME_CLAIMS, "data", claim)[0]),
+        None
+    );
+}
