@@ -147,9 +147,7 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
     };
     api::json(&api.request("PUT", &path(wire::KEY), "text/plain", key.text().as_bytes())?)?;
     if held["fingerprint"].as_str().is_some_and(|held| held != key.fingerprint()) {
-        progress::note(
-            "podium: warning: the existing backups need the old key; keep it, and run `podium backup now`",
-        );
+        progress::note("podium: warning: the existing backups need the old key, so keep it");
     }
     let (fingerprint, file) = (key.fingerprint(), file.display());
     let words = format!(

@@ -13,12 +13,13 @@ use podium_api::machines::ImageBody;
 use podium_backup::{Key, Writer, archive, wire};
 use podium_peer::frame::FrameError;
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES};
+use podium_types::Step;
 use serde::de::DeserializeOwned;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
 use super::progress::Progress;
-use super::{Backups, KEY, Unavailable, key, restore};
+use super::{Backups, KEY, Unavailable, key, plan_key, plan_of, restore, status_error};
 
 pub struct BackupHandler(pub Arc<Backups>);
 
@@ -79,13 +80,24 @@ impl BackupHandler {
     }
 
     async fn set_key(&self, key: Key) -> anyhow::Result<()> {
-        let guard = match self.0.store.read().await?.get(KEY) {
+        let view = self.0.store.read().await?;
+        let guard = match view.get(KEY) {
             Some(before) => Guard::At(KEY.into(), before.mod_revision),
             None => Guard::Absent(KEY.into()),
         };
         self.0
             .write(guard, vec![Operation::Put { key: KEY.into(), value: key.text().into() }])
-            .await
+            .await?;
+        if plan_of(&view).is_some() && super::key(&view).is_ok_and(|before| before != key) {
+            // No backup has the new key yet. A job without a generation is pending.
+            let pending = json!({"generation": 0});
+            let patch = json!({"status": {"backup": pending, "rehearsal": pending, "workers": pending, "verified": null}});
+            self.0
+                .call(Step::Patch { key: plan_key(), subresource: Some("status"), patch })
+                .await
+                .map_err(status_error)?;
+        }
+        Ok(())
     }
 
     /// Streams a backup archive from a separate task, which deletes its snapshots even if the client disconnects.

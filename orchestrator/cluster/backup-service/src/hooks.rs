@@ -63,14 +63,17 @@ impl Backups {
             return self.capture(group).await;
         }
         let lock = HookLock::acquire(self.store.clone()).await?;
-        let (prepared, preparation) = oneshot::channel();
+        let (mut prepared, preparation) = oneshot::channel();
         let (snapshot_running, snapshot_ended) = oneshot::channel::<()>();
         let (finished, cleanup) = oneshot::channel();
         let runner = self.build_runner();
         // A task of its own runs the second hook even if the backup is cancelled, in which case the results have no receiver.
         podium_tasks::spawn(async move {
             let hooks = async {
-                let _ = prepared.send(runner.prepare(&pods).await);
+                tokio::select! {
+                    result = runner.prepare(&pods) => drop(prepared.send(result)),
+                    () = prepared.cancellation() => {}
+                }
                 let _ = snapshot_ended.await;
                 runner.finish(&pods).await
             };
@@ -111,6 +114,12 @@ struct HookRunner {
 
 impl HookRunner {
     async fn prepare(&self, pods: &[Value]) -> anyhow::Result<()> {
+        for pod in pods {
+            object::annotation(pod, AFTER)
+                .map(parse_command)
+                .transpose()
+                .with_context(|| describe_failure(pod, AFTER))?;
+        }
         // It may fail because the interrupted backup never ran the first hook.
         if let Err(error) = self.finish(pods).await {
             tracing::warn!("cannot finish the hooks of an interrupted backup: {error:#}");
@@ -194,11 +203,15 @@ fn describe_failure(pod: &Value, hook: &str) -> String {
     format!("{hook} of pod {} failed", object::name(pod))
 }
 
-async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(), HookError> {
-    let command = serde_json::from_str::<Vec<String>>(command)
+fn parse_command(text: &str) -> Result<Vec<String>, HookError> {
+    serde_json::from_str::<Vec<String>>(text)
         .ok()
         .filter(|words| !words.is_empty())
-        .ok_or(HookError::Syntax)?;
+        .ok_or(HookError::Syntax)
+}
+
+async fn run(streams: &dyn PodStreams, pod: &Value, command: &str) -> Result<(), HookError> {
+    let command = parse_command(command)?;
     let container =
         object::annotation(pod, CONTAINER).or(pod["spec"]["containers"][0]["name"].as_str());
     let mut containers = ["containers", "initContainers"]

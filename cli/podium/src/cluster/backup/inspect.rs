@@ -33,7 +33,7 @@ pub(super) fn check(reader: Reader<'_>, name: Option<&str>) -> anyhow::Result<Ch
         progress::during("checking the backup", || runtime.block_on(reader.verify(&root, 0)))?;
     ensure!(
         report.damage.is_empty(),
-        "the backup {} is damaged:\n  {}",
+        "the backup {} is damaged:\n  {}\nIn a bucket, new backups share the damage until a rehearsal finds it: run `podium backup now` twice.",
         root.name(),
         report.describe_damage().join("\n  ")
     );

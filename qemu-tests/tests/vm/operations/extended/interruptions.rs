@@ -168,7 +168,7 @@ fn backup_and_restore_continue_through_outages_and_power_loss() -> anyhow::Resul
             Ok((fixture.proxy.counters().downloaded_bytes >= mebibytes << 20).then_some(()))
         })
     };
-    let killed = Background(fixture.prepare("restore", &[])?.spawn()?);
+    let killed = Background(fixture.prepare("restore", &["--paused"])?.spawn()?);
     wait_for_download(&mut fixture, 100)?;
     drop(killed);
     let mut restore = Background(fixture.prepare("restore", &[])?.spawn()?);
@@ -179,6 +179,10 @@ fn backup_and_restore_continue_through_outages_and_power_loss() -> anyhow::Resul
     println!("the restore downloaded {downloaded} MiB");
     ensure!(downloaded < 420, "a volume was restored from its start again");
     fixture.reconnect()?;
+    ensure!(
+        fixture.rig.podium(&["cluster", "resume"])?.contains("default"),
+        "the second run has dropped --paused"
+    );
     ensure!(fixture.shell(CHECKSUM)? == checksum, "the volumes differ");
     Ok(())
 }
@@ -248,6 +252,10 @@ fn first_hook_is_killed_and_second_runs_after_the_voter_fails() -> anyhow::Resul
     let after = r#"podium.dev/post-backup=["rm", "/data/lock"]"#;
     fixture.rig.kubectl.run(&["annotate", "pod/db", before, after])?;
     fixture.create_plan()?;
+    fixture.shell("test -e /data/lock")?;
+    fixture.rig.podium(&["backup", "cancel"])?;
+    fixture.shell("test ! -e /data/lock")?;
+    fixture.rig.podium(&["backup", "key", &format!("{}.new", fixture.key), "--replace"])?;
     fixture.shell("test -e /data/lock")?;
     fixture.patch_plan(&json!({"suspend": true}))?;
     fixture.power_cycle(0)?;
