@@ -64,7 +64,7 @@ const COMPARISONS: [Benchmark<Vec<comparison::Row>>; 12] = [
 ];
 
 /// The benchmarks that return Markdown tables.
-const SECTIONS: [Benchmark<String>; 11] = [
+const SECTIONS: [Benchmark<String>; 12] = [
     ("sizes", sizes::measure),
     ("boot", boot::measure),
     ("guest", single_node::measure),

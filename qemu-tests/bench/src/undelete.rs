@@ -25,7 +25,14 @@ pub(crate) fn measure(bench: &mut Bench) -> anyhow::Result<String> {
         let started = Instant::now();
         run()?;
         let seconds = started.elapsed().as_secs_f64();
-        ensure!(rig.list(CONFIG_MAPS)?.len() == OBJECTS, "objects are missing");
+        let names = rig.kubectl.run(&[
+            "get",
+            "configmaps",
+            "--namespace=shop",
+            "--selector=app",
+            "--output=name",
+        ])?;
+        ensure!(names.lines().count() == OBJECTS, "objects are missing");
         Ok(seconds)
     };
     let [mut created, mut whole, mut single] = [const { Vec::new() }; 3];
