@@ -2,6 +2,7 @@
 
 mod adapt;
 mod checks;
+mod earlier;
 mod exec;
 #[cfg(target_os = "linux")]
 pub(crate) mod files;
@@ -74,17 +75,24 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         .and_then(Api::new)
         .context("--from")?;
     let destination = arguments.at.api(dir)?;
+    if !namespaces.is_empty() && source::is_same_cluster(&source, &destination)? {
+        return Err(ExitReason::Usage.because("--from names the destination itself; choose the destination with --context or --kubeconfig"));
+    }
     let mut contents =
         progress::during("reading the source cluster", || source::read(&source, namespaces))
             .context("cannot read the source cluster")?;
-    let existing = source::read_destination(&destination)?;
+    let existing = source::read_destination(&destination, namespaces)?;
     let mut findings = Findings::default();
     protection::check(&contents, &existing, &run.skip, &mut findings);
+    let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
     adapt::apply(&mut contents, &existing, &mut findings);
     checks::check(&contents, &existing, &mut findings);
 
-    let selection =
-        Selection { objects: std::mem::take(&mut contents.objects), ..Selection::default() };
+    let selection = Selection {
+        objects: std::mem::take(&mut contents.objects),
+        obsolete,
+        ..Selection::default()
+    };
     let options = Options {
         source: Source::Import,
         empty_volumes: arguments.empty_volumes,

@@ -9,6 +9,7 @@ use anyhow::Context as _;
 use clap::Args;
 use futures::FutureExt as _;
 use podium_client::exit::ExitReason;
+use podium_restore::trash::Remainder;
 use podium_restore::{Input, Options, Outcome, RestoreError, Selector, State, restore};
 
 use crate::confirm::Confirmation;
@@ -81,10 +82,14 @@ impl RunArgs {
         }
         client.show_next_plan();
         if !self.confirmation.is_given() {
-            let items = plan(client, input, &options)?.items;
-            let replaced = items.iter().filter(|item| item.state == State::Replace).count();
+            let Outcome { items, remainders, .. } = plan(client, input, &options)?;
+            let obsolete = remainders.iter().filter(|remainder| {
+                matches!(remainder, Remainder::Obsolete { is_removed: true, .. })
+            });
+            let replaced =
+                items.iter().filter(|item| item.state == State::Replace).count() + obsolete.count();
             match items.iter().filter(|item| item.is_pending()).count() {
-                0 => {}
+                0 if replaced == 0 => {}
                 count if replaced == 0 => self.confirmation.require(&format!("Create {count} objects?"))?,
                 count => self.confirmation.require(&format!("Move {replaced} objects to the trash, restart their pods, and restore {count} objects?"))?,
             }

@@ -1,15 +1,18 @@
 //! Decides whether an existing object is the requested version. [`crate::volumes`] does that for the data of claims.
 
+use std::collections::BTreeSet;
+
 use podium_types::kind::resources;
 use podium_types::object;
 use serde_json::{Value, json};
 
 use crate::item::is_terminating;
 use crate::rewrite::{self, ANNOTATIONS, remove_fields};
-use crate::{Item, Mark, Origin, State, addresses};
+use crate::{IMPORTED_FROM, Item, Mark, Origin, State, addresses};
 
 /// Annotations that say how an object was written, not what it is.
-const BOOKKEEPING: [&str; 3] = [
+const BOOKKEEPING: [&str; 4] = [
+    IMPORTED_FROM,
     "kubectl.kubernetes.io/last-applied-configuration",
     "deployment.kubernetes.io/revision",
     "deprecated.daemonset.template.generation",
@@ -37,9 +40,11 @@ pub(crate) fn classify(item: &Item, live: &Value) -> State {
 }
 
 pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
+    let is_other_policy = item.key.resource == resources::NETWORK_POLICIES
+        && !is_equal(&item.object["spec"], &live["spec"]);
     State::Exists {
         origin: Mark::read(live).map(|mark| mark.origin),
-        has_other_data: item.has_volume() || has_other_values(item, live),
+        has_other_data: item.has_volume() || has_other_values(item, live) || is_other_policy,
     }
 }
 
@@ -53,8 +58,41 @@ pub(crate) fn has_other_values(item: &Item, live: &Value) -> bool {
 }
 
 fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
+    let [requested, present] = extract_contents(item, live, has_same_mark);
+    // If nobody has edited the spec since its creation, further fields in it are the defaults of this API server.
+    let is_unedited = has_same_mark
+        && object::generation(live) == object::generation(&item.object).max(1)
+        && is_equal(&requested["metadata"], &present["metadata"]);
+    contains(&present, &requested) && (is_unedited || contains(&requested, &present))
+}
+
+/// Names the first fields in which the object in the way differs.
+pub(crate) fn describe_differences(item: &Item) -> Option<String> {
+    const FIELDS_MAX: usize = 4;
+    let [requested, present] = extract_contents(item, item.live.as_ref()?, false);
+    let mut paths = Vec::new();
+    for field in list_different_fields(&requested, &present) {
+        let nested = list_different_fields(&requested[field], &present[field]);
+        paths.extend(nested.is_empty().then(|| field.to_owned()));
+        paths.extend(nested.iter().map(|name| format!("{field}.{name}")));
+    }
+    let rest = if paths.len() > FIELDS_MAX { " and more" } else { "" };
+    paths.truncate(FIELDS_MAX);
+    (!paths.is_empty()).then(|| format!("the two versions differ in {}{rest}", paths.join(", ")))
+}
+
+fn list_different_fields<'a>(left: &'a Value, right: &'a Value) -> BTreeSet<&'a str> {
+    let fields = [left, right].into_iter().filter_map(Value::as_object).flatten();
+    fields
+        .map(|(name, _)| name.as_str())
+        .filter(|name| !is_equal(&left[name], &right[name]))
+        .collect()
+}
+
+/// Returns the requested and the present object, without what does not count as a difference.
+fn extract_contents(item: &Item, live: &Value, has_same_mark: bool) -> [Value; 2] {
     let is_import = matches!(item.mark.origin, Origin::Import { .. });
-    let [requested, present] = [&item.object, live].map(|object| {
+    [&item.object, live].map(|object| {
         let mut content = rewrite::strip(&item.key.resource, object);
         remove_fields(&mut content, "/metadata", &["finalizers"]);
         remove_fields(&mut content, ANNOTATIONS, &BOOKKEEPING);
@@ -64,10 +102,11 @@ fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
             addresses::release_node_ports(&mut content);
         }
         content
-    });
-    // Another API server has other defaults.
-    contains(&present, &requested)
-        && ((is_import && has_same_mark) || contains(&requested, &present))
+    })
+}
+
+fn is_equal(left: &Value, right: &Value) -> bool {
+    contains(left, right) && contains(right, left)
 }
 
 /// Whether `whole` has every field of `part`. The API server fills in zero values that the store omits.

@@ -1,5 +1,7 @@
 //! Why a restore, or one of its objects, fails.
 
+use podium_types::ObjectKey;
+
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RestoreError {
     /// The API server's response, with its HTTP status code.
@@ -70,6 +72,19 @@ pub enum RestoreError {
         "replacing it would erase a volume that the trash cannot keep; first run: kubectl patch pv {0} -p '{{\"spec\":{{\"persistentVolumeReclaimPolicy\":\"Retain\"}}}}'"
     )]
     WouldErase(String),
+    #[error("the ResourceQuota {quota} would not let it be created again ({limit})")]
+    ExceedsQuota { quota: String, limit: String },
+    #[error(
+        "the pod {pod} uses it and could not start again; stop that pod yourself, or fix this: {cause}"
+    )]
+    PodRejected { pod: String, cause: Box<RestoreError> },
+    #[error("{0} exists with other permissions; --skip {0} binds to it as it is")]
+    OtherRole(String),
+    #[error(
+        "it was deleted more than once, each time with its own data; run `podium undelete pvc/{} -n {}` with {}, then repeat this command with --skip pvc/{}",
+        .claim.name, .claim.namespace, .choices.join(" or "), .claim.name
+    )]
+    SeveralDeletions { claim: Box<ObjectKey>, choices: Vec<String> },
     #[error("the data of a snapshot cannot be restored; --skip accepts that")]
     Snapshot,
     #[error(

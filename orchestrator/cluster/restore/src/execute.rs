@@ -11,6 +11,7 @@ use crate::compare::{classify, describe_obstacle};
 use crate::destination::get;
 use crate::observe::refer_to_owner;
 use crate::plan::can_own;
+use crate::preflight::check_quotas;
 use crate::remove::Remover;
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, Stage, State, VolumePlan,
@@ -173,6 +174,7 @@ impl<D: Destination> Executor<'_, D> {
                 result => return result.map(|()| State::Created),
             }
             self.check_admission(item).await?;
+            check_quotas(self.cluster, &item.key.resource, &[(Some(&live), &item.object)]).await?;
             // Any other object may own claims.
             let owns_only_generated = [
                 resources::SERVICES,

@@ -21,6 +21,7 @@ mod observe;
 mod origin;
 mod plan;
 pub mod planted_bugs;
+mod preflight;
 mod remove;
 mod rename;
 mod reserve;
@@ -41,10 +42,10 @@ pub use addresses::{release_cluster_ips, release_node_ports};
 pub use destination::{Destination, Progress, Reference, Request};
 pub use error::RestoreError;
 pub use item::{Item, Role, Stage, State, VolumePlan};
-pub use origin::{Mark, Origin};
+pub use origin::{IMPORTED_FROM, Mark, Origin};
 pub use rewrite::{clean_metadata, remove_fields, strip};
 pub use run::{Input, Outcome, restore};
-pub use select::{Selection, Selector, find_key, format_key, select};
+pub use select::{Selection, Selector, find_key, find_role, format_key, is_default_role, select};
 
 /// Objects by their keys.
 pub type Objects = BTreeMap<ObjectKey, Value>;

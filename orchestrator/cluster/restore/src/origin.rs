@@ -20,6 +20,8 @@ use crate::{Source, rewrite};
 
 /// The annotation of a claim that was given an empty volume in place of its data.
 pub(crate) const RESTORED_EMPTY: &str = "podium.dev/restored-empty";
+/// The annotation that identifies the source of an imported object, by the UID of that cluster's `kube-system`.
+pub const IMPORTED_FROM: &str = "podium.dev/imported-from";
 const INCOMPLETE: &str = "/incomplete";
 
 #[derive(Debug, Clone, PartialEq, Eq)]

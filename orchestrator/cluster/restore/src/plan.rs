@@ -10,10 +10,10 @@ use serde_json::{Value, json};
 
 use crate::item::is_terminating;
 use crate::observe::Observation;
-use crate::select::volume_key;
-use crate::volumes::{VolumePlanner, find_unprotected};
+use crate::select::{find_role, format_key, is_default_role, volume_key};
+use crate::volumes::{VolumePlanner, find_unprotected, plan_unbound};
 use crate::{
-    Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
+    Item, Mark, Options, Origin, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
     addresses, compare, helm, rename, rewrite, workload,
 };
 
@@ -103,7 +103,9 @@ pub(crate) fn plan(
 ) -> Result<Vec<Item>, RestoreError> {
     for selector in &options.skip {
         let mut skipped = items.iter_mut().filter(|item| selector.matches(&item.key)).peekable();
-        skipped.peek().ok_or_else(|| RestoreError::UnusedSkip(selector.to_string()))?;
+        if skipped.peek().is_none() && !selection.obsolete.keys().any(|key| selector.matches(key)) {
+            return Err(RestoreError::UnusedSkip(selector.to_string()));
+        }
         skipped.for_each(|item| item.state = State::Excluded);
     }
     let planner = Planner {
@@ -121,6 +123,7 @@ pub(crate) fn plan(
     }
     follow_owners(&mut items);
     refuse_partial_replacement(&mut items);
+    refuse_wider_roles(&mut items);
     if options.paused {
         check_paused(observed, &items)?;
     }
@@ -150,9 +153,23 @@ impl Planner<'_> {
             item.live = None;
         }
         if item.role == Role::Dependency && self.is_satisfied(item) {
-            item.state = State::Skipped("it exists, and was not named");
+            let differs =
+                item.live.as_ref().is_some_and(|live| compare::has_other_values(item, live));
+            item.state = State::Skipped(if differs {
+                "it has other values, and was not named"
+            } else {
+                "it exists, and was not named"
+            });
             return;
         }
+        if let Some(choices) = self.selection.ambiguous.get(&item.key) {
+            item.state = State::Failed(RestoreError::SeveralDeletions {
+                claim: Box::new(item.key.clone()),
+                choices: choices.clone(),
+            });
+            return;
+        }
+        keep_stricter_pod_security(item);
         item.state = match &item.live {
             Some(live) => compare::classify(item, live),
             None => self.check_new(item),
@@ -164,6 +181,13 @@ impl Planner<'_> {
                 .get(&volume)
                 .filter(|volume| is_bound_to(volume, &item.original));
             VolumePlanner { observed: self.observed, options: self.options, saved }.plan(item);
+        } else if item.is_claim() {
+            plan_unbound(item, self.options);
+        }
+        if is_shared(item) {
+            item.state = State::Skipped(
+                "it exists with other content, which the rest of the cluster may depend on",
+            );
         }
         if self.options.replace && matches!(item.state, State::Exists { .. } | State::Terminating) {
             self.plan_replacement(item);
@@ -177,7 +201,7 @@ impl Planner<'_> {
         self.add_notes(item);
     }
 
-    /// Whether an existing object can stand in for a dependency. A claim must be the one that the saved workload used.
+    /// Whether an existing object can stand in for a dependency. A claim, or an object with other values, must be the one that the saved workload used.
     fn is_satisfied(&self, item: &Item) -> bool {
         let Some(live) = item.live.as_ref().filter(|live| !is_terminating(live)) else {
             return false;
@@ -188,7 +212,7 @@ impl Planner<'_> {
         {
             return false;
         }
-        !item.is_claim()
+        !(item.is_claim() || compare::has_other_values(item, live))
             || object::uid(live) == item.mark.uid
             || mark.is_some_and(|mark| {
                 mark.uid == item.mark.uid && self.options.source != Source::Trash
@@ -249,19 +273,6 @@ impl Planner<'_> {
     fn plan_replacement(&self, item: &mut Item) {
         let key = item.new_key();
         let is_namespace = key.resource == resources::NAMESPACES;
-        if let State::Exists { origin, .. } = &item.state {
-            // Other applications may depend on a cluster-scoped object that was here before.
-            let is_shared = key.namespace.is_empty()
-                && !is_namespace
-                && item.role != Role::Named
-                && origin.is_none();
-            if is_shared || key.resource == resources::PERSISTENT_VOLUMES {
-                item.state = State::Skipped(
-                    "it exists with other content, which the rest of the cluster may depend on",
-                );
-                return;
-            }
-        }
         let is_removed = |claim: &&ObjectKey| {
             **claim == key
                 || (is_namespace && item.state == State::Terminating && claim.namespace == key.name)
@@ -284,6 +295,12 @@ impl Planner<'_> {
                 self.observed.list_users(&key).map(object::name).take(NAMED_PODS_MAX).collect();
             item.notes
                 .extend((!pods.is_empty()).then(|| format!("used by pod {}", pods.join(", "))));
+            if self.observed.list_users(&key).any(is_running_job) {
+                item.notes.push("a Job counts a stopped pod as failed".to_owned());
+            }
+        }
+        if matches!(item.state, State::Replace | State::Exists { .. }) && !item.is_claim() {
+            item.notes.extend(compare::describe_differences(item));
         }
         if item.key.resource == resources::JOBS
             && item.state == State::Planned
@@ -307,6 +324,56 @@ impl Planner<'_> {
             if item.lacks_status {
                 item.notes.push("its status is not restored".to_owned());
             }
+        }
+    }
+}
+
+fn is_running_job(pod: &Value) -> bool {
+    object::controller_of(pod).is_some_and(|owner| owner.kind == "Job")
+        && !trash::has_finished(&resources::PODS, pod)
+}
+
+/// Whether the object in the way is never replaced. Other applications may depend on a cluster-scoped object that was here before.
+fn is_shared(item: &Item) -> bool {
+    let State::Exists { origin, .. } = &item.state else { return false };
+    let is_cluster_scoped =
+        item.key.namespace.is_empty() && item.key.resource != resources::NAMESPACES;
+    item.key.resource == resources::PERSISTENT_VOLUMES
+        || (is_cluster_scoped && item.role != Role::Named && origin.is_none())
+}
+
+/// An import does not lower the level that an administrator has set for a namespace here.
+fn keep_stricter_pod_security(item: &mut Item) {
+    const LABEL: &str = "pod-security.kubernetes.io/enforce";
+    const LEVELS: [&str; 2] = ["baseline", "restricted"];
+    let rank = |namespace: &Value| {
+        LEVELS.iter().position(|level| object::label(namespace, LABEL) == Some(level))
+    };
+    if item.key.resource == resources::NAMESPACES
+        && matches!(item.mark.origin, Origin::Import { .. })
+        && let Some(present) = item.live.as_ref().and_then(rank)
+        && Some(present) > rank(&item.object)
+    {
+        object::set_label(&mut item.object, LABEL, Some(LEVELS[present]));
+        item.notes.push(format!("it keeps the Pod Security level {}", LEVELS[present]));
+    }
+}
+
+/// Fails the bindings whose role stays in place with rules that the saved one lacks.
+fn refuse_wider_roles(items: &mut [Item]) {
+    let is_wider = |role: &&Item| {
+        let saved = object::list_at(&role.original, &["rules"]);
+        matches!(role.state, State::Exists { .. } | State::Skipped(_) | State::Failed(_))
+            && role.live.as_ref().is_some_and(|live| {
+                !is_default_role(live)
+                    && object::list_at(live, &["rules"]).iter().any(|rule| !saved.contains(rule))
+            })
+    };
+    let wider: BTreeSet<ObjectKey> = items.iter().filter(is_wider).map(Item::new_key).collect();
+    for binding in items.iter_mut().filter(|item| item.is_pending()) {
+        let role = find_role(&binding.object);
+        if wider.contains(&role) {
+            binding.state = State::Failed(RestoreError::OtherRole(format_key(&role)));
         }
     }
 }

@@ -4,12 +4,12 @@ use std::sync::OnceLock;
 
 use podium_types::kind::resources;
 use podium_types::reservation::{self, Reservations};
-use podium_types::{Propagation, object, trash};
+use podium_types::{ObjectKey, Propagation, object, trash};
 use serde_json::{Value, json};
 
 use crate::destination::{get, list, to_objects};
 use crate::item::is_terminating;
-use crate::reserve::list_namespaces;
+use crate::reserve::{change, list_namespaces};
 use crate::{
     Destination, Item, Progress, Reference, Request, RestoreError, State, VolumePlan, rewrite,
     workload,
@@ -72,28 +72,60 @@ impl<D: Destination> Remover<'_, D> {
         pods.retain(|pod| {
             !reservation::is_gated(pod) && changing.iter().any(|item| must_stop(pod, item))
         });
+        let mut reservations = reservations.clone();
         for pod in &pods {
+            // The reservation and the trash let a later run create a pod again that has no controller.
+            if object::controller_of(pod).is_none() && !has_finished(pod) && !is_terminating(pod) {
+                let add = |all: &mut Reservations| {
+                    all.insert(object::key_of(resources::PODS, pod), object::uid(pod).to_owned());
+                };
+                reservations.extend(change(self.cluster, object::namespace(pod), &add).await?);
+            }
             self.cluster.report(Progress::SideEffect(&format!("stopping {}", describe(pod))));
-            // The trash keeps a pod without a controller, in case the restore is interrupted before it creates the pod again.
             self.send_deletion(pod, Propagation::Background, None).await?;
         }
         for pod in &pods {
             self.wait_until_gone(pod).await?;
-            if object::controller_of(pod).is_none() && !has_finished(pod) && !is_terminating(pod) {
-                match self
-                    .cluster
-                    .send(Request::Create {
-                        object: &rewrite::strip(&resources::PODS, pod),
-                        dry_run: false,
-                    })
-                    .await
-                {
-                    Ok(_) | Err(RestoreError::Rejected { code: 409, .. }) => {}
-                    Err(error) => return Err(error),
+        }
+        for (key, uid) in reservations.iter().filter(|(key, _)| key.resource == resources::PODS) {
+            let stopped = pods.iter().find(|pod| object::uid(pod) == uid);
+            match self.restart_pod(key, uid, stopped).await {
+                Ok(()) | Err(RestoreError::Rejected { code: 409, .. }) => {
+                    change(self.cluster, &key.namespace, &|all| all.retain(|name, _| name != key))
+                        .await?;
                 }
+                Err(error @ RestoreError::Interrupted(_)) => return Err(error),
+                Err(error) => self.cluster.report(Progress::SideEffect(&format!(
+                    "cannot create pod/{} again: {error}",
+                    key.name
+                ))),
             }
         }
         Ok(())
+    }
+
+    /// `stopped` is `None` if an earlier run has stopped the pod.
+    async fn restart_pod(
+        &self,
+        key: &ObjectKey,
+        uid: &str,
+        stopped: Option<&Value>,
+    ) -> Result<(), RestoreError> {
+        let live = get(self.cluster, Reference::core("Pod", &key.namespace, &key.name)).await?;
+        let pod = match (live, stopped) {
+            (Some(live), _) if !is_terminating(&live) => return Ok(()),
+            (Some(live), _) => self.wait_until_gone(&live).await.map(|()| live)?,
+            (None, Some(stopped)) => stopped.clone(),
+            (None, None) => {
+                let contents = self.cluster.send(Request::ReadTrash(&[uid])).await?;
+                contents["entries"][uid]
+                    .get(key.storage_key())
+                    .cloned()
+                    .ok_or(RestoreError::InvalidTrash)?
+            }
+        };
+        let successor = rewrite::strip(&resources::PODS, &pod);
+        self.cluster.send(Request::Create { object: &successor, dry_run: false }).await.map(drop)
     }
 
     /// Deletes an object if the trash can keep it.

@@ -52,9 +52,7 @@ pub(crate) fn apply(item: &mut Item, named: &ObjectKey, new_name: &str) {
         if key.resource == resources::ROLE_BINDINGS {
             let subjects =
                 object.get_mut("subjects").and_then(Value::as_array_mut).into_iter().flatten();
-            subjects
-                .filter(|subject| subject["namespace"] == named.name)
-                .for_each(|subject| subject["namespace"] = json!(new_name));
+            subjects.for_each(|subject| rename_subject(subject, &named.name, new_name));
         }
     } else {
         if item.role == Role::Content || item.is_claim() {
@@ -69,6 +67,18 @@ pub(crate) fn apply(item: &mut Item, named: &ObjectKey, new_name: &str) {
         item.state = State::Skipped("Helm would use this record to change the original release");
     } else if key.resource == resources::SERVICES {
         isolate_service(item);
+    }
+}
+
+/// A binding can also name the ServiceAccounts of a namespace as users or as a group.
+fn rename_subject(subject: &mut Value, old: &str, new: &str) {
+    let name = subject["name"].as_str().unwrap_or_default();
+    if subject["namespace"] == old {
+        subject["namespace"] = json!(new);
+    } else if name == format!("system:serviceaccounts:{old}") {
+        subject["name"] = json!(format!("system:serviceaccounts:{new}"));
+    } else if let Some(account) = name.strip_prefix(&format!("system:serviceaccount:{old}:")) {
+        subject["name"] = json!(format!("system:serviceaccount:{new}:{account}"));
     }
 }
 

@@ -85,7 +85,7 @@ pub(crate) fn list_namespaces(items: &[Item]) -> BTreeSet<&str> {
         .collect()
 }
 
-async fn change(
+pub(crate) async fn change(
     cluster: &impl Destination,
     name: &str,
     edit: &impl Fn(&mut Reservations),

@@ -3,17 +3,19 @@
 use std::borrow::Cow;
 use std::sync::OnceLock;
 
-use podium_types::ObjectKey;
 use podium_types::kind::resources;
+use podium_types::{ObjectKey, Propagation};
+use serde_json::Value;
 
-use crate::execute::{Executor, record};
+use crate::execute::Executor;
 use crate::item::is_terminating;
 use crate::observe::observe;
 use crate::remove::Remover;
 use crate::reserve::{release, reserve};
 use crate::trash::{self, Deletions, Query, Remainder};
 use crate::{
-    Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, plan, verify,
+    Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, plan,
+    preflight, verify,
 };
 
 /// The most time for a deletion in progress to finish: several times a pod's default grace period.
@@ -36,7 +38,7 @@ pub enum Input<'a> {
 pub struct Outcome {
     /// The final states, or the plan of a dry run.
     pub items: Vec<Item>,
-    /// What the trash has, or had, beside the items.
+    /// What concerns the result beside the items.
     pub remainders: Vec<Remainder>,
     /// The trash entry that has the replaced objects.
     pub replaced: Option<String>,
@@ -50,7 +52,7 @@ impl Outcome {
     pub fn is_success(&self) -> bool {
         self.list_obstacles().is_empty()
             && !self.items.iter().any(Item::is_unresolved)
-            && !self.remainders.iter().any(Remainder::has_data)
+            && !self.remainders.iter().any(Remainder::is_failure)
     }
 
     /// Lists the items that need `--replace`. An object without data is among them if it was named, or if nothing could be restored.
@@ -91,10 +93,22 @@ pub async fn restore(
         deletions: Deletions::default(),
     };
     let mut outcome = Outcome { items: run.plan().await?, ..Outcome::default() };
+    let obsolete = run.list_obsolete();
+    let may_remove = |items: &[Item]| options.replace && !items.iter().any(Item::is_unresolved);
+    // Obsolete workloads must not start on the new data, and an obsolete policy protects until its successor exists.
+    let (policies, others): (Vec<_>, Vec<_>) =
+        obsolete.into_iter().partition(|(key, _)| key.resource == resources::NETWORK_POLICIES);
+    outcome.remainders = run.remove_obsolete(&others, may_remove(&outcome.items)).await?;
     if !options.dry_run {
+        if remover.entry.get().is_some() {
+            outcome.items = run.plan().await?;
+        }
         run.carry_out(&mut outcome).await?;
     }
-    outcome.remainders = std::mem::take(&mut run.deletions.remainders);
+    outcome.remainders.extend(run.remove_obsolete(&policies, may_remove(&outcome.items)).await?);
+    outcome.remainders.append(&mut run.deletions.remainders);
+    let stopped = outcome.reserved.extract_if(.., |key| key.resource == resources::PODS);
+    outcome.remainders.extend(stopped.map(Remainder::StoppedPod));
     outcome.replaced = remover.entry.get().cloned();
     if outcome.is_success() && !options.dry_run {
         let undone = verify::list_undone(&run.deletions.objects, &outcome.items);
@@ -118,17 +132,33 @@ struct Run<'a, D> {
     deletions: Deletions,
 }
 
-impl<D: Destination> Run<'_, D> {
+impl<'a, D: Destination> Run<'a, D> {
+    fn list_obsolete(&self) -> Vec<(&'a ObjectKey, &'a Value)> {
+        let Input::Saved(selection) = self.input else { return Vec::new() };
+        let is_skipped = |key| self.options.skip.iter().any(|selector| selector.matches(key));
+        selection.obsolete.iter().filter(|(key, _)| !is_skipped(key)).collect()
+    }
+
+    async fn remove_obsolete(
+        &self,
+        objects: &[(&ObjectKey, &Value)],
+        is_removed: bool,
+    ) -> Result<Vec<Remainder>, RestoreError> {
+        if is_removed && !self.options.dry_run {
+            for (_, live) in objects {
+                self.executor.remover.delete(live, Propagation::Background).await?;
+            }
+        }
+        Ok(objects
+            .iter()
+            .map(|&(key, _)| Remainder::Obsolete { key: key.clone(), is_removed })
+            .collect())
+    }
+
     /// Makes a plan, and checks it as far as that is possible without a change.
     async fn plan(&mut self) -> Result<Vec<Item>, RestoreError> {
         let mut items = self.plan_after_deletions().await?;
-        for item in items
-            .iter_mut()
-            .filter(|item| item.state == State::Replace && item.stage() == Stage::Data)
-        {
-            item.state =
-                record(self.executor.check_admission(item).await.map(|()| State::Replace))?;
-        }
+        preflight::check_data(&self.executor, &mut items).await?;
         plan::refuse_partial_replacement(&mut items);
         self.executor.cluster.approve(&items)?;
         Ok(items)
@@ -155,12 +185,7 @@ impl<D: Destination> Run<'_, D> {
             let has_progress = last_counts.replace(counts) != Some(counts)
                 || observed.list(&resources::PODS).any(|(_, pod)| is_terminating(pod));
             stalled_seconds = if has_progress { 0 } else { stalled_seconds + 1 };
-            match self
-                .deletions
-                .waits_for
-                .clone()
-                .or(terminating.as_ref().map(ObjectKey::to_string))
-            {
+            match self.deletions.waits_for.clone().or(terminating.as_ref().map(crate::format_key)) {
                 Some(awaited) if stalled_seconds < STALL_SECONDS && seconds.next().is_some() => {
                     cluster.report(Progress::Waiting(&awaited));
                 }

@@ -1,6 +1,6 @@
 //! Selects the objects of a restore.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::str::FromStr;
 
@@ -21,6 +21,10 @@ pub struct Selection {
     pub dependencies: BTreeSet<ObjectKey>,
     /// When the objects were deleted or backed up.
     pub saved_at: Option<Timestamp>,
+    /// The objects of an earlier import that its source no longer has.
+    pub obsolete: Objects,
+    /// The claims with several volumes in the trash, each with the flags that choose one.
+    pub ambiguous: BTreeMap<ObjectKey, Vec<String>>,
 }
 
 /// `KIND/NAME`, as in kubectl.
@@ -189,4 +193,21 @@ pub(crate) fn volume_key(key: &ObjectKey, claim: &Value) -> Option<ObjectKey> {
     let name = object::str_at(claim, &["spec", "volumeName"])
         .filter(|_| key.resource == resources::PERSISTENT_VOLUME_CLAIMS)?;
     Some(ObjectKey::new(resources::PERSISTENT_VOLUMES, "", name))
+}
+
+/// Returns the key of the role that a binding refers to.
+#[must_use]
+pub fn find_role(binding: &Value) -> ObjectKey {
+    let name = binding["roleRef"]["name"].as_str().unwrap_or_default();
+    if binding["roleRef"]["kind"] == "Role" {
+        ObjectKey::new(resources::ROLES, object::namespace(binding), name)
+    } else {
+        ObjectKey::new(resources::CLUSTER_ROLES, "", name)
+    }
+}
+
+/// Whether a role is one of Kubernetes' own, which has the same purpose in every cluster.
+#[must_use]
+pub fn is_default_role(role: &Value) -> bool {
+    object::label(role, "kubernetes.io/bootstrapping") == Some("rbac-defaults")
 }

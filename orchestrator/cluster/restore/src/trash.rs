@@ -10,6 +10,7 @@ use podium_types::kind::resources;
 use serde::Deserialize;
 use serde_json::Value;
 
+use crate::select::volume_key;
 use crate::{Destination, Objects, Request, RestoreError, Selection};
 pub use query::{PLACE, Query};
 
@@ -38,7 +39,7 @@ pub struct Entry {
     pub is_replaced: bool,
 }
 
-/// Something that an undelete leaves behind. The strings are entry IDs, unless noted.
+/// Something that a restore leaves behind. The strings are entry IDs, unless noted.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Remainder {
     /// Not all of this deletion is restored, so it stays in the trash.
@@ -53,12 +54,23 @@ pub enum Remainder {
     Related(usize),
     /// This Helm release was uninstalled with `--keep-history`, or not at all.
     ReleaseRecord(String),
+    /// One of [`Selection::obsolete`].
+    Obsolete { key: ObjectKey, is_removed: bool },
+    /// This pod has no controller, and could not be created again after it was stopped.
+    StoppedPod(ObjectKey),
 }
 
 impl Remainder {
     #[must_use]
-    pub fn has_data(&self) -> bool {
-        matches!(self, Self::Partial(_) | Self::Unfinished(_) | Self::Claim { .. })
+    pub fn is_failure(&self) -> bool {
+        matches!(
+            self,
+            Self::Partial(_)
+                | Self::Unfinished(_)
+                | Self::Claim { .. }
+                | Self::Obsolete { is_removed: false, .. }
+                | Self::StoppedPod(_)
+        )
     }
 }
 
@@ -184,6 +196,7 @@ impl Deletions {
                 selection.add_dependency(&self.objects[&entry.id], &key);
             }
         }
+        Self::mark_ambiguous(cluster, query, &usable, &mut selection).await?;
         let is_related = |entry: &&Entry| {
             entry.user == first.user
                 && distance(entry) <= RELATED_WITHIN
@@ -195,8 +208,46 @@ impl Deletions {
         Ok(selection)
     }
 
+    /// Finds the selected claims that another deletion has with another volume. The nearest one may be that of an empty claim, which a
+    /// controller had recreated.
+    async fn mark_ambiguous(
+        cluster: &impl Destination,
+        query: &Query,
+        entries: &[&Entry],
+        selection: &mut Selection,
+    ) -> Result<(), RestoreError> {
+        let mut by_claim = BTreeMap::<&ObjectKey, Vec<&Entry>>::new();
+        for entry in entries {
+            for key in entry.list_claims().filter(|key| selection.objects.contains_key(key)) {
+                by_claim.entry(key).or_default().push(entry);
+            }
+        }
+        by_claim.retain(|_, deletions| {
+            deletions.len() > 1
+                && deletions.iter().filter(|entry| query.matches(entry)).count() != 1
+        });
+        let mut contents = Self::default();
+        contents.read(cluster, by_claim.values().flatten().copied().collect()).await?;
+        for (key, deletions) in by_claim {
+            let selected = volume_key(key, &selection.objects[key]);
+            let mut volumes = deletions
+                .iter()
+                .filter_map(|entry| volume_key(key, contents.objects[&entry.id].get(key)?));
+            if volumes.any(|volume| Some(volume) != selected) {
+                let choices = deletions
+                    .iter()
+                    .map(|entry| format!("--id {:.8} (deleted at {})", entry.id, entry.time));
+                selection.ambiguous.insert(key.clone(), choices.collect());
+            }
+        }
+        Ok(())
+    }
+
     fn note_related(&mut self, related: &[&Entry], selection: &Selection) {
-        for entry in related {
+        let has_volume = |entry: &&&Entry| {
+            entry.keys.iter().any(|key| key.resource == resources::PERSISTENT_VOLUMES)
+        };
+        for entry in related.iter().filter(has_volume) {
             let claims = entry.list_claims().filter(|key| {
                 selection.named.contains(&ObjectKey::of_namespace(&key.namespace))
                     && !selection.objects.contains_key(key)

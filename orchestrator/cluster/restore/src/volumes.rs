@@ -13,6 +13,8 @@ use crate::planted_bugs::{self, Bug};
 use crate::select::volume_key;
 use crate::{Item, Mark, Options, Origin, RestoreError, Source, State, VolumePlan, rewrite};
 
+const KEEPS_FILES: &str = "its volume keeps the files that it has here";
+
 pub(crate) struct VolumePlanner<'a> {
     pub(crate) observed: &'a Observation,
     pub(crate) options: &'a Options,
@@ -31,7 +33,9 @@ impl VolumePlanner<'_> {
         let has_mark = matches!(item.state, State::Created | State::Restored);
         match &data {
             Err(_) | Ok(VolumePlan::None) if self.options.empty_volumes || data.is_ok() => {
-                if !has_mark {
+                if has_mark {
+                    item.notes.push(KEEPS_FILES.to_owned());
+                } else {
                     item.state = State::Skipped("it exists, and no data was requested for it");
                 }
                 return;
@@ -208,6 +212,21 @@ impl VolumePlanner<'_> {
         let volume =
             volume_key(&item.key, &item.original).and_then(|key| self.observed.objects.get(&key));
         volume.is_some_and(|volume| object::annotation(volume, storage::PROVISIONED_BY).is_none())
+    }
+}
+
+/// Completes the plan of a claim that had no volume. A volume that it has by now may have the files of an import's rehearsal.
+pub(crate) fn plan_unbound(item: &mut Item, options: &Options) {
+    let is_bound = |live: &&Value| !is_terminating(live) && volume_key(&item.key, live).is_some();
+    let Some(live) = item.live.as_ref().filter(is_bound) else { return };
+    let origin = Mark::read(live).map(|mark| mark.origin);
+    if options.source == Source::Import
+        && !options.empty_volumes
+        && matches!(origin, Some(Origin::Import { .. }))
+    {
+        item.state = State::Exists { origin, has_other_data: true };
+    } else if item.is_in_place() {
+        item.notes.push(KEEPS_FILES.to_owned());
     }
 }
 

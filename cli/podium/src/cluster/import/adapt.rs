@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use podium_restore::{Mark, Objects, Origin, workload};
+use podium_restore::{Mark, Objects, Origin, find_role, is_default_role, workload};
 use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ingress, ingress_class};
@@ -38,6 +38,7 @@ pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut 
         .map(|(key, _)| ObjectKey::new(resources::ENDPOINTS, &key.namespace, &key.name))
         .collect();
     contents.objects.retain(|key, _| !generated.contains(key));
+    remove_dangling_bindings(contents, existing, findings);
     let was_imported = |(_, object): &(&ObjectKey, &Value)| {
         Mark::read(object).is_some_and(|mark| matches!(mark.origin, Origin::Import { .. }))
     };
@@ -71,6 +72,25 @@ pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut 
         contents.objects.iter().flat_map(|(key, object)| list_classes(key, object)).collect();
     for key in classes {
         add_class(contents, key, existing, findings);
+    }
+}
+
+/// A binding whose role is missing in the source grants nothing there.
+fn remove_dangling_bindings(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
+    let would_grant = |(_, binding): &(&ObjectKey, &Value)| {
+        let role = find_role(binding);
+        contents.find(&role).is_none()
+            && existing.get(&role).is_some_and(|role| !is_default_role(role))
+    };
+    let dangling: Vec<ObjectKey> =
+        contents.objects.iter().filter(would_grant).map(|(key, _)| key.clone()).collect();
+    for key in dangling {
+        contents.objects.remove(&key);
+        findings.add(
+            Verdict::NotCopied,
+            &key,
+            "its role exists only here, so it would grant more than in the source",
+        );
     }
 }
 

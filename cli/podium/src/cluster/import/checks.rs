@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use podium_restore::{Objects, workload};
+use podium_restore::{Objects, find_role, workload};
 use podium_types::custom_dns::{self, CustomDns};
 use podium_types::gateway::{
     BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, REFERENCE_GRANTS,
@@ -14,7 +14,7 @@ use podium_types::{GroupResource, ObjectKey, kinds, object, trash};
 use serde_json::Value;
 
 use super::findings::{Findings, Verdict};
-use super::source::{Contents, find_definition, find_role, list_granted_groups};
+use super::source::{Contents, find_definition, list_granted_groups};
 use crate::cluster::objects::{list, text};
 
 /// Parts of image names, with the feature that makes them unnecessary.

@@ -14,6 +14,8 @@ pub(super) enum Verdict {
     Replaced,
     Changed,
     NotCopied,
+    /// The destination has the object, and the source does not.
+    OnlyHere,
     NotChecked,
     CannotWork,
     /// More clients could reach an application than before.
@@ -26,6 +28,7 @@ impl Verdict {
             Self::Replaced => "replaced",
             Self::Changed => "changed",
             Self::NotCopied => "not copied",
+            Self::OnlyHere => "only here",
             Self::NotChecked => "not checked",
             Self::CannotWork => "cannot work",
             Self::Unprotected => "unprotected",

@@ -2,7 +2,8 @@
 
 use std::collections::BTreeSet;
 
-use podium_restore::{Objects, workload};
+use anyhow::Context as _;
+use podium_restore::{Objects, find_role, workload};
 use podium_types::gateway::GATEWAY_CLASSES;
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object, trash};
@@ -67,8 +68,15 @@ pub(super) fn read(api: &Api, namespaces: &[String]) -> anyhow::Result<Contents>
     })
 }
 
-/// Reads the objects of the destination that the checks depend on.
-pub(super) fn read_destination(api: &Api) -> anyhow::Result<Objects> {
+/// Compares the Nodes, because a cluster that was restored from a backup has the other UIDs of its original.
+pub(super) fn is_same_cluster(source: &Api, destination: &Api) -> anyhow::Result<bool> {
+    let own = destination.items("/api/v1/nodes")?;
+    let others = source.items("/api/v1/nodes").context("cannot read the source cluster")?;
+    Ok(others.iter().any(|other| own.iter().any(|node| object::uid(node) == object::uid(other))))
+}
+
+/// Reads the objects of the destination that the checks depend on, and the contents of `namespaces`.
+pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Result<Objects> {
     let wanted = [
         resources::NAMESPACES,
         resources::STORAGE_CLASSES,
@@ -86,16 +94,21 @@ pub(super) fn read_destination(api: &Api) -> anyhow::Result<Objects> {
     ];
     api.reuse_connections();
     let mut objects = Objects::new();
-    for collection in discovery::list_collections(api)?
-        .iter()
-        .filter(|collection| wanted.contains(&collection.resource))
-    {
-        objects.extend(
-            collection
-                .list(api, "")?
-                .into_iter()
-                .map(|object| (object::key_of(collection.resource.clone(), &object), object)),
-        );
+    let everywhere = [String::new()];
+    for collection in discovery::list_collections(api)? {
+        let resource = &collection.resource;
+        let scopes = if wanted.contains(resource) {
+            &everywhere
+        } else if collection.is_namespaced && trash::is_restorable(resource, &Value::Null) {
+            namespaces
+        } else {
+            continue;
+        };
+        for scope in scopes {
+            let listed = collection.list(api, scope)?.into_iter();
+            objects
+                .extend(listed.map(|object| (object::key_of(resource.clone(), &object), object)));
+        }
     }
     Ok(objects)
 }
@@ -184,15 +197,6 @@ pub(super) fn list_granted_groups(role: &Value) -> impl Iterator<Item = &str> {
 
 pub(super) fn find_definition(key: &ObjectKey) -> ObjectKey {
     ObjectKey::new(resources::CUSTOM_RESOURCE_DEFINITIONS, "", key.resource.to_string())
-}
-
-pub(super) fn find_role(binding: &Value) -> ObjectKey {
-    let name = text(binding, "/roleRef/name");
-    if binding["roleRef"]["kind"] == "Role" {
-        ObjectKey::new(resources::ROLES, object::namespace(binding), name)
-    } else {
-        ObjectKey::new(resources::CLUSTER_ROLES, "", name)
-    }
 }
 
 fn list_references(key: &ObjectKey, object: &Value) -> [ObjectKey; 4] {

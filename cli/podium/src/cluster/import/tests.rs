@@ -6,7 +6,7 @@ use serde_json::{Value, json};
 
 use super::findings::Findings;
 use super::source::Contents;
-use super::{adapt, checks, protection};
+use super::{adapt, checks, earlier, protection};
 
 const INGRESS: &str = "ingresses.networking.k8s.io shop/web: {spec: {ingressClassName: nginx}}";
 const NGINX: &str = "deployments.apps edge/nginx: {kind: Deployment, spec: {template: {metadata: {labels: {app: nginx}},
@@ -176,7 +176,7 @@ mod files {
                 value,
                 rustix::fs::XattrFlags::empty(),
             )
-            .unwrap()
+            .unwrap();
         };
         run(source, FILL);
         set_attribute(b"\0\xff");
@@ -203,4 +203,30 @@ mod files {
         set_attribute(b"other");
         assert!(read_stream(source) != stream && run(source, &tar.format_digest()) != digest);
     }
+}
+
+#[test]
+fn only_objects_from_the_same_source_become_obsolete() {
+    let source = "namespaces /kube-system: {metadata: {uid: a}}
+clusterrolebindings.rbac.authorization.k8s.io /shared: {subjects: [{namespace: blog}]}";
+    let existing = parse("cronjobs.batch shop/deleted: {metadata: &same {annotations: {podium.dev/imported-from: a}}}
+cronjobs.batch blog/elsewhere: {metadata: *same}
+cronjobs.batch shop/merged: {metadata: {annotations: {podium.dev/imported-from: b}}}
+cronjobs.batch shop/own: {}
+clusterrolebindings.rbac.authorization.k8s.io /revoked: {metadata: *same, subjects: [{namespace: shop}]}
+clusterrolebindings.rbac.authorization.k8s.io /shared: {metadata: *same, subjects: [{namespace: shop}, {namespace: blog}]}");
+    let mut contents = Contents::select(parse(source), &["shop".to_owned()]);
+    let mut findings = Findings::default();
+    let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
+    assert_eq!(obsolete.values().map(object::name).collect::<Vec<_>>(), ["deleted", "revoked"]);
+    assert!(contents.objects.keys().any(|key| key.name == "shared"));
+    assert_eq!(findings.list_rows().count(), 4);
+}
+
+#[test]
+fn binding_to_a_role_that_exists_only_here_is_not_copied() {
+    let binding = "rolebindings.rbac.authorization.k8s.io shop/old: {roleRef: {kind: ClusterRole, name: reader}}";
+    let (objects, report) =
+        import(&[binding], "clusterroles.rbac.authorization.k8s.io /reader: {}");
+    assert!(objects["old"].is_null() && report.contains("would grant more"), "{report}");
 }

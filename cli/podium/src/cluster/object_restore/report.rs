@@ -40,7 +40,7 @@ impl RunArgs {
         }
         output::print_result(&result, text)?;
         let (losses, hints): (Vec<_>, Vec<_>) =
-            outcome.remainders.iter().partition(|remainder| remainder.has_data());
+            outcome.remainders.iter().partition(|remainder| remainder.is_failure());
         hints
             .into_iter()
             .map(describe_remainder)
@@ -68,8 +68,8 @@ fn list_remedies(outcome: &Outcome) -> Vec<String> {
     let failed = outcome.items.iter().filter(|item| item.is_unresolved()).count();
     let mut lines = Vec::new();
     if !obstacles.is_empty() {
-        lines.push("the requested version is not in place, because another one exists and was not overwritten".to_owned());
-        lines.push("To stop the pods that use it, move it to the trash and restore, repeat the command with --replace.".to_owned());
+        lines.push(format!("the requested content of {} was not restored: another version exists and was not overwritten", format_keys(&obstacles)));
+        lines.push("Repeat the command with --replace, which moves that version to the trash and restarts the pods that use it.".to_owned());
         if obstacles.iter().all(|item| item.role != Role::Named && item.state != State::Terminating)
         {
             lines.push(format!(
@@ -118,6 +118,17 @@ fn describe_remainder(remainder: &Remainder) -> String {
         Remainder::Claim { key, id } => format!(
             "{} was deleted separately, and its data is still in the trash; run `podium undelete --id {id:.8}`",
             format_key(key)
+        ),
+        Remainder::Obsolete { key, is_removed: true } => {
+            format!("{} goes to the trash, because the source no longer has it.", format_key(key))
+        }
+        Remainder::Obsolete { key, is_removed: false } => format!(
+            "{0} is left from an earlier import, and the source no longer has it; --replace moves it to the trash, and --skip {0} keeps it",
+            format_key(key)
+        ),
+        Remainder::StoppedPod(key) => format!(
+            "pod/{0} was stopped, and is not back; fix the cause and run `podium undelete pod/{0} -n {1}`, or give it up with `podium cluster resume -n {1} --force`",
+            key.name, key.namespace
         ),
         Remainder::Related(count) => format!(
             "The same user made {count} other deletions at about that time. `podium trash list` shows them, and --since undoes them together."

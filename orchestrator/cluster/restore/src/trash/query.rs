@@ -56,7 +56,7 @@ impl Query {
         self.objects.iter().map(|selector| self.choose_latest(&matching, selector)).collect()
     }
 
-    fn matches(&self, entry: &Entry) -> bool {
+    pub(super) fn matches(&self, entry: &Entry) -> bool {
         let has_id = if self.ids.is_empty() {
             !entry.is_replaced
         } else {
@@ -152,10 +152,14 @@ impl Query {
                         .is_none_or(|parts| parts.contains(&(kind.to_owned(), name.to_owned())))
             }
         };
+        let released_at = last.and_then(|record| object::creation_timestamp(record));
+        choices.retain(|choice| Some(choice.entry.time) >= released_at);
+        let mut seen = BTreeSet::new();
         for choice in &mut *choices {
             let objects = &contents[&choice.entry.id];
             choice.roots.retain(|key| {
                 objects.get(key).is_some_and(|object| belongs(object) && is_current(object))
+                    && seen.insert(key.clone())
             });
         }
         choices.retain(|choice| !choice.roots.is_empty());

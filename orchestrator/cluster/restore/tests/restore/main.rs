@@ -2,6 +2,7 @@
 
 mod client;
 mod cluster;
+mod conflicts;
 mod model;
 mod requests;
 mod scenarios;

@@ -286,8 +286,9 @@ fn seeded_sequences_keep_the_rules() {
     run(first..first + 12);
 }
 
+/// The bug breaks rule 1 when it keeps a used volume, and rule 3 when it copies over one.
 #[test]
-#[should_panic(expected = "rule 1")]
+#[should_panic(expected = "rule 3")]
 fn restore_that_ignores_the_origin_is_caught() {
     planted_bugs::plant(Some(planted_bugs::Bug::OriginIsIgnored));
     run(0..100);

@@ -1,6 +1,7 @@
 //! Single situations of undelete, restore and import.
 
 use podium_api::User;
+use podium_api::authorization::rbac;
 use podium_api::pipeline::{DeleteOptions, WriteOptions};
 use podium_restore::trash::{Query, Remainder};
 use podium_restore::{Item, Options, Outcome, Reference, Request, RestoreError, State};
@@ -28,26 +29,31 @@ const WEB: &str = "
 - {apiVersion: networking.k8s.io/v1, kind: Ingress, metadata: {name: web, namespace: shop}, spec: {defaultBackend: {service: {name: web, port: {number: 80}}}}}
 ";
 
-fn start() -> Cluster {
+pub(crate) fn start() -> Cluster {
     let cluster = Cluster::new(0);
     cluster.write(1);
     cluster
 }
 
-fn undelete(selector: &str) -> Command {
+pub(crate) fn undelete(selector: &str) -> Command {
     Command::Undelete(Query { objects: vec![selector.parse().unwrap()], ..Query::default() })
 }
 
-fn undo(id: &str) -> Command {
+pub(crate) fn undo(id: &str) -> Command {
     Command::Undelete(Query { ids: vec![id.to_owned()], ..Query::default() })
 }
 
-fn replace() -> Options {
+pub(crate) fn replace() -> Options {
     Options { replace: true, ..Options::default() }
 }
 
 #[track_caller]
-fn expect(is_success: bool, cluster: &Cluster, command: &Command, options: &Options) -> Outcome {
+pub(crate) fn expect(
+    is_success: bool,
+    cluster: &Cluster,
+    command: &Command,
+    options: &Options,
+) -> Outcome {
     let outcome = Client::new(cluster, command).run(options).unwrap();
     let states: Vec<_> = outcome.items.iter().map(|item| (&item.key.name, &item.state)).collect();
     assert_eq!(outcome.is_success(), is_success, "{states:?} {:?}", outcome.remainders);
@@ -55,11 +61,11 @@ fn expect(is_success: bool, cluster: &Cluster, command: &Command, options: &Opti
     outcome
 }
 
-fn find<'a>(outcome: &'a Outcome, kind: &str, name: &str) -> &'a Item {
+pub(crate) fn find<'a>(outcome: &'a Outcome, kind: &str, name: &str) -> &'a Item {
     outcome.items.iter().find(|item| item.object["kind"] == kind && item.key.name == name).unwrap()
 }
 
-fn delete_namespace(cluster: &Cluster) {
+pub(crate) fn delete_namespace(cluster: &Cluster) {
     cluster.delete("Namespace", "shop");
     cluster.settle();
 }
@@ -223,12 +229,20 @@ fn namespace_that_waits_for_its_own_operator_is_replaced_and_status_returns_with
 #[test]
 fn restore_parameters_need_their_permissions() {
     let cluster = start();
+    // No other role applies until the default ones exist.
+    for (_, role) in rbac::defaults::objects().iter().filter(|(key, _)| key.namespace.is_empty()) {
+        cluster.create(role).unwrap();
+    }
     cluster.apply(RUN);
     cluster.apply("
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: Role, metadata: {name: team, namespace: shop}, rules: [{apiGroups: ['*'], resources: [runs], verbs: ['*']}]}
 - {apiVersion: rbac.authorization.k8s.io/v1, kind: RoleBinding, metadata: {name: team, namespace: shop}, roleRef: {kind: Role, name: team}, subjects: [{kind: User, name: member}]}
 ");
-    let user = User { name: "member".to_owned(), groups: vec!["system:authenticated".to_owned()], ..User::admin() };
+    let user = User {
+        name: "member".to_owned(),
+        groups: vec!["system:authenticated".to_owned()],
+        ..User::admin()
+    };
     let target =
         |name| find_target(&cluster.pipeline, Reference::core("Run", "shop", name)).unwrap();
     let run = json!({"apiVersion": "example.com/v1", "kind": "Run", "metadata": {"name": "forged"}, "status": {"phase": "Approved"}});

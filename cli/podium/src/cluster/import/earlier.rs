@@ -1,0 +1,54 @@
+//! Compares an import with what the destination has from earlier ones. Does no I/O.
+
+use podium_restore::{IMPORTED_FROM, Objects};
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, object, trash};
+use serde_json::Value;
+
+use super::findings::{Findings, Verdict};
+use super::source::Contents;
+use crate::cluster::objects::{list, text};
+
+/// Marks the objects with their source, and returns those of earlier imports that the source no longer has.
+pub(super) fn compare(
+    contents: &mut Contents,
+    existing: &Objects,
+    findings: &mut Findings,
+) -> Objects {
+    let source =
+        contents.find(&ObjectKey::of_namespace("kube-system")).map_or("", object::uid).to_owned();
+    let mut obsolete = Objects::new();
+    for (key, live) in existing {
+        if contents.objects.contains_key(key) || !is_independent(key, live) {
+            continue;
+        }
+        let is_inside = contents.has_namespace(&key.namespace);
+        let grants_to_chosen = list(live, "/subjects")
+            .iter()
+            .any(|subject| contents.has_namespace(text(subject, "/namespace")));
+        if !is_inside && !grants_to_chosen {
+            continue;
+        }
+        if object::annotation(live, IMPORTED_FROM) != Some(&source) {
+            findings.add(Verdict::OnlyHere, key, "it stays, and concerns the imported namespaces");
+        } else if let Some(binding) = contents.others.remove(key) {
+            // It may have lost a subject in the source.
+            contents.objects.insert(key.clone(), binding);
+        } else {
+            findings.add(Verdict::OnlyHere, key, "the source has deleted it since an earlier import; --replace moves it to the trash");
+            obsolete.insert(key.clone(), live.clone());
+        }
+    }
+    for object in contents.objects.values_mut() {
+        object::set_annotation(object, IMPORTED_FROM, Some(&source));
+    }
+    obsolete
+}
+
+/// Whether no controller creates or removes an object. Controllers copy annotations to their dependents.
+fn is_independent(key: &ObjectKey, live: &Value) -> bool {
+    let is_claim = key.resource == resources::PERSISTENT_VOLUME_CLAIMS;
+    trash::is_restorable(&key.resource, live)
+        && object::deletion_timestamp(live).is_none()
+        && (is_claim || object::controller_of(live).is_none())
+}
