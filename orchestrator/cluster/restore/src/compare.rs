@@ -40,12 +40,17 @@ pub(crate) fn classify(item: &Item, live: &Value) -> State {
 }
 
 pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
-    let is_other_policy = item.key.resource == resources::NETWORK_POLICIES
-        && !is_equal(&item.object["spec"], &live["spec"]);
     State::Exists {
         origin: Mark::read(live).map(|mark| mark.origin),
-        has_other_data: item.has_volume() || has_other_values(item, live) || is_other_policy,
+        has_other_data: item.has_volume()
+            || has_other_values(item, live)
+            || is_other_policy(item, live),
     }
+}
+
+pub(crate) fn is_other_policy(item: &Item, live: &Value) -> bool {
+    item.key.resource == resources::NETWORK_POLICIES
+        && !is_equal(&item.object["spec"], &live["spec"])
 }
 
 pub(crate) fn has_other_values(item: &Item, live: &Value) -> bool {

@@ -52,6 +52,8 @@ pub enum RestoreError {
     ExternalData(String),
     #[error("its data was or will be erased with its claim; restore the claim instead")]
     NoClaim,
+    #[error("it stays Terminating, and usable, for as long as its claim exists")]
+    BoundVolume,
     #[error("its claim {0} is gone; restore that from a backup, or pass --empty-volumes")]
     MissingClaim(String),
     #[error(

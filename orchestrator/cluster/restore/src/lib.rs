@@ -19,6 +19,7 @@ mod helm;
 mod item;
 mod observe;
 mod origin;
+mod outdated;
 mod plan;
 pub mod planted_bugs;
 mod preflight;

@@ -184,7 +184,12 @@ impl Planner<'_> {
         } else if item.is_claim() {
             plan_unbound(item, self.options);
         }
-        if is_shared(item) {
+        if item.key.resource == resources::PERSISTENT_VOLUMES
+            && item.state == State::Terminating
+            && item.live.as_ref().is_some_and(|live| live["status"]["phase"] == "Bound")
+        {
+            item.state = State::Failed(RestoreError::BoundVolume);
+        } else if is_shared(item) {
             item.state = State::Skipped(
                 "it exists with other content, which the rest of the cluster may depend on",
             );
@@ -212,7 +217,9 @@ impl Planner<'_> {
         {
             return false;
         }
-        !(item.is_claim() || compare::has_other_values(item, live))
+        !(item.is_claim()
+            || compare::has_other_values(item, live)
+            || compare::is_other_policy(item, live))
             || object::uid(live) == item.mark.uid
             || mark.is_some_and(|mark| {
                 mark.uid == item.mark.uid && self.options.source != Source::Trash
@@ -237,11 +244,24 @@ impl Planner<'_> {
             State::Skipped("a cluster before 0.4.0 would run it again")
         } else if self.options.paused && key.resource == resources::API_SERVICES {
             State::Skipped("API discovery would fail while its server is paused")
+        } else if self.is_withdrawn_policy(item) {
+            State::Skipped("it applied to the pods, but was deleted since; name it to restore it")
         } else if let Some(claim) = self.find_missing_claim(item) {
             State::Failed(RestoreError::MissingClaim(claim.name))
         } else {
             State::Planned
         }
+    }
+
+    /// Whether a NetworkPolicy was deleted after the backup, and not with its namespace. It may allow or deny traffic of other pods.
+    fn is_withdrawn_policy(&self, item: &Item) -> bool {
+        let namespace = self.observed.objects.get(&ObjectKey::of_namespace(&item.key.namespace));
+        item.key.resource == resources::NETWORK_POLICIES
+            && item.role == Role::Dependency
+            && self.options.source != Source::Trash
+            && namespace.is_some_and(|namespace| {
+                object::creation_timestamp(namespace) < self.selection.saved_at
+            })
     }
 
     /// Finds a claim that a StatefulSet would create anew.
@@ -252,7 +272,7 @@ impl Planner<'_> {
         {
             return None;
         }
-        let mut claims = workload::list_first_claims(&item.original).into_iter();
+        let mut claims = workload::list_created_claims(&item.original).into_iter();
         claims.find(|claim| {
             !self.selection.objects.contains_key(claim)
                 && !self.observed.objects.contains_key(claim)
@@ -302,6 +322,19 @@ impl Planner<'_> {
         if matches!(item.state, State::Replace | State::Exists { .. }) && !item.is_claim() {
             item.notes.extend(compare::describe_differences(item));
         }
+        if item.state == State::Replace && helm::is_record(&item.object) {
+            item.notes.push("later revisions stay; check `helm history`".to_owned());
+        }
+        if item.state == State::Planned && !item.is_history() {
+            let missing = workload::list_inputs(&item.original).into_iter().filter(|key| {
+                key.resource == resources::PERSISTENT_VOLUME_CLAIMS
+                    && !self.selection.objects.contains_key(key)
+                    && !self.observed.objects.contains_key(key)
+            });
+            item.notes.extend(
+                missing.map(|claim| format!("its pods wait for the missing claim {}", claim.name)),
+            );
+        }
         if item.key.resource == resources::JOBS
             && item.state == State::Planned
             && !item.is_history()
@@ -310,7 +343,7 @@ impl Planner<'_> {
         }
         if item.key.resource == resources::STATEFUL_SETS {
             if object::name(&item.object) != item.key.name
-                && !workload::list_first_claims(&item.original).is_empty()
+                && !workload::list_created_claims(&item.original).is_empty()
             {
                 item.notes.push("its claim templates give it new, empty volumes".to_owned());
             }
@@ -429,7 +462,10 @@ fn check_paused(observed: &Observation, items: &[Item]) -> Result<(), RestoreErr
     let pending = items.iter().filter(|item| item.is_pending());
     let namespaces: BTreeSet<ObjectKey> = pending
         .clone()
-        .filter(|item| item.stage() >= Stage::Workloads)
+        .filter(|item| {
+            item.stage() >= Stage::Workloads
+                || observed.list_users(&item.new_key()).next().is_some()
+        })
         .map(|item| ObjectKey::of_namespace(object::namespace(&item.object)))
         .collect();
     for key in namespaces {

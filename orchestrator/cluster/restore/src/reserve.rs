@@ -4,11 +4,11 @@ use std::collections::BTreeSet;
 
 use podium_types::reservation::{self, Reservations};
 use podium_types::{ObjectKey, object};
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::compare::has_other_values;
 use crate::destination::{get, list};
-use crate::{Destination, Item, Mark, Reference, Request, RestoreError, State};
+use crate::{Destination, Item, Mark, Reference, Request, RestoreError, State, workload};
 
 const ATTEMPTS_MAX: usize = 10;
 
@@ -48,8 +48,18 @@ pub(crate) async fn release(
     for namespace in list_namespaces(items) {
         let contents = items.iter().filter(|item| object::namespace(&item.object) == namespace);
         let is_blocked = contents.clone().any(Item::blocks_namespace);
-        let released: BTreeSet<ObjectKey> =
-            contents.filter(|item| !is_blocked && is_settled(item)).map(Item::new_key).collect();
+        let unreplaced: Vec<&Value> = contents
+            .clone()
+            .filter(|item| matches!(item.state, State::Failed(_)))
+            .filter_map(|item| item.live.as_ref())
+            .collect();
+        let has_other_user = |item: &Item| {
+            item.is_claim() && unreplaced.iter().any(|live| workload::uses(live, &item.new_key()))
+        };
+        let released: BTreeSet<ObjectKey> = contents
+            .filter(|item| !is_blocked && is_settled(item) && !has_other_user(item))
+            .map(Item::new_key)
+            .collect();
         let reservations = change(cluster, namespace, &|reservations| {
             reservations.retain(|key, _| !released.contains(key));
         })

@@ -14,8 +14,8 @@ use crate::remove::Remover;
 use crate::reserve::{release, reserve};
 use crate::trash::{self, Deletions, Query, Remainder};
 use crate::{
-    Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, plan,
-    preflight, verify,
+    Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, outdated,
+    plan, preflight, verify,
 };
 
 /// The most time for a deletion in progress to finish: several times a pod's default grace period.
@@ -204,6 +204,7 @@ impl<'a, D: Destination> Run<'a, D> {
             self.executor.execute(items, Stage::Extensions).await?;
             let observed = observe(cluster, items).await?;
             verify::verify(items, &observed);
+            outdated::remove_pods(cluster, items, &observed.reservations).await?;
             outcome.reserved = release(cluster, items).await?;
             if seconds.next().is_none() || !reset_transient_failures(items, &planned) {
                 break observed;
@@ -235,6 +236,10 @@ impl<'a, D: Destination> Run<'a, D> {
                 plans
                     .next()
                     .ok_or_else(|| RestoreError::StillDeleting(obstacle.new_key().to_string()))?;
+                // The successors of the stopped pods are paused only if their namespace is. Items are sorted by stage.
+                if self.options.paused && obstacle.stage() > Stage::ClusterScoped {
+                    self.executor.execute(items, Stage::ClusterScoped).await?;
+                }
                 remover.clear(items, &reserve(cluster, items).await?).await?;
             } else {
                 let planned = items.iter().map(|item| item.state.clone()).collect();

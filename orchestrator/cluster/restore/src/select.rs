@@ -141,7 +141,7 @@ impl Selection {
         }
     }
 
-    /// Lists the namespaces, CRDs, claims, Secrets and ConfigMaps among `available` that the objects need and that are not selected.
+    /// Lists the unselected objects among `available` that the selected ones need, and the NetworkPolicies that may apply to them.
     pub(crate) fn list_needs<'a>(
         &self,
         available: impl Iterator<Item = &'a ObjectKey>,
@@ -152,18 +152,40 @@ impl Selection {
         {
             needed.extend([ObjectKey::of_namespace(&key.namespace), definition_key(key)]);
             needed.extend(workload::list_inputs(object));
+            needed.extend(workload::find_account(object));
         }
         let sets: Vec<&Value> =
             self.objects.values().filter(|object| object["kind"] == "StatefulSet").collect();
+        let with_pods: BTreeSet<&str> = self
+            .objects
+            .values()
+            .filter(|object| workload::locate_template(object).is_some())
+            .map(object::namespace)
+            .collect();
+        let may_isolate = |key: &ObjectKey| {
+            key.resource == resources::NETWORK_POLICIES
+                && with_pods.contains(key.namespace.as_str())
+        };
         let unselected = available.filter(|key| !self.objects.contains_key(key));
         unselected
-            .filter(|key| needed.contains(key) || sets.iter().any(|set| workload::uses(set, key)))
+            .filter(|key| {
+                needed.contains(key)
+                    || may_isolate(key)
+                    || sets.iter().any(|set| workload::uses(set, key))
+            })
             .cloned()
             .collect()
     }
 
     pub(crate) fn add_dependency(&mut self, saved: &Objects, key: &ObjectKey) {
-        if saved.get(key).is_some_and(|object| trash::is_restorable(&key.resource, object)) {
+        let applies = |policy: &Value| {
+            key.resource != resources::NETWORK_POLICIES
+                || self.objects.values().any(|object| workload::is_isolated_by(object, policy))
+        };
+        if saved
+            .get(key)
+            .is_some_and(|object| trash::is_restorable(&key.resource, object) && applies(object))
+        {
             self.insert(saved, key);
             self.dependencies.insert(key.clone());
         }

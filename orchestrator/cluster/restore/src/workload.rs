@@ -4,6 +4,7 @@ use std::collections::BTreeSet;
 
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
+use podium_types::selector::LabelSelector;
 use podium_types::{ObjectKey, reservation};
 use serde_json::Value;
 
@@ -50,13 +51,14 @@ pub fn find_replica(set: &Value, claim: &ObjectKey) -> Option<u64> {
     ordinal.checked_sub(read_first_ordinal(set))
 }
 
-/// Returns the claims of a StatefulSet's first replica. The controller creates them with the set, so they have existed.
-pub(crate) fn list_first_claims(set: &Value) -> Vec<ObjectKey> {
-    if set["spec"]["replicas"] == 0 {
-        return Vec::new();
-    }
-    let names =
-        list_claim_prefixes(set).map(|prefix| format!("{prefix}{}", read_first_ordinal(set)));
+/// Returns the claims that a StatefulSet has had: those of its pods, and those of its first replica, which are created with the set.
+pub(crate) fn list_created_claims(set: &Value) -> Vec<ObjectKey> {
+    const REPLICAS_MAX: u64 = 10_000;
+    let created = set["status"]["replicas"].as_u64().unwrap_or_default().clamp(1, REPLICAS_MAX);
+    let count = set["spec"]["replicas"].as_u64().unwrap_or(1).min(created);
+    let first = read_first_ordinal(set);
+    let names = list_claim_prefixes(set)
+        .flat_map(|prefix| (first..first + count).map(move |ordinal| format!("{prefix}{ordinal}")));
     names
         .map(|name| {
             ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, object::namespace(set), name)
@@ -72,6 +74,25 @@ pub fn is_selected_by(workload: &Value, service: &Value) -> bool {
     object::namespace(service) == object::namespace(workload)
         && selector
             .is_some_and(|selector| selector.iter().all(|(name, value)| labels[name] == *value))
+}
+
+/// Whether a NetworkPolicy applies to the workload's pods.
+pub(crate) fn is_isolated_by(workload: &Value, policy: &Value) -> bool {
+    let selector = &policy["spec"]["podSelector"];
+    let template = find_template(workload);
+    !template.is_null()
+        && object::namespace(policy) == object::namespace(workload)
+        && (selector.is_null()
+            || LabelSelector::from_object(selector)
+                .is_ok_and(|selector| selector.matches(template)))
+}
+
+/// Returns the ServiceAccount of the workload's pods, unless it is the one that every namespace has.
+pub(crate) fn find_account(workload: &Value) -> Option<ObjectKey> {
+    let name = find_template(workload)["spec"]["serviceAccountName"]
+        .as_str()
+        .filter(|name| *name != "default")?;
+    Some(ObjectKey::new(resources::SERVICE_ACCOUNTS, object::namespace(workload), name))
 }
 
 fn list_claim_prefixes(set: &Value) -> impl Iterator<Item = String> {

@@ -35,7 +35,7 @@ impl RunArgs {
                 text += &format!(" {unchanged} already had the requested content.");
             }
             if self.paused {
-                text += " Their workloads are paused until `podium cluster resume`.";
+                text += " New pods of their workloads are paused until `podium cluster resume`.";
             }
         }
         output::print_result(&result, text)?;

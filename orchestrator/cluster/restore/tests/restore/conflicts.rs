@@ -10,6 +10,8 @@ use crate::cluster::{APPLICATION, CLAIM, CLAIMS, Cluster, finish, parse};
 use crate::scenarios::{delete_namespace, expect, find, replace, start, undelete, undo};
 
 const POLICY: &str = "[{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny, namespace: shop}, spec: {podSelector: {}}}]";
+const SPARE_CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: unused, namespace: shop},
+    spec: {storageClassName: local, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}";
 
 fn skip(selector: &str) -> Options {
     Options { skip: vec![selector.parse().unwrap()], ..Options::default() }
@@ -149,9 +151,7 @@ fn binding_waits_for_consent_to_a_wider_role() {
 
 #[test]
 fn import_replaces_what_a_rehearsal_has_added() {
-    let claim = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: unused, namespace: shop},
-        spec: {storageClassName: local, accessModes: [ReadWriteOnce], resources: {requests: {storage: 16Mi}}}}";
-    let (cluster, command) = prepare_import(&POLICY.replace(']', &format!(", {claim}]")));
+    let (cluster, command) = prepare_import(&POLICY.replace(']', &format!(", {SPARE_CLAIM}]")));
     for _ in 0..2 {
         assert!(
             expect(true, &cluster, &command, &Options::default())
@@ -192,4 +192,75 @@ fn obsolete_object_fails_an_import_until_it_is_skipped_or_replaced() {
             (is_success, removed)
         );
     }
+}
+
+#[test]
+fn replaced_version_never_starts_on_the_restored_data() {
+    for (writes, paused) in (0..40).step_by(3).zip([false, true].into_iter().cycle()) {
+        let cluster = start();
+        cluster.apply("[{apiVersion: apps/v1, kind: Deployment, metadata: {name: web, namespace: shop}, spec: {selector: {matchLabels: {app: web}},
+            template: {metadata: {labels: {app: web}}, spec: {containers: [{name: a, image: a}],
+            volumes: [{name: a, persistentVolumeClaim: {claimName: data-db-0}}]}}}}]");
+        let command = Command::Restore(Saved::take(&cluster), "ns/shop");
+        // The later versions are told apart by the number of their volumes.
+        cluster.apply(&format!("[{SPARE_CLAIM}]"));
+        let volumes = [CLAIMS[0], CLAIMS[1], "unused"]
+            .map(|name| json!({"name": name, "persistentVolumeClaim": {"claimName": name}}));
+        for (kind, name) in [("Deployment", "web"), ("StatefulSet", "db")] {
+            cluster.patch(
+                kind,
+                name,
+                &json!({"spec": {"template": {"spec": {"volumes": volumes}}}}),
+            );
+        }
+        cluster.settle();
+        cluster.write(2);
+        assert_eq!(cluster.starts.take().iter().filter(|volumes| volumes.len() == 3).count(), 2);
+        let options = Options { paused, ..replace() };
+        let mut client = Client::new(&cluster, &command);
+        client.writes_left.set(writes);
+        client.is_racing = true;
+        if client.run(&options).is_err() {
+            cluster.settle();
+            expect(true, &cluster, &command, &options);
+        }
+        cluster.settle();
+        let starts = std::collections::BTreeSet::from_iter(cluster.starts.take());
+        assert_eq!(
+            starts,
+            if paused { [].into() } else { [vec![1], vec![1, 1]].into() },
+            "after {writes} writes"
+        );
+    }
+}
+
+#[test]
+fn claim_in_use_is_not_restored_paused_into_a_running_namespace() {
+    let cluster = start();
+    let command = Command::Restore(Saved::take(&cluster), "pvc/data-db-0");
+    let result = Client::new(&cluster, &command).run(&Options { paused: true, ..replace() });
+    assert_eq!(result.unwrap_err(), RestoreError::NotPaused("shop".to_owned()));
+}
+
+#[test]
+fn workload_brings_its_policies_and_waits_for_the_claims_of_all_replicas() {
+    let cluster = start();
+    cluster.apply(POLICY);
+    cluster.apply(&POLICY.replace("deny", "other").replace("{}", "{matchLabels: {app: other}}"));
+    cluster.patch("StatefulSet", "db", &json!({"spec": {"replicas": 2}}));
+    cluster.settle();
+    let id = object::uid(&cluster.get(CLAIM, "data-db-1")).to_owned();
+    cluster.delete(CLAIM, "data-db-1");
+    cluster.delete("StatefulSet", "db");
+    delete_namespace(&cluster);
+    cluster.send(podium_restore::Request::PurgeTrash(&[&id]));
+    let outcome = expect(false, &cluster, &undelete("sts/db"), &Options::default());
+    assert_eq!(
+        find(&outcome, "StatefulSet", "db").state,
+        State::Failed(RestoreError::MissingClaim("data-db-1".to_owned()))
+    );
+    assert_eq!(
+        ["deny", "other"].map(|name| cluster.get("NetworkPolicy", name).is_null()),
+        [false, true]
+    );
 }
