@@ -181,6 +181,7 @@ impl Requests {
                         }));
                     }
                     request.hosts.retain(is_possible);
+                    remove_covered(&mut request.hosts);
                 }
                 plan.certificates.retain(|_, request| !request.hosts.is_empty());
                 plan.issuer = Some(issuer);
@@ -197,6 +198,15 @@ impl Requests {
             }
         }
     }
+}
+
+/// Let's Encrypt refuses an order in which a wildcard covers another name.
+fn remove_covered(hosts: &mut BTreeSet<String>) {
+    let domains: BTreeSet<String> =
+        hosts.iter().filter_map(|host| host.strip_prefix("*.")).map(str::to_owned).collect();
+    hosts.retain(|host| {
+        host.split_once('.').is_none_or(|(label, domain)| label == "*" || !domains.contains(domain))
+    });
 }
 
 fn issuer(cluster: &dyn Cluster) -> Result<Issuer, &'static str> {

@@ -38,7 +38,15 @@ pub async fn body(
     if response.status() == reqwest::StatusCode::NOT_FOUND {
         return Ok(None);
     }
-    let mut response = response.error_for_status().map_err(reqwest::Error::without_url)?;
+    let response = response.error_for_status().map_err(reqwest::Error::without_url)?;
+    read_body(response, max_bytes).await.map(Some)
+}
+
+/// Reads the body of a response with any status.
+pub async fn read_body(
+    mut response: reqwest::Response,
+    max_bytes: usize,
+) -> anyhow::Result<Vec<u8>> {
     let mut body = Vec::new();
     while let Some(part) = response.chunk().await? {
         ensure!(
@@ -47,5 +55,5 @@ pub async fn body(
         );
         body.extend_from_slice(&part);
     }
-    Ok(Some(body))
+    Ok(body)
 }

@@ -65,3 +65,23 @@ async fn namespace_gets_certificates_only_for_its_own_hosts_and_secrets() {
     rig.expect("http://c.test/.well-known/acme-challenge/t -> 404").await;
     rig.expect("http://a.test/.well-known/acme-challenge/t.html -> 404").await;
 }
+
+#[tokio::test]
+async fn order_has_no_name_that_its_wildcard_covers() {
+    let mut rig = Fixture::new().await;
+    request(
+        &mut rig,
+        "Ingress",
+        "web",
+        "a",
+        "tls: [{hosts: [a.test, '*.a.test', x.a.test, y.x.a.test], secretName: tls}]",
+    );
+    let plan = plan_with(
+        &mut rig,
+        "directory: 'https://localhost/dir', acceptTermsOfService: 'true', dnsZones: a.test, dnsNamespaces: infra",
+    );
+    assert_eq!(
+        Vec::from_iter(&plan.certificates[&key("Secret", "tls")].hosts),
+        ["*.a.test", "a.test", "y.x.a.test"]
+    );
+}

@@ -6,10 +6,10 @@ use std::time::Duration;
 use anyhow::{Context as _, bail, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
-use hickory_proto::op::{Message, ResponseCode, update_message};
+use hickory_proto::op::{Message, Query, ResponseCode, update_message};
 use hickory_proto::rr::rdata::TXT;
 use hickory_proto::rr::rdata::tsig::TsigAlgorithm;
-use hickory_proto::rr::{Name, RData, Record, RecordSet, TSigner};
+use hickory_proto::rr::{Name, RData, Record, RecordSet, RecordType, TSigner};
 use podium_node_common::http_client;
 use reqwest::Method;
 use serde_json::{Value, json};
@@ -23,9 +23,11 @@ const TTL_SECONDS: u32 = 60;
 /// The clock difference that a TSIG signature tolerates (RFC 8945, 10).
 const FUDGE_SECONDS: u16 = 300;
 const TIMEOUT: Duration = Duration::from_secs(30);
+const ALIASES_MAX: usize = 8;
 const RESPONSE_BYTES_MAX: usize = 1 << 20;
 
 pub(super) struct ChallengeRecord {
+    /// The entry of `dnsZones`. It is used if the name server does not name the zone.
     pub(super) zone: String,
     pub(super) name: String,
     pub(super) value: String,
@@ -110,9 +112,8 @@ async fn send_update(
     record: &ChallengeRecord,
     now_seconds: u64,
 ) -> anyhow::Result<()> {
-    let zone = Name::from_ascii(format!("{}.", record.zone))?;
-    let name = Name::from_ascii(format!("{}.", record.name))?;
-    ensure!(zone.zone_of(&name), "it is outside the zone {zone}");
+    let (name, zone) = locate(server, signer, record, now_seconds).await?;
+    ensure!(zone.zone_of(&name), "it is a CNAME for {name}, whose zone {server} does not serve");
     let records = RecordSet::from(Record::from_rdata(
         name,
         TTL_SECONDS,
@@ -124,13 +125,7 @@ async fn send_update(
     };
     let mut verifier =
         message.finalize(signer, now_seconds)?.context("the update was not signed")?;
-    let request = message.to_vec()?;
-    let mut stream =
-        TcpStream::connect(server).await.with_context(|| format!("cannot connect to {server}"))?;
-    stream.write_u16(request.len().try_into()?).await?;
-    stream.write_all(&request).await?;
-    let mut response = vec![0; stream.read_u16().await?.into()];
-    stream.read_exact(&mut response).await?;
+    let response = exchange(server, &message).await?;
     let code = Message::from_vec(&response)?.response_code;
     ensure!(
         code == ResponseCode::NoError,
@@ -140,17 +135,81 @@ async fn send_update(
     Ok(())
 }
 
+/// Follows CNAMEs, because a server ignores the update of one (RFC 2136, 3.4.2.2). Returns the final name and its zone.
+async fn locate(
+    server: &str,
+    signer: &TSigner,
+    record: &ChallengeRecord,
+    now_seconds: u64,
+) -> anyhow::Result<(Name, Name)> {
+    let mut name = Name::from_ascii(format!("{}.", record.name))?;
+    let configured = Name::from_ascii(format!("{}.", record.zone))?;
+    for _ in 0..ALIASES_MAX {
+        let mut query = Message::query();
+        query.add_query(Query::query(name.clone(), RecordType::SOA));
+        // The key may select the server's view.
+        query.finalize(signer, now_seconds)?;
+        let response = Message::from_vec(&exchange(server, &query).await?)?;
+        let alias = response.answers.iter().find_map(|answer| match &answer.data {
+            RData::CNAME(target) if answer.name == name => Some(target.0.clone()),
+            _ => None,
+        });
+        let Some(target) = alias else {
+            let soa = response
+                .answers
+                .iter()
+                .chain(&response.authorities)
+                .find(|record| record.record_type() == RecordType::SOA);
+            return Ok((name, soa.map_or(configured, |record| record.name.clone())));
+        };
+        name = target;
+    }
+    bail!("it leads through {ALIASES_MAX} or more CNAMEs")
+}
+
+async fn exchange(server: &str, message: &Message) -> anyhow::Result<Vec<u8>> {
+    let request = message.to_vec()?;
+    let mut stream =
+        TcpStream::connect(server).await.with_context(|| format!("cannot connect to {server}"))?;
+    stream.write_u16(request.len().try_into()?).await?;
+    stream.write_all(&request).await?;
+    let mut response = vec![0; stream.read_u16().await?.into()];
+    stream.read_exact(&mut response).await?;
+    Ok(response)
+}
+
 impl Cloudflare {
+    /// Follows CNAMEs. Returns the final name, and the path of its zone's records.
+    async fn locate(&self, mut name: String) -> anyhow::Result<(String, String)> {
+        for _ in 0..ALIASES_MAX {
+            let path = format!("/zones/{}/dns_records", self.find_zone(&name).await?);
+            let aliases =
+                self.call(Method::GET, &format!("{path}?type=CNAME&name={name}"), None).await?;
+            let Some(target) = aliases[0]["content"].as_str() else { return Ok((name, path)) };
+            target.trim_end_matches('.').clone_into(&mut name);
+        }
+        bail!("it leads through {ALIASES_MAX} or more CNAMEs")
+    }
+
+    async fn find_zone(&self, name: &str) -> anyhow::Result<String> {
+        let suffixes = std::iter::successors(Some(name), |name| Some(name.split_once('.')?.1));
+        let candidates: Vec<&str> =
+            suffixes.filter(|zone| zone.contains('.') && !zone.starts_with('_')).collect();
+        for zone in candidates {
+            let zones = self.call(Method::GET, &format!("/zones?name={zone}"), None).await?;
+            if let Some(id) = zones[0]["id"].as_str() {
+                return Ok(id.to_owned());
+            }
+        }
+        bail!("the Cloudflare token can read no zone that contains {name}")
+    }
+
     async fn apply(
         &self,
         change: Change,
-        ChallengeRecord { zone, name, value }: &ChallengeRecord,
+        ChallengeRecord { name, value, .. }: &ChallengeRecord,
     ) -> anyhow::Result<()> {
-        let zones = self.call(Method::GET, &format!("/zones?name={zone}"), None).await?;
-        let zone_id = zones[0]["id"]
-            .as_str()
-            .with_context(|| format!("the Cloudflare token cannot read the zone {zone}"))?;
-        let path = format!("/zones/{zone_id}/dns_records");
+        let (name, path) = self.locate(name.clone()).await?;
         let records = self.call(Method::GET, &format!("{path}?type=TXT&name={name}"), None).await?;
         let is_same = |record: &&Value| {
             record["content"].as_str().is_some_and(|content| content.trim_matches('"') == value)
@@ -177,11 +236,11 @@ impl Cloudflare {
         if let Some(body) = body {
             request = request.header("content-type", "application/json").body(body.to_string());
         }
-        let body = http_client::body(request, RESPONSE_BYTES_MAX)
-            .await
-            .context("Cloudflare's API failed")?;
-        let mut response: Value =
-            serde_json::from_slice(&body.context("Cloudflare responded with 404")?)?;
+        let response = request.send().await.context("Cloudflare's API failed")?;
+        let status = response.status();
+        let body = http_client::read_body(response, RESPONSE_BYTES_MAX).await?;
+        let mut response: Value = serde_json::from_slice(&body)
+            .with_context(|| format!("Cloudflare responded with {status}"))?;
         ensure!(response["success"] == true, "Cloudflare responded: {}", response["errors"]);
         Ok(response["result"].take())
     }
@@ -203,20 +262,29 @@ mod tests {
             url: format!("http://{}", listener.local_addr().unwrap()),
             token: "t0ken".to_owned(),
         };
-        let (zones, list) = (
-            "GET /zones?name=a.test ",
-            "GET /zones/z/dns_records?type=TXT&name=_acme-challenge.a.test ",
-        );
+        let get = |start, result| (start, "\r\n\r\n", result);
+        let lookup = |records| {
+            vec![
+                get("GET /zones?name=home.a.test ", json!([])),
+                get("GET /zones?name=a.test ", json!([{"id": "a"}])),
+                get(
+                    "GET /zones/a/dns_records?type=CNAME&name=_acme-challenge.home.a.test ",
+                    json!([{"content": "_a.z.test"}]),
+                ),
+                get("GET /zones?name=z.test ", json!([{"id": "z"}])),
+                get("GET /zones/z/dns_records?type=CNAME&name=_a.z.test ", json!([])),
+                get("GET /zones/z/dns_records?type=TXT&name=_a.z.test ", records),
+            ]
+        };
         let other = json!({"id": "1", "content": "other"});
+        let exchanges = [
+            lookup(json!([other])),
+            vec![("POST /zones/z/dns_records ", "}", json!({}))],
+            lookup(json!([other, {"id": "2", "content": "\"proof\""}])),
+            vec![get("DELETE /zones/z/dns_records/2 ", json!({})), get("GET /zones", Value::Null)],
+        ];
         let server = async {
-            for (start, end, result) in [
-                (zones, "\r\n\r\n", json!([{"id": "z"}])),
-                (list, "\r\n\r\n", json!([other])),
-                ("POST /zones/z/dns_records ", "}", json!({})),
-                (zones, "\r\n\r\n", json!([{"id": "z"}])),
-                (list, "\r\n\r\n", json!([other, {"id": "2", "content": "\"proof\""}])),
-                ("DELETE /zones/z/dns_records/2 ", "\r\n\r\n", json!({})),
-            ] {
+            for (start, end, result) in exchanges.concat() {
                 let (mut stream, mut request) = (listener.accept().await.unwrap().0, String::new());
                 while !request.ends_with(end) {
                     request.push(stream.read_u8().await.unwrap().into());
@@ -226,21 +294,29 @@ mod tests {
                     "{request}"
                 );
                 assert_eq!(request.contains("proof"), start.starts_with("POST"));
-                let response = format!(
-                    "HTTP/1.0 200 OK\r\n\r\n{}",
-                    json!({"success": true, "result": result})
-                );
+                let (status, body) = match result {
+                    Value::Null => (403, json!({"errors": [{"message": "Invalid access token"}]})),
+                    _ => (200, json!({"success": true, "result": result})),
+                };
+                let response = format!("HTTP/1.0 {status} \r\n\r\n{body}");
                 stream.write_all(response.as_bytes()).await.unwrap();
             }
         };
         let record = ChallengeRecord {
-            zone: "a.test".into(),
-            name: "_acme-challenge.a.test".into(),
+            zone: "home.a.test".into(),
+            name: "_acme-challenge.home.a.test".into(),
             value: "proof".into(),
         };
         tokio::join!(server, async {
             api.apply(Change::Add, &record).await.unwrap();
             api.apply(Change::Remove, &record).await.unwrap();
+            assert!(
+                api.apply(Change::Add, &record)
+                    .await
+                    .unwrap_err()
+                    .to_string()
+                    .contains("Invalid access token")
+            );
         });
     }
 }
