@@ -1,18 +1,17 @@
 //! Client certificates. The handshake only proves that the client has the key, and each route verifies the chain. A connection or a session
 //! that was established for one host therefore gains nothing at another.
 
+mod bundle;
+
 use std::sync::{Arc, Mutex};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use rustls::client::danger::HandshakeSignatureValid;
-use rustls::crypto::ring::default_provider;
 use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
-use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
-use rustls::server::WebPkiClientVerifier;
+use rustls::pki_types::{CertificateDer, UnixTime};
 use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
-use rustls::{DigitallySignedStruct, DistinguishedName, Error, RootCertStore, SignatureScheme};
+use rustls::{DigitallySignedStruct, DistinguishedName, Error, SignatureScheme};
 use x509_parser::objects::{oid_registry, oid2abbrev};
 use x509_parser::x509::{AttributeTypeAndValue, X509Name};
 
@@ -22,7 +21,7 @@ use crate::policy::ClientCertificate;
 /// How long a verification counts for later requests on the connection.
 const CACHE_SECONDS: u64 = 60;
 
-pub(crate) type Verifier = Arc<dyn ClientCertVerifier>;
+pub(crate) type Verifier = Arc<bundle::Bundle>;
 
 impl ClientCertificate {
     /// Whether it has a CA certificate, and all its revocation lists can be read.
@@ -32,16 +31,7 @@ impl ClientCertificate {
     }
 
     pub(crate) fn build_verifier(&self) -> Option<Verifier> {
-        let mut roots = RootCertStore::empty();
-        roots.add_parsable_certificates(
-            CertificateDer::pem_slice_iter(self.trust.as_bytes()).flatten(),
-        );
-        let lists: Vec<_> = CertificateRevocationListDer::pem_slice_iter(self.trust.as_bytes())
-            .collect::<Result<_, _>>()
-            .ok()?;
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into());
-        builder.with_crls(lists).enforce_revocation_expiration().build().ok()
+        bundle::Bundle::parse(self.trust.as_bytes()).map(Arc::new)
     }
 }
 
@@ -78,7 +68,7 @@ impl PeerCertificate {
         }
         let intermediates =
             self.intermediates.get(..intermediates_max).unwrap_or(&self.intermediates);
-        let is_valid = verifier.verify_client_cert(&self.leaf, intermediates, now).is_ok();
+        let is_valid = verifier.accepts(&self.leaf, intermediates, now);
         *last_result = Some((Arc::clone(verifier), now, is_valid));
         is_valid
     }
