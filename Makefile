@@ -65,7 +65,7 @@ BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
 # A third-party BGP router and NFS server, for interoperability tests.
 PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
 RELEASE_PACKAGES = qemu-utils xorriso
-TEST_PACKAGES = $(RELEASE_PACKAGES) bzip2 curl unzip shellcheck openssl busybox-static cpio fdisk iproute2 nftables perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
+TEST_PACKAGES = $(RELEASE_PACKAGES) bzip2 curl unzip shellcheck openssl busybox-static cpio fdisk iproute2 nftables nginx perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
 
 # The shipped binaries.
 PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podium-node -p podium-shim

@@ -22,7 +22,7 @@ use crate::idle_timeout::{Activity, Closer, MonitoredSocket};
 use crate::proxy::Shared;
 use crate::rate_limit::Permit;
 use crate::routing::Action;
-use crate::table::TlsMode;
+use crate::table::{HTTPS_PORT, TlsMode};
 use crate::{lock, policy, proxy_protocol, request, tls};
 
 /// The body buffer size, which also limits HTTP/1.1 headers.
@@ -55,9 +55,17 @@ pub(crate) struct Client {
     pub(crate) server_name: Option<String>,
     pub(crate) certificate: Option<Box<PeerCertificate>>,
     pub(crate) is_trusted_proxy: bool,
+    /// Whether the PROXY header says that the client has connected to port 443 of a load balancer.
+    is_proxied_https: bool,
     pub(crate) activity: Arc<Activity>,
     /// The client and backend sides of an accepted upgrade.
     pub(crate) upgrade: Mutex<Option<[OnUpgrade; 2]>>,
+}
+
+impl Client {
+    pub(crate) fn is_secure(&self) -> bool {
+        self.server_name.is_some() || self.is_proxied_https
+    }
 }
 
 /// A request from its headers to the end of its response. Dropping it writes the access log entry.
@@ -117,6 +125,7 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
         server_name: None,
         certificate: None,
         is_trusted_proxy: false,
+        is_proxied_https: false,
         activity: Arc::clone(&activity),
         upgrade: Mutex::default(),
     };
@@ -130,7 +139,13 @@ pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAdd
 async fn open(mut client: Client, mut stream: MonitoredSocket) -> io::Result<()> {
     let has_header =
         policy::contains(&client.shared.routing().proxy_protocol_sources, client.address);
-    if has_header && let Some(address) = Box::pin(proxy_protocol::read(&mut stream)).await? {
+    if has_header && let Some((address, port)) = Box::pin(proxy_protocol::read(&mut stream)).await?
+    {
+        if port == HTTPS_PORT {
+            client.is_proxied_https = true;
+            client.public_port = port;
+            client.forwarded_values[1] = port.into();
+        }
         client.address = address;
         client.forwarded_values[0] = address.to_string().try_into().map_err(io::Error::other)?;
     }
@@ -160,7 +175,9 @@ enum TlsHandling {
 
 fn way(client: &Client, name: &str) -> Option<TlsHandling> {
     let routing = client.shared.routing();
-    let site = routing.virtual_host(client.port, name)?;
+    let Some(site) = routing.virtual_host(client.port, name) else {
+        return routing.default_tls_config(client.port).cloned().map(TlsHandling::Terminated);
+    };
     match &site.tls_mode {
         TlsMode::Terminate(shown) => routing.tls_config(site, shown).map(TlsHandling::Terminated),
         TlsMode::Pass => routing.first(site).map(TlsHandling::Passthrough),

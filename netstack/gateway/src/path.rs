@@ -1,5 +1,7 @@
 //! URL path normalization (RFC 3986, 6.2.2): letters and digits are unescaped, dot segments are removed, and only the last segment may be
-//! empty. Rules match the normalized path.
+//! empty. Rules match the normalized path, [`decoded`].
+
+pub mod decoded;
 
 use std::borrow::Cow;
 

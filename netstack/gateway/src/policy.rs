@@ -32,11 +32,22 @@ pub struct Policy {
     pub hash_key: Option<Template>,
     /// The expression whose groups templates refer to.
     pub path_pattern: Option<String>,
+    /// An empty value removes the header.
     pub request_headers: Vec<(String, Template)>,
     /// The path that the backend sees. It may have a query.
     pub rewrite: Option<Template>,
     /// How long the backend may be silent before it responds.
     pub backend_timeout: Option<Duration>,
+    pub response_headers: ResponseHeaders,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ResponseHeaders {
+    /// An empty value removes the header.
+    pub set: Vec<(String, Template)>,
+    pub added: Vec<(String, Template)>,
+    /// For a status below 400.
+    pub added_on_success: Vec<(String, Template)>,
 }
 
 impl Policy {

@@ -3,6 +3,8 @@
 //!
 //! An entry that fails to compile matches no request. The controller that builds the table validates entries with the same functions.
 
+use std::borrow::Cow;
+use std::cell::OnceCell;
 use std::collections::{BTreeMap, HashMap};
 use std::net::SocketAddr;
 use std::sync::Arc;
@@ -17,6 +19,7 @@ use rustls::sign::CertifiedKey;
 
 use crate::backend::Pool;
 use crate::backend_tls::Connector;
+use crate::path::decoded;
 use crate::request::CompiledPolicy;
 use crate::table::{
     self, Backend, Certificate, Condition, Filter, StringMatch, Table, Target, TlsMode,
@@ -34,6 +37,8 @@ pub(crate) struct Routing {
     acme_hosts: BTreeMap<String, String>,
     pub(crate) trusted_proxies: Vec<IpNet>,
     pub(crate) proxy_protocol_sources: Vec<IpNet>,
+    pub(crate) contested_paths: BTreeMap<String, Vec<table::ClaimedPath>>,
+    default_tls_config: Option<Arc<ServerConfig>>,
     uses_client_certificates: bool,
     rules: Vec<table::Rule>,
     actions: Vec<Arc<Action>>,
@@ -68,6 +73,8 @@ impl Routing {
             acme_hosts,
             trusted_proxies,
             proxy_protocol_sources,
+            default_certificate,
+            contested_paths,
         } = table;
         let connectors: Vec<_> =
             backend_tls.into_iter().map(Connector::new).map(Arc::new).collect();
@@ -107,6 +114,10 @@ impl Routing {
                 next.tls_configs.extend(config.map(|config| (certificate_ids.clone(), config)));
             }
         }
+        let default_key =
+            default_certificate.and_then(|index| next.keys.get(certificates.get(index)?));
+        next.default_tls_config =
+            default_key.and_then(|key| tls::config(vec![Arc::clone(key)], sessions));
         let resolve = |(port, at): (u16, usize)| Some((port, Arc::clone(next.actions.get(at)?)));
         let [tcp_ports, udp_ports] =
             [tcp_ports, udp_ports].map(|it| it.into_iter().filter_map(resolve).collect());
@@ -118,6 +129,7 @@ impl Routing {
             acme_hosts,
             trusted_proxies,
             proxy_protocol_sources,
+            contested_paths,
             rules,
             ..next
         }
@@ -148,6 +160,11 @@ impl Routing {
     pub(crate) fn terminates_tls(&self, port: u16) -> bool {
         let mut hosts = self.ports.get(&port).into_iter().flat_map(|it| it.sites.values());
         hosts.any(|it| matches!(it.tls_mode, TlsMode::Terminate(_)))
+    }
+
+    /// The TLS server config for a server name that matches no host.
+    pub(crate) fn default_tls_config(&self, port: u16) -> Option<&Arc<ServerConfig>> {
+        self.default_tls_config.as_ref().filter(|_| port == table::HTTPS_PORT)
     }
 
     /// The TLS server config for this list of certificates.
@@ -182,29 +199,40 @@ impl Routing {
         head: &Parts,
     ) -> Option<(Arc<Action>, usize)> {
         let mut rules = virtual_host.rules.iter().filter_map(|at| self.rules.get(*at));
-        let rule =
-            rules.find(|rule| rule.conditions.iter().all(|it| self.holds(it, host, head)))?;
+        let text = OnceCell::new();
+        let rule = rules
+            .find(|rule| rule.conditions.iter().all(|it| self.holds(it, host, head, &text)))?;
         let prefix = rule.conditions.iter().find_map(|condition| match condition {
-            Condition::Prefix(prefix) => Some(prefix.len()),
+            Condition::Prefix(prefix) => decoded::match_start(head.uri.path(), prefix, u8::eq),
             _ => None,
         });
         Some((Arc::clone(self.actions.get(rule.action)?), prefix.unwrap_or_default()))
     }
 
-    fn holds(&self, condition: &Condition, host: &str, head: &Parts) -> bool {
+    /// `decoded_text` is filled at its first use.
+    fn holds<'a>(
+        &self,
+        condition: &Condition,
+        host: &str,
+        head: &'a Parts,
+        decoded_text: &OnceCell<Cow<'a, str>>,
+    ) -> bool {
+        let path = head.uri.path();
+        let find_end = |start: &str| decoded::match_start(path, start, u8::eq);
         match condition {
             Condition::Dots(dots) => host.matches('.').count() == *dots,
-            Condition::Path(text) => self.is(text, head.uri.path().as_bytes()),
-            Condition::StartsWith(start) => head
-                .uri
-                .path()
-                .get(..start.len())
-                .is_some_and(|path| path.eq_ignore_ascii_case(start)),
-            Condition::Prefix(prefix) => {
-                let rest = head.uri.path().strip_prefix(prefix.as_str());
-                rest.is_some_and(|rest| rest.is_empty() || rest.starts_with('/'))
+            Condition::Path(StringMatch::Exact(whole)) => find_end(whole) == Some(path.len()),
+            Condition::Path(pattern) => self.is(pattern, path.as_bytes()),
+            Condition::DecodedPath(pattern) => {
+                let text = decoded_text.get_or_init(|| decoded::to_text(path));
+                self.expressions.get(pattern).is_some_and(|regex| regex.is_match(&**text))
             }
-            Condition::StartsWithExactly(start) => head.uri.path().starts_with(start),
+            Condition::StartsWith(start) => {
+                decoded::match_start(path, start, u8::eq_ignore_ascii_case).is_some()
+            }
+            Condition::Prefix(prefix) => find_end(prefix)
+                .is_some_and(|end| matches!(path.as_bytes().get(end), None | Some(b'/'))),
+            Condition::StartsWithExactly(start) => find_end(start).is_some(),
             Condition::Method(method) => head.method.as_str() == method,
             Condition::Header(name, text) => {
                 // Repeated headers form one list (RFC 9110, 5.3).
@@ -294,6 +322,7 @@ fn backends(action: &table::Action) -> impl Iterator<Item = &Backend> {
 fn pattern(condition: &Condition) -> Option<&str> {
     match condition {
         Condition::Path(StringMatch::Like(pattern))
+        | Condition::DecodedPath(pattern)
         | Condition::Header(_, StringMatch::Like(pattern))
         | Condition::Query(_, StringMatch::Like(pattern)) => Some(pattern),
         _ => None,

@@ -8,6 +8,8 @@ use std::time::Duration;
 use ipnet::IpNet;
 use regex_automata::meta::Regex;
 use regex_automata::nfa::thompson::WhichCaptures;
+use rustls::pki_types::CertificateDer;
+use rustls::pki_types::pem::PemObject as _;
 use serde::{Deserialize, Serialize};
 
 use crate::policy::Policy;
@@ -18,6 +20,7 @@ const EXPRESSION_BYTES_MAX: usize = 64 * 1024;
 
 /// The port of ACME HTTP-01 challenges (RFC 8555, 8.3).
 pub const ACME_PORT: u16 = 80;
+pub(crate) const HTTPS_PORT: u16 = 443;
 /// The path of a challenge, without its token.
 pub const ACME_PATH: &str = "/.well-known/acme-challenge/";
 
@@ -42,6 +45,17 @@ pub struct Table {
     pub trusted_proxies: Vec<IpNet>,
     /// The peers whose connections start with a header of the PROXY protocol.
     pub proxy_protocol_sources: Vec<IpNet>,
+    /// The index of the certificate for connections to port 443 whose server name matches no host.
+    pub default_certificate: Option<usize>,
+    /// The paths of each host that has a rule which is not served.
+    pub contested_paths: BTreeMap<String, Vec<ClaimedPath>>,
+}
+
+/// The literal start of a path in an Ingress.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct ClaimedPath {
+    pub start: String,
+    pub is_served: bool,
 }
 
 impl Table {
@@ -98,6 +112,8 @@ pub enum Condition {
     Dots(usize),
     /// Matches the [normalized](crate::path) path.
     Path(StringMatch),
+    /// An [`expression`] for the [decoded](crate::path::decoded::adapt_pattern) path.
+    DecodedPath(String),
     /// Matches whole leading path segments. The prefix has no trailing slash.
     Prefix(String),
     /// Matches the first characters of the path, in any case.
@@ -235,6 +251,13 @@ impl Certificate {
     /// Checks that the chain and key are usable. The error is a message for users.
     pub fn check(&self) -> Result<(), String> {
         crate::tls::certified(self).map(drop)
+    }
+
+    /// Whether the certificate is valid for a host name.
+    #[must_use]
+    pub fn covers(&self, host: &str) -> bool {
+        CertificateDer::from_pem_slice(&self.chain)
+            .is_ok_and(|leaf| crate::tls::covers(&leaf, host))
     }
 }
 

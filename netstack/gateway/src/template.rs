@@ -10,7 +10,7 @@ use serde::{Deserialize, Serialize};
 /// Each variable can be as long as a header.
 const VARIABLES_MAX: usize = 16;
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Template(Vec<TemplatePart>);
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -124,7 +124,9 @@ fn parse_variable(name: &str) -> Option<TemplatePart> {
         ("best_http_host", _) => TemplatePart::Header(HOST.to_string()),
         ("scheme" | "pass_access_scheme", _) => TemplatePart::Scheme,
         ("request_method", _) => TemplatePart::Method,
-        ("remote_addr" | "binary_remote_addr", _) => TemplatePart::Address,
+        ("remote_addr" | "binary_remote_addr" | "proxy_add_x_forwarded_for", _) => {
+            TemplatePart::Address
+        }
         ("uri", _) => TemplatePart::Path,
         ("args" | "query_string", _) => TemplatePart::Query,
         ("is_args", _) => TemplatePart::QuestionMark,

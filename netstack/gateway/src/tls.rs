@@ -81,6 +81,11 @@ pub(crate) fn config(
     Some(Arc::new(config))
 }
 
+pub(crate) fn covers(leaf: &CertificateDer<'_>, host: &str) -> bool {
+    let parsed = ParsedCertificate::try_from(leaf).ok().zip(ServerName::try_from(host).ok());
+    parsed.is_some_and(|(certificate, name)| verify_server_name(&certificate, &name).is_ok())
+}
+
 /// Selects the first certificate that matches the name and that the client can verify, otherwise the first one.
 #[derive(Debug)]
 struct CertificateResolver(Vec<Arc<CertifiedKey>>);
@@ -88,9 +93,8 @@ struct CertificateResolver(Vec<Arc<CertifiedKey>>);
 impl ResolvesServerCert for CertificateResolver {
     fn resolve(&self, hello: ClientHello<'_>) -> Option<Arc<CertifiedKey>> {
         let suits = |key: &Arc<CertifiedKey>| {
-            let name = ServerName::try_from(hello.server_name()?).ok()?;
-            let parsed = ParsedCertificate::try_from(key.cert.first()?).ok()?;
-            verify_server_name(&parsed, &name).ok()?;
+            let name = hello.server_name()?;
+            key.cert.first().filter(|leaf| covers(leaf, name))?;
             key.key.choose_scheme(hello.signature_schemes()).map(|_| Arc::clone(key))
         };
         let chosen = if self.0.len() > 1 { self.0.iter().find_map(suits) } else { None };

@@ -21,6 +21,8 @@ use crate::routing::Action;
 use crate::template::Variables;
 use crate::{lock, passwords, path, table};
 
+/// The header that marks a request to an authentication server, which may be behind the gateway too.
+pub(super) const SUBREQUEST: &str = "x-podium-authentication";
 const SERVER_TIMEOUT: Duration = Duration::from_secs(60);
 const CREDENTIAL_BYTES_MAX: usize = 1024;
 const REMEMBERED_MAX: usize = 4096;
@@ -161,7 +163,11 @@ impl ForwardAuth {
         let mut request = request.body(Body::EMPTY).map_err(|_| BROKEN)?;
         *request.headers_mut() = head.headers.clone();
         request.headers_mut().remove(CONTENT_LENGTH);
-        request.headers_mut().extend(expand_headers(&self.request_headers, head, variables)?);
+        head::set_all(
+            request.headers_mut(),
+            expand_headers(&self.request_headers, head, variables)?,
+        );
+        request.headers_mut().insert(SUBREQUEST, HeaderValue::from_static("true"));
         head::address(&mut request, false)?;
         let response = tokio::time::timeout(SERVER_TIMEOUT, self.send(action, request))
             .await

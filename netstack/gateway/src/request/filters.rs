@@ -88,7 +88,7 @@ fn location(
     let asked = head.headers.get(HOST).and_then(|host| head::name(host.to_str().ok()?));
     let host = redirect.place.host.as_deref().or(asked).filter(|host| !host.is_empty());
     let host = host.ok_or(StatusCode::BAD_REQUEST)?;
-    let is_secure = redirect.is_secure.unwrap_or(client.server_name.is_some());
+    let is_secure = redirect.is_secure.unwrap_or(client.is_secure());
     let (scheme, usual) = if is_secure { ("https", 443) } else { ("http", 80) };
     let port = redirect.port.unwrap_or(redirect.is_secure.map_or(client.public_port, |_| usual));
     let port = if port == usual { String::new() } else { format!(":{port}") };

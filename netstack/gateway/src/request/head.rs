@@ -134,7 +134,7 @@ pub(super) struct Origin {
 
 /// Determines the client, and sets the forwarding headers that describe it.
 pub(super) fn forward(head: &mut Parts, client: &Client) -> Result<Origin, StatusCode> {
-    let peer = Origin { address: client.address, is_secure: client.server_name.is_some() };
+    let peer = Origin { address: client.address, is_secure: client.is_secure() };
     if !client.is_trusted_proxy {
         set_forwarded(&mut head.headers, &client.forwarded_values, peer.is_secure);
         return Ok(peer);
@@ -147,7 +147,16 @@ pub(super) fn forward(head: &mut Parts, client: &Client) -> Result<Origin, Statu
         _ => client.public_port,
     };
     let address = origin.address.to_string().try_into().map_err(|_| StatusCode::BAD_REQUEST)?;
+    let public = ["x-forwarded-host", "x-forwarded-port"].map(|header| {
+        let line = head.headers.get_all(header).into_iter().next_back()?.to_str().ok()?;
+        let last = line.rsplit(',').next()?.trim();
+        name(last).filter(|name| !name.is_empty())?;
+        Some((header, HeaderValue::from_str(last).ok()?))
+    });
     set_forwarded(&mut head.headers, &[address, port.into()], origin.is_secure);
+    for (header, value) in public.into_iter().flatten() {
+        head.headers.insert(header, value);
+    }
     Ok(origin)
 }
 
@@ -183,11 +192,22 @@ fn read_origin(headers: &HeaderMap, mut origin: Origin, trusted: &[IpNet]) -> Op
 
 /// Removes a header, and the spellings with underscores that CGI servers take for it.
 pub(super) fn remove_all_spellings(headers: &mut HeaderMap, name: &str) {
-    let name = name.replace('_', "-");
-    let spellings: Vec<HeaderName> =
-        headers.keys().filter(|other| other.as_str().replace('_', "-") == name).cloned().collect();
+    let unify = |byte: u8| if byte == b'_' { b'-' } else { byte };
+    let is_spelling =
+        |other: &&HeaderName| other.as_str().bytes().map(unify).eq(name.bytes().map(unify));
+    let spellings: Vec<HeaderName> = headers.keys().filter(is_spelling).cloned().collect();
     for spelling in spellings {
         headers.remove(spelling);
+    }
+}
+
+/// Replaces headers in all their spellings. An empty value only removes.
+pub(super) fn set_all(headers: &mut HeaderMap, changes: Vec<(HeaderName, HeaderValue)>) {
+    for (name, value) in changes {
+        remove_all_spellings(headers, name.as_str());
+        if !value.is_empty() || name == HOST {
+            headers.insert(name, value);
+        }
     }
 }
 

@@ -1,18 +1,20 @@
 //! Finds a request's action, and settles the path that is forwarded.
 //!
-//! Backends disagree about `//` and `%2F`. No reading of a forwarded path may lead to a place that another rule protects.
+//! Backends disagree about `//`, `%2F`, `\` and `;`. No reading of a forwarded path may lead to a place that another rule protects.
 
 use std::borrow::Cow;
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use http::StatusCode;
 use http::request::Parts;
 
+use super::authentication::SUBREQUEST;
 use super::head::with_path;
 use crate::connection::Client;
 use crate::path;
 use crate::routing::Action;
-use crate::table::TlsMode;
+use crate::table::{ClaimedPath, TlsMode};
 
 /// Returns the action and the length of the matched prefix.
 pub(super) fn find(
@@ -29,7 +31,9 @@ pub(super) fn find(
             name == host
                 || routing
                     .virtual_host(client.port, name)
-                    .is_some_and(|it| it.tls_mode == site.tls_mode)
+                    .map_or(routing.default_tls_config(client.port).is_some(), |it| {
+                        it.tls_mode == site.tls_mode
+                    })
         }
         (None, TlsMode::Plain) => true,
         _ => false,
@@ -37,22 +41,27 @@ pub(super) fn find(
     if !fits {
         return Err(StatusCode::MISDIRECTED_REQUEST);
     }
-    let Cow::Owned(normalized) = normalized else {
+    if let Some(paths) = routing.contested_paths.get(host)
+        && head.headers.contains_key(SUBREQUEST)
+        && is_meant_for_dropped_rule(paths, &normalized)
+    {
+        return Err(StatusCode::INTERNAL_SERVER_ERROR);
+    }
+    if matches!(normalized, Cow::Borrowed(path) if !path.contains(';')) {
         return routing.find(site, host, head).ok_or(StatusCode::NOT_FOUND);
-    };
+    }
 
+    let normalized = normalized.into_owned();
+    let readings = list_other_readings(head.uri.path(), &normalized)?;
     let as_sent = path::keep_empty_segments(head.uri.path()).filter(|path| *path != normalized);
     let mut find_for = |path: &str| {
         head.uri = with_path(&head.uri, path).ok()?;
         routing.find(site, host, head)
     };
     let (action, prefix_bytes) = find_for(&normalized).ok_or(StatusCode::NOT_FOUND)?;
-    if normalized.contains("%2F") {
-        let decoded = find_for(&decode_slashes(&normalized)?);
-        if decoded.is_some_and(|(other, _)| other.restricts_access() && other.route != action.route)
-        {
-            return Err(StatusCode::BAD_REQUEST);
-        }
+    let mut others = readings.iter().filter_map(|reading| find_for(reading));
+    if others.any(|(other, _)| other.restricts_access() && other.route != action.route) {
+        return Err(StatusCode::BAD_REQUEST);
     }
     let mut forwarded = &normalized;
     if let Some(as_sent) = &as_sent {
@@ -70,6 +79,34 @@ pub(super) fn find(
     }
     head.uri = with_path(&head.uri, forwarded)?;
     Ok((action, prefix_bytes))
+}
+
+/// An application that answers every path must not stand in for an authentication server. A served path other than `/` always counts,
+/// so that a host's owner can keep other namespaces from interfering.
+fn is_meant_for_dropped_rule(paths: &[ClaimedPath], path: &str) -> bool {
+    let matching = paths.iter().filter(|claimed| path.starts_with(&claimed.start));
+    matching
+        .max_by_key(|claimed| (claimed.start.len() > 1, claimed.is_served))
+        .is_some_and(|claimed| !claimed.is_served)
+}
+
+fn list_other_readings(sent: &str, normalized: &str) -> Result<BTreeSet<String>, StatusCode> {
+    let of_nginx = decode_slashes(&sent.replace("%2f", "%2F"))?;
+    // In PCRE, `$` also matches before a final newline.
+    let without_newline = of_nginx.strip_suffix("%0A").unwrap_or(&of_nginx).to_owned();
+    let of_windows = decode_slashes(&normalized.replace("%5C", "/").replace('\\', "/"))?;
+    let without_parameters: Vec<&str> =
+        normalized.split('/').filter_map(|segment| segment.split(';').next()).collect();
+    let of_servlets = decode_slashes(&without_parameters.join("/"))?;
+    let mut readings = BTreeSet::from([
+        decode_slashes(normalized)?,
+        of_nginx,
+        without_newline,
+        of_windows,
+        of_servlets,
+    ]);
+    readings.remove(normalized);
+    Ok(readings)
 }
 
 fn decode_slashes(normalized: &str) -> Result<String, StatusCode> {

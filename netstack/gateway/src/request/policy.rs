@@ -7,18 +7,21 @@ use std::sync::{Arc, Mutex, OnceLock};
 use http::header::{AUTHORIZATION, LOCATION, SET_COOKIE, VARY};
 use http::request::Parts;
 use http::uri::PathAndQuery;
-use http::{HeaderMap, HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
+use http::{HeaderName, HeaderValue, Request, Response, StatusCode, Uri};
 use hyper::body::{Body as _, Incoming};
+use regex_automata::Span;
 use regex_automata::meta::Regex;
 use tokio::time::{Instant, timeout};
 
+use super::authentication::SUBREQUEST;
 use super::head::{self, Origin};
 use super::{MatchedRequest, Outcome, error_response};
 use crate::backend::PooledConnection;
 use crate::body::{Body, Upload};
 use crate::client_certificate::Verifier;
 use crate::connection::InFlightRequest;
-use crate::policy::{Limits, Policy, contains};
+use crate::path::decoded;
+use crate::policy::{Limits, Policy, ResponseHeaders, contains};
 use crate::template::{Template, Variables};
 use crate::{lock, path, table};
 
@@ -97,11 +100,22 @@ impl CompiledPolicy {
             groups: self.capture_groups(&head).ok_or(BROKEN)?,
         };
         let cors_headers = self.spec.cors.as_ref().map(|cors| cors.build_headers(&head));
+        let ResponseHeaders { set, added, added_on_success } = &self.spec.response_headers;
+        let set = expand_headers(set, &head, &variables)?;
+        let mut added = expand_headers(added, &head, &variables)?;
+        let added_on_success = expand_headers(added_on_success, &head, &variables)?;
         let served = self.serve(matched, head, body, &variables, in_flight).await;
         let (mut response, lease) = served.unwrap_or_else(|reply| (reply.into_response(), None));
         if let Some(headers) = cors_headers {
             response.headers_mut().extend(headers);
             response.headers_mut().append(VARY, HeaderValue::from_static("Origin"));
+        }
+        head::set_all(response.headers_mut(), set);
+        if response.status().as_u16() < 400 {
+            added.extend(added_on_success);
+        }
+        for (name, value) in added.into_iter().filter(|(_, value)| !value.is_empty()) {
+            response.headers_mut().append(name, value);
         }
         Ok((response, lease))
     }
@@ -135,12 +149,14 @@ impl CompiledPolicy {
 
         (matched.target, matched.endpoint) = self.select(matched.action, &head, variables);
         let preferred = matched.endpoint;
+        let sessions =
+            policy.sticky_cookie.as_ref().map(|cookie| cookie.read(&head)).unwrap_or_default();
         let headers = expand_headers(&policy.request_headers, &head, variables)?;
         if let Some(target) = &policy.rewrite {
             head.uri = rewrite(&target.expand(&head, variables), head.uri.query())
                 .ok_or(StatusCode::BAD_REQUEST)?;
         }
-        head.headers.extend(headers);
+        head::set_all(&mut head.headers, headers);
         let (mut response, lease) = self.forward(&mut matched, head, body, in_flight).await?;
 
         if response.status().as_u16() < 400
@@ -151,9 +167,10 @@ impl CompiledPolicy {
         if let Some((cookie, endpoint)) = policy.sticky_cookie.as_ref().zip(matched.endpoint)
             && preferred != Some(endpoint)
         {
-            response
-                .headers_mut()
-                .append(SET_COOKIE, cookie.format(endpoint, variables.is_secure).ok_or(BROKEN)?);
+            response.headers_mut().append(
+                SET_COOKIE,
+                cookie.format(endpoint, &sessions, variables.is_secure).ok_or(BROKEN)?,
+            );
         }
         Ok((response, lease))
     }
@@ -163,13 +180,15 @@ impl CompiledPolicy {
         let regex =
             self.path_regex.get_or_init(|| table::expression_with_groups(pattern).ok()).as_ref()?;
         let (path, mut captures) = (path::normal(head.uri.path())?, regex.create_captures());
-        regex.captures(&*path, &mut captures);
+        let text = decoded::to_text(&path);
+        regex.captures(&*text, &mut captures);
+        // A group keeps the encoding of the request.
+        let find = |end: usize| Some(decoded::find_position(&path, text.get(..end)?));
+        let read = |span: Span| path.get(find(span.start)?..find(span.end)?);
         Some(
             captures
                 .iter()
-                .map(|span| {
-                    span.and_then(|span| path.get(span.range())).unwrap_or_default().to_owned()
-                })
+                .map(|span| span.and_then(read).unwrap_or_default().to_owned())
                 .collect(),
         )
     }
@@ -224,6 +243,9 @@ impl CompiledPolicy {
         variables: &Variables<'_>,
     ) -> Result<Vec<(HeaderName, HeaderValue)>, Reply> {
         let policy = &self.spec;
+        if policy.forward_auth.is_some() && head.headers.contains_key(SUBREQUEST) {
+            return Err(StatusCode::LOOP_DETECTED.into());
+        }
         let mut is_satisfied =
             policy.satisfies_any && self.is_listed(variables.address) == Some(true);
         if let Some(rule) = policy.basic_auth.as_ref().filter(|_| !is_satisfied) {
@@ -285,7 +307,7 @@ pub(super) fn expand_headers(
     templates: &[(String, Template)],
     head: &Parts,
     variables: &Variables<'_>,
-) -> Result<HeaderMap, StatusCode> {
+) -> Result<Vec<(HeaderName, HeaderValue)>, StatusCode> {
     templates
         .iter()
         .map(|(name, value)| {

@@ -1,5 +1,6 @@
 //! Chooses a request's target and endpoint by its session cookie, its canary settings and its hash key. All nodes choose alike.
 
+use std::collections::HashMap;
 use std::net::SocketAddr;
 
 use http::HeaderValue;
@@ -14,6 +15,8 @@ use crate::template::{Variables, find_cookies};
 
 const PRIMARY: usize = 0;
 const CANARY: usize = 1;
+/// The most endpoints in one session cookie.
+const SESSIONS_MAX: usize = 16;
 
 impl CompiledPolicy {
     /// Returns the index of the target and the endpoint, as far as the request determines them.
@@ -64,30 +67,39 @@ impl CompiledPolicy {
     }
 }
 
+/// A cookie may span rules with different Services, so its value lists a hash for each endpoint, newest first.
 impl StickyCookie {
-    pub(super) fn find_session(
-        &self,
-        action: &Action,
-        head: &Parts,
-    ) -> Option<(usize, SocketAddr)> {
-        let values: Vec<u64> = find_cookies(&head.headers, &self.name)
-            .filter_map(|value| u64::from_str_radix(value, 16).ok())
-            .collect();
-        values.first()?;
-        (0..action.spec.targets.len()).find_map(|target| {
-            let endpoint = list_endpoints(action, target)
-                .into_iter()
-                .find(|endpoint| values.contains(&hash(&self.salt, *endpoint)))?;
-            Some((target, endpoint))
-        })
+    pub(super) fn read(&self, head: &Parts) -> Vec<u64> {
+        let hashes = find_cookies(&head.headers, &self.name)
+            .flat_map(|value| value.split('.').take(SESSIONS_MAX));
+        hashes.filter_map(|hash| u64::from_str_radix(hash, 16).ok()).collect()
     }
 
-    pub(super) fn format(&self, endpoint: SocketAddr, is_secure: bool) -> Option<HeaderValue> {
+    fn find_session(&self, action: &Action, head: &Parts) -> Option<(usize, SocketAddr)> {
+        let sessions = self.read(head);
+        sessions.first()?;
+        let endpoints = (0..action.spec.targets.len()).flat_map(|target| {
+            list_endpoints(action, target).into_iter().map(move |endpoint| (target, endpoint))
+        });
+        let by_hash: HashMap<u64, _> = endpoints
+            .rev()
+            .map(|(target, endpoint)| (hash(&self.salt, endpoint), (target, endpoint)))
+            .collect();
+        sessions.iter().find_map(|session| by_hash.get(session)).copied()
+    }
+
+    pub(super) fn format(
+        &self,
+        endpoint: SocketAddr,
+        others: &[u64],
+        is_secure: bool,
+    ) -> Option<HeaderValue> {
         let secure =
             if is_secure && !self.attributes.contains("; Secure") { "; Secure" } else { "" };
-        format!("{}={:016x}{}{secure}", self.name, hash(&self.salt, endpoint), self.attributes)
-            .try_into()
-            .ok()
+        let sessions = std::iter::once(hash(&self.salt, endpoint)).chain(others.iter().copied());
+        let hashes: Vec<String> =
+            sessions.take(SESSIONS_MAX).map(|hash| format!("{hash:016x}")).collect();
+        format!("{}={}{}{secure}", self.name, hashes.join("."), self.attributes).try_into().ok()
     }
 }
 

@@ -4,7 +4,10 @@
 //! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 
 pub mod annotations;
+mod class_defaults;
+pub mod snippet;
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use base64::Engine as _;
@@ -59,9 +62,9 @@ pub const CHARTERING: [GroupResource; 3] =
 /// The classes that Podium serves and the ReferenceGrants in effect.
 #[derive(Debug, Default)]
 pub struct GatewayScope {
-    ingress_classes: BTreeSet<String>,
-    /// Whether Podium serves the default IngressClass, and therefore Ingresses without a class.
-    serves_classless: bool,
+    ingress_classes: BTreeMap<String, Value>,
+    /// The class of Ingresses that name none. It may be another controller's.
+    default_class: Option<String>,
     gateway_classes: BTreeSet<String>,
     /// The specs of ReferenceGrants, by their namespaces.
     grants: BTreeMap<String, Vec<Value>>,
@@ -71,15 +74,18 @@ impl GatewayScope {
     /// Reads the classes and grants. `all` lists the objects of a resource.
     pub fn read(mut all: impl FnMut(&GroupResource) -> Vec<Value>) -> Self {
         let [for_ingresses, for_gateways, grants] = CHARTERING.each_ref().map(&mut all);
-        let ours = |classes: &[Value], field: &str| -> BTreeSet<String> {
-            let ours = classes.iter().filter(|class| class["spec"][field] == CONTROLLER);
-            ours.map(|class| object::name(class).to_owned()).collect()
-        };
-        let default = ingress_class::default_among(&for_ingresses);
+        let default_class = ingress_class::default_among(&for_ingresses)
+            .map(|class| object::name(class).to_owned());
+        let ingress_classes =
+            for_ingresses.into_iter().filter(|class| class["spec"]["controller"] == CONTROLLER);
+        let gateway_classes =
+            for_gateways.iter().filter(|class| class["spec"]["controllerName"] == CONTROLLER);
         let mut charter = Self {
-            ingress_classes: ours(&for_ingresses, "controller"),
-            serves_classless: default.is_some_and(|it| it["spec"]["controller"] == CONTROLLER),
-            gateway_classes: ours(&for_gateways, "controllerName"),
+            ingress_classes: ingress_classes
+                .map(|class| (object::name(&class).to_owned(), class))
+                .collect(),
+            default_class,
+            gateway_classes: gateway_classes.map(|class| object::name(class).to_owned()).collect(),
             grants: BTreeMap::new(),
         };
         for grant in grants {
@@ -96,16 +102,43 @@ impl GatewayScope {
             let class = str_at(object, &["spec", "gatewayClassName"]);
             return class.is_some_and(|class| self.gateway_classes.contains(class));
         }
-        let class = ingress::class_of(object);
-        class.map_or(self.serves_classless, |class| self.ingress_classes.contains(class))
+        self.find_class(object).is_some()
     }
 
-    /// Whether a Gateway API `kind` in `namespace` may reference the given Service or Secret.
+    fn find_class(&self, ingress: &Value) -> Option<&Value> {
+        self.ingress_classes.get(ingress::class_of(ingress).or(self.default_class.as_deref())?)
+    }
+
+    /// Returns an Ingress with the annotations that it inherits from its class.
+    #[must_use]
+    pub fn add_defaults<'a>(&self, ingress: &'a Value) -> Cow<'a, Value> {
+        class_defaults::apply(self.find_class(ingress).unwrap_or(&Value::Null), ingress)
+    }
+
+    /// Resolves `NAME` or `NAMESPACE/NAME` in an annotation of an Ingress. Another namespace must have granted the reference.
+    #[must_use]
+    pub fn resolve(
+        &self,
+        resource: GroupResource,
+        reference: &str,
+        namespace: &str,
+    ) -> Option<ObjectKey> {
+        let (owner, name) = reference.split_once('/').unwrap_or((namespace, reference));
+        Some(ObjectKey::new(resource, owner, name))
+            .filter(|key| self.allows("Ingress", namespace, key))
+    }
+
+    /// Whether an Ingress or a Gateway API `kind` in `namespace` may reference the given Service, Secret or ConfigMap.
     #[must_use]
     pub fn allows(&self, kind: &str, namespace: &str, to: &ObjectKey) -> bool {
-        let target = if to.resource == resources::SECRETS { "Secret" } else { "Service" };
+        let target = match &*to.resource.resource {
+            "secrets" => "Secret",
+            "configmaps" => "ConfigMap",
+            _ => "Service",
+        };
+        let group = if kind == "Ingress" { "networking.k8s.io" } else { GROUP };
         let is_from =
-            |it: &Value| it["group"] == GROUP && it["kind"] == kind && it["namespace"] == namespace;
+            |it: &Value| it["group"] == group && it["kind"] == kind && it["namespace"] == namespace;
         let is_to = |it: &Value| {
             let is_named = it["name"].as_str().is_none_or(|name| name == to.name);
             it["group"] == "" && it["kind"] == target && is_named
@@ -118,7 +151,7 @@ impl GatewayScope {
     }
 
     /// The Secrets and ConfigMaps that an object in [`WITH_CERTIFICATES`] references. Every node needs the Secrets that pass
-    /// [`is_gateway_secret`], and the ConfigMaps that have the [`CA_KEY`].
+    /// [`is_gateway_secret`], and the ConfigMaps that have the [`CA_KEY`] or pass [`is_header_map`].
     #[must_use]
     pub fn certificates(&self, resource: &GroupResource, object: &Value) -> Vec<ObjectKey> {
         let namespace = object::namespace(object);
@@ -148,9 +181,14 @@ impl GatewayScope {
         }
         let names = list_at(object, &["spec", "tls"]).iter();
         let names = names.filter_map(|tls| tls["secretName"].as_str());
-        let annotated = ["auth-secret", "auth-tls-secret", "proxy-ssl-secret"]
-            .into_iter()
-            .filter_map(|name| find_own_secret(annotations::find_nginx(object, name)?, namespace));
+        let ingress = self.add_defaults(object);
+        let secrets = ["auth-secret", "auth-tls-secret", "proxy-ssl-secret"]
+            .map(|name| (resources::SECRETS, name));
+        let config_maps =
+            ["auth-proxy-set-headers", "custom-headers"].map(|name| (resources::CONFIG_MAPS, name));
+        let annotated = secrets.into_iter().chain(config_maps).filter_map(|(resource, name)| {
+            self.resolve(resource, annotations::find_nginx(&ingress, name)?, namespace)
+        });
         names
             .map(|name| ObjectKey::new(resources::SECRETS, namespace, name))
             .chain(annotated)
@@ -158,11 +196,18 @@ impl GatewayScope {
     }
 }
 
-/// Resolves `NAME` or `NAMESPACE/NAME`, unless that is in another namespace.
+/// Whether a ConfigMap has only HTTP headers, of up to 16 KiB.
 #[must_use]
-pub fn find_own_secret(reference: &str, namespace: &str) -> Option<ObjectKey> {
-    let (owner, name) = reference.split_once('/').unwrap_or((namespace, reference));
-    (owner == namespace).then(|| ObjectKey::new(resources::SECRETS, namespace, name))
+pub fn is_header_map(config_map: &Value) -> bool {
+    const BYTES_MAX: usize = 16 * 1024;
+    let is_header = |(name, value): (&String, &Value)| {
+        snippet::is_header_name(name)
+            && value.as_str().is_some_and(|value| !value.trim().contains(char::is_control))
+    };
+    let data = &config_map["data"];
+    config_map["binaryData"].is_null()
+        && data.as_object().is_some_and(|headers| headers.iter().all(is_header))
+        && data.to_string().len() <= BYTES_MAX
 }
 
 /// Whether a Secret has only certificates or password hashes. No other may be sent to every node just because an Ingress names it.

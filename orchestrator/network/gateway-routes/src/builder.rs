@@ -120,7 +120,10 @@ impl<'a> TableBuilder<'a> {
                 .take(32)
                 .collect();
             let spec = &service["spec"];
-            json!({"type": spec["type"], "ports": spec["ports"], "externalName": spec["externalName"], "traefik": traefik})
+            json!({
+                "uid": object::uid(&service), "type": spec["type"], "ports": spec["ports"],
+                "externalName": spec["externalName"], "traefik": traefik,
+            })
         };
         self.resolved
             .services
@@ -137,7 +140,16 @@ impl<'a> TableBuilder<'a> {
     ) -> Result<Backend, RouteProblem> {
         let Some(service) = self.service(key).filter(|service| service["type"] == "ExternalName")
         else {
-            return self.pod_backend(key, port, "TCP");
+            // ingress-nginx also accepts a target port.
+            let ports =
+                self.service(key).map(|service| items(service, "ports")).unwrap_or_default();
+            let by_target = ports
+                .iter()
+                .find(|listed| listed["targetPort"] == *port)
+                .map(|listed| listed["port"].clone());
+            return self
+                .pod_backend(key, port, "TCP")
+                .or_else(|problem| self.pod_backend(key, &by_target.ok_or(problem)?, "TCP"));
         };
         let listed = items(service, "ports")
             .iter()

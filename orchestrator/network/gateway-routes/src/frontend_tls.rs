@@ -41,6 +41,7 @@ pub(crate) fn apply(builder: &mut TableBuilder<'_>, gateways: &mut [Gateway]) {
                 });
                 entry.rank.rule = copy_rule(builder, entry.rank.rule, check.as_ref().ok());
                 entry.rank.specificity.0.is_restricted = true;
+                entry.rank.specificity.0.path_text.fill(u8::MAX);
             }
             listener.unresolved = check.err().or(listener.unresolved.take());
         }

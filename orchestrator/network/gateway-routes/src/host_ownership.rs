@@ -9,7 +9,7 @@ use std::sync::Arc;
 
 use jiff::Timestamp;
 use podium_gateway::table::covering;
-use podium_types::gateway::hosts_since;
+use podium_types::gateway::{hosts, hosts_since};
 use podium_types::object;
 use serde_json::Value;
 
@@ -53,7 +53,7 @@ impl HostClaim {
 pub(crate) struct HostOwners {
     /// Rejected claims as (namespace, host).
     refused: BTreeSet<(String, String)>,
-    /// Owned hosts as (host, namespace).
+    /// Owned hosts as (host, namespace), sorted.
     pub(crate) owners: Vec<(String, String)>,
 }
 
@@ -91,10 +91,41 @@ impl HostOwners {
         Self { refused, owners: owned.collect() }
     }
 
+    pub(crate) fn is_owner(&self, namespace: &str, host: &str) -> bool {
+        self.owners.binary_search(&(host.to_owned(), namespace.to_owned())).is_ok()
+    }
+
     /// Returns whether a namespace's claim to a host was granted.
     pub(crate) fn has(&self, namespace: &str, host: &str) -> bool {
         self.refused.is_empty() || !self.refused.contains(&(namespace.to_owned(), host.to_owned()))
     }
+}
+
+/// Returns a warning for each of the first hosts of an Ingress that it will not get. `search` returns at least the served Ingresses and
+/// Gateways that name a host.
+pub fn list_host_conflicts(ingress: &Value, search: impl Fn(&str) -> Vec<Value>) -> Vec<String> {
+    const HOSTS_MAX: usize = 8;
+    let own: Vec<&str> = hosts(ingress).into_iter().take(HOSTS_MAX).collect();
+    let mut claims: Vec<HostClaim> =
+        own.iter().map(|host| HostClaim::new(ingress, ingress, host)).collect();
+    let patterns: BTreeSet<_> = own
+        .iter()
+        .flat_map(|host| covering(host).take(HOSTS_MAX))
+        .filter(|host| !host.is_empty())
+        .collect();
+    for pattern in &patterns {
+        let others = search(pattern).into_iter().filter(|other| hosts(other).contains(&**pattern));
+        claims.extend(others.map(|other| HostClaim::new(&other, &other, pattern)));
+    }
+    let owners = HostOwners::resolve(claims, Vec::new());
+    let lost = own.into_iter().filter(|host| !owners.has(object::namespace(ingress), host));
+    lost.map(|host| {
+        format!(
+            "{}, so this Ingress's paths and access rules do not apply to it",
+            conflict_message(host)
+        )
+    })
+    .collect()
 }
 
 /// The message for a rejected claim. It does not reveal the owning namespace.

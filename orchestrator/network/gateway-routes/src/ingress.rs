@@ -4,6 +4,7 @@ mod access;
 mod annotations;
 mod backends;
 mod features;
+mod headers;
 mod hosts;
 mod listeners;
 mod paths;
@@ -11,6 +12,7 @@ mod rules;
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::BTreeSet;
+use std::mem::take;
 
 use podium_gateway::table::BackendTls;
 use podium_types::gateway::annotations::{Effect, effects};
@@ -21,7 +23,7 @@ use serde_json::Value;
 use self::annotations::Annotations;
 use crate::builder::{RouteProblem, TableBuilder, items, text};
 use crate::gateway::INGRESS_PORTS;
-use crate::host_ownership::HostClaim;
+use crate::host_ownership::{HostClaim, HostOwners};
 use crate::quota;
 use crate::virtual_hosts::Owner;
 
@@ -56,11 +58,19 @@ struct Source<'a> {
     problems: RefCell<BTreeSet<RouteProblem>>,
 }
 
-pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Ingress> {
+/// Also resolves all host claims, so Gateways and routes must have been read.
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> (Vec<Ingress>, HostOwners) {
     let mut all = builder.by_age(&INGRESSES);
     all.retain(|ingress| builder.scope.serves(&INGRESSES, ingress));
-    let sources: Vec<Source<'_>> = all.iter().map(|object| Source::read(builder, object)).collect();
-    let hosts = hosts::collect(builder, &sources);
+    let with_defaults: Vec<_> =
+        all.iter().map(|object| builder.scope.add_defaults(object)).collect();
+    let sources: Vec<Source<'_>> =
+        with_defaults.iter().map(|object| Source::read(builder, object)).collect();
+    let owners =
+        HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
+    let mut hosts = hosts::collect(builder, &sources);
+    hosts::share(&mut hosts, &owners);
+    builder.table.contested_paths = hosts::list_contested_paths(&sources, &owners);
     listeners::add_all(builder, &sources, &hosts);
     let served = sources.iter().filter(|source| source.is_served && !source.has(Effect::Canary));
     let (canaries, primaries): (Vec<_>, Vec<_>) =
@@ -80,10 +90,12 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Ingress> {
             )
         })
         .collect();
-    all.into_iter()
-        .zip(results)
-        .map(|(object, (hosts, problems))| Ingress { object, hosts, problems })
-        .collect()
+    let ingresses = all.into_iter().zip(results).map(|(object, (hosts, problems))| Ingress {
+        object,
+        hosts,
+        problems,
+    });
+    (ingresses.collect(), owners)
 }
 
 impl<'a> Source<'a> {

@@ -39,6 +39,7 @@ use serde_json::Value;
 
 pub use builder::CertificateCache;
 pub use endpoints::ServicePort;
+pub use host_ownership::list_host_conflicts;
 pub use settings::Settings;
 
 /// The host and port of each backend that the node must resolve, by backend name.
@@ -100,11 +101,7 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
     let mut gateways = gateway::read_all(&mut table_builder);
     let routes = route::read_all(&mut table_builder, &mut gateways);
     frontend_tls::apply(&mut table_builder, &mut gateways);
-    let ingresses = ingress::read_all(&mut table_builder);
-    let hosts = host_ownership::HostOwners::resolve(
-        table_builder.host_claims,
-        table_builder.dormant_claims,
-    );
+    let (ingresses, hosts) = ingress::read_all(&mut table_builder);
     table_builder.table.ports =
         virtual_hosts::of(table_builder.listeners, table_builder.entries, &hosts);
     let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);

@@ -54,6 +54,8 @@ pub(crate) struct Specificity {
     pub(crate) method_bytes: usize,
     pub(crate) headers: usize,
     pub(crate) parameters: usize,
+    /// The start of a path on a host with regex paths, where ingress-nginx orders equally long ones by descending text.
+    pub(crate) path_text: [u8; 32],
     /// Among otherwise equal rules, one that restricts access wins.
     pub(crate) is_restricted: bool,
 }

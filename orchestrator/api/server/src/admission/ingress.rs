@@ -1,17 +1,20 @@
 //! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes' DefaultIngressClass plugin,
-//! records on each object the time at which it first listed each hostname, and warns about unsupported annotations. Also checks the
-//! ConfigMaps that configure the gateway and DNS.
+//! records on each object the time at which it first listed each hostname, and warns about unsupported annotations and host
+//! conflicts. Also checks the ConfigMaps that configure the gateway and DNS.
 
 use futures::future::BoxFuture;
 use podium_types::custom_dns::{self, CustomDns};
-use podium_types::gateway::{GatewayScope, SETTINGS, WITH_HOSTS, annotations, note_hosts};
+use podium_types::gateway::{
+    GATEWAYS, GatewayScope, REFERENCE_GRANTS, SETTINGS, WITH_HOSTS, annotations, note_hosts,
+};
 use podium_types::kind::resources;
 use podium_types::kinds::networking::{ingress, ingress_class};
-use podium_types::{ObjectKey, namespace, object};
+use podium_types::{GroupResource, ObjectKey, namespace, object};
 use serde_json::Value;
 
 use super::{AdmissionRequest, MutatingPlugin, Operation};
 use crate::status::Status;
+use crate::stored::parse;
 
 #[derive(Debug)]
 pub struct IngressAdmission;
@@ -29,13 +32,13 @@ impl MutatingPlugin for IngressAdmission {
                 note_hosts(object, review.old, review.now.wall);
             }
             if review.creates(&resources::INGRESSES) && ingress::class_of(object).is_none() {
-                let classes = read_classes(&review);
+                let classes = read_all(&review, &resources::INGRESS_CLASSES);
                 if let Some(class) = ingress_class::default_among(&classes) {
                     object["spec"]["ingressClassName"] = object::name(class).into();
                 }
             }
             if writes && *review.resource.stored_as() == resources::INGRESSES {
-                warn_about_annotations(&review, object);
+                warn(&review, object);
             }
             if writes
                 && *review.resource.stored_as() == resources::CONFIG_MAPS
@@ -48,8 +51,8 @@ impl MutatingPlugin for IngressAdmission {
     }
 }
 
-fn read_classes(review: &AdmissionRequest<'_>) -> Vec<Value> {
-    let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
+fn read_all(review: &AdmissionRequest<'_>, resource: &GroupResource) -> Vec<Value> {
+    let prefix = ObjectKey::prefix(resource, None);
     review
         .state
         .range(&prefix)
@@ -57,14 +60,33 @@ fn read_classes(review: &AdmissionRequest<'_>) -> Vec<Value> {
         .collect()
 }
 
-fn warn_about_annotations(review: &AdmissionRequest<'_>, ingress: &Value) {
+fn warn(review: &AdmissionRequest<'_>, ingress: &Value) {
     let scope = GatewayScope::read(|resource| {
-        if *resource == resources::INGRESS_CLASSES { read_classes(review) } else { Vec::new() }
+        if *resource == REFERENCE_GRANTS { Vec::new() } else { read_all(review, resource) }
     });
-    if scope.serves(&resources::INGRESSES, ingress) {
-        for warning in annotations::list_warnings(ingress) {
-            review.warnings.say(warning);
+    if !scope.serves(&resources::INGRESSES, ingress) {
+        return;
+    }
+    let mut ingress = scope.add_defaults(ingress).into_owned();
+    let created = review.old.and_then(object::creation_timestamp).unwrap_or(review.now.wall);
+    object::set_metadata(&mut ingress, "creationTimestamp", Some(created.to_string().into()));
+    let conflicts = podium_gateway_routes::list_host_conflicts(&ingress, |host| {
+        let finder = memchr::memmem::Finder::new(host);
+        let mut found = Vec::new();
+        for resource in [resources::INGRESSES, GATEWAYS] {
+            let prefix = ObjectKey::prefix(&resource, None);
+            let records =
+                review.state.range(&prefix).filter(|record| finder.find(&record.value).is_some());
+            found.extend(
+                records
+                    .map(|record| parse(record))
+                    .filter(|object| scope.serves(&resource, object)),
+            );
         }
+        found
+    });
+    for warning in annotations::list_warnings(&ingress).chain(conflicts) {
+        review.warnings.say(warning);
     }
 }
 

@@ -2,7 +2,7 @@
 //! selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use it.
 //!
 //! Only Secrets that pass [`is_gateway_secret`] are ever included. Referenced ConfigMaps are tracked in the same way if they have a
-//! [`CA_KEY`], as are the settings of the gateway and of DNS.
+//! [`CA_KEY`] or only headers, as are the settings of the gateway and of DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -10,7 +10,7 @@ use std::sync::{Arc, LazyLock};
 use podium_store::{Record, View};
 use podium_types::gateway::{
     CA_KEY, CHARTERING, DEFAULT_CERTIFICATE, GatewayScope, SETTINGS, WITH_CERTIFICATES,
-    is_gateway_secret,
+    is_gateway_secret, is_header_map,
 };
 use podium_types::kind::resources::{CONFIG_MAPS, SECRETS};
 use podium_types::{GroupResource, ObjectKey, custom_dns, namespace};
@@ -106,7 +106,9 @@ fn prefix(resource: &GroupResource) -> String {
 fn is_certificate(view: &View, key: &str) -> bool {
     let Some(object) = view.get(key).map(|it| parse(it)) else { return false };
     if key.starts_with(&prefix(&CONFIG_MAPS)) {
-        object["data"][CA_KEY].is_string() || ALWAYS_NAMED.iter().any(|named| **named == *key)
+        object["data"][CA_KEY].is_string()
+            || is_header_map(&object)
+            || ALWAYS_NAMED.iter().any(|named| **named == *key)
     } else {
         is_gateway_secret(&object)
     }

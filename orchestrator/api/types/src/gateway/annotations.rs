@@ -11,6 +11,8 @@ use crate::object;
 
 /// The prefix of ingress-nginx's annotations.
 pub const NGINX: &str = "nginx.ingress.kubernetes.io/";
+/// Podium's annotation of an Ingress or IngressClass, with a line `NAME: VALUE` for each response header.
+pub const RESPONSE_HEADERS: &str = "gateway.podium.dev/response-headers";
 /// The values of `backend-protocol` that the gateway implements.
 pub const BACKEND_PROTOCOLS: &str = "HTTP HTTPS GRPC GRPCS";
 /// The access rules of ingress-nginx that the gateway enforces.
@@ -26,7 +28,11 @@ const NGINX_FEATURES: &str = "affinity affinity-mode app-root backend-protocol c
     proxy-body-size proxy-read-timeout proxy-send-timeout proxy-ssl-name proxy-ssl-secret proxy-ssl-server-name proxy-ssl-verify \
     rewrite-target session-cookie-domain session-cookie-expires session-cookie-max-age session-cookie-name session-cookie-path \
     session-cookie-samesite session-cookie-secure temporal-redirect temporal-redirect-code upstream-hash-by upstream-vhost use-regex \
-    x-forwarded-prefix";
+    x-forwarded-prefix auth-proxy-set-headers custom-headers";
+/// The names that ingress-nginx reads are final, so any other does nothing. With one of these parts, it may be a misspelled access rule,
+/// or a feature that the gateway lacks.
+const NGINX_SENSITIVE_PARTS: &str = "access acl allow auth block cert cidr deny fastcgi geo https internal jwt ldap list login oidc \
+    owasp pass permit polic private protect range redirect restrict saml satisf secret secur sign snip source sso tls token url verif waf";
 /// Tuning of nginx's buffers and connections, which the gateway does not need.
 const NGINX_TUNING: &str = "auth-cache-* auth-keepalive* client-body-buffer-size preserve-trailing-slash proxy-buffer* proxy-busy-* \
     proxy-connect-timeout proxy-http-version proxy-max-temp-file-size proxy-request-buffering service-upstream \
@@ -41,7 +47,7 @@ const ACCESS_RULES: &str = "allow-list allowlist auth-secret auth-tls auth-type 
 /// Names that decide nothing about access. `*` matches the rest of a name.
 const HARMLESS: &str = "add-base-url affinity* app-root backend-protocol* backends balance balance-algorithm base-url-scheme \
     canary-* certificate-arn check check-* client-body-* client-max-body-size connect-timeout connection-* cookie-* cors-* \
-    custom-http-errors default-backend enable-access-log enable-cors enable-global-auth enable-opentelemetry enable-opentracing \
+    custom-http-errors default-backend enable-access-log enable-cors enable-opentelemetry enable-opentracing \
     enable-rewrite-log enable-websocket* forwarding-rule from-to-www-redirect group.* grpc-* health* hsts* http2-push-preload \
     https-forwarding-rule https-redirect-status-code https-target-proxy ingress.global-static-ip-name ip-address-type keepalive* \
     keep-alive* proxy_buffer* proxy_busy_* \
@@ -53,12 +59,13 @@ const HARMLESS: &str = "add-base-url affinity* app-root backend-protocol* backen
     secure-backends send-timeout server-alias server-tokens service-upstream service.* session-cookie-* ssl-cert ssl-ciphers \
     ssl-policy ssl-prefer-server-ciphers ssl-redirect-* ssl-services static-ip strip-path subnets success-codes tags \
     target-group-attributes target-proxy target-type timeout* tls-acme upstream-* url-map use-port-in-redirects websocket-* \
-    write-timeout x-forwarded-prefix enable-brotli enable-gzip gzip-* rate-limit* use-forwarded-headers use-gzip";
+    write-timeout x-forwarded-prefix enable-brotli enable-gzip gzip-* rate-limit* use-forwarded-headers use-gzip \
+    ingress.provider proxy-ssl-verify-depth relative-redirects";
 /// Names whose controllers apply them to every path of the host, including those of other Ingresses.
 const HOST_WIDE: &str = "auth-tls-* server-snippet* ssl-passthrough";
 /// Switches that restrict nothing while they are `false`.
-const SWITCHES: &str = "auth-tls-pass-certificate-to-upstream canary enable-modsecurity enable-owasp-core-rules force-https \
-    force-ssl-redirect http-to-https redirect-to-https router.tls ssl-passthrough ssl-redirect use-regex";
+const SWITCHES: &str = "auth-tls-pass-certificate-to-upstream canary enable-global-auth enable-modsecurity enable-owasp-core-rules \
+    force-https force-ssl-redirect http-to-https redirect-to-https router.tls ssl-passthrough ssl-redirect use-regex";
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub enum Effect {
@@ -82,6 +89,9 @@ impl Effect {
     #[must_use]
     pub fn warning(self, annotation: &str) -> Option<String> {
         let consequence = match self {
+            Self::ClosesPaths if is_global_auth(annotation) => {
+                "needs an auth-url on the IngressClass, so all requests to this Ingress are rejected"
+            }
             Self::Enforced | Self::HttpsOnly | Self::HttpsIfTls => return None,
             Self::Ignored | Self::BackendProtocol | Self::RegexPaths => "has no effect",
             Self::Canary => "is not supported, so this Ingress receives no requests",
@@ -93,7 +103,7 @@ impl Effect {
             }
         };
         let advice = if annotation.contains("snippet") || annotation.ends_with("middlewares") {
-            "; use ingress-nginx's annotations for authentication, allowlists, redirects and rewrites, or an HTTPRoute to change headers"
+            "; use ingress-nginx's annotations for authentication, allowlists, redirects, rewrites and headers"
         } else {
             ""
         };
@@ -103,7 +113,8 @@ impl Effect {
 
 /// Returns the annotations of an Ingress that concern routing.
 pub fn effects(ingress: &Value) -> impl Iterator<Item = (&str, Effect)> {
-    object::annotations(ingress).filter_map(|(key, value)| {
+    let is_met = |key: &str| is_global_auth(key) && find_nginx(ingress, "auth-url").is_some();
+    object::annotations(ingress).filter(move |(key, _)| !is_met(key)).filter_map(|(key, value)| {
         Some((key, classify(&key.to_ascii_lowercase(), &value.trim().to_ascii_lowercase())?))
     })
 }
@@ -131,6 +142,10 @@ pub fn list_warnings(ingress: &Value) -> impl Iterator<Item = String> {
     unsupported.chain(unusable.map(|name| {
         format!("the annotation {NGINX}{name} has an unsupported value, so all requests to this Ingress are rejected")
     }))
+}
+
+fn is_global_auth(key: &str) -> bool {
+    key.to_ascii_lowercase().strip_prefix(NGINX) == Some("enable-global-auth")
 }
 
 fn is_range(text: &str) -> bool {
@@ -207,12 +222,22 @@ fn classify(key: &str, value: &str) -> Option<Effect> {
         {
             None
         }
+        "auth-snippet" | "configuration-snippet"
+            if key.starts_with(NGINX) && super::snippet::parse(value).is_some() =>
+        {
+            None
+        }
         "backend-protocol" if value == "http" => None,
         "backend-protocol" | "grpc-services" | "ssl-services" => Some(Effect::BackendProtocol),
         "canary" => Some(Effect::Canary),
         "path-regex" | "rewrite-target" | "use-regex" => Some(Effect::RegexPaths),
         _ if is_listed(HARMLESS, name) => Some(Effect::Ignored),
         _ if is_listed(HOST_WIDE, name) => Some(Effect::ClosesHosts),
+        _ if key.starts_with(NGINX)
+            && !NGINX_SENSITIVE_PARTS.split(' ').any(|part| name.contains(part)) =>
+        {
+            Some(Effect::Ignored)
+        }
         _ => Some(Effect::ClosesPaths),
     }
 }
@@ -235,7 +260,11 @@ mod tests {
             ("haproxy-ingress.github.io/oauth", "oauth2_proxy", Some(ClosesPaths)),
             ("konghq.com/plugins", "key-auth", Some(ClosesPaths)),
             ("alb.ingress.kubernetes.io/scheme", "internal", Some(ClosesPaths)),
-            ("nginx.ingress.kubernetes.io/not-invented-yet", "false", Some(ClosesPaths)),
+            ("nginx.org/not-invented-yet", "false", Some(ClosesPaths)),
+            ("nginx.ingress.kubernetes.io/set-real-ip-from", "10.0.0.0/8", Some(Ignored)),
+            ("nginx.ingress.kubernetes.io/whitelsit-source-range", "10.0.0.0/8", Some(ClosesPaths)),
+            ("nginx.ingress.kubernetes.io/enable-modsecurity", "true", Some(ClosesPaths)),
+            ("nginx.ingress.kubernetes.io/enable-global-auth", "true", Some(ClosesPaths)),
             ("example.com/ip-whitelist", "192.0.2.1", Some(ClosesPaths)),
             ("NGINX.org/Server-Snippets", "deny all;", Some(ClosesHosts)),
             ("traefik.ingress.kubernetes.io/router.entrypoints", "vpn", Some(ClosesPaths)),

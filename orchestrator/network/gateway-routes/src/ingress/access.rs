@@ -35,7 +35,7 @@ pub(super) fn read_rules(
         return Ok(0);
     }
     annotations.parse_word("auth-type", "basic")?;
-    let mut data = annotations.read_secret(builder.cluster, "auth-secret")?;
+    let mut data = annotations.read_secret(builder, "auth-secret")?;
     let file = match annotations.parse_word("auth-secret-type", "auth-file auth-map")? {
         Some("auth-map") => data.iter().flat_map(|(user, hash)| [user, ":", hash, "\n"]).collect(),
         _ => data
@@ -93,6 +93,8 @@ pub(super) fn read_forward_auth(
         annotations.parse("auth-method", |text| text.to_ascii_uppercase().parse::<Method>())?;
     let request_headers = [
         ("host", authority.host()),
+        // A trusted proxy may pass on the client's own value, which must not select the server's policy.
+        ("x-forwarded-host", "$http_host"),
         ("x-original-url", "$scheme://$http_host$request_uri"),
         ("x-original-uri", "$request_uri"),
         ("x-original-method", "$request_method"),
@@ -157,7 +159,7 @@ pub(super) fn read_client_certificate(
             Some("optional_no_ca") => Requirement::None,
             _ => Requirement::Valid,
         };
-    let data = annotations.read_secret(builder.cluster, "auth-tls-secret")?;
+    let data = annotations.read_secret(builder, "auth-tls-secret")?;
     let rule = ClientCertificate {
         trust: [CA_KEY, "ca.crl"]
             .iter()

@@ -7,12 +7,12 @@ use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{NGINX, is_false};
-use podium_types::gateway::{find_own_secret, is_gateway_secret};
-use podium_types::object;
+use podium_types::gateway::is_gateway_secret;
+use podium_types::kind::resources::SECRETS;
+use podium_types::{GroupResource, ObjectKey, object};
 use serde_json::Value;
 
-use crate::Cluster;
-use crate::builder::{RouteProblem, truncate_message};
+use crate::builder::{RouteProblem, TableBuilder, truncate_message};
 
 pub(super) struct Annotations<'a> {
     pub(super) namespace: &'a str,
@@ -82,16 +82,34 @@ impl<'a> Annotations<'a> {
         })
     }
 
+    /// Returns the key of the object that an annotation must name.
+    pub(super) fn resolve(
+        &self,
+        builder: &TableBuilder<'_>,
+        resource: GroupResource,
+        name: &str,
+    ) -> Result<ObjectKey, RouteProblem> {
+        let reference = self.get(name).ok_or_else(|| reject(name, "it is required"))?;
+        let key = builder.scope.resolve(resource, reference, self.namespace);
+        key.ok_or_else(|| {
+            reject(
+                name,
+                format!(
+                    "{reference} must be in the namespace of the Ingress, or have a ReferenceGrant"
+                ),
+            )
+        })
+    }
+
     /// Returns the data of the Secret that an annotation must name.
     pub(super) fn read_secret(
         &self,
-        cluster: &dyn Cluster,
+        builder: &TableBuilder<'_>,
         name: &str,
     ) -> Result<BTreeMap<String, String>, RouteProblem> {
-        let reference = self.get(name).ok_or_else(|| reject(name, "it is required"))?;
-        let key = find_own_secret(reference, self.namespace)
-            .ok_or_else(|| reject(name, "the Secret must be in the namespace of the Ingress"))?;
-        let secret = cluster.get(&key).filter(is_gateway_secret);
+        let key = self.resolve(builder, SECRETS, name)?;
+        let reference = self.get(name).unwrap_or_default();
+        let secret = builder.cluster.get(&key).filter(is_gateway_secret);
         let secret = secret.ok_or_else(|| reject(name, format!("Secret {reference} does not exist, or has more than certificates and password hashes")))?;
         let decode = |(key, value): (&String, &Value)| {
             Some((key.clone(), String::from_utf8(STANDARD.decode(value.as_str()?).ok()?).ok()?))

@@ -5,10 +5,10 @@ use http::HeaderName;
 use podium_gateway::policy::{Policy, StickyCookie};
 use podium_gateway::table::{Backend, BackendTls, Certificate, is_ca_bundle};
 use podium_gateway::template::Template;
+use podium_types::ObjectKey;
 use podium_types::gateway::CA_KEY;
 use podium_types::gateway::annotations::{BACKEND_PROTOCOLS, is_false};
 use podium_types::kind::resources::SERVICES;
-use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use super::Source;
@@ -46,7 +46,8 @@ pub(super) fn resolve(
             Template::parse(&host).map_err(|error| reject("upstream-vhost", error))?,
         ));
     }
-    policy.sticky_cookie = read_cookie(source, &traefik, text(item, "path"))?;
+    policy.sticky_cookie =
+        read_cookie(source, builder.service(&key).unwrap_or(&Value::Null), text(item, "path"))?;
 
     let scheme = text(&traefik, "serversscheme").to_ascii_uppercase();
     let protocol =
@@ -76,7 +77,7 @@ fn read_tls(
         ..BackendTls::default()
     };
     if annotations.has_any(&[SECRET]) {
-        let mut data = annotations.read_secret(builder.cluster, SECRET)?;
+        let mut data = annotations.read_secret(builder, SECRET)?;
         tls.ca_bundle = Some(
             data.remove(CA_KEY)
                 .filter(|bundle| is_ca_bundle(bundle))
@@ -96,10 +97,11 @@ fn read_tls(
 
 fn read_cookie(
     source: &Source<'_>,
-    traefik: &Value,
+    service: &Value,
     path: &str,
 ) -> Result<Option<StickyCookie>, RouteProblem> {
     let annotations = &source.annotations;
+    let traefik = &service["traefik"];
     let is_nginx =
         annotations.get("affinity").is_some_and(|kind| kind.eq_ignore_ascii_case("cookie"));
     if !is_nginx && traefik["sticky.cookie"].as_str().is_none_or(is_false) {
@@ -137,6 +139,6 @@ fn read_cookie(
     Ok(Some(StickyCookie {
         name: name.to_owned(),
         attributes,
-        salt: object::uid(source.object).to_owned(),
+        salt: text(service, "uid").to_owned(),
     }))
 }

@@ -1,16 +1,18 @@
-//! The settings that one Ingress makes for all Ingresses of its namespace that have the same host.
+//! The settings that one Ingress makes for all Ingresses that serve the same host.
 
 use std::collections::BTreeMap;
 use std::rc::Rc;
 
 use podium_gateway::policy::ClientCertificate;
+use podium_gateway::table::ClaimedPath;
 use podium_types::gateway::annotations::Effect;
 use podium_types::object;
 use serde_json::Value;
 
 use super::annotations::reject;
-use super::{Source, access};
+use super::{Source, access, paths};
 use crate::builder::{TableBuilder, items, text};
+use crate::host_ownership::HostOwners;
 
 /// By namespace and host.
 pub(super) type Hosts<'a> = BTreeMap<(&'a str, &'a str), HostSettings<'a>>;
@@ -67,4 +69,53 @@ pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &'a [Source<'
         }
     }
     hosts
+}
+
+/// Extends the settings to all namespaces that share a host. The owner's client certificate rule applies to those without their own.
+pub(super) fn share(hosts: &mut Hosts<'_>, owners: &HostOwners) {
+    let is_member = |namespace: &str, host: &str| !host.is_empty() && owners.has(namespace, host);
+    let mut by_host = BTreeMap::<&str, HostSettings<'_>>::new();
+    for ((namespace, host), own) in
+        hosts.iter().filter(|((namespace, host), _)| is_member(namespace, host))
+    {
+        let shared = by_host.entry(host).or_default();
+        shared.closed_by = shared.closed_by.or(own.closed_by);
+        shared.uses_regex |= own.uses_regex;
+        if owners.is_owner(namespace, host) {
+            shared.client_certificate.clone_from(&own.client_certificate);
+        }
+    }
+    for ((_, host), own) in
+        hosts.iter_mut().filter(|((namespace, host), _)| is_member(namespace, host))
+    {
+        let shared = &by_host[host];
+        own.closed_by = own.closed_by.or(shared.closed_by);
+        own.uses_regex = shared.uses_regex;
+        own.client_certificate =
+            own.client_certificate.take().or(shared.client_certificate.clone());
+    }
+}
+
+pub(super) fn list_contested_paths(
+    sources: &[Source<'_>],
+    owners: &HostOwners,
+) -> BTreeMap<String, Vec<ClaimedPath>> {
+    /// The most paths that count of an Ingress over the quota.
+    const UNCHARGED_MAX: usize = 8;
+    let mut by_host = BTreeMap::<String, Vec<ClaimedPath>>::new();
+    for source in sources {
+        let rules = items(&source.object["spec"], "rules").iter();
+        let all = rules.flat_map(|rule| {
+            items(&rule["http"], "paths")
+                .iter()
+                .map(|item| (text(rule, "host"), text(item, "path")))
+        });
+        for (host, path) in all.take(if source.is_served { usize::MAX } else { UNCHARGED_MAX }) {
+            let start = format!("{:.128}", paths::find_literal_start(path));
+            let is_served = source.is_served && owners.has(source.annotations.namespace, host);
+            by_host.entry(host.to_owned()).or_default().push(ClaimedPath { start, is_served });
+        }
+    }
+    by_host.retain(|_, paths| paths.iter().any(|path| !path.is_served));
+    by_host
 }

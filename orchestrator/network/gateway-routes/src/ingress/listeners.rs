@@ -27,6 +27,7 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
         .next()
         .and_then(|_| builder.cluster.get(&default_key))
         .map(|_| builder.certificate(&default_key));
+    builder.table.default_certificate = default.clone().and_then(Result::ok);
     let secure = builder.listeners.iter().filter(|listener| listener.port == SECURE);
     let mut covered: BTreeSet<(String, String)> =
         secure.map(|listener| (listener.owner.0.clone(), listener.host.clone())).collect();
@@ -41,7 +42,8 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
             if !covering(host)
                 .any(|wider| covered.contains(&(namespace.to_owned(), wider.into_owned())))
             {
-                let index = default.clone().and_then(|index| {
+                let own = find_covering(builder, source, host).map(Ok);
+                let index = own.or(default.clone()).and_then(|index| {
                     source.report(index.map_err(|reason| ("InvalidCertificateRef", reason)))
                 });
                 let tls_mode = TlsMode::Terminate(index.into_iter().collect());
@@ -57,6 +59,19 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
             }
         }
     }
+}
+
+/// Finds a certificate of the Ingress that is valid for a host which `spec.tls` omits.
+fn find_covering(builder: &mut TableBuilder<'_>, source: &Source<'_>, host: &str) -> Option<usize> {
+    const CANDIDATES_MAX: usize = 4;
+    items(&source.object["spec"], "tls").iter().take(CANDIDATES_MAX).find_map(|tls| {
+        let key =
+            ObjectKey::new(SECRETS, source.annotations.namespace, tls["secretName"].as_str()?);
+        builder
+            .certificate(&key)
+            .ok()
+            .filter(|index| builder.table.certificates[*index].covers(host))
+    })
 }
 
 fn add_own(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_>) {

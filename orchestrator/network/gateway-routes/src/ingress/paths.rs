@@ -1,6 +1,6 @@
 //! Turns the paths of an Ingress into conditions.
 
-use podium_gateway::path;
+use podium_gateway::path::{self, decoded};
 use podium_gateway::table::{Condition, StringMatch};
 use serde_json::Value;
 
@@ -30,26 +30,68 @@ pub(super) fn match_start(item: &Value) -> Option<Matcher> {
     }
 }
 
-/// Reads a path as a regex location of ingress-nginx: it matches the start of a path in any case, and the longest expression wins.
+/// Returns the locations that ingress-nginx writes for a path of an Ingress without regex paths.
+pub(super) fn list_locations(item: &Value) -> Vec<String> {
+    let written = text(item, "path");
+    let is_split = item["pathType"] == "Prefix" && !written.ends_with('/');
+    std::iter::once(written.to_owned()).chain(is_split.then(|| format!("{written}/"))).collect()
+}
+
+/// Returns the precedence of a location on a host with regex paths, where the path type does not count.
+fn rank_location(location: &str) -> Specificity {
+    let mut specificity = Specificity::default();
+    if location != "/" {
+        specificity.path_bytes = decoded::count_bytes(location);
+        specificity
+            .path_text
+            .iter_mut()
+            .zip(location.bytes())
+            .for_each(|(slot, byte)| *slot = byte);
+    }
+    specificity
+}
+
+/// Reads a regex location of ingress-nginx, which matches the start of a path in any case.
 pub(super) fn match_regex(
-    item: &Value,
+    location: &str,
     translate: impl FnOnce(&str) -> Result<String, String>,
 ) -> Result<Matcher, String> {
-    let written = text(item, "path");
-    let condition = if has_pattern_characters(item) || written.contains('.') {
+    let condition = if location
+        .contains(|character| character == '.' || PATTERN_CHARACTERS.contains(character))
+    {
         // Only the first alternative is anchored.
-        let skipped = if find_literal_start(written).is_empty() { ".*?" } else { "" };
-        Condition::Path(StringMatch::Like(translate(&format!("{skipped}(?i:^{written}).*"))?))
+        let skipped = if find_literal_start(location).is_empty() { "(?s:.*?)" } else { "" };
+        let pattern = decoded::adapt_pattern(location);
+        Condition::DecodedPath(translate(&format!("{skipped}(?i:^{pattern})(?s:.*)"))?)
     } else {
-        Condition::StartsWith(written.to_owned())
+        Condition::StartsWith(location.to_owned())
     };
-    Ok((
-        condition,
-        Specificity {
-            path_bytes: if written == "/" { 0 } else { written.len() },
-            ..Specificity::default()
-        },
-    ))
+    Ok((condition, rank_location(location)))
+}
+
+/// Gives a literal path the precedence that it has on a host with regex paths.
+pub(super) fn rank_among_expressions(
+    item: &Value,
+    (condition, specificity): Matcher,
+) -> Vec<Matcher> {
+    let written = text(item, "path");
+    let own_rank = rank_location(written);
+    let prefix = match condition {
+        Condition::Prefix(prefix) if !prefix.is_empty() => prefix,
+        other => return vec![(other, own_rank)],
+    };
+    let folder = format!("{prefix}/");
+    let folder_rank = if item["pathType"] == "Prefix" { rank_location(&folder) } else { own_rank };
+    // In nginx, `/a/` does not match `/a`, so every other rule comes first.
+    let exact_rank = if written.ends_with('/') {
+        Specificity { path: PathKind::Any, ..specificity }
+    } else {
+        own_rank
+    };
+    vec![
+        (Condition::StartsWithExactly(folder), folder_rank),
+        (Condition::Path(StringMatch::Exact(prefix)), exact_rank),
+    ]
 }
 
 /// Reads a path as Kubernetes defines it. Returns `None` if no request can have it.
@@ -63,7 +105,11 @@ pub(super) fn match_literal(item: &Value) -> Option<Matcher> {
     };
     Some((
         condition,
-        Specificity { path: kind, path_bytes: prefix.len(), ..Specificity::default() },
+        Specificity {
+            path: kind,
+            path_bytes: decoded::count_bytes(prefix),
+            ..Specificity::default()
+        },
     ))
 }
 
@@ -72,12 +118,19 @@ pub(super) fn match_closed(item: &Value, uses_regex: bool) -> Matcher {
     let written = text(item, "path");
     let is_pattern = has_pattern_characters(item) || uses_regex && written.contains('.');
     match match_literal(item).filter(|_| !is_pattern) {
+        Some((Condition::Prefix(start) | Condition::Path(StringMatch::Exact(start)), _))
+            if uses_regex && written.len() > 1 =>
+        {
+            let longest = list_locations(item).pop().unwrap_or_default();
+            (Condition::StartsWith(start), rank_location(&longest))
+        }
         // nginx and Traefik compare characters, not path segments.
         Some((Condition::Prefix(prefix), specificity))
-            if !written.ends_with('/') && (uses_regex || item["pathType"] != "Prefix") =>
+            if !written.ends_with('/') && item["pathType"] != "Prefix" =>
         {
             (Condition::StartsWith(prefix), specificity)
         }
+        Some(_) if uses_regex => match_all(PathKind::Prefix),
         Some(literal) => literal,
         None => {
             let start = path::normal(find_literal_start(written)).unwrap_or_default().to_string();
@@ -94,7 +147,7 @@ pub(super) fn match_closed(item: &Value, uses_regex: bool) -> Matcher {
 }
 
 /// Returns the text with which every match of a pattern starts.
-fn find_literal_start(pattern: &str) -> &str {
+pub(super) fn find_literal_start(pattern: &str) -> &str {
     let mut depth = 0_usize;
     for character in pattern.chars() {
         match character {

@@ -15,7 +15,7 @@ use serde_json::{Value, json};
 use super::annotations::reject;
 use super::hosts::{HostSettings, Hosts};
 use super::paths::{self, Matcher};
-use super::{PLAIN, SECURE, Source, access, backends, features};
+use super::{PLAIN, SECURE, Source, access, backends, features, headers};
 use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
 use crate::quota;
 use crate::virtual_hosts::{Entry, PathKind, Rank, Specificity};
@@ -26,8 +26,17 @@ struct HostRules<'a, 'b> {
     source: &'a Source<'a>,
     host: &'a str,
     settings: &'a HostSettings<'a>,
-    /// What all paths have in common, and about its size in bytes. `None` if they are closed.
-    policy: Option<&'a (Policy, usize)>,
+    /// `None` if the paths are closed.
+    policy: Option<&'a CommonPolicy>,
+}
+
+/// What all paths of an Ingress have in common.
+struct CommonPolicy {
+    policy: Policy,
+    /// For the requests to the authentication server.
+    login_headers: headers::Headers,
+    /// The approximate size.
+    bytes: usize,
 }
 
 pub(super) fn add_all<'a>(
@@ -37,7 +46,7 @@ pub(super) fn add_all<'a>(
 ) {
     let spec = &source.object["spec"];
     let is_closed = source.has(Effect::ClosesPaths) || source.has(Effect::ClosesHosts);
-    let policy = source.report(read_policy(builder, source)).filter(|_| !is_closed);
+    let policy = if is_closed { None } else { source.report(read_policy(builder, source)) };
     let find_settings = |host: &'a str| &hosts[&(source.annotations.namespace, host)];
     for rule in items(spec, "rules") {
         let host = text(rule, "host");
@@ -73,7 +82,7 @@ pub(super) fn add_all<'a>(
 fn read_policy(
     builder: &TableBuilder<'_>,
     source: &Source<'_>,
-) -> Result<(Policy, usize), RouteProblem> {
+) -> Result<CommonPolicy, RouteProblem> {
     let (annotations, mut policy) = (&source.annotations, Policy::default());
     source.problems.borrow_mut().extend(features::read_optional(annotations, &mut policy));
     features::read_destination(annotations, &mut policy)?;
@@ -81,17 +90,32 @@ fn read_policy(
         features::add_nginx_headers(&mut policy);
     }
     let secret_bytes = access::read_rules(builder, annotations, &mut policy)?;
-    Ok((policy, secret_bytes + annotations.values.values().map(|value| value.len()).sum::<usize>()))
+    let (login_headers, header_bytes) = headers::read(builder, source, &mut policy)?;
+    let annotation_bytes: usize = annotations.values.values().map(|value| value.len()).sum();
+    Ok(CommonPolicy {
+        policy,
+        login_headers,
+        bytes: secret_bytes + header_bytes + annotation_bytes,
+    })
 }
 
 impl HostRules<'_, '_> {
     fn add_path(&mut self, item: &Value) {
         let source = self.source;
-        let matcher = self.policy.and_then(|_| source.report(self.match_path(item)));
-        if let Some(matcher) = matcher {
-            let action = self.build_action(item, Some(&matcher.0));
-            self.add(self.host, matcher, source.report(action).flatten());
+        let matchers = self.policy.and_then(|_| source.report(self.match_path(item)));
+        if let Some(matchers) = matchers {
+            let action = self.build_action(item, matchers.first().map(|(condition, _)| condition));
+            let action = self.add_action(source.report(action).flatten());
+            for matcher in matchers {
+                self.add_rule(self.host, matcher, action);
+            }
         } else if self.policy.is_none() || source.has(Effect::Enforced) {
+            // An open Exact path would precede the pattern that this one may also be.
+            if let Some(literal) =
+                paths::match_literal(item).filter(|_| item["pathType"] == "Exact")
+            {
+                self.add(self.host, literal, None);
+            }
             self.add(
                 self.host,
                 paths::match_closed(
@@ -103,14 +127,18 @@ impl HostRules<'_, '_> {
         }
     }
 
-    fn match_path(&mut self, item: &Value) -> Result<Matcher, RouteProblem> {
+    fn match_path(&mut self, item: &Value) -> Result<Vec<Matcher>, RouteProblem> {
         let source = self.source;
         // In ingress-nginx, one Ingress turns all paths of its host into expressions. Plain, open paths of others are not widened here.
         let follows_host = source.has(Effect::Enforced) || paths::has_pattern_characters(item);
-        let matcher = if source.uses_regex || (self.settings.uses_regex && follows_host) {
-            paths::match_regex(item, |pattern| {
-                self.builder.add_expression(source.annotations.namespace, pattern)
-            })
+        let matchers = if source.uses_regex || (self.settings.uses_regex && follows_host) {
+            let mut translate =
+                |pattern: &str| self.builder.add_expression(source.annotations.namespace, pattern);
+            let mut locations = paths::list_locations(item);
+            if source.uses_regex || !source.has(Effect::Enforced) {
+                locations.truncate(1);
+            }
+            locations.iter().map(|location| paths::match_regex(location, &mut translate)).collect()
         } else if source.has(Effect::Enforced) && paths::has_pattern_characters(item) {
             Err("it looks like a regular expression, but use-regex is not set".to_owned())
         } else {
@@ -119,9 +147,16 @@ impl HostRules<'_, '_> {
             } else {
                 paths::match_literal(item)
             };
-            matcher.ok_or_else(|| "no request can have it".to_owned())
+            let rank = |matcher| {
+                if self.settings.uses_regex {
+                    paths::rank_among_expressions(item, matcher)
+                } else {
+                    vec![matcher]
+                }
+            };
+            matcher.map(rank).ok_or_else(|| "no request can have it".to_owned())
         };
-        matcher.map_err(|reason| {
+        matchers.map_err(|reason| {
             ("UnsupportedValue", format!("{} is not a valid path: {reason}", item["path"]))
         })
     }
@@ -132,7 +167,9 @@ impl HostRules<'_, '_> {
         condition: Option<&Condition>,
     ) -> Result<Option<Action>, RouteProblem> {
         let (source, host, path) = (self.source, self.host, text(item, "path"));
-        let Some((common, bytes)) = self.policy else { return Ok(None) };
+        let Some(CommonPolicy { policy: common, login_headers, bytes }) = self.policy else {
+            return Ok(None);
+        };
         if let Some(ingress) = self.settings.closed_by {
             return Err((
                 "UnsupportedValue",
@@ -153,16 +190,22 @@ impl HostRules<'_, '_> {
             forward_auth: access::read_forward_auth(self.builder, &source.annotations, host)?,
             ..common.clone()
         };
+        if let Some(server) = &mut policy.forward_auth {
+            server.request_headers.extend_from_slice(login_headers);
+        }
         if self.settings.is_passthrough && policy.authenticates() {
             return Err(reject(
                 "ssl-passthrough",
                 "the gateway cannot authenticate requests that it does not decrypt",
             ));
         }
+        if is_challenge && !paths::has_pattern_characters(item) && policy.rewrite.is_none() {
+            exempt_from_login(&mut policy);
+        }
         if condition.is_none() || source.annotations.get("rewrite-target") == Some(path) {
             policy.rewrite = None;
         }
-        if let Some(Condition::Path(StringMatch::Like(pattern))) = condition
+        if let Some(Condition::DecodedPath(pattern)) = condition
             && (policy.rewrite.is_some() || policy.redirect.is_some())
         {
             expression_with_groups(pattern).map_err(|reason| reject("rewrite-target", reason))?;
@@ -285,22 +328,29 @@ impl HostRules<'_, '_> {
     }
 
     /// Without an action, the rule is closed.
-    fn add(&mut self, host: &str, (condition, mut specificity): Matcher, action: Option<Action>) {
-        let source = self.source;
-        specificity.is_restricted = self.policy.is_none() || source.has(Effect::Enforced);
-        let mut conditions = vec![condition];
-        // An Ingress wildcard matches exactly one DNS label.
-        conditions
-            .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
+    fn add(&mut self, host: &str, matcher: Matcher, action: Option<Action>) {
+        let action = self.add_action(action);
+        self.add_rule(host, matcher, action);
+    }
+
+    fn add_action(&mut self, action: Option<Action>) -> usize {
         let action = action.unwrap_or_else(|| {
             to_action(
                 Policy { is_https_only: self.is_https_only(), ..Policy::default() },
                 vec![to_target(1, None)],
             )
         });
-        let action = self
-            .builder
-            .add_action(Action { route: route_name("Ingress", source.object), ..action });
+        self.builder
+            .add_action(Action { route: route_name("Ingress", self.source.object), ..action })
+    }
+
+    fn add_rule(&mut self, host: &str, (condition, mut specificity): Matcher, action: usize) {
+        let source = self.source;
+        specificity.is_restricted = self.policy.is_none() || source.has(Effect::Enforced);
+        let mut conditions = vec![condition];
+        // An Ingress wildcard matches exactly one DNS label.
+        conditions
+            .extend(host.starts_with('*').then(|| Condition::Dots(host.matches('.').count())));
         let rule = self.builder.add_rule(conditions, action);
         let rank = Rank {
             specificity: Reverse(specificity),
@@ -320,6 +370,14 @@ impl HostRules<'_, '_> {
             });
         }
     }
+}
+
+/// An ACME server cannot log in. Clients still must not set the headers of the authentication server.
+fn exempt_from_login(policy: &mut Policy) {
+    policy.basic_auth = None;
+    let identity =
+        policy.forward_auth.take().map(|server| server.response_headers).unwrap_or_default();
+    policy.request_headers.extend(identity.into_iter().map(|name| (name, Template::default())));
 }
 
 fn to_target(weight: u32, backend: Option<Backend>) -> Target {

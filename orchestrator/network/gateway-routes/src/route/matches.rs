@@ -51,7 +51,7 @@ impl Match<'_> {
             _ => (PathKind::Prefix, Condition::Prefix(normal()?.trim_end_matches('/').into())),
         };
         (self.specificity.path, self.specificity.path_bytes) =
-            (kind, value.trim_end_matches('/').len());
+            (kind, path::decoded::count_bytes(value.trim_end_matches('/')));
         self.conditions.push(condition);
         if let Some(method) = spec["method"].as_str() {
             self.specificity.method_bytes = 1;

@@ -7,7 +7,7 @@ use crate::fixture::{Fixture, responder};
 use crate::ingresses::{annotated, event_reasons, ingress, path, with_paths};
 
 /// Applies an Ingress for `a.org`, named after its Service. `annotations` are `name=value` pairs without the prefix.
-fn serve(rig: &mut Fixture, service: &str, written_path: &str, annotations: &str) {
+pub(crate) fn serve(rig: &mut Fixture, service: &str, written_path: &str, annotations: &str) {
     let pairs = annotations.split(' ').filter_map(|pair| pair.split_once('='));
     let pairs: Vec<_> = pairs
         .map(|(name, value)| format!("nginx.ingress.kubernetes.io/{name}: '{value}'"))
@@ -16,7 +16,7 @@ fn serve(rig: &mut Fixture, service: &str, written_path: &str, annotations: &str
     rig.apply("Ingress", service, &annotated(&spec, &pairs.join(", ")));
 }
 
-fn put_secret(rig: &mut Fixture, name: &str, key: &str, text: &str) {
+pub(crate) fn put_secret(rig: &mut Fixture, name: &str, key: &str, text: &str) {
     rig.apply(
         "Secret",
         name,
@@ -24,7 +24,7 @@ fn put_secret(rig: &mut Fixture, name: &str, key: &str, text: &str) {
     );
 }
 
-async fn read_header(rig: &Fixture, request: &str, name: &str) -> String {
+pub(crate) async fn read_header(rig: &Fixture, request: &str, name: &str) -> String {
     rig.ask(request)
         .await
         .unwrap()
@@ -34,7 +34,7 @@ async fn read_header(rig: &Fixture, request: &str, name: &str) -> String {
         .to_owned()
 }
 
-async fn read_forwarded(rig: &Fixture, request: &str) -> String {
+pub(crate) async fn read_forwarded(rig: &Fixture, request: &str) -> String {
     rig.ask(request).await.unwrap().text
 }
 

@@ -194,3 +194,11 @@ async fn ingress_over_quota_keeps_its_hosts_from_newer_claims() {
     rig.apply("Ingress", "late", &ingress("h1.org", "v1", ""));
     assert!(event_reasons(&rig).contains(&"late HostnameConflict".to_owned()));
 }
+
+#[tokio::test]
+async fn ingress_may_name_the_target_port() {
+    let mut rig = Fixture::new().await;
+    rig.apply("Service", "v1", "{spec: {ports: [{name: web, port: 80, targetPort: 8080}]}}");
+    rig.apply("Ingress", "one", &ingress("a.org", "v1", "").replace("name: web", "number: 8080"));
+    rig.expect("http://a.org/ -> v1").await;
+}

@@ -1,5 +1,6 @@
 //! Ingress and Gateway API integration tests. Objects are translated and served on loopback to check statuses and request routing.
 
+mod access_rules;
 mod acme;
 mod annotations;
 mod backend;
@@ -9,8 +10,10 @@ mod dedicated;
 mod fixture;
 mod gateways;
 mod grpc_routes;
+mod headers;
 mod http_routes;
 mod ingresses;
+mod nginx;
 mod proxy;
 mod tcp_udp_routes;
 mod tls_routes;

@@ -1,0 +1,135 @@
+//! Access rules that involve several Ingresses, namespaces or a class.
+
+use podium_gateway_routes::list_host_conflicts;
+use serde_json::json;
+
+use crate::annotations::{put_secret, read_forwarded, serve};
+use crate::cluster::key;
+use crate::fixture::Fixture;
+use crate::ingresses::{annotated, ingress, path, with_paths};
+
+const NGINX: &str = "nginx.ingress.kubernetes.io";
+const ALLOWLIST: &str = "whitelist-source-range=192.0.2.1";
+
+#[tokio::test]
+async fn rules_match_the_decoded_path_and_rewrites_keep_its_encoding() {
+    let rig = &mut Fixture::new().await;
+    serve(rig, "v1", "/", "");
+    for written in ["/büro/", "/b%c3%bcro/"] {
+        for regex in ["false", "true"] {
+            serve(rig, "v2", written, &format!("{ALLOWLIST} use-regex={regex}"));
+            rig.expect("http://a.org/b%C3%BCro/x -> 403\n http://a.org/b%C3%BCro;a/x -> 400\n http://a.org/b%C3%BCro%5Cx -> 400").await;
+        }
+        serve(rig, "v2", &format!("{written}(.*)"), "rewrite-target=/$1");
+        assert!(
+            read_forwarded(rig, "http://a.org/b%C3%BCro/%FF%3F%2Fa")
+                .await
+                .starts_with("GET /%FF%3F%2Fa ")
+        );
+    }
+}
+
+#[tokio::test]
+async fn equally_long_paths_are_ordered_by_descending_text() {
+    let rig = &mut Fixture::new().await;
+    serve(rig, "v1", "/(.*)", &format!("{ALLOWLIST} use-regex=true"));
+    serve(rig, "v2", "/auth", "proxy-body-size=1m");
+    rig.expect("http://a.org/auth/start -> v2\n http://a.org/x -> 403").await;
+}
+
+#[tokio::test]
+async fn login_request_through_the_gateway_reaches_its_server_or_fails() {
+    const HOST: &str = "www.infra.svc";
+    let rig = &mut Fixture::new().await;
+    let slice = json!({"ports": [{"name": "web", "port": 80}], "endpoints": [{"addresses": [rig.address]}]});
+    rig.objects.put(key("EndpointSlice", "www"), slice);
+    rig.apply("Service", "www", "{spec: {ports: [{name: web, port: 80}]}}");
+    let site = ingress(HOST, "v1", "");
+    rig.apply(
+        "Ingress",
+        "site",
+        &annotated(&site, &format!("{NGINX}/auth-url: 'http://$host/oauth2/auth'")),
+    );
+    rig.expect(&format!("http://{HOST}/ -> 500")).await;
+
+    rig.apply("Ingress", "site", &site);
+    rig.apply("Ingress", "other/login", &with_paths(HOST, &[path("Prefix", "/oauth2", "web")], ""));
+    serve(rig, "v2", "/", &format!("auth-url=http://{HOST}/oauth2/auth"));
+    rig.expect(&format!("http://a.org/ -> 500\n http://{HOST}/oauth2/auth -> v1")).await;
+    let explicit = with_paths(HOST, &[path("Prefix", "/oauth2", "v1")], "");
+    for remedy in [explicit, annotated(&site, "gateway.podium.dev/shared-with: other")] {
+        rig.apply("Ingress", "site", &remedy);
+        rig.expect("http://a.org/ -> v2").await;
+    }
+}
+
+#[tokio::test]
+async fn host_wide_rules_apply_among_the_namespaces_that_share_the_host() {
+    let rig = &mut Fixture::new().await;
+    let owner = ingress("a.org", "v1", "");
+    let guest = with_paths("a.org", &[path("Prefix", "/blog", "web")], "");
+    let list_warnings = |rig: &Fixture| {
+        let read = |name| rig.objects.all[&key("Ingress", name)].clone();
+        list_host_conflicts(&read("other/guest"), |_| vec![read("owner")])
+    };
+    rig.apply("Ingress", "owner", &owner);
+    rig.apply(
+        "Ingress",
+        "other/guest",
+        &annotated(&guest, &format!("{NGINX}/auth-tls-secret: absent")),
+    );
+    rig.expect("http://a.org/ -> v1").await;
+    assert_eq!(list_warnings(rig).len(), 1);
+    let shared = "gateway.podium.dev/shared-with: other";
+    rig.apply("Ingress", "owner", &annotated(&owner, shared));
+    rig.expect("http://a.org/ -> 500").await;
+    assert!(list_warnings(rig).is_empty());
+
+    let authority = rig.certify("client").cert.pem();
+    put_secret(rig, "clients", "ca.crt", &authority);
+    rig.apply("Ingress", "other/guest", &guest);
+    rig.apply(
+        "Ingress",
+        "owner",
+        &annotated(&owner, &format!("{shared}, {NGINX}/auth-tls-secret: clients")),
+    );
+    rig.expect("http://a.org/blog -> 400").await;
+}
+
+#[tokio::test]
+async fn class_gives_its_ingresses_a_login_and_an_allowlist() {
+    let rig = &mut Fixture::new().await;
+    let login = "auth-url: 'http://web.other.svc:8080/verify'";
+    let allowlist = "allowlist-source-range: 192.0.2.1";
+    for (of_class, own, expected) in [
+        ("proxy-body-size: 1m", "enable-global-auth=true", "500"),
+        (login, "", "401"),
+        (login, "enable-global-auth=true auth-url=", "401"),
+        (login, "enable-global-auth=false", "v1"),
+        (allowlist, "", "403"),
+        (allowlist, "whitelist-source-range=127.0.0.0/8", "v1"),
+        ("global-auth-url: 'http://misplaced/'", "", "500"),
+    ] {
+        let annotations =
+            format!("ingressclass.kubernetes.io/is-default-class: 'true', {NGINX}/{of_class}");
+        rig.apply(
+            "IngressClass",
+            "podium",
+            &annotated("{spec: {controller: podium.dev/gateway}}", &annotations),
+        );
+        serve(rig, "v1", "/", own);
+        rig.expect(&format!("http://a.org/ -> {expected}")).await;
+    }
+}
+
+#[tokio::test]
+async fn granted_password_file_protects_all_but_an_acme_challenge() {
+    let rig = &mut Fixture::new().await;
+    put_secret(rig, "other/users", "auth", "user:{PLAIN}word");
+    serve(rig, "v1", "/", "auth-secret=other/users");
+    serve(rig, "v2", "/.well-known/acme-challenge/token", "auth-secret=other/users");
+    rig.grant("Gateway", "kind: Secret");
+    rig.expect("http://a.org/ -> 500").await;
+    rig.apply("ReferenceGrant", "other/grant", "{spec: {from: [{group: networking.k8s.io, kind: Ingress, namespace: infra}], to: [{group: '', kind: Secret}]}}");
+    rig.expect("http://a.org/.well-known/acme-challenge/other -> 401\n http://a.org/.well-known/acme-challenge/token -> v2").await;
+}
