@@ -175,7 +175,7 @@ bench: test-deps image
 	$(call install,nginx-light wrk dnsperf crun)
 	@scripts/fetch-tools.sh restic
 	cargo build $(PROGRAMS) -p podium-bench -p podium-scale $(if $(findstring losses,$(PARTS)),-p podium-sim)
-	$(SUDO) $(RELEASE)/podium-bench --image $(IMAGE) --programs $(RELEASE) --kubernetes $(TOOLS) \
+	$(SUDO) env PODIUM=$(abspath $(PODIUM)) $(RELEASE)/podium-bench --image $(IMAGE) --programs $(RELEASE) --kubernetes $(TOOLS) \
 	--page docs/reference/benchmarks.md $(if $(PARTS),--only $(PARTS)) \
 	$(if $(SUDO),; code=$$?; sudo chown -hR "$$(id -u):$$(id -g)" .podium; exit $$code)
 
