@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::item::is_terminating;
 use crate::rewrite::{self, ANNOTATIONS, remove_fields};
-use crate::{IMPORTED_FROM, Item, Mark, Origin, State, addresses};
+use crate::{IMPORTED_FROM, Item, Mark, Stage, State, addresses};
 
 /// Annotations that say how an object was written, not what it is.
 const BOOKKEEPING: [&str; 4] = [
@@ -23,7 +23,7 @@ pub(crate) fn classify(item: &Item, live: &Value) -> State {
     if is_terminating(live) {
         return State::Terminating;
     }
-    if has_other_values(item, live) {
+    if has_other_values(item, live) || item.has_outdated_job() {
         return describe_obstacle(item, live);
     }
     let mark = item.mark.find_on(live);
@@ -44,7 +44,8 @@ pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
         origin: Mark::read(live).map(|mark| mark.origin),
         has_other_data: item.has_volume()
             || has_other_values(item, live)
-            || is_other_policy(item, live),
+            || is_other_policy(item, live)
+            || item.has_outdated_job(),
     }
 }
 
@@ -69,6 +70,35 @@ fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
         && object::generation(live) == object::generation(&item.object).max(1)
         && is_equal(&requested["metadata"], &present["metadata"]);
     contains(&present, &requested) && (is_unedited || contains(&requested, &present))
+}
+
+/// Lists the fields of a custom object that the response to its write lacks. An update ignores the status.
+pub(crate) fn list_dropped_fields(item: &Item, stored: &Value, has_status: bool) -> Vec<String> {
+    let fields =
+        item.object.as_object().filter(|_| item.stage() == Stage::Custom).into_iter().flatten();
+    let written =
+        fields.filter(|(name, _)| *name != "metadata" && (has_status || *name != "status"));
+    written.flat_map(|(name, value)| list_missing(name, value, &stored[name])).collect()
+}
+
+pub(crate) fn list_missing(path: &str, requested: &Value, present: &Value) -> Vec<String> {
+    match (requested, present) {
+        (Value::Object(fields), _) => fields
+            .iter()
+            .flat_map(|(name, value)| {
+                list_missing(&format!("{path}.{name}"), value, &present[name])
+            })
+            .collect(),
+        (Value::Array(items), _) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(index, value)| {
+                list_missing(&format!("{path}[{index}]"), value, &present[index])
+            })
+            .collect(),
+        (value, Value::Null) if !value.is_null() => vec![path.to_owned()],
+        _ => Vec::new(),
+    }
 }
 
 /// Names the first fields in which the object in the way differs.
@@ -96,13 +126,12 @@ fn list_different_fields<'a>(left: &'a Value, right: &'a Value) -> BTreeSet<&'a 
 
 /// Returns the requested and the present object, without what does not count as a difference.
 fn extract_contents(item: &Item, live: &Value, has_same_mark: bool) -> [Value; 2] {
-    let is_import = matches!(item.mark.origin, Origin::Import { .. });
     [&item.object, live].map(|object| {
         let mut content = rewrite::strip(&item.key.resource, object);
         remove_fields(&mut content, "/metadata", &["finalizers"]);
         remove_fields(&mut content, ANNOTATIONS, &BOOKKEEPING);
         object::metadata_mut(&mut content).retain(|_, value| *value != json!({}));
-        if item.key.resource == resources::SERVICES && (has_same_mark || is_import) {
+        if item.key.resource == resources::SERVICES && (has_same_mark || item.is_import()) {
             addresses::release_cluster_ips(&mut content);
             addresses::release_node_ports(&mut content);
         }

@@ -70,6 +70,7 @@ pub enum Request<'a> {
         object: &'a Value,
         entry: &'a str,
     },
+    UpdateStatus(&'a Value),
     /// A JSON merge patch.
     Patch(Reference<'a>, &'a Value),
     /// Deletes an object if it still has its UID.

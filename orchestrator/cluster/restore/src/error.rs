@@ -95,6 +95,10 @@ pub enum RestoreError {
     SharedWithOriginal(String),
     #[error("its namespace is being deleted; restore namespace/{0} instead")]
     NamespaceTerminating(String),
+    #[error(
+        "it was stored without {0}; restore or update its CRD, then repeat the command with --replace"
+    )]
+    DroppedFields(String),
     #[error("it was deleted again during the restore")]
     Removed,
     #[error("it waits for {0}")]

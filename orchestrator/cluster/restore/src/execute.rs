@@ -7,8 +7,8 @@ use podium_types::storage::is_bound_to;
 use podium_types::{ObjectKey, Propagation, object, trash};
 use serde_json::{Value, json};
 
-use crate::compare::{classify, describe_obstacle};
-use crate::destination::get;
+use crate::compare::{classify, describe_obstacle, list_dropped_fields};
+use crate::destination::{get, ignore_not_found};
 use crate::observe::refer_to_owner;
 use crate::plan::can_own;
 use crate::preflight::check_quotas;
@@ -106,6 +106,9 @@ impl<D: Destination> Executor<'_, D> {
         item: &mut Item,
         result: Result<Value, RestoreError>,
     ) -> Result<State, RestoreError> {
+        if let Ok(created) = &result {
+            item.dropped_fields = list_dropped_fields(item, created, self.cluster.is_current());
+        }
         let live = match self.retry_without_addresses(item, result, false).await {
             Ok(created) if self.needs_completion(item) => return self.fill(item, &created).await,
             Ok(_) => return Ok(State::Restored),
@@ -171,7 +174,7 @@ impl<D: Destination> Executor<'_, D> {
             match self.remover.overwrite(&object).await {
                 Err(RestoreError::Rejected { code: 422, .. })
                     if item.stage() != Stage::Custom && !item.is_container() => {}
-                result => return result.map(|()| State::Created),
+                result => return self.follow_update(item, result?).await,
             }
             self.check_admission(item).await?;
             check_quotas(self.cluster, &item.key.resource, &[(Some(&live), &item.object)]).await?;
@@ -195,6 +198,21 @@ impl<D: Destination> Executor<'_, D> {
         let result =
             self.cluster.send(Request::Create { object: &self.build(item), dry_run: false }).await;
         self.follow_creation(item, result).await
+    }
+
+    async fn follow_update(
+        &self,
+        item: &mut Item,
+        mut stored: Value,
+    ) -> Result<State, RestoreError> {
+        if item.replaces_status() && stored["status"] != item.object["status"] {
+            let mut object = stored.clone();
+            object["status"] = item.object["status"].clone();
+            stored = ignore_not_found(self.cluster.send(Request::UpdateStatus(&object)).await)?
+                .unwrap_or(stored);
+        }
+        item.dropped_fields = list_dropped_fields(item, &stored, item.replaces_status());
+        Ok(State::Created)
     }
 
     /// Gives a claim its data.

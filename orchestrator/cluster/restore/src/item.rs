@@ -24,6 +24,8 @@ pub struct Item {
     pub notes: Vec<String>,
     /// Whether the saved status cannot be restored.
     pub(crate) lacks_status: bool,
+    /// The fields that the API server did not store, because the CRD lacks them.
+    pub(crate) dropped_fields: Vec<String>,
     /// The UID of the claim that this run has given the data.
     pub(crate) filled: Option<String>,
     /// Within a stage, items with the same number are created concurrently.
@@ -201,10 +203,33 @@ impl Item {
         volume_key(&self.key, &self.original).is_some()
     }
 
+    /// Whether the Job in the way would repeat work that the source of an import has finished.
+    pub(crate) fn has_outdated_job(&self) -> bool {
+        let count = |job: &Value| job["status"]["succeeded"].as_u64().unwrap_or_default();
+        let has_finished = |job: &Value| trash::has_finished(&resources::JOBS, job);
+        self.key.resource == resources::JOBS
+            && self.is_import()
+            && self.live.as_ref().is_some_and(|live| {
+                !has_finished(live)
+                    && (has_finished(&self.object) || count(&self.object) > count(live))
+            })
+    }
+
+    /// Whether a replacement also writes the status. That of a deletion or backup is older than the present one, unlike an import's.
+    pub(crate) fn replaces_status(&self) -> bool {
+        self.is_import() && self.stage() == Stage::Custom && !self.object["status"].is_null()
+    }
+
+    pub(crate) fn is_import(&self) -> bool {
+        matches!(self.mark.origin, Origin::Import { .. })
+    }
+
     /// Whether the object in the way must be gone before the plan can continue. Any other is updated in place.
     pub(crate) fn needs_removal(&self) -> bool {
         self.state == State::Replace
-            && (self.is_claim() || self.live.as_ref().is_some_and(is_terminating))
+            && (self.is_claim()
+                || self.has_outdated_job()
+                || self.live.as_ref().is_some_and(is_terminating))
     }
 }
 

@@ -13,7 +13,7 @@ use crate::observe::Observation;
 use crate::select::{find_role, format_key, is_default_role, volume_key};
 use crate::volumes::{VolumePlanner, find_unprotected, plan_unbound};
 use crate::{
-    Item, Mark, Options, Origin, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
+    Item, Mark, Options, RestoreError, Role, Selection, Source, Stage, State, VolumePlan,
     addresses, compare, helm, rename, rewrite, workload,
 };
 
@@ -65,6 +65,7 @@ fn prepare_item(selection: &Selection, key: &ObjectKey, options: &Options) -> It
         state: State::Planned,
         notes: Vec::new(),
         lacks_status: false,
+        dropped_fields: Vec::new(),
         filled: None,
         wave: 0,
     };
@@ -193,6 +194,15 @@ impl Planner<'_> {
             item.state = State::Skipped(
                 "it exists with other content, which the rest of the cluster may depend on",
             );
+        }
+        if self.options.replace
+            && item.replaces_status()
+            && (item.is_in_place() || item.state == State::Created)
+            && item.live.as_ref().is_some_and(|live| {
+                Mark::read(live).is_some() && live["status"] != item.object["status"]
+            })
+        {
+            item.state = State::Replace;
         }
         if self.options.replace && matches!(item.state, State::Exists { .. } | State::Terminating) {
             self.plan_replacement(item);
@@ -340,6 +350,8 @@ impl Planner<'_> {
             && !item.is_history()
         {
             item.notes.push("its unfinished work runs again".to_owned());
+        } else if item.has_outdated_job() {
+            item.notes.push("the source has finished more of its work".to_owned());
         }
         if item.key.resource == resources::STATEFUL_SETS {
             if object::name(&item.object) != item.key.name
@@ -349,9 +361,15 @@ impl Planner<'_> {
             }
         } else if !item.object["status"].is_null() {
             let has_own_status = item.live.as_ref().is_some_and(|live| {
-                item.mark.find_on(live).is_none()
-                    && !is_terminating(live)
-                    && live["status"] != item.object["status"]
+                let status = &item.object["status"];
+                let is_written = item.needs_removal()
+                    || (item.state == State::Replace && item.replaces_status());
+                // The status of a restored object may have moved on since.
+                let was_restored = item.mark.find_on(live).is_some()
+                    && !item.replaces_status()
+                    && (item.stage() != Stage::Custom
+                        || compare::list_missing("", status, &live["status"]).is_empty());
+                !is_written && !was_restored && !is_terminating(live) && live["status"] != *status
             });
             item.lacks_status = has_own_status || !self.observed.is_current;
             if item.lacks_status {
@@ -383,7 +401,7 @@ fn keep_stricter_pod_security(item: &mut Item) {
         LEVELS.iter().position(|level| object::label(namespace, LABEL) == Some(level))
     };
     if item.key.resource == resources::NAMESPACES
-        && matches!(item.mark.origin, Origin::Import { .. })
+        && item.is_import()
         && let Some(present) = item.live.as_ref().and_then(rank)
         && Some(present) > rank(&item.object)
     {

@@ -145,11 +145,11 @@ impl<D: Destination> Remover<'_, D> {
     }
 
     /// Updates an object if the trash can keep its old version.
-    pub(crate) async fn overwrite(&self, object: &Value) -> Result<(), RestoreError> {
+    pub(crate) async fn overwrite(&self, object: &Value) -> Result<Value, RestoreError> {
         let entry = self.entry.get().cloned().unwrap_or_else(|| self.cluster.generate_id());
-        self.cluster.send(Request::Overwrite { object, entry: &entry }).await?;
+        let stored = self.cluster.send(Request::Overwrite { object, entry: &entry }).await?;
         self.record_entry(&entry);
-        Ok(())
+        Ok(stored)
     }
 
     fn record_entry(&self, entry: &str) {

@@ -2,8 +2,9 @@
 
 use std::collections::BTreeSet;
 
+use podium_types::kind::resources;
 use podium_types::reservation::{self, Reservations};
-use podium_types::{ObjectKey, object};
+use podium_types::{ObjectKey, object, pause};
 use serde_json::{Value, json};
 
 use crate::compare::has_other_values;
@@ -64,16 +65,44 @@ pub(crate) async fn release(
             reservations.retain(|key, _| !released.contains(key));
         })
         .await?;
-        for pod in list(cluster, Reference::core("Pod", namespace, "")).await? {
-            let Some(patch) = reservation::ungate(&pod, &reservations) else { continue };
-            match cluster.send(Request::Patch(Reference::to(&pod), &patch)).await {
-                Ok(_) | Err(RestoreError::Rejected { code: 404 | 409, .. }) => {}
-                Err(error) => return Err(error),
-            }
-        }
+        patch_pods(cluster, namespace, &|pod| reservation::ungate(pod, &reservations)).await?;
         remaining.extend(reservations.into_keys());
     }
     Ok(remaining)
+}
+
+/// Lets the pods of an earlier, paused restore start, where this one has replaced the namespace by one that is not paused.
+pub(crate) async fn resume_pods(
+    cluster: &impl Destination,
+    items: &[Item],
+) -> Result<(), RestoreError> {
+    let is_resumed = |item: &&Item| {
+        item.key.resource == resources::NAMESPACES
+            && item.state == State::Restored
+            && object::label(&item.object, pause::NAME).is_none()
+    };
+    for namespace in items.iter().filter(is_resumed) {
+        patch_pods(cluster, object::name(&namespace.object), &|pod| {
+            pause::resume(&resources::PODS, pod)
+        })
+        .await?;
+    }
+    Ok(())
+}
+
+async fn patch_pods(
+    cluster: &impl Destination,
+    namespace: &str,
+    build_patch: &impl Fn(&Value) -> Option<Value>,
+) -> Result<(), RestoreError> {
+    for pod in list(cluster, Reference::core("Pod", namespace, "")).await? {
+        let Some(patch) = build_patch(&pod) else { continue };
+        match cluster.send(Request::Patch(Reference::to(&pod), &patch)).await {
+            Ok(_) | Err(RestoreError::Rejected { code: 404 | 409, .. }) => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(())
 }
 
 /// Whether pods may use what has the item's name. `--skip` does not release a half-copied volume.

@@ -11,7 +11,7 @@ use crate::execute::Executor;
 use crate::item::is_terminating;
 use crate::observe::observe;
 use crate::remove::Remover;
-use crate::reserve::{release, reserve};
+use crate::reserve::{release, reserve, resume_pods};
 use crate::trash::{self, Deletions, Query, Remainder};
 use crate::{
     Destination, Item, Options, Progress, RestoreError, Role, Selection, Stage, State, outdated,
@@ -111,6 +111,7 @@ pub async fn restore(
     outcome.remainders.extend(stopped.map(Remainder::StoppedPod));
     outcome.replaced = remover.entry.get().cloned();
     if outcome.is_success() && !options.dry_run {
+        resume_pods(cluster, &outcome.items).await?;
         let undone = verify::list_undone(&run.deletions.objects, &outcome.items);
         trash::purge(cluster, &undone).await?;
         outcome.remainders.extend(

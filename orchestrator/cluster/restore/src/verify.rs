@@ -35,6 +35,11 @@ pub(crate) fn verify(items: &mut [Item], observed: &Observation) {
             );
         } else if item.volume != VolumePlan::None && !has_volume(item, live, observed) {
             item.state = State::Failed(RestoreError::NoData);
+        } else if !item.dropped_fields.is_empty() {
+            item.state = State::Failed(RestoreError::DroppedFields(format!(
+                "{:.256}",
+                item.dropped_fields.join(", ")
+            )));
         }
     }
 }

@@ -96,6 +96,9 @@ impl<'a> Sender<'a> {
                 &format!("{}?{ENTRY_PARAMETER}={entry}", self.find_path(Reference::to(object))?),
                 object,
             ),
+            Request::UpdateStatus(object) => {
+                self.write("PUT", &(self.find_path(Reference::to(object))? + "/status"), object)
+            }
             Request::Patch(object, patch) => self.write("PATCH", &self.find_path(object)?, patch),
             Request::Delete { object, propagation, entry } => {
                 let policy = match propagation {

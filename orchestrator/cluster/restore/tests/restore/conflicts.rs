@@ -2,12 +2,12 @@
 
 use podium_restore::trash::{self, Query};
 use podium_restore::{Input, Options, RestoreError, Selection, Source, State, restore};
-use podium_types::{object, storage};
+use podium_types::{GroupResource, ObjectKey, object, storage};
 use serde_json::json;
 
 use crate::client::{Client, Command, Saved};
 use crate::cluster::{APPLICATION, CLAIM, CLAIMS, Cluster, finish, parse};
-use crate::scenarios::{delete_namespace, expect, find, replace, start, undelete, undo};
+use crate::scenarios::{RUN, delete_namespace, expect, find, replace, start, undelete, undo};
 
 const POLICY: &str = "[{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: deny, namespace: shop}, spec: {podSelector: {}}}]";
 const SPARE_CLAIM: &str = "{apiVersion: v1, kind: PersistentVolumeClaim, metadata: {name: unused, namespace: shop},
@@ -263,4 +263,58 @@ fn workload_brings_its_policies_and_waits_for_the_claims_of_all_replicas() {
         ["deny", "other"].map(|name| cluster.get("NetworkPolicy", name).is_null()),
         [false, true]
     );
+}
+
+#[test]
+fn object_stays_in_the_trash_while_its_crd_drops_a_field() {
+    let cluster = start();
+    cluster.apply(RUN);
+    delete_namespace(&cluster);
+    let set_schema = |manifests: &str| {
+        cluster.patch("CustomResourceDefinition", "runs.example.com", &parse(manifests)[0])
+    };
+    set_schema(&RUN.replace(", x-kubernetes-preserve-unknown-fields: true", ""));
+    for options in [Options::default(), replace()] {
+        let outcome = expect(false, &cluster, &undelete("ns/shop"), &options);
+        assert_eq!(
+            find(&outcome, "Run", "payout").state,
+            State::Failed(RestoreError::DroppedFields("spec.amount".to_owned()))
+        );
+    }
+    set_schema(RUN);
+    expect(true, &cluster, &undelete("ns/shop"), &replace());
+    assert_eq!(cluster.get("Run", "payout")["spec"]["amount"], 5);
+}
+
+#[test]
+fn import_after_a_paused_rehearsal_starts_the_pods_but_no_finished_work() {
+    let source = Cluster::new(1);
+    source.apply(RUN);
+    source.apply("
+- {apiVersion: batch/v1, kind: Job, metadata: {name: mail, namespace: shop}, spec: {template: {spec: {restartPolicy: Never, containers: [{name: a, image: a}]}}}}
+- {apiVersion: apps/v1, kind: ReplicaSet, metadata: {name: web, namespace: shop},
+   spec: {selector: {matchLabels: {app: web}}, template: {metadata: {labels: {app: web}}, spec: {containers: [{name: a, image: a}]}}}}");
+    let cluster = start();
+    delete_namespace(&cluster);
+    expect(
+        true,
+        &cluster,
+        &Command::Import(Saved::take(&source)),
+        &Options { paused: true, ..Options::default() },
+    );
+    let pod = source
+        .list_all()
+        .into_keys()
+        .find(|key| key.resource.resource == "pods" && key.name.starts_with("mail"))
+        .unwrap();
+    for key in [pod, ObjectKey::new(GroupResource::new("example.com", "runs"), "shop", "payout")] {
+        source.set_status(&key, &json!({"phase": "Succeeded"}));
+    }
+    source.settle();
+    let command = Command::Import(Saved::take(&source));
+    expect(false, &cluster, &command, &Options { paused: true, ..Options::default() });
+    expect(true, &cluster, &command, &replace());
+    assert_eq!(cluster.starts.take().iter().filter(|volumes| volumes.is_empty()).count(), 1);
+    assert_eq!(cluster.get("Job", "mail")["status"]["succeeded"], 1);
+    assert_eq!(cluster.get("Run", "payout")["status"]["phase"], "Succeeded");
 }

@@ -78,6 +78,14 @@ async fn perform(pipeline: &Pipeline, request: Request<'_>) -> Result<Value, Sta
                 .await?
                 .object
         }
+        Request::UpdateStatus(object) => {
+            let mut target = find(Reference::to(object))?;
+            target.subresource = target.resource.subresource("status").cloned();
+            pipeline
+                .update(user, &target, object.clone().into(), &WriteOptions::default())
+                .await?
+                .object
+        }
         Request::Patch(object, patch) => {
             pipeline
                 .patch(user, &find(object)?, &Patch::Merge(patch.clone()), &WriteOptions::default())

@@ -13,7 +13,7 @@ use crate::client::{Client, Command, Saved};
 use crate::cluster::{CLAIM, CLAIMS, Cluster, EMPTY, finish, parse};
 use crate::requests::find_target;
 
-const RUN: &str = "
+pub(crate) const RUN: &str = "
 - {apiVersion: apiextensions.k8s.io/v1, kind: CustomResourceDefinition, metadata: {name: runs.example.com}, spec: {group: example.com,
    scope: Namespaced, names: {kind: Run, plural: runs}, versions: [{name: v1, served: true, storage: true, subresources: {status: {}},
    schema: {openAPIV3Schema: {type: object, x-kubernetes-preserve-unknown-fields: true}}}]}}
