@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use podium_gateway::table::{Action, Backend, Certificate, Condition, Rule, Table};
+use podium_types::custom_dns::CustomDns;
 use podium_types::gateway::{GatewayScope, SECRET_TYPE, SETTINGS};
 use podium_types::kind::resources::CONFIG_MAPS;
 use podium_types::object::{self, list_at};
@@ -33,6 +34,8 @@ pub(crate) struct TableBuilder<'a> {
     /// Indexes of TLS settings, by backend name.
     pub(crate) tls_indexes: BTreeMap<String, usize>,
     allows_external_names: bool,
+    /// Read at its first use.
+    pub(crate) custom_dns: Option<CustomDns>,
     pub(crate) listeners: Vec<Listener>,
     pub(crate) entries: Vec<Entry>,
     pub(crate) host_claims: Vec<HostClaim>,
@@ -72,6 +75,7 @@ impl<'a> TableBuilder<'a> {
             table: Table { trusted_proxies, proxy_protocol_sources, ..Table::default() },
             allows_external_names,
             external_backends: BTreeMap::new(),
+            custom_dns: None,
             tls_indexes: BTreeMap::new(),
             backends: BTreeMap::new(),
             listeners: Vec::new(),

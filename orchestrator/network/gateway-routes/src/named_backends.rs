@@ -1,14 +1,29 @@
 //! Backends that are given by a host name: ExternalName Services and authentication servers.
 
-use podium_gateway::table::{Backend, BackendTls};
-use podium_types::ObjectKey;
-use podium_types::kind::resources::SERVICES;
+use podium_gateway::table::{Backend, BackendTls, covering};
+use podium_types::custom_dns::{self, CustomDns};
+use podium_types::kind::resources::{CONFIG_MAPS, SERVICES};
+use podium_types::{ObjectKey, namespace};
 
 use crate::builder::{RouteProblem, TableBuilder};
 use crate::quota;
 
 /// Every node resolves each name periodically, so a namespace can have about a hundred.
 const NAME_POINTS: usize = 128;
+const ALIASES_MAX: usize = 8;
+
+fn normalize(host: &str) -> String {
+    host.trim_end_matches('.').to_ascii_lowercase()
+}
+
+fn parse_service(host: &str) -> Option<ObjectKey> {
+    match host.split('.').collect::<Vec<_>>()[..] {
+        [name, owner, "svc"] | [name, owner, "svc", "cluster", "local"] => {
+            Some(ObjectKey::new(SERVICES, owner, name))
+        }
+        _ => None,
+    }
+}
 
 impl TableBuilder<'_> {
     /// Resolves a host that an object in `namespace` names. A Service's DNS name leads straight to its pods.
@@ -18,11 +33,13 @@ impl TableBuilder<'_> {
         host: &str,
         port: u16,
     ) -> Result<Backend, RouteProblem> {
-        let host = host.trim_end_matches('.').to_ascii_lowercase();
-        if let [name, owner, "svc"] | [name, owner, "svc", "cluster", "local"] =
-            host.split('.').collect::<Vec<_>>()[..]
-        {
-            return self.pod_backend(&ObjectKey::new(SERVICES, owner, name), &port.into(), "TCP");
+        let mut host = normalize(host);
+        for _ in 0..ALIASES_MAX {
+            let Some(target) = self.find_alias(&host) else { break };
+            host = target;
+        }
+        if let Some(service) = parse_service(&host) {
+            return self.pod_backend(&service, &port.into(), "TCP");
         }
         let name = format!("{host}:{port}");
         if !self.external_backends.contains_key(&name) {
@@ -31,6 +48,22 @@ impl TableBuilder<'_> {
                 .insert(name.clone(), (host.trim_matches(['[', ']']).to_owned(), port));
         }
         Ok(Backend { name, is_http2: false, tls: None })
+    }
+
+    /// Follows an ExternalName Service or a custom name of the cluster's DNS, which the machine's name servers do not know.
+    fn find_alias(&mut self, host: &str) -> Option<String> {
+        if let Some(key) = parse_service(host) {
+            let service = self.service(&key).filter(|service| service["type"] == "ExternalName")?;
+            return service["externalName"].as_str().map(normalize);
+        }
+        let key = ObjectKey::new(CONFIG_MAPS, namespace::SYSTEM, custom_dns::CONFIG_MAP);
+        let custom = self
+            .custom_dns
+            .get_or_insert_with(|| CustomDns::parse(&self.cluster.get(&key).unwrap_or_default()));
+        covering(host).find_map(|name| {
+            let address = custom.hosts.get(&*name).and_then(|addresses| addresses.iter().min());
+            custom.aliases.get(&*name).cloned().or(address.map(ToString::to_string))
+        })
     }
 
     /// Returns a backend with the same endpoints and its own connections, which use TLS. `user` identifies the settings.

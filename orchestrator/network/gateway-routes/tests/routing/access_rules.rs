@@ -133,3 +133,16 @@ async fn granted_password_file_protects_all_but_an_acme_challenge() {
     rig.apply("ReferenceGrant", "other/grant", "{spec: {from: [{group: networking.k8s.io, kind: Ingress, namespace: infra}], to: [{group: '', kind: Secret}]}}");
     rig.expect("http://a.org/.well-known/acme-challenge/other -> 401\n http://a.org/.well-known/acme-challenge/token -> v2").await;
 }
+
+#[tokio::test]
+async fn authentication_server_may_have_a_name_that_only_the_cluster_knows() {
+    let rig = &mut Fixture::new().await;
+    rig.apply("Service", "login", "{spec: {type: ExternalName, externalName: login.test}}");
+    rig.apply(
+        "ConfigMap",
+        "kube-system/coredns-custom",
+        "{data: {a.override: rewrite name login.test web.other.svc.cluster.local}}",
+    );
+    serve(rig, "v1", "/", "auth-url=http://login.infra.svc:8080/verify");
+    rig.expect("http://a.org/ -> 401").await;
+}
