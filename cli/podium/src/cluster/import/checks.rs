@@ -40,8 +40,8 @@ pub(super) const GATEWAY_KINDS: [GroupResource; 9] = [
 ];
 /// The starts of the annotations with which a Service or pod asks other network software for an address or interface.
 const NETWORK_ANNOTATIONS: [&str; 8] = [
-    "lbipam.cilium.io/",
-    "io.cilium/",
+    "lbipam.cilium.io/sharing-",
+    "io.cilium/lb-ipam-sharing-",
     "kube-vip.io/loadbalancer",
     "service.beta.kubernetes.io/",
     "load-balancer.hetzner.cloud/",

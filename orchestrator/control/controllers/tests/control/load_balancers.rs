@@ -236,6 +236,14 @@ fn with_port(cluster: &mut Cluster, name: &str, annotations: &Value, port: u16) 
 }
 
 #[test]
+fn cilium_annotation_chooses_the_address() {
+    let mut cluster = cluster();
+    let service =
+        with_port(&mut cluster, "web", &json!({"lbipam.cilium.io/ips": "192.0.2.202"}), 80);
+    assert_eq!(has(&cluster, &service), "192.0.2.202");
+}
+
+#[test]
 fn metallb_annotations_choose_and_share_an_address_that_outlives_its_holder() {
     let mut cluster = cluster();
     let unknown_pool =

@@ -13,6 +13,8 @@ use crate::object::Object;
 use crate::selector::{Labels, selects};
 use podium_types::ObjectKey;
 
+const CILIUM_ADDRESSES: [&str; 2] = ["lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
+
 /// An IP family.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Family {
@@ -65,6 +67,7 @@ impl<'a> AddressRequest<'a> {
         let is_explicit = class.is_some() || pool.is_some() || addresses.is_some();
         let pool = pool.or_else(|| find_metallb_annotation(service, "address-pool"));
         let addresses = addresses.or_else(|| find_metallb_annotation(service, "loadBalancerIPs"));
+        let addresses = addresses.or_else(|| CILIUM_ADDRESSES.into_iter().find_map(annotation));
         let named = addresses.or(spec.load_balancer_ip.as_deref()).unwrap_or_default();
         let family = |name: &String| if name == "IPv6" { Family::IPv6 } else { Family::IPv4 };
         let mut families: Vec<Family> = spec.ip_families.iter().flatten().map(family).collect();
