@@ -3,9 +3,11 @@
 //! Registries, S3, downloads, OIDC providers, webhooks, log receivers and the CLI all use this crate. Connections between the
 //! machines of a cluster are authenticated by key instead (`podium-peer`).
 
+mod algorithms;
 mod proxy;
 mod trust;
 
+pub use algorithms::build_provider;
 pub use proxy::Proxy;
 pub use reqwest::Url;
 pub use trust::{NoCertificate, TrustStore};

@@ -10,15 +10,13 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{
     WantsClientCert, verify_server_cert_signed_by_trust_anchor, verify_server_name,
 };
-use rustls::crypto::{
-    WebPkiSupportedAlgorithms, ring, verify_tls12_signature, verify_tls13_signature,
-};
+use rustls::crypto::{WebPkiSupportedAlgorithms, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{
-    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, RootCertStore,
-    SignatureScheme,
+    CertificateError, ClientConfig, ConfigBuilder, DigitallySignedStruct, Error, OtherError,
+    RootCertStore, SignatureScheme,
 };
 use x509_parser::extensions::GeneralName;
 
@@ -36,6 +34,12 @@ pub struct TrustStore {
 #[derive(Debug, thiserror::Error)]
 #[error("the CA bundle contains no PEM certificate")]
 pub struct NoCertificate;
+
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "a certificate of the server is signed with an unsupported algorithm; use Ed25519, or SHA-256 to SHA-512 with RSA, P-256, P-384 or P-521"
+)]
+struct UnsupportedAlgorithm;
 
 impl TrustStore {
     /// The operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read on each call, so that an idle node
@@ -86,7 +90,7 @@ impl TrustStore {
     /// Starts a TLS client configuration to which the caller adds a client certificate.
     #[must_use]
     pub fn builder(self) -> ConfigBuilder<ClientConfig, WantsClientCert> {
-        let provider = Arc::new(ring::default_provider());
+        let provider = Arc::new(crate::build_provider());
         let algorithms = provider.signature_verification_algorithms;
         ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()
@@ -167,9 +171,16 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Replaces a misleading error: webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user to
-/// trust it.
+/// Replaces two unhelpful errors. webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user
+/// to trust it, and an unsupported algorithm as arrays of bytes.
 fn clarify(error: Error, leaf: &[u8]) -> Error {
+    if let Error::InvalidCertificate(
+        CertificateError::UnsupportedSignatureAlgorithmContext { .. }
+        | CertificateError::UnsupportedSignatureAlgorithmForPublicKeyContext { .. },
+    ) = error
+    {
+        return Error::Other(OtherError(Arc::new(UnsupportedAlgorithm)));
+    }
     let is_self_signed_ca = x509_parser::parse_x509_certificate(leaf)
         .is_ok_and(|(_, leaf)| leaf.is_ca() && leaf.subject() == leaf.issuer());
     if is_self_signed_ca { CertificateError::UnknownIssuer.into() } else { error }
@@ -192,4 +203,60 @@ fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateEr
         return Err(CertificateError::NotValidYet);
     }
     if now > validity.not_after.timestamp() { Err(CertificateError::Expired) } else { Ok(()) }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::process::Command;
+
+    use super::*;
+
+    /// Returns the results for a certificate that OpenSSL has signed, and for the same one with a damaged signature.
+    fn verify(curve: &str, hash: &str) -> [Result<(), String>; 2] {
+        let directory = tempfile::tempdir().unwrap();
+        for options in [
+            "-subj /CN=ca -keyout ca.key -out ca",
+            "-subj /CN=a -keyout key -out leaf -CA ca -CAkey ca.key -addext basicConstraints=CA:FALSE",
+        ] {
+            let arguments = format!(
+                "req -x509 -nodes -newkey ec -pkeyopt ec_paramgen_curve:{curve} -{hash} -addext subjectAltName=DNS:a.test {options}"
+            );
+            let output = Command::new("openssl")
+                .args(arguments.split(' '))
+                .current_dir(&directory)
+                .output()
+                .unwrap();
+            assert!(output.status.success(), "{output:?}");
+        }
+        let trust = TrustStore::only(std::fs::read(directory.path().join("ca")).unwrap()).unwrap();
+        let verifier = Verifier {
+            trust,
+            algorithms: crate::build_provider().signature_verification_algorithms,
+        };
+        [0, 1].map(|damage| {
+            let mut leaf =
+                CertificateDer::from_pem_file(directory.path().join("leaf")).unwrap().to_vec();
+            *leaf.last_mut().unwrap() ^= damage;
+            let result = verifier.verify_server_cert(
+                &leaf.into(),
+                &[],
+                &"a.test".try_into().unwrap(),
+                &[],
+                UnixTime::now(),
+            );
+            result.map(drop).map_err(|error| error.to_string())
+        })
+    }
+
+    #[test]
+    fn every_curve_is_verified_with_every_hash_that_go_accepts() {
+        for curve in ["P-256", "P-384", "P-521"] {
+            for hash in ["sha256", "sha384", "sha512"] {
+                assert!(matches!(verify(curve, hash), [Ok(()), Err(_)]), "{curve} {hash}");
+            }
+        }
+        assert!(
+            verify("P-256", "sha224")[0].as_ref().unwrap_err().contains("unsupported algorithm")
+        );
+    }
 }

@@ -7,7 +7,6 @@ use std::ops::RangeInclusive;
 use std::sync::{Arc, Mutex};
 
 use rustls::RootCertStore;
-use rustls::crypto::ring::default_provider;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, UnixTime};
 use rustls::server::WebPkiClientVerifier;
@@ -77,8 +76,10 @@ impl Bundle {
         }
         let mut roots = RootCertStore::empty();
         roots.add_parsable_certificates(anchors.iter().map(|index| self.anchors[*index].0.clone()));
-        let builder =
-            WebPkiClientVerifier::builder_with_provider(roots.into(), default_provider().into());
+        let builder = WebPkiClientVerifier::builder_with_provider(
+            roots.into(),
+            podium_tls::build_provider().into(),
+        );
         let verifier =
             builder.with_crls(self.lists.clone()).enforce_revocation_expiration().build().ok()?;
         *last = Some((anchors, Arc::clone(&verifier)));
