@@ -33,8 +33,8 @@ const EXEMPT_TYPES: &[&str] = &[
     "container, attempt",
     "problems",
     // The JSON of `podium plan`, which is computed for each request.
-    "Drain, Lose, Upgrade, Apply, Reboot, Delete",
-    "revision, quorum, blockers, warnings, pods, workloads, reboots, unknowns",
+    "Drain, Lose, Upgrade, Apply, Import, Reboot, Delete",
+    "revision, quorum, blockers, warnings, pods, workloads, reboots, unknowns, claim_nodes",
     "voters, available, holds",
     "reason, object, message",
     "workload, pod, from, to, pending",

@@ -317,6 +317,6 @@ fn find_dependent(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
 mod tests {
     #[test]
     fn trash_entry_format_matches_its_fixtures() {
-        podium_formats::Format::new("trash-entry", 2).json::<super::EntryHeader>("header").check();
+        podium_formats::Format::new("trash-entry", 3).json::<super::EntryHeader>("header").check();
     }
 }
