@@ -252,7 +252,8 @@ impl Model {
                 assert_eq!(found, *content, "rule 1: {name} has other content");
             }
         }
-        if is_success && requested.len() == 3 && !set.is_null() {
+        // The set may have been scaled to zero just before its namespace took it along.
+        if is_success && requested.len() == 3 && set["spec"]["replicas"] == 1 {
             // The controller's backoff may be long after its claims were rejected.
             assert!(
                 (0..600).any(|_| {
