@@ -14,7 +14,7 @@ const SCHEMAS: [&str; 3] = [
 /// Lists the fields of Podium's own kinds too. Its own test compares it with their schemas.
 const FIELD_TABLE: &str = "types/src/version_gate/table.txt";
 /// The fields of documents whose schemas are not in the repository.
-const OTHER_FIELDS: [(&str, &str); 10] = [
+const OTHER_FIELDS: [(&str, &str); 12] = [
     ("ACME settings", "acceptTermsOfService dnsPropagationSeconds"),
     ("Cloudflare's API", "errors result success"),
     ("the config subresource of a Machine", "changes lacks onTrial text undone"),
@@ -28,6 +28,8 @@ const OTHER_FIELDS: [(&str, &str); 10] = [
     ("metrics", "memory usage window"),
     ("reviews and Podium's routes", "byAdministratorKey domain subResource"),
     ("tokens", "aud iss jti jwks_uri keys nbf"),
+    ("the trash's routes", "deletedAt deletedBy entries objects partial replaced retentionSeconds"),
+    ("Helm's release records", "manifest release"),
 ];
 
 fn is_field_name(text: &str) -> bool {
