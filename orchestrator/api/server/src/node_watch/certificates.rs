@@ -2,7 +2,7 @@
 //! selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use it.
 //!
 //! Only Secrets that pass [`is_gateway_secret`] are ever included. Referenced ConfigMaps are tracked in the same way if they have a
-//! [`CA_KEY`] or only headers, as are the settings of the gateway and of DNS.
+//! [`CA_KEY`] or an Ingress's headers, as are the settings of the gateway and of DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -12,7 +12,7 @@ use podium_types::gateway::{
     CA_KEY, CHARTERING, DEFAULT_CERTIFICATE, GatewayScope, SETTINGS, WITH_CERTIFICATES,
     is_gateway_secret, is_header_map,
 };
-use podium_types::kind::resources::{CONFIG_MAPS, SECRETS};
+use podium_types::kind::resources::{CONFIG_MAPS, INGRESSES, SECRETS};
 use podium_types::{GroupResource, ObjectKey, custom_dns, namespace};
 
 use crate::stored::parse;
@@ -34,6 +34,8 @@ pub(super) struct Certificates {
     named_by: BTreeMap<Arc<str>, Vec<Arc<str>>>,
     /// All referenced Secrets, and whether each exists with the TLS type.
     named: BTreeMap<Arc<str>, bool>,
+    /// The ConfigMaps that Ingresses reference.
+    header_maps: BTreeSet<Arc<str>>,
 }
 
 impl Certificates {
@@ -59,7 +61,7 @@ impl Certificates {
     pub(super) fn observe(&mut self, key: &Arc<str>, view: &View) -> Vec<Arc<str>> {
         let is_among = |prefixes: &[String]| prefixes.iter().any(|it| key.starts_with(it));
         if let Some(counted) = self.named.get_mut(key) {
-            let counts = is_certificate(view, key);
+            let counts = is_needed(view, key, &self.header_maps);
             let is_news = std::mem::replace(counted, counts) != counts;
             return is_news.then(|| Arc::clone(key)).into_iter().collect();
         }
@@ -91,9 +93,22 @@ impl Certificates {
     }
 
     fn settle(&mut self, view: &View) {
-        let known = std::mem::take(&mut self.named);
+        let mut known = std::mem::take(&mut self.named);
+        let [ingresses, config_maps] = [&INGRESSES, &CONFIG_MAPS].map(prefix);
+        let of_ingresses = self
+            .named_by
+            .iter()
+            .filter(|(object, _)| object.starts_with(&ingresses))
+            .flat_map(|(_, keys)| keys);
+        let header_maps =
+            of_ingresses.filter(|key| key.starts_with(&config_maps)).cloned().collect();
+        for key in self.header_maps.symmetric_difference(&header_maps) {
+            known.remove(key);
+        }
+        self.header_maps = header_maps;
         for key in self.named_by.values().flatten().chain(&*ALWAYS_NAMED) {
-            let counts = known.get(key).copied().unwrap_or_else(|| is_certificate(view, key));
+            let counts =
+                known.get(key).copied().unwrap_or_else(|| is_needed(view, key, &self.header_maps));
             self.named.insert(Arc::clone(key), counts);
         }
     }
@@ -103,11 +118,11 @@ fn prefix(resource: &GroupResource) -> String {
     ObjectKey::prefix(resource, None)
 }
 
-fn is_certificate(view: &View, key: &str) -> bool {
+fn is_needed(view: &View, key: &str, header_maps: &BTreeSet<Arc<str>>) -> bool {
     let Some(object) = view.get(key).map(|it| parse(it)) else { return false };
     if key.starts_with(&prefix(&CONFIG_MAPS)) {
         object["data"][CA_KEY].is_string()
-            || is_header_map(&object)
+            || (header_maps.contains(key) && is_header_map(&object))
             || ALWAYS_NAMED.iter().any(|named| **named == *key)
     } else {
         is_gateway_secret(&object)

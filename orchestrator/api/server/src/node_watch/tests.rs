@@ -338,6 +338,23 @@ fn node_receives_only_the_ca_config_maps_of_backend_tls_policies() {
     assert!(cluster.held(&resources::CONFIG_MAPS).is_empty());
 }
 
+#[test]
+fn node_receives_the_header_maps_of_ingresses() {
+    let mut cluster = Cluster::new();
+    serve_certificate(&mut cluster, None);
+    for (name, key) in [("headers", "X-Frame-Options"), ("files", "settings.yaml")] {
+        cluster.put(resources::CONFIG_MAPS, name, &json!({"data": {key: "text"}}));
+        let metadata = json!({"namespace": "default", "annotations": {"nginx.ingress.kubernetes.io/custom-headers": name}});
+        cluster.put(
+            resources::INGRESSES,
+            name,
+            &json!({"metadata": metadata, "spec": {"ingressClassName": "podium"}}),
+        );
+    }
+    cluster.send();
+    assert_eq!(cluster.held(&resources::CONFIG_MAPS), ["headers"]);
+}
+
 fn serve_certificate(cluster: &mut Cluster, secret: Option<&str>) {
     let class =
         json!({"metadata": {"name": "podium"}, "spec": {"controller": "podium.dev/gateway"}});
