@@ -65,7 +65,7 @@ pub(crate) fn has_other_values(item: &Item, live: &Value) -> bool {
 
 fn has_same_content(item: &Item, live: &Value, has_same_mark: bool) -> bool {
     let [requested, present] = extract_contents(item, live, has_same_mark);
-    // If nobody has edited the spec since its creation, further fields in it are the defaults of this API server.
+    // If the generation is unchanged, any additional spec fields are API server defaults.
     let is_unedited = has_same_mark
         && object::generation(live) == object::generation(&item.object).max(1)
         && is_equal(&requested["metadata"], &present["metadata"]);
@@ -83,6 +83,10 @@ pub(crate) fn list_dropped_fields(item: &Item, stored: &Value, has_status: bool)
 
 pub(crate) fn list_missing(path: &str, requested: &Value, present: &Value) -> Vec<String> {
     match (requested, present) {
+        // An empty value can have a meaning, as in `selfSigned: {}`. A whole spec or status that is empty has none.
+        (empty, Value::Null) if path.contains('.') && [json!({}), json!([])].contains(empty) => {
+            vec![path.to_owned()]
+        }
         (Value::Object(fields), _) => fields
             .iter()
             .flat_map(|(name, value)| {

@@ -269,6 +269,7 @@ fn workload_brings_its_policies_and_waits_for_the_claims_of_all_replicas() {
 fn object_stays_in_the_trash_while_its_crd_drops_a_field() {
     let cluster = start();
     cluster.apply(RUN);
+    cluster.patch("Run", "payout", &json!({"spec": {"manual": {}, "tags": []}}));
     delete_namespace(&cluster);
     let set_schema = |manifests: &str| {
         cluster.patch("CustomResourceDefinition", "runs.example.com", &parse(manifests)[0])
@@ -278,7 +279,9 @@ fn object_stays_in_the_trash_while_its_crd_drops_a_field() {
         let outcome = expect(false, &cluster, &undelete("ns/shop"), &options);
         assert_eq!(
             find(&outcome, "Run", "payout").state,
-            State::Failed(RestoreError::DroppedFields("spec.amount".to_owned()))
+            State::Failed(RestoreError::DroppedFields(
+                "spec.amount, spec.manual, spec.tags".to_owned()
+            ))
         );
     }
     set_schema(RUN);
