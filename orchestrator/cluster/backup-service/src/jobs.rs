@@ -158,7 +158,8 @@ impl JobRun<'_> {
             is_full: schedule::is_bucket_full(&self.plan),
             confirm: &|| self.confirm(Job::Prune).boxed(),
         };
-        let PruneReport { retained, foreign, deleted, freed_bytes } = pruner.run().await?;
+        let PruneReport { retained, foreign, last_copies, deleted, freed_bytes } =
+            pruner.run().await?;
         let mut message = format!(
             "deleted {deleted} backups and freed {} KiB; {retained} backups remain",
             freed_bytes >> 10
@@ -166,6 +167,12 @@ impl JobRun<'_> {
         if foreign > 0 {
             message = format!(
                 "{message}; {foreign} of them are older than this cluster, and only `podium backup delete` removes those"
+            );
+        }
+        if !last_copies.is_empty() {
+            message = format!(
+                "{message}; these have expired, but hold the last, damaged copies of an unreadable volume: {}",
+                last_copies.join(", ")
             );
         }
         Ok(if freed_bytes > 0 { JobOutcome::Freed(message) } else { JobOutcome::Done(message) })

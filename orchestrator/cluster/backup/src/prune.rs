@@ -17,7 +17,7 @@ use crate::error::{BackupError, ignore_damage, run_blocking};
 use crate::format::{CHUNKS, ContentId, ROOTS, revision_of};
 use crate::packed::catalog::ListedPack;
 use crate::packed::{self, DAMAGED, HASHES, PAGES, PackId, count_minutes, pack};
-use crate::{ListedObject, ObjectStore, Repository, Retention};
+use crate::{ListedObject, ObjectStore, Repository, Retention, gaps};
 use usage::{Usage, shorten};
 
 /// The number of objects that are deleted between two confirmations.
@@ -54,6 +54,8 @@ pub struct PruneReport {
     pub retained: usize,
     /// How many of the retained backups are [another cluster's](Retention::is_foreign).
     pub foreign: usize,
+    /// The expired backups that are retained, because they have the last copies of a volume.
+    pub last_copies: Vec<String>,
     pub deleted: usize,
     pub freed_bytes: u64,
 }
@@ -74,8 +76,12 @@ impl Pruner<'_> {
             return Err(BackupError::Foreign(latest));
         }
         let selected = self.retention.select(&names);
-        let (retained, expired): (Vec<&String>, Vec<&String>) =
-            names.iter().rev().partition(|name| selected.contains(name));
+        let unselected = names.iter().filter(|name| !selected.contains(name)).collect();
+        let last_copies = self.find_last_copies(&latest, unselected).await?;
+        let (retained, expired): (Vec<&String>, Vec<&String>) = names
+            .iter()
+            .rev()
+            .partition(|name| selected.contains(name) || last_copies.contains(name));
         let (usage, latest_pages) = self.mark(&retained).await?;
         for name in expired.iter().rev() {
             (self.confirm)().await?;
@@ -92,9 +98,41 @@ impl Pruner<'_> {
         Ok(PruneReport {
             retained: retained.len(),
             foreign: names.iter().filter(|name| self.retention.is_foreign(name)).count(),
+            last_copies,
             deleted: expired.len(),
             freed_bytes: freed.iter().sum(),
         })
+    }
+
+    /// Finds the backups that have a volume which the latest could neither read nor carry over. They are damaged, each in its own parts.
+    async fn find_last_copies(
+        &self,
+        latest: &str,
+        expired: Vec<&String>,
+    ) -> Result<Vec<String>, BackupError> {
+        let reader = self.repository.reader();
+        let mut found = Vec::new();
+        if expired.is_empty() {
+            return Ok(found);
+        }
+        // Marking reports a damaged root.
+        let root = ignore_damage(reader.root(Some(latest)).await)?.unwrap_or_default();
+        let mut missing = gaps::list(&root);
+        missing.retain(|gap| gap.carried_from.is_none());
+        if missing.is_empty() {
+            return Ok(found);
+        }
+        for name in expired {
+            let earlier = ignore_damage(reader.root(Some(name)).await)?.unwrap_or_default();
+            if earlier
+                .volumes
+                .iter()
+                .any(|volume| missing.iter().any(|gap| gap.handle == volume.handle))
+            {
+                found.push(name.clone());
+            }
+        }
+        Ok(found)
     }
 
     /// Marks the backups, which are ordered latest first. Also returns the pages of the latest.

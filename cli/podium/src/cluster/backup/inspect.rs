@@ -170,6 +170,11 @@ pub(super) fn delete(DeleteArgs { source, confirmation }: &DeleteArgs) -> anyhow
         "The backup {name} will be lost. {} other backups remain.",
         names.len() - 1
     ));
+    if names.last() == Some(name) {
+        progress::note(
+            "It is the latest. The BackupPlan reports it as restorable until you run `podium backup now`.",
+        );
+    }
     confirmation.require("Delete it?")?;
     runtime.block_on(delete_backup(&bucket, name))?;
     output::print_result(&json!({"deleted": name}), format!("Deleted {name}."))

@@ -40,6 +40,31 @@ async fn pruning_deletes_nothing_when_in_doubt() {
 }
 
 #[tokio::test]
+async fn damaged_last_copy_is_retained_until_the_volume_is_backed_up_again() {
+    let (memory, repository) = Memory::create();
+    Cluster::with_chunks(1).back_up(&repository, 1).await.unwrap();
+    let lost = memory.lock().objects.keys().rfind(|name| name.contains("/packs/")).unwrap().clone();
+    let last = Cluster::with_chunks(2).back_up(&repository, 2).await.unwrap();
+    prune(&repository, 1).await.unwrap();
+    let contents = memory.lock().objects.remove(&lost).unwrap();
+    for revision in 3..=5 {
+        let mut writer = Writer::open(&repository, revision, NOW).await.unwrap();
+        let failed = vec![("pvc-1".to_owned(), "shop/db: n1 is unreachable".to_owned())];
+        let mut root = BackupManifest { revision, failed, ..BackupManifest::default() };
+        root.taken = repository.reader().root(None).await.unwrap().taken;
+        writer.state(&mut root, std::iter::empty()).await.unwrap();
+        writer.carry_over(&repository, &mut root).await.unwrap();
+        writer.finish(&root).await.unwrap();
+        let report = prune(&repository, 1).await.unwrap();
+        assert_eq!((report.retained, report.last_copies), (2, vec![last.clone()]));
+    }
+    memory.lock().objects.insert(lost, contents);
+    Cluster::with_chunks(2).assert_is_in(repository.reader(), Some(&last)).await;
+    Cluster::with_chunks(2).back_up(&repository, 6).await.unwrap();
+    assert_eq!(prune(&repository, 1).await.unwrap().retained, 1);
+}
+
+#[tokio::test]
 async fn full_bucket_is_compacted_at_the_cost_of_an_unfinished_backup() {
     let (memory, repository) = Memory::create();
     let mut cluster = Cluster::with_chunks(300);
