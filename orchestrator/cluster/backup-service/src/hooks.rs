@@ -11,7 +11,9 @@ use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::streams::{ExecExit, ExecRequest, PodStreams};
 use podium_store::{Operation, StoreHandle, Transaction, TransactionId};
 use podium_types::kind::resources;
-use podium_types::kinds::podium::backup_plan::PRE_BACKUP_HOOK as BEFORE;
+use podium_types::kinds::podium::backup_plan::{
+    POST_BACKUP_HOOK as AFTER, PRE_BACKUP_HOOK as BEFORE,
+};
 use podium_types::{ObjectKey, object};
 use podium_uplink::informer::Informer;
 use serde_json::Value;
@@ -25,7 +27,6 @@ use super::snapshots::Source;
 
 /// Below it, the store key of each pod that awaits its second hook. The value is the pod's UID.
 pub(super) const PENDING: &str = "/backup/pending-hooks";
-const AFTER: &str = "podium.dev/post-backup";
 const CONTAINER: &str = "podium.dev/backup-container";
 /// Enough for a database checkpoint. A hook that hangs delays the other volumes by this time.
 const TIMEOUT: Duration = Duration::from_secs(300);

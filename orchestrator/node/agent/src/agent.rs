@@ -322,9 +322,9 @@ impl Agent {
         options: ExecOptions,
     ) -> Result<ExecSession, StreamError> {
         let (runtime, instance) = self.running(namespace, pod, container)?;
-        let is_hook = streams::detached::is_pre_backup_hook(&runtime.pod(), &command);
-        let session = streams::exec(&runtime.shim(), &instance.id(), command, options).await?;
-        Ok(if is_hook { session } else { streams::detached::outlive_client(session) })
+        let session =
+            streams::exec(&runtime.shim(), &instance.id(), command.clone(), options).await?;
+        Ok(streams::detached::set_lifetime(session, &runtime.pod(), &command))
     }
 
     /// Attaches to the standard streams of a container.

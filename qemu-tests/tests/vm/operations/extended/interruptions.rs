@@ -263,3 +263,14 @@ fn first_hook_is_killed_and_second_runs_after_the_voter_fails() -> anyhow::Resul
     assert_eq!(fixture.shell("ps | grep -c 'sleep 77[7]' || true")?, "0");
     Ok(())
 }
+
+#[test]
+fn process_that_a_hook_leaves_running_does_not_delay_the_backup() -> anyhow::Result<()> {
+    let mut fixture = Fixture::start(native_options("backup-hook-child", 1)?.with_workers(1), 1)?;
+    let before = r#"podium.dev/pre-backup=["sh", "-c", "sleep 777 & echo $! >/data/holder"]"#;
+    let after = r#"podium.dev/post-backup=["sh", "-ec", "kill $(cat /data/holder); touch /data/released; sleep 778 &"]"#;
+    fixture.rig.kubectl.run(&["annotate", "pod/db", before, after])?;
+    fixture.create_plan()?;
+    fixture.shell("test -e /data/released")?;
+    fixture.rig.podium(&["backup", "now"]).map(drop)
+}

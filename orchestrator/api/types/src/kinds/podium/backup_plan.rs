@@ -35,6 +35,8 @@ pub const RUN_PRUNE: &str = "podium.dev/run-prune";
 pub const CANCEL: &str = "podium.dev/cancel";
 /// The pod annotation with the command that runs before its volumes are captured, as a JSON array.
 pub const PRE_BACKUP_HOOK: &str = "podium.dev/pre-backup";
+/// The same for the command that runs afterwards.
+pub const POST_BACKUP_HOOK: &str = "podium.dev/post-backup";
 /// With less, concurrent requests would look stalled.
 const LEAST_RATE: i64 = 64 << 10;
 /// The store key that marks a running or finished restore. It is not an API object.
