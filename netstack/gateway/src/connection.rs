@@ -20,6 +20,7 @@ use crate::access_log::AccessLogEntry;
 use crate::client_certificate::PeerCertificate;
 use crate::idle_timeout::{Activity, Closer, MonitoredSocket};
 use crate::proxy::Shared;
+use crate::query_encoder::QueryEncoder;
 use crate::rate_limit::Permit;
 use crate::routing::Action;
 use crate::table::{HTTPS_PORT, TlsMode};
@@ -112,6 +113,11 @@ impl Drop for InFlightRequest {
 
 /// Serves a connection until either side closes it or it times out. Connection errors are not logged.
 pub(crate) async fn serve(shared: Arc<Shared>, stream: TcpStream, address: IpAddr, port: u16) {
+    if let Some(allowed) = shared.routing().private_ports.get(&port)
+        && !stream.local_addr().is_ok_and(|local| allowed.contains(&local.ip().to_canonical()))
+    {
+        return;
+    }
     let Ok(address_header) = HeaderValue::try_from(address.to_string()) else { return };
     let (activity, second) = (Arc::<Activity>::default(), shared.options.second);
     let stream = MonitoredSocket(stream, Arc::clone(&activity));
@@ -159,7 +165,7 @@ async fn open(mut client: Client, mut stream: MonitoredSocket) -> io::Result<()>
     let is_secure = client.shared.routing().ports.get(&client.port).is_some_and(|it| it.is_secure);
     let stream: Option<Box<dyn Stream>> = match is_secure {
         true => Box::pin(open_secure(&mut client, stream)).await?,
-        false => Some(Box::new(stream)),
+        false => Some(Box::new(QueryEncoder::new(stream))),
     };
     match stream {
         Some(stream) => speak(Arc::new(client), TokioIo::new(stream)).await,
@@ -200,7 +206,7 @@ async fn open_secure(
             let stream = StartHandshake::from_parts(hello, stream).into_stream(config).await?;
             client.certificate =
                 stream.get_ref().1.peer_certificates().and_then(PeerCertificate::parse);
-            return Ok(Some(Box::new(stream)));
+            return Ok(Some(Box::new(QueryEncoder::new(stream))));
         }
         Some(TlsHandling::Passthrough(action)) => {
             pass(client, ["TLS", &name, ""], &action, (&read, stream)).await?;

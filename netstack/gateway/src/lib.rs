@@ -31,6 +31,7 @@ pub mod policy;
 pub mod process;
 mod proxy;
 mod proxy_protocol;
+mod query_encoder;
 mod rate_limit;
 mod request;
 mod routing;

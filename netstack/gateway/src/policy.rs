@@ -39,6 +39,8 @@ pub struct Policy {
     /// How long the backend may be silent before it responds.
     pub backend_timeout: Option<Duration>,
     pub response_headers: ResponseHeaders,
+    /// In lower case. `*TEXT*` matches a part of the header.
+    pub denied_user_agents: Vec<String>,
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

@@ -5,8 +5,8 @@
 
 use std::borrow::Cow;
 use std::cell::OnceCell;
-use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 
@@ -34,11 +34,12 @@ pub(crate) struct Routing {
     pub(crate) tcp_ports: BTreeMap<u16, Arc<Action>>,
     pub(crate) udp_ports: BTreeMap<u16, Arc<Action>>,
     pub(crate) public_ports: BTreeMap<u16, u16>,
+    pub(crate) private_ports: BTreeMap<u16, BTreeSet<IpAddr>>,
     acme_hosts: BTreeMap<String, String>,
     pub(crate) trusted_proxies: Vec<IpNet>,
     pub(crate) proxy_protocol_sources: Vec<IpNet>,
     pub(crate) contested_paths: BTreeMap<String, Vec<table::ClaimedPath>>,
-    default_tls_config: Option<Arc<ServerConfig>>,
+    default_tls_configs: BTreeMap<u16, Arc<ServerConfig>>,
     uses_client_certificates: bool,
     rules: Vec<table::Rule>,
     actions: Vec<Arc<Action>>,
@@ -66,6 +67,7 @@ impl Routing {
             tcp_ports,
             udp_ports,
             public_ports,
+            private_ports,
             rules,
             actions,
             certificates,
@@ -73,7 +75,7 @@ impl Routing {
             acme_hosts,
             trusted_proxies,
             proxy_protocol_sources,
-            default_certificate,
+            default_certificates,
             contested_paths,
         } = table;
         let connectors: Vec<_> =
@@ -114,10 +116,11 @@ impl Routing {
                 next.tls_configs.extend(config.map(|config| (certificate_ids.clone(), config)));
             }
         }
-        let default_key =
-            default_certificate.and_then(|index| next.keys.get(certificates.get(index)?));
-        next.default_tls_config =
-            default_key.and_then(|key| tls::config(vec![Arc::clone(key)], sessions));
+        for (port, index) in default_certificates {
+            let key = certificates.get(index).and_then(|certificate| next.keys.get(certificate));
+            let config = key.and_then(|key| tls::config(vec![Arc::clone(key)], sessions));
+            next.default_tls_configs.extend(config.map(|config| (port, config)));
+        }
         let resolve = |(port, at): (u16, usize)| Some((port, Arc::clone(next.actions.get(at)?)));
         let [tcp_ports, udp_ports] =
             [tcp_ports, udp_ports].map(|it| it.into_iter().filter_map(resolve).collect());
@@ -126,6 +129,7 @@ impl Routing {
             tcp_ports,
             udp_ports,
             public_ports,
+            private_ports,
             acme_hosts,
             trusted_proxies,
             proxy_protocol_sources,
@@ -164,7 +168,7 @@ impl Routing {
 
     /// The TLS server config for a server name that matches no host.
     pub(crate) fn default_tls_config(&self, port: u16) -> Option<&Arc<ServerConfig>> {
-        self.default_tls_config.as_ref().filter(|_| port == table::HTTPS_PORT)
+        self.default_tls_configs.get(&port)
     }
 
     /// The TLS server config for this list of certificates.

@@ -1,8 +1,8 @@
 //! The gateway's route table as plain data. Rules, actions and certificates are referenced by index.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -35,6 +35,8 @@ pub struct Table {
     pub udp_ports: BTreeMap<u16, usize>,
     /// Maps a local port to the port that clients connect to, where a Service in front of the gateway translates it.
     pub public_ports: BTreeMap<u16, u16>,
+    /// The local ports that accept connections only on these local addresses.
+    pub private_ports: BTreeMap<u16, BTreeSet<IpAddr>>,
     pub rules: Vec<Rule>,
     pub actions: Vec<Action>,
     pub certificates: Vec<Certificate>,
@@ -45,8 +47,8 @@ pub struct Table {
     pub trusted_proxies: Vec<IpNet>,
     /// The peers whose connections start with a header of the PROXY protocol.
     pub proxy_protocol_sources: Vec<IpNet>,
-    /// The index of the certificate for connections to port 443 whose server name matches no host.
-    pub default_certificate: Option<usize>,
+    /// For each local port, the index of the certificate for connections whose server name matches no host.
+    pub default_certificates: BTreeMap<u16, usize>,
     /// The paths of each host that has a rule which is not served.
     pub contested_paths: BTreeMap<String, Vec<ClaimedPath>>,
 }

@@ -80,6 +80,23 @@ impl CompiledPolicy {
             && self.is_listed(address) != Some(false)
     }
 
+    fn denies_user_agent(&self, head: &Parts) -> bool {
+        let patterns = &self.spec.denied_user_agents;
+        let Some(header) =
+            head.headers.get(http::header::USER_AGENT).filter(|_| !patterns.is_empty())
+        else {
+            return false;
+        };
+        let agent = String::from_utf8_lossy(header.as_bytes()).to_ascii_lowercase();
+        patterns.iter().any(|pattern| {
+            if pattern.contains('*') {
+                agent.contains(pattern.trim_matches('*'))
+            } else {
+                agent == *pattern
+            }
+        })
+    }
+
     /// Returns `None` if there is no allowlist.
     fn is_listed(&self, address: IpAddr) -> Option<bool> {
         self.spec.allowed_sources.as_ref().map(|ranges| contains(ranges, address))
@@ -224,6 +241,9 @@ impl CompiledPolicy {
     }
 
     fn answer_directly(&self, head: &Parts, variables: &Variables<'_>) -> Result<(), Reply> {
+        if self.denies_user_agent(head) {
+            return Err(StatusCode::FORBIDDEN.into());
+        }
         if self.spec.cors.as_ref().is_some_and(|cors| cors.is_preflight(head)) {
             return Err(StatusCode::NO_CONTENT.into());
         }

@@ -131,6 +131,10 @@ fn ask_gateway(view: &NamespaceView<'_>, ingress: &Value) -> Option<Finding> {
         IngressProblem::Certificate => {
             (Reason::CertificateInvalid, "Recreate the Secret with `kubectl create secret tls`")
         }
+        IngressProblem::Address => (
+            Reason::NoAddress,
+            "Create an AddressPool, or change the annotations of the IngressClass",
+        ),
         IngressProblem::Backend => {
             (Reason::BackendMissing, "Use a TCP port of a Service that selects pods")
         }

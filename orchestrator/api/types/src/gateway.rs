@@ -4,6 +4,7 @@
 //! The Gateway API kinds are CRDs bundled with the image. `podium_gateway_routes` translates them into routing.
 
 pub mod annotations;
+pub mod class;
 mod class_defaults;
 pub mod snippet;
 
@@ -105,7 +106,14 @@ impl GatewayScope {
         self.find_class(object).is_some()
     }
 
-    fn find_class(&self, ingress: &Value) -> Option<&Value> {
+    /// The IngressClasses that Podium serves.
+    pub fn iter_classes(&self) -> impl Iterator<Item = &Value> {
+        self.ingress_classes.values()
+    }
+
+    /// Returns the class of an Ingress, if Podium serves it.
+    #[must_use]
+    pub fn find_class(&self, ingress: &Value) -> Option<&Value> {
         self.ingress_classes.get(ingress::class_of(ingress).or(self.default_class.as_deref())?)
     }
 
@@ -192,6 +200,7 @@ impl GatewayScope {
         names
             .map(|name| ObjectKey::new(resources::SECRETS, namespace, name))
             .chain(annotated)
+            .chain(self.find_class(object).and_then(class::find_default_certificate))
             .collect()
     }
 }

@@ -20,6 +20,7 @@ pub enum IngressProblem {
     Unsupported,
     Certificate,
     Backend,
+    Address,
 }
 
 /// Whether a message quotes `ENOSPC`, in the C library's or Go's spelling. CSI drivers report it only as text.

@@ -30,9 +30,16 @@ pub(crate) fn run(
         simulation.run_controllers()?;
     }
     simulation.converge(&mut |_| {})?;
-    // A Gateway with its own address needs a Service first.
-    for _ in 0..2 {
-        build_routes(simulation)?;
+    // A Gateway or class with its own address needs a Service first.
+    build_routes(simulation)?;
+    for event in build_routes(simulation)? {
+        let is_refused = ["UnsupportedValue", "HostnameConflict"].contains(&event.reason.as_str());
+        let reason = if is_refused { "RouteNotServed" } else { "RouteChanged" };
+        simulation.findings.warn(
+            reason,
+            describe(&event.regarding.kind, &event.regarding.key),
+            event.message,
+        );
     }
     let namespaces: BTreeSet<&str> = objects.iter().map(object::namespace).collect();
     diagnosis::add_problems(simulation, &|trouble| {
@@ -106,18 +113,12 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
     Ok(())
 }
 
-fn build_routes(simulation: &mut Simulation<'_>) -> Result<(), Status> {
+fn build_routes(simulation: &mut Simulation<'_>) -> Result<Vec<podium_types::EventRecord>, Status> {
     let routes = simulation.fork.pipeline.plan_routes(&simulation.fork.view());
     for step in routes.steps {
         // The diagnosis reports a route whose status is missing.
         drop(simulation.fork.call(step));
     }
-    for event in routes.events {
-        simulation.findings.warn(
-            "RouteChanged",
-            describe(&event.regarding.kind, &event.regarding.key),
-            event.message,
-        );
-    }
-    simulation.run_controllers()
+    simulation.run_controllers()?;
+    Ok(routes.events)
 }

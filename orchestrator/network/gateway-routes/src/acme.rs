@@ -114,13 +114,16 @@ impl Requests {
     ) -> Self {
         let asks = |object: &Value| object::annotation(object, REQUEST) == Some("true");
         let gateways = gateways.iter().filter(|it| asks(&it.object) && it.rejection.is_none());
-        let gateways = gateways.map(|it| (&it.object, GATEWAYS, "Gateway", gateway_hosts(it)));
+        let gateways =
+            gateways.map(|it| (&it.object, GATEWAYS, "Gateway", gateway_hosts(it), ACME_PORT));
         // An Ingress that exceeds the quota has claimed no hosts.
-        let ingresses = ingresses.iter().filter(|it| asks(&it.object) && !it.hosts.is_empty());
-        let ingresses =
-            ingresses.map(|it| (&it.object, INGRESSES, "Ingress", ingress_hosts(&it.object)));
+        let ingresses = ingresses
+            .iter()
+            .filter(|it| asks(&it.object) && !it.hosts.is_empty() && it.plain_port != 0);
+        let ingresses = ingresses
+            .map(|it| (&it.object, INGRESSES, "Ingress", ingress_hosts(&it.object), it.plain_port));
         let mut requests = Self::default();
-        for (object, resource, kind, hosts) in gateways.chain(ingresses) {
+        for (object, resource, kind, hosts, port) in gateways.chain(ingresses) {
             let (requester, namespace) =
                 (regarding(resource, kind, object), object::namespace(object));
             let thumbprint =
@@ -149,7 +152,7 @@ impl Requests {
                         .acme_hosts
                         .entry(host.to_owned())
                         .or_insert_with(|| thumbprint.to_owned());
-                    table.ports.entry(ACME_PORT).or_default();
+                    table.ports.entry(port).or_default();
                 }
             }
             requests

@@ -3,8 +3,10 @@
 //!
 //! Such a Service is in `kube-system`, has the label [`SERVES`] and has no selector. Its endpoints are the Ready nodes.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use podium_types::gateway::CONTROLLER;
 use podium_types::kind::resources::{ENDPOINT_SLICES, NODES, SERVICES};
 use podium_types::object::{self, list_at};
@@ -20,6 +22,45 @@ const ADDRESSES_MAX: usize = 16;
 /// Maximum number of endpoints in an EndpointSlice.
 const ENDPOINTS_MAX: usize = 1000;
 
+/// Which of a node's addresses is its endpoint.
+#[derive(Clone, Copy)]
+pub(crate) enum Network {
+    Machines,
+    Pods,
+}
+
+impl Network {
+    fn list_addresses(self, node: &Value) -> Vec<IpAddr> {
+        let find_first = |range: &Value| {
+            let range: IpNet = range.as_str()?.parse().ok()?;
+            range.hosts().find(|address| *address != range.network())
+        };
+        match self {
+            Self::Machines => {
+                addresses(node, "InternalIP").filter_map(|address| address.parse().ok()).collect()
+            }
+            Self::Pods => items(&node["spec"], "podCIDRs").iter().filter_map(find_first).collect(),
+        }
+    }
+}
+
+/// Reads the endpoints that [`plan_slices`] has given a Service.
+pub(crate) fn read_endpoints(cluster: &dyn Cluster, service: &str) -> BTreeSet<IpAddr> {
+    let slices = ["IPv4", "IPv6"].map(|family| {
+        cluster.get(&ObjectKey::new(
+            ENDPOINT_SLICES,
+            namespace::SYSTEM,
+            format_slice_name(service, family),
+        ))
+    });
+    let endpoints = slices.iter().flatten().flat_map(|slice| items(slice, "endpoints"));
+    endpoints.filter_map(|endpoint| endpoint["addresses"][0].as_str()?.parse().ok()).collect()
+}
+
+fn format_slice_name(service: &str, family: &str) -> String {
+    format!("{service}-nodes-{}", family.to_lowercase())
+}
+
 /// Returns the IP addresses or hostnames to publish, and adds the API writes that point the gateway's Services at the nodes.
 pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> {
     let nodes = ready_nodes(cluster);
@@ -31,7 +72,7 @@ pub(crate) fn plan(cluster: &dyn Cluster, steps: &mut Vec<Step>) -> Vec<String> 
     });
     let mut published = Vec::new();
     for service in &services {
-        plan_slices(cluster, service, &nodes, steps);
+        plan_slices(cluster, service, &nodes, Network::Machines, steps);
         published.extend(load_balancer_addresses(service));
     }
     for kind in ["ExternalIP", "InternalIP"] {
@@ -54,10 +95,12 @@ pub(crate) fn plan_slices(
     cluster: &dyn Cluster,
     service: &Value,
     nodes: &[Value],
+    network: Network,
     steps: &mut Vec<Step>,
 ) {
     let families = items(&service["spec"], "ipFamilies").iter().filter_map(Value::as_str);
-    steps.extend(families.filter_map(|family| put(cluster, slice(service, family, nodes))));
+    steps
+        .extend(families.filter_map(|family| put(cluster, slice(service, family, nodes, network))));
 }
 
 pub(crate) fn load_balancer_addresses(service: &Value) -> impl Iterator<Item = &str> {
@@ -70,11 +113,10 @@ fn addresses<'a>(node: &'a Value, kind: &'a str) -> impl Iterator<Item = &'a str
     all.filter(move |it| it["type"] == kind).map(|it| text(it, "address"))
 }
 
-fn slice(service: &Value, family: &str, nodes: &[Value]) -> Value {
-    let is_of_family =
-        |it: &&str| it.parse().is_ok_and(|it: IpAddr| it.is_ipv4() == (family == "IPv4"));
+fn slice(service: &Value, family: &str, nodes: &[Value], network: Network) -> Value {
+    let is_of_family = |address: &IpAddr| address.is_ipv4() == (family == "IPv4");
     let endpoint = |node: &Value| {
-        let address = addresses(node, "InternalIP").find(is_of_family)?;
+        let address = network.list_addresses(node).into_iter().find(is_of_family)?;
         Some(
             json!({"addresses": [address], "conditions": {"ready": true}, "nodeName": object::name(node)}),
         )
@@ -87,7 +129,7 @@ fn slice(service: &Value, family: &str, nodes: &[Value]) -> Value {
     json!({
         "apiVersion": "discovery.k8s.io/v1", "kind": "EndpointSlice",
         "metadata": {
-            "name": format!("{name}-nodes-{}", family.to_lowercase()), "namespace": namespace::SYSTEM,
+            "name": format_slice_name(name, family), "namespace": namespace::SYSTEM,
             "labels": {"kubernetes.io/service-name": name, "endpointslice.kubernetes.io/managed-by": CONTROLLER.replace('/', "-")},
             "ownerReferences": [{"apiVersion": "v1", "kind": "Service", "name": name, "uid": object::uid(service), "controller": true}],
         },

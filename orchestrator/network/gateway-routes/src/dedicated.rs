@@ -8,31 +8,91 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use podium_types::gateway::GATEWAY_CLASSES;
+use podium_types::gateway::class::{CREATED_FOR, SERVICE_TYPE};
 use podium_types::kind::resources::SERVICES;
 use podium_types::{ObjectKey, Propagation, Step, namespace, object};
 use serde_json::{Value, json};
 
+use crate::addresses::Network;
 use crate::builder::{RouteProblem, items, route_name, text};
+use crate::class_address::ClassAddresses;
 use crate::gateway::Gateway;
+use crate::status::has_fields;
 use crate::{Cluster, addresses};
 
-/// GatewayClass annotation that gives each Gateway of the class its own Service, of this type.
-const SERVICE_TYPE: &str = "gateway.podium.dev/service-type";
-/// Service annotation that names the Gateway for which the Service was created.
-const CREATED_FOR: &str = "gateway.podium.dev/created-for";
 /// The node ports available to Gateways with their own Service: those above Linux's ephemeral range.
 const NODE_PORTS: RangeInclusive<u16> = 61_000..=65_535;
 
-/// The current state of a Gateway's own Service.
+/// The current state of the Service of a Gateway or an IngressClass.
 #[derive(Debug)]
 pub(crate) struct Dedicated {
-    service_type: &'static str,
+    pub(crate) key: ObjectKey,
+    pub(crate) service_type: &'static str,
     service: Option<Value>,
     /// The port on the nodes for each listener, keyed by the listener's port and whether it uses UDP.
     pub(crate) node_ports: BTreeMap<(u16, bool), u16>,
 }
 
 impl Dedicated {
+    /// A target port that is in `used` belongs to another Service.
+    pub(crate) fn read(
+        cluster: &dyn Cluster,
+        key: ObjectKey,
+        service_type: &'static str,
+        used: &mut BTreeSet<u16>,
+    ) -> Self {
+        let service = cluster.get(&key);
+        let read_mapping = |port: &Value| {
+            let number = |field: &str| u16::try_from(port[field].as_u64()?).ok();
+            let target = number("targetPort")
+                .filter(|target| NODE_PORTS.contains(target) && used.insert(*target));
+            Some(((number("port")?, port["protocol"] == "UDP"), target?))
+        };
+        let ports = service.iter().flat_map(|service| items(&service["spec"], "ports"));
+        let node_ports = ports.filter_map(read_mapping).collect();
+        Self { key, service_type, service, node_ports }
+    }
+
+    /// Returns the API write that gives the Service these fields and ports, unless it has them.
+    pub(crate) fn write(
+        &self,
+        mut service: Value,
+        wanted: &BTreeSet<(u16, bool)>,
+        used: &mut BTreeSet<u16>,
+    ) -> Option<Step> {
+        service["spec"]["type"] = json!(self.service_type);
+        let is_current = self.service.as_ref().is_some_and(|present| has_fields(present, &service));
+        if is_current && wanted.iter().eq(self.node_ports.keys()) {
+            return None;
+        }
+        let key = self.key.clone();
+        // Each Service starts its search elsewhere, so that a released port is rarely reused while a node still has its old routes.
+        let start =
+            key.name.bytes().fold(0, |sum, byte| (sum * 31 + usize::from(byte)) % NODE_PORTS.len());
+        let mut free = NODE_PORTS.skip(start).chain(NODE_PORTS).filter(|port| used.insert(*port));
+        let build_port = |&(port, is_udp): &(u16, bool)| {
+            let target = self.node_ports.get(&(port, is_udp)).copied().or_else(|| free.next())?;
+            let protocol = if is_udp { "UDP" } else { "TCP" };
+            let name = format!("{}-{port}", protocol.to_lowercase());
+            Some(json!({"name": name, "port": port, "protocol": protocol, "targetPort": target}))
+        };
+        service["spec"]["ports"] = wanted.iter().map(build_port).collect::<Option<_>>()?;
+        service["spec"]["externalTrafficPolicy"] =
+            json!((self.service_type == "LoadBalancer").then_some("Local"));
+        service["apiVersion"] = json!("v1");
+        service["kind"] = json!("Service");
+        service["metadata"]["name"] = json!(key.name);
+        service["metadata"]["namespace"] = json!(key.namespace);
+        let Some(present) = &self.service else {
+            object::map_of(&mut service["metadata"]["annotations"])
+                .retain(|_, value| !value.is_null());
+            return Some(Step::Create { resource: SERVICES, object: service });
+        };
+        service["metadata"]["uid"] = object::uid(present).into();
+        service["metadata"]["resourceVersion"] = object::resource_version(present).into();
+        Some(Step::Patch { key, subresource: None, patch: service })
+    }
+
     pub(crate) fn addresses(&self) -> Vec<String> {
         let Some(service) = &self.service else { return Vec::new() };
         if self.service_type == "LoadBalancer" {
@@ -52,39 +112,42 @@ pub(crate) fn service_type(class: &Value) -> Result<Option<&'static str>, RouteP
 }
 
 /// Reads the Service of each Gateway. If two have the same target port, the first keeps it.
-pub(crate) fn read_all(cluster: &dyn Cluster, gateways: &[Value]) -> Vec<Option<Dedicated>> {
-    let mut used = BTreeSet::new();
+pub(crate) fn read_all(
+    cluster: &dyn Cluster,
+    gateways: &[Value],
+    used: &mut BTreeSet<u16>,
+) -> Vec<Option<Dedicated>> {
     let read = |gateway: &Value| {
         let class = ObjectKey::new(GATEWAY_CLASSES, "", text(&gateway["spec"], "gatewayClassName"));
         let service_type = service_type(&cluster.get(&class)?).ok()??;
-        let service = cluster.get(&service_key(gateway));
-        let mapping = |port: &Value| {
-            let number = |field: &str| u16::try_from(port[field].as_u64()?).ok();
-            let target =
-                number("targetPort").filter(|it| NODE_PORTS.contains(it) && used.insert(*it));
-            Some(((number("port")?, port["protocol"] == "UDP"), target?))
-        };
-        let ports = service.iter().flat_map(|it| items(&it["spec"], "ports"));
-        let node_ports = ports.filter_map(mapping).collect();
-        Some(Dedicated { service_type, service, node_ports })
+        Some(Dedicated::read(cluster, service_key(gateway), service_type, used))
     };
     gateways.iter().map(read).collect()
 }
 
-/// Adds the API writes that create, update and delete the Gateways' Services.
-pub(crate) fn plan(cluster: &dyn Cluster, gateways: &[Gateway], steps: &mut Vec<Step>) {
-    let allocated =
-        gateways.iter().flat_map(|it| &it.dedicated).flat_map(|it| it.node_ports.values());
+/// Adds the API writes that create, update and delete the Services of Gateways and IngressClasses.
+pub(crate) fn plan(
+    cluster: &dyn Cluster,
+    gateways: &[Gateway],
+    classes: &ClassAddresses,
+    steps: &mut Vec<Step>,
+) {
+    let of_gateways = gateways
+        .iter()
+        .flat_map(|gateway| &gateway.dedicated)
+        .map(|dedicated| (dedicated, Network::Machines));
+    let all = of_gateways.chain(classes.values().map(|class| (&class.dedicated, Network::Pods)));
+    let allocated = all.clone().flat_map(|(dedicated, _)| dedicated.node_ports.values());
     let listened = gateways.iter().flat_map(|it| &it.listeners).map(|it| &it.port);
     let mut used: BTreeSet<u16> = allocated.chain(listened).copied().collect();
+    steps.extend(gateways.iter().filter_map(|gateway| write_service(gateway, &mut used)));
+    steps.extend(classes.values().filter_map(|class| class.write_service(&mut used)));
     let (mut wanted, mut nodes) = (BTreeSet::new(), None);
-    for gateway in gateways {
-        let Some(dedicated) = &gateway.dedicated else { continue };
-        wanted.insert(service_key(&gateway.object));
-        steps.extend(write_service(gateway, dedicated, &mut used));
+    for (dedicated, network) in all {
+        wanted.insert(&dedicated.key);
         if let Some(service) = &dedicated.service {
             let nodes = nodes.get_or_insert_with(|| addresses::ready_nodes(cluster));
-            addresses::plan_slices(cluster, service, nodes, steps);
+            addresses::plan_slices(cluster, service, nodes, network, steps);
         }
     }
     for service in cluster.list(&SERVICES, Some(namespace::SYSTEM)) {
@@ -104,42 +167,15 @@ pub(crate) fn plan(cluster: &dyn Cluster, gateways: &[Gateway], steps: &mut Vec<
 
 /// Adds the API write for a Gateway's Service. If the Gateway has no accepted listener, its Service stays unchanged, so that a mistake does
 /// not release its address.
-fn write_service(
-    gateway: &Gateway,
-    dedicated: &Dedicated,
-    used: &mut BTreeSet<u16>,
-) -> Option<Step> {
+fn write_service(gateway: &Gateway, used: &mut BTreeSet<u16>) -> Option<Step> {
     let accepted = gateway.listeners.iter().filter(|it| it.rejection.is_none());
     let wanted: BTreeSet<_> = accepted.map(|it| (it.port, it.is_udp)).collect();
-    let has_type =
-        dedicated.service.as_ref().is_some_and(|it| it["spec"]["type"] == dedicated.service_type);
-    let is_current = has_type && wanted.iter().eq(dedicated.node_ports.keys());
-    if is_current || wanted.is_empty() || gateway.rejection.is_some() {
+    if wanted.is_empty() || gateway.rejection.is_some() {
         return None;
     }
-    let key = service_key(&gateway.object);
-    // Each Gateway starts its search elsewhere, so that a released port is rarely reused while a node still has its old routes.
-    let start = key.name.bytes().fold(0, |sum, it| (sum * 31 + usize::from(it)) % NODE_PORTS.len());
-    let mut free = NODE_PORTS.skip(start).chain(NODE_PORTS).filter(|it| used.insert(*it));
-    let port = |(port, is_udp): (u16, bool)| {
-        let target = dedicated.node_ports.get(&(port, is_udp)).copied().or_else(|| free.next())?;
-        let protocol = if is_udp { "UDP" } else { "TCP" };
-        let name = format!("{}-{port}", protocol.to_lowercase());
-        Some(json!({"name": name, "port": port, "protocol": protocol, "targetPort": target}))
-    };
-    let ports: Value = wanted.into_iter().map(port).collect::<Option<_>>()?;
-    let traffic_policy = (dedicated.service_type == "LoadBalancer").then_some("Local");
-    let mut service = json!({
-        "apiVersion": "v1", "kind": "Service",
-        "metadata": {"name": key.name, "namespace": key.namespace, "annotations": {CREATED_FOR: route_name("Gateway", &gateway.object)}},
-        "spec": {"type": dedicated.service_type, "externalTrafficPolicy": traffic_policy, "ports": ports},
-    });
-    let Some(present) = &dedicated.service else {
-        return Some(Step::Create { resource: SERVICES, object: service });
-    };
-    service["metadata"]["uid"] = object::uid(present).into();
-    service["metadata"]["resourceVersion"] = object::resource_version(present).into();
-    Some(Step::Patch { key, subresource: None, patch: service })
+    let service =
+        json!({"metadata": {"annotations": {CREATED_FOR: route_name("Gateway", &gateway.object)}}});
+    gateway.dedicated.as_ref()?.write(service, &wanted, used)
 }
 
 fn service_key(gateway: &Value) -> ObjectKey {

@@ -1,6 +1,6 @@
 //! Gateway and listener validation (Gateway API): acceptance, TLS certificates and allowed routes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::ops::RangeInclusive;
 
 use podium_gateway::table::TlsMode;
@@ -117,12 +117,14 @@ pub(crate) fn class_rejection(class: &Value) -> Option<RouteProblem> {
     parameters.or_else(|| dedicated::service_type(class).err())
 }
 
-/// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port.
-pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> Vec<Gateway> {
+/// Reads all Gateways handled by Podium, oldest first. The oldest Gateway wins a protocol conflict on a port. `used` has the
+/// ports of IngressClasses.
+pub(crate) fn read_all(builder: &mut TableBuilder<'_>, mut used: BTreeSet<u16>) -> Vec<Gateway> {
     let mut ports = UsedPorts::from(INGRESS_PORTS.map(|(port, it)| ((port, false), it)));
+    ports.extend(used.iter().map(|port| ((*port, false), PortProtocol::Tcp)));
     let mut all = builder.by_age(&GATEWAYS);
     all.retain(|gateway| builder.scope.serves(&GATEWAYS, gateway));
-    let dedicated = dedicated::read_all(builder.cluster, &all);
+    let dedicated = dedicated::read_all(builder.cluster, &all, &mut used);
     for ((port, is_udp), node_port) in dedicated.iter().flatten().flat_map(|it| &it.node_ports) {
         ports.insert(
             (*node_port, *is_udp),

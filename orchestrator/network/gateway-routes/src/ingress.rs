@@ -1,4 +1,5 @@
-//! Ingress translation (the Ingress controller). A namespace's Ingresses act as one Gateway on ports 80 and 443.
+//! Ingress translation (the Ingress controller). A namespace's Ingresses act as one Gateway on ports 80 and 443, and as one more for
+//! each class that has its own address.
 
 mod access;
 mod annotations;
@@ -11,17 +12,19 @@ mod paths;
 mod rules;
 
 use std::cell::{Cell, OnceCell, RefCell};
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::mem::take;
 
 use podium_gateway::table::BackendTls;
 use podium_types::gateway::annotations::{Effect, effects};
 use podium_types::kind::resources::INGRESSES;
 use podium_types::kinds::networking::ingress::class_of;
+use podium_types::object;
 use serde_json::Value;
 
 use self::annotations::Annotations;
 use crate::builder::{RouteProblem, TableBuilder, items, text};
+use crate::class_address::{ClassAddress, ClassAddresses};
 use crate::gateway::INGRESS_PORTS;
 use crate::host_ownership::{HostClaim, HostOwners};
 use crate::quota;
@@ -29,8 +32,6 @@ use crate::virtual_hosts::Owner;
 
 /// The Event reason of an annotation without which requests still succeed.
 pub(crate) const IGNORED: &str = "UnusedAnnotation";
-const PLAIN: u16 = INGRESS_PORTS[0].0;
-const SECURE: u16 = INGRESS_PORTS[1].0;
 
 /// An Ingress whose IngressClass is handled by Podium.
 #[derive(Debug)]
@@ -39,6 +40,10 @@ pub(crate) struct Ingress {
     /// All hosts that the Ingress names.
     pub(crate) hosts: BTreeSet<String>,
     pub(crate) problems: BTreeSet<RouteProblem>,
+    /// Its HTTP port on the nodes, or 0.
+    pub(crate) plain_port: u16,
+    /// `None` if it is served on the node addresses.
+    pub(crate) class_addresses: Option<Vec<String>>,
 }
 
 /// An Ingress during translation.
@@ -46,7 +51,11 @@ struct Source<'a> {
     object: &'a Value,
     annotations: Annotations<'a>,
     effects: Vec<Effect>,
-    /// Whether it fits in its namespace's quota.
+    class_address: Option<&'a ClassAddress>,
+    /// The ports on the nodes, or 0 while its class has none.
+    plain_port: u16,
+    secure_port: u16,
+    /// Whether it has ports, and fits in its namespace's quota.
     is_served: bool,
     /// Whether it gets the defaults of ingress-nginx.
     is_for_nginx: bool,
@@ -59,20 +68,39 @@ struct Source<'a> {
 }
 
 /// Also resolves all host claims, so Gateways and routes must have been read.
-pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> (Vec<Ingress>, HostOwners) {
+pub(crate) fn read_all(
+    builder: &mut TableBuilder<'_>,
+    classes: &ClassAddresses,
+) -> (Vec<Ingress>, HostOwners) {
     let mut all = builder.by_age(&INGRESSES);
     all.retain(|ingress| builder.scope.serves(&INGRESSES, ingress));
     let with_defaults: Vec<_> =
         all.iter().map(|object| builder.scope.add_defaults(object)).collect();
     let sources: Vec<Source<'_>> =
-        with_defaults.iter().map(|object| Source::read(builder, object)).collect();
+        with_defaults.iter().map(|object| Source::read(builder, object, classes)).collect();
     let owners =
         HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
-    let mut hosts = hosts::collect(builder, &sources);
-    hosts::share(&mut hosts, &owners);
     builder.table.contested_paths = hosts::list_contested_paths(&sources, &owners);
-    listeners::add_all(builder, &sources, &hosts);
-    let served = sources.iter().filter(|source| source.is_served && !source.has(Effect::Canary));
+    let mut by_port = BTreeMap::<u16, Vec<&Source<'_>>>::new();
+    for source in sources.iter().filter(|source| source.plain_port != 0) {
+        by_port.entry(source.plain_port).or_default().push(source);
+    }
+    for group in by_port.values() {
+        add_group(builder, group, &owners);
+    }
+    let results: Vec<Ingress> = sources.iter().map(Source::take_result).collect();
+    let ingresses =
+        all.into_iter().zip(results).map(|(object, result)| Ingress { object, ..result });
+    (ingresses.collect(), owners)
+}
+
+/// Adds the listeners and rules of the Ingresses that share an address.
+fn add_group(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], owners: &HostOwners) {
+    let mut hosts = hosts::collect(builder, sources);
+    hosts::share(&mut hosts, owners);
+    listeners::add_all(builder, sources, &hosts);
+    let served =
+        sources.iter().copied().filter(|source| source.is_served && !source.has(Effect::Canary));
     let (canaries, primaries): (Vec<_>, Vec<_>) =
         served.partition(|source| source.annotations.is_on("canary"));
     for source in primaries {
@@ -81,26 +109,21 @@ pub(crate) fn read_all(builder: &mut TableBuilder<'_>) -> (Vec<Ingress>, HostOwn
     for canary in canaries.iter().filter(|canary| !canary.has_primary.get()) {
         canary.report::<()>(Err(annotations::reject("canary", "no other Ingress in the namespace serves the same host and path, or that has an older canary")));
     }
-    let results: Vec<_> = sources
-        .iter()
-        .map(|source| {
-            (
-                source.claimed_hosts.iter().map(|host| (*host).to_owned()).collect(),
-                source.problems.take(),
-            )
-        })
-        .collect();
-    let ingresses = all.into_iter().zip(results).map(|(object, (hosts, problems))| Ingress {
-        object,
-        hosts,
-        problems,
-    });
-    (ingresses.collect(), owners)
+    hosts::close_fallbacks(builder, sources, owners);
 }
 
 impl<'a> Source<'a> {
     /// Charges the quota and claims the hosts.
-    fn read(builder: &mut TableBuilder<'_>, object: &'a Value) -> Self {
+    fn read(
+        builder: &mut TableBuilder<'_>,
+        object: &'a Value,
+        classes: &'a ClassAddresses,
+    ) -> Self {
+        let class_address =
+            builder.scope.find_class(object).and_then(|class| classes.get(object::name(class)));
+        let ports = class_address
+            .map_or(Some(INGRESS_PORTS.map(|(port, _)| port)), ClassAddress::find_ports);
+        let [plain_port, secure_port] = ports.unwrap_or_default();
         let (annotations, spec) = (Annotations::of(object), &object["spec"]);
         let charge = builder.table_quota.take(annotations.namespace, points(spec));
         let warnings = effects(object).filter_map(|(name, effect)| {
@@ -109,11 +132,15 @@ impl<'a> Source<'a> {
                 effect.warning(name)?,
             ))
         });
+        let is_charged = charge.is_ok();
         let mut paths = items(spec, "rules").iter().flat_map(|rule| items(&rule["http"], "paths"));
         let mut source = Self {
             object,
             effects: effects(object).map(|(_, effect)| effect).collect(),
-            is_served: charge.is_ok(),
+            class_address,
+            plain_port,
+            secure_port,
+            is_served: is_charged && ports.is_some(),
             is_for_nginx: !annotations.values.is_empty()
                 || class_of(object).is_some_and(|class| class.contains("nginx")),
             uses_regex: annotations.is_on("use-regex")
@@ -124,9 +151,14 @@ impl<'a> Source<'a> {
             claimed_hosts: BTreeSet::new(),
             has_primary: Cell::new(false),
             backend_tls: OnceCell::new(),
-            problems: RefCell::new(warnings.chain(charge.err()).collect()),
+            problems: RefCell::new(
+                warnings
+                    .chain(charge.err())
+                    .chain(class_address.and_then(ClassAddress::find_problem))
+                    .collect(),
+            ),
         };
-        if source.is_served {
+        if is_charged {
             source.claimed_hosts = items(spec, "tls")
                 .iter()
                 .flat_map(list_tls_hosts)
@@ -141,6 +173,25 @@ impl<'a> Source<'a> {
                 .map(|host| claim(host)),
         );
         source
+    }
+
+    /// Returns the result without its object.
+    fn take_result(&self) -> Ingress {
+        Ingress {
+            object: Value::Null,
+            hosts: self.claimed_hosts.iter().map(|host| (*host).to_owned()).collect(),
+            problems: self.problems.take(),
+            plain_port: self.plain_port,
+            class_addresses: self.class_address.map(|class| class.dedicated.addresses()),
+        }
+    }
+
+    /// Whether it has an access rule and is over the quota. It then has no rules, so its requests would reach those of others.
+    fn is_unenforced(&self) -> bool {
+        !self.is_served
+            && [Effect::ClosesHosts, Effect::ClosesPaths, Effect::Enforced]
+                .iter()
+                .any(|effect| self.has(*effect))
     }
 
     fn has(&self, effect: Effect) -> bool {

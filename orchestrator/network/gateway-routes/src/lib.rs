@@ -17,6 +17,7 @@ pub mod acme;
 mod addresses;
 mod backend_tls;
 mod builder;
+mod class_address;
 mod dedicated;
 mod endpoints;
 mod frontend_tls;
@@ -30,7 +31,7 @@ mod settings;
 mod status;
 mod virtual_hosts;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use podium_gateway::table::Table;
 use podium_types::gateway::GatewayScope;
@@ -38,6 +39,7 @@ use podium_types::{EventRecord, GroupResource, ObjectKey, Step};
 use serde_json::Value;
 
 pub use builder::CertificateCache;
+pub use class_address::{InvalidClass, validate_class};
 pub use endpoints::ServicePort;
 pub use host_ownership::list_host_conflicts;
 pub use settings::Settings;
@@ -64,7 +66,7 @@ pub struct Translation {
     /// The Service port of each backend, by backend name.
     pub backends: BTreeMap<String, ServicePort>,
     pub external_backends: ExternalBackends,
-    /// True if Podium serves any Ingress or Gateway. If false, only a change to those kinds or their classes can make it true.
+    /// True if Podium serves any Ingress, Gateway or class address. If false, only a change to those kinds or their classes can make it true.
     pub is_in_use: bool,
     /// The per-object results from which [`RouteStatuses::plan`] computes statuses and Events.
     pub statuses: RouteStatuses,
@@ -76,6 +78,7 @@ pub struct RouteStatuses {
     gateways: Vec<gateway::Gateway>,
     routes: Vec<route::Route>,
     ingresses: Vec<ingress::Ingress>,
+    classes: class_address::ClassAddresses,
     policies: backend_tls::Policies,
     acme: acme::Requests,
     hosts: host_ownership::HostOwners,
@@ -98,10 +101,12 @@ pub struct Plan {
 pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Translation {
     let scope = GatewayScope::read(|resource| cluster.list(resource, None));
     let mut table_builder = builder::TableBuilder::new(cluster, &scope, std::mem::take(checked));
-    let mut gateways = gateway::read_all(&mut table_builder);
+    let mut used_ports = BTreeSet::new();
+    let classes = class_address::read_all(&mut table_builder, &mut used_ports);
+    let mut gateways = gateway::read_all(&mut table_builder, used_ports);
     let routes = route::read_all(&mut table_builder, &mut gateways);
     frontend_tls::apply(&mut table_builder, &mut gateways);
-    let (ingresses, hosts) = ingress::read_all(&mut table_builder);
+    let (ingresses, hosts) = ingress::read_all(&mut table_builder, &classes);
     table_builder.table.ports =
         virtual_hosts::of(table_builder.listeners, table_builder.entries, &hosts);
     let acme = acme::Requests::read(&gateways, &ingresses, &hosts, &mut table_builder.table);
@@ -110,11 +115,12 @@ pub fn translate(cluster: &dyn Cluster, checked: &mut CertificateCache) -> Trans
         table: if table_builder.table.is_empty() { Table::default() } else { table_builder.table },
         backends: table_builder.backends,
         external_backends: table_builder.external_backends,
-        is_in_use: !gateways.is_empty() || !ingresses.is_empty(),
+        is_in_use: !gateways.is_empty() || !ingresses.is_empty() || !classes.is_empty(),
         statuses: RouteStatuses {
             gateways,
             routes,
             ingresses,
+            classes,
             policies: table_builder.policies,
             acme,
             hosts,

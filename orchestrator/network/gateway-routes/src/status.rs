@@ -56,16 +56,20 @@ fn stamp(conditions: Vec<Condition>, before: &Value, object: &Value, now: Timest
     conditions.into_iter().map(stamp).collect()
 }
 
+/// Whether the merge patch `wanted` would change nothing.
+pub(crate) fn has_fields(present: &Value, wanted: &Value) -> bool {
+    match wanted {
+        Value::Object(fields) => {
+            fields.iter().all(|(name, value)| has_fields(&present[name], value))
+        }
+        Value::Array(all) if all.is_empty() => present.is_null() || present == wanted,
+        _ => present == wanted,
+    }
+}
+
 /// Returns a status patch, unless the object's status already has these fields.
 fn write(resource: GroupResource, object: &Value, status: Value) -> Option<Step> {
-    fn has(present: &Value, wanted: &Value) -> bool {
-        match wanted {
-            Value::Object(fields) => fields.iter().all(|(name, it)| has(&present[name], it)),
-            Value::Array(all) if all.is_empty() => present.is_null() || present == wanted,
-            _ => present == wanted,
-        }
-    }
-    let is_written = has(&object["status"], &status);
+    let is_written = has_fields(&object["status"], &status);
     let (uid, version) = (object::uid(object), object::resource_version(object));
     let mut patch = json!({"metadata": {"uid": uid, "resourceVersion": version}});
     patch["status"] = status;
@@ -88,7 +92,7 @@ impl RouteStatuses {
         }
         let is_unused = self.gateways.is_empty() && self.ingresses.is_empty();
         let addresses = if is_unused { Vec::new() } else { addresses::plan(cluster, &mut steps) };
-        dedicated::plan(cluster, &self.gateways, &mut steps);
+        dedicated::plan(cluster, &self.gateways, &self.classes, &mut steps);
         for gateway in &self.gateways {
             steps.extend(write(
                 GATEWAYS,
@@ -111,10 +115,14 @@ impl RouteStatuses {
             ));
         }
         let point = |it: &String| json!({if is_address(it) { "ip" } else { "hostname" }: it});
-        let status =
-            json!({"loadBalancer": {"ingress": addresses.iter().map(point).collect::<Value>()}});
         for ingress in &self.ingresses {
-            steps.extend(write(INGRESSES, &ingress.object, status.clone()));
+            let points: Value =
+                ingress.class_addresses.as_ref().unwrap_or(&addresses).iter().map(point).collect();
+            steps.extend(write(
+                INGRESSES,
+                &ingress.object,
+                json!({"loadBalancer": {"ingress": points}}),
+            ));
             events.extend(self.ingress_events(ingress));
         }
         let mut plan = Plan { steps, events, ..Plan::default() };
@@ -260,6 +268,7 @@ impl RouteStatuses {
                 crate::ingress::IGNORED => return None,
                 "HostnameConflict" => IngressProblem::HostConflict,
                 "InvalidCertificateRef" => IngressProblem::Certificate,
+                crate::class_address::NO_ADDRESS => IngressProblem::Address,
                 "BackendNotFound" => IngressProblem::Backend,
                 _ => IngressProblem::Unsupported,
             };

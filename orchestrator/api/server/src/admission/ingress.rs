@@ -40,6 +40,9 @@ impl MutatingPlugin for IngressAdmission {
             if writes && *review.resource.stored_as() == resources::INGRESSES {
                 warn(&review, object);
             }
+            if writes && *review.resource.stored_as() == resources::INGRESS_CLASSES {
+                check_class(&review, object)?;
+            }
             if writes
                 && *review.resource.stored_as() == resources::CONFIG_MAPS
                 && object::namespace(object) == namespace::SYSTEM
@@ -102,4 +105,17 @@ fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(
         _ => {}
     }
     Ok(())
+}
+
+fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Status> {
+    let is_unchanged =
+        review.old.is_some_and(|old| object::annotations(old).eq(object::annotations(class)));
+    if is_unchanged || class["spec"]["controller"] != podium_types::gateway::CONTROLLER {
+        return Ok(());
+    }
+    for warning in annotations::list_warnings(class) {
+        review.warnings.say(format!("for each Ingress of this class, {warning}"));
+    }
+    podium_gateway_routes::validate_class(class)
+        .map_err(|error| Status::bad_request(error.to_string()))
 }

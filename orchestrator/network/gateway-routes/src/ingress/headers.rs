@@ -3,7 +3,7 @@
 use http::HeaderName;
 use podium_gateway::policy::Policy;
 use podium_gateway::table::is_hop_by_hop;
-use podium_gateway::template::Template;
+use podium_gateway::template::{Template, TemplateError};
 use podium_types::gateway::annotations::RESPONSE_HEADERS;
 use podium_types::gateway::is_header_map;
 use podium_types::gateway::snippet::{self, HeaderChange, Operation};
@@ -20,6 +20,18 @@ const VARIABLES_MAX: usize = 32;
 const CLIENT_CERTIFICATE_HEADERS: [&str; 4] =
     ["ssl-client-verify", "ssl-client-subject-dn", "ssl-client-issuer-dn", "ssl-client-cert"];
 
+#[derive(Debug, thiserror::Error)]
+enum HeaderError {
+    #[error("{0:?} is not NAME: VALUE")]
+    Syntax(String),
+    #[error("an Ingress may set at most {HEADERS_MAX} headers with {VARIABLES_MAX} variables")]
+    TooMany,
+    #[error("the header {0:?} cannot be set")]
+    Name(String),
+    #[error("{0}: {1}")]
+    Value(String, TemplateError),
+}
+
 type Header = (String, Template);
 pub(super) type Headers = Vec<Header>;
 
@@ -33,7 +45,7 @@ pub(super) fn read(
     let mut parser = Parser::default();
     let lines = object::annotation(source.object, RESPONSE_HEADERS).unwrap_or_default().lines();
     for line in lines.filter(|line| !line.trim().is_empty()) {
-        let fields = line.split_once(':').ok_or_else(|| format!("{line:?} is not NAME: VALUE"));
+        let fields = line.split_once(':').ok_or_else(|| HeaderError::Syntax(line.to_owned()));
         let header = fields.and_then(|(name, value)| parser.parse(name, value));
         let describe = |reason| {
             truncate_message(&format!(
@@ -87,22 +99,21 @@ struct Parser {
 }
 
 impl Parser {
-    fn parse(&mut self, name: &str, value: &str) -> Result<Header, String> {
+    fn parse(&mut self, name: &str, value: &str) -> Result<Header, HeaderError> {
         self.headers += 1;
         self.variables += value.matches('$').count();
         self.bytes += name.len() + value.len();
         if self.headers > HEADERS_MAX || self.variables > VARIABLES_MAX {
-            return Err(format!(
-                "an Ingress may set at most {HEADERS_MAX} headers with {VARIABLES_MAX} variables"
-            ));
+            return Err(HeaderError::TooMany);
         }
         let header = name
             .trim()
             .parse::<HeaderName>()
             .ok()
             .filter(|name| !is_hop_by_hop(name.as_str()) && name != "content-length");
-        let header = header.ok_or_else(|| format!("the header {name:?} cannot be set"))?;
-        let template = Template::parse(value.trim()).map_err(|error| format!("{name}: {error}"))?;
+        let header = header.ok_or_else(|| HeaderError::Name(name.to_owned()))?;
+        let template = Template::parse(value.trim())
+            .map_err(|error| HeaderError::Value(name.to_owned(), error))?;
         Ok((header.to_string(), template))
     }
 

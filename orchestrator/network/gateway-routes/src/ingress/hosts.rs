@@ -1,15 +1,16 @@
 //! The settings that one Ingress makes for all Ingresses that serve the same host.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::rc::Rc;
 
 use podium_gateway::policy::ClientCertificate;
-use podium_gateway::table::ClaimedPath;
+use podium_gateway::table::{Action, ClaimedPath, covering};
 use podium_types::gateway::annotations::Effect;
 use podium_types::object;
 use serde_json::Value;
 
 use super::annotations::reject;
+use super::rules::to_target;
 use super::{Source, access, paths};
 use crate::builder::{TableBuilder, items, text};
 use crate::host_ownership::HostOwners;
@@ -29,16 +30,14 @@ pub(super) struct HostSettings<'a> {
     pub(super) canaries: BTreeMap<&'a str, (&'a Source<'a>, &'a Value)>,
 }
 
-pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &'a [Source<'a>]) -> Hosts<'a> {
+pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<'a>]) -> Hosts<'a> {
     let mut hosts = Hosts::new();
     for source in sources {
         let (annotations, spec) = (&source.annotations, &source.object["spec"]);
         let certificate =
             access::read_client_certificate(builder, annotations).map(|rule| rule.map(Rc::new));
-        // An Ingress over the quota has no rules, so its requests would reach those of other Ingresses.
-        let is_unenforced =
-            !source.is_served && (source.has(Effect::ClosesPaths) || source.has(Effect::Enforced));
-        let closes_hosts = source.has(Effect::ClosesHosts) || is_unenforced || certificate.is_err();
+        let closes_hosts =
+            source.has(Effect::ClosesHosts) || source.is_unenforced() || certificate.is_err();
         let certificate = source.report(certificate).flatten();
         for host in source.list_hosts() {
             let settings = hosts.entry((annotations.namespace, host)).or_default();
@@ -94,6 +93,40 @@ pub(super) fn share(hosts: &mut Hosts<'_>, owners: &HostOwners) {
         own.client_certificate =
             own.client_certificate.take().or(shared.client_certificate.clone());
     }
+}
+
+/// Closes the rules that would get the requests of restricted Ingresses over the quota: routes for their hosts, and the wider rules of
+/// their namespaces.
+pub(super) fn close_fallbacks(
+    builder: &mut TableBuilder<'_>,
+    sources: &[&Source<'_>],
+    owners: &HostOwners,
+) {
+    let Some(first) = sources.iter().find(|source| source.is_unenforced()) else { return };
+    let mut granted = BTreeSet::new();
+    let mut wider = BTreeSet::new();
+    for source in sources.iter().filter(|source| source.is_unenforced()) {
+        let namespace = source.annotations.namespace;
+        for host in source.list_hosts() {
+            granted.extend((!host.is_empty() && owners.has(namespace, host)).then_some(host));
+            wider.extend(covering(host).map(|host| (namespace.to_owned(), host.into_owned())));
+        }
+    }
+    let action =
+        builder.add_action(Action { targets: vec![to_target(1, None)], ..Action::default() });
+    let mut entries = std::mem::take(&mut builder.entries);
+    for entry in entries
+        .iter_mut()
+        .filter(|entry| [first.plain_port, first.secure_port].contains(&entry.port))
+    {
+        if granted.contains(entry.host.as_str())
+            || wider.contains(&(entry.owner.0.clone(), entry.host.clone()))
+        {
+            let conditions = builder.table.rules[entry.rank.rule].conditions.clone();
+            entry.rank.rule = builder.add_rule(conditions, action);
+        }
+    }
+    builder.entries = entries;
 }
 
 pub(super) fn list_contested_paths(

@@ -3,36 +3,39 @@
 use std::collections::BTreeSet;
 
 use podium_gateway::table::{TlsMode, covering};
-use podium_types::gateway::DEFAULT_CERTIFICATE;
 use podium_types::gateway::annotations::Effect;
+use podium_types::gateway::{DEFAULT_CERTIFICATE, class};
 use podium_types::kind::resources::SECRETS;
 use podium_types::{ObjectKey, namespace, object};
 
 use super::hosts::Hosts;
-use super::{PLAIN, SECURE, Source, list_tls_hosts};
+use super::{Source, list_tls_hosts};
 use crate::builder::{TableBuilder, items};
 use crate::virtual_hosts::Listener;
 
-pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], hosts: &Hosts<'_>) {
+pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], hosts: &Hosts<'_>) {
     let served = || sources.iter().filter(|source| source.is_served);
     let mut namespaces = BTreeSet::new();
     for source in served() {
         if namespaces.insert(source.annotations.namespace) {
-            listen(builder, source, (PLAIN, ""), TlsMode::Plain);
+            listen(builder, source, (source.plain_port, ""), TlsMode::Plain);
         }
         add_own(builder, source, hosts);
     }
     let default_key = ObjectKey::new(SECRETS, namespace::SYSTEM, DEFAULT_CERTIFICATE);
-    let default = served()
-        .next()
-        .and_then(|_| builder.cluster.get(&default_key))
-        .map(|_| builder.certificate(&default_key));
-    builder.table.default_certificate = default.clone().and_then(Result::ok);
-    let secure = builder.listeners.iter().filter(|listener| listener.port == SECURE);
+    let Some(secure_port) = served().next().map(|source| source.secure_port) else { return };
+    let global = builder.cluster.get(&default_key).map(|_| builder.certificate(&default_key));
+    let secure = builder.listeners.iter().filter(|listener| listener.port == secure_port);
     let mut covered: BTreeSet<(String, String)> =
         secure.map(|listener| (listener.owner.0.clone(), listener.host.clone())).collect();
     for source in served() {
         let namespace = source.annotations.namespace;
+        let class_key =
+            builder.scope.find_class(source.object).and_then(class::find_default_certificate);
+        let default = class_key.map(|key| builder.certificate(&key)).or(global.clone());
+        if let Some(Ok(index)) = default {
+            builder.table.default_certificates.entry(secure_port).or_insert(index);
+        }
         let wants_tls = default.is_some()
             || source.has(Effect::HttpsOnly)
             || source.annotations.get("auth-tls-secret").is_some()
@@ -50,7 +53,7 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[Source<'_>], ho
                 // It counts as the newest, so that it displaces no certificate of another namespace.
                 builder.listeners.push(Listener {
                     owner: source.owner(),
-                    port: SECURE,
+                    port: source.secure_port,
                     host: host.to_owned(),
                     tls_mode,
                     created: Some(jiff::Timestamp::MAX),
@@ -80,7 +83,7 @@ fn add_own(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_
         return source
             .list_hosts()
             .into_iter()
-            .for_each(|host| listen(builder, source, (SECURE, host), TlsMode::Pass));
+            .for_each(|host| listen(builder, source, (source.secure_port, host), TlsMode::Pass));
     }
     for tls in items(&source.object["spec"], "tls") {
         // Without a secretName, the certificate of another Ingress in the namespace applies, or else the default.
@@ -94,7 +97,12 @@ fn add_own(builder: &mut TableBuilder<'_>, source: &Source<'_>, hosts: &Hosts<'_
         };
         for host in list_tls_hosts(tls) {
             if !hosts.get(&(namespace, host)).is_some_and(|settings| settings.is_passthrough) {
-                listen(builder, source, (SECURE, host), TlsMode::Terminate(vec![index]));
+                listen(
+                    builder,
+                    source,
+                    (source.secure_port, host),
+                    TlsMode::Terminate(vec![index]),
+                );
             }
         }
     }

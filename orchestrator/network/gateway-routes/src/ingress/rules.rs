@@ -9,13 +9,14 @@ use podium_gateway::table::{
 };
 use podium_gateway::template::Template;
 use podium_types::gateway::annotations::{self, Effect};
+use podium_types::gateway::class::DENIED_USER_AGENTS;
 use podium_types::object;
 use serde_json::{Value, json};
 
 use super::annotations::reject;
 use super::hosts::{HostSettings, Hosts};
 use super::paths::{self, Matcher};
-use super::{PLAIN, SECURE, Source, access, backends, features, headers};
+use super::{Source, access, backends, features, headers};
 use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
 use crate::quota;
 use crate::virtual_hosts::{Entry, PathKind, Rank, Specificity};
@@ -91,11 +92,17 @@ fn read_policy(
     }
     let secret_bytes = access::read_rules(builder, annotations, &mut policy)?;
     let (login_headers, header_bytes) = headers::read(builder, source, &mut policy)?;
+    let class = builder.scope.find_class(source.object);
+    let user_agents =
+        class.and_then(|class| object::annotation(class, DENIED_USER_AGENTS)).unwrap_or_default();
+    let patterns =
+        user_agents.split([',', '\n']).map(str::trim).filter(|pattern| !pattern.is_empty());
+    policy.denied_user_agents = patterns.map(str::to_ascii_lowercase).collect();
     let annotation_bytes: usize = annotations.values.values().map(|value| value.len()).sum();
     Ok(CommonPolicy {
         policy,
         login_headers,
-        bytes: secret_bytes + header_bytes + annotation_bytes,
+        bytes: secret_bytes + header_bytes + annotation_bytes + user_agents.len(),
     })
 }
 
@@ -360,7 +367,9 @@ impl HostRules<'_, '_> {
         // A connection that is passed through goes to the first rule on its port.
         let has_secure_port =
             !self.settings.is_passthrough || source.annotations.is_on("ssl-passthrough");
-        for port in std::iter::once(PLAIN).chain(has_secure_port.then_some(SECURE)) {
+        for port in
+            std::iter::once(source.plain_port).chain(has_secure_port.then_some(source.secure_port))
+        {
             self.builder.entries.push(Entry {
                 owner: source.owner(),
                 port,
@@ -380,7 +389,7 @@ fn exempt_from_login(policy: &mut Policy) {
     policy.request_headers.extend(identity.into_iter().map(|name| (name, Template::default())));
 }
 
-fn to_target(weight: u32, backend: Option<Backend>) -> Target {
+pub(super) fn to_target(weight: u32, backend: Option<Backend>) -> Target {
     Target { weight, backend, filters: Vec::new() }
 }
 

@@ -146,3 +146,17 @@ async fn authentication_server_may_have_a_name_that_only_the_cluster_knows() {
     serve(rig, "v1", "/", "auth-url=http://login.infra.svc:8080/verify");
     rig.expect("http://a.org/ -> 401").await;
 }
+
+#[tokio::test]
+async fn restricted_ingress_over_the_quota_closes_routes_and_wildcards_of_its_namespace_only() {
+    let rig = &mut Fixture::with_gateway().await;
+    rig.route("HTTPRoute", "route", "", "hostnames: [h1.a.org], rules: [{=> v1}]");
+    rig.apply("Ingress", "wildcard", &ingress("*.a.org", "v2", ""));
+    let rules: Vec<_> = (0..3000).map(|index| json!({"host": format!("h{index}.a.org")})).collect();
+    let large = json!({"metadata": {"annotations": {format!("{NGINX}/whitelist-source-range"): "192.0.2.1"}}, "spec": {"rules": rules}});
+    for (name, [first, second]) in [("other/large", ["v1", "v2"]), ("large", ["500", "500"])] {
+        rig.objects.put(key("Ingress", name), large.clone());
+        rig.settle();
+        rig.expect(&format!("http://h1.a.org/ -> {first}\n http://h2.a.org/ -> {second}")).await;
+    }
+}

@@ -191,9 +191,13 @@ impl Fixture {
         self.proxy.serve(translation.table.clone(), &endpoints.collect());
         let plan = translation.statuses.plan(&self.objects, jiff::Timestamp::UNIX_EPOCH);
         self.notices = plan.events;
-        let services = self.objects.list(&SERVICES, None);
+        let list_generated = |objects: &Objects| {
+            [SERVICES, podium_types::kind::resources::ENDPOINT_SLICES]
+                .map(|resource| objects.list(&resource, Some("kube-system")))
+        };
+        let generated = list_generated(&self.objects);
         plan.steps.into_iter().for_each(|step| self.objects.take(step));
-        if self.objects.list(&SERVICES, None) != services {
+        if list_generated(&self.objects) != generated {
             return self.settle();
         }
         let again = translate(&self.objects, &mut self.checked);

@@ -2,6 +2,7 @@
 
 use std::net::IpAddr;
 
+use podium_types::gateway::class::{CREATED_FOR, CREATED_FOR_CLASS};
 use podium_types::k8s::api::core::v1::{Node, Service};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use podium_types::kinds::podium::address_pool::AddressPool;
@@ -75,6 +76,13 @@ pub(super) fn choose_node_addresses(
     families: &[Family],
 ) -> Result<Vec<IpAddr>, AllocationFailure> {
     let refuse = |message: String| Err(AllocationFailure { reason: NOT_AVAILABLE, message });
+    let owner =
+        service.metadata.annotations.as_ref().and_then(|annotations| annotations.get(CREATED_FOR));
+    if owner.is_some_and(|owner| owner.starts_with(CREATED_FOR_CLASS)) {
+        return refuse(
+            "an IngressClass with its own address cannot use those of the nodes".to_owned(),
+        );
+    }
     let may_replace_gateway = key.namespace == namespace::SYSTEM
         || pool.spec.namespace_selector != LabelSelector::default();
     for (protocol, port) in list_ports(service) {
