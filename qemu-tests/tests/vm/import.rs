@@ -1,5 +1,7 @@
 //! Tests of `podium import` between two clusters.
 
+mod extended;
+
 mod native {
     use podium_qemu_tests::scenario::{Rig, http_get, native_options, refused};
 

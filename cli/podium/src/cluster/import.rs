@@ -2,6 +2,8 @@
 
 mod adapt;
 mod checks;
+mod classes;
+mod controller;
 mod earlier;
 mod exec;
 #[cfg(target_os = "linux")]
@@ -9,8 +11,10 @@ pub(crate) mod files;
 mod findings;
 mod helper;
 mod protection;
+mod shared_hosts;
 mod simulate;
 mod source;
+mod system_workload;
 #[cfg(test)]
 mod tests;
 mod tools;
@@ -22,13 +26,16 @@ use anyhow::Context as _;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
-use podium_restore::{Input, Options, Selection, Source, State, VolumePlan};
+use podium_restore::{Input, Objects, Options, Selection, Source, State, VolumePlan};
 use serde_json::json;
 
 use super::object_restore::{Client, NoData, RunArgs, plan};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
+use classes::{Choices, Takeover};
 use findings::{Findings, Verdict};
+
+const SYSTEM_PREFIX: &str = "kube-system/";
 
 #[derive(Debug, Args)]
 pub(crate) struct ImportArgs {
@@ -38,7 +45,7 @@ pub(crate) struct ImportArgs {
     /// Context in that kubeconfig.
     #[arg(long, value_name = "NAME")]
     from_context: Option<String>,
-    /// Namespaces to copy. Without any, the whole source is checked and nothing is copied.
+    /// Namespaces to copy, or `kube-system/NAME` for one workload, such as an ingress controller. Without any, the whole source is checked and nothing is copied.
     #[arg(value_name = "NAMESPACE")]
     namespaces: Vec<String>,
     /// Copy the data of claims, through a temporary pod in each cluster.
@@ -53,6 +60,9 @@ pub(crate) struct ImportArgs {
     /// Import applications even if they lose a login, an allowlist or a network policy.
     #[arg(long, requires = "namespaces", hide_short_help = true)]
     allow_unprotected: bool,
+    /// Let the gateway serve this IngressClass or GatewayClass, even if it lacks some of the controller's features.
+    #[arg(long, value_name = "CLASS", value_delimiter = ',', hide_short_help = true)]
+    take_over: Vec<String>,
     /// Image of the temporary pods. It needs a shell, and GNU tar if a node cannot run this program; the default is then Debian.
     #[arg(long, value_name = "IMAGE", default_value = tools::DEFAULT_IMAGE, hide_short_help = true)]
     helper_image: String,
@@ -63,30 +73,21 @@ pub(crate) struct ImportArgs {
 }
 
 pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
-    let ImportArgs { from, from_context, namespaces, run, .. } = arguments;
-    if let Some(name) =
-        namespaces.iter().find(|name| source::SYSTEM_NAMESPACES.contains(&name.as_str()))
-    {
-        return Err(ExitReason::Usage.because(format!(
-            "{name} belongs to the source cluster; apply your own objects from it with kubectl"
-        )));
-    }
-    let source = kubeconfig::read(std::slice::from_ref(from), from_context.as_deref())
-        .and_then(Api::new)
-        .context("--from")?;
-    let destination = arguments.at.api(dir)?;
-    if !namespaces.is_empty() && source::is_same_cluster(&source, &destination)? {
-        return Err(ExitReason::Usage.because("--from names the destination itself; choose the destination with --context or --kubeconfig"));
-    }
-    let mut contents =
-        progress::during("reading the source cluster", || source::read(&source, namespaces))
-            .context("cannot read the source cluster")?;
-    let existing = source::read_destination(&destination, namespaces)?;
+    let ImportArgs { namespaces, run, .. } = arguments;
+    let [source, destination] = connect(dir, arguments)?;
+    let workloads: Vec<&str> =
+        namespaces.iter().filter_map(|name| name.strip_prefix(SYSTEM_PREFIX)).collect();
+    let whole: Vec<String> =
+        namespaces.iter().filter(|name| !name.starts_with(SYSTEM_PREFIX)).cloned().collect();
+    let mut contents = progress::during("reading the source cluster", || {
+        source::read(&source, &whole, &workloads)
+    })
+    .context("cannot read the source cluster")?;
+    let existing = source::read_destination(&destination, &whole)?;
     let mut findings = Findings::default();
-    protection::check(&contents, &existing, &run.skip, &mut findings);
+    let choices = Choices { skip: &run.skip, take_over: &arguments.take_over };
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
-    adapt::apply(&mut contents, &existing, &mut findings);
-    checks::check(&contents, &existing, &mut findings);
+    let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
 
     let selection = Selection {
         objects: std::mem::take(&mut contents.objects),
@@ -104,17 +105,28 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let placement = progress::during("simulating the import", || {
         simulate::run(&destination, &items, &mut findings)
     });
+    let mut refusals: Vec<String> =
+        takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
+    if findings.port_rivals.iter().any(|key| !choices.skips(key)) {
+        refusals.push("Ingresses here would lose ports 80 and 443 of the nodes".to_owned());
+    }
     findings.count_unchanged(&items);
-    let result = json!({"findings": findings.to_json()});
+    let result = json!({"findings": findings.to_json(), "decisions": refusals});
+    let report = refusals
+        .iter()
+        .fold(findings.format(), |report, refusal| format!("{report}Note: {refusal}.\n"));
     if namespaces.is_empty() {
         return output::print_result(
             &result,
-            findings.format()
-                + "Nothing was copied. To copy namespaces, add their names to the command.",
+            report + "Nothing was copied. To copy namespaces, add their names to the command.",
         );
     }
-    progress::note(findings.format());
-
+    progress::note(if run.dry_run { report } else { findings.format() });
+    anyhow::ensure!(
+        run.dry_run || refusals.is_empty(),
+        "nothing was copied, because {}",
+        refusals.join("; ")
+    );
     anyhow::ensure!(
         arguments.allow_unprotected || run.dry_run || !findings.has(Verdict::Unprotected),
         "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
@@ -142,4 +154,40 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         run.run(&Client::new(&destination, &NoData)?, Input::Saved(&selection), options)?
     };
     run.report(&outcome, result)
+}
+
+/// Returns clients for the source and the destination.
+fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
+    let ImportArgs { from, from_context, namespaces, .. } = arguments;
+    if let Some(name) =
+        namespaces.iter().find(|name| source::SYSTEM_NAMESPACES.contains(&name.as_str()))
+    {
+        return Err(ExitReason::Usage.because(format!(
+            "{name} belongs to the source cluster; name a workload as kube-system/NAME, or apply your own objects from it with kubectl"
+        )));
+    }
+    let source = kubeconfig::read(std::slice::from_ref(from), from_context.as_deref())
+        .and_then(Api::new)
+        .context("--from")?;
+    let destination = arguments.at.api(dir)?;
+    if !namespaces.is_empty() && source::is_same_cluster(&source, &destination)? {
+        return Err(ExitReason::Usage.because("--from names the destination itself; choose the destination with --context or --kubeconfig"));
+    }
+    Ok([source, destination])
+}
+
+/// Adapts the objects to the destination, and runs the checks that need no simulation.
+fn prepare(
+    contents: &mut source::Contents,
+    existing: &Objects,
+    choices: Choices<'_>,
+    findings: &mut Findings,
+) -> Vec<Takeover> {
+    let takeovers = classes::plan(contents, existing, choices, findings);
+    protection::check(contents, existing, choices, &takeovers, findings);
+    shared_hosts::check(contents, existing, choices, &takeovers, findings);
+    shared_hosts::share(contents, existing, &takeovers, findings);
+    adapt::apply(contents, existing, findings);
+    checks::check(contents, existing, findings);
+    takeovers
 }

@@ -1,11 +1,9 @@
-//! Removes what belongs to the source cluster's controllers and users, and adds classes under the names that the objects use. Does no I/O.
+//! Removes what belongs to the source cluster's controllers and users, and adds StorageClasses under the names that the objects use. Does no I/O.
 
 use std::collections::BTreeSet;
 
 use podium_restore::{Mark, Objects, Origin, find_role, is_default_role, workload};
-use podium_types::gateway::{CONTROLLER, GATEWAY_CLASSES, GATEWAYS};
 use podium_types::kind::resources;
-use podium_types::kinds::networking::{ingress, ingress_class};
 use podium_types::kinds::podium::allotment::LOCAL_DRIVER;
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
 use podium_types::storage::BOUND_BY_CONTROLLER;
@@ -19,16 +17,6 @@ use crate::cluster::objects::{list, text};
 /// Parts of the finalizers that nothing would remove here.
 const FOREIGN_FINALIZERS: [&str; 4] =
     ["service.kubernetes.io/load-balancer-cleanup", ".cattle.io/", ".k8s.aws/", "gke.io/"];
-/// The controllers whose classes the gateway takes over, because [`super::protection`] knows where they keep access rules.
-const KNOWN_CONTROLLERS: [&str; 5] = [
-    CONTROLLER,
-    "k8s.io/ingress-nginx",
-    "traefik.io/ingress-controller",
-    "traefik.io/gateway-controller",
-    "gateway.envoyproxy.io/gatewayclass-controller",
-];
-/// The names of those controllers' classes, which need no IngressClass object.
-const KNOWN_CLASSES: [&str; 2] = ["nginx", "traefik"];
 
 pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
     let selecting = contents.objects.iter().filter(|(key, service)| {
@@ -47,31 +35,31 @@ pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut 
         .filter(|(key, _)| key.resource == resources::NAMESPACES)
         .map(|(key, _)| key.name.clone())
         .collect();
-    let default_class = find_default_class(contents).map(str::to_owned);
+    let accounts: BTreeSet<ObjectKey> = contents
+        .objects
+        .keys()
+        .filter(|key| key.resource == resources::SERVICE_ACCOUNTS)
+        .cloned()
+        .collect();
     for (key, object) in &mut contents.objects {
         let mut changes = remove_finalizers(object);
         if [resources::ROLE_BINDINGS, resources::CLUSTER_ROLE_BINDINGS].contains(&key.resource) {
-            changes.extend(remove_subjects(object, &namespaces));
+            changes.extend(remove_subjects(object, &namespaces, &accounts));
         } else if key.resource == resources::CLUSTER_ROLES
             && existing.get(key).is_none_or(|role| Mark::read(role).is_some())
         {
             changes.extend(remove_aggregation(object));
         } else if key.resource == resources::PERSISTENT_VOLUME_CLAIMS {
             changes.extend(describe_static_claim(object, existing));
-        } else if key.resource == resources::INGRESSES
-            && ingress::class_of(object).is_none()
-            && let Some(class) = &default_class
-        {
-            object["spec"]["ingressClassName"] = json!(class);
         }
         for change in changes {
             findings.add(Verdict::Changed, key, change);
         }
     }
     let classes: BTreeSet<ObjectKey> =
-        contents.objects.iter().flat_map(|(key, object)| list_classes(key, object)).collect();
+        contents.objects.values().flat_map(list_storage_classes).collect();
     for key in classes {
-        add_class(contents, key, existing, findings);
+        add_storage_class(contents, key, existing, findings);
     }
 }
 
@@ -94,11 +82,6 @@ fn remove_dangling_bindings(contents: &mut Contents, existing: &Objects, finding
     }
 }
 
-pub(super) fn find_default_class(contents: &Contents) -> Option<&str> {
-    let classes = contents.iter_all().filter(|(key, _)| key.resource == resources::INGRESS_CLASSES);
-    ingress_class::default_among(classes.map(|(_, class)| class)).map(object::name)
-}
-
 fn remove_finalizers(object: &mut Value) -> Vec<String> {
     let Some(finalizers) = object.pointer_mut("/metadata/finalizers").and_then(Value::as_array_mut)
     else {
@@ -110,7 +93,11 @@ fn remove_finalizers(object: &mut Value) -> Vec<String> {
 }
 
 /// The same name may be another user, group or ServiceAccount here.
-fn remove_subjects(binding: &mut Value, namespaces: &BTreeSet<String>) -> Vec<String> {
+fn remove_subjects(
+    binding: &mut Value,
+    namespaces: &BTreeSet<String>,
+    accounts: &BTreeSet<ObjectKey>,
+) -> Vec<String> {
     let own_namespace = object::namespace(binding).to_owned();
     let is_imported = |subject: &Value| {
         let name = text(subject, "/name");
@@ -121,7 +108,10 @@ fn remove_subjects(binding: &mut Value, namespaces: &BTreeSet<String>) -> Vec<St
                 name.strip_prefix("system:serviceaccount:").and_then(|rest| rest.split(':').next())
             }
         };
-        namespace.is_some_and(|name| namespaces.contains(name))
+        namespace.is_some_and(|scope| {
+            namespaces.contains(scope)
+                || accounts.contains(&ObjectKey::new(resources::SERVICE_ACCOUNTS, scope, name))
+        })
     };
     let Some(subjects) = binding.get_mut("subjects").and_then(Value::as_array_mut) else {
         return Vec::new();
@@ -162,39 +152,22 @@ fn describe_static_claim(claim: &Value, existing: &Objects) -> Option<String> {
         .then(|| format!("it gets a new volume, and its old manifest no longer applies; to avoid that, first create the PersistentVolume {volume}"))
 }
 
-pub(super) fn list_classes(key: &ObjectKey, object: &Value) -> Vec<ObjectKey> {
-    let mut classes = Vec::new();
-    if key.resource == resources::INGRESSES {
-        classes.extend(ingress::class_of(object).map(|name| (resources::INGRESS_CLASSES, name)));
-    } else if key.resource == GATEWAYS {
-        classes.push((GATEWAY_CLASSES, text(object, "/spec/gatewayClassName")));
-    }
+fn list_storage_classes(object: &Value) -> Vec<ObjectKey> {
     let ephemeral = list(workload::find_template(object), "/spec/volumes")
         .iter()
         .map(|volume| &volume["ephemeral"]["volumeClaimTemplate"]);
     let claims = list(object, "/spec/volumeClaimTemplates").iter().chain(ephemeral).chain([object]);
-    classes.extend(
-        claims.map(|claim| (resources::STORAGE_CLASSES, text(claim, "/spec/storageClassName"))),
-    );
-    classes
-        .into_iter()
-        .filter(|(_, name)| !name.is_empty())
-        .map(|(resource, name)| ObjectKey::new(resource, "", name))
-        .collect()
+    let names =
+        claims.map(|claim| text(claim, "/spec/storageClassName")).filter(|name| !name.is_empty());
+    names.map(|name| ObjectKey::new(resources::STORAGE_CLASSES, "", name)).collect()
 }
 
-pub(super) fn read_controller(class: &Value) -> &str {
-    class["spec"]["controller"].as_str().unwrap_or_else(|| text(class, "/spec/controllerName"))
-}
-
-/// Whether an IngressClass or GatewayClass of the source has a controller that the gateway can stand in for.
-pub(super) fn is_known_class(contents: &Contents, key: &ObjectKey) -> bool {
-    contents.find(key).map_or(KNOWN_CLASSES.contains(&key.name.as_str()), |class| {
-        KNOWN_CONTROLLERS.contains(&read_controller(class))
-    })
-}
-
-fn add_class(contents: &mut Contents, key: ObjectKey, existing: &Objects, findings: &mut Findings) {
+fn add_storage_class(
+    contents: &mut Contents,
+    key: ObjectKey,
+    existing: &Objects,
+    findings: &mut Findings,
+) {
     let original = contents.others.get(&key).unwrap_or(&Value::Null);
     let policy = original["reclaimPolicy"].as_str().unwrap_or("Delete");
     if let Some(class) = existing.get(&key) {
@@ -209,28 +182,13 @@ fn add_class(contents: &mut Contents, key: ObjectKey, existing: &Objects, findin
     } else if contents.objects.contains_key(&key) {
         return;
     }
-    let mut class = if key.resource == resources::STORAGE_CLASSES {
-        findings.add(
-            Verdict::Replaced,
-            &key,
-            "by built-in volumes, which enforce the requested size",
-        );
-        let can_replicate =
-            existing.contains_key(&ObjectKey::new(resources::STORAGE_CLASSES, "", "replicated"));
-        let is_local =
-            !can_replicate || ["local", "hostpath"].iter().any(|word| key.name.contains(word));
-        let provisioner = if is_local { LOCAL_DRIVER } else { REPLICATED_DRIVER };
-        json!({"kind": "StorageClass", "provisioner": provisioner, "reclaimPolicy": policy, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true})
-    } else if is_known_class(contents, &key) {
-        findings.add(Verdict::Replaced, &key, "by the gateway, on all node addresses");
-        if key.resource == GATEWAY_CLASSES {
-            json!({"kind": "GatewayClass", "spec": {"controllerName": CONTROLLER}})
-        } else {
-            json!({"kind": "IngressClass", "spec": {"controller": CONTROLLER}})
-        }
-    } else {
-        return findings.add(Verdict::NotCopied, &key, format!("its controller may restrict access, so its routes are not served; install that, or create the class with the controller {CONTROLLER}"));
-    };
+    findings.add(Verdict::Replaced, &key, "by built-in volumes, which enforce the requested size");
+    let can_replicate =
+        existing.contains_key(&ObjectKey::new(resources::STORAGE_CLASSES, "", "replicated"));
+    let is_local =
+        !can_replicate || ["local", "hostpath"].iter().any(|word| key.name.contains(word));
+    let provisioner = if is_local { LOCAL_DRIVER } else { REPLICATED_DRIVER };
+    let mut class = json!({"kind": "StorageClass", "provisioner": provisioner, "reclaimPolicy": policy, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true});
     class["apiVersion"] = json!(format!("{}/v1", key.resource.group));
     class["metadata"] =
         json!({"name": key.name, "uid": format!("import-{}-{}", key.resource.resource, key.name)});

@@ -5,21 +5,21 @@ use std::collections::BTreeSet;
 use podium_restore::{Objects, find_role, workload};
 use podium_types::custom_dns::{self, CustomDns};
 use podium_types::gateway::{
-    BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, GRPC_ROUTES, HTTP_ROUTES, REFERENCE_GRANTS,
-    TCP_ROUTES, TLS_ROUTES, UDP_ROUTES,
+    BACKEND_TLS_POLICIES, GATEWAY_CLASSES, GATEWAYS, GRPC_ROUTES, GatewayScope, HTTP_ROUTES,
+    REFERENCE_GRANTS, TCP_ROUTES, TLS_ROUTES, UDP_ROUTES, class,
 };
 use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool;
-use podium_types::{GroupResource, ObjectKey, kinds, object, trash};
+use podium_types::{GroupResource, ObjectKey, kinds, namespace, object, trash};
 use serde_json::Value;
 
+use super::controller::{Controller, Software, TRAEFIK_GROUPS};
 use super::findings::{Findings, Verdict};
 use super::source::{Contents, find_definition, list_granted_groups};
 use crate::cluster::objects::{list, text};
 
 /// Parts of image names, with the feature that makes them unnecessary.
-const ADD_ONS: [(&str, &str); 7] = [
-    ("traefik: ingress-nginx/controller", "the gateway"),
+const ADD_ONS: [(&str, &str); 6] = [
     ("metallb/ klipper-lb kube-vip", "AddressPools"),
     ("coredns", "cluster DNS"),
     ("local-path-provisioner", "local volumes"),
@@ -52,6 +52,12 @@ const NETWORK_ANNOTATIONS: [&str; 8] = [
 
 pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Findings) {
     let controlled = list_controlled_groups(contents, existing);
+    let traefik = contents
+        .others
+        .iter()
+        .filter_map(Controller::read)
+        .find(|controller| controller.software == Software::Traefik);
+    check_node_ports(contents, existing, findings);
     for (key, object) in
         contents.objects.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
     {
@@ -60,7 +66,23 @@ pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Find
         if let Some((verdict, detail)) = check_add_on(key, object) {
             findings.add(verdict, key, detail);
         } else if !is_built_in && !controlled.contains(&*key.resource.group) {
-            findings.add(Verdict::CannotWork, key, "no workload here has a role for this kind, so nothing acts on it; import or install its controller");
+            let controller = traefik.filter(|_| TRAEFIK_GROUPS.contains(&&*key.resource.group));
+            let advice = controller.map_or_else(
+                || "import or install its controller".to_owned(),
+                |controller| {
+                    format!(
+                        "to import Traefik, add {} to the command",
+                        controller.format_argument()
+                    )
+                },
+            );
+            findings.add(
+                Verdict::CannotWork,
+                key,
+                format!(
+                    "no workload here has a role for this kind, so nothing acts on it; {advice}"
+                ),
+            );
         } else {
             for problem in list_problems(object, existing) {
                 findings.add(Verdict::CannotWork, key, problem);
@@ -92,6 +114,47 @@ pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Find
             "the objects of an extension API server are not copied",
         );
     }
+}
+
+/// Finds imported controllers that would take the nodes' ports 80 and 443 from Ingresses that the gateway serves there.
+fn check_node_ports(contents: &Contents, existing: &Objects, findings: &mut Findings) {
+    let list_all = |resource: &GroupResource| -> Vec<Value> {
+        existing
+            .iter()
+            .filter(|(key, _)| key.resource == *resource)
+            .map(|(_, object)| object.clone())
+            .collect()
+    };
+    let scope = GatewayScope::read(list_all);
+    let ingresses = list_all(&resources::INGRESSES);
+    let mut classes = ingresses.iter().filter_map(|ingress| scope.find_class(ingress));
+    let Some(name) = classes.find(|class| !class::has_own_address(class)).map(object::name) else {
+        return;
+    };
+    for (key, object) in contents.objects.iter().filter(|(key, _)| !existing.contains_key(key)) {
+        if takes_node_ports(key, object, existing) {
+            findings.add(Verdict::CannotWork, key, format!("it takes ports 80 and 443 of the nodes from the class {name}; first annotate that with {}=LoadBalancer", class::SERVICE_TYPE));
+            findings.port_rivals.insert(key.clone());
+        }
+    }
+}
+
+fn takes_node_ports(key: &ObjectKey, object: &Value, existing: &Objects) -> bool {
+    let is_web = |port: &Value| *port == 80 || *port == 443;
+    if object["spec"]["type"] == "LoadBalancer" {
+        let pools = existing.iter().filter(|(key, pool)| {
+            key.resource == address_pool::RESOURCE && pool["spec"]["onRequest"] != true
+        });
+        let is_on_nodes = |(_, pool): (&ObjectKey, &Value)| pool["spec"]["nodeAddresses"] == true;
+        return key.namespace == namespace::SYSTEM
+            && pools.map(is_on_nodes).min() == Some(true)
+            && list(object, "/spec/ports").iter().any(|port| is_web(&port["port"]));
+    }
+    let mut ports = list(workload::find_template(object), "/spec/containers")
+        .iter()
+        .flat_map(|container| list(container, "/ports"));
+    !trash::is_history(&key.resource, object) && ports.any(|port| is_web(&port["hostPort"]))
+        || Controller::read((key, object)).is_some_and(|controller| controller.uses_node_ports())
 }
 
 /// Says how an object that stays behind concerns the imported ones.
@@ -152,10 +215,6 @@ fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
         return Some((Verdict::Replaced, format!("by {feature}; leave it out")));
     }
     let (verdict, detail) = match (&*key.resource.group, text(object, "/kind")) {
-        ("traefik.io" | "traefik.containo.us", _) => (
-            Verdict::CannotWork,
-            "it needs Traefik; use an HTTPRoute, or an Ingress with ingress-nginx's annotations",
-        ),
         ("helm.cattle.io", _) => (
             Verdict::CannotWork,
             "it needs the Helm controller of k3s; manage the release with helm",

@@ -38,6 +38,10 @@ impl Verdict {
 
 #[derive(Default)]
 pub(super) struct Findings {
+    /// The Ingresses, Gateways and routes that the gateway would not serve in full.
+    pub(super) refused_routes: BTreeSet<ObjectKey>,
+    /// The objects that would take the gateway's ports.
+    pub(super) port_rivals: BTreeSet<ObjectKey>,
     unchanged: usize,
     details: BTreeMap<(Verdict, ObjectKey), BTreeSet<String>>,
 }

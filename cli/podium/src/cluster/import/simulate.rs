@@ -98,6 +98,9 @@ fn record(
     for blocker in &report.blockers {
         if let Some(key) = keys.get(&blocker.object) {
             findings.add(Verdict::CannotWork, key, format!("it {}", blocker.message));
+            if ["NotAccepted", "HostConflict"].contains(&blocker.reason.as_str()) {
+                findings.refused_routes.insert((*key).clone());
+            }
             if ["Unschedulable", "Rejected"].contains(&blocker.reason.as_str()) {
                 placement.unplaced.insert((*key).clone());
             }
@@ -110,6 +113,10 @@ fn record(
     for warning in report.warnings {
         let verdict = match warning.reason.as_str() {
             "NotSimulated" => Verdict::NotChecked,
+            "RouteNotServed" => {
+                findings.refused_routes.extend(keys.get(&warning.object).copied().cloned());
+                Verdict::CannotWork
+            }
             "RouteChanged" => Verdict::Changed,
             _ => continue,
         };
@@ -138,6 +145,7 @@ fn split<'p, 'a>(probes: &'p [Probe<'a>]) -> Vec<Vec<&'p Probe<'a>>> {
         let key = &item.key;
         let is_unused = (key.resource == resources::CONFIG_MAPS
             && !inputs.contains(key)
+            && !gateway::is_header_map(object)
             && object["data"][gateway::CA_KEY].is_null())
             || object["type"] == "helm.sh/release.v1";
         let group = match item.stage() {

@@ -9,13 +9,15 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object, trash};
 use serde_json::Value;
 
+use super::classes::to_settings_key;
+use super::system_workload;
 use crate::cluster::object_restore::discovery;
 use crate::cluster::objects::{list, text};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
 pub(super) const SYSTEM_NAMESPACES: [&str; 3] = ["kube-system", "kube-public", "kube-node-lease"];
-const RELEASE_NAMESPACE: &str = "meta.helm.sh/release-namespace";
+pub(super) const RELEASE_NAMESPACE: &str = "meta.helm.sh/release-namespace";
 /// These are read only in the chosen namespaces, because they are many and say nothing about other namespaces.
 const NUMEROUS: [GroupResource; 6] = [
     resources::PODS,
@@ -25,6 +27,8 @@ const NUMEROUS: [GroupResource; 6] = [
     resources::ENDPOINTS,
     resources::ENDPOINT_SLICES,
 ];
+/// The groups whose objects can restrict the routes of other namespaces.
+const ROUTE_GROUPS: [&str; 3] = ["traefik.io", "traefik.containo.us", "gateway.envoyproxy.io"];
 
 #[derive(Default)]
 pub(super) struct Contents {
@@ -38,8 +42,12 @@ pub(super) struct Contents {
     pub(super) is_whole: bool,
 }
 
-/// Chooses all namespaces but the system's if `namespaces` is empty.
-pub(super) fn read(api: &Api, namespaces: &[String]) -> anyhow::Result<Contents> {
+/// Chooses all namespaces but the system's if nothing is named. `workloads` are in `kube-system`.
+pub(super) fn read(
+    api: &Api,
+    namespaces: &[String],
+    workloads: &[&str],
+) -> anyhow::Result<Contents> {
     for name in namespaces {
         api.read(&format!("/api/v1/namespaces/{}", escaped(name)))?;
     }
@@ -62,9 +70,15 @@ pub(super) fn read(api: &Api, namespaces: &[String]) -> anyhow::Result<Contents>
             all.extend(kept.map(|object| (object::key_of(resource.clone(), &object), object)));
         }
     }
+    let mut parts = BTreeSet::new();
+    for name in workloads {
+        parts.extend(system_workload::select(&all, name).with_context(|| {
+            format!("kube-system has no Deployment, DaemonSet or StatefulSet {name}")
+        })?);
+    }
     Ok(Contents {
         aggregated_groups: discovery::list_aggregated_groups(api)?,
-        ..Contents::select(all, namespaces)
+        ..Contents::select(all, namespaces, &parts)
     })
 }
 
@@ -81,6 +95,7 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
         resources::NAMESPACES,
         resources::STORAGE_CLASSES,
         resources::INGRESS_CLASSES,
+        resources::INGRESSES,
         GATEWAY_CLASSES,
         resources::PERSISTENT_VOLUMES,
         resources::DEPLOYMENTS,
@@ -97,7 +112,7 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
     let everywhere = [String::new()];
     for collection in discovery::list_collections(api)? {
         let resource = &collection.resource;
-        let scopes = if wanted.contains(resource) {
+        let scopes = if wanted.contains(resource) || ROUTE_GROUPS.contains(&&*resource.group) {
             &everywhere
         } else if collection.is_namespaced && trash::is_restorable(resource, &Value::Null) {
             namespaces
@@ -110,12 +125,28 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
                 .extend(listed.map(|object| (object::key_of(resource.clone(), &object), object)));
         }
     }
+    let settings = to_settings_key();
+    for (resource, path) in [
+        (resources::SECRETS, "/api/v1/secrets?fieldSelector=type%3Dkubernetes.io%2Ftls".to_owned()),
+        (
+            settings.resource,
+            format!("/api/v1/configmaps?fieldSelector=metadata.name%3D{}", settings.name),
+        ),
+    ] {
+        for object in api.items(&path)? {
+            objects.entry(object::key_of(resource.clone(), &object)).or_insert(object);
+        }
+    }
     Ok(objects)
 }
 
 impl Contents {
-    pub(super) fn select(mut others: Objects, namespaces: &[String]) -> Self {
-        let is_whole = namespaces.is_empty();
+    pub(super) fn select(
+        mut others: Objects,
+        namespaces: &[String],
+        parts: &BTreeSet<ObjectKey>,
+    ) -> Self {
+        let is_whole = namespaces.is_empty() && parts.is_empty();
         let is_chosen = |name: &str| {
             if is_whole {
                 !name.is_empty() && !SYSTEM_NAMESPACES.contains(&name)
@@ -139,6 +170,7 @@ impl Contents {
                     .iter()
                     .any(|webhook| is_chosen(text(webhook, "/clientConfig/service/namespace")));
             is_chosen(&key.namespace)
+                || parts.contains(key)
                 || (key.resource == resources::NAMESPACES && is_chosen(&key.name))
                 || (is_shared && serves_chosen)
         };

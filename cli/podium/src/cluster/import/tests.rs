@@ -6,8 +6,11 @@ use serde_json::{Value, json};
 
 use super::findings::Findings;
 use super::source::Contents;
-use super::{adapt, checks, earlier, protection};
+use super::{Choices, earlier, prepare, system_workload};
 
+const BUILT_IN: &str =
+    "ingressclasses.networking.k8s.io /podium: {spec: {controller: podium.dev/gateway},
+  metadata: {annotations: {ingressclass.kubernetes.io/is-default-class: 'true'}}}";
 const INGRESS: &str = "ingresses.networking.k8s.io shop/web: {spec: {ingressClassName: nginx}}";
 const NGINX: &str = "deployments.apps edge/nginx: {kind: Deployment, spec: {template: {metadata: {labels: {app: nginx}},
   spec: {containers: [{image: ingress-nginx/controller, args: ['--configmap=$(POD_NAMESPACE)/settings']}]}}}}";
@@ -32,26 +35,37 @@ fn parse(text: &str) -> Objects {
 
 /// Returns the imported objects by name, and the report.
 fn import(source: &[&str], existing: &str) -> (Value, String) {
-    let mut contents = Contents::select(parse(&source.join("\n")), &["shop".to_owned()]);
+    let all = parse(&source.join("\n"));
+    let parts = system_workload::select(&all, "chosen").unwrap_or_default();
+    let mut contents = Contents::select(all, &["shop".to_owned()], &parts);
     let mut findings = Findings::default();
-    let existing = parse(existing);
-    protection::check(&contents, &existing, &[], &mut findings);
-    adapt::apply(&mut contents, &existing, &mut findings);
-    checks::check(&contents, &existing, &mut findings);
+    let existing = parse(&format!("{BUILT_IN}\n{existing}"));
+    let takeovers = prepare(&mut contents, &existing, Choices::default(), &mut findings);
+    let refusals: Vec<String> =
+        takeovers.iter().filter_map(|takeover| takeover.conclude(&mut findings)).collect();
     (
         contents.objects.into_iter().map(|(key, object)| (key.name, object)).collect(),
-        findings.list_rows().map(|row| row.join(" ") + "\n").collect(),
+        findings.list_rows().map(|row| row.join(" ") + "\n").chain(refusals).collect(),
     )
 }
 
 #[test]
 fn lost_protection_is_found_in_any_namespace() {
-    let cases: [&[&str]; 7] = [
-        &[INGRESS, NGINX, "configmaps edge/settings: {data: {global-auth-url: 'http://login'}}"],
+    let cases: [&[&str]; 9] = [
+        &[INGRESS, NGINX, "configmaps edge/settings: {data: {server-snippet: 'deny all;'}}"],
         &[
             INGRESS,
             NGINX,
-            "services edge/nginx: {spec: {selector: {app: nginx}, loadBalancerSourceRanges: [10.0.0.0/8]}}",
+            "configmaps edge/settings: {data: {whitelist-source-range: 10.0.0.0/8, use-forwarded-headers: 'true'}}",
+        ],
+        &[
+            INGRESS,
+            NGINX,
+            "networkpolicies.networking.k8s.io edge/lan: {spec: {podSelector: {}, ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8}}]}]}}",
+        ],
+        &[
+            "ingresses.networking.k8s.io shop/web: {spec: {ingressClassName: traefik, rules: [{host: a.org}]}}",
+            "ingressroutes.traefik.io shop/admin: {spec: {routes: [{match: 'Host(`a.org`) && PathPrefix(`/admin`)', middlewares: [{name: sso}]}]}}",
         ],
         &[
             "ingresses.networking.k8s.io shop/web: {}",
@@ -215,7 +229,7 @@ cronjobs.batch shop/merged: {metadata: {annotations: {podium.dev/imported-from: 
 cronjobs.batch shop/own: {}
 clusterrolebindings.rbac.authorization.k8s.io /revoked: {metadata: *same, subjects: [{namespace: shop}]}
 clusterrolebindings.rbac.authorization.k8s.io /shared: {metadata: *same, subjects: [{namespace: shop}, {namespace: blog}]}");
-    let mut contents = Contents::select(parse(source), &["shop".to_owned()]);
+    let mut contents = Contents::select(parse(source), &["shop".to_owned()], &[].into());
     let mut findings = Findings::default();
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
     assert_eq!(obsolete.values().map(object::name).collect::<Vec<_>>(), ["deleted", "revoked"]);
@@ -229,4 +243,52 @@ fn binding_to_a_role_that_exists_only_here_is_not_copied() {
     let (objects, report) =
         import(&[binding], "clusterroles.rbac.authorization.k8s.io /reader: {}");
     assert!(objects["old"].is_null() && report.contains("would grant more"), "{report}");
+}
+
+#[test]
+fn settings_of_ingress_nginx_become_annotations_of_its_class() {
+    let source = [
+        INGRESS,
+        NGINX,
+        "configmaps edge/settings: {data: {global-auth-url: 'http://login', hsts-max-age: '60', hide-headers: Server, block-user-agents: 'a,~*Bots*'}}",
+        "services edge/nginx: {spec: {type: LoadBalancer, selector: {app: nginx}, loadBalancerIP: 10.0.0.9, loadBalancerSourceRanges: [10.0.0.0/8]}}",
+    ];
+    let (objects, report) = import(&source, "");
+    let expected = json!({
+        "nginx.ingress.kubernetes.io/auth-url": "http://login",
+        "gateway.podium.dev/response-headers": "Strict-Transport-Security: max-age=60; includeSubDomains\nServer:",
+        "gateway.podium.dev/denied-user-agents": "a,*Bot*",
+        "gateway.podium.dev/source-ranges": "10.0.0.0/8",
+        "podium.dev/addresses": "10.0.0.9",
+    });
+    assert_eq!(objects["nginx"]["metadata"]["annotations"], expected);
+    assert!(!report.contains("unprotected") && !report.contains("cannot"), "{report}");
+    let (_, report) = import(
+        &source,
+        "ingressclasses.networking.k8s.io /nginx: {spec: {controller: podium.dev/gateway}}",
+    );
+    assert_eq!(report.matches("/web unprotected").count(), 4, "{report}");
+    let (_, report) = import(
+        &[INGRESS, NGINX, "configmaps edge/settings: {data: {enable-modsecurity: 'true'}}"],
+        "",
+    );
+    assert!(report.contains("by adding edge to the command"), "{report}");
+}
+
+#[test]
+fn controller_in_kube_system_brings_only_what_it_needs() {
+    let source = "ingresses.networking.k8s.io shop/web: {}
+ingressclasses.networking.k8s.io /class: {spec: {controller: traefik.io/ingress-controller}}
+deployments.apps kube-system/chosen: {spec: {template: {spec: {serviceAccountName: account, containers: [{image: traefik}]}}}}
+serviceaccounts kube-system/account: {}
+clusterrolebindings.rbac.authorization.k8s.io /binding: {roleRef: {name: role}, subjects: [{kind: ServiceAccount, namespace: kube-system, name: account}]}
+clusterroles.rbac.authorization.k8s.io /role: {rules: [{apiGroups: [traefik.io, '']}]}
+customresourcedefinitions.apiextensions.k8s.io /middlewares.traefik.io: {}
+middlewares.traefik.io kube-system/login: {spec: {basicAuth: {secret: users}}}
+secrets kube-system/users: {}
+secrets kube-system/node-password: {}";
+    let (objects, report) = import(&[source], "");
+    assert_eq!((objects.as_object().unwrap().len(), report.as_str()), (10, ""), "{objects}");
+    assert!(objects["node-password"].is_null());
+    assert_eq!(objects["class"]["spec"]["controller"], "traefik.io/ingress-controller");
 }

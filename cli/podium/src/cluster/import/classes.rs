@@ -1,0 +1,417 @@
+//! Decides who serves each IngressClass and GatewayClass: its own controller if that is imported, or else the gateway. Does no I/O.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_restore::{Objects, Selector, format_key};
+use podium_types::gateway::annotations::{NGINX, find_nginx};
+use podium_types::gateway::{self, CONTROLLER, GATEWAY_CLASSES, GATEWAYS, class};
+use podium_types::kind::resources;
+use podium_types::kinds::networking::{ingress, ingress_class};
+use podium_types::{ObjectKey, namespace, object};
+use serde_json::{Value, json};
+
+use super::controller::{Controller, Settings, Software, has_private_word, read_controller};
+use super::findings::{Findings, Verdict};
+use super::source::{Contents, RELEASE_NAMESPACE};
+use crate::cluster::objects::{list, text};
+
+const SOURCE_RULES: [&str; 3] =
+    ["allowlist-source-range", "denylist-source-range", "whitelist-source-range"];
+
+/// What the user has chosen.
+#[derive(Clone, Copy, Default)]
+pub(super) struct Choices<'a> {
+    pub(super) skip: &'a [Selector],
+    /// The classes that the gateway serves even if it cannot do so in full.
+    pub(super) take_over: &'a [String],
+}
+
+/// A class that passes from another controller to the gateway.
+pub(super) struct Takeover {
+    pub(super) class: ObjectKey,
+    /// Its imported Ingresses, Gateways and routes.
+    pub(super) routes: Vec<ObjectKey>,
+    /// The arguments that would import its controllers instead.
+    alternatives: BTreeSet<String>,
+    obstacles: BTreeSet<String>,
+    /// Whether the user has decided, with a flag or by creating the class.
+    is_chosen: bool,
+}
+
+struct Planner<'a> {
+    contents: &'a Contents,
+    existing: &'a Objects,
+    choices: Choices<'a>,
+    findings: &'a mut Findings,
+    /// The classes to import.
+    classes: Objects,
+}
+
+impl Choices<'_> {
+    pub(super) fn skips(&self, key: &ObjectKey) -> bool {
+        self.skip.iter().any(|selector| selector.matches(key))
+    }
+}
+
+/// Adds the classes of the imported routes.
+pub(super) fn plan(
+    contents: &mut Contents,
+    existing: &Objects,
+    choices: Choices<'_>,
+    findings: &mut Findings,
+) -> Vec<Takeover> {
+    assign_default_class(contents);
+    let mut routes = BTreeMap::<ObjectKey, Vec<ObjectKey>>::new();
+    for (key, object) in contents.objects.iter().filter(|(key, _)| !choices.skips(key)) {
+        for class in list_classes(contents, key, object) {
+            routes.entry(class).or_default().push(key.clone());
+        }
+    }
+    let mut planner = Planner { contents, existing, choices, findings, classes: Objects::new() };
+    let takeovers = routes
+        .into_iter()
+        .filter_map(|(class, routes)| planner.plan_class(&class, routes))
+        .collect();
+    let classes = planner.classes;
+    contents.objects.extend(classes);
+    takeovers
+}
+
+/// Without a class, an Ingress would get the destination's default.
+fn assign_default_class(contents: &mut Contents) {
+    let classes = contents.iter_all().filter(|(key, _)| key.resource == resources::INGRESS_CLASSES);
+    let classes: Vec<&Value> = classes.map(|(_, class)| class).collect();
+    let only = classes.first().copied().filter(|_| classes.len() == 1);
+    let Some(name) =
+        ingress_class::default_among(classes).or(only).map(|class| json!(object::name(class)))
+    else {
+        return;
+    };
+    for (key, object) in contents.objects.iter_mut().chain(&mut contents.others) {
+        if key.resource == resources::INGRESSES && ingress::class_of(object).is_none() {
+            object["spec"]["ingressClassName"] = name.clone();
+        }
+    }
+}
+
+pub(super) fn list_gateways<'a>(
+    contents: &'a Contents,
+    route: &'a Value,
+) -> impl Iterator<Item = &'a Value> {
+    list(route, "/spec/parentRefs").iter().filter_map(|parent| {
+        let namespace = parent["namespace"].as_str().unwrap_or(object::namespace(route));
+        contents.find(&ObjectKey::new(GATEWAYS, namespace, text(parent, "/name")))
+    })
+}
+
+pub(super) fn find_gateway_class(gateway: &Value) -> ObjectKey {
+    ObjectKey::new(GATEWAY_CLASSES, "", text(gateway, "/spec/gatewayClassName"))
+}
+
+fn list_classes(contents: &Contents, key: &ObjectKey, object: &Value) -> Vec<ObjectKey> {
+    if key.resource == resources::INGRESSES {
+        vec![ObjectKey::new(
+            resources::INGRESS_CLASSES,
+            "",
+            ingress::class_of(object).unwrap_or_default(),
+        )]
+    } else if key.resource == GATEWAYS {
+        vec![find_gateway_class(object)]
+    } else {
+        list_gateways(contents, object).map(find_gateway_class).collect()
+    }
+}
+
+impl<'a> Planner<'a> {
+    fn plan_class(&mut self, key: &ObjectKey, routes: Vec<ObjectKey>) -> Option<Takeover> {
+        let original = self.contents.find(key);
+        let present = self.find_present(key);
+        if present.map_or(key.name.is_empty() || self.choices.skips(key), |class| {
+            read_controller(class) != CONTROLLER
+        }) {
+            return None;
+        }
+        let all = self.contents.iter_all().filter_map(Controller::read);
+        let controllers: Vec<Controller<'_>> =
+            all.filter(|controller| controller.serves(key, original)).collect();
+        let is_own = original.is_some_and(|class| read_controller(class) == CONTROLLER);
+        let is_forced = self.choices.take_over.contains(&key.name);
+        let is_known = is_own
+            || !controllers.is_empty()
+            || key.name.is_empty()
+            || Software::identify(key, original).is_some();
+        let is_kept = controllers.iter().any(|controller| self.will_run(controller.key));
+        if present.is_none() && !is_forced && (is_kept || !is_known) {
+            self.keep(key, is_kept);
+            return None;
+        }
+        let mut settings = self.read_settings(key, &controllers);
+        if !is_known || (controllers.is_empty() && original.is_some() && !is_own) {
+            settings
+                .lost_rules
+                .insert("the settings of a controller that Podium cannot find or read".to_owned());
+        }
+        let class = build_class(key, original, &settings);
+        self.check_destination(&class, present, &mut settings);
+        self.report(key, &routes, &settings, present.unwrap_or(&class));
+        if present.is_none() {
+            let address = if class::has_own_address(&class) {
+                format!("behind the Service kube-system/{}", class::to_service_key(&class).name)
+            } else {
+                "on all node addresses".to_owned()
+            };
+            self.findings.add(Verdict::Replaced, key, format!("by the gateway, {address}"));
+            self.add_class(key, class);
+        } else if is_kept && !key.name.is_empty() {
+            self.findings.add(Verdict::CannotWork, key, "the gateway serves it here; to pass it to its controller, delete it and repeat the command");
+        }
+        let was_created_by_hand = present
+            .is_some_and(|class| podium_restore::Mark::read(class).is_none())
+            && !key.name.is_empty();
+        (!is_own).then(|| Takeover {
+            class: key.clone(),
+            routes,
+            alternatives: controllers.iter().map(Controller::format_argument).collect(),
+            obstacles: settings.lost_rules.into_iter().chain(settings.lost_features).collect(),
+            is_chosen: is_forced || was_created_by_hand || key.name.is_empty(),
+        })
+    }
+
+    /// Finds the class in the destination.
+    fn find_present(&self, key: &ObjectKey) -> Option<&'a Value> {
+        let classes = self
+            .existing
+            .iter()
+            .filter(|(other, _)| other.resource == key.resource && key.name.is_empty());
+        self.existing
+            .get(key)
+            .or_else(|| ingress_class::default_among(classes.map(|(_, class)| class)))
+    }
+
+    fn will_run(&self, workload: &ObjectKey) -> bool {
+        let is_imported = !self.contents.is_whole
+            && self.contents.objects.contains_key(workload)
+            && !self.choices.skips(workload);
+        is_imported || (!self.contents.is_whole && self.existing.contains_key(workload))
+    }
+
+    /// Leaves a class to its controller.
+    fn keep(&mut self, key: &ObjectKey, has_controller: bool) {
+        let original = self.contents.find(key);
+        if has_controller || self.contents.objects.contains_key(key) {
+            if let Some(class) = original {
+                self.add_class(key, class.clone());
+            }
+            return;
+        }
+        let namespace = original.and_then(|class| object::annotation(class, RELEASE_NAMESPACE));
+        let advice = namespace.map_or_else(
+            || "import or install that".to_owned(),
+            |name| format!("to import that, add {name} to the command"),
+        );
+        self.findings.add(Verdict::NotCopied, key, format!("its controller may restrict access, so the gateway does not serve its routes; {advice}"));
+    }
+
+    fn add_class(&mut self, key: &ObjectKey, class: Value) {
+        if ingress_class::default_among([&class]).is_some() {
+            self.findings.add(
+                Verdict::Changed,
+                key,
+                "it becomes the default for new Ingresses here too",
+            );
+        }
+        self.classes.insert(key.clone(), class);
+    }
+
+    fn read_settings(&self, key: &ObjectKey, controllers: &[Controller<'_>]) -> Settings {
+        let original = self.contents.find(key).unwrap_or(&Value::Null);
+        let mut all =
+            controllers.iter().map(|controller| controller.read_settings(self.contents, &key.name));
+        let mut settings = all.next().unwrap_or_default();
+        if read_controller(original) == CONTROLLER {
+            let own = object::annotations(original).filter(|(name, _)| {
+                [NGINX, "gateway.podium.dev/", "podium.dev/address"]
+                    .iter()
+                    .any(|start| name.starts_with(start))
+            });
+            settings
+                .annotations
+                .extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            settings.trusts_proxies =
+                has_setting(self.contents.find(&to_settings_key()), "trustedProxies");
+            return settings;
+        }
+        if all.any(|other| {
+            (&other.annotations, &other.lost_rules) != (&settings.annotations, &settings.lost_rules)
+        }) {
+            settings.lost_rules.insert("the differing settings of its controllers".to_owned());
+        }
+        if key.resource == GATEWAY_CLASSES {
+            let has_address =
+                class::ADDRESS_SETTINGS.iter().any(|name| settings.annotations.contains_key(*name));
+            if has_address
+                || has_private_word(&key.name)
+                || original["spec"]["parametersRef"].is_object()
+            {
+                settings.lost_rules.insert("an address that may be private".to_owned());
+            }
+            settings.lost_features.extend(
+                std::mem::take(&mut settings.annotations)
+                    .into_keys()
+                    .filter(|name| name.starts_with(NGINX)),
+            );
+        }
+        settings
+    }
+
+    /// Adds the settings that need something which the destination lacks.
+    fn check_destination(&self, wanted: &Value, present: Option<&Value>, settings: &mut Settings) {
+        let here = self.existing.get(&to_settings_key());
+        settings.trusts_proxies &= !has_setting(here, "trustedProxies");
+        settings.uses_proxy_protocol &= !has_setting(here, "proxyProtocolSources");
+        if settings.uses_proxy_protocol {
+            settings.lost_features.insert(
+                "the PROXY protocol, until kube-system/gateway-settings has proxyProtocolSources"
+                    .to_owned(),
+            );
+        }
+        let Some(present) = present else {
+            let is_missing = |key: &ObjectKey| {
+                self.contents.others.contains_key(key) && !self.existing.contains_key(key)
+            };
+            let certificate = class::find_default_certificate(wanted).filter(is_missing);
+            settings.lost_features.extend(certificate.map(|key| {
+                format!(
+                    "the default certificate, until the Secret {}/{} is here",
+                    key.namespace, key.name
+                )
+            }));
+            return;
+        };
+        for (name, value) in settings
+            .annotations
+            .iter()
+            .filter(|(name, value)| object::annotation(present, name) != Some(value))
+        {
+            let is_address = class::ADDRESS_SETTINGS.contains(&name.as_str());
+            if ["source-range", "/auth-", "denied"].iter().any(|part| name.contains(part))
+                || (is_address && !class::has_own_address(present))
+            {
+                settings
+                    .lost_rules
+                    .insert(format!("{name}={value:.80}, which the class here lacks"));
+            } else if !is_address {
+                settings.ignored.insert(name.clone());
+            }
+        }
+    }
+
+    fn report(
+        &mut self,
+        key: &ObjectKey,
+        routes: &[ObjectKey],
+        settings: &Settings,
+        class: &Value,
+    ) {
+        const PROXY: &str = "behind a proxy or tunnel, all clients have its address until kube-system/gateway-settings lists it";
+        let hides_clients = settings.trusts_proxies || settings.uses_proxy_protocol;
+        for route in routes {
+            for rule in &settings.lost_rules {
+                self.findings.add(
+                    Verdict::Unprotected,
+                    route,
+                    format!("the gateway does not apply {rule}"),
+                );
+            }
+            let has_rule =
+                |object: &Value| SOURCE_RULES.iter().any(|name| find_nginx(object, name).is_some());
+            if hides_clients && (has_rule(class) || has_rule(&self.contents.objects[route])) {
+                self.findings.add(
+                    Verdict::Unprotected,
+                    route,
+                    format!("it checks source addresses, and {PROXY}"),
+                );
+            }
+        }
+        if hides_clients {
+            self.findings.add(Verdict::Changed, key, PROXY);
+        }
+        if !settings.ignored.is_empty() {
+            self.findings.add(
+                Verdict::Changed,
+                key,
+                format!("these settings have no effect: {}", join(&settings.ignored, ", ")),
+            );
+        }
+        if self.find_present(key).is_none() && !settings.annotations.is_empty() {
+            let names = settings
+                .annotations
+                .keys()
+                .filter_map(|name| Some(name.split_once('/')?.1.replace("auth-", "global-auth-")));
+            self.findings.add(
+                Verdict::Changed,
+                key,
+                format!("these settings become its annotations: {}", join(&names.collect(), ", ")),
+            );
+        }
+    }
+}
+
+impl Takeover {
+    /// Reports what the gateway would not serve in full. Returns advice if the user must choose.
+    pub(super) fn conclude(&self, findings: &mut Findings) -> Option<String> {
+        let mut obstacles = self.obstacles.clone();
+        let refused = self.routes.iter().filter(|route| findings.refused_routes.contains(route));
+        obstacles
+            .extend(refused.map(|route| format!("{} in {}", format_key(route), route.namespace)));
+        for obstacle in &obstacles {
+            findings.add(
+                Verdict::CannotWork,
+                &self.class,
+                format!("the gateway cannot take over {obstacle}"),
+            );
+        }
+        if obstacles.is_empty() || self.is_chosen {
+            return None;
+        }
+        let keep = if self.alternatives.is_empty() {
+            format!("install its controller and pass --skip {}", format_key(&self.class))
+        } else {
+            format!(
+                "import its controller by adding {} to the command",
+                join(&self.alternatives, " ")
+            )
+        };
+        let name = &self.class.name;
+        Some(format!(
+            "the gateway cannot serve the class {name} in full: {keep}, or accept that with --take-over {name}"
+        ))
+    }
+}
+
+fn build_class(key: &ObjectKey, original: Option<&Value>, settings: &Settings) -> Value {
+    let mut class = if key.resource == GATEWAY_CLASSES {
+        json!({"kind": "GatewayClass", "spec": {"controllerName": CONTROLLER}})
+    } else {
+        json!({"kind": "IngressClass", "spec": {"controller": CONTROLLER}})
+    };
+    class["apiVersion"] = json!(format!("{}/v1", key.resource.group));
+    class["metadata"] = json!({"name": key.name, "uid": format!("import-{}-{}", key.resource.resource, key.name), "annotations": settings.annotations});
+    // Otherwise a chart that names no class would bypass the settings.
+    if ingress_class::default_among(original).is_some() && !settings.annotations.is_empty() {
+        object::set_annotation(&mut class, ingress_class::DEFAULT_ANNOTATION, Some("true"));
+    }
+    class
+}
+
+pub(super) fn to_settings_key() -> ObjectKey {
+    ObjectKey::new(resources::CONFIG_MAPS, namespace::SYSTEM, gateway::SETTINGS)
+}
+
+fn has_setting(config_map: Option<&Value>, name: &str) -> bool {
+    config_map.is_some_and(|config_map| config_map["data"][name].is_string())
+}
+
+fn join(names: &BTreeSet<String>, separator: &str) -> String {
+    names.iter().map(String::as_str).collect::<Vec<_>>().join(separator)
+}

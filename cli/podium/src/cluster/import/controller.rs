@@ -1,0 +1,179 @@
+//! Finds the source's ingress controllers, and translates their settings into annotations of an IngressClass. Does no I/O.
+
+mod address;
+mod nginx;
+mod traefik;
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use podium_restore::workload;
+use podium_types::kind::resources;
+use podium_types::{ObjectKey, namespace, object};
+use serde_json::Value;
+
+use super::source::Contents;
+use crate::cluster::objects::{list, text};
+pub(super) use address::{find_private_annotation, has_private_word};
+pub(super) use traefik::{GROUPS as TRAEFIK_GROUPS, restricts_all_clients};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum Software {
+    Nginx,
+    Traefik,
+    Envoy,
+}
+
+/// What the gateway needs to stand in for a controller.
+#[derive(Default)]
+pub(super) struct Settings {
+    pub(super) annotations: BTreeMap<String, String>,
+    /// Settings that may restrict access, and that the gateway lacks.
+    pub(super) lost_rules: BTreeSet<String>,
+    /// Other settings without which requests would fail.
+    pub(super) lost_features: BTreeSet<String>,
+    /// Tuning, logging and the like.
+    pub(super) ignored: BTreeSet<String>,
+    /// Whether it takes the client's address from a header.
+    pub(super) trusts_proxies: bool,
+    pub(super) uses_proxy_protocol: bool,
+}
+
+#[derive(Clone, Copy)]
+pub(super) struct Controller<'a> {
+    pub(super) key: &'a ObjectKey,
+    pub(super) software: Software,
+    workload: &'a Value,
+    container: &'a Value,
+}
+
+impl Software {
+    /// Recognizes a class by its controller, or by its name if it has no object.
+    pub(super) fn identify(key: &ObjectKey, class: Option<&Value>) -> Option<Self> {
+        match class.map_or(key.name.as_str(), read_controller) {
+            "nginx" | "k8s.io/ingress-nginx" => Some(Self::Nginx),
+            "traefik" | "traefik.io/ingress-controller" | "traefik.io/gateway-controller" => {
+                Some(Self::Traefik)
+            }
+            "gateway.envoyproxy.io/gatewayclass-controller" => Some(Self::Envoy),
+            _ => None,
+        }
+    }
+
+    fn detect(container: &Value) -> Option<Self> {
+        let image = text(container, "/image");
+        let name = image.rsplit('/').next()?.split([':', '@']).next()?;
+        let has_argument =
+            |part: &str| list_arguments(container).any(|argument| argument.contains(part));
+        if image.contains("ingress-nginx/controller")
+            || name == "nginx-ingress-controller"
+            || has_argument("/nginx-ingress-controller")
+        {
+            Some(Self::Nginx)
+        } else if name.ends_with("traefik") || has_argument("--providers.kubernetes") {
+            Some(Self::Traefik)
+        } else {
+            image.contains("envoyproxy/gateway").then_some(Self::Envoy)
+        }
+    }
+}
+
+impl<'a> Controller<'a> {
+    pub(super) fn read((key, workload): (&'a ObjectKey, &'a Value)) -> Option<Self> {
+        if ![resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS]
+            .contains(&key.resource)
+        {
+            return None;
+        }
+        let mut containers = list(workload::find_template(workload), "/spec/containers").iter();
+        containers.find_map(|container| {
+            Some(Self { key, software: Software::detect(container)?, workload, container })
+        })
+    }
+
+    /// An empty name stands for the Ingresses without a class.
+    pub(super) fn serves(&self, key: &ObjectKey, class: Option<&Value>) -> bool {
+        let has_software = Software::identify(key, class) == Some(self.software);
+        match self.software {
+            Software::Envoy => has_software,
+            _ if key.name.is_empty() => true,
+            Software::Nginx => match class {
+                Some(class) => {
+                    self.read_flag("--controller-class").unwrap_or("k8s.io/ingress-nginx")
+                        == read_controller(class)
+                }
+                None => self.read_flag("--ingress-class").unwrap_or("nginx") == key.name,
+            },
+            Software::Traefik => {
+                let only = self
+                    .read_flag("--providers.kubernetesingress.ingressclass")
+                    .filter(|_| key.resource == resources::INGRESS_CLASSES);
+                only.map_or(has_software, |name| name == key.name)
+            }
+        }
+    }
+
+    /// The argument of `podium import` that selects it.
+    pub(super) fn format_argument(&self) -> String {
+        let ObjectKey { namespace, name, .. } = self.key;
+        if namespace == namespace::SYSTEM {
+            format!("{namespace}/{name}")
+        } else {
+            namespace.clone()
+        }
+    }
+
+    pub(super) fn read_settings(&self, contents: &Contents, class: &str) -> Settings {
+        let mut settings = Settings::default();
+        match self.software {
+            Software::Nginx => nginx::read(self, contents, &mut settings),
+            Software::Traefik => traefik::read(self, contents, &mut settings),
+            Software::Envoy => return settings,
+        }
+        address::read(self, contents, class, &mut settings);
+        settings
+    }
+
+    /// Lists the ConfigMaps and the Secret that its flags name.
+    pub(super) fn list_references(&self) -> Vec<ObjectKey> {
+        let config_maps = ["--configmap", "--tcp-services-configmap", "--udp-services-configmap"]
+            .map(|flag| (resources::CONFIG_MAPS, flag));
+        let flags =
+            config_maps.into_iter().chain([(resources::SECRETS, "--default-ssl-certificate")]);
+        flags
+            .filter_map(|(resource, flag)| Some(self.resolve(resource, self.read_flag(flag)?)))
+            .collect()
+    }
+
+    /// Whether its pods take port 80 or 443 of their nodes, or may do so.
+    pub(super) fn uses_node_ports(&self) -> bool {
+        workload::find_template(self.workload)["spec"]["hostNetwork"] == true
+            || list(self.container, "/ports")
+                .iter()
+                .any(|port| port["hostPort"] == 80 || port["hostPort"] == 443)
+    }
+
+    fn read_flag(&self, flag: &str) -> Option<&'a str> {
+        let words = list_arguments(self.container).flat_map(|argument| argument.splitn(2, '='));
+        words.skip_while(|word| !word.eq_ignore_ascii_case(flag)).nth(1)
+    }
+
+    /// Resolves `NAMESPACE/NAME`. A variable stands for the controller's namespace.
+    fn resolve(&self, resource: podium_types::GroupResource, reference: &str) -> ObjectKey {
+        let (scope, name) = reference.split_once('/').unwrap_or(("$", reference));
+        ObjectKey::new(
+            resource,
+            if scope.starts_with('$') { object::namespace(self.workload) } else { scope },
+            name,
+        )
+    }
+}
+
+pub(super) fn read_controller(class: &Value) -> &str {
+    class["spec"]["controller"].as_str().unwrap_or_else(|| text(class, "/spec/controllerName"))
+}
+
+/// Also splits the script of a shell.
+fn list_arguments(container: &Value) -> impl Iterator<Item = &str> {
+    let arguments = list(container, "/command").iter().chain(list(container, "/args"));
+    arguments.filter_map(Value::as_str).flat_map(str::split_whitespace)
+}

@@ -1,0 +1,120 @@
+//! Decides whether the class of a controller needs its own address.
+
+use podium_restore::workload;
+use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
+use podium_types::kind::resources;
+use podium_types::{LabelSelector, object};
+use serde_json::Value;
+
+use super::{Contents, Controller, Settings};
+use crate::cluster::objects::list;
+
+/// Words that mark a class, a Gateway or a load balancer as one for a private network.
+const PRIVATE_WORDS: [&str; 7] =
+    ["internal", "private", "intranet", "lan", "vpn", "tailscale", "tailnet"];
+/// The ends of the annotations with which a Service requests an address.
+const ADDRESS_REQUESTS: [&str; 4] =
+    [ADDRESSES, "/loadbalancerips", "lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
+
+pub(super) fn read(
+    controller: &Controller<'_>,
+    contents: &Contents,
+    class: &str,
+    settings: &mut Settings,
+) {
+    let neighbours =
+        || contents.iter_all().filter(|(key, _)| key.namespace == controller.key.namespace);
+    let services = neighbours().filter(|(key, service)| {
+        key.resource == resources::SERVICES
+            && workload::is_selected_by(controller.workload, service)
+    });
+    let services: Vec<&Value> = services.map(|(_, service)| service).collect();
+    let is_exposed = |service: &&&Value| {
+        service["spec"]["type"] == "LoadBalancer" || !list(service, "/spec/externalIPs").is_empty()
+    };
+    let mut set =
+        |name: &str, value: &str| settings.annotations.insert(name.to_owned(), value.to_owned());
+    let balancers: Vec<&Value> = services.iter().filter(is_exposed).copied().collect();
+    let is_on_nodes = controller.uses_node_ports()
+        || services.iter().any(|service| service["spec"]["type"] == "NodePort");
+    let has_rivals =
+        contents.iter_all().filter_map(Controller::read).any(|other| other.key != controller.key);
+    let service = balancers.first().copied().unwrap_or(&Value::Null);
+    let spec = &service["spec"];
+    let is_private = has_private_word(class)
+        || find_private_annotation(service).is_some()
+        || spec["loadBalancerClass"].is_string();
+    if let Some(address) = find_annotation(service, &ADDRESS_REQUESTS)
+        .or(spec["loadBalancerIP"].as_str())
+        .or(spec["externalIPs"][0].as_str())
+    {
+        set(ADDRESSES, address);
+    } else if let Some(pool) = find_annotation(service, &["/address-pool"]) {
+        set(ADDRESS_POOL, pool);
+    } else if balancers.is_empty() && !services.is_empty() && !is_on_nodes {
+        set(SERVICE_TYPE, "ClusterIP");
+    } else if is_private || has_rivals {
+        // Only the administrator knows which addresses are private.
+        set(ADDRESS_POOL, class);
+    }
+    let listed = list(spec, "/loadBalancerSourceRanges").iter().filter_map(Value::as_str);
+    let ranges: Vec<&str> =
+        listed.chain(find_annotation(service, &["/load-balancer-source-ranges"])).collect();
+    if !ranges.is_empty() {
+        set(SOURCE_RANGES, &ranges.join(","));
+    }
+    settings.lost_features.extend(
+        balancers
+            .iter()
+            .skip(1)
+            .map(|service| format!("the second address, of service/{}", object::name(service))),
+    );
+    let policies = neighbours().filter(|(key, policy)| {
+        key.resource == resources::NETWORK_POLICIES && restricts_clients(policy, controller)
+    });
+    settings.lost_rules.extend(policies.map(|(key, _)| format!("networkpolicy/{}", key.name)));
+    if list(controller.container, "/ports").iter().any(|port| port["hostIP"].is_string()) {
+        settings.lost_rules.insert("hostIP".to_owned());
+    }
+}
+
+/// Whether a NetworkPolicy admits only certain networks to the controller.
+fn restricts_clients(policy: &Value, controller: &Controller<'_>) -> bool {
+    let selector = LabelSelector::from_object(&policy["spec"]["podSelector"]);
+    let mut blocks = list(policy, "/spec/ingress")
+        .iter()
+        .flat_map(|rule| list(rule, "/from"))
+        .map(|peer| &peer["ipBlock"]);
+    selector.is_ok_and(|selector| selector.matches(workload::find_template(controller.workload)))
+        && blocks.any(|block| {
+            block["except"].is_array()
+                || block["cidr"].as_str().is_some_and(|range| !range.ends_with("/0"))
+        })
+}
+
+fn find_annotation<'a>(service: &'a Value, ends: &[&str]) -> Option<&'a str> {
+    let is_wanted = |(name, value): &(&str, &str)| {
+        !value.is_empty() && ends.iter().any(|end| name.to_ascii_lowercase().ends_with(end))
+    };
+    object::annotations(service).find(is_wanted).map(|(_, value)| value)
+}
+
+pub(crate) fn find_private_annotation(service: &Value) -> Option<&str> {
+    if service["spec"]["type"] != "LoadBalancer" {
+        return None;
+    }
+    let is_private = |(name, value): &(&str, &str)| {
+        let concerns_address =
+            ["load-balancer", "loadbalancer", "tailscale"].iter().any(|part| name.contains(part));
+        concerns_address
+            && *value != "false"
+            && (has_private_word(name) || has_private_word(value) || name.contains("source-ranges"))
+    };
+    object::annotations(service).find(is_private).map(|(name, _)| name)
+}
+
+pub(crate) fn has_private_word(name: &str) -> bool {
+    name.to_ascii_lowercase()
+        .split(|letter: char| !letter.is_alphanumeric())
+        .any(|word| PRIVATE_WORDS.contains(&word))
+}

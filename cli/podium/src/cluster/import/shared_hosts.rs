@@ -1,0 +1,124 @@
+//! Hosts that several Ingresses serve together. Other controllers merge them, whatever their namespaces. Does no I/O.
+
+use std::collections::BTreeSet;
+
+use podium_restore::{IMPORTED_FROM, Objects, format_key};
+use podium_types::gateway::annotations::{Effect, effects};
+use podium_types::gateway::hosts;
+use podium_types::kind::resources;
+use podium_types::kinds::networking::ingress::class_of;
+use podium_types::{ObjectKey, object};
+use serde_json::Value;
+
+use super::classes::{Choices, Takeover};
+use super::controller::TRAEFIK_GROUPS;
+use super::findings::{Findings, Verdict};
+use super::source::Contents;
+use crate::cluster::objects::{list, text};
+
+const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
+
+/// Shares each host among the imported namespaces that use it.
+pub(super) fn share(
+    contents: &mut Contents,
+    existing: &Objects,
+    takeovers: &[Takeover],
+    findings: &mut Findings,
+) {
+    let routes = takeovers
+        .iter()
+        .flat_map(|takeover| &takeover.routes)
+        .filter(|key| key.resource == resources::INGRESSES);
+    let earlier = existing.iter().filter(|(key, ingress)| {
+        key.resource == resources::INGRESSES
+            && object::annotation(ingress, IMPORTED_FROM).is_some()
+            && contents.others.contains_key(key)
+    });
+    let ingresses =
+        routes.clone().map(|key| &contents.objects[key]).chain(earlier.map(|(_, ingress)| ingress));
+    let claims: BTreeSet<(String, String)> = ingresses
+        .flat_map(|ingress| {
+            hosts(ingress)
+                .into_iter()
+                .map(|host| (host.to_owned(), object::namespace(ingress).to_owned()))
+        })
+        .collect();
+    for key in routes {
+        let Some(ingress) = contents.objects.get_mut(key) else { continue };
+        let own = hosts(ingress);
+        let covered = claims.iter().filter(|(host, namespace)| {
+            *namespace != key.namespace && own.iter().any(|pattern| covers(pattern, host))
+        });
+        let namespaces: BTreeSet<&str> = covered.map(|(_, namespace)| namespace.as_str()).collect();
+        if !namespaces.is_empty() && object::annotation(ingress, SHARED_WITH).is_none() {
+            let names = Vec::from_iter(namespaces).join(",");
+            object::set_annotation(ingress, SHARED_WITH, Some(&names));
+            findings.add(
+                Verdict::Changed,
+                key,
+                format!("it gets the annotation {SHARED_WITH}={names}"),
+            );
+        }
+    }
+}
+
+/// Finds the routes that would get the requests of a restricted route which stays behind.
+pub(super) fn check(
+    contents: &Contents,
+    existing: &Objects,
+    choices: Choices<'_>,
+    takeovers: &[Takeover],
+    findings: &mut Findings,
+) {
+    let is_imported = |key: &ObjectKey| contents.objects.contains_key(key) && !choices.skips(key);
+    let routes: Vec<_> = contents
+        .iter_all()
+        .map(|(key, route)| (key, route, list_hosts(key, route)))
+        .filter(|(.., hosts)| !hosts.is_empty())
+        .collect();
+    let is_taken_over =
+        |key: &ObjectKey| takeovers.iter().any(|takeover| takeover.routes.contains(key));
+    for (guard_key, guard, guarded) in routes.iter().filter(|(_, route, _)| is_restricted(route)) {
+        let is_here = is_imported(guard_key) || existing.contains_key(guard_key);
+        for (key, route, own) in
+            routes.iter().filter(|(key, ..)| key != guard_key && is_imported(key))
+        {
+            let has_same_class =
+                class_of(guard).zip(class_of(route)).is_none_or(|(one, other)| one == other);
+            let is_covered = |host: &&&str| {
+                own.iter().any(|pattern| {
+                    pattern == *host
+                        || (key.namespace == guard_key.namespace && covers(pattern, host))
+                })
+            };
+            if let Some(host) = guarded.iter().find(is_covered).filter(|_| has_same_class)
+                && (!is_here || (guard_key.resource != resources::INGRESSES && is_taken_over(key)))
+            {
+                let name = format!("{} in {}", format_key(guard_key), guard_key.namespace);
+                findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} that {name} restricts, which would not be served"));
+            }
+        }
+    }
+}
+
+fn covers(pattern: &str, host: &str) -> bool {
+    pattern == host || pattern.strip_prefix('*').is_some_and(|domain| host.ends_with(domain))
+}
+
+/// Lists the hosts in the rules of an Ingress or an IngressRoute.
+fn list_hosts<'a>(key: &ObjectKey, route: &'a Value) -> Vec<&'a str> {
+    if key.resource == resources::INGRESSES {
+        return list(route, "/spec/rules").iter().map(|rule| text(rule, "/host")).collect();
+    }
+    let rules = list(route, "/spec/routes")
+        .iter()
+        .filter(|_| TRAEFIK_GROUPS.contains(&&*key.resource.group));
+    let quoted = rules.flat_map(|rule| text(rule, "/match").split(['`', '"']).skip(1).step_by(2));
+    quoted.filter(|word| !word.starts_with('/')).collect()
+}
+
+fn is_restricted(route: &Value) -> bool {
+    effects(route).any(|(_, effect)| {
+        matches!(effect, Effect::Enforced | Effect::ClosesPaths | Effect::ClosesHosts)
+    }) || list(route, "/spec/routes").iter().any(|rule| rule["middlewares"].is_array())
+}

@@ -1,0 +1,74 @@
+//! Selects one workload of `kube-system` with the objects that it needs, such as the Traefik of k3s. Does no I/O.
+
+use std::collections::BTreeSet;
+
+use podium_restore::{Objects, find_role, workload};
+use podium_types::kind::resources;
+use podium_types::namespace::SYSTEM;
+use podium_types::{LabelSelector, ObjectKey, object};
+use serde_json::Value;
+
+use super::controller::Controller;
+use super::source::{RELEASE_NAMESPACE, find_definition, list_granted_groups};
+use crate::cluster::objects::{list, text};
+
+const RELEASE_NAME: &str = "meta.helm.sh/release-name";
+
+/// Returns `None` if the source has no such workload.
+pub(super) fn select(all: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
+    let kinds = [resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS];
+    let (key, owner) = kinds
+        .into_iter()
+        .find_map(|resource| all.get_key_value(&ObjectKey::new(resource, SYSTEM, name)))?;
+    let mut selected = workload::list_inputs(owner);
+    selected.insert(key.clone());
+    selected.extend(Controller::read((key, owner)).iter().flat_map(Controller::list_references));
+    let nearby = || all.iter().filter(|(key, _)| ["", SYSTEM].contains(&key.namespace.as_str()));
+    selected.extend(
+        nearby().filter(|(key, object)| is_part_of(owner, key, object)).map(|(key, _)| key.clone()),
+    );
+
+    let roles = selected.iter().filter_map(|key| all.get(&find_role(all.get(key)?)));
+    let groups: BTreeSet<&str> = roles.flat_map(list_granted_groups).collect();
+    let is_read = |key: &ObjectKey| {
+        key.namespace == SYSTEM
+            && groups.contains(&*key.resource.group)
+            && all.contains_key(&find_definition(key))
+    };
+    for (key, custom) in nearby().filter(|(key, _)| is_read(key)) {
+        selected.insert(key.clone());
+        let spec = custom["spec"].to_string();
+        let is_named = |key: &&ObjectKey| {
+            key.resource == resources::SECRETS && spec.contains(&format!("\"{}\"", key.name))
+        };
+        selected.extend(nearby().map(|(key, _)| key).filter(is_named).cloned());
+    }
+    selected.retain(|key| ["", SYSTEM].contains(&key.namespace.as_str()));
+    Some(selected)
+}
+
+fn is_part_of(owner: &Value, key: &ObjectKey, object: &Value) -> bool {
+    let template = workload::find_template(owner);
+    // Other pods share the default account.
+    let account = template["spec"]["serviceAccountName"].as_str().filter(|name| *name != "default");
+    let is_account = |subject: &Value| {
+        subject["name"].as_str() == account
+            && subject["namespace"].as_str().unwrap_or(&key.namespace) == SYSTEM
+    };
+    let release = if text(object, "/type") == "helm.sh/release.v1" {
+        object::label(object, "name")
+    } else {
+        object::annotation(object, RELEASE_NAME)
+            .filter(|_| object::annotation(object, RELEASE_NAMESPACE) == Some(SYSTEM))
+    };
+    let selects_pods = || {
+        LabelSelector::from_object(&object["spec"]["podSelector"])
+            .is_ok_and(|selector| selector.matches(template))
+    };
+    (release.is_some() && release == object::annotation(owner, RELEASE_NAME))
+        || workload::uses(owner, key)
+        || list(object, "/subjects").iter().any(is_account)
+        || (key.resource == resources::SERVICE_ACCOUNTS && Some(key.name.as_str()) == account)
+        || (key.resource == resources::SERVICES && workload::is_selected_by(owner, object))
+        || (key.resource == resources::NETWORK_POLICIES && selects_pods())
+}
