@@ -67,6 +67,10 @@ pub(crate) struct Pool {
 }
 
 impl Pool {
+    pub(crate) fn find_tls_error(&self) -> Option<String> {
+        lock(&self.tls.as_ref()?.last_error).clone()
+    }
+
     pub(crate) fn new(tls: Option<Arc<Connector>>) -> Self {
         Self { tls, ..Self::default() }
     }

@@ -24,6 +24,8 @@ pub(crate) static SYSTEM_CAS: LazyLock<TrustStore> = LazyLock::new(TrustStore::s
 pub(crate) struct Connector {
     pub(crate) spec: BackendTls,
     config: Arc<ClientConfig>,
+    /// Why the latest handshake failed, if it did.
+    pub(crate) last_error: std::sync::Mutex<Option<String>>,
 }
 
 impl Connector {
@@ -43,7 +45,7 @@ impl Connector {
                 .with_client_cert_resolver(Arc::new(rustls::sign::SingleCertAndKey::from(key))),
             None => builder.with_no_client_auth(),
         };
-        Self { spec, config: Arc::new(config) }
+        Self { last_error: std::sync::Mutex::default(), spec, config: Arc::new(config) }
     }
 
     /// Performs the handshake, and offers `protocol` by ALPN.
@@ -55,6 +57,11 @@ impl Connector {
         let name = ServerName::try_from(self.spec.server_name.clone()).map_err(io::Error::other)?;
         let connector = TlsConnector::from(Arc::clone(&self.config));
         let handshake = connector.with_alpn(vec![protocol.to_vec()]).connect(name, stream);
-        tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake).await?
+        let result = tokio::time::timeout(HANDSHAKE_TIMEOUT, handshake)
+            .await
+            .map_err(io::Error::from)
+            .flatten();
+        *crate::lock(&self.last_error) = result.as_ref().err().map(ToString::to_string);
+        result
     }
 }

@@ -207,10 +207,14 @@ impl Proxy {
         closed.map(|(port, why)| format!("port {port}: {why}")).collect::<Vec<_>>().join("; ")
     }
 
-    /// The access log of recent requests, one per line.
+    /// The access log of recent requests, one per line, and then the backends whose last TLS handshake failed.
     #[must_use]
     pub fn log(&self) -> String {
-        self.shared.access_log.log()
+        let routing = self.shared.routing();
+        let errors = routing.pools.iter().filter_map(|(name, pool)| {
+            Some(format!("# TLS to {name} failed: {:?}\n", pool.find_tls_error()?))
+        });
+        std::iter::once(self.shared.access_log.log()).chain(errors).collect()
     }
 
     /// The metrics in Prometheus text format.

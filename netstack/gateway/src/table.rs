@@ -49,7 +49,7 @@ pub struct Table {
     pub proxy_protocol_sources: Vec<IpNet>,
     /// For each local port, the index of the certificate for connections whose server name matches no host.
     pub default_certificates: BTreeMap<u16, usize>,
-    /// The paths of each host that has a rule which is not served.
+    /// The paths of each host that has a rule which is not served on all its ports.
     pub contested_paths: BTreeMap<String, Vec<ClaimedPath>>,
 }
 
@@ -57,7 +57,8 @@ pub struct Table {
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ClaimedPath {
     pub start: String,
-    pub is_served: bool,
+    /// The local ports on which it is served, or 0.
+    pub ports: [u16; 2],
 }
 
 impl Table {

@@ -29,6 +29,8 @@ enum TemplatePart {
     QuestionMark,
     Uri,
     EscapedUri,
+    Port,
+    RequestId,
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -46,6 +48,7 @@ pub(crate) struct Variables<'a> {
     pub(crate) host: &'a str,
     pub(crate) address: IpAddr,
     pub(crate) is_secure: bool,
+    pub(crate) request_id: std::sync::OnceLock<Option<u128>>,
     pub(crate) groups: Vec<String>,
 }
 
@@ -97,6 +100,13 @@ impl Template {
                 ),
                 TemplatePart::Host => text += variables.host,
                 TemplatePart::Scheme => text += if variables.is_secure { "https" } else { "http" },
+                TemplatePart::Port => text += if variables.is_secure { "443" } else { "80" },
+                TemplatePart::RequestId => text.extend(
+                    variables
+                        .request_id
+                        .get_or_init(generate_request_id)
+                        .map(|id| format!("{id:032x}")),
+                ),
                 TemplatePart::Method => text += head.method.as_str(),
                 TemplatePart::Address => text += &variables.address.to_string(),
                 TemplatePart::Path => text += head.uri.path(),
@@ -118,6 +128,11 @@ impl Template {
     }
 }
 
+fn generate_request_id() -> Option<u128> {
+    let random = ring::rand::generate(&ring::rand::SystemRandom::new()).ok()?;
+    Some(u128::from_ne_bytes(random.expose()))
+}
+
 fn parse_variable(name: &str) -> Option<TemplatePart> {
     Some(match (name, name.split_once('_')) {
         ("host" | "server_name", _) => TemplatePart::Host,
@@ -127,6 +142,8 @@ fn parse_variable(name: &str) -> Option<TemplatePart> {
         ("remote_addr" | "binary_remote_addr" | "proxy_add_x_forwarded_for", _) => {
             TemplatePart::Address
         }
+        ("server_port" | "pass_port" | "pass_server_port", _) => TemplatePart::Port,
+        ("req_id" | "request_id", _) => TemplatePart::RequestId,
         ("uri", _) => TemplatePart::Path,
         ("args" | "query_string", _) => TemplatePart::Query,
         ("is_args", _) => TemplatePart::QuestionMark,

@@ -32,6 +32,17 @@ impl Bundle {
         let lists =
             CertificateRevocationListDer::pem_slice_iter(pem).collect::<Result<_, _>>().ok()?;
         let mut bundle = Self { lists, ..Self::default() };
+        // The verifier reads only the first list of each CA.
+        bundle.lists.sort_by_cached_key(|der| {
+            let list = x509_parser::parse_x509_crl(der).ok();
+            std::cmp::Reverse(list.map(|(_, list)| {
+                (
+                    list.last_update().timestamp(),
+                    list.crl_number().cloned(),
+                    list.iter_revoked_certificates().count(),
+                )
+            }))
+        });
         let encoded: Vec<_> = CertificateDer::pem_slice_iter(pem).flatten().collect();
         let parsed: Vec<_> = encoded
             .iter()
@@ -116,12 +127,13 @@ mod tests {
         }
     }
 
+    /// A lower serial number gives a newer list.
     fn revoke(issuer: &Party, serial: u64) -> String {
         let time = date_time_ymd(2000, 1, 1);
         let list = CertificateRevocationListParams {
             this_update: time,
             next_update: date_time_ymd(2099, 1, 1),
-            crl_number: 1.into(),
+            crl_number: (10 - serial).into(),
             issuing_distribution_point: None,
             revoked_certs: vec![RevokedCertParams {
                 serial_number: serial.into(),
@@ -147,8 +159,14 @@ mod tests {
             let root = issue(1, root_year, None);
             let middle = issue(2, middle_year, Some(&root));
             let client = issue(0, 2040, Some(&middle));
-            let pem =
-                [middle.pem(), root.pem(), revoke(&root, revoked), revoke(&middle, 9)].concat();
+            let pem = [
+                middle.pem(),
+                root.pem(),
+                revoke(&root, 9),
+                revoke(&root, revoked),
+                revoke(&middle, 9),
+            ]
+            .concat();
             let bundle = Bundle::parse(pem.as_bytes()).unwrap();
             assert_eq!(
                 [in_2020, in_2033].map(|now| bundle.accepts(client.der(), &[], now)),

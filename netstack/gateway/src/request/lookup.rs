@@ -43,7 +43,7 @@ pub(super) fn find(
     }
     if let Some(paths) = routing.contested_paths.get(host)
         && head.headers.contains_key(SUBREQUEST)
-        && is_meant_for_dropped_rule(paths, &normalized)
+        && is_meant_for_dropped_rule(paths, &normalized, client.port)
     {
         return Err(StatusCode::INTERNAL_SERVER_ERROR);
     }
@@ -83,11 +83,11 @@ pub(super) fn find(
 
 /// An application that answers every path must not stand in for an authentication server. A served path other than `/` always counts,
 /// so that a host's owner can keep other namespaces from interfering.
-fn is_meant_for_dropped_rule(paths: &[ClaimedPath], path: &str) -> bool {
+fn is_meant_for_dropped_rule(paths: &[ClaimedPath], path: &str, port: u16) -> bool {
     let matching = paths.iter().filter(|claimed| path.starts_with(&claimed.start));
     matching
-        .max_by_key(|claimed| (claimed.start.len() > 1, claimed.is_served))
-        .is_some_and(|claimed| !claimed.is_served)
+        .max_by_key(|claimed| (claimed.start.len() > 1, claimed.ports.contains(&port)))
+        .is_some_and(|claimed| !claimed.ports.contains(&port))
 }
 
 fn list_other_readings(sent: &str, normalized: &str) -> Result<BTreeSet<String>, StatusCode> {

@@ -111,6 +111,7 @@ impl CompiledPolicy {
     ) -> Outcome {
         let (head, body) = request.into_parts();
         let variables = Variables {
+            request_id: std::sync::OnceLock::new(),
             host,
             address: origin.address,
             is_secure: origin.is_secure,

@@ -190,11 +190,7 @@ impl GatewayScope {
         let names = list_at(object, &["spec", "tls"]).iter();
         let names = names.filter_map(|tls| tls["secretName"].as_str());
         let ingress = self.add_defaults(object);
-        let secrets = ["auth-secret", "auth-tls-secret", "proxy-ssl-secret"]
-            .map(|name| (resources::SECRETS, name));
-        let config_maps =
-            ["auth-proxy-set-headers", "custom-headers"].map(|name| (resources::CONFIG_MAPS, name));
-        let annotated = secrets.into_iter().chain(config_maps).filter_map(|(resource, name)| {
+        let annotated = INGRESS_INPUTS.into_iter().filter_map(|(resource, name)| {
             self.resolve(resource, annotations::find_nginx(&ingress, name)?, namespace)
         });
         names
@@ -204,6 +200,15 @@ impl GatewayScope {
             .collect()
     }
 }
+
+/// The annotations of ingress-nginx that name an object.
+pub const INGRESS_INPUTS: [(GroupResource, &str); 5] = [
+    (resources::SECRETS, "auth-secret"),
+    (resources::SECRETS, "auth-tls-secret"),
+    (resources::SECRETS, "proxy-ssl-secret"),
+    (resources::CONFIG_MAPS, "auth-proxy-set-headers"),
+    (resources::CONFIG_MAPS, "custom-headers"),
+];
 
 /// Whether a ConfigMap has only HTTP headers, of up to 16 KiB.
 #[must_use]

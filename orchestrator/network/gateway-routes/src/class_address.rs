@@ -45,9 +45,17 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
             .concat();
     for (name, value) in object::annotations(class) {
         let lower_case = name.to_ascii_lowercase();
-        let is_reserved = ["gateway.podium.dev/", "podium.dev/addr", "podium.dev/service"]
-            .iter()
-            .any(|start| lower_case.starts_with(start));
+        let is_reserved = [
+            "gateway.podium.dev/",
+            "podium.dev/addr",
+            "podium.dev/service",
+            "metallb.",
+            "lbipam.",
+            "io.cilium/",
+            "kube-vip.",
+        ]
+        .iter()
+        .any(|start| lower_case.starts_with(start));
         let reason = match name {
             _ if is_reserved && !known.contains(&name) => {
                 Some(format!("it is not one of {}", known.join(", ")))

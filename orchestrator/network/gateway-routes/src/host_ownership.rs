@@ -28,6 +28,15 @@ pub(crate) struct HostClaim {
 }
 
 impl HostClaim {
+    pub(crate) fn newest(namespace: &str, host: &str) -> Self {
+        Self {
+            since: Timestamp::MAX,
+            namespace: namespace.to_owned(),
+            host: host.to_owned(),
+            shared_with: Arc::default(),
+        }
+    }
+
     /// Creates the claim of an Ingress or Gateway to a host named by that object or by an attached route.
     pub(crate) fn new(owner: &Value, named_by: &Value, host: &str) -> Self {
         Self::factory(owner, named_by)(host)

@@ -8,6 +8,7 @@ mod features;
 mod headers;
 mod hosts;
 mod listeners;
+mod orphans;
 mod paths;
 mod rules;
 
@@ -72,21 +73,25 @@ pub(crate) fn read_all(
     builder: &mut TableBuilder<'_>,
     classes: &ClassAddresses,
 ) -> (Vec<Ingress>, HostOwners) {
-    let mut all = builder.by_age(&INGRESSES);
-    all.retain(|ingress| builder.scope.serves(&INGRESSES, ingress));
+    let (all, others): (Vec<Value>, Vec<Value>) = builder
+        .by_age(&INGRESSES)
+        .into_iter()
+        .partition(|ingress| builder.scope.serves(&INGRESSES, ingress));
+    let orphans = orphans::select(builder, &others);
     let with_defaults: Vec<_> =
         all.iter().map(|object| builder.scope.add_defaults(object)).collect();
     let sources: Vec<Source<'_>> =
         with_defaults.iter().map(|object| Source::read(builder, object, classes)).collect();
     let owners =
         HostOwners::resolve(take(&mut builder.host_claims), take(&mut builder.dormant_claims));
-    builder.table.contested_paths = hosts::list_contested_paths(&sources, &owners);
+    builder.table.contested_paths = hosts::list_contested_paths(&sources, &others, &owners);
     let mut by_port = BTreeMap::<u16, Vec<&Source<'_>>>::new();
     for source in sources.iter().filter(|source| source.plain_port != 0) {
         by_port.entry(source.plain_port).or_default().push(source);
     }
     for group in by_port.values() {
         add_group(builder, group, &owners);
+        orphans::close_all(builder, &orphans, group, &owners);
     }
     let results: Vec<Ingress> = sources.iter().map(Source::take_result).collect();
     let ingresses =

@@ -4,7 +4,7 @@ use std::borrow::Cow;
 
 use serde_json::Value;
 
-use super::annotations::{NGINX, RESPONSE_HEADERS, find_nginx, is_false};
+use super::annotations::{NGINX, RESPONSE_HEADERS, find_nginx};
 use crate::object;
 
 /// The annotations that describe one authentication server, and are inherited together.
@@ -42,4 +42,9 @@ pub(super) fn apply<'a>(class: &Value, ingress: &'a Value) -> Cow<'a, Value> {
         }
     }
     result
+}
+
+/// ingress-nginx keeps the login for any other value, such as `no`.
+fn is_false(value: &str) -> bool {
+    ["false", "False", "FALSE", "f", "F", "0"].contains(&value)
 }

@@ -129,26 +129,40 @@ pub(super) fn close_fallbacks(
     builder.entries = entries;
 }
 
+/// `others` are the Ingresses of classes that the gateway does not serve.
 pub(super) fn list_contested_paths(
     sources: &[Source<'_>],
+    others: &[Value],
     owners: &HostOwners,
 ) -> BTreeMap<String, Vec<ClaimedPath>> {
     /// The most paths that count of an Ingress over the quota.
     const UNCHARGED_MAX: usize = 8;
     let mut by_host = BTreeMap::<String, Vec<ClaimedPath>>::new();
-    for source in sources {
-        let rules = items(&source.object["spec"], "rules").iter();
-        let all = rules.flat_map(|rule| {
-            items(&rule["http"], "paths")
-                .iter()
-                .map(|item| (text(rule, "host"), text(item, "path")))
-        });
-        for (host, path) in all.take(if source.is_served { usize::MAX } else { UNCHARGED_MAX }) {
-            let start = format!("{:.128}", paths::find_literal_start(path));
-            let is_served = source.is_served && owners.has(source.annotations.namespace, host);
-            by_host.entry(host.to_owned()).or_default().push(ClaimedPath { start, is_served });
+    let own = sources.iter().map(|source| {
+        (source.object, source.is_served.then_some([source.plain_port, source.secure_port]))
+    });
+    for (ingress, ports) in own.chain(others.iter().map(|ingress| (ingress, None))) {
+        for (host, item) in
+            list_paths(ingress).take(if ports.is_some() { usize::MAX } else { UNCHARGED_MAX })
+        {
+            let start = format!("{:.128}", paths::find_literal_start(text(item, "path")));
+            let ports =
+                ports.filter(|_| owners.has(object::namespace(ingress), host)).unwrap_or_default();
+            by_host.entry(host.to_owned()).or_default().push(ClaimedPath { start, ports });
         }
     }
-    by_host.retain(|_, paths| paths.iter().any(|path| !path.is_served));
+    by_host.retain(|_, paths| {
+        paths
+            .iter()
+            .any(|path| path.ports != [super::INGRESS_PORTS[0].0, super::INGRESS_PORTS[1].0])
+    });
     by_host
+}
+
+/// Lists the items of `paths`, each with its host.
+pub(super) fn list_paths(ingress: &Value) -> impl Iterator<Item = (&str, &Value)> {
+    let rules = items(&ingress["spec"], "rules").iter();
+    rules.flat_map(|rule| {
+        items(&rule["http"], "paths").iter().map(|item| (text(rule, "host"), item))
+    })
 }

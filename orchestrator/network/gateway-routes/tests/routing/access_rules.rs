@@ -56,6 +56,20 @@ async fn login_request_through_the_gateway_reaches_its_server_or_fails() {
     rig.apply("Ingress", "other/login", &with_paths(HOST, &[path("Prefix", "/oauth2", "web")], ""));
     serve(rig, "v2", "/", &format!("auth-url=http://{HOST}/oauth2/auth"));
     rig.expect(&format!("http://a.org/ -> 500\n http://{HOST}/oauth2/auth -> v1")).await;
+    rig.apply("IngressClass", "apart", "{metadata: {annotations: {podium.dev/address-pool: lan}}, spec: {controller: podium.dev/gateway}}");
+    rig.apply("Ingress", "site", &annotated(&site, "gateway.podium.dev/shared-with: other"));
+    for (class, expected) in [("apart", "500"), ("deleted", "500"), ("podium", "v2")] {
+        rig.apply(
+            "Ingress",
+            "other/login",
+            &with_paths(
+                HOST,
+                &[path("Prefix", "/oauth2", "web")],
+                &format!("ingressClassName: {class}"),
+            ),
+        );
+        rig.expect(&format!("http://a.org/ -> {expected}")).await;
+    }
     let explicit = with_paths(HOST, &[path("Prefix", "/oauth2", "v1")], "");
     for remedy in [explicit, annotated(&site, "gateway.podium.dev/shared-with: other")] {
         rig.apply("Ingress", "site", &remedy);
@@ -159,4 +173,20 @@ async fn restricted_ingress_over_the_quota_closes_routes_and_wildcards_of_its_na
         rig.settle();
         rig.expect(&format!("http://h1.a.org/ -> {first}\n http://h2.a.org/ -> {second}")).await;
     }
+}
+
+#[tokio::test]
+async fn path_without_a_class_or_a_primary_is_closed_only_for_those_who_share_the_host() {
+    let rig = &mut Fixture::new().await;
+    let orphan = with_paths(
+        "a.org",
+        &[path("Prefix", "/admin", "v2"), path("Prefix", "/", "v2")],
+        "ingressClassName: deleted",
+    );
+    rig.apply("Ingress", "other/orphan", &orphan);
+    serve(rig, "v1", "/", "");
+    rig.expect("http://a.org/admin -> v1").await;
+    rig.apply("Ingress", "orphan", &orphan);
+    serve(rig, "v3", "/beta", &format!("{ALLOWLIST} canary=true"));
+    rig.expect("http://a.org/admin -> 500\n http://a.org/beta -> 500\n http://a.org/ -> v1").await;
 }
