@@ -145,26 +145,43 @@ async fn locate(
     let mut name = Name::from_ascii(format!("{}.", record.name))?;
     let configured = Name::from_ascii(format!("{}.", record.zone))?;
     for _ in 0..ALIASES_MAX {
-        let mut query = Message::query();
-        query.add_query(Query::query(name.clone(), RecordType::SOA));
-        // The key may select the server's view.
-        query.finalize(signer, now_seconds)?;
-        let response = Message::from_vec(&exchange(server, &query).await?)?;
-        let alias = response.answers.iter().find_map(|answer| match &answer.data {
-            RData::CNAME(target) if answer.name == name => Some(target.0.clone()),
-            _ => None,
-        });
-        let Some(target) = alias else {
-            let soa = response
-                .answers
-                .iter()
-                .chain(&response.authorities)
-                .find(|record| record.record_type() == RecordType::SOA);
-            return Ok((name, soa.map_or(configured, |record| record.name.clone())));
-        };
+        let (alias, zone) = look_up(server, signer, &name, now_seconds).await?;
+        let Some(target) = alias else { return Ok((name, zone.unwrap_or(configured))) };
+        // A record of its own takes precedence over a wildcard's CNAME.
+        let (wildcard, _) =
+            look_up(server, signer, &name.clone().into_wildcard(), now_seconds).await?;
+        if wildcard.as_ref() == Some(&target) {
+            let (_, zone) = look_up(server, signer, &name.base_name(), now_seconds).await?;
+            let zone = zone.filter(|zone| zone.zone_of(&name)).unwrap_or(configured);
+            return Ok((name, zone));
+        }
         name = target;
     }
     bail!("it leads through {ALIASES_MAX} or more CNAMEs")
+}
+
+/// Returns the target of a name's CNAME, and the zone in the response.
+async fn look_up(
+    server: &str,
+    signer: &TSigner,
+    name: &Name,
+    now_seconds: u64,
+) -> anyhow::Result<(Option<Name>, Option<Name>)> {
+    let mut query = Message::query();
+    query.add_query(Query::query(name.clone(), RecordType::SOA));
+    // The key may select the server's view.
+    query.finalize(signer, now_seconds)?;
+    let response = Message::from_vec(&exchange(server, &query).await?)?;
+    let alias = response.answers.iter().find_map(|answer| match &answer.data {
+        RData::CNAME(target) if answer.name == *name => Some(target.0.clone()),
+        _ => None,
+    });
+    let soa = response
+        .answers
+        .iter()
+        .chain(&response.authorities)
+        .find(|record| record.record_type() == RecordType::SOA);
+    Ok((alias, soa.map(|record| record.name.clone())))
 }
 
 async fn exchange(server: &str, message: &Message) -> anyhow::Result<Vec<u8>> {
