@@ -11,6 +11,7 @@ pub(crate) mod files;
 mod findings;
 mod helper;
 mod protection;
+mod route_inputs;
 mod shared_hosts;
 mod simulate;
 mod source;
@@ -187,6 +188,7 @@ fn prepare(
     protection::check(contents, existing, choices, &takeovers, findings);
     shared_hosts::check(contents, existing, choices, &takeovers, findings);
     shared_hosts::share(contents, existing, &takeovers, findings);
+    route_inputs::add_all(contents, existing, &takeovers, findings);
     adapt::apply(contents, existing, findings);
     checks::check(contents, existing, findings);
     takeovers

@@ -132,8 +132,11 @@ impl<'a> Planner<'a> {
             return None;
         }
         let all = self.contents.iter_all().filter_map(Controller::read);
-        let controllers: Vec<Controller<'_>> =
+        let mut controllers: Vec<Controller<'_>> =
             all.filter(|controller| controller.serves(key, original)).collect();
+        if controllers.iter().any(|controller| controller.names_class(&key.name)) {
+            controllers.retain(|controller| controller.names_class(&key.name));
+        }
         let is_own = original.is_some_and(|class| read_controller(class) == CONTROLLER);
         let is_forced = self.choices.take_over.contains(&key.name);
         let is_known = is_own
@@ -277,7 +280,9 @@ impl<'a> Planner<'a> {
         }
         let Some(present) = present else {
             let is_missing = |key: &ObjectKey| {
-                self.contents.others.contains_key(key) && !self.existing.contains_key(key)
+                key.namespace != namespace::SYSTEM
+                    && self.contents.others.contains_key(key)
+                    && !self.existing.contains_key(key)
             };
             let certificate = class::find_default_certificate(wanted).filter(is_missing);
             settings.lost_features.extend(certificate.map(|key| {

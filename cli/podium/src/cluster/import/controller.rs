@@ -95,7 +95,11 @@ impl<'a> Controller<'a> {
         let has_software = Software::identify(key, class) == Some(self.software);
         match self.software {
             Software::Envoy => has_software,
-            _ if key.name.is_empty() => true,
+            _ if key.name.is_empty()
+                || (self.software == Software::Nginx && self.names_class(&key.name)) =>
+            {
+                true
+            }
             Software::Nginx => match class {
                 Some(class) => {
                     self.read_flag("--controller-class").unwrap_or("k8s.io/ingress-nginx")
@@ -110,6 +114,11 @@ impl<'a> Controller<'a> {
                 only.map_or(has_software, |name| name == key.name)
             }
         }
+    }
+
+    /// Whether it is meant for this class. Two installations of ingress-nginx often have the same `--controller-class`.
+    pub(super) fn names_class(&self, name: &str) -> bool {
+        self.read_flag("--ingress-class") == Some(name)
     }
 
     /// The argument of `podium import` that selects it.

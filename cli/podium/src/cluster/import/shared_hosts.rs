@@ -3,7 +3,7 @@
 use std::collections::BTreeSet;
 
 use podium_restore::{IMPORTED_FROM, Objects, format_key};
-use podium_types::gateway::annotations::{Effect, effects};
+use podium_types::gateway::annotations::find_nginx;
 use podium_types::gateway::hosts;
 use podium_types::kind::resources;
 use podium_types::kinds::networking::ingress::class_of;
@@ -11,7 +11,7 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use super::classes::{Choices, Takeover};
-use super::controller::TRAEFIK_GROUPS;
+use super::controller::{TRAEFIK_GROUPS, read_controller};
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
 use crate::cluster::objects::{list, text};
@@ -62,7 +62,8 @@ pub(super) fn share(
     }
 }
 
-/// Finds the routes that would get the requests of a restricted route which stays behind.
+/// Finds the routes that would get the requests of a route which stays behind. Its rule may be in the controller's settings, and it may
+/// be the login of other routes, so it counts even without annotations.
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,
@@ -78,24 +79,40 @@ pub(super) fn check(
         .collect();
     let is_taken_over =
         |key: &ObjectKey| takeovers.iter().any(|takeover| takeover.routes.contains(key));
-    for (guard_key, guard, guarded) in routes.iter().filter(|(_, route, _)| is_restricted(route)) {
-        let is_here = is_imported(guard_key) || existing.contains_key(guard_key);
+    let find_controller = |route: &Value| {
+        contents
+            .find(&ObjectKey::new(resources::INGRESS_CLASSES, "", class_of(route)?))
+            .map(read_controller)
+    };
+    for (other_key, other, other_hosts) in &routes {
+        let is_here = is_imported(other_key) || existing.contains_key(other_key);
+        let aliases =
+            find_nginx(other, "server-alias").filter(|_| !is_here || is_taken_over(other_key));
+        let aliases: Vec<&str> = aliases
+            .into_iter()
+            .flat_map(|names| names.split([',', ' ']))
+            .filter(|name| !name.is_empty())
+            .collect();
+        findings.refused_routes.extend(aliases.first().map(|_| (*other_key).clone()));
         for (key, route, own) in
-            routes.iter().filter(|(key, ..)| key != guard_key && is_imported(key))
+            routes.iter().filter(|(key, ..)| key != other_key && is_imported(key))
         {
-            let has_same_class =
-                class_of(guard).zip(class_of(route)).is_none_or(|(one, other)| one == other);
+            let is_lost =
+                !is_here || (other_key.resource != resources::INGRESSES && is_taken_over(key));
             let is_covered = |host: &&&str| {
                 own.iter().any(|pattern| {
-                    pattern == *host
-                        || (key.namespace == guard_key.namespace && covers(pattern, host))
+                    covers(pattern, host)
+                        || (pattern.is_empty() && key.namespace == other_key.namespace)
                 })
             };
-            if let Some(host) = guarded.iter().find(is_covered).filter(|_| has_same_class)
-                && (!is_here || (guard_key.resource != resources::INGRESSES && is_taken_over(key)))
+            if let Some(host) =
+                other_hosts.iter().filter(|_| is_lost).chain(&aliases).find(is_covered)
+                && find_controller(other)
+                    .zip(find_controller(route))
+                    .is_none_or(|(one, another)| one == another)
             {
-                let name = format!("{} in {}", format_key(guard_key), guard_key.namespace);
-                findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} that {name} restricts, which would not be served"));
+                let name = format!("{} in {}", format_key(other_key), other_key.namespace);
+                findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} of {name}, which would not be served, and may be restricted or be a login"));
             }
         }
     }
@@ -115,10 +132,4 @@ fn list_hosts<'a>(key: &ObjectKey, route: &'a Value) -> Vec<&'a str> {
         .filter(|_| TRAEFIK_GROUPS.contains(&&*key.resource.group));
     let quoted = rules.flat_map(|rule| text(rule, "/match").split(['`', '"']).skip(1).step_by(2));
     quoted.filter(|word| !word.starts_with('/')).collect()
-}
-
-fn is_restricted(route: &Value) -> bool {
-    effects(route).any(|(_, effect)| {
-        matches!(effect, Effect::Enforced | Effect::ClosesPaths | Effect::ClosesHosts)
-    }) || list(route, "/spec/routes").iter().any(|rule| rule["middlewares"].is_array())
 }

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use anyhow::Context as _;
 use podium_restore::{Objects, find_role, workload};
-use podium_types::gateway::GATEWAY_CLASSES;
+use podium_types::gateway::{GATEWAY_CLASSES, is_gateway_secret};
 use podium_types::kind::resources;
 use podium_types::{GroupResource, ObjectKey, object, trash};
 use serde_json::Value;
@@ -34,7 +34,7 @@ const ROUTE_GROUPS: [&str; 3] = ["traefik.io", "traefik.containo.us", "gateway.e
 pub(super) struct Contents {
     /// What is imported.
     pub(super) objects: Objects,
-    /// The rest of the source, without the values of its Secrets.
+    /// The rest of the source, without the values of Secrets that no Ingress could use.
     pub(super) others: Objects,
     /// The API groups of extension servers, whose objects are not read.
     pub(super) aggregated_groups: BTreeSet<String>,
@@ -177,7 +177,11 @@ impl Contents {
         let objects = others.extract_if(.., belongs).collect();
         let mut contents = Self { objects, others, is_whole, ..Self::default() };
         while contents.add_referenced() {}
-        for secret in contents.others.values_mut().filter(|object| object["kind"] == "Secret") {
+        for secret in contents
+            .others
+            .values_mut()
+            .filter(|object| object["kind"] == "Secret" && !is_gateway_secret(object))
+        {
             secret["data"] = Value::Null;
         }
         contents

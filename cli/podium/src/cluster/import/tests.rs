@@ -51,7 +51,20 @@ fn import(source: &[&str], existing: &str) -> (Value, String) {
 
 #[test]
 fn lost_protection_is_found_in_any_namespace() {
-    let cases: [&[&str]; 9] = [
+    let cases: [&[&str]; 12] = [
+        &[
+            INGRESS,
+            NGINX,
+            "networkpolicies.networking.k8s.io edge/tunnel: {spec: {podSelector: {}, ingress: [{from: [{namespaceSelector: {}}]}]}}",
+        ],
+        &[
+            "ingresses.networking.k8s.io shop/web: &rules {spec: {rules: [{host: a.org}]}}",
+            "ingresses.networking.k8s.io sso/login: *rules",
+        ],
+        &[
+            "ingresses.networking.k8s.io shop/web: {spec: {rules: [{host: '*.a.org'}]}}",
+            "ingresses.networking.k8s.io shop/admin: {metadata: {annotations: {nginx.ingress.kubernetes.io/server-alias: b.a.org}}, spec: {rules: [{host: c.org}]}}",
+        ],
         &[INGRESS, NGINX, "configmaps edge/settings: {data: {server-snippet: 'deny all;'}}"],
         &[
             INGRESS,
@@ -291,4 +304,19 @@ secrets kube-system/node-password: {}";
     assert_eq!((objects.as_object().unwrap().len(), report.as_str()), (10, ""), "{objects}");
     assert!(objects["node-password"].is_null());
     assert_eq!(objects["class"]["spec"]["controller"], "traefik.io/ingress-controller");
+}
+
+#[test]
+fn client_ca_of_another_namespace_is_copied_and_granted() {
+    let source = "ingresses.networking.k8s.io shop/web: {metadata: {annotations: {nginx.ingress.kubernetes.io/auth-tls-secret: kube-system/ca,
+  nginx.ingress.kubernetes.io/auth-secret: kube-system/token}}}
+secrets kube-system/ca: {kind: Secret, data: {ca.crt: YQ==}}
+secrets kube-system/token: {kind: Secret, data: {token: YQ==}}";
+    let (objects, _) = import(&[source], "");
+    assert_eq!(objects["ca"]["data"]["ca.crt"], "YQ==");
+    assert_eq!(
+        objects["shop.secrets.ca"]["spec"]["to"],
+        json!([{"group": "", "kind": "Secret", "name": "ca"}])
+    );
+    assert!(objects["token"].is_null() && objects["shop.secrets.token"].is_null());
 }

@@ -70,26 +70,49 @@ pub(super) fn read(
             .map(|service| format!("the second address, of service/{}", object::name(service))),
     );
     let policies = neighbours().filter(|(key, policy)| {
-        key.resource == resources::NETWORK_POLICIES && restricts_clients(policy, controller)
+        key.resource == resources::NETWORK_POLICIES && isolates(policy, controller)
     });
-    settings.lost_rules.extend(policies.map(|(key, _)| format!("networkpolicy/{}", key.name)));
+    let policies: Vec<&Value> = policies.map(|(_, policy)| policy).collect();
+    if restricts_clients(&policies, controller) {
+        settings.lost_rules.extend(
+            policies.iter().map(|policy| format!("networkpolicy/{}", object::name(policy))),
+        );
+    }
     if list(controller.container, "/ports").iter().any(|port| port["hostIP"].is_string()) {
         settings.lost_rules.insert("hostIP".to_owned());
     }
 }
 
-/// Whether a NetworkPolicy admits only certain networks to the controller.
-fn restricts_clients(policy: &Value, controller: &Controller<'_>) -> bool {
-    let selector = LabelSelector::from_object(&policy["spec"]["podSelector"]);
-    let mut blocks = list(policy, "/spec/ingress")
-        .iter()
-        .flat_map(|rule| list(rule, "/from"))
-        .map(|peer| &peer["ipBlock"]);
-    selector.is_ok_and(|selector| selector.matches(workload::find_template(controller.workload)))
-        && blocks.any(|block| {
-            block["except"].is_array()
-                || block["cidr"].as_str().is_some_and(|range| !range.ends_with("/0"))
+/// Whether the NetworkPolicies of the controller's pods keep some clients from one of its HTTP ports.
+fn restricts_clients(policies: &[&Value], controller: &Controller<'_>) -> bool {
+    let is_everyone = |peer: &Value| {
+        peer["ipBlock"]["cidr"] == "0.0.0.0/0" && peer["ipBlock"]["except"].is_null()
+    };
+    let rules = policies.iter().flat_map(|policy| list(policy, "/spec/ingress"));
+    let open = rules.filter(|rule| {
+        list(rule, "/from").is_empty() || list(rule, "/from").iter().any(is_everyone)
+    });
+    let is_open = |names: &[&str]| {
+        let declared = list(controller.container, "/ports")
+            .iter()
+            .find(|port| names.iter().any(|name| port["name"] == *name));
+        let is_meant = |port: &Value| {
+            declared.is_some_and(|own| {
+                own["name"] == port["port"] || own["containerPort"] == port["port"]
+            })
+        };
+        open.clone().any(|rule| {
+            list(rule, "/ports").is_empty() || list(rule, "/ports").iter().any(is_meant)
         })
+    };
+    !is_open(&["http", "web"]) || !is_open(&["https", "websecure"])
+}
+
+fn isolates(policy: &Value, controller: &Controller<'_>) -> bool {
+    let selector = LabelSelector::from_object(&policy["spec"]["podSelector"]);
+    list(policy, "/spec/policyTypes") != ["Egress"]
+        && selector
+            .is_ok_and(|selector| selector.matches(workload::find_template(controller.workload)))
 }
 
 fn find_annotation<'a>(service: &'a Value, ends: &[&str]) -> Option<&'a str> {

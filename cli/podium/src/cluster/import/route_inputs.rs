@@ -1,0 +1,81 @@
+//! The Secrets and ConfigMaps that Ingresses take from other namespaces. ingress-nginx needs no grant for them. Does no I/O.
+
+use podium_restore::Objects;
+use podium_types::gateway::annotations::find_nginx;
+use podium_types::gateway::{GROUP, INGRESS_INPUTS, REFERENCE_GRANTS, class, is_gateway_secret};
+use podium_types::{ObjectKey, namespace};
+use serde_json::json;
+
+use super::classes::Takeover;
+use super::findings::{Findings, Verdict};
+use super::source::Contents;
+
+pub(super) fn add_all(
+    contents: &mut Contents,
+    existing: &Objects,
+    takeovers: &[Takeover],
+    findings: &mut Findings,
+) {
+    for takeover in takeovers {
+        let certificate =
+            contents.objects.get(&takeover.class).and_then(class::find_default_certificate);
+        if let Some(key) = certificate.filter(|key| !existing.contains_key(key)) {
+            select(contents, &key, findings);
+        }
+        for route in &takeover.routes {
+            for (resource, annotation) in INGRESS_INPUTS {
+                let reference = find_nginx(&contents.objects[route], annotation)
+                    .and_then(|value| value.split_once('/'));
+                let Some((owner, name)) = reference.filter(|(owner, _)| *owner != route.namespace)
+                else {
+                    continue;
+                };
+                let key = ObjectKey::new(resource, owner, name);
+                select(contents, &key, findings);
+                grant(contents, &key, &route.namespace, findings);
+            }
+        }
+    }
+}
+
+/// Selects a Secret of `kube-system`. The user can name any other namespace.
+fn select(contents: &mut Contents, key: &ObjectKey, findings: &mut Findings) {
+    if key.namespace == namespace::SYSTEM && contents.others.get(key).is_some_and(is_gateway_secret)
+    {
+        contents.objects.extend(contents.others.remove_entry(key));
+        findings.add(
+            Verdict::Changed,
+            key,
+            "it is copied for the imported Ingresses, and nothing here renews it",
+        );
+    }
+}
+
+fn grant(contents: &mut Contents, input: &ObjectKey, user: &str, findings: &mut Findings) {
+    let Some(object) = contents.objects.get(input) else {
+        return findings.add(
+            Verdict::NotCopied,
+            input,
+            format!("an Ingress in {user} uses it; add {} to the command", input.namespace),
+        );
+    };
+    let key = ObjectKey::new(
+        REFERENCE_GRANTS,
+        &input.namespace,
+        format!("{user}.{}.{}", input.resource.resource, input.name),
+    );
+    let grant = json!({
+        "apiVersion": format!("{GROUP}/v1"), "kind": "ReferenceGrant",
+        "metadata": {"name": key.name, "namespace": key.namespace, "uid": format!("import-{}-{}", key.namespace, key.name)},
+        "spec": {
+            "from": [{"group": "networking.k8s.io", "kind": "Ingress", "namespace": user}],
+            "to": [{"group": "", "kind": object["kind"], "name": input.name}],
+        },
+    });
+    findings.add(
+        Verdict::Changed,
+        input,
+        format!("a new ReferenceGrant lets the Ingresses in {user} use it"),
+    );
+    contents.objects.insert(key, grant);
+}
