@@ -504,9 +504,10 @@ impl Status {
             }
             StoreError::TooLarge { limit, .. } => Self::too_large(*limit),
             StoreError::Timeout | StoreError::Expired => Self::timeout(error.to_string()),
-            StoreError::NotLeader { .. } | StoreError::Stopped { .. } | StoreError::Superseded => {
-                Self::service_unavailable(error.to_string())
-            }
+            StoreError::NotLeader { .. }
+            | StoreError::Stopped { .. }
+            | StoreError::Superseded
+            | StoreError::Diverged => Self::service_unavailable(error.to_string()),
             StoreError::DiskFull { outcome_unknown: true } => {
                 // Clients repeat a request that has a retry delay, which could apply it twice.
                 Self::new(

@@ -54,6 +54,8 @@ pub(crate) struct EpochFence {
     own: Mutex<Option<u64>>,
     /// Whether a later recovery epoch has been seen, which means that the cluster was recovered without this member.
     superseded: AtomicBool,
+    /// Whether this member has stopped because of a [conflicting history](crate::divergence).
+    diverged: AtomicBool,
     notify: Mutex<Option<oneshot::Sender<()>>>,
     notified: Shared<oneshot::Receiver<()>>,
     probing: AtomicBool,
@@ -68,6 +70,7 @@ impl EpochFence {
         Self {
             own: Mutex::new(last_term.map(era)),
             superseded: AtomicBool::new(false),
+            diverged: AtomicBool::new(false),
             notify: Mutex::new(Some(notify)),
             notified: notified.shared(),
             probing: AtomicBool::new(asks),
@@ -113,9 +116,9 @@ impl EpochFence {
         self.check()
     }
 
-    /// Fails if the cluster was recovered without this member.
+    /// Fails if the cluster was recovered without this member, or if it has diverged.
     pub(crate) fn check(&self) -> Result<(), CallError> {
-        if self.is_superseded() { Err(CallError::Superseded) } else { Ok(()) }
+        if self.is_superseded() || self.is_diverged() { Err(CallError::Superseded) } else { Ok(()) }
     }
 
     /// Whether this member knows that the cluster was recovered without it.
@@ -141,6 +144,14 @@ impl EpochFence {
     /// Whether this member has yet to ask its peers, after starting, if it missed a quorum recovery.
     pub(crate) fn is_probing(&self) -> bool {
         self.probing.load(Access::Acquire)
+    }
+
+    pub(crate) fn is_diverged(&self) -> bool {
+        self.diverged.load(Access::Acquire)
+    }
+
+    pub(crate) fn mark_diverged(&self) {
+        self.diverged.store(true, Access::Release);
     }
 
     pub(crate) fn finish_probing(&self) {

@@ -81,6 +81,10 @@ pub enum StoreError {
     /// Quorum recovery excluded this member, so its data is stale.
     #[error("the cluster was recovered without this machine, so its data is stale")]
     Superseded,
+    #[error(
+        "this voter's history has diverged from that of the others; `podium cluster recover` chooses one"
+    )]
+    Diverged,
     /// The member no longer runs.
     #[error("the store has stopped: {reason}")]
     Stopped { reason: String },
@@ -102,6 +106,7 @@ impl StoreError {
             | Self::TooNew { .. }
             | Self::NotKnownByAll { .. }
             | Self::Superseded
+            | Self::Diverged
             | Self::Membership { .. } => false,
         }
     }

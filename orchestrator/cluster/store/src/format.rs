@@ -9,11 +9,12 @@
 //! written only once the cluster's feature level (the newest format that all members have announced) allows it. `tests/golden` holds bytes
 //! of every version, which must always decode.
 //!
-//! Invariant: only the types in [`v1`], [`v2`] and [`v3`] are serialised, never openraft's types or the crate's working types.
+//! Invariant: only the types in [`v1`], [`v2`], [`v3`] and [`history`] are serialised, never openraft's types or the crate's working types.
 
 pub(crate) mod convert;
 #[cfg(test)]
 pub(crate) mod golden;
+pub(crate) mod history;
 pub(crate) mod v1;
 pub(crate) mod v2;
 pub(crate) mod v3;
@@ -38,6 +39,7 @@ pub(crate) enum Kind {
     Vote = 16,
     Damage = 17,
     Keys = 18,
+    StateHashes = 19,
     SnapshotHead = 32,
     SnapshotRecords = 33,
     SnapshotOutcomes = 34,
@@ -63,6 +65,7 @@ impl Kind {
             16 => Self::Vote,
             17 => Self::Damage,
             18 => Self::Keys,
+            19 => Self::StateHashes,
             32 => Self::SnapshotHead,
             33 => Self::SnapshotRecords,
             34 => Self::SnapshotOutcomes,

@@ -115,6 +115,8 @@ pub enum Role {
     Damaged,
     /// Excluded by quorum recovery. No longer participates and must be added again.
     Superseded,
+    /// Its history conflicts with that of the other voters. It takes no part until an administrator chooses one.
+    Diverged,
     /// Stopped for the reason in [`Status::stopped`].
     Stopped,
 }

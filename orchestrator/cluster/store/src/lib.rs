@@ -33,6 +33,7 @@
 mod config;
 mod consensus;
 pub mod disk;
+mod divergence;
 mod encryption;
 mod ephemeral;
 mod epoch_fence;

@@ -92,7 +92,7 @@ impl LogCache {
         self.entries.back().map(|entry| position(&entry.log_id)).or(self.previous)
     }
 
-    fn get(&self, index: u64) -> Option<&Entry> {
+    pub(crate) fn get(&self, index: u64) -> Option<&Entry> {
         let offset = index.checked_sub(self.first_index())?;
         self.entries.get(usize::try_from(offset).ok()?)
     }

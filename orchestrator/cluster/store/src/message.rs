@@ -30,6 +30,7 @@ impl Message {
             | Kind::Vote
             | Kind::Damage
             | Kind::Keys
+            | Kind::StateHashes
             | Kind::Encrypted
             | Kind::SnapshotHead
             | Kind::SnapshotRecords
@@ -115,7 +116,7 @@ impl Message {
     }
 
     /// Whether the header names this type. Does not verify the checksum.
-    fn is<T: StableFormat>(&self) -> bool {
+    pub(crate) fn is<T: StableFormat>(&self) -> bool {
         self.bytes.get(HEAD_BYTES..HEAD_BYTES + 2) == Some(&[T::KIND as u8, T::VERSION])
     }
 

@@ -23,4 +23,6 @@ podium_planted_bugs::define! {
     SnapshotDropsKey,
     /// A member adopts a later recovery epoch from a message, instead of stopping.
     FollowLaterEra,
+    /// A member follows a leader whose history conflicts with its own.
+    IgnoreDivergence,
 }

@@ -15,6 +15,7 @@ use std::task::{Context, Poll, Waker};
 
 use futures::channel::oneshot;
 
+use crate::divergence::StateHashes;
 use crate::error::{StoreError, WatchError};
 use crate::history::{Cursor, History, HistoryLimits};
 use crate::member::{FeatureLevel, MemberId};
@@ -51,6 +52,7 @@ impl Watcher {
 struct Inner {
     state: State,
     history: History,
+    hashes: StateHashes,
     /// The last revision that several events may share.
     last_shared: Revision,
     decided: DecidedTransactions,
@@ -74,6 +76,7 @@ impl Replica {
     pub(crate) fn new(limits: HistoryLimits) -> Arc<Self> {
         let inner = Inner {
             state: State::new(),
+            hashes: StateHashes::default(),
             history: History::new(limits, Revision::ZERO),
             last_shared: Revision::ZERO,
             decided: DecidedTransactions::default(),
@@ -93,6 +96,10 @@ impl Replica {
     /// Returns a copy of the whole state, in constant time.
     pub(crate) fn state(&self) -> State {
         self.lock().state.clone()
+    }
+
+    pub(crate) fn with_hashes<T>(&self, work: impl FnOnce(&mut StateHashes) -> T) -> T {
+        work(&mut self.lock().hashes)
     }
 
     /// The current view.
@@ -142,6 +149,7 @@ impl Replica {
             inner.publish(&events);
             inner.trim();
         }
+        inner.record_hash();
         inner.wake_waiting();
         reply
     }
@@ -158,6 +166,7 @@ impl Replica {
         let before = inner.state.view.revision;
         change(&mut inner.state);
         inner.restart_history(before);
+        inner.record_hash();
         inner.wake_waiting();
     }
 
@@ -179,6 +188,7 @@ impl Replica {
         inner.decided = DecidedTransactions::after(state.applied_index());
         inner.state = state;
         inner.restart_history(before);
+        inner.record_hash();
         inner.wake_waiting();
     }
 
@@ -315,6 +325,10 @@ impl Replica {
 }
 
 impl Inner {
+    fn record_hash(&mut self) {
+        self.hashes.record(&self.state);
+    }
+
     /// Restarts the history if the revision has advanced without events.
     fn restart_history(&mut self, before: Revision) {
         let revision = self.state.view.revision;

@@ -6,6 +6,8 @@
 
 mod election_order;
 mod force_new_cluster;
+mod history_check;
+mod history_files;
 mod key_rotation;
 mod load;
 mod maintenance;
@@ -43,6 +45,7 @@ use crate::encryption::Keys;
 use crate::epoch_fence::EpochFence;
 use crate::error::StoreError;
 use crate::fatal;
+use crate::format::history::SummaryRequest;
 use crate::handle::{LeaderState, Role, Status, StoreHandle};
 use crate::log::Log;
 use crate::member::{FeatureLevel, Member, MemberId, Membership};
@@ -50,7 +53,7 @@ use crate::record::{Outcome, Revision, Transaction};
 use crate::replica::Replica;
 use crate::snapshot::Snapshots;
 use crate::state::{Command, Position, Reply};
-use crate::transport::{Message, Transport};
+use crate::transport::{Message, MessageKind, Transport};
 use crate::view::View;
 use crate::watch::Watch;
 use repair::Repair;
@@ -76,6 +79,7 @@ struct Core<R: AsyncRuntime> {
     fence: Arc<EpochFence>,
     pre_votes: Arc<PreVotes>,
     repair: Mutex<Repair>,
+    comparisons: Mutex<history_check::Comparisons<R>>,
     receiver: SnapshotReceiver,
     /// The feature level given to [`Store::offer`].
     offer: Mutex<Option<FeatureLevel>>,
@@ -147,7 +151,15 @@ impl<R: AsyncRuntime> Store<R> {
     /// Handles a message from a member that the transport has authenticated.
     pub fn serve(&self, from: MemberId, message: Message) -> BoxFuture<'static, Message> {
         let core = self.core.clone();
-        async move { Message::reply(&core.serve(from, message).await) }.boxed()
+        async move {
+            match message.is::<SummaryRequest>().then(|| message.decode()) {
+                Some(Ok(request)) => {
+                    Message::encode(MessageKind::Reply, &core.summarize(from, &request))
+                }
+                Some(Err(_)) | None => Message::reply(&core.serve(from, message).await),
+            }
+        }
+        .boxed()
     }
 
     /// Resolves when a peer reports that the cluster was recovered without this member.
@@ -359,12 +371,18 @@ impl<R: AsyncRuntime> Core<R> {
         self.log.close().await;
     }
 
-    /// Fails if this member has stopped or a quorum recovery has excluded it.
+    /// Fails if this member has stopped or diverged, or a quorum recovery has excluded it.
     fn check_serving(&self) -> Result<(), StoreError> {
         if let Some(reason) = self.replica.closed() {
             return Err(StoreError::Stopped { reason });
         }
-        if self.fence.is_superseded() { Err(StoreError::Superseded) } else { Ok(()) }
+        if self.fence.is_superseded() {
+            Err(StoreError::Superseded)
+        } else if self.fence.is_diverged() {
+            Err(StoreError::Diverged)
+        } else {
+            Ok(())
+        }
     }
 
     /// Returns the locally known leader.
@@ -396,6 +414,7 @@ impl<R: AsyncRuntime> Core<R> {
         let role = match metrics.state {
             _ if stopped.is_some() => Role::Stopped,
             _ if self.fence.is_superseded() => Role::Superseded,
+            _ if self.fence.is_diverged() => Role::Diverged,
             // Check this first, because the corruption may have erased the membership.
             _ if self.is_damaged() => Role::Damaged,
             _ if members.voters.is_empty() => Role::Blank,

@@ -17,6 +17,8 @@ pub struct View {
     records: Records,
     /// Total size of all keys and values, in bytes.
     bytes: usize,
+    /// The sum of the records' hashes.
+    hash: u64,
 }
 
 impl View {
@@ -27,7 +29,9 @@ impl View {
     /// Inserts a record and returns the one that it replaces.
     pub(crate) fn insert(&mut self, record: Arc<Record>) -> Option<Arc<Record>> {
         self.bytes += record.bytes();
+        self.hash = self.hash.wrapping_add(hash_record(&record));
         let previous = self.records.insert(record.key.clone(), record);
+        self.hash = self.hash.wrapping_sub(previous.as_deref().map_or(0, hash_record));
         self.bytes -= previous.as_ref().map_or(0, |previous| previous.bytes());
         previous
     }
@@ -35,7 +39,13 @@ impl View {
     pub(crate) fn remove(&mut self, key: &str) -> Option<Arc<Record>> {
         let previous = self.records.remove(key)?;
         self.bytes -= previous.bytes();
+        self.hash = self.hash.wrapping_sub(hash_record(&previous));
         Some(previous)
+    }
+
+    /// Members compare this, so the function must never change.
+    pub(crate) fn hash(&self) -> u64 {
+        self.hash.wrapping_add(self.revision.0)
     }
 
     /// All records, in the order of their keys.
@@ -113,6 +123,11 @@ impl View {
             .map(|(_, record)| record)
             .take_while(move |record| record.key.starts_with(prefix))
     }
+}
+
+fn hash_record(record: &Record) -> u64 {
+    let checksum = crc32c::crc32c_append(crc32c::crc32c(record.key.as_bytes()), &record.value);
+    u64::from(checksum).wrapping_mul(record.mod_revision.0)
 }
 
 impl fmt::Debug for View {

@@ -39,6 +39,9 @@ struct State {
     weather: DiskFaults,
 }
 
+/// The durable files of a disk at one instant.
+pub(crate) struct DiskImage(BTreeMap<String, Content>);
+
 enum NameChange {
     Link(String, u64),
     Rename(String, String),
@@ -115,6 +118,32 @@ impl SimDisk {
     /// Sets the active disk faults.
     pub fn set_weather(&self, weather: DiskFaults) {
         self.state().weather = weather;
+    }
+
+    /// Copies the disk, as a hypervisor's snapshot or backup does.
+    pub(crate) fn take_image(&self) -> DiskImage {
+        let state = self.state();
+        let files = state
+            .durable_names
+            .iter()
+            .filter_map(|(name, id)| Some((name.clone(), state.files.get(id)?.durable.clone())));
+        DiskImage(files.collect())
+    }
+
+    /// The node must be off.
+    pub(crate) fn restore_image(&self, image: &DiskImage) {
+        let mut state = self.state();
+        *state = State { next_file: state.next_file + 1, ..State::default() };
+        for (name, content) in &image.0 {
+            let id = state.next_file;
+            state.next_file += 1;
+            state.files.insert(
+                id,
+                File { content: content.clone(), durable: content.clone(), ..File::default() },
+            );
+            state.change_names(NameChange::Link(name.clone(), id));
+        }
+        state.sync_names();
     }
 
     /// Replaces the disk with an empty one.

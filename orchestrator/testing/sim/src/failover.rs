@@ -49,12 +49,14 @@ pub enum Guarantee {
     Work,
     /// A forced recovery causes no split brain, whichever machines return.
     Recovery,
+    /// Voters whose disks were rolled back or copied never mix their histories.
+    Rollback,
     /// Power loss during the deletion of a namespace or during its undelete loses nothing.
     Undelete,
 }
 
 impl Guarantee {
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 10] = [
         Self::Machine,
         Self::Leader,
         Self::Succession,
@@ -63,6 +65,7 @@ impl Guarantee {
         Self::Silence,
         Self::Work,
         Self::Recovery,
+        Self::Rollback,
         Self::Undelete,
     ];
 
@@ -74,7 +77,12 @@ impl Guarantee {
             Self::Leader => Some(Duration::from_secs(8)),
             // Allows for one split vote.
             Self::Succession | Self::HandOver => Some(Duration::from_secs(3)),
-            Self::Tenure | Self::Silence | Self::Work | Self::Recovery | Self::Undelete => None,
+            Self::Tenure
+            | Self::Silence
+            | Self::Work
+            | Self::Recovery
+            | Self::Rollback
+            | Self::Undelete => None,
         }
     }
 
@@ -90,6 +98,7 @@ impl Guarantee {
             | Self::Silence
             | Self::Work
             | Self::Recovery
+            | Self::Rollback
             | Self::Undelete => None,
         }
     }
@@ -99,9 +108,12 @@ impl Guarantee {
         match self {
             Self::Machine | Self::Leader | Self::Silence => Duration::from_millis(1),
             Self::Work => 2 * WRITES,
-            Self::Succession | Self::HandOver | Self::Tenure | Self::Recovery | Self::Undelete => {
-                Duration::ZERO
-            }
+            Self::Succession
+            | Self::HandOver
+            | Self::Tenure
+            | Self::Recovery
+            | Self::Rollback
+            | Self::Undelete => Duration::ZERO,
         }
     }
 
@@ -119,6 +131,7 @@ impl Guarantee {
             Self::Succession | Self::HandOver | Self::Tenure => {
                 leader_stability::prove(seed, nodes, self, mistakes)
             }
+            Self::Rollback => crate::rollback::run(seed, nodes, mistakes),
             Self::Recovery => recovery::recover(seed, nodes, mistakes),
             Self::Machine | Self::Leader | Self::Silence | Self::Work | Self::Undelete => {
                 lose(seed, nodes, self, mistakes)
@@ -147,6 +160,7 @@ impl fmt::Display for Guarantee {
             Self::Silence => "silence",
             Self::Work => "work",
             Self::Recovery => "recovery",
+            Self::Rollback => "rollback",
             Self::Undelete => "undelete",
         })
     }

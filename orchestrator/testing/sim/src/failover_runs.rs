@@ -15,7 +15,7 @@ pub(crate) struct FailoverRuns {
     /// The seeds of each guarantee.
     #[command(flatten)]
     seeds: Seeds,
-    /// The guarantee: machine, leader, succession, hand-over, tenure, silence, work or recovery; all of them if this is not given.
+    /// The guarantee: machine, leader, succession, hand-over, tenure, silence, work, recovery, rollback or undelete; all of them if this is not given.
     #[arg(long, value_parser = guarantee_of)]
     guarantee: Option<Guarantee>,
     /// A bug to inject (needs the feature `planted-bugs`).
@@ -54,6 +54,7 @@ fn prove(guarantee: Guarantee, seeds: SelectedSeeds, bug: PlantedBugs) -> Vec<St
         Guarantee::Machine | Guarantee::Leader => "replaced after",
         Guarantee::Succession | Guarantee::HandOver => "no write for",
         Guarantee::Recovery => "one truth; no write for",
+        Guarantee::Rollback => "no mixed histories for",
         Guarantee::Tenure => "nobody was deposed for",
         Guarantee::Undelete => "restored after",
         Guarantee::Silence | Guarantee::Work => "nobody was evicted for",

@@ -30,6 +30,7 @@ pub mod network;
 mod node_watch;
 pub mod planted_bugs;
 mod recovery;
+mod rollback;
 pub mod run;
 pub mod runtime;
 mod service_tables;

@@ -100,7 +100,7 @@ pub(crate) enum CallError {
     Failed { to: MemberId, reason: String },
     #[error("unexpected response from member {to}")]
     Mismatch { to: MemberId },
-    #[error("the cluster was recovered without this member")]
+    #[error("the cluster continues without this member")]
     Superseded,
 }
 

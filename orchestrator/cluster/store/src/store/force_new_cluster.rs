@@ -13,7 +13,7 @@ use std::io;
 use openraft::storage::{RaftLogStorage as _, RaftLogStorageExt as _};
 use openraft::{AsyncRuntime, EntryPayload};
 
-use super::Core;
+use super::{Core, history_files};
 use crate::consensus::{Entry, LeaderId, Vote, log_id, raft_membership};
 use crate::disk::Disk;
 use crate::epoch_fence::recovery_term;
@@ -29,7 +29,10 @@ const NEW: &str = "founding-new";
 impl<R: AsyncRuntime> Core<R> {
     /// Stops the member and writes the marker file that requests quorum recovery at the next start.
     pub(super) async fn request_recovery(&self) -> Result<(), StoreError> {
-        self.check_serving()?;
+        match self.check_serving() {
+            Ok(()) | Err(StoreError::Diverged) => {}
+            Err(error) => return Err(error),
+        }
         let me = self.member();
         if !self.status().membership.is_voter(me) {
             return Err(StoreError::Membership { reason: "this member is not a voter".into() });
@@ -115,6 +118,7 @@ pub(super) async fn force_new_cluster<R: AsyncRuntime>(
     }
     // No peer remains that could restore lost entries.
     recover::unmark(disk).await?;
+    history_files::remove(disk, history_files::DIVERGED).await.map_err(failed)?;
     disk.remove(ORDER).await.map_err(failed)?;
     disk.sync_directory().await.map_err(failed)?;
     Ok(alone)

@@ -16,7 +16,7 @@ use super::maintenance::maintain;
 use super::repair::Repair;
 use super::snapshot_receiver::SnapshotReceiver;
 use super::ticks::tick_when_needed;
-use super::{Core, Store, peer_probe};
+use super::{Core, Store, history_check, history_files, peer_probe};
 use crate::config::Config;
 use crate::consensus::TypeConfig;
 use crate::consensus::network::Network;
@@ -37,6 +37,7 @@ pub(super) async fn open<R: AsyncRuntime>(
     transport: Arc<dyn Transport>,
 ) -> Result<Store<R>, StoreError> {
     let keys = Arc::new(Keys::open(&*disk, config.encryption).await?);
+    history_files::finish_discard(&*disk).await?;
     let loaded = load(&config, &disk, &keys).await?;
     if let Some(level) = loaded.state.as_ref().map(|state| state.level)
         && level > config.supports
@@ -47,6 +48,9 @@ pub(super) async fn open<R: AsyncRuntime>(
     let replica = Replica::new(config.history);
     if let Some(state) = loaded.state {
         replica.install(state);
+        if let Some(saved) = history_files::read_hashes(&*disk).await {
+            replica.with_hashes(|hashes| hashes.import(saved));
+        }
     }
     let mut members = loaded.members.clone().map(|members| members.membership);
     let LoadedState { vote, snapshots, mut recovered, mut damaged, .. } = loaded;
@@ -70,6 +74,9 @@ pub(super) async fn open<R: AsyncRuntime>(
     let fence = Arc::new(EpochFence::new(last, !others.is_empty()));
     if peer_probe::is_superseded(&*disk).await? {
         fence.supersede();
+    }
+    if history_files::has_marker(&*disk, history_files::DIVERGED).await? {
+        fence.mark_diverged();
     }
     let snapshots = Arc::new(snapshots);
     let network = Network {
@@ -101,12 +108,14 @@ pub(super) async fn open<R: AsyncRuntime>(
         fence,
         pre_votes,
         repair,
+        comparisons: Mutex::default(),
         receiver: SnapshotReceiver::default(),
         offer: Mutex::default(),
         last_contact: Mutex::new(R::Instant::now()),
         shutting_down: AtomicBool::new(false),
     });
     drop(R::spawn(maintain(Arc::downgrade(&core), core.config.timings)));
+    drop(R::spawn(history_check::compare_regularly(Arc::downgrade(&core))));
     drop(R::spawn(tick_when_needed(Arc::downgrade(&core))));
     drop(R::spawn(campaign_in_order(Arc::downgrade(&core))));
     drop(R::spawn(peer_probe::persist_superseded(

@@ -41,7 +41,7 @@ pub(super) async fn inquire<R: AsyncRuntime>(core: Weak<Core<R>>, others: Vec<Me
         enough,
     )
     .await;
-    if !core.fence.is_superseded() {
+    if core.fence.check().is_ok() {
         core.fence.finish_probing();
         core.raft.runtime_config().elect(!core.is_damaged());
     }
@@ -59,7 +59,7 @@ async fn until_contacted<R: AsyncRuntime>(core: &Weak<Core<R>>) {
 async fn probe_until_answered<R: AsyncRuntime>(core: Weak<Core<R>>, other: MemberId) {
     loop {
         let Some((question, pause)) = core.upgrade().and_then(|core| {
-            let runs = core.replica.closed().is_none() && !core.fence.is_superseded();
+            let runs = core.replica.closed().is_none() && core.fence.check().is_ok();
             runs.then(|| (core.probe(other), core.config.timings.heartbeat))
         }) else {
             return;
@@ -111,7 +111,7 @@ impl<R: AsyncRuntime> Core<R> {
     }
 
     /// Probes a peer's last log position. The future does not keep this member alive.
-    fn probe(
+    pub(super) fn probe(
         &self,
         other: MemberId,
     ) -> impl Future<Output = Result<Option<Position>, CallError>> + Send + use<R> {

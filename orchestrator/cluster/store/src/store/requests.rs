@@ -184,7 +184,8 @@ impl<R: AsyncRuntime> Core<R> {
             Some(leader) if leader == self.member() => {
                 return self.propose(command.clone(), None).await;
             }
-            Some(leader) => leader,
+            Some(leader) if self.is_following(leader) => leader,
+            Some(_) => return Err(StoreError::NotLeader { leader: None }),
         };
         let message = Message::forward(command);
         let time_limit = self.config.timings.election_max.saturating_mul(REPLY_TIMEOUT_LEASES);
@@ -219,6 +220,9 @@ impl<R: AsyncRuntime> Core<R> {
         match self.leader() {
             None => Err(StoreError::NotLeader { leader: None }),
             Some(leader) if leader == self.member() => self.read_index_as_leader().await,
+            Some(leader) if !self.is_following(leader) => {
+                Err(StoreError::NotLeader { leader: None })
+            }
             Some(leader) => self.ask_read_index(leader).await.map(|(index, _)| index),
         }
     }

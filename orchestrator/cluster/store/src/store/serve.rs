@@ -62,6 +62,19 @@ impl<R: AsyncRuntime> Core<R> {
         }
     }
 
+    /// Voters that were rolled back can elect a second leader for a term. Raft cannot order the two, so this ends the term.
+    fn check_sole_leader(&self, leader: v1::Ballot) -> Result<(), v1::Reply> {
+        let own = self.ballot();
+        if own.committed && own.term == leader.term && own.voted_for != leader.voted_for {
+            return Err(v1::Reply::HigherVote(v1::Ballot {
+                term: own.term.saturating_add(1),
+                voted_for: 0,
+                committed: false,
+            }));
+        }
+        Ok(())
+    }
+
     /// Rejects requests that affect a quorum until the startup probe has ruled out a missed recovery.
     fn check_probed(&self) -> Result<(), v1::Reply> {
         match self.fence.is_probing() {
@@ -88,9 +101,6 @@ impl<R: AsyncRuntime> Core<R> {
         let request = message.decode_append()?;
         self.check_epoch(from, request.vote)?;
         self.check_probed()?;
-        if self.leader() == Some(from) {
-            self.record_leader_contact();
-        }
         let entry = |(position, payload): (v1::Position, _)| Entry {
             log_id: log_id(position.into()),
             payload: payload_from_v2(payload),
@@ -101,6 +111,11 @@ impl<R: AsyncRuntime> Core<R> {
             entries: request.entries.into_iter().map(entry).collect(),
             leader_commit: request.commit.map(|commit| log_id(commit.into())),
         };
+        self.check_leader(from, request.vote.term, &rpc.entries).await.map_err(failed)?;
+        self.check_sole_leader(request.vote)?;
+        if self.leader() == Some(from) {
+            self.record_leader_contact();
+        }
         let last = rpc.entries.last().map(|entry| entry.log_id).or(rpc.prev_log_id);
         let has_entries = !rpc.entries.is_empty();
         let accepted = match self.raft.append_entries(rpc).await.map_err(failed)? {
@@ -131,6 +146,7 @@ impl<R: AsyncRuntime> Core<R> {
     async fn serve_vote(&self, from: MemberId, message: &Message) -> Result<v1::Reply, v1::Reply> {
         let request: v1::VoteRequest = message.decode()?;
         self.check_epoch(from, request.vote)?;
+        self.check_candidate(from).map_err(failed)?;
         if request.pre
             && (self.is_damaged() || self.fence.is_probing() || self.wins_tie(from, &request))
         {
@@ -235,6 +251,8 @@ impl<R: AsyncRuntime> Core<R> {
         let part: v1::SnapshotPart = message.decode()?;
         self.check_epoch(from, part.vote)?;
         self.check_probed()?;
+        self.check_leader(from, part.vote.term, &[]).await.map_err(failed)?;
+        self.check_sole_leader(part.vote)?;
         self.receive_snapshot(part).await
     }
 }
