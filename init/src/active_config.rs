@@ -52,6 +52,13 @@ impl std::fmt::Debug for ParsedConfig {
     }
 }
 
+/// Reads this machine's name from the node's files, if it has founded or joined a cluster.
+pub(crate) fn read_member_name() -> Option<String> {
+    let identity = std::path::Path::new("/var/lib/podium/identity");
+    ["cluster", "joined"].iter().find(|file| identity.join(file).exists())?;
+    Some(std::fs::read_to_string(identity.join("name")).ok()?.trim().to_owned())
+}
+
 /// State of a config in try mode, which is rolled back unless confirmed.
 #[derive(Debug)]
 enum TryState {
@@ -126,10 +133,12 @@ impl ActiveConfig {
         self.written.is_none() && self.status.problems.is_empty()
     }
 
-    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one.
-    pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool) {
+    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one. `member` is the
+    /// machine's name, once it is in a cluster.
+    pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool, member: Option<&str>) {
         use ConfigSource::{Esp, FwCfg, NoCloud};
-        let may_replace = !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
+        let mut may_replace =
+            !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
         let stored = self.stored.config();
         if self
             .rejected
@@ -137,6 +146,15 @@ impl ActiveConfig {
             .is_some_and(|it| stored.is_some() && self.stored.was_offered(&it.text))
         {
             self.status.problems.clear();
+        }
+        if let (Some(offered), Some(stored), Some(name)) = (&self.written, &stored, member)
+            && may_replace
+            && !self.stored.was_offered(&offered.text)
+            && let Ok((old, _)) = config::decode_stored(stored)
+            && let Err(problems) = config::diff::between(&old, &offered.config, name)
+        {
+            self.status.problems = problems;
+            may_replace = false;
         }
         if let Some(offered) = &self.written
             && (stored.is_none() || (may_replace && !self.stored.was_offered(&offered.text)))

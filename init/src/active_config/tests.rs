@@ -25,7 +25,7 @@ fn boot(state: &Path, offered: Option<(ConfigSource, &str)>, encrypted: bool) ->
     if let Some((source, name)) = offered {
         config.take(written(name), source);
     }
-    config.reconcile_with_stored(encrypted);
+    config.reconcile_with_stored(encrypted, None);
     config
 }
 
@@ -104,11 +104,20 @@ fn legacy_config_is_accepted_only_if_already_stored() {
         let mut config = ActiveConfig { stored: kept(), ..ActiveConfig::default() };
         config.offer(ConfigSource::Esp, text.clone());
         assert_eq!(config.state_disk(), Some("/dev/vdb"));
-        config.reconcile_with_stored(false);
+        config.reconcile_with_stored(false, None);
         (name(&config).to_owned(), config.status.problems.len())
     };
     assert_eq!(boot_with_offer(), ("none".to_owned(), 1));
     kept().save_external(&text).expect("written");
     assert_eq!(boot_with_offer(), ("old".to_owned(), 0));
     assert_eq!(name(&boot(state.path(), None, false)), "old");
+}
+
+#[test]
+fn external_config_cannot_change_an_immutable_field_of_a_member() {
+    let state = tempfile::tempdir().unwrap();
+    let mut config = boot(state.path(), Some((ConfigSource::FwCfg, "old")), false);
+    config.take(written("new"), ConfigSource::FwCfg);
+    config.reconcile_with_stored(false, Some("old"));
+    assert_eq!((name(&config), config.status().problems.len()), ("old", 1));
 }

@@ -140,7 +140,10 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     let outcome = match init.state.status() {
         StateStatus::Mounted { device, size_bytes, made, encrypted } => {
             close_tpm();
-            init.config.reconcile_with_stored(*encrypted);
+            init.config.reconcile_with_stored(
+                *encrypted,
+                crate::active_config::read_member_name().as_deref(),
+            );
             if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
                 warn(
                     "STATE was created without encryption and stays unencrypted until the machine is reset",

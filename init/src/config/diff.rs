@@ -85,6 +85,19 @@ pub fn between(
 pub fn list_shared(config: &MachineConfig) -> Vec<String> {
     let cluster = &config.cluster;
     let settings = [
+        ("cluster.apiNames", json!(cluster.api_names)),
+        ("cluster.cloudProvider", json!(cluster.external_cloud.then_some("external"))),
+        (
+            "cluster.firewall.apiFrom",
+            json!(cluster.firewall.as_ref().map(|firewall| &firewall.api_from)),
+        ),
+        (
+            "cluster.firewall.joinFrom",
+            json!(cluster.firewall.as_ref().map(|firewall| &firewall.join_from)),
+        ),
+        ("cluster.overlay", json!(cluster.overlay)),
+        ("cluster.podCIDR", json!(cluster.pod_cidr.to_string())),
+        ("cluster.serviceCIDR", json!(cluster.service_cidr.to_string())),
         ("cluster.issuer", json!(cluster.issuer)),
         ("cluster.nodeEvictionSeconds", json!(cluster.node_eviction_seconds)),
         ("cluster.podSecurity", json!(cluster.pod_security)),

@@ -71,9 +71,45 @@ impl Patch {
         }
     }
 
+    /// Checks the names and types of the fields, which needs no machine's config.
+    pub fn check(&self) -> Result<(), Problem> {
+        let mut fields = serde_json::json!({
+            "apiVersion": super::API_VERSION, "kind": "MachineConfig",
+            "cluster": {"name": "a", "token": "a", "adminKey": "a", "firewall": {"apiFrom": []}},
+            "machine": {"proxy": {"url": "a"}, "install": {"disk": {}}}, "netboot": {"machine": {"install": {"disk": {}}}},
+        });
+        merge(&mut fields, &self.0, "")?;
+        // An item may be merged into one that has the required fields.
+        for (list, field, value) in [
+            ("/machine/disks", "disk", Value::from(Map::new())),
+            ("/imageSignatures", "keys", Value::Array(Vec::new())),
+        ] {
+            let items =
+                fields.pointer_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
+            for item in items.filter_map(Value::as_object_mut) {
+                item.entry(field).or_insert_with(|| value.clone());
+            }
+        }
+        Document::from_yaml(&format!("{fields:#}"))
+            .map(drop)
+            .map_err(|problem| Problem { line: None, ..problem })
+    }
+
+    /// Whether it sets a password, a token or another secret.
+    #[must_use]
+    pub fn has_secrets(&self) -> bool {
+        self.list_fields()
+            .iter()
+            .any(|field| SECRET_FIELDS.iter().any(|ending| field.ends_with(ending)))
+    }
+
     /// Returns the paths of the values that the patch sets.
     pub fn list_fields(&self) -> Vec<String> {
-        flatten(&self.0).into_keys().collect()
+        flatten(&self.0)
+            .into_iter()
+            .filter(|(_, value)| !value.is_null())
+            .map(|(field, _)| field)
+            .collect()
     }
 }
 
@@ -94,11 +130,36 @@ pub fn check_numbers(fields: &Value, text: &str) -> Result<(), Problem> {
     }
 }
 
+/// Rejects a key without a value. YAML reads it as `null`, which would remove the field.
+pub fn check_values(text: &str) -> Result<(), Problem> {
+    let is_separator = |character: char| character.is_whitespace() || ",]}".contains(character);
+    let hide_null =
+        |piece: &str| match piece.trim_end_matches(is_separator).rsplit([':', '[']).next() {
+            Some(word @ ("null" | "Null" | "NULL" | "~")) => piece.replace(word, "none"),
+            _ => piece.to_owned(),
+        };
+    let fields: Value =
+        parse_yaml(&text.split_inclusive(is_separator).map(hide_null).collect::<String>())?;
+    match flatten(&fields).into_iter().find(|(_, value)| value.is_null()) {
+        Some((field, _)) => Err(reject(
+            &field,
+            "has no value; delete the line, or write `null` to remove the field",
+        )),
+        None => Ok(()),
+    }
+}
+
 /// Returns the config after the patches, and validates it. Comments are not kept.
 pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
     let mut fields = parse_config(config)?;
     for patch in patches {
         merge(&mut fields, &patch.0, "")?;
+    }
+    // DHCP is the default only while the section is absent.
+    if let Some(Value::Object(network)) = fields.pointer_mut("/machine/network")
+        && network.keys().all(|name| name == "nameservers")
+    {
+        network.insert("dhcp".to_owned(), true.into());
     }
     let format = || {
         let text = Document::from_yaml(&format!("{fields:#}"))?
@@ -119,7 +180,14 @@ pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
 /// Compares two configs field by field.
 pub fn compare(old: &str, new: &str) -> Result<Vec<Difference>, Problem> {
     let (old, new) = (parse_config(old)?, parse_config(new)?);
-    let (old, new) = (flatten(&old), flatten(&new));
+    let [old, new] = [&old, &new].map(|config| {
+        let mut values = flatten(config);
+        // These only group other fields.
+        values.retain(|field, value| {
+            !value.is_null() && !["machine", "timings"].contains(&field.as_str())
+        });
+        values
+    });
     let changed: BTreeSet<&String> =
         old.keys().chain(new.keys()).filter(|field| old.get(*field) != new.get(*field)).collect();
     let describe = |field: &String| {
@@ -193,12 +261,17 @@ fn merge_item(
     Ok(())
 }
 
-/// Returns the scalar values by path.
+fn is_empty(value: &Value) -> bool {
+    value.as_array().is_some_and(Vec::is_empty) || value.as_object().is_some_and(Map::is_empty)
+}
+
+/// Returns the scalars, the empty lists and the empty mappings by path.
 fn flatten(fields: &Value) -> BTreeMap<String, &Value> {
     let mut scalars = BTreeMap::new();
     let mut pending = vec![(String::new(), fields)];
     while let Some((path, value)) = pending.pop() {
         match value {
+            _ if is_empty(value) && !path.is_empty() => drop(scalars.insert(path, value)),
             Value::Object(fields) => {
                 pending.extend(fields.iter().map(|(name, value)| (child(&path, name), value)));
             }
@@ -212,7 +285,6 @@ fn flatten(fields: &Value) -> BTreeMap<String, &Value> {
                     item,
                 )
             })),
-            Value::Null => {}
             _ => drop(scalars.insert(path, value)),
         }
     }

@@ -1,5 +1,7 @@
 //! `podium cluster generate`: makes each machine's config and boot medium from one file without secrets.
 
+mod consistency;
+
 use std::collections::BTreeSet;
 use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
@@ -82,6 +84,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let source = crate::config::read_text(&options.file)?;
     let cluster: ClusterConfig = patch::parse_yaml(&source).with_context(file_name)?;
     patch::check_numbers(&patch::parse_yaml(&source)?, &source).with_context(file_name)?;
+    patch::check_values(&source).with_context(file_name)?;
     let patches = cluster.build_patches().with_context(file_name)?;
     let open_image =
         || OsImage::open(&Locations::from_environment().image(dir, options.image.as_deref())?);
@@ -103,6 +106,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ));
     }
     let mut configs = Vec::new();
+    let mut decoded = Vec::new();
     for (machine, patches) in cluster.machines.iter().zip(patches) {
         let base = crate::config::read_text(&credentials.join(if machine.is_worker() {
             "worker.yaml"
@@ -120,7 +124,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         );
         crate::config::warnings::report(&machine.name, &config);
         configs.push((&machine.name, text));
+        decoded.push((machine.name.as_str(), config));
     }
+    consistency::check(&decoded).with_context(file_name)?;
     std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)

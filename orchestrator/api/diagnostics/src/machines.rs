@@ -16,7 +16,14 @@ use crate::summary::text;
 use crate::trouble::{Finding, ObjectRef, Trouble, quote, shell_safe};
 
 /// Workers act on these shared settings too. Only voters read the others.
-const WORKER_SETTINGS: [&str; 2] = ["cluster.upgradeKeys", "imageSignatures"];
+const WORKER_SETTINGS: [&str; 6] = [
+    "cluster.cloudProvider",
+    "cluster.overlay",
+    "cluster.podCIDR",
+    "cluster.serviceCIDR",
+    "cluster.upgradeKeys",
+    "imageSignatures",
+];
 /// The Event is renewed every minute while a machine keeps trying.
 const REFUSAL_SECONDS: i64 = 180;
 

@@ -1,0 +1,77 @@
+//! Checks that the configs from a cluster file can form one cluster.
+
+use std::collections::BTreeMap;
+use std::net::IpAddr;
+
+use anyhow::{bail, ensure};
+use podium_init::config::MachineConfig;
+use podium_init::config::diff::list_shared;
+
+pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
+    let founders: Vec<_> =
+        machines.iter().filter(|(_, config)| config.cluster.expect > 0).collect();
+    let mut owners = BTreeMap::new();
+    for (name, config) in machines {
+        let (first, reference) = &machines[0];
+        let pairs = list_shared(config).into_iter().zip(list_shared(reference));
+        if let Some((own, other)) = pairs
+            .into_iter()
+            .find(|(own, other)| own != other && !own.starts_with("cluster.firewall"))
+        {
+            bail!("{name} has {own}, but {first} has {other}; set the field in common");
+        }
+        for address in list_addresses(config) {
+            if let Some(other) = owners.insert(address, name) {
+                bail!("machine.network: {other} and {name} both have the address {address}");
+            }
+        }
+        if let Some((voter, _)) =
+            founders.iter().find(|(voter, settings)| voter != name && !admits(settings, config))
+        {
+            bail!(
+                "cluster.firewall.joinFrom: {voter} would refuse {name}; add its address in common"
+            );
+        }
+    }
+    for (name, config) in &founders {
+        let (expect, count) = (config.cluster.expect as usize, founders.len());
+        ensure!(
+            config.cluster.expect == founders[0].1.cluster.expect,
+            "cluster.expect: differs between {} and {name}",
+            founders[0].0
+        );
+        ensure!(
+            expect <= count,
+            "cluster.expect: {name} would wait for {expect} voters, and the file has {count}"
+        );
+        ensure!(
+            2 * expect > count.min(7),
+            "cluster.expect: with {expect}, the {count} voters could found several clusters"
+        );
+    }
+    Ok(())
+}
+
+fn list_addresses(config: &MachineConfig) -> Vec<IpAddr> {
+    config
+        .machine
+        .network
+        .links
+        .iter()
+        .flat_map(|link| &link.addressing.addresses)
+        .map(|range| range.address)
+        .collect()
+}
+
+/// An address from DHCP is not known yet.
+fn admits(voter: &MachineConfig, machine: &MachineConfig) -> bool {
+    let Some(firewall) = &voter.cluster.firewall else { return true };
+    let is_allowed = |address: &IpAddr| {
+        firewall.join_from.iter().any(|range| range.contains(*address))
+            || voter.cluster.peers.iter().any(|peer| peer.ip() == *address)
+    };
+    let links = &machine.machine.network.links;
+    links.is_empty()
+        || links.iter().any(|link| link.addressing.dhcp)
+        || list_addresses(machine).iter().any(is_allowed)
+}
