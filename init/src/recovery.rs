@@ -31,12 +31,35 @@ pub struct QuorumReport {
     /// Reachable voters whose store has lost data, and which therefore cannot vote. Omitted if empty, because earlier CLIs reject it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<String>,
+    /// Whether this voter has stopped because its history conflicts with that of others. [`LOST_PARAMETER`] then names either all other
+    /// voters, or this one to discard its history.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub diverged: bool,
 }
 
 impl QuorumReport {
+    /// Returns the sorted names of the other voters, separated by commas.
+    #[must_use]
+    pub fn format_others(&self) -> String {
+        let mut names: Vec<&str> = self
+            .here
+            .iter()
+            .chain(&self.missing)
+            .map(String::as_str)
+            .filter(|name| *name != self.node)
+            .collect();
+        names.sort_unstable();
+        names.join(",")
+    }
+
     /// Returns the reason this machine must not continue without the unreachable voters, or `None` if it may.
     pub fn obstacle(&self) -> Option<String> {
         let Self { node, leader, since, here, missing, ahead, damaged, .. } = self;
+        if self.diverged {
+            return Some(format!(
+                "the history of {node} has diverged from that of the other voters: choose one with `podium cluster recover --keep NAME`"
+            ));
+        }
         if let Some(leader) = leader {
             return Some(format!("{leader} leads the cluster: there is nothing to recover"));
         }

@@ -95,14 +95,21 @@ pub(super) fn create(dir: &Path, options: &Options) -> anyhow::Result<(serde_jso
     worker.cluster.expect = Some(0);
     let worker_file = folder.join("worker.yaml");
     secret::write(&config_file, &voter.to_yaml()?)?;
+    voter.cluster.expect = Some(0);
+    let later_voters = folder.join("voter.yaml");
+    secret::write(&later_voters, &voter.to_yaml()?)?;
+    let later_voters = later_voters.display().to_string();
     secret::write(&worker_file, &worker.to_yaml()?)?;
     let [voters, workers, key] =
         [config_file, worker_file, folder.join("admin.key")].map(|it| it.display().to_string());
     let Options { name, expect, out, .. } = options;
     let secrets = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
     let words = format!(
-        "{voters}\n  Config for the first {expect} machines and for later voters.\n{workers}\n  Config for worker-only machines. Both configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
+        "{voters}\n  Config for the first {expect} machines, which found the cluster.\n{later_voters}\n  Config for later voters, which can only join.\n{workers}\n  Config for worker-only machines. The configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
         secrets.unwrap_or_default()
     );
-    Ok((json!({"machineConfig": voters, "workerConfig": workers, "adminKey": key}), words))
+    Ok((
+        json!({"machineConfig": voters, "voterConfig": later_voters, "workerConfig": workers, "adminKey": key}),
+        words,
+    ))
 }

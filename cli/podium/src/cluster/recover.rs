@@ -2,17 +2,18 @@
 //!
 //! It first reports the missing voters and the possible data loss, and changes nothing until they are named.
 
+use std::collections::BTreeMap;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context as _, bail};
+use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use serde_json::{Value, json};
 
 use crate::confirm::Confirmation;
-use crate::connect::ClusterArgs;
+use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
 /// Timeout for the node's restart, which takes seconds, or longer under emulation.
@@ -28,6 +29,9 @@ pub(crate) struct Options {
     /// Comma-separated names of all unreachable voters. If omitted, they are only listed.
     #[arg(long, value_delimiter = ',')]
     lost: Vec<String>,
+    /// After voters were rolled back and their histories have diverged, keep the history of this voter.
+    #[arg(long, value_name = "NAME", conflicts_with = "lost")]
+    keep: Option<String>,
     /// Recover even from a voter whose store is damaged, which loses acknowledged writes.
     #[arg(long, requires = "lost")]
     accept_data_loss: bool,
@@ -38,6 +42,9 @@ pub(crate) struct Options {
 /// Reports the quorum status, or performs the recovery.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
+    if let Some(name) = &options.keep {
+        return keep_history(&api, name, options.confirmation);
+    }
     let found = survey(api.read(PATH)?)?;
     if let Some(obstacle) = found.obstacle() {
         bail!(obstacle);
@@ -76,6 +83,53 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let seconds = begun.elapsed().as_secs_f64();
     let words = format!("The cluster accepts writes again after {seconds:.0} s.");
     output::print_result(&json!({"leader": survivor, "lost": options.lost}), words)
+}
+
+/// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
+fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Result<()> {
+    let ask = |server: &Api| server.read(PATH).and_then(survey);
+    let servers = api.split()?;
+    let reports = servers.iter().filter_map(|server| {
+        ask(server).ok().map(|report| (report.node.clone(), (server, report)))
+    });
+    let mut diverged: BTreeMap<String, (&Api, QuorumReport)> =
+        reports.filter(|(_, (_, report))| report.diverged).collect();
+    ensure!(
+        !diverged.is_empty(),
+        "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it"
+    );
+    if diverged.contains_key(name) {
+        diverged.retain(|node, _| node == name);
+    }
+    for (node, (server, report)) in &diverged {
+        ensure!(
+            report.here.iter().chain(&report.missing).any(|voter| voter == name),
+            "--keep: {name} is not a voter"
+        );
+        let lost = if node == name { report.format_others() } else { node.clone() };
+        progress::note(format!(
+            "{node} has stopped at revision {}. The changes that only {lost} received will be lost.",
+            report.revision
+        ));
+        confirmation.require(&format!("Keep the history of {name}?"))?;
+        server.send("POST", &format!("{PATH}?{LOST_PARAMETER}={lost}"), &Value::Null)?;
+        let find_leader = || {
+            Ok(ask(server)
+                .ok()
+                .filter(|now| !now.diverged && !now.damaged.contains(node))
+                .and_then(|now| now.leader))
+        };
+        let leader = progress::during(&format!("waiting for {node}"), || {
+            progress::until(RECOVERY_TIMEOUT, PAUSE, find_leader)
+        })?;
+        leader.ok_or_else(|| {
+            ExitReason::Late.because(format!("timed out waiting for {node}; check its console"))
+        })?;
+    }
+    output::print_result(
+        &json!({"kept": name}),
+        format!("The cluster continues with the history of {name}."),
+    )
 }
 
 fn survey(said: Value) -> anyhow::Result<QuorumReport> {

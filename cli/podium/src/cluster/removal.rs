@@ -63,6 +63,10 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
     } else {
         machine.read(&api)?
     };
+    ensure!(
+        quorum.as_ref().is_none_or(|quorum| quorum.leader.is_some()),
+        "the cluster has no leader: run `podium cluster recover` first"
+    );
     let node_path = format!("{NODES}/{name}");
     let is_running = api.find(&node_path)?.is_some_and(|node| is_ready(&node))
         || quorum.is_some_and(|quorum| quorum.here.contains(name));
@@ -86,7 +90,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         error.context(format!("{name} is removed, but it needs a token from `podium token`"))
     })?;
     let text = format!(
-        "{name} is removed. Install it on a blank disk with its original config; `podium cluster voters` shows the progress."
+        "{name} is removed. Install it on a blank disk with its original config and `cluster.expect: 0`, at an address that `cluster.firewall.joinFrom` covers; `podium cluster voters` shows the progress."
     );
     output::print_result(&json!({"machine": name, "token": token}), text)
 }

@@ -182,8 +182,25 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
 
 /// Lets a token admit one more machine within a day. It keeps its need for approval.
 pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
-    let approval = api.find(&path(name))?.is_some_and(|token| token["spec"]["approval"] == true);
-    renew(api, name, &TokenLimits { ttl: Duration::from_hours(24), uses: 1, approval })
+    const TTL: Duration = Duration::from_hours(24);
+    let token = api.find(&path(name))?.unwrap_or_default();
+    let (spec, now) = (&token["spec"], Timestamp::now());
+    // Uses that an earlier call has added stay.
+    let expires = spec["expires"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
+    let is_recent = expires.is_some_and(|time| (now..=now + TTL).contains(&time));
+    let unused = spec["uses"]
+        .as_i64()
+        .filter(|_| is_recent)
+        .map_or(0, |uses| (uses - join_token::used(&token)).max(0));
+    renew(
+        api,
+        name,
+        &TokenLimits {
+            ttl: TTL,
+            uses: (unused + 1).try_into()?,
+            approval: spec["approval"] == true,
+        },
+    )
 }
 
 fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {

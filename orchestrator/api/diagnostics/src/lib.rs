@@ -24,6 +24,7 @@ mod capacity;
 mod certificate;
 mod cluster;
 mod extension;
+mod identity;
 mod ingress;
 mod load_balancer;
 mod machines;
@@ -48,7 +49,7 @@ use jiff::Timestamp;
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
 use podium_types::namespace::SYSTEM;
-use podium_types::problem::IngressProblem;
+use podium_types::problem::{IngressProblem, PeerConflict};
 
 use namespace::{NamespaceView, ObjectCache};
 
@@ -66,6 +67,9 @@ pub trait ClusterState {
     fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]>;
     /// Returns the first problem that the gateway has with an Ingress, and its message.
     fn ingress_problem(&self, namespace: &str, name: &str) -> Option<(IngressProblem, &str)>;
+    fn list_conflicts(&self) -> &[PeerConflict] {
+        &[]
+    }
 }
 
 /// The inputs of one diagnostic run.
@@ -113,6 +117,7 @@ impl DiagnosisContext<'_> {
         let home = if namespace.is_empty() { SYSTEM } else { namespace };
         survey.add(cluster::cluster_wide(&cache, home));
         if self.sees_all && home == SYSTEM {
+            survey.add(identity::check_all(&cache));
             survey.add(node::all(&cache));
             survey.add(machines::check_all(&cache));
             survey.add(cluster::find_deleted_voters(&cache));

@@ -32,6 +32,12 @@ reasons! {
     ConfigDrift,
     /// A machine keeps trying to join, and is refused.
     JoinRefused,
+    /// A voter's history conflicts with that of the others.
+    Diverged,
+    /// A second machine has the same identity.
+    Cloned,
+    /// A machine with the cluster's token has founded another cluster.
+    SecondCluster,
     /// A machine is unreachable.
     NodeDown,
     /// Reconciliation of an object is suspended after a panic.

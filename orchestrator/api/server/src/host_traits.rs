@@ -31,6 +31,10 @@ pub trait LeaderMonitor: Send + Sync {
 
     /// Completes when a request should stop waiting because there is no leader.
     fn leader_lost(&self) -> BoxFuture<'_, Leaderless>;
+
+    fn list_conflicts(&self) -> Vec<podium_types::problem::PeerConflict> {
+        Vec::new()
+    }
 }
 
 /// A period in which the cluster has no Raft leader.

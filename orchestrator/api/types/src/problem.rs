@@ -23,6 +23,18 @@ pub enum IngressProblem {
     Address,
 }
 
+/// What a voter knows of its peers apart from the store.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PeerConflict {
+    /// The history of the first voter conflicts with that of the second.
+    Diverged { odd: String, other: String },
+    /// This machine belongs to another cluster with the same token.
+    OtherCluster(String),
+}
+
+/// The Node annotation with the address of a stopped clone of its machine.
+pub const CLONE_ADDRESS: &str = "podium.dev/clone-address";
+
 /// Whether a message quotes `ENOSPC`, in the C library's or Go's spelling. CSI drivers report it only as text.
 #[must_use]
 pub fn is_out_of_space(message: &str) -> bool {

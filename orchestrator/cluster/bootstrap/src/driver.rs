@@ -329,25 +329,6 @@ fn expected(state: &State, expect: u32) -> u32 {
     state.only.as_ref().map_or(expect, |only| u32::try_from(only.len()).unwrap_or(u32::MAX))
 }
 
-/// Bootstraps a single-machine cluster, or resumes doing so. The machine needs no name yet, because its member set is never announced to
-/// peers. After an error the process must restart.
-pub async fn bootstrap_single(
-    host: &dyn Host,
-    files: &StateFiles,
-    accepted: Option<MemberSet>,
-    me: MachineIdentity,
-) -> Result<ClusterId, FormError> {
-    let set = match accepted {
-        Some(set) => set,
-        None => {
-            let set = MemberSet::new(host.new_cluster_id().map_err(FormError::Random)?, [me]);
-            files.accept(&set).await?;
-            set
-        }
-    };
-    initialise(host, files, &set).await
-}
-
 /// Converts a member set to store members.
 #[must_use]
 pub fn members(set: &MemberSet) -> Vec<Member> {

@@ -35,7 +35,7 @@ pub use decision::{
     BootstrapState, ClusterId, Fingerprint, Hello, HelloSequence, HelloTracker, JoinResponse,
     MachineIdentity, MemberSet, Quorum, ReceivedHello, RejectReason, conflict, quorum,
 };
-pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, bootstrap_single, members};
+pub use driver::{Bootstrapper, FormationConfig, ReconcileResult, members};
 pub use membership::{ListedMember, LogPosition, MemberList, MembershipAction, MembershipState};
 pub use state_files::StateFiles;
 

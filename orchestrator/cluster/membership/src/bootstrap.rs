@@ -19,6 +19,7 @@ use podium_bootstrap::{
 use podium_control_plane::RaftStore;
 use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Services, Session};
 use podium_store::{Member, MemberId, Message, Role, Status, StoreError, StoreHandle as _};
+use podium_types::problem::PeerConflict;
 use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
@@ -121,7 +122,7 @@ impl BootstrapPeers for PeerClient {
     }
 
     fn last_error(&self) -> Option<String> {
-        self.peers.last_error()
+        self.peers.describe_silent_peer().or_else(|| self.peers.last_error())
     }
 
     fn report_problem(&self, line: Option<String>) {
@@ -142,6 +143,8 @@ impl BootstrapPeers for PeerClient {
 pub struct NodeBootstrap {
     former: podium_bootstrap::Bootstrapper,
     store: Arc<RaftStore>,
+    /// Set once this machine runs as a member.
+    cluster: OnceLock<ClusterId>,
     /// The store of a worker that is being promoted.
     pub learner: OnceLock<Arc<RaftStore>>,
     /// The trusted voters. A member keeps them in sync with the Raft membership.
@@ -165,6 +168,7 @@ impl NodeBootstrap {
         Arc::new(Self {
             former,
             store,
+            cluster: OnceLock::new(),
             learner: OnceLock::new(),
             voters,
             members: watch::Sender::default(),
@@ -234,6 +238,7 @@ impl NodeBootstrap {
         first: &[Member],
     ) -> ! {
         let FormationConfig { host: ground, peer_timeout: patience, .. } = self.former.config();
+        self.cluster.get_or_init(|| cluster);
         let last_read = watch::Sender::new(ground.now());
         podium_tasks::ThreadPool::Raft.spawn(Arc::clone(&self).probe_leader(last_read.clone()));
         loop {
@@ -249,7 +254,8 @@ impl NodeBootstrap {
                     let seen = look.hello.sees.clone();
                     others.publish_hello(look.hello);
                     let led = *last_read.borrow();
-                    let silent = now.saturating_sub(led) > patience.saturating_mul(timeouts);
+                    let silent = status.role == Role::Diverged
+                        || now.saturating_sub(led) > patience.saturating_mul(timeouts);
                     let voters = status.membership.members.values();
                     let members = voters.filter(|it| status.membership.is_voter(it.id));
                     let lost = silent.then(|| {
@@ -342,6 +348,8 @@ impl NodeBootstrap {
 fn describe_own_store(status: &Status) -> String {
     if let Some(percent) = status.snapshot_percent {
         format!("; this voter is catching up, and has {percent}% of the leader's snapshot")
+    } else if status.role == Role::Diverged {
+        "; this voter's history has diverged from that of the others, so it has stopped: run `podium cluster recover --keep NAME`".to_owned()
     } else if status.role == Role::Damaged {
         "; this voter's store is damaged and has lost data, which only a leader can repair; if it was the only voter, wipe it and \
          restore a backup with `podium restore`"
@@ -360,6 +368,40 @@ fn pinned<'a>(cluster: ClusterId, members: impl Iterator<Item = &'a Member>) -> 
 }
 
 impl LeaderMonitor for NodeBootstrap {
+    fn list_conflicts(&self) -> Vec<PeerConflict> {
+        let config = self.former.config();
+        let status = self.store.status();
+        let ids = self.store.list_conflicts();
+        let mut names =
+            self.names(ids.iter().filter_map(|id| status.membership.members.get(id))).into_values();
+        let own = &config.me.name;
+        let mut conflicts = if status.role == Role::Diverged {
+            vec![PeerConflict::Diverged {
+                odd: own.clone(),
+                other: names.next().unwrap_or_else(|| "OTHER".to_owned()),
+            }]
+        } else {
+            names.map(|odd| PeerConflict::Diverged { odd, other: own.clone() }).collect()
+        };
+        for heard in self
+            .former
+            .heard()
+            .into_values()
+            .filter(|heard| config.host.now().saturating_sub(heard.at) <= config.peer_timeout)
+        {
+            if heard
+                .hello
+                .standing
+                .cluster()
+                .zip(self.cluster.get())
+                .is_some_and(|(other, own)| other != *own)
+            {
+                conflicts.push(PeerConflict::OtherCluster(heard.hello.machine.name));
+            }
+        }
+        conflicts
+    }
+
     fn leaderless(&self) -> Option<Leaderless> {
         self.silence()
     }

@@ -5,6 +5,7 @@
 
 pub mod address_verification;
 pub mod bootstrap;
+pub mod clone_guard;
 pub mod fsync_latency;
 mod identity;
 pub mod join_client;

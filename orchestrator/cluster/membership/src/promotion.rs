@@ -95,13 +95,24 @@ impl MembershipContext {
         others: &AnyVoter,
         place: JoinResponse,
     ) -> &'static str {
+        let has_diverged = || store.status().role == podium_store::Role::Diverged;
+        let started_diverged = has_diverged();
         loop {
             tokio::select! {
                 () = sleep(POLL_INTERVAL) => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
-            // A sole member has no peer to poll.
-            if store.applied_membership().1.members.len() < 2 {
+            if has_diverged() && !started_diverged {
+                return "this voter's history has diverged";
+            }
+            // A sole member has no peer to poll, and leaving would erase a diverged history.
+            let members = store
+                .applied_membership()
+                .1
+                .members
+                .len()
+                .max(store.status().membership.members.len());
+            if members < 2 || has_diverged() {
                 continue;
             }
             match fetch_members(others).await {

@@ -75,6 +75,7 @@ impl QuorumRecovery {
             missing: named(false),
             ahead: ahead.map(|member| name(member)),
             revision: status.applied.0,
+            diverged: status.role == podium_store::Role::Diverged,
             damaged: voters
                 .iter()
                 .filter(|member| damaged.contains(&member.id))
@@ -85,35 +86,46 @@ impl QuorumRecovery {
 
     async fn recover_without(&self, lost: &str) -> Result<QuorumReport, Status> {
         let survey = self.survey_voters().await;
-        if let Some(obstacle) = survey.obstacle() {
-            return Err(Status::bad_request(obstacle));
-        }
-        let mut named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
-        named.retain(|name| {
-            *name == survey.node || !survey.damaged.iter().any(|damaged| damaged == name)
-        });
-        let missing: BTreeSet<&str> = survey.missing.iter().map(String::as_str).collect();
-        if named != missing {
-            let missing = survey.missing.join(",");
-            return Err(Status::bad_request(format!(
-                "{LOST_PARAMETER}: {lost:?} does not match the voters that do not answer, {missing:?}"
-            )));
+        let discards = survey.diverged && lost == survey.node;
+        let prevails = survey.diverged && lost == survey.format_others();
+        if !discards && !prevails {
+            check_lost(&survey, lost)?;
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
-        let ordered = self.store.force_new_cluster().await;
+        let ordered = if discards {
+            self.store.discard_history().await
+        } else {
+            self.store.force_new_cluster().await
+        };
         // Restart after a disk failure too, because a stopped store never resumes.
         if self.store.status().stopped.is_some() {
             let restart = self.restart.clone();
             podium_tasks::spawn(async move {
                 sleep(RESTART_DELAY).await;
-                restart.send_replace(Some(
-                    "this machine is recovering quorum without the lost voters",
-                ));
+                restart.send_replace(Some("an administrator has chosen the voters that continue"));
             });
         }
         ordered.map_err(|error| Status::from_store(&error))?;
         Ok(survey)
     }
+}
+
+fn check_lost(survey: &QuorumReport, lost: &str) -> Result<(), Status> {
+    if let Some(obstacle) = survey.obstacle() {
+        return Err(Status::bad_request(obstacle));
+    }
+    let mut named: BTreeSet<&str> = lost.split(',').filter(|name| !name.is_empty()).collect();
+    named.retain(|name| {
+        *name == survey.node || !survey.damaged.iter().any(|damaged| damaged == name)
+    });
+    let missing: BTreeSet<&str> = survey.missing.iter().map(String::as_str).collect();
+    if named != missing {
+        let missing = survey.missing.join(",");
+        return Err(Status::bad_request(format!(
+            "{LOST_PARAMETER}: {lost:?} does not match the voters that do not answer, {missing:?}"
+        )));
+    }
+    Ok(())
 }
 
 impl Recovery for QuorumRecovery {

@@ -1,7 +1,7 @@
 //! The first steps of the node daemon: loads the machine's identity and store, discovers peers, and bootstraps or joins the cluster.
 //!
-//! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store and, for a single-machine cluster, completes
-//! bootstrap. [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.
+//! There are two steps, because the first needs no network. [`OpenedMachine`] holds the store.
+//! [`OpenedMachine::meet`] discovers peers and bootstraps the cluster with them if none exists.
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::{Path, PathBuf};
@@ -32,6 +32,8 @@ use crate::promotion::MembershipContext;
 const HINTS: &str = "peers";
 /// Interval at which changed peer addresses are saved.
 const HINTS_INTERVAL: Duration = Duration::from_secs(10);
+/// The least time for which a blank machine looks for its cluster before it founds one alone.
+const SEARCH_TIME: Duration = Duration::from_millis(1200);
 /// Maximum number of cached peer addresses.
 const HINTS_MAX: usize = 64;
 
@@ -146,7 +148,7 @@ impl Transport for DeferredTransport {
 }
 
 impl OpenedMachine {
-    /// Loads the persistent state. Bootstraps the cluster on a blank machine that expects no peers.
+    /// Loads the persistent state.
     pub async fn open(options: Options) -> anyhow::Result<Self> {
         let folder = options.identity();
         let identity = Identity::open(&folder)?;
@@ -161,15 +163,14 @@ impl OpenedMachine {
         let way = Arc::new(DeferredTransport::default());
         let store = open_store(&options, disk, identity.member, way.clone()).await?;
         let host = Arc::new(NodeHost::new(Arc::clone(&store)));
-        let mut standing = files.read(store.status().role != Role::Blank).await?;
-        if let (1, BootstrapState::Blank { accepted }) = (options.expect, &standing) {
-            let me = machine(&identity, String::new());
-            let alone =
-                podium_bootstrap::bootstrap_single(&*host, &files, accepted.clone(), me).await?;
-            standing = BootstrapState::Member(alone);
-        }
+        let standing = files.read(store.status().role != Role::Blank).await?;
         let shutdown_hook = Arc::default();
         Ok(Self { identity, folder, files, standing, store, host, way, options, shutdown_hook })
+    }
+
+    #[must_use]
+    pub fn identity(&self) -> &Identity {
+        &self.identity
     }
 
     /// Waits for the store to stop unexpectedly, runs the shutdown hook and returns the reason.
@@ -192,6 +193,10 @@ impl OpenedMachine {
         let time = Arc::clone(&host);
         let clock: Arc<dyn Fn() -> Duration + Send + Sync> = Arc::new(move || time.now());
         let (join_handler, voters) = (files.clone(), Voters::new([]));
+        let may_found_alone =
+            options.expect == 1 && standing == BootstrapState::Blank { accepted: None };
+        let has_listed_peers =
+            meeting.listed.iter().any(|peer| !meeting.addresses.borrow().contains(&peer.ip()));
         let founding = FormationConfig {
             me: machine(&identity, meeting.name),
             expect: options.expect,
@@ -222,6 +227,9 @@ impl OpenedMachine {
         let _ = way.0.set(peers.transport());
         let key = identity.key.public().to_vec();
         let others = PeerClient { peers: Arc::clone(&peers), problem: meeting.problem };
+        if may_found_alone {
+            search_for_cluster(&others, pace, has_listed_peers).await;
+        }
         let standing = former.form(&others).await?;
         let id = standing.cluster().context("this machine is not in a cluster")?;
         podium_tasks::spawn(follow_addresses(Arc::downgrade(&peers), meeting.addresses));
@@ -273,6 +281,26 @@ impl OpenedMachine {
             seating,
             shutdown_hook,
         })
+    }
+}
+
+/// Returns once a peer has responded, or once it is likely that there is none. Announcements prove that there is one.
+async fn search_for_cluster(others: &PeerClient, pace: PeerTimeouts, has_listed_peers: bool) {
+    let mut heard = others.peers.heard();
+    // Members dial a machine as soon as it announces itself.
+    let mut limit = if has_listed_peers {
+        pace.connect.saturating_add(pace.retry_max)
+    } else {
+        SEARCH_TIME.max(pace.hello.mul_f32(0.5))
+    };
+    others.problem.send_replace(Some("looking for its cluster".to_owned()));
+    let has_cluster = |hellos: &podium_bootstrap::Hellos| {
+        hellos.values().any(|heard| heard.hello.standing.cluster().is_some())
+    };
+    while tokio::time::timeout(limit, heard.wait_for(has_cluster)).await.is_err() {
+        let Some(problem) = others.peers.describe_silent_peer() else { return };
+        others.problem.send_replace(Some(format!("not founding a cluster, because {problem}")));
+        limit = pace.hello;
     }
 }
 

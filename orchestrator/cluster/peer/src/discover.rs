@@ -59,6 +59,9 @@ async fn announce(shared: &Shared, own: &[IpAddr], port: u16) -> io::Result<()> 
                 let (bytes, from) = heard?;
                 let heard = datagram.get(..bytes).unwrap_or_default();
                 if let Some(announcement) = open(heard, &shared.tokens.announcement) {
+                    if announcement.key != shared.me {
+                        shared.last_announcement.send_replace(Some((from.ip(), shared.now())));
+                    }
                     shared.learn(&announcement.addresses, Some(announcement.key));
                 } else if let Some(key) = foreign(heard) {
                     handle_foreign(shared, key, SocketAddr::new(from.ip(), port));

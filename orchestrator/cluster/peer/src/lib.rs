@@ -31,6 +31,7 @@
 
 mod address_book;
 mod announce;
+pub mod clone_probe;
 mod dialer;
 mod discover;
 pub mod frame;

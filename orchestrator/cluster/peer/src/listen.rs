@@ -220,6 +220,9 @@ async fn serve(
         Protocol::Meet => Box::pin(handshake::serve(shared, secured, identified)).await,
         Protocol::Store => Box::pin(store_transport::serve(shared, secured, identified)).await,
         Protocol::Setup => {}
+        crate::clone_probe::PROTOCOL if secured.fingerprint == shared.me => {
+            shared.last_clone.send_replace(Some((remote.ip(), shared.now())));
+        }
         protocol @ (Protocol::Node
         | Protocol::Trunk
         | Protocol::Streams

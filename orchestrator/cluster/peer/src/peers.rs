@@ -161,6 +161,10 @@ pub(crate) struct Shared {
     pub(crate) crowd: watch::Sender<Option<LargeCluster>>,
     pub(crate) budget: Semaphore,
     heard: watch::Sender<BTreeMap<Fingerprint, ReceivedHello>>,
+    /// The source and time of the last announcement from another machine with this token.
+    pub(crate) last_announcement: watch::Sender<Option<(IpAddr, Duration)>>,
+    /// The source and time of the last probe from a [clone](crate::clone_probe).
+    pub(crate) last_clone: watch::Sender<Option<(IpAddr, Duration)>>,
     hearing: Mutex<HelloTracker>,
     links: Mutex<Option<Links>>,
     book: Mutex<AddressBook>,
@@ -217,6 +221,8 @@ impl Peers {
             crowd: watch::Sender::new(None),
             budget: Semaphore::new(store_transport::BUDGET_UNITS),
             heard: watch::Sender::new(BTreeMap::new()),
+            last_announcement: watch::Sender::default(),
+            last_clone: watch::Sender::default(),
             hearing: Mutex::default(),
             links: Mutex::new(Some(BTreeMap::new())),
             book: Mutex::new(AddressBook::new(me, (pace.retry_min, pace.retry_max))),
@@ -356,6 +362,23 @@ impl Peers {
     #[must_use]
     pub fn known(&self) -> BTreeMap<Fingerprint, Vec<SocketAddr>> {
         self.shared.known()
+    }
+
+    /// Describes a machine that announces this cluster's token, while no peer has responded.
+    #[must_use]
+    pub fn describe_silent_peer(&self) -> Option<String> {
+        let shared = &self.shared;
+        let (address, time) = (*shared.last_announcement.borrow())?;
+        (shared.now().saturating_sub(time) < shared.pace.peer_timeout && shared.heard.borrow().is_empty())
+            .then(|| format!("{address} has this cluster's token but does not respond; check cluster.firewall.joinFrom there"))
+    }
+
+    /// Returns the address of a clone that has recently probed this machine.
+    #[must_use]
+    pub fn find_clone(&self) -> Option<IpAddr> {
+        let (address, time) = (*self.shared.last_clone.borrow())?;
+        (self.shared.now().saturating_sub(time) < crate::clone_probe::INTERVAL.saturating_mul(4))
+            .then_some(address)
     }
 
     /// Returns the latest error from communicating with peers, if it still recurs.

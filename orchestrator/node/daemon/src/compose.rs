@@ -8,6 +8,7 @@ mod console_status;
 mod crash_log;
 mod firewall;
 mod gateway;
+mod identity;
 mod kubelet;
 mod load_balancer;
 mod membership;
@@ -16,6 +17,7 @@ mod network_policy;
 mod pki;
 mod pod_network;
 mod problem_detector;
+mod registration;
 mod storage;
 mod store_disk;
 mod telemetry;
@@ -77,7 +79,6 @@ use crate::machine_api::local::AUDIT_DIR;
 use crate::manifests;
 use crate::object_source::Replica;
 use crate::peer_sessions::Sessions;
-use crate::pod_watch;
 use crate::registration::{LabelsAndTaints, Registration};
 use crate::status_writer::{EventWriter, StatusWriter};
 use crate::streams::local::Streams;
@@ -107,6 +108,7 @@ struct NodeContext {
     client: SharedClient,
     clock: Arc<dyn Clock>,
     cluster: Cluster,
+    clone_guard: Arc<podium_membership::clone_guard::CloneGuard>,
     /// The components that only a voter has. `None` on a worker.
     voter: Option<VoterParts>,
     published: watch::Receiver<podium_pki::ca::PublishedKeys>,
@@ -193,7 +195,12 @@ async fn join_and_run(
         multicast: true,
         problem: trouble,
     };
-    let cluster = unless_shutdown(&machine, opened.meet(discovery)).await?;
+    let clone_guard = identity::build_guard(&config, &machine, &opened);
+    let meeting = async {
+        clone_guard.check_at_start(&no_place).await;
+        opened.meet(discovery).await
+    };
+    let cluster = unless_shutdown(&machine, meeting).await?;
     let Some(cluster) = cluster else { return Ok(()) };
     if cluster.joined.is_none() {
         // Only set here, so this cannot fail.
@@ -226,6 +233,7 @@ async fn join_and_run(
         client,
         clock,
         cluster,
+        clone_guard,
         voter,
         published,
         directory,
@@ -342,7 +350,7 @@ impl NodeContext {
         };
         // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
-        podium_tasks::spawn(pod_watch::run(Arc::clone(&handle), agent.clone(), self.name.clone()));
+        self.start_pod_watch(agent.clone());
         podium_tasks::spawn(self.registration(agent.clone(), &os).run(registered));
         self.start_kubelet_port();
         let (close, closed) = watch::channel(false);
@@ -571,39 +579,6 @@ impl NodeContext {
                 service,
             }
         })
-    }
-
-    /// Returns a closure that checks whether this machine is currently a voter.
-    fn is_voter(&self) -> Box<dyn Fn() -> bool + Send + Sync> {
-        let state = Arc::clone(&self.state);
-        Box::new(move || {
-            let status = state.status();
-            status.membership.is_voter(status.member)
-        })
-    }
-
-    fn registration(&self, agent: Agent, os: &OsUpgrader) -> Registration {
-        let (findings, path_mtu) = self.start_problem_detector(agent.clone());
-        Registration {
-            client: Arc::clone(&self.client),
-            clock: Arc::clone(&self.clock),
-            problems: findings,
-            path_mtu,
-            agent,
-            name: self.name.clone(),
-            pod_cidr: self.ranges.node_pods.to_string(),
-            identity: self.cluster.identity.key.public().to_vec(),
-            voter: self.is_voter(),
-            machine: self.machine_status.clone(),
-            addresses: self.machine.addresses.clone(),
-            overlay: OverlayEndpoint::new(&self.overlay),
-            os: os.status(),
-            store_key: self.start_rotator(os),
-            marks: LabelsAndTaints::of(&self.config.machine),
-            shared_settings: podium_init::config::diff::list_shared(&self.config),
-            in_cloud: self.config.cluster.external_cloud,
-            config_committed: self.machine.config_committed.clone(),
-        }
     }
 
     async fn start_server(

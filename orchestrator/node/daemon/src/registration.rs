@@ -21,6 +21,7 @@ use podium_node_health::problem_detector::NodeProblem;
 use podium_node_network::overlay::OverlayEndpoint;
 use podium_pki::service_account_tokens;
 use podium_types::kind::resources;
+use podium_types::problem::CLONE_ADDRESS;
 use podium_types::requirements::is_extended;
 use podium_types::{ObjectKey, OsStatus, Severity, Step, StoreKey, object};
 use serde_json::{Value, json};
@@ -93,6 +94,8 @@ pub(crate) struct Registration {
     pub(crate) client: SharedClient,
     pub(crate) clock: Arc<dyn Clock>,
     pub(crate) agent: Agent,
+    pub(crate) clone_guard: Arc<podium_membership::clone_guard::CloneGuard>,
+    pub(crate) peers: Arc<podium_peer::Peers>,
     pub(crate) name: String,
     pub(crate) pod_cidr: String,
     /// The machine's public identity key (SubjectPublicKeyInfo, DER).
@@ -166,9 +169,19 @@ impl Registration {
 
     async fn write(&self, facts: &NodeFacts) -> Result<(), ApiError> {
         let addresses = self.addresses.borrow().clone();
+        let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
+        let want = self.machine(facts, &addresses);
+        let present = self.ensure(&key, &want).await?;
+        if let Ok(machine) = podium_types::from_value(&present) {
+            self.clone_guard
+                .check_registered(&podium_uplink::machine_directory::entry(&machine).addresses)
+                .await;
+        }
         // A Ready Node receives pods, so its Machine publishes the overlay endpoint at the same time.
-        let (node, machine) =
-            tokio::join!(self.write_node(facts, &addresses), self.write_machine(facts, &addresses));
+        let (node, machine) = tokio::join!(
+            self.write_node(facts, &addresses),
+            self.write_machine(&key, present, want, &addresses)
+        );
         node.and(machine)
     }
 
@@ -181,15 +194,18 @@ impl Registration {
         self.update_status(&key, node, want).await
     }
 
-    async fn write_machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Result<(), ApiError> {
-        let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
-        let mut want = self.machine(facts, addresses);
-        let machine = self.ensure(&key, &want).await?;
-        let machine = self.publish(&key, machine, addresses).await?;
+    async fn write_machine(
+        &self,
+        key: &ObjectKey,
+        present: Value,
+        mut want: Value,
+        addresses: &[IpAddr],
+    ) -> Result<(), ApiError> {
+        let machine = self.publish(key, present, addresses).await?;
         if let Some(store_key) = self.store_key.borrow().as_ref() {
             want["status"]["storeKey"] = json!(store_key);
         }
-        self.update_status(&key, machine, want).await
+        self.update_status(key, machine, want).await
     }
 
     async fn read(&self, key: &ObjectKey) -> Result<Value, ApiError> {
@@ -213,6 +229,11 @@ impl Registration {
     ) -> Result<Value, ApiError> {
         // A separate write, because the API may reject the labels and taints of the machine config.
         if labels_and_taints::set_platform(&mut node, &facts.architecture) {
+            node = self.update(key, node).await?;
+        }
+        let clone = self.peers.find_clone().map(|address| address.to_string());
+        if object::annotation(&node, CLONE_ADDRESS) != clone.as_deref() {
+            object::set_annotation(&mut node, CLONE_ADDRESS, clone.as_deref());
             node = self.update(key, node).await?;
         }
         let provided =

@@ -61,6 +61,12 @@ impl Server {
         let requested = version(context)?;
         let accepts_stale = view.form.shape == negotiate::Representation::Table
             || stale_reads::are_accepted(context.headers);
+        if self.pipeline.leaderless().is_some()
+            && self.pipeline.store().status().role == podium_store::Role::Diverged
+            && target.resource.kind.name != "Trouble"
+        {
+            return Err(Status::from_store(&podium_store::StoreError::Diverged));
+        }
         if let Some(period) = self.pipeline.leaderless()
             && context.query.flag("watch")
             && requested > Some(0)

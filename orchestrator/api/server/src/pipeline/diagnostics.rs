@@ -18,7 +18,7 @@ use podium_gateway_routes::CertificateCache;
 use podium_store::View;
 use podium_types::cidr::Cidr;
 use podium_types::kind::resources;
-use podium_types::problem::IngressProblem;
+use podium_types::problem::{IngressProblem, PeerConflict};
 use podium_types::selector::{FieldSelector, LabelSelector};
 use podium_types::{GroupResource, ObjectKey, object};
 use serde_json::Value;
@@ -36,6 +36,7 @@ pub(crate) type PendingDiagnosis<T> = Box<dyn FnOnce() -> Result<T, Status> + Se
 struct DiagnosisInputs {
     view: View,
     silence: Option<Leaderless>,
+    conflicts: Vec<PeerConflict>,
     sees_all: bool,
     now: Timestamp,
     store_is_full: bool,
@@ -74,6 +75,10 @@ impl podium_gateway_routes::Cluster for GatewayView<'_> {
 }
 
 impl ClusterState for DiagnosisInputs {
+    fn list_conflicts(&self) -> &[PeerConflict] {
+        &self.conflicts
+    }
+
     fn ingress_problem(&self, namespace: &str, name: &str) -> Option<(IngressProblem, &str)> {
         let problems = self.ingress_problems.get_or_init(|| {
             let mut certificates = self.certificates.lock().unwrap_or_else(PoisonError::into_inner);
@@ -214,6 +219,7 @@ impl Pipeline {
     fn gather_inputs(&self, view: View) -> DiagnosisInputs {
         DiagnosisInputs {
             silence: self.leaderless(),
+            conflicts: self.leaders.iter().flat_map(|leaders| leaders.list_conflicts()).collect(),
             sees_all: true,
             now: self.now().wall,
             store_is_full: !self.is_within_quota(),

@@ -17,13 +17,15 @@ use super::resume::{CACHE_BYTES_MIN, reuse_held_pages};
 use super::wire::{Change, FRAME_BYTES, STREAM_TIMEOUT, WatchMessage, WorkerRequest};
 use super::{Dial, Session};
 
-/// Keeps the watch cache in sync forever. While no voter is reachable the cache keeps its contents, so pods keep running. `members`
+/// Keeps the watch cache in sync, and returns if the voters were rolled back: the cache then needs replacing.
+///
+/// While no voter is reachable the cache keeps its contents, so pods keep running. `members`
 /// receives Raft membership updates.
 pub async fn follow(
     dial: Arc<dyn Dial>,
     mirror: WatchCache,
     mut members: impl FnMut(MemberList) + Send,
-) -> ! {
+) {
     let mut was_answered = true;
     loop {
         let ended = match dial.dial().await {
@@ -36,7 +38,10 @@ pub async fn follow(
                     was_answered = true;
                     members(list);
                 };
-                run_session(session, &request, &mirror, &mut receive_members).await
+                match run_session(session, &request, &mirror, &mut receive_members).await {
+                    SessionEnd::RolledBack => return,
+                    SessionEnd::Failed(reason) => reason,
+                }
             }
             Err(reason) => reason,
         };
@@ -45,15 +50,20 @@ pub async fn follow(
     }
 }
 
+enum SessionEnd {
+    Failed(String),
+    RolledBack,
+}
+
 /// Syncs the watch cache from one voter and returns the reason why the session ended.
 async fn run_session(
     mut session: impl Session,
     request: &WorkerRequest,
     mirror: &WatchCache,
     members: &mut (impl FnMut(MemberList) + Send),
-) -> String {
+) -> SessionEnd {
     if let Err(error) = frame::send(&mut session, request, STREAM_TIMEOUT).await {
-        return error.to_string();
+        return SessionEnd::Failed(error.to_string());
     }
     let (mut intake, mut time_limit) = (CacheWriter::new(mirror.clone()), STREAM_TIMEOUT);
     let mut earlier: Vec<Change> = Vec::new();
@@ -61,7 +71,7 @@ async fn run_session(
         let message: WatchMessage =
             match frame::receive(&mut session, FRAME_BYTES, time_limit).await {
                 Ok(message) => message,
-                Err(error) => return error.to_string(),
+                Err(error) => return SessionEnd::Failed(error.to_string()),
             };
         let mut taken = Ok(());
         match message {
@@ -74,17 +84,23 @@ async fn run_session(
             WatchMessage::Pages(pages) => {
                 match reuse_held_pages(&mut session, &mirror.local(), &pages).await {
                     Ok(records) => earlier.extend(records),
-                    Err(error) => return error.to_string(),
+                    Err(error) => return SessionEnd::Failed(error.to_string()),
                 }
             }
             WatchMessage::More(changes) => earlier.extend(changes),
             WatchMessage::Packed(packed) => match unpack(&packed) {
                 Some(changes) => earlier.extend(changes),
-                None => return "cannot decompress the voter's message".to_owned(),
+                None => {
+                    return SessionEnd::Failed("cannot decompress the voter's message".to_owned());
+                }
             },
             WatchMessage::Part(records) => earlier.extend(records.into_iter().map(Change::Put)),
             WatchMessage::Whole { revision } => {
                 taken = apply_list(&mut intake, std::mem::take(&mut earlier), Revision(revision));
+                // A voter lists after a linearizable read.
+                if taken == Err(NewsError::Behind) {
+                    return SessionEnd::RolledBack;
+                }
             }
             WatchMessage::Changes { revision, changes } => {
                 let all = std::mem::take(&mut earlier).into_iter().chain(changes);
@@ -93,7 +109,7 @@ async fn run_session(
             }
         }
         if let Err(error) = taken {
-            return error.to_string();
+            return SessionEnd::Failed(error.to_string());
         }
     }
 }

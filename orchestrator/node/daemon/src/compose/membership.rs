@@ -167,7 +167,11 @@ pub(super) fn worker(
         members.send_replace(list);
     };
     let followed = watch_cache.clone();
-    podium_tasks::spawn(async move { worker::follow(dial, followed, hear).await });
+    let on_rollback = restart.clone();
+    podium_tasks::spawn(async move {
+        worker::follow(dial, followed, hear).await;
+        on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
+    });
     let seating = Arc::clone(&cluster.seating);
     podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
     let pods: Cidr = joined.pods.parse().map_err(|error| anyhow::anyhow!("{error}"))?;

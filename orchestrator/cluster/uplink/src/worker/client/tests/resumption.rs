@@ -60,7 +60,7 @@ async fn sync(voter: &Voter, cache: &WatchCache, can_resume: bool) -> usize {
     let dialer = CountingDialer { voter: MuxDialer::to(voter), bytes: bytes.clone(), can_resume };
     let mut watch = cache.watch("", cache.local().revision()).unwrap();
     tokio::select! {
-        _ = follow(Arc::new(dialer), cache.clone(), drop) => {}
+        () = follow(Arc::new(dialer), cache.clone(), drop) => {}
         event = timeout(LIMIT, watch.next()) => drop(event.unwrap()),
     }
     bytes.load(Ordering::Relaxed)

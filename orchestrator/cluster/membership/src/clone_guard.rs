@@ -1,0 +1,103 @@
+//! Keeps two machines from using one identity, as they would after a VM is cloned or its backup is restored beside it.
+//!
+//! A machine looks for its own key at the addresses that it had before, and at those that its Machine lists. Only a machine in service
+//! listens, so the one that finds the other is the newcomer. It stays out of service until its next boot.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::PathBuf;
+use std::time::Duration;
+
+use podium_init::protocol::{Request, ShutdownKind};
+use podium_node_common::{atomic_file, init_client};
+use podium_peer::{NodeKey, PeerTimeouts, clone_probe};
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep};
+
+/// The file with this machine's last addresses, one per line.
+const ADDRESSES: &str = "addresses";
+/// The file with the address of the machine that has kept the identity.
+const ORIGINAL: &str = "original";
+/// How long a known clone waits for its original at boot, so that the original wins after a power failure.
+const ORIGINAL_WAIT: Duration = Duration::from_secs(120);
+
+pub struct CloneGuard {
+    pub key: NodeKey,
+    /// The identity directory.
+    pub directory: PathBuf,
+    pub port: u16,
+    pub timeouts: PeerTimeouts,
+    pub own_addresses: watch::Receiver<Vec<IpAddr>>,
+}
+
+impl CloneGuard {
+    /// Runs before this machine contacts its peers. Never returns on a clone.
+    pub async fn check_at_start(&self, problem: &watch::Sender<Option<String>>) {
+        let original = self.read(ORIGINAL);
+        let candidates = [self.read(ADDRESSES), original.clone()].concat();
+        let started = Instant::now();
+        let mut found = self.probe(&candidates).await;
+        while let Some(address) =
+            original.first().filter(|_| found.is_none() && started.elapsed() < ORIGINAL_WAIT)
+        {
+            problem.send_replace(Some(format!("this machine is a clone of {address}, and takes its place if that stays off for two minutes")));
+            sleep(clone_probe::INTERVAL).await;
+            found = self.probe(&candidates).await;
+        }
+        self.write(ORIGINAL, found.as_slice());
+        let Some(address) = found else { return drop(problem.send_replace(None)) };
+        let message = format!(
+            "this machine is a clone of {address}, so it neither votes nor runs pods; wipe its disk to let it join"
+        );
+        tracing::error!("{message}");
+        problem.send_replace(Some(message));
+        loop {
+            sleep(clone_probe::INTERVAL).await;
+            self.probe(&[address]).await;
+        }
+    }
+
+    /// Checks the addresses that the cluster has for this identity. A clone reboots, which stops its pods, and this never returns.
+    pub async fn check_registered(&self, registered: &[IpAddr]) {
+        let Some(address) = self.probe(registered).await else {
+            return self.write(ADDRESSES, &self.own_addresses.borrow().clone());
+        };
+        self.write(ORIGINAL, &[address]);
+        loop {
+            let reason = format!("the machine at {address} has the same identity");
+            let request = Request::Shutdown {
+                kind: ShutdownKind::Reboot,
+                reason,
+                grace: Duration::from_secs(1),
+            };
+            if let Err(error) = init_client::query(move |init| init.call(&request)).await {
+                tracing::error!(
+                    "this machine is a clone of {address}, and cannot reboot: {error:#}"
+                );
+            }
+            sleep(clone_probe::INTERVAL).await;
+        }
+    }
+
+    async fn probe(&self, addresses: &[IpAddr]) -> Option<IpAddr> {
+        let others =
+            addresses.iter().filter(|address| !self.own_addresses.borrow().contains(address));
+        let candidates: Vec<SocketAddr> =
+            others.map(|address| SocketAddr::new(*address, self.port)).collect();
+        clone_probe::find(&self.key, &candidates, self.timeouts).await
+    }
+
+    fn read(&self, name: &str) -> Vec<IpAddr> {
+        let text = std::fs::read_to_string(self.directory.join(name)).unwrap_or_default();
+        text.lines().filter_map(|line| line.parse().ok()).collect()
+    }
+
+    fn write(&self, name: &str, addresses: &[IpAddr]) {
+        let lines: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
+        if self.read(name) != addresses
+            && let Err(error) =
+                atomic_file::replace(&self.directory.join(name), lines.join("\n").as_bytes())
+        {
+            tracing::warn!(%error, name, "cannot save addresses for the detection of clones");
+        }
+    }
+}

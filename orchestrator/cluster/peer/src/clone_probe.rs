@@ -1,0 +1,42 @@
+//! Finds another machine with this machine's identity key. The TLS handshake proves the key to both sides.
+
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
+use std::time::Duration;
+
+use futures::stream::{FuturesUnordered, StreamExt as _};
+
+use crate::tls::Tls;
+use crate::{NodeKey, PeerTimeouts, Protocol};
+
+/// How often a stopped clone probes its original.
+pub const INTERVAL: Duration = Duration::from_secs(5);
+/// A machine never opens this to itself otherwise.
+pub(crate) const PROTOCOL: Protocol = Protocol::Record;
+
+/// Returns one of `candidates` at which another machine has this key. Local addresses cost no time.
+pub async fn find(
+    key: &NodeKey,
+    candidates: &[SocketAddr],
+    timeouts: PeerTimeouts,
+) -> Option<IpAddr> {
+    let probe = |address: SocketAddr| async move {
+        let tls = Tls::new(key, timeouts.peer_timeout).ok()?;
+        let stream = tokio::time::timeout(timeouts.connect, tls.connect(address, PROTOCOL))
+            .await
+            .ok()?
+            .ok()?;
+        (stream.fingerprint == key.fingerprint()).then_some(address.ip())
+    };
+    let probes: FuturesUnordered<_> =
+        candidates.iter().copied().filter(is_remote).map(probe).collect();
+    probes.filter_map(std::future::ready).next().await
+}
+
+/// The route to a local address has that address as its source.
+fn is_remote(address: &SocketAddr) -> bool {
+    let any: IpAddr =
+        if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
+    let source = UdpSocket::bind((any, 0))
+        .and_then(|socket| socket.connect(address).and_then(|()| socket.local_addr()));
+    source.is_ok_and(|source| source.ip() != address.ip())
+}

@@ -1,0 +1,55 @@
+//! Starts pods only on the one machine that has this identity, and only from a history that the cluster shares.
+
+use std::path::Path;
+use std::sync::Arc;
+
+use podium_agent::Agent;
+use podium_init::config::MachineConfig;
+use podium_membership::clone_guard::CloneGuard;
+use podium_membership::startup::OpenedMachine;
+use podium_peer::PeerTimeouts;
+use podium_store::Role;
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_uplink::{informer, machine_directory};
+
+use super::{InitEvents, NodeContext, PEER_PORT, STATE};
+use crate::pod_watch;
+
+pub(super) fn build_guard(
+    config: &MachineConfig,
+    machine: &InitEvents,
+    opened: &OpenedMachine,
+) -> Arc<CloneGuard> {
+    Arc::new(CloneGuard {
+        key: opened.identity().key.clone(),
+        directory: Path::new(STATE).join("identity"),
+        port: PEER_PORT,
+        timeouts: PeerTimeouts::default().scaled(config.timings.factor.max(1)),
+        own_addresses: machine.addresses.clone(),
+    })
+}
+
+impl NodeContext {
+    pub(super) fn start_pod_watch(&self, agent: Agent) {
+        let (state, guard, name) =
+            (Arc::clone(&self.state), Arc::clone(&self.clone_guard), self.name.clone());
+        if state.status().role == Role::Diverged {
+            return;
+        }
+        podium_tasks::spawn(async move {
+            informer::wait_for_sync(&*state).await;
+            let key = ObjectKey::new(resources::MACHINES, "", &name).storage_key();
+            let machine = state
+                .local()
+                .get(&key)
+                .and_then(|record| serde_json::from_slice(&record.value).ok());
+            guard
+                .check_registered(
+                    &machine.as_ref().map(machine_directory::entry).unwrap_or_default().addresses,
+                )
+                .await;
+            pod_watch::run(state, agent, name).await;
+        });
+    }
+}
