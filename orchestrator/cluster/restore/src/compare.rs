@@ -49,7 +49,16 @@ pub(crate) fn describe_obstacle(item: &Item, live: &Value) -> State {
     }
 }
 
+/// Whether `live` may admit other clients than the requested version does.
 pub(crate) fn is_other_policy(item: &Item, live: &Value) -> bool {
+    if item.is_import() && item.key.resource == resources::INGRESSES {
+        let [requested, present] = extract_contents(item, live, false);
+        return !contains(&present["spec"], &requested["spec"])
+            || !is_equal(
+                &requested["metadata"]["annotations"],
+                &present["metadata"]["annotations"],
+            );
+    }
     item.key.resource == resources::NETWORK_POLICIES
         && !is_equal(&item.object["spec"], &live["spec"])
 }

@@ -5,7 +5,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use podium_types::gateway::annotations::RESPONSE_HEADERS;
+use podium_types::gateway::annotations::{Effect, NGINX, RESPONSE_HEADERS, effects};
 use podium_types::gateway::class::{
     self, ADDRESS_POOL, ADDRESS_SETTINGS, ADDRESSES, CREATED_FOR, DEFAULT_CERTIFICATE,
     DENIED_USER_AGENTS, SOURCE_RANGES,
@@ -43,6 +43,10 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
     let known =
         [&ADDRESS_SETTINGS[..], &[DEFAULT_CERTIFICATE, DENIED_USER_AGENTS, RESPONSE_HEADERS]]
             .concat();
+    let closing: BTreeSet<&str> = effects(class)
+        .filter(|(_, effect)| matches!(effect, Effect::ClosesPaths | Effect::ClosesHosts))
+        .map(|(name, _)| name)
+        .collect();
     for (name, value) in object::annotations(class) {
         let lower_case = name.to_ascii_lowercase();
         let is_reserved = [
@@ -65,6 +69,9 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
             }
             class::SERVICE_TYPE => dedicated::service_type(class).err().map(|(_, reason)| reason),
             ADDRESSES | SOURCE_RANGES => parse_ranges(value).err(),
+            _ if closing.contains(name) && !lower_case.starts_with(NGINX) => {
+                Some("it may restrict access, and the gateway does not apply it".to_owned())
+            }
             _ => None,
         };
         if let Some(reason) = reason {

@@ -28,15 +28,6 @@ pub(crate) struct HostClaim {
 }
 
 impl HostClaim {
-    pub(crate) fn newest(namespace: &str, host: &str) -> Self {
-        Self {
-            since: Timestamp::MAX,
-            namespace: namespace.to_owned(),
-            host: host.to_owned(),
-            shared_with: Arc::default(),
-        }
-    }
-
     /// Creates the claim of an Ingress or Gateway to a host named by that object or by an attached route.
     pub(crate) fn new(owner: &Value, named_by: &Value, host: &str) -> Self {
         Self::factory(owner, named_by)(host)
@@ -62,6 +53,8 @@ impl HostClaim {
 pub(crate) struct HostOwners {
     /// Rejected claims as (namespace, host).
     refused: BTreeSet<(String, String)>,
+    /// For each owned host, its owner and the namespaces that it is shared with.
+    users: BTreeMap<String, BTreeSet<String>>,
     /// Owned hosts as (host, namespace), sorted.
     pub(crate) owners: Vec<(String, String)>,
 }
@@ -97,7 +90,24 @@ impl HostOwners {
         let refused = refused.map(|(it, _)| (it.namespace.clone(), it.host.clone())).collect();
         let owned =
             owners.iter().map(|(host, (owner, _))| ((*host).to_owned(), (*owner).to_owned()));
-        Self { refused, owners: owned.collect() }
+        let users = owners.iter().map(|(host, (owner, shared))| {
+            (
+                (*host).to_owned(),
+                shared.iter().chain([owner]).map(|name| (*name).to_owned()).collect(),
+            )
+        });
+        Self { refused, users: users.collect(), owners: owned.collect() }
+    }
+
+    /// Whether a namespace owns or shares a host, or the wildcard that serves it. It needs no claim.
+    pub(crate) fn is_user(&self, namespace: &str, host: &str) -> bool {
+        covering(host)
+            .find_map(|wider| self.users.get(&*wider))
+            .is_some_and(|users| users.contains("*") || users.contains(namespace))
+    }
+
+    pub(crate) fn is_taken(&self, host: &str) -> bool {
+        covering(host).any(|wider| self.users.contains_key(&*wider))
     }
 
     pub(crate) fn is_owner(&self, namespace: &str, host: &str) -> bool {

@@ -199,6 +199,10 @@ impl<'a> Source<'a> {
                 .any(|effect| self.has(*effect))
     }
 
+    fn is_canary(&self) -> bool {
+        self.annotations.is_on("canary") || self.has(Effect::Canary)
+    }
+
     fn has(&self, effect: Effect) -> bool {
         self.effects.contains(&effect)
     }

@@ -87,12 +87,14 @@ pub(crate) fn of(
     hosts: &HostOwners,
 ) -> BTreeMap<u16, Port> {
     listeners.sort_by_key(|listener| listener.created);
+    entries.retain(|entry| hosts.has(&entry.owner.0, &entry.host));
+    demote_expressions(&mut entries);
     entries.sort_by_key(|entry| entry.rank);
     let mut named = BTreeMap::<u16, BTreeMap<String, HostEntries>>::new();
     for it in listeners.into_iter().filter(|it| hosts.has(&it.owner.0, &it.host)) {
         named.entry(it.port).or_default().entry(it.host.clone()).or_default().listeners.push(it);
     }
-    for it in entries.into_iter().filter(|it| hosts.has(&it.owner.0, &it.host)) {
+    for it in entries {
         if let Some(of_port) = named.get_mut(&it.port) {
             of_port.entry(it.host.clone()).or_default().entries.push(it);
         }
@@ -157,4 +159,26 @@ fn virtual_host(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<Vir
         tls_mode: first.tls_mode.clone(),
         rules: entries.map(|it| it.rank.rule).collect(),
     })
+}
+
+/// On a host with a restricted Ingress, a route's regular expression ranks just above `/`, so that `/.*` does not hide that rule.
+fn demote_expressions(entries: &mut [Entry]) {
+    let restricted = entries.iter().filter(|entry| {
+        entry.listener.is_none() && entry.rank.specificity.0.is_restricted && !entry.host.is_empty()
+    });
+    let hosts: BTreeSet<(u16, String)> =
+        restricted.map(|entry| (entry.port, entry.host.clone())).collect();
+    for entry in entries.iter_mut().filter(|entry| entry.listener.is_some()) {
+        let specificity = &mut entry.rank.specificity.0;
+        if specificity.path == PathKind::Expression
+            && hosts.contains(&(entry.port, entry.host.clone()))
+        {
+            *specificity = Specificity {
+                path: PathKind::Prefix,
+                path_bytes: 1,
+                method_bytes: specificity.path_bytes,
+                ..*specificity
+            };
+        }
+    }
 }

@@ -58,7 +58,7 @@ pub(super) fn check(
         let applies = key.namespace.is_empty()
             || key.namespace == "istio-system"
             || contents.has_namespace(&key.namespace);
-        if applies && NETWORK_RULES.iter().any(|part| text(policy, "/kind").contains(part)) {
+        if applies && is_network_rule(policy) {
             findings.add(Verdict::Unprotected, key, "Podium does not enforce this kind; write a NetworkPolicy in the source first, and pass --allow-unprotected");
         }
     }
@@ -142,4 +142,8 @@ fn is_attached(policy: &Value, target: &Value) -> bool {
             && (namespace.is_empty() || ["", namespace].contains(&object::namespace(target)))
             && reference["name"].as_str().is_none_or(|name| name == object::name(target))
     })
+}
+
+pub(super) fn is_network_rule(object: &Value) -> bool {
+    NETWORK_RULES.iter().any(|part| text(object, "/kind").contains(part))
 }

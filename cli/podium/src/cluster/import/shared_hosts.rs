@@ -16,6 +16,8 @@ use super::findings::{Findings, Verdict};
 use super::source::Contents;
 use crate::cluster::objects::{list, text};
 
+/// The gateway orders paths by their length instead.
+const PRIORITY: &str = "traefik.ingress.kubernetes.io/router.priority";
 const SHARED_WITH: &str = "gateway.podium.dev/shared-with";
 
 /// Shares each host among the imported namespaces that use it.
@@ -97,8 +99,10 @@ pub(super) fn check(
         for (key, route, own) in
             routes.iter().filter(|(key, ..)| key != other_key && is_imported(key))
         {
-            let is_lost =
-                !is_here || (other_key.resource != resources::INGRESSES && is_taken_over(key));
+            let is_lost = !is_here
+                || ((other_key.resource != resources::INGRESSES
+                    || object::annotation(other, PRIORITY).is_some())
+                    && is_taken_over(key));
             let is_covered = |host: &&&str| {
                 own.iter().any(|pattern| {
                     covers(pattern, host)
@@ -112,7 +116,7 @@ pub(super) fn check(
                     .is_none_or(|(one, another)| one == another)
             {
                 let name = format!("{} in {}", format_key(other_key), other_key.namespace);
-                findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} of {name}, which would not be served, and may be restricted or be a login"));
+                findings.add(Verdict::Unprotected, key, format!("it may get the requests to {host} of {name}, which would not be served as before, and may be restricted or be a login"));
             }
         }
     }

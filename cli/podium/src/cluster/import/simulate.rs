@@ -101,6 +101,13 @@ fn record(
             if ["NotAccepted", "HostConflict"].contains(&blocker.reason.as_str()) {
                 findings.refused_routes.insert((*key).clone());
             }
+            if blocker.reason == "Rejected" && key.resource == resources::INGRESSES {
+                findings.add(
+                    Verdict::Unprotected,
+                    key,
+                    "it is rejected, so other routes of its host may get its requests",
+                );
+            }
             if ["Unschedulable", "Rejected"].contains(&blocker.reason.as_str()) {
                 placement.unplaced.insert((*key).clone());
             }

@@ -51,7 +51,13 @@ fn import(source: &[&str], existing: &str) -> (Value, String) {
 
 #[test]
 fn lost_protection_is_found_in_any_namespace() {
-    let cases: [&[&str]; 12] = [
+    let cases: [&[&str]; 14] = [
+        &[INGRESS, NGINX, "ciliumnetworkpolicies.cilium.io edge/lan: {kind: CiliumNetworkPolicy}"],
+        &[
+            INGRESS,
+            NGINX,
+            "services edge/nginx: {spec: {type: LoadBalancer, selector: {app: nginx}, ports: [{port: 443}]}}",
+        ],
         &[
             INGRESS,
             NGINX,

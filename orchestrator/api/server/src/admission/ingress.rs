@@ -113,7 +113,9 @@ fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Statu
     if is_unchanged || class["spec"]["controller"] != podium_types::gateway::CONTROLLER {
         return Ok(());
     }
-    for warning in annotations::list_warnings(class) {
+    let mut defaults = class.clone();
+    object::set_annotation(&mut defaults, podium_types::gateway::class::SOURCE_RANGES, None);
+    for warning in annotations::list_warnings(&defaults) {
         review.warnings.say(format!("for each Ingress of this class, {warning}"));
     }
     podium_gateway_routes::validate_class(class)

@@ -16,6 +16,8 @@ pub const SOURCE_RANGES: &str = "gateway.podium.dev/source-ranges";
 pub const DENIED_USER_AGENTS: &str = "gateway.podium.dev/denied-user-agents";
 /// The TLS Secret for hosts without another certificate, as `NAMESPACE/NAME`.
 pub const DEFAULT_CERTIFICATE: &str = "gateway.podium.dev/default-certificate";
+/// Its value for a self-signed certificate.
+pub const SELF_SIGNED: &str = "self-signed";
 /// The Service annotation that names the Gateway or IngressClass for which the Service was created.
 pub const CREATED_FOR: &str = "gateway.podium.dev/created-for";
 /// The start of its value for an IngressClass.
@@ -40,6 +42,9 @@ pub fn to_service_key(class: &Value) -> ObjectKey {
 #[must_use]
 pub fn find_default_certificate(class: &Value) -> Option<ObjectKey> {
     let reference = object::annotation(class, DEFAULT_CERTIFICATE)?.trim();
+    if reference == SELF_SIGNED {
+        return None;
+    }
     let (namespace, name) = reference.split_once('/').unwrap_or((namespace::SYSTEM, reference));
     Some(ObjectKey::new(SECRETS, namespace, name))
 }

@@ -108,7 +108,10 @@ pub(super) fn close_fallbacks(
     for source in sources.iter().filter(|source| source.is_unenforced()) {
         let namespace = source.annotations.namespace;
         for host in source.list_hosts() {
-            granted.extend((!host.is_empty() && owners.has(namespace, host)).then_some(host));
+            granted.extend(
+                covering(host)
+                    .filter(|wider| !wider.is_empty() && owners.is_user(namespace, wider)),
+            );
             wider.extend(covering(host).map(|host| (namespace.to_owned(), host.into_owned())));
         }
     }
@@ -139,7 +142,11 @@ pub(super) fn list_contested_paths(
     const UNCHARGED_MAX: usize = 8;
     let mut by_host = BTreeMap::<String, Vec<ClaimedPath>>::new();
     let own = sources.iter().map(|source| {
-        (source.object, source.is_served.then_some([source.plain_port, source.secure_port]))
+        (
+            source.object,
+            (source.is_served && !source.is_canary())
+                .then_some([source.plain_port, source.secure_port]),
+        )
     });
     for (ingress, ports) in own.chain(others.iter().map(|ingress| (ingress, None))) {
         for (host, item) in

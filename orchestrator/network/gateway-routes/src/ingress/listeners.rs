@@ -37,6 +37,9 @@ pub(super) fn add_all(builder: &mut TableBuilder<'_>, sources: &[&Source<'_>], h
             builder.table.default_certificates.entry(secure_port).or_insert(index);
         }
         let wants_tls = default.is_some()
+            || builder.scope.find_class(source.object).is_some_and(|class| {
+                object::annotation(class, class::DEFAULT_CERTIFICATE).is_some()
+            })
             || source.has(Effect::HttpsOnly)
             || source.annotations.get("auth-tls-secret").is_some()
             || !items(&source.object["spec"], "tls").is_empty();

@@ -1,37 +1,30 @@
-//! Closes the paths that nothing serves: those of an Ingress whose class does not exist, and of a restricted canary without a primary.
+//! Closes the paths that nothing serves: those of an Ingress whose class does not exist, and of a restricted canary or alias.
 //! A deleted class may have had the access rule, and the requests would reach a more open rule of the host.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
 
-use podium_gateway::table::Action;
+use podium_gateway::table::{Action, covering};
 use podium_types::gateway::annotations::{Effect, find_nginx};
 use podium_types::kind::resources::INGRESS_CLASSES;
 use podium_types::kinds::networking::ingress::class_of;
 use podium_types::{ObjectKey, object};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::hosts::list_paths;
 use super::rules::to_target;
 use super::{Source, paths};
-use crate::builder::{TableBuilder, route_name, text};
-use crate::host_ownership::{HostClaim, HostOwners};
+use crate::builder::{TableBuilder, route_name};
+use crate::host_ownership::HostOwners;
 use crate::quota;
+use crate::settings::split_list;
 use crate::virtual_hosts::{Entry, Rank};
 
-/// Selects the Ingresses without a class. Their claims take no host, and only tell whether its owner shares it with them.
-pub(super) fn select<'a>(builder: &mut TableBuilder<'_>, unserved: &'a [Value]) -> Vec<&'a Value> {
+/// Selects the Ingresses whose class does not exist.
+pub(super) fn select<'a>(builder: &TableBuilder<'_>, unserved: &'a [Value]) -> Vec<&'a Value> {
     let is_missing =
         |name: &str| builder.cluster.get(&ObjectKey::new(INGRESS_CLASSES, "", name)).is_none();
-    let orphans: Vec<&Value> =
-        unserved.iter().filter(|ingress| class_of(ingress).is_some_and(is_missing)).collect();
-    for ingress in &orphans {
-        let hosts = list_paths(ingress).map(|(host, _)| host).filter(|host| !host.starts_with('*'));
-        builder
-            .dormant_claims
-            .extend(hosts.map(|host| HostClaim::newest(object::namespace(ingress), host)));
-    }
-    orphans
+    unserved.iter().filter(|ingress| class_of(ingress).is_some_and(is_missing)).collect()
 }
 
 pub(super) fn close_all(
@@ -40,44 +33,63 @@ pub(super) fn close_all(
     sources: &[&Source<'_>],
     owners: &HostOwners,
 ) {
-    let (canaries, primaries): (Vec<&Source<'_>>, Vec<&Source<'_>>) = sources
-        .iter()
-        .filter(|source| source.is_served)
-        .partition(|source| source.annotations.is_on("canary") || source.has(Effect::Canary));
-    let restricted = canaries
-        .iter()
-        .filter(|canary| canary.has(Effect::Enforced) || canary.has(Effect::ClosesPaths));
-    for ingress in orphans.iter().copied().chain(restricted.map(|canary| canary.object)) {
+    let served = sources.iter().copied().filter(|source| source.is_served);
+    let restricted = served
+        .clone()
+        .filter(|source| source.has(Effect::Enforced) || source.has(Effect::ClosesPaths));
+    let aliases: Vec<Value> = restricted.clone().filter_map(describe_aliases).collect();
+    let canaries = restricted.filter(|source| source.is_canary()).map(|source| source.object);
+    for ingress in orphans.iter().copied().chain(canaries).chain(&aliases) {
         let namespace = object::namespace(ingress);
-        let hosts: BTreeSet<&str> = list_paths(ingress)
-            .map(|(host, _)| host)
-            .filter(|host| owners.has(namespace, host))
-            .collect();
-        for host in hosts {
-            let is_exact = !host.is_empty() && !host.starts_with('*');
+        for host in list_paths(ingress).map(|(host, _)| host).collect::<BTreeSet<_>>() {
+            // Rules without a host are merged among all namespaces, so only its own count.
+            let is_user = owners.is_user(namespace, host);
             let serves_host = |source: &&Source<'_>| {
                 let other = source.annotations.namespace;
-                source.claimed_hosts.contains(host)
-                    && owners.has(other, host)
-                    && (is_exact || other == namespace)
+                let counts = |wider: &str| {
+                    if wider.is_empty() {
+                        other == namespace && !owners.is_taken(host)
+                    } else {
+                        is_user && owners.has(other, wider)
+                    }
+                };
+                !source.is_canary()
+                    && covering(host)
+                        .any(|wider| source.claimed_hosts.contains(&*wider) && counts(&wider))
             };
-            let neighbours: Vec<&Source<'_>> =
-                primaries.iter().copied().filter(serves_host).collect();
+            let mut neighbours: Vec<&Source<'_>> = served.clone().filter(serves_host).collect();
+            neighbours.sort_by_key(|source| !source.claimed_hosts.contains(host));
             close(builder, ingress, host, &neighbours);
         }
     }
 }
 
+/// Returns an Ingress with the paths that `server-alias` asks for, which the gateway does not serve.
+fn describe_aliases(source: &Source<'_>) -> Option<Value> {
+    const ITEMS_MAX: usize = 32;
+    let names = split_list(source.annotations.get("server-alias")?).take(ITEMS_MAX);
+    let paths: Vec<&Value> =
+        list_paths(source.object).map(|(_, item)| item).take(ITEMS_MAX).collect();
+    let rules: Value = names
+        .map(|name| json!({"host": name.to_ascii_lowercase(), "http": {"paths": paths}}))
+        .collect();
+    Some(json!({"metadata": source.object["metadata"], "spec": {"rules": rules}}))
+}
+
 fn close(builder: &mut TableBuilder<'_>, ingress: &Value, host: &str, neighbours: &[&Source<'_>]) {
     let Some(first) = neighbours.first() else { return };
     let served = neighbours.iter().flat_map(|source| list_paths(source.object));
-    let served: BTreeSet<(&str, &str)> =
-        served.map(|(host, item)| (host, text(item, "path"))).collect();
+    let served: Vec<&Value> =
+        served.filter(|(own, _)| *own == host).map(|(_, item)| item).collect();
+    let is_served = |item: &Value| {
+        served.iter().any(|other| {
+            other["path"] == item["path"]
+                && (other["pathType"] != "Exact" || item["pathType"] == "Exact")
+        })
+    };
     let uses_regex = neighbours.iter().any(|source| source.uses_regex)
         || find_nginx(ingress, "use-regex").is_some();
-    for (_, item) in list_paths(ingress)
-        .filter(|(own, item)| *own == host && !served.contains(&(host, text(item, "path"))))
-    {
+    for (_, item) in list_paths(ingress).filter(|(own, item)| *own == host && !is_served(item)) {
         if builder.table_quota.take(object::namespace(ingress), 2 * quota::rule(host)).is_err() {
             return;
         }

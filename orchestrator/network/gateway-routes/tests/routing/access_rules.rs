@@ -190,3 +190,19 @@ async fn path_without_a_class_or_a_primary_is_closed_only_for_those_who_share_th
     serve(rig, "v3", "/beta", &format!("{ALLOWLIST} canary=true"));
     rig.expect("http://a.org/admin -> 500\n http://a.org/beta -> 500\n http://a.org/ -> v1").await;
 }
+
+#[tokio::test]
+async fn wildcards_and_route_expressions_take_no_restricted_request() {
+    let rig = &mut Fixture::with_gateway().await;
+    rig.apply("Ingress", "wide", &ingress("*.b.org", "v1", ""));
+    rig.apply("Ingress", "orphan", &ingress("own.b.org", "v2", "ingressClassName: deleted"));
+    rig.apply(
+        "Ingress",
+        "other/orphan",
+        &ingress("guest.b.org", "web", "ingressClassName: deleted"),
+    );
+    serve(rig, "v2", "/admin", &format!("{ALLOWLIST} server-alias=alias.b.org"));
+    rig.route("HTTPRoute", "route", "", "hostnames: [a.org], rules: [{matches: [{path: {type: RegularExpression, value: '/.*'}}], => v3}]");
+    rig.expect("http://own.b.org/ -> 500\n http://guest.b.org/ -> v1\n http://alias.b.org/admin -> 500\n http://alias.b.org/ -> v1").await;
+    rig.expect("http://a.org/admin -> 403\n http://a.org/x -> v3").await;
+}

@@ -1,11 +1,12 @@
 //! Decides whether the class of a controller needs its own address.
 
-use podium_restore::workload;
+use podium_restore::{format_key, workload};
 use podium_types::gateway::class::{ADDRESS_POOL, ADDRESSES, SERVICE_TYPE, SOURCE_RANGES};
 use podium_types::kind::resources;
-use podium_types::{LabelSelector, object};
+use podium_types::{LabelSelector, ObjectKey, object};
 use serde_json::Value;
 
+use super::super::protection::is_network_rule;
 use super::{Contents, Controller, Settings};
 use crate::cluster::objects::list;
 
@@ -69,6 +70,25 @@ pub(super) fn read(
             .skip(1)
             .map(|service| format!("the second address, of service/{}", object::name(service))),
     );
+    let foreign = neighbours().filter(|(key, object)| {
+        key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
+    });
+    settings.lost_rules.extend(foreign.map(|(key, _)| format_key(key)));
+    let ports = list(spec, "/ports");
+    if !ports.is_empty() && ports.iter().all(|port| port["port"] != 80) {
+        settings.lost_rules.insert("a Service without port 80".to_owned());
+    }
+    let exclusive = contents.objects.iter().filter(|(key, policy)| {
+        key.resource == resources::NETWORK_POLICIES
+            && admits_only_controller(policy, controller, contents)
+    });
+    settings.lost_features.extend(exclusive.map(|(key, _)| {
+        format!(
+            "the backends of {} in {}, until that admits kube-system",
+            format_key(key),
+            key.namespace
+        )
+    }));
     let policies = neighbours().filter(|(key, policy)| {
         key.resource == resources::NETWORK_POLICIES && isolates(policy, controller)
     });
@@ -106,6 +126,28 @@ fn restricts_clients(policies: &[&Value], controller: &Controller<'_>) -> bool {
         })
     };
     !is_open(&["http", "web"]) || !is_open(&["https", "websecure"])
+}
+
+/// NetworkPolicies see the gateway as a pod in `kube-system`.
+fn admits_only_controller(
+    policy: &Value,
+    controller: &Controller<'_>,
+    contents: &Contents,
+) -> bool {
+    let matches = |selector: &Value, object: &Value| {
+        selector.is_object()
+            && LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(object))
+    };
+    let admits = |namespace: &str, pod: &Value| {
+        let namespace = contents.find(&ObjectKey::of_namespace(namespace)).unwrap_or(&Value::Null);
+        let mut peers = list(policy, "/spec/ingress").iter().flat_map(|rule| list(rule, "/from"));
+        peers.any(|peer| {
+            matches(&peer["namespaceSelector"], namespace)
+                && (peer["podSelector"].is_null() || matches(&peer["podSelector"], pod))
+        })
+    };
+    admits(&controller.key.namespace, workload::find_template(controller.workload))
+        && !admits(podium_types::namespace::SYSTEM, &Value::Null)
 }
 
 fn isolates(policy: &Value, controller: &Controller<'_>) -> bool {

@@ -97,6 +97,11 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
             .lost_features
             .extend((!read_map(controller.read_flag(flag)).is_empty()).then(|| flag.to_owned()));
     }
+    settings.ignored.extend(
+        controller
+            .read_flag("--default-backend-service")
+            .map(|_| "--default-backend-service".to_owned()),
+    );
     let is_set = |flag: &&str| {
         controller
             .read_flag(flag)

@@ -3,7 +3,7 @@
 use podium_restore::{format_key, workload};
 use podium_types::ObjectKey;
 use podium_types::gateway::annotations::{NGINX, is_false};
-use podium_types::gateway::class::DEFAULT_CERTIFICATE;
+use podium_types::gateway::class::{DEFAULT_CERTIFICATE, SELF_SIGNED};
 use podium_types::kind::resources;
 use serde_json::Value;
 
@@ -37,6 +37,8 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
             settings.lost_rules.insert(name.to_owned());
         } else if option.contains("certresolver") || option.contains("certificatesresolvers") {
             settings.lost_features.insert("its certificate resolvers".to_owned());
+        } else if option.ends_with(".http.tls") {
+            settings.annotations.insert(DEFAULT_CERTIFICATE.to_owned(), SELF_SIGNED.to_owned());
         } else if option.contains("redirections.") {
             settings.annotations.insert(format!("{NGINX}force-ssl-redirect"), "true".to_owned());
         }
