@@ -1,6 +1,6 @@
 //! Confirmation prompts.
 
-use std::io::{IsTerminal as _, Write as _};
+use std::io::{BufRead as _, IsTerminal as _, Write as _};
 
 use clap::Args;
 use podium_client::exit::ExitReason;
@@ -24,13 +24,20 @@ impl Confirmation {
         if self.yes {
             return Ok(());
         }
-        if !is_interactive() {
+        // Standard input may be a file that the command has read.
+        let terminal = std::fs::File::open("/dev/tty")
+            .ok()
+            .filter(|_| std::io::stderr().is_terminal() && !is_interactive());
+        if !is_interactive() && terminal.is_none() {
             return Err(ExitReason::Usage
                 .because("nothing was changed: there is no terminal to ask on, so pass --yes"));
         }
         write!(std::io::stderr(), "{question} [y/N] ")?;
         let mut answer = String::new();
-        std::io::stdin().read_line(&mut answer)?;
+        match terminal {
+            Some(terminal) => std::io::BufReader::new(terminal).read_line(&mut answer)?,
+            None => std::io::stdin().read_line(&mut answer)?,
+        };
         anyhow::ensure!(
             ["y", "yes"].contains(&answer.trim().to_ascii_lowercase().as_str()),
             "nothing was changed"

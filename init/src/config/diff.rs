@@ -3,6 +3,9 @@
 use super::{MachineConfig, Problem};
 use crate::os_image::hex;
 use crate::sealing::sha256;
+use std::net::{Ipv4Addr, Ipv6Addr};
+
+use podium_link::Cidr;
 use serde_json::{Value, json};
 
 /// Returns the paths of the changed fields. `name` is the machine's name in the cluster.
@@ -81,16 +84,33 @@ pub fn between(
     Ok(changes.collect())
 }
 
+/// The shared setting for [`list_api_sources`].
+pub const API_SOURCES: &str = "cluster.firewall.apiFrom";
+
+/// Lists the outside networks that may reach the API.
+#[must_use]
+pub fn list_api_sources(config: &MachineConfig) -> Vec<Cidr> {
+    const API_PORT: u16 = 6443;
+    let Some(firewall) = &config.cluster.firewall else {
+        return vec![
+            Cidr::new(Ipv4Addr::UNSPECIFIED.into(), 0),
+            Cidr::new(Ipv6Addr::UNSPECIFIED.into(), 0),
+        ];
+    };
+    let rules = firewall.rules.iter().filter(|rule| {
+        (rule.first_port..=rule.last_port).contains(&API_PORT)
+            && rule.protocols.contains(&super::IpProtocol::Tcp)
+    });
+    firewall.api_from.iter().chain(rules.flat_map(|rule| &rule.from)).copied().collect()
+}
+
 /// Returns `FIELD=VALUE` for the settings that must be equal on all voters. Long values are replaced by a digest.
 pub fn list_shared(config: &MachineConfig) -> Vec<String> {
     let cluster = &config.cluster;
     let settings = [
         ("cluster.apiNames", json!(cluster.api_names)),
         ("cluster.cloudProvider", json!(cluster.external_cloud.then_some("external"))),
-        (
-            "cluster.firewall.apiFrom",
-            json!(cluster.firewall.as_ref().map(|firewall| &firewall.api_from)),
-        ),
+        (API_SOURCES, json!(list_api_sources(config))),
         (
             "cluster.firewall.joinFrom",
             json!(cluster.firewall.as_ref().map(|firewall| &firewall.join_from)),

@@ -177,6 +177,12 @@ pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
     })
 }
 
+/// Returns the SHA-256 of a patch's text in hexadecimal.
+#[must_use]
+pub fn digest(text: &str) -> String {
+    crate::os_image::hex(&crate::sealing::sha256(&[text.as_bytes()]))
+}
+
 /// Compares two configs field by field.
 pub fn compare(old: &str, new: &str) -> Result<Vec<Difference>, Problem> {
     let (old, new) = (parse_config(old)?, parse_config(new)?);

@@ -11,6 +11,7 @@ mod maintenance;
 mod patch;
 mod power;
 mod selection;
+mod watch;
 
 use std::path::{Path, PathBuf};
 
@@ -101,6 +102,8 @@ pub(crate) enum Command {
     Demote(MachineArgs),
     /// Replace a voter immediately, without waiting for it to recover.
     Replace(removal::ReplaceArgs),
+    /// Destructive: delete files that pods have written to the host, also on a full disk.
+    DeleteFiles(DeleteFilesArgs),
     /// Destructive: wipe a machine's container images, state or entire disk.
     Reset(ResetArgs),
     /// Destructive: permanently ban a compromised machine.
@@ -115,6 +118,16 @@ pub(crate) struct ApproveArgs {
     /// Fingerprint shown on the machine's console. If omitted, any machine that currently claims the name receives the cluster's token.
     #[arg(long)]
     fingerprint: Option<String>,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct DeleteFilesArgs {
+    #[command(flatten)]
+    machine: MachineArgs,
+    /// A file or directory below /var.
+    path: String,
+    #[command(flatten)]
+    confirmation: Confirmation,
 }
 
 /// Options of `podium machine reset`.
@@ -162,6 +175,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Promote(machine) => set_voting(dir, &machine, VoterAction::Promote),
         Command::Demote(machine) => set_voting(dir, &machine, VoterAction::Demote),
         Command::Replace(arguments) => removal::replace(dir, &arguments),
+        Command::DeleteFiles(arguments) => delete_files(dir, &arguments),
         Command::Reset(arguments) => reset(dir, &arguments),
         Command::Expel(arguments) => removal::expel(dir, &arguments),
     }
@@ -199,6 +213,25 @@ fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> an
     output::print_result(
         &json!({"machine": name, "fingerprint": found, "hardware": hardware}),
         words,
+    )
+}
+
+fn delete_files(
+    dir: &Path,
+    DeleteFilesArgs { machine, path, confirmation }: &DeleteFilesArgs,
+) -> anyhow::Result<()> {
+    // Any other word would select a reset.
+    anyhow::ensure!(path.starts_with('/'), "the path must be absolute, such as /var/app");
+    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    confirmation.require(&format!("Delete {path} on {name} for ever?"))?;
+    api.send(
+        "POST",
+        &format!("{}/reset?what={}", machine.path(), crate::connect::api::escaped(path)),
+        &Value::Null,
+    )?;
+    output::print_result(
+        &json!({"machine": name, "deleted": path}),
+        format!("Deleted {path} on {name}."),
     )
 }
 

@@ -28,6 +28,7 @@ pub mod host_traits;
 pub mod http;
 pub mod key_rotation;
 pub mod key_watch;
+pub mod lockout;
 pub mod machines;
 pub mod node_watch;
 pub mod panics;

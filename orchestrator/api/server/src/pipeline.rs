@@ -69,7 +69,7 @@ use crate::authentication::tokens::{self, KeyRing};
 use crate::authorization::{Attributes, Authorizer, ClusterAuthorizer, Decision, Subject};
 use crate::environment::Environment;
 use crate::host_traits::{Clock, HeartbeatSource, IdSource, LeaderMonitor};
-use crate::pipeline::admission_chain::{AdmissionChain, Level, WebhookMetrics};
+use crate::pipeline::admission_chain::{AdmissionChain, Level, ValidatingPlugin, WebhookMetrics};
 use crate::registry::{Registry, Resources};
 use crate::status::Status;
 use crate::webhook_client::{NoWebhookClient, WebhookClient};
@@ -286,6 +286,12 @@ impl Pipeline {
     #[must_use]
     pub fn with_admission(mut self, admission: AdmissionChain) -> Self {
         self.admission = admission;
+        self
+    }
+
+    #[must_use]
+    pub fn with_validator(mut self, plugin: Arc<dyn ValidatingPlugin>) -> Self {
+        self.admission.validating.push(plugin);
         self
     }
 

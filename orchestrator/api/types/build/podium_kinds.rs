@@ -6,6 +6,7 @@ mod backup_plan;
 mod join_token;
 mod load_balancer;
 mod machine_config_patch;
+mod machine_operation;
 mod pod_network;
 mod pod_roster;
 mod replicated_volume;
@@ -63,6 +64,7 @@ pub(crate) fn definitions() -> impl Iterator<Item = (String, Value)> {
         .chain(replicated_volume::definitions())
         .chain(stub_domain::definitions())
         .chain(machine_config_patch::definitions())
+        .chain(machine_operation::definitions())
         .chain(trouble::definitions());
     let all = all.chain(telemetry_export::definitions());
     all.map(|(name, schema)| (format!("dev.podium.v1.{name}"), schema)).chain(metrics())

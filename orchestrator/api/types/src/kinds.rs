@@ -136,6 +136,7 @@ kinds! {
         JOIN_TOKENS = join_token;
         MACHINES = machine;
         MACHINE_CONFIG_PATCHES = machine_config_patch;
+        MACHINE_OPERATIONS = machine_operation;
         PEOPLE = person;
         POD_NETWORKS = pod_network;
         POD_ROSTERS = pod_roster;

@@ -36,7 +36,8 @@ pub const RESTORE_PARAMETER: &str = "podiumRestore";
 pub const ENTRY_PARAMETER: &str = "podiumTrashEntry";
 
 /// Credentials, whose deletion revokes them, and records that the cluster maintains.
-const NEVER_RESTORED: [GroupResource; 19] = [
+const NEVER_RESTORED: [GroupResource; 20] = [
+    resources::MACHINE_OPERATIONS,
     resources::MACHINE_CONFIG_PATCHES,
     resources::ALLOTMENTS,
     resources::ANNOUNCEMENTS,

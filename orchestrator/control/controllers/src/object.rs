@@ -30,6 +30,7 @@ use podium_types::kinds::podium::address_pool::AddressPool;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::announcement::Announcement;
 use podium_types::kinds::podium::bgp_peer::BgpPeer;
+use podium_types::kinds::podium::machine_operation::MachineOperation;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::kinds::podium::scheduler_profile::SchedulerProfile;
 use podium_types::{
@@ -111,6 +112,7 @@ pub enum TypedView {
     SchedulerProfile(Arc<SchedulerProfile>),
     Machine(Arc<Machine>),
     ClusterUpgrade(Arc<ClusterUpgrade>),
+    MachineOperation(Arc<MachineOperation>),
     AddressPool(Arc<AddressPool>),
     Announcement(Arc<Announcement>),
     BgpPeer(Arc<BgpPeer>),
@@ -248,6 +250,7 @@ typed! {
     Machine => resources::MACHINES,
     Allotment => resources::ALLOTMENTS,
     ReplicatedVolume => resources::REPLICATED_VOLUMES,
+    MachineOperation => resources::MACHINE_OPERATIONS,
     ClusterUpgrade => resources::CLUSTER_UPGRADES,
     AddressPool => resources::ADDRESS_POOLS,
     Announcement => resources::ANNOUNCEMENTS,
@@ -255,7 +258,7 @@ typed! {
 }
 
 whole! {
-    NetworkPolicy, PodRoster,
+    MachineOperation, NetworkPolicy, PodRoster,
     APIService, AddressPool, Announcement, BgpPeer,
     Namespace, Node, Service, EndpointSlice, Endpoints, IPAddress, ServiceCIDR, Deployment, ReplicaSet, ConfigMap, PodDisruptionBudget,
     Lease, CertificateSigningRequest, ClusterRole, Machine, ClusterUpgrade, StatefulSet, DaemonSet, ControllerRevision, Job, CronJob,

@@ -612,7 +612,10 @@ impl NodeContext {
         self.start_backups(voter, &server, streams, Arc::clone(&machine));
         let machines = self.machines(machine);
         server.set_machine_streams(Arc::clone(&machines) as _);
-        podium_tasks::spawn(PatchController { pipeline: voter.pipeline.clone(), machines }.run());
+        podium_tasks::spawn(
+            PatchController { name: self.name.clone(), pipeline: voter.pipeline.clone(), machines }
+                .run(),
+        );
         server.set_planner(Arc::new(podium_control_plane::PlanRunner::new(voter.pipeline.clone())));
         server.set_audit_directory(AUDIT_DIR.into());
         server.set_telemetry(voter.metrics.clone(), Arc::clone(&self.spans));

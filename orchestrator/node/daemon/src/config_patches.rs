@@ -1,9 +1,11 @@
 //! The leader applies MachineConfigPatches to the machines that lack them, one machine at a time, and records later drift.
 //!
 //! ```text
-//!   pending ──► trial recorded ──► config tried ──► confirmed ──► applied
-//!                                       └──► reverted by the machine ──► failed, which stops that patch for all machines
+//!   pending ──► granted by budget ──► config tried ──► confirmed ──► applied
+//!                                          └──► reverted by the machine ──► failed, which stops that patch for all machines
 //! ```
+
+mod source;
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -11,26 +13,34 @@ use std::time::Duration;
 use anyhow::Context as _;
 use podium_api::machines::{MachineCommand, MachineStreams};
 use podium_api::{Pipeline, Status, User, step_executor};
-use podium_init::config::ConfigError;
 use podium_init::config::patch::{self, Patch};
+use podium_init::config::{ConfigError, Problem};
 use podium_store::View;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine_config_patch::{
-    PROGRESS, PatchProgress, PatchTrial, selects,
+    FORCE, PROGRESS, PatchProgress, PatchTrial, REVERT_SECONDS, selects,
+};
+use podium_types::kinds::podium::machine_operation::{
+    DISRUPTION, Disruption, DisruptionStep, MachineAction,
 };
 use podium_types::{GroupResource, ObjectKey, Step, object};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep, timeout};
+
+pub(crate) use source::PatchValidator;
 
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 /// Enough for the node to restart and, if it was the leader, for its successor to continue.
 const TRIAL_SECONDS: u32 = 60;
-/// By then the machine has reverted the config and responds again.
-const TRIAL_TIMEOUT: Duration = Duration::from_secs(150);
+const TRIAL_SECONDS_MAX: u32 = 600;
+/// The time after a trial by which the machine has reverted the config and responds again.
+const REVERT_TIMEOUT: Duration = Duration::from_secs(90);
 
 pub(crate) struct PatchController {
+    /// This machine.
+    pub(crate) name: String,
     pub(crate) pipeline: Pipeline,
     pub(crate) machines: Arc<dyn MachineStreams>,
 }
@@ -40,6 +50,30 @@ struct Work {
     machine: Value,
     progress: PatchProgress,
     patches: Vec<Value>,
+}
+
+impl Work {
+    /// Finds an annotation of the latest patch that this machine lacks.
+    fn find_option(&self, name: &str) -> Option<&str> {
+        let pending = self
+            .patches
+            .iter()
+            .rfind(|patch| !self.progress.applied.iter().any(|uid| uid == object::uid(patch)))?;
+        object::annotation(pending, name)
+    }
+
+    fn choose_trial_seconds(&self) -> u32 {
+        self.find_option(REVERT_SECONDS)
+            .and_then(|text| text.parse().ok())
+            .unwrap_or(TRIAL_SECONDS)
+            .min(TRIAL_SECONDS_MAX)
+    }
+
+    fn find_step(&self) -> Option<DisruptionStep> {
+        Disruption::read(&self.machine)
+            .filter(|work| work.action == MachineAction::Patch)
+            .map(|work| work.step)
+    }
 }
 
 impl PatchController {
@@ -55,11 +89,29 @@ impl PatchController {
     }
 
     async fn lead(&self) {
+        let mut changes = podium_uplink::informer::Informer::new(
+            Arc::clone(self.pipeline.store()),
+            ObjectKey::prefix(&resources::MACHINE_CONFIG_PATCHES, None),
+        );
+        let mut interval = RESYNC_INTERVAL;
         loop {
-            sleep(RESYNC_INTERVAL).await;
-            let all_work = find_work(&self.pipeline.store().local()).unwrap_or_else(|error| {
+            let _ =
+                timeout(std::mem::replace(&mut interval, RESYNC_INTERVAL), changes.next()).await;
+            let mut all_work = find_work(&self.pipeline.store().local()).unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot read the machines and their config patches");
                 Vec::new()
+            });
+            // Unfinished work comes first, and then the machines whose change risks least.
+            all_work.sort_by_cached_key(|work| {
+                let risk = (
+                    work.machine["status"]["voter"] == true,
+                    object::name(&work.machine) == self.name,
+                );
+                (
+                    work.progress.trial.is_none(),
+                    work.find_step() != Some(DisruptionStep::Granted),
+                    risk,
+                )
             });
             for mut work in all_work {
                 if let Err(error) = self.reconcile(&mut work).await {
@@ -68,7 +120,11 @@ impl PatchController {
                         "cannot reconcile config patches; retrying: {error:#}"
                     );
                 }
-                if work.progress.trial.is_some() || work.progress.failure.is_some() {
+                if work.progress.trial.is_some()
+                    || work.progress.failure.is_some()
+                    || work.find_step().is_some()
+                {
+                    interval = POLL_INTERVAL;
                     break;
                 }
             }
@@ -76,7 +132,9 @@ impl PatchController {
     }
 
     async fn reconcile(&self, work: &mut Work) -> anyhow::Result<()> {
-        if work.progress.trial.is_none() {
+        let is_free = Disruption::read(&work.machine).is_none()
+            || work.find_step() == Some(DisruptionStep::Granted);
+        if work.progress.trial.is_none() && is_free {
             self.begin(work).await?;
         }
         let Some(trial) = work.progress.trial.clone() else { return Ok(()) };
@@ -121,11 +179,9 @@ impl PatchController {
                 return self.save(work, progress).await;
             }
         };
-        let try_config = |dry_run| MachineCommand::TryConfig {
-            text: text.clone(),
-            seconds: TRIAL_SECONDS,
-            dry_run,
-        };
+        let seconds = work.choose_trial_seconds();
+        let try_config =
+            |dry_run| MachineCommand::TryConfig { text: text.clone(), seconds, dry_run };
         let accepted = match self.send(work, try_config(true)).await {
             Err(status) if status.code == 400 => {
                 return self
@@ -139,6 +195,11 @@ impl PatchController {
                 .save(work, PatchProgress { applied: progress.checked.clone(), ..progress })
                 .await;
         }
+        if work.find_step().is_none() {
+            return self
+                .annotate(work, json!({DISRUPTION: json!(Disruption::default()).to_string()}))
+                .await;
+        }
         let digest = accepted["digest"].as_str().context("the machine sent no digest")?.to_owned();
         progress.trial =
             Some(PatchTrial { digest, failed_before: list_failed_checks(&active).collect() });
@@ -150,7 +211,9 @@ impl PatchController {
     async fn confirm(&self, work: &Work, trial: &PatchTrial) -> TrialOutcome {
         let started = Instant::now();
         let mut obstacle = "the machine did not respond with the patched config".to_owned();
-        while started.elapsed() < TRIAL_TIMEOUT {
+        while started.elapsed()
+            < REVERT_TIMEOUT.saturating_add(Duration::from_secs(work.choose_trial_seconds().into()))
+        {
             sleep(POLL_INTERVAL).await;
             let Ok(active) = self.send(work, MachineCommand::ShowConfig).await else { continue };
             if active["digest"] != trial.digest {
@@ -160,10 +223,17 @@ impl PatchController {
                     None => return TrialOutcome::NotStarted,
                 }
             }
-            let lost = list_failed_checks(&active)
-                .find(|check| check == "cluster" || !trial.failed_before.contains(check));
+            let lost = list_failed_checks(&active).find(|check| {
+                check == "cluster"
+                    || (work.find_option(FORCE) != Some("true")
+                        && !trial.failed_before.contains(check))
+            });
             if let Some(check) = lost.filter(|_| active["onTrial"] == true) {
                 obstacle = format!("the machine cannot reach its {check}");
+            } else if let Err(error) =
+                podium_api::lockout::check(&self.pipeline.store().local(), &active, None)
+            {
+                obstacle = error.to_string();
             } else if self
                 .send(work, MachineCommand::KeepConfig { digest: trial.digest.clone() })
                 .await
@@ -183,14 +253,37 @@ impl PatchController {
     }
 
     async fn save(&self, work: &mut Work, progress: PatchProgress) -> anyhow::Result<()> {
-        let patch = json!({"metadata": {"uid": object::uid(&work.machine), "annotations": {PROGRESS: json!(progress).to_string()}}});
+        let mut annotations = json!({PROGRESS: json!(progress).to_string()});
+        if progress.trial.is_none() && work.find_step().is_some() {
+            annotations[DISRUPTION] = Value::Null;
+        }
+        self.annotate(work, annotations).await?;
+        work.progress = progress;
+        Ok(())
+    }
+
+    /// Fails if the machine's share of the disruption budget has changed since it was read.
+    async fn annotate(&self, work: &mut Work, annotations: Value) -> anyhow::Result<()> {
+        let view = self.pipeline.store().read().await?;
+        let record = view
+            .get(&object::key_of(resources::MACHINES, &work.machine).storage_key())
+            .context("the Machine is gone")?;
+        anyhow::ensure!(
+            Disruption::read(&serde_json::from_slice(&record.value)?)
+                == Disruption::read(&work.machine),
+            "the machine has other work now"
+        );
+        let version = record.mod_revision.to_string();
+        let patch = json!({"metadata": {"uid": object::uid(&work.machine), "resourceVersion": version, "annotations": annotations}});
         let step = Step::Patch {
             key: object::key_of(resources::MACHINES, &work.machine),
             subresource: None,
             patch,
         };
         step_executor::make(&self.pipeline, &User::system("config-patches"), step).await?;
-        work.progress = progress;
+        if let Some(value) = annotations.get(DISRUPTION) {
+            object::set_annotation(&mut work.machine, DISRUPTION, value.as_str());
+        }
         Ok(())
     }
 }
@@ -202,9 +295,12 @@ enum TrialOutcome {
     Failed(String),
 }
 
-/// Returns the machines whose config or patches changed since their last check. An unfinished trial comes first.
+/// Returns the machines whose config or patches changed since their last check.
 fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
-    let patches = list_objects(view, &resources::MACHINE_CONFIG_PATCHES)?;
+    let mut patches = list_objects(view, &resources::MACHINE_CONFIG_PATCHES)?;
+    for patch in &mut patches {
+        patch["spec"]["patch"] = json!(source::read_text(view, patch));
+    }
     let mut all_work = Vec::new();
     if patches.is_empty() {
         return Ok(all_work);
@@ -242,7 +338,6 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
             .any(|uid| failed.contains(uid) && !progress.applied.contains(uid));
         progress.trial.is_some() || progress.failure.is_some() || !is_stopped
     });
-    all_work.sort_by_key(|work| work.progress.trial.is_none());
     Ok(all_work)
 }
 
@@ -252,10 +347,18 @@ fn plan(
     objects: &[Value],
     progress: &mut PatchProgress,
 ) -> Result<Option<String>, ConfigError> {
-    let patches = objects
-        .iter()
-        .map(|object| Patch::parse(object["spec"]["patch"].as_str().unwrap_or_default()))
-        .collect::<Result<Vec<_>, _>>()?;
+    let parse = |patch: &Value| match patch["spec"]["patch"].as_str() {
+        Some(text) => Patch::parse(text),
+        None if progress.applied.iter().any(|uid| uid == object::uid(patch)) => {
+            Patch::new(json!({}))
+        }
+        None => Err(Problem {
+            field: "spec.secretName".to_owned(),
+            line: None,
+            reason: "the Secret is missing or has changed".to_owned(),
+        }),
+    };
+    let patches = objects.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
     // Later patches are repeated, because they take precedence.
     if let Some(first) = progress.checked.iter().position(|uid| !progress.applied.contains(uid)) {
         let patched = patch::apply(config, &patches[first..])?;

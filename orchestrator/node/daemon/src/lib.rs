@@ -33,6 +33,7 @@ mod manifests;
 mod membership_tests;
 mod object_source;
 mod peer_sessions;
+mod planned_power;
 mod pod_watch;
 mod registration;
 mod status_writer;

@@ -7,6 +7,7 @@
 mod capture;
 pub(crate) mod commands;
 mod connectivity;
+mod host_files;
 mod image_import;
 mod inspection;
 pub(crate) mod local;

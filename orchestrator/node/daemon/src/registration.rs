@@ -201,6 +201,11 @@ impl Registration {
         mut want: Value,
         addresses: &[IpAddr],
     ) -> Result<(), ApiError> {
+        // Other machines inherit the API rule among these, so a config on trial does not count.
+        if !*self.config_committed.borrow() {
+            want["status"]["sharedSettings"] =
+                json!(object::list_at(&present, &["status", "sharedSettings"]));
+        }
         let machine = self.publish(key, present, addresses).await?;
         if let Some(store_key) = self.store_key.borrow().as_ref() {
             want["status"]["storeKey"] = json!(store_key);

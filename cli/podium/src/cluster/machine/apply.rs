@@ -45,7 +45,7 @@ pub(super) struct TrialArgs {
         hide_default_value = true
     )]
     #[arg(value_parser = duration::parse_with_default_unit(duration::SECOND, 0..=u64::MAX))]
-    revert_after: Duration,
+    pub(super) revert_after: Duration,
     /// Keep the config even if a router, DNS server, registry mirror or API server becomes unreachable.
     #[arg(long)]
     pub(super) force: bool,
@@ -149,12 +149,12 @@ pub(super) fn try_config(
     Ok(changes.into_iter().map(str::to_owned).collect())
 }
 
-fn responds(server: &Api) -> bool {
+pub(super) fn responds(server: &Api) -> bool {
     server.get("/livez").is_ok()
 }
 
 /// Waits until the config is confirmed, or returns the reason for the rollback.
-fn follow(
+pub(super) fn follow(
     config: &Config<'_>,
     digest: &str,
     before: &Value,

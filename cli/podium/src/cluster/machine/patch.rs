@@ -1,6 +1,9 @@
 //! `podium machine patch`: changes the configs of several machines, one at a time.
 //!
-//! The CLI patches the machines that respond. Only then does it store the patch, which the leader applies to the others when they appear.
+//! The CLI shows the differences, stores a MachineConfigPatch, and watches the leader apply it.
+
+mod record;
+mod rollout;
 
 use std::collections::BTreeMap;
 use std::fmt::Write as _;
@@ -22,7 +25,6 @@ use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
-const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 /// Covers the leader's trial of a patch, and a rollback.
 const OTHER_TRIAL_TIMEOUT: Duration = Duration::from_secs(150);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
@@ -45,12 +47,16 @@ pub(crate) struct Options {
 struct Change<'a> {
     name: &'a str,
     old: String,
+    /// The machine's report before the change.
+    before: Value,
+    fields: Vec<String>,
     new: String,
 }
 
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let patch_text = crate::config::read_text(&options.file)?;
     let patch = Patch::parse(&patch_text).with_context(|| options.file.display().to_string())?;
+    patch.check().with_context(|| options.file.display().to_string())?;
     if options.selection.machine.len() != 1 {
         let is_individual = |field: &String| {
             field == "machine.hostname"
@@ -62,7 +68,6 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     let api = options.at.api(dir)?;
     let nodes = options.selection.list_nodes(&api)?;
-    let record = build_record(&api, &options.selection, &patch_text)?;
     let (changes, absent) =
         progress::during("checking the patch", || plan(&api, &nodes, &patch, options.trial))?;
     let mut groups = BTreeMap::<String, Vec<&str>>::new();
@@ -91,28 +96,10 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     progress::note(summary);
     options.confirmation.require("Apply the patch?")?;
-    roll_out(&api, &changes, options.trial)?;
-    if let Some(record) = record {
-        api.send("POST", PATCHES, &record).context("the machines are patched, but the patch was not stored for others; run the command again")?;
+    if let Some(stored) = record::store(&api, options, &patch, &patch_text, !changes.is_empty())? {
+        rollout::watch(&api, &stored, &changes, options.trial)?;
     }
     output::print_result(&result, format!("Patched {} machines.{later}", changes.len()))
-}
-
-/// Returns the MachineConfigPatch to store, unless the latest one is the same. Checks that the cluster would accept it.
-fn build_record(api: &Api, selection: &Selection, patch: &str) -> anyhow::Result<Option<Value>> {
-    let stored =
-        api.items(PATCHES).context("cannot list the config patches, which need Podium 0.3.0")?;
-    let last = stored
-        .iter()
-        .filter_map(|patch| object::name(patch).strip_prefix("patch-")?.parse::<u32>().ok())
-        .max();
-    let record = json!({
-        "apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch",
-        "metadata": {"name": format!("patch-{:06}", u64::from(last.unwrap_or_default()) + 1)},
-        "spec": {"machines": selection.machine, "selector": selection.selector, "patch": patch},
-    });
-    let accepted = api.send("POST", &format!("{PATCHES}?dryRun=All"), &record)?;
-    Ok(stored.last().is_none_or(|latest| latest["spec"] != accepted["spec"]).then_some(record))
 }
 
 /// Returns the changes, each validated by its machine, and the machines that are down.
@@ -136,9 +123,16 @@ fn plan<'a>(
             let old = text(active, "/text").to_owned();
             let new = patch::apply(&old, std::slice::from_ref(patch))
                 .with_context(|| format!("cannot patch {name}"))?;
-            let is_changed = !patch::compare(&old, &new)?.is_empty()
-                && !try_config(&config, &new, active, trial)?.is_empty();
-            Ok(is_changed.then_some(Change { name, old, new }))
+            let is_same = patch::compare(&old, &new)?.is_empty();
+            let fields =
+                if is_same { Vec::new() } else { try_config(&config, &new, active, trial)? };
+            Ok((!fields.is_empty()).then(|| Change {
+                name,
+                old,
+                before: active.clone(),
+                fields,
+                new,
+            }))
         })?);
     }
     Ok((changes, absent))
@@ -170,38 +164,6 @@ fn when_settled<T>(
         obstacle
             .unwrap_or_else(|| anyhow::anyhow!("{} is still testing another config", config.name))
     })
-}
-
-fn roll_out(api: &Api, changes: &[Change<'_>], mut trial: TrialArgs) -> anyhow::Result<()> {
-    for (index, change) in changes.iter().enumerate() {
-        let Err(error) = replace(api, change.name, (&change.old, &change.new), trial) else {
-            continue;
-        };
-        // The old config may have had an unreachable mirror, for example.
-        trial.force = true;
-        let mut outcome =
-            format!("the patch failed on {}, and went to no further machine", change.name);
-        for Change { name, old, new } in changes[..index].iter().rev() {
-            match replace(api, name, (new, old), trial) {
-                Ok(()) => write!(outcome, "; {name} is reverted")?,
-                Err(error) => write!(outcome, "; {name} still has it ({error:#})")?,
-            }
-        }
-        return Err(error.context(outcome));
-    }
-    Ok(())
-}
-
-fn replace(
-    api: &Api,
-    name: &str,
-    (old, new): (&str, &str),
-    trial: TrialArgs,
-) -> anyhow::Result<()> {
-    let config = Config::of(api, name);
-    let active = config.look()?;
-    anyhow::ensure!(active["text"] == old, "its config was changed by someone else");
-    try_config(&config, new, &active, trial).map(drop)
 }
 
 pub(super) fn format_differences(old: &str, new: &str) -> anyhow::Result<String> {

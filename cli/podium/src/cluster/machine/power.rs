@@ -7,13 +7,17 @@ use anyhow::{Context as _, ensure};
 use clap::Args;
 use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
+use podium_types::kinds::podium::machine_operation::{
+    Disruption, DisruptionStep, MachineOperation, OperationPhase,
+};
 use podium_types::{object, storage};
 use serde_json::{Value, json};
 
-use super::drain::{self, Drain, PODS};
+use super::drain::{self, PODS};
 use super::impact::{Impact, list_losses};
 use super::read_machine;
 use super::selection::Selection;
+use super::watch::{self, Observation};
 use crate::cluster::objects::{MACHINES, NODES, text, votes};
 use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
@@ -21,6 +25,8 @@ use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs, api};
 use crate::{duration, output, progress};
 
+const OPERATIONS: &str = "/apis/podium.dev/v1/machineoperations";
+const UNMOUNT_TIME: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not wait.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -84,8 +90,9 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
             .confirmation
             .warn(&["all machines power off, and all workloads stop until they are powered on"
                 .to_owned()])?;
-        Power { timeout: options.timeout.min(STAGE_TIMEOUT), ..power }.stop_cluster(&nodes)?;
-        during
+        Power { timeout: options.timeout.min(STAGE_TIMEOUT), ..power }
+            .stop_cluster(&nodes, options.wait)?;
+        if options.wait { after } else { during }
     } else {
         power.roll(&nodes, options.confirmation)?;
         after
@@ -98,9 +105,15 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
 
 impl Power<'_> {
     fn run_one(&self, name: &str, options: &Options) -> anyhow::Result<()> {
-        let machine = read_machine(self.api, name)?;
+        let machine = match read_machine(self.api, name) {
+            // A role may have only `machines/power`.
+            Err(error) if ExitReason::of(&error) == ExitReason::Denied && !options.wait => {
+                json!({"metadata": {"name": name}})
+            }
+            result => result?,
+        };
         if options.drain
-            && let Some(obstacle) = self.find_obstacle(name, false)?
+            && let Some(obstacle) = self.find_obstacle(name)?
         {
             return Err(ExitReason::Trouble.because(format!(
                 "nothing was changed: {obstacle}. Leave out --drain to accept that"
@@ -108,10 +121,9 @@ impl Power<'_> {
         }
         options.confirmation.warn(&list_losses(self.api, name))?;
         if options.drain {
-            self.drain_and_request(&machine, false)?;
-        } else {
-            self.request(&machine)?;
+            return self.run_operation(&[name], options.wait);
         }
+        self.request(&machine)?;
         if options.wait { self.wait_until_done(&machine) } else { Ok(()) }
     }
 
@@ -128,59 +140,71 @@ impl Power<'_> {
                 .flat_map(|node| list_losses(self.api, object::name(node)))
                 .collect::<Vec<_>>(),
         )?;
-        let is_reboot = self.action == Action::Reboot;
-        for name in nodes.iter().map(object::name) {
-            let step = || {
-                // The previous machine's replicas may still be catching up.
-                self.wait(&format!("waiting until {name} can be spared"), || {
-                    self.find_obstacle(name, is_reboot)
-                })?;
-                let machine = read_machine(self.api, name)?;
-                let drain = self.drain_and_request(&machine, is_reboot)?;
-                self.wait_until_done(&machine)?;
-                self.wait("waiting for the pods", || {
-                    Ok(drain.find_unready(&self.api.items(PODS)?, |_| true).filter(|_| is_reboot))
-                })
-            };
-            step().with_context(|| format!("stopped at {name}"))?;
-            progress::note(format!("{name} is {}", self.action.describe()[2]));
-        }
-        Ok(())
+        self.run_operation(&nodes.iter().map(object::name).collect::<Vec<_>>(), true)
     }
 
-    /// Returns why the machine must stay on. No reboot can keep an unreplicated volume, or the quorum of fewer than three voters.
-    fn find_obstacle(&self, name: &str, allows_few_voters: bool) -> anyhow::Result<Option<String>> {
+    /// Returns why the machine must stay on. No reboot can keep an unreplicated volume.
+    fn find_obstacle(&self, name: &str) -> anyhow::Result<Option<String>> {
         let mut impact = Impact::assess(self.api, name)?;
-        impact.quorum.take_if(|voters| allows_few_voters && *voters < 3);
         if self.action == Action::Reboot {
             impact.only_copies.clear();
         }
         Ok(impact.describe(name).into_iter().next())
     }
 
-    fn drain_and_request<'m>(
-        &self,
-        machine: &'m Value,
-        allows_few_voters: bool,
-    ) -> anyhow::Result<Drain<'m>> {
-        let name = object::name(machine);
-        let drain = Drain::new(name, &self.api.items(PODS)?);
-        drain::cordon(self.api, name)?;
-        let advance = || match drain.advance(self.api)? {
-            None => self.find_obstacle(name, allows_few_voters),
-            obstacle => Ok(obstacle),
-        };
-        let Err(error) =
-            self.wait(&format!("draining {name}"), advance).and_then(|()| self.request(machine))
-        else {
-            return Ok(drain);
-        };
-        let state = if drain::uncordon(self.api, name).is_ok() {
-            "the drain is cancelled"
-        } else {
-            "it stays cordoned"
-        };
-        Err(error.context(format!("no {} of {name}, and {state}", self.action.describe()[0])))
+    /// Creates a MachineOperation and watches it: to its end, or without `waits`, until the first machine goes down.
+    fn run_operation(&self, names: &[&str], waits: bool) -> anyhow::Result<()> {
+        let [verb, _, after] = self.action.describe();
+        let request = json!({
+            "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"generateName": format!("{verb}-")},
+            "spec": {"action": format!("{:?}", self.action), "machines": names, "timeoutSeconds": self.timeout.as_secs().clamp(1, i32::MAX as u64)},
+        });
+        let created = self.api.send("POST", OPERATIONS, &request).context(
+            "cannot create a MachineOperation, which needs Podium 0.4.0 on all machines",
+        )?;
+        let name = object::name(&created);
+        let path = format!("{OPERATIONS}/{name}");
+        let advice = format!(
+            "Follow with `kubectl get machineoperation {name} --watch`, or cancel with `kubectl delete machineoperation {name}`."
+        );
+        let mut reported = 0;
+        let status = watch::run(&advice, self.timeout.saturating_add(STAGE_TIMEOUT), || {
+            let MachineOperation { status, .. } = serde_json::from_value(self.api.read(&path)?)?;
+            for machine in status.done.iter().skip(reported).filter(|_| names.len() > 1) {
+                progress::note(format!("{machine} is {after}"));
+            }
+            reported = status.done.len();
+            let is_over = status.phase != OperationPhase::Running
+                || (!waits && self.is_granted(names[0], &created)?);
+            Ok(if is_over {
+                Observation::Finished(status)
+            } else {
+                Observation::Pending(status.message)
+            })
+        })?;
+        let stopped = format!("stopped at {}", names.get(status.done.len()).unwrap_or(&""));
+        match status.phase {
+            OperationPhase::Failed => {
+                return Err(ExitReason::Trouble.because(format!("{stopped}: {}", status.message)));
+            }
+            OperationPhase::TimedOut => {
+                return Err(
+                    ExitReason::Late.because(format!("{stopped}: timed out: {}", status.message))
+                );
+            }
+            OperationPhase::Running => return Ok(()),
+            // It is only a record now, so a failure to delete it does not matter.
+            OperationPhase::Succeeded => drop(self.api.send("DELETE", &path, &Value::Null)),
+        }
+        let mut stopping = names.iter().filter(|_| self.action == Action::Shutdown);
+        stopping.try_for_each(|name| self.wait_until_done(&json!({"metadata": {"name": name}})))
+    }
+
+    fn is_granted(&self, machine: &str, operation: &Value) -> anyhow::Result<bool> {
+        let work = Disruption::read(&read_machine(self.api, machine)?);
+        Ok(work.is_some_and(|work| {
+            work.operation == object::uid(operation) && work.step != DisruptionStep::Draining
+        }))
     }
 
     fn request(&self, machine: &Value) -> anyhow::Result<()> {
@@ -228,12 +252,12 @@ impl Power<'_> {
             {
                 return Ok(Some(format!("{name} is not Ready again; see `podium logs {name}`")));
             }
-            drain::uncordon(self.api, name).map(|()| None)
+            Ok(None)
         })
     }
 
     /// Stops the pods with volumes, then the workers, then the voters. A step that fails does not keep the machines on.
-    fn stop_cluster(&self, nodes: &[Value]) -> anyhow::Result<()> {
+    fn stop_cluster(&self, nodes: &[Value], waits: bool) -> anyhow::Result<()> {
         let machines = self.api.items(MACHINES)?;
         let machines = machines.iter().filter_map(|machine| {
             Some((machine, nodes.iter().find(|node| object::name(node) == object::name(machine))?))
@@ -261,9 +285,23 @@ impl Power<'_> {
         voters.sort_by_key(|(machine, node)| {
             (server.as_deref() == Some(object::name(machine)), is_ready(node))
         });
-        for (machine, node) in voters {
-            stop(machine, node);
+        let last = voters.pop();
+        voters.retain(|(machine, node)| stop(machine, node));
+        let patient = Self { timeout: 2 * STAGE_TIMEOUT, ..*self };
+        let others = voters
+            .iter()
+            .chain(stopping)
+            .filter(|_| waits)
+            .try_for_each(|(machine, _)| patient.wait_until_done(machine));
+        if let Some((machine, node)) = last
+            && stop(machine, node)
+            && waits
+        {
+            patient.wait_until_done(machine)?;
+            // Nothing on the network shows when PID 1 has unmounted the disks.
+            std::thread::sleep(UNMOUNT_TIME);
         }
+        others?;
         ensure!(failed.is_empty(), "these machines may still be on: {}", failed.join(", "));
         Ok(())
     }

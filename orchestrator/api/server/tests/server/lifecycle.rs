@@ -138,6 +138,7 @@ fn further_example(resource: &str) -> Value {
         "podrosters" => json!({"identities": [{"namespace": "default"}]}),
         "replicatedvolumes" => json!({"spec": {"bytes": 1}}),
         "jointokens" => json!({"spec": {"publicKey": "A".repeat(43) + "="}}),
+        "machineoperations" => json!({"spec": {"action": "Reboot", "machines": ["n1"]}}),
         "machineconfigpatches" => json!({"spec": {"patch": "registries: []"}}),
         "stubdomains" => json!({"spec": {"nameservers": ["192.0.2.1"]}}),
         other => panic!("{other} has no example"),

@@ -19,6 +19,8 @@ pub(super) fn definitions() -> [(&'static str, Value); 2] {
         "machines": list(&json!({"type": "string"}), "Machine names. If empty, any name is selected."),
         "selector": text("Label selector for the machines' Nodes, such as rack=a. If empty, any labels are selected."),
         "patch": text("A part of a machine config, as YAML."),
+        "secretName": text("Instead of patch, a Secret in kube-system that has it under the key patch."),
+        "secretDigest": text("The SHA-256 of that value in hexadecimal, so that a changed Secret changes no machine."),
     });
     [
         ("MachineConfigPatch", kind),

@@ -16,7 +16,7 @@ pub enum KeyScope {
 }
 
 /// Prefixes of machine-specific keys.
-const MACHINE_PREFIXES: [&str; 20] = [
+const MACHINE_PREFIXES: [&str; 21] = [
     RESTORE_KEY,
     "/trash/",
     "/store/",
@@ -30,6 +30,7 @@ const MACHINE_PREFIXES: [&str; 20] = [
     "/registry/core/nodes/",
     "/registry/podium.dev/clusterupgrades/",
     "/registry/podium.dev/jointokens/",
+    "/registry/podium.dev/machineoperations/",
     "/registry/podium.dev/machineconfigpatches/",
     "/registry/podium.dev/machines/",
     "/registry/podium.dev/podrosters/",

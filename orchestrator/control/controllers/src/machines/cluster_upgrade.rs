@@ -10,11 +10,12 @@
 //! Each machine performs its own upgrade and reports progress in its Machine status. Image verification, writing the slot and boot
 //! assessment are deliberately left to `podium-node` and `podium-init`.
 //!
-//! The rules are in [`planner`].
+//! The rules are in [`planner`]. The same pass plans all other [disruptive work](operations), so that they share one budget.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeStatus};
+use podium_types::kinds::podium::machine_operation::MachineOperation;
 use podium_types::{
     ClusterUpgrade, EventRecord, GroupResource, Machine, Now, ObjectKey, OsOrder, Severity, Step,
 };
@@ -27,9 +28,12 @@ use crate::plan::Plan;
 use crate::pod::Pod;
 use crate::workload::status;
 
+mod budget;
 mod drain;
 mod fleet;
 mod maintenance_window;
+mod operations;
+mod pacing;
 mod planner;
 mod progress;
 mod quorum;
@@ -66,7 +70,19 @@ impl Controller for UpgradeController {
         let is_ours = |node: &str| cache.node(node).is_some_and(|it| cordon(it) == Cordon::Ours);
         // Without a ClusterUpgrade, only cordons left by an earlier one matter.
         let counts = |name: &str| cache.object(&key()).is_some() || is_ours(name);
+        let has_disruption = |name: &str| {
+            cache
+                .named::<Machine>("", name)
+                .is_some_and(|machine| fleet::read_disruption(machine).is_some())
+        };
         let concerns = match &change.key.resource {
+            resource if *resource == MachineOperation::RESOURCE => true,
+            resource
+                if [Machine::RESOURCE, Node::RESOURCE].contains(resource)
+                    && has_disruption(&change.key.name) =>
+            {
+                true
+            }
             it if *it == ClusterUpgrade::RESOURCE => true,
             it if *it == Machine::RESOURCE => {
                 counts(&change.key.name) && is_relevant(change, is_same_machine)
@@ -96,21 +112,54 @@ impl Controller for UpgradeController {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let members = observe(cache, &self.leader);
-        let (Some(object), Some(upgrade)) = (cache.object(key), cache.get::<ClusterUpgrade>(key))
-        else {
-            // Deleting the ClusterUpgrade cancels the upgrade, and must leave no machine cordoned.
-            let uncordon = planner::left_behind(&members);
-            return Plan::of(
-                uncordon.iter().filter_map(|it| set_cordon(cache, it, false)).collect(),
-            );
+        let operations = operations::Planner::new(cache, &members, now);
+        let (mut plan, taken) = plan_upgrade(cache, key, &members, operations.holder(), now);
+        let is_upgrading = |member: &&fleet::Member<'_>| {
+            member.boots()
+                || (member.cordon == Cordon::Ours && member.serves)
+                || taken.iter().any(|name| name == member.name)
         };
-        if object.terminating() {
-            return Plan::nothing();
+        if operations.has_work() {
+            plan.wake_after = Some(operations::RECHECK_INTERVAL);
         }
-        let leaving = |node: &str| drain::leaving(cache, node);
-        let decision = planner::next(&members, upgrade, now, &leaving);
-        apply(cache, object, upgrade, decision)
+        for step in operations.plan(members.iter().find(is_upgrading).map(|member| member.name)) {
+            plan.push(step);
+        }
+        plan
     }
+}
+
+/// Also returns the machines that the upgrade takes in this pass. It takes none while `holder` has other work.
+fn plan_upgrade(
+    cache: &Cache,
+    key: &ObjectKey,
+    members: &[fleet::Member<'_>],
+    holder: Option<&str>,
+    now: Now,
+) -> (Plan, Vec<String>) {
+    let Some((object, upgrade)) = cache.get_with_object::<ClusterUpgrade>(key) else {
+        // Deleting the ClusterUpgrade cancels the upgrade, and must leave no machine cordoned.
+        let uncordon = planner::left_behind(members);
+        return (
+            Plan::of(uncordon.iter().filter_map(|name| set_cordon(cache, name, false)).collect()),
+            Vec::new(),
+        );
+    };
+    if object.terminating() {
+        return (Plan::nothing(), Vec::new());
+    }
+    let leaving = |node: &str| match holder {
+        Some(name) => drain::DrainState {
+            left: 1,
+            free: Vec::new(),
+            blocked: vec![format!("waiting for other work on {name}")],
+        },
+        None => drain::leaving(cache, node),
+    };
+    let decision = planner::next(members, upgrade, now, &leaving);
+    let booting = decision.orders.iter().filter(|(_, order)| order.boot).map(|(name, _)| name);
+    let taken = booting.chain(&decision.cordon).cloned().collect();
+    (apply(cache, object, upgrade, decision), taken)
 }
 
 fn key() -> ObjectKey {

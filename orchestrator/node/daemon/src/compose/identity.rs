@@ -31,12 +31,15 @@ pub(super) fn build_guard(
 }
 
 impl NodeContext {
+    /// Starts to act on the store: on this node's pods, and on planned reboots.
     pub(super) fn start_pod_watch(&self, agent: Agent) {
         let (state, guard, name) =
             (Arc::clone(&self.state), Arc::clone(&self.clone_guard), self.name.clone());
         if state.status().role == Role::Diverged {
             return;
         }
+        let boot_id = self.machine_status.boot_id.clone();
+        podium_tasks::spawn(crate::planned_power::run(Arc::clone(&state), name.clone(), boot_id));
         podium_tasks::spawn(async move {
             informer::wait_for_sync(&*state).await;
             let key = ObjectKey::new(resources::MACHINES, "", &name).storage_key();

@@ -90,6 +90,7 @@ pub(super) async fn voter(
     let pipeline =
         podium_control_plane::pipeline(&store, Arc::clone(clock), pipeline_config(config)?)
             .with_expressions(Arc::new(expressions))
+            .with_validator(Arc::new(crate::config_patches::PatchValidator))
             .with_callbacks(https.clone())
             .with_leaders(cluster.former.clone());
     let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));

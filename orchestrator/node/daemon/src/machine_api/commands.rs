@@ -7,7 +7,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail};
 use podium_api::machines::MachineCommand;
+use podium_init::config::{MachineConfig, diff};
 use podium_init::protocol::{Client, Request, ShutdownKind, WipeScope};
+use podium_link::Cidr;
 use podium_node_common::atomic_file;
 use podium_node_common::init_client::{self, query};
 use serde_json::{Value, json};
@@ -17,14 +19,24 @@ use super::connectivity;
 /// Marker file with the ID of the boot in which an image wipe was requested. Running pods use the images, so the wipe happens on the next
 /// boot.
 const WIPE_IMAGES_MARKER: &str = "/var/lib/podium/machine/forget-images";
+/// The networks that could reach the API before the config on trial, as JSON.
+const CONFIRMED_API_SOURCES: &str = "/run/podium/confirmed-api-sources";
 /// The pods' grace period before a reboot or shutdown.
 const GRACE: Duration = Duration::from_secs(90);
 
 /// Executes a command and returns the API response body.
-pub(super) async fn execute(command: MachineCommand) -> anyhow::Result<Value> {
+pub(crate) async fn execute(command: MachineCommand) -> anyhow::Result<Value> {
     let request = match command {
         MachineCommand::ShowConfig => return show().await,
         MachineCommand::TryConfig { text, seconds, dry_run } => {
+            let (config, status) = init_client::fetch_config_and_status().await?;
+            if !status.config.on_trial {
+                std::fs::write(
+                    CONFIRMED_API_SOURCES,
+                    json!(diff::list_api_sources(&config)).to_string(),
+                )
+                .context(CONFIRMED_API_SOURCES)?;
+            }
             let limit = Duration::from_secs(seconds.into());
             return Ok(json!(query(move |init| init.configure(text, limit, dry_run)).await?));
         }
@@ -45,6 +57,11 @@ pub(super) async fn execute(command: MachineCommand) -> anyhow::Result<Value> {
             }
             "reboot" => shutdown(ShutdownKind::Reboot),
             "shutdown" => shutdown(ShutdownKind::PowerOff),
+            path if path.starts_with('/') => {
+                podium_tasks::spawn_blocking(move || super::host_files::remove(Path::new(&what)))
+                    .await??;
+                return Ok(json!({}));
+            }
             other => bail!("what: must be images, state, all, reboot or shutdown, found {other:?}"),
         },
     };
@@ -71,7 +88,27 @@ async fn show() -> anyhow::Result<Value> {
         "onTrial": status.config.on_trial,
         "undone": status.config.undone,
         "lacks": lacks,
+        "narrowedApi": find_narrowed_rule(&config).filter(|_| status.config.on_trial),
     }))
+}
+
+/// Describes the API rule of a config, unless it admits all that the confirmed one did.
+fn find_narrowed_rule(config: &MachineConfig) -> Option<Value> {
+    let sources = diff::list_api_sources(config);
+    let confirmed = std::fs::read(CONFIRMED_API_SOURCES)
+        .ok()
+        .and_then(|bytes| serde_json::from_slice::<Vec<Cidr>>(&bytes).ok());
+    let is_admitted = |old: &Cidr| {
+        sources
+            .iter()
+            .any(|new| new.prefix_length <= old.prefix_length && new.contains(old.address))
+    };
+    let setting = diff::list_shared(config)
+        .into_iter()
+        .find(|setting| setting.starts_with(diff::API_SOURCES));
+    let names: Vec<String> = sources.iter().map(ToString::to_string).collect();
+    (!confirmed.is_some_and(|confirmed| confirmed.iter().all(is_admitted)))
+        .then(|| json!({"sources": names, "setting": setting}))
 }
 
 /// Removes the image directory if a wipe was requested in an earlier boot.

@@ -6,6 +6,10 @@ use std::time::Duration;
 use podium_api::User;
 use podium_store::{StoreHandle as _, View};
 use podium_types::kind::resources;
+use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress, PatchTrial};
+use podium_types::kinds::podium::machine_operation::{
+    DISRUPTION, Disruption, DisruptionStep, MachineAction,
+};
 use podium_types::{ObjectKey, OsOrder, from_value, object, to_value};
 use serde_json::{Value, json};
 
@@ -41,6 +45,7 @@ pub(crate) fn begin(cluster: &Cluster, node: u16, store: &SimStore) {
         cluster: cluster.clone(),
         node,
         store: store.clone(),
+        boot: executor::with(|core| core.now()).as_micros().to_string(),
         access: ApiClient::new(
             cluster.clone(),
             node,
@@ -55,6 +60,7 @@ struct Machine {
     node: u16,
     store: SimStore,
     access: ApiClient,
+    boot: String,
 }
 
 impl Machine {
@@ -76,6 +82,9 @@ impl Machine {
                 return self.reboot();
             }
             self.run_pods(&view).await;
+            if self.follow_grant(&view).await {
+                return self.reboot();
+            }
             match self.obey(&view).await {
                 UpgradeAction::Nothing => {}
                 UpgradeAction::Fetch(release) => {
@@ -114,8 +123,7 @@ impl Machine {
         object::set_resource_version(&mut machine, Some(record.mod_revision.0));
         let order = from_value::<OsOrder>(&machine["spec"]["os"]).ok();
         let (status, act) = self.cluster.fleet().follow(self.node, order.as_ref());
-        let status =
-            json!({"voter": votes(self.node), "os": to_value(&status).unwrap_or_default()});
+        let status = json!({"voter": votes(self.node), "bootID": self.boot, "os": to_value(&status).unwrap_or_default()});
         if machine["status"] != status {
             machine["status"] = status;
             let request = Request::Update { key, part: Some("status"), object: machine };
@@ -127,6 +135,34 @@ impl Machine {
             self.cluster.fleet().prefer_other(self.node, order.generation);
         }
         act
+    }
+
+    /// Returns whether to reboot. A patch takes the machine away too, as a bad one does until it is reverted.
+    async fn follow_grant(&self, view: &View) -> bool {
+        let key = ObjectKey::new(resources::MACHINES, "", name_of(self.node));
+        let Some(record) = view.get(&key.storage_key()) else { return false };
+        let machine: Value = serde_json::from_slice(&record.value).unwrap_or_default();
+        let Some(work) =
+            Disruption::read(&machine).filter(|work| work.step == DisruptionStep::Granted)
+        else {
+            return false;
+        };
+        if work.action != MachineAction::Patch {
+            return work.ends_boot(&self.boot);
+        }
+        let starts = work.boot == self.boot;
+        let trial =
+            PatchProgress { trial: Some(PatchTrial::default()), ..PatchProgress::default() };
+        let annotations = if starts {
+            json!({PROGRESS: json!(trial).to_string()})
+        } else {
+            json!({PROGRESS: null, DISRUPTION: null})
+        };
+        let patch = json!({"metadata": {"resourceVersion": record.mod_revision.to_string(), "annotations": annotations}});
+        matches!(
+            self.access.call(Request::Patch { key, part: None, patch }).await,
+            Outcome::Done { .. }
+        ) && starts
     }
 
     /// Reboots the machine after a delay.

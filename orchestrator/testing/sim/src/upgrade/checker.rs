@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
+use podium_types::kinds::podium::machine_operation::{Disruption, DisruptionStep};
 use podium_types::{ObjectKey, OsOrder, OsPhase, OsStatus, from_value};
 use serde_json::Value;
 
@@ -66,7 +67,8 @@ impl UpgradeChecker {
     /// Checks the current state against the invariants.
     pub(super) fn look(&mut self, cluster: &Cluster) -> Result<(), Violation> {
         let rules = cluster.rules();
-        let verdict = absences(&rules).and_then(|()| self.proofs(&rules));
+        let verdict =
+            check_budget(&rules).and_then(|()| absences(&rules)).and_then(|()| self.proofs(&rules));
         verdict.and_then(|()| self.cordons(&rules)).map_err(Violation::Rule)
     }
 
@@ -162,4 +164,24 @@ fn absences(rules: &Invariants) -> Result<(), String> {
         return Err(format!("{} are told to go down, and {most} may", names(&away)));
     }
     Ok(())
+}
+
+/// Upgrades, reboots and patches together must leave a majority of the voters.
+fn check_budget(rules: &Invariants) -> Result<(), String> {
+    let voters: Vec<_> =
+        rules.of("machines").filter(|(_, machine)| machine["status"]["voter"] == true).collect();
+    let upgrading =
+        Machine::all(rules).into_iter().filter(|machine| machine.votes && machine.is_away());
+    let granted = voters.iter().filter(|(_, machine)| {
+        Disruption::read(machine).is_some_and(|work| work.step == DisruptionStep::Granted)
+    });
+    let away: BTreeSet<String> = upgrading
+        .map(|machine| machine.name)
+        .chain(granted.map(|(key, _)| key.name.clone()))
+        .collect();
+    if away.len() > 1 && 2 * away.len() >= voters.len() {
+        Err(format!("planned work takes {away:?} of {} voters", voters.len()))
+    } else {
+        Ok(())
+    }
 }

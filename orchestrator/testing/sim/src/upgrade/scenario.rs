@@ -6,6 +6,7 @@ use std::time::Duration;
 use podium_api::User;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::RETRY_ANNOTATION;
+use podium_types::kinds::podium::machine_operation::{DISRUPTION, Disruption};
 use podium_types::{GroupResource, ObjectKey, OsPhase, OsRelease};
 use serde_json::{Value, json};
 
@@ -31,6 +32,8 @@ const CLIENT_ONE_IN: u64 = 4;
 const DEATH_ONE_IN: u64 = 12;
 /// On average, the administrator checks the upgrade in one step out of this many.
 const LOOK_ONE_IN: u64 = 100;
+/// On average, a reboot or a patch is requested or cancelled in one step out of this many.
+const OTHER_WORK_ONE_IN: u64 = 250;
 /// Timeout for a full rollout, three failed boots and a rollback.
 const ENDS: Duration = Duration::from_secs(2_400);
 
@@ -76,6 +79,9 @@ pub(crate) async fn live(cluster: &Cluster, steps: u64) -> Result<(), Violation>
         }
         if executor::with(|core| core.one_in(LOOK_ONE_IN)) {
             story.administer();
+        }
+        if below(OTHER_WORK_ONE_IN) == 0 {
+            story.request_other_work();
         }
         story.strike_leader();
         story.step().await?;
@@ -191,6 +197,47 @@ impl Scenario<'_> {
         self.ask_api(wish);
     }
 
+    fn request_other_work(&self) {
+        let rules = self.cluster.rules();
+        let machines: Vec<_> = rules.of("machines").filter(|_| below(2) == 0).collect();
+        let operation = rules.of("machineoperations").last().map(|(key, _)| key.clone());
+        let request = match (below(5), machines.first(), operation) {
+            (0, _, Some(key)) => {
+                Request::Delete { key, uid: None, grace_seconds: None, propagation: None }
+            }
+            (1 | 2, Some((key, machine)), _) if Disruption::read(machine).is_none() => {
+                let metadata = json!({"resourceVersion": machine["metadata"]["resourceVersion"], "annotations": {DISRUPTION: "{}"}});
+                Request::Patch {
+                    key: (*key).clone(),
+                    part: None,
+                    patch: json!({"metadata": metadata}),
+                }
+            }
+            (_, None, _) => return,
+            _ => {
+                let names: Vec<&String> = machines.iter().map(|(key, _)| &key.name).collect();
+                let spec = json!({"action": "Reboot", "machines": names, "timeoutSeconds": 30 << below(3)});
+                create(
+                    resources::MACHINE_OPERATIONS,
+                    json!({"apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"generateName": "reboot-"}, "spec": spec}),
+                )
+            }
+        };
+        let access = self.access.clone();
+        drop(spawn_in(Incarnation::HARNESS, async move { access.call(request).await }));
+    }
+
+    fn find_other_work(&self) -> Option<String> {
+        let rules = self.cluster.rules();
+        let running = rules
+            .of("machineoperations")
+            .find(|(_, operation)| ["", "Running"].contains(&text(operation, "/status/phase")));
+        let (key, object) = running.or_else(|| {
+            rules.of("machines").find(|(_, machine)| Disruption::read(machine).is_some())
+        })?;
+        Some(format!("{key} is not finished: {object}"))
+    }
+
     /// Draws the defects of a new version. A third of all versions have none.
     fn draw_fate(&self) -> VersionFaults {
         let numbers = self.cluster.numbers();
@@ -264,7 +311,7 @@ impl Scenario<'_> {
     /// Waits for the upgrade to finish, successfully if `good` is set.
     async fn settle(&mut self, good: Option<&OsRelease>) -> Result<(), Violation> {
         let end = executor::with(|core| core.now()) + ENDS;
-        while let Some(unrest) = self.unrest(good) {
+        while let Some(unrest) = self.unrest(good).or_else(|| self.find_other_work()) {
             if executor::with(|core| core.now()) > end {
                 let upgrade = self.upgrade().unwrap_or_default();
                 let (machines, nodes) = (self.describe(), self.cluster.describe());

@@ -83,7 +83,15 @@ impl Server {
             }
             Some(Action::MachineConfig) if method == Method::GET => MachineCommand::ShowConfig,
             Some(Action::MachineConfig) => {
-                MachineCommand::KeepConfig { digest: needed(context, "digest")? }
+                let digest = needed(context, "digest")?;
+                let client = request.extensions().get::<std::net::IpAddr>().copied();
+                let active = machines.order(&path.name, MachineCommand::ShowConfig).await?;
+                if active["onTrial"] == true && active["digest"] != digest {
+                    return Err(Status::bad_request(format!("config {digest} is not in force")));
+                }
+                crate::lockout::check(&self.pipeline.store().local(), &active, client)
+                    .map_err(|error| Status::bad_request(error.to_string()))?;
+                MachineCommand::KeepConfig { digest }
             }
             Some(Action::MachineInspect) => {
                 let table = Inspection::Table(needed(context, "what")?);

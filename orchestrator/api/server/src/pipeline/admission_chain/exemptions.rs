@@ -10,9 +10,10 @@ use podium_types::{GroupResource, object};
 
 use super::{AdmissionRequest, Operation};
 
-const EXEMPT_RESOURCES: [GroupResource; 7] = [
+const EXEMPT_RESOURCES: [GroupResource; 8] = [
     resources::NODES,
     resources::MACHINES,
+    resources::MACHINE_OPERATIONS,
     resources::CLUSTER_UPGRADES,
     resources::LEASES,
     resources::ENDPOINTS,

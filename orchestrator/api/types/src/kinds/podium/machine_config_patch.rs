@@ -15,6 +15,10 @@ use crate::validation::{Path, Report, text};
 pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machineconfigpatches");
 /// The Machine annotation with its [`PatchProgress`] as JSON.
 pub const PROGRESS: &str = "podium.dev/config-patches";
+/// The annotation of a patch that is kept even if a router, DNS server or mirror becomes unreachable.
+pub const FORCE: &str = "podium.dev/force";
+/// The annotation of a patch with the time after which a machine reverts it, unless it is confirmed.
+pub const REVERT_SECONDS: &str = "podium.dev/revert-after-seconds";
 
 /// What the leader knows about the patches of one machine. Patches are identified by UID.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -70,7 +74,14 @@ struct PatchRules;
 impl Rules for PatchRules {
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
-        if text(spec, "patch").is_empty() {
+        if !text(spec, "secretName").is_empty() {
+            if text(spec, "secretDigest").is_empty() {
+                report.required(&path.child("secretDigest"), "");
+            }
+            if !text(spec, "patch").is_empty() {
+                report.forbidden(&path.child("patch"), "may not be set together with secretName");
+            }
+        } else if text(spec, "patch").is_empty() {
             report.required(&path.child("patch"), "");
         }
         if let Err(error) = LabelSelector::parse(text(spec, "selector")) {

@@ -1,6 +1,7 @@
 //! Per-machine upgrade state: running version, health, cordon and progress towards a release.
 
 use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::machine_operation::{DISRUPTION, Disruption, DisruptionStep};
 use podium_types::{Machine, ObjectKey, OsOrder, OsPhase, OsRelease, OsStatus, VoterEligibility};
 
 use super::targets::Targets;
@@ -22,6 +23,8 @@ pub(super) struct Member<'a> {
     /// Whether the machine is alive and Ready.
     pub(super) serves: bool,
     pub(super) cordon: Cordon,
+    /// Its planned reboot, shutdown or config patch.
+    pub(super) disruption: Option<Disruption>,
     pub(super) order: Option<&'a OsOrder>,
     pub(super) status: Option<&'a OsStatus>,
 }
@@ -79,9 +82,14 @@ fn observe_machine<'a>(
         leads: name == leader,
         serves: lives && node.is_some_and(|node| serves(node)),
         cordon: node.map_or(Cordon::No, |node| cordon(node)),
+        disruption: read_disruption(machine),
         order: machine.spec.os.as_ref(),
         status: status.and_then(|status| status.os.as_ref()),
     }
+}
+
+pub(super) fn read_disruption(machine: &Machine) -> Option<Disruption> {
+    serde_json::from_str(machine.metadata.annotations.as_ref()?.get(DISRUPTION)?).ok()
 }
 
 /// Whether a node is Ready and has no unreachable taint. While that taint is present, its pods are evicted.
@@ -129,6 +137,7 @@ impl Member<'_> {
         let moves = [OsPhase::Booting, OsPhase::Trying];
         self.serves
             && !self.boots()
+            && self.disruption.as_ref().is_none_or(|work| work.step != DisruptionStep::Granted)
             && !self.status.is_some_and(|status| moves.contains(&status.phase))
     }
 

@@ -137,6 +137,7 @@ impl Cluster {
         let mut members = Vec::new();
         for (name, machine) in &self.machines {
             members.push(Member {
+                disruption: None,
                 name,
                 architecture: Some(machine.architecture),
                 votes: machine.votes,

@@ -1,0 +1,153 @@
+//! Watches the leader apply a stored patch. The CLI itself only confirms a narrower API rule, and undoes a patch that has failed.
+
+use std::fmt::Write as _;
+use std::time::Duration;
+
+use anyhow::anyhow;
+use podium_client::conditions::is_ready;
+use podium_client::exit::ExitReason;
+use podium_init::config::patch;
+use podium_types::kinds::podium::machine_config_patch::{PatchProgress, PatchTrial};
+use podium_types::kinds::podium::machine_operation::Disruption;
+use podium_types::object;
+use serde_json::Value;
+
+use super::super::apply::{self, Config, TrialArgs, try_config};
+use super::super::watch::{self, Observation};
+use super::record::PATCHES;
+use super::{Change, when_settled};
+use crate::cluster::objects::{MACHINES, NODES, text};
+use crate::connect::Api;
+use crate::progress;
+
+const STALL_TIMEOUT: Duration = Duration::from_mins(15);
+
+struct Rollout<'a> {
+    api: &'a Api,
+    stored: &'a Value,
+    changes: &'a [Change<'a>],
+    options: TrialArgs,
+    /// The API servers that responded before a change of the firewall.
+    servers: Vec<Api>,
+    /// The machines that have the patch.
+    done: Vec<&'a Change<'a>>,
+    /// The last machine whose trial was reported.
+    testing: &'a str,
+}
+
+/// The machine on which the patch has failed, and the reason.
+type Failure = (String, String);
+
+pub(super) fn watch(
+    api: &Api,
+    stored: &Value,
+    changes: &[Change<'_>],
+    options: TrialArgs,
+) -> anyhow::Result<()> {
+    let name = object::name(stored);
+    let mut servers = if changes.iter().any(changes_firewall) && !options.force {
+        api.split()?
+    } else {
+        Vec::new()
+    };
+    servers.retain(apply::responds);
+    let mut rollout =
+        Rollout { api, stored, changes, options, servers, done: Vec::new(), testing: "" };
+    let advice = format!(
+        "Follow with `podium why`, or stop it with `kubectl delete machineconfigpatch {name}`."
+    );
+    let Some((machine, reason)) = watch::run(&advice, STALL_TIMEOUT, || rollout.observe())? else {
+        return Ok(());
+    };
+    let mut outcome = format!("the patch failed on {machine}, and went to no further machine");
+    api.send("DELETE", &format!("{PATCHES}/{name}"), &Value::Null)
+        .map_err(|error| error.context(format!("{outcome}: {reason}")))?;
+    for change in rollout.done.iter().rev() {
+        match revert(api, change, options) {
+            Ok(()) => write!(outcome, "; {} is reverted", change.name)?,
+            Err(error) => write!(outcome, "; {} still has it ({error:#})", change.name)?,
+        }
+    }
+    Err(anyhow!(reason).context(outcome))
+}
+
+impl<'a> Rollout<'a> {
+    fn observe(&mut self) -> anyhow::Result<Observation<Option<Failure>>> {
+        let uid = object::uid(self.stored).to_owned();
+        let current = self.api.find(&format!("{PATCHES}/{}", object::name(self.stored)))?;
+        if current.is_none_or(|current| object::uid(&current) != uid) {
+            return Err(ExitReason::NotFound
+                .because("the patch was deleted; the machines that have it keep it"));
+        }
+        let (mut failure, mut state) = (None, None);
+        self.done.clear();
+        for machine in self.api.items(MACHINES)? {
+            let (name, progress) = (object::name(&machine), PatchProgress::read(&machine)?);
+            let change = self.changes.iter().find(|change| change.name == name);
+            let is_checked = progress.checked.contains(&uid);
+            if progress.applied.contains(&uid) {
+                self.done.extend(change);
+            } else if let Some(reason) = progress.failure.filter(|_| is_checked) {
+                failure = Some((name.to_owned(), reason));
+            } else if let Some(change) = change {
+                if let Some(trial) = progress.trial.filter(|_| is_checked) {
+                    self.attend(change, &trial);
+                }
+                state = state.max(Some(self.describe_wait(&machine)?));
+            }
+        }
+        Ok(state
+            .filter(|_| failure.is_none())
+            .map_or(Observation::Finished(failure), Observation::Pending))
+    }
+
+    fn describe_wait(&self, machine: &Value) -> anyhow::Result<String> {
+        let name = object::name(machine);
+        Ok(match Disruption::read(machine) {
+            Some(work) if !work.message.is_empty() => format!("{name}: {}", work.message),
+            Some(_) if self.testing == name => format!("verifying the new config of {name}"),
+            None if !is_ready(&self.api.read(&format!("{NODES}/{name}"))?) => {
+                format!("{name} gets the patch when it is Ready")
+            }
+            Some(_) | None => String::new(),
+        })
+    }
+
+    fn attend(&mut self, change: &'a Change<'a>, trial: &PatchTrial) {
+        if std::mem::replace(&mut self.testing, change.name) != change.name {
+            progress::note(format!(
+                "{} is testing the config for up to {} s: {}",
+                change.name,
+                self.options.revert_after.as_secs(),
+                change.fields.join(", ")
+            ));
+        }
+        let config = Config::of(self.api, change.name);
+        let needs_confirmation = changes_firewall(change)
+            && config.look().is_ok_and(|active| {
+                active["digest"] == trial.digest && active["narrowedApi"].is_object()
+            });
+        if needs_confirmation
+            && let Err(error) =
+                apply::follow(&config, &trial.digest, &change.before, &self.servers, self.options)
+        {
+            progress::note(format!("podium: warning: {error:#}"));
+        }
+    }
+}
+
+fn changes_firewall(change: &Change<'_>) -> bool {
+    change.fields.iter().any(|field| field == "cluster.firewall")
+}
+
+fn revert(api: &Api, change: &Change<'_>, mut options: TrialArgs) -> anyhow::Result<()> {
+    // The old config may have had an unreachable mirror, for example.
+    options.force = true;
+    let config = Config::of(api, change.name);
+    let active = when_settled(&config, |active| Ok(active.clone()))?;
+    anyhow::ensure!(
+        patch::compare(text(&active, "/text"), &change.new)?.is_empty(),
+        "its config was changed by someone else"
+    );
+    try_config(&config, &change.old, &active, options).map(drop)
+}

@@ -1,0 +1,61 @@
+//! Watches work that the cluster carries out by itself.
+
+use std::time::Duration;
+
+use podium_client::exit::ExitReason;
+use signal_hook::consts::{SIGINT, SIGTERM};
+use signal_hook::iterator::Signals;
+
+use crate::progress;
+
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
+
+pub(super) enum Observation<T> {
+    /// What is going on. It is printed when it changes.
+    Pending(String),
+    Finished(T),
+}
+
+/// Polls until the work has finished. The API server itself may restart, so only `limit` without any change ends the wait.
+pub(super) fn run<T>(
+    advice: &str,
+    limit: Duration,
+    mut observe: impl FnMut() -> anyhow::Result<Observation<T>>,
+) -> anyhow::Result<T> {
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    let note = format!("The cluster continues. {advice}");
+    std::thread::spawn(move || {
+        if let Some(signal) = signals.forever().next() {
+            progress::note(note);
+            std::process::exit(128 + signal);
+        }
+    });
+    let mut shown = String::new();
+    loop {
+        let mut obstacle = shown.clone();
+        let change =
+            progress::until(limit, POLL_INTERVAL, || match progress::silently(&mut observe) {
+                Ok(Observation::Pending(state)) if state == shown || state.is_empty() => Ok(None),
+                Ok(observation) => Ok(Some(observation)),
+                Err(error)
+                    if [ExitReason::Denied, ExitReason::NotFound]
+                        .contains(&ExitReason::of(&error)) =>
+                {
+                    Err(error)
+                }
+                Err(error) => {
+                    obstacle = format!("{error:#}");
+                    Ok(None)
+                }
+            })?;
+        match change {
+            Some(Observation::Finished(result)) => return Ok(result),
+            Some(Observation::Pending(state)) => shown = state,
+            None => {
+                return Err(ExitReason::Late
+                    .because(format!("timed out: {obstacle}. The cluster continues. {advice}")));
+            }
+        }
+        progress::note(&shown);
+    }
+}

@@ -1,0 +1,41 @@
+//! OpenAPI schema of MachineOperation, a drained reboot or shutdown of several machines.
+
+use serde_json::{Value, json};
+
+use super::{kind, list, number, object, text};
+
+/// The schemas, by unqualified type name.
+pub(super) fn definitions() -> [(&'static str, Value); 3] {
+    let names = |description: &str| list(&json!({"type": "string"}), description);
+    let description = "MachineOperation drains machines and reboots them or shuts them down, one at a time. Deleting it cancels the rest.";
+    let spec = json!({
+        "action": text("Reboot or Shutdown."),
+        "machines": names("Machine names, in order."),
+        "timeoutSeconds": number("int32", "Time limit for each step, such as a drain or a boot. Defaults to 900."),
+    });
+    let status = json!({
+        "phase": text("Running, Succeeded, Failed or TimedOut."),
+        "message": text("What the operation waits for, or why it has stopped."),
+        "done": names("The machines that are finished."),
+        "blockedSince": text("Since when the next machine could not be spared."),
+    });
+    [
+        (
+            "MachineOperation",
+            kind(
+                "MachineOperation",
+                description,
+                "free",
+                ["The request. Immutable.", "The progress."],
+            ),
+        ),
+        (
+            "MachineOperationSpec",
+            object("MachineOperationSpec is an action and its machines.", &spec),
+        ),
+        (
+            "MachineOperationStatus",
+            object("MachineOperationStatus is the progress of an operation.", &status),
+        ),
+    ]
+}

@@ -1,0 +1,155 @@
+//! MachineOperation (`podium.dev/v1`, cluster-scoped): a drained reboot or shutdown of machines, one at a time.
+
+use std::collections::BTreeMap;
+
+use jiff::Timestamp;
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use crate::GroupResource;
+use crate::object::{self, list_at};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
+use crate::validation::{Path, Report, text};
+
+/// The API resource `machineoperations.podium.dev`.
+pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "machineoperations");
+/// The Machine annotation with its [`Disruption`] as JSON.
+pub const DISRUPTION: &str = "podium.dev/disruption";
+
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MachineOperation {
+    pub metadata: ObjectMeta,
+    pub spec: MachineOperationSpec,
+    pub status: MachineOperationStatus,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MachineOperationSpec {
+    pub action: MachineAction,
+    pub machines: Vec<String>,
+    pub timeout_seconds: Option<u32>,
+}
+
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct MachineOperationStatus {
+    pub phase: OperationPhase,
+    pub message: String,
+    pub done: Vec<String>,
+    pub blocked_since: Option<Timestamp>,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum OperationPhase {
+    #[default]
+    Running,
+    Succeeded,
+    Failed,
+    TimedOut,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum MachineAction {
+    /// The trial of a MachineConfigPatch, which has no MachineOperation.
+    #[default]
+    Patch,
+    Reboot,
+    Shutdown,
+}
+
+/// The planned work on one machine. It is on the Machine, so that it still counts after its operation is deleted.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Disruption {
+    pub action: MachineAction,
+    /// The UID of its MachineOperation.
+    pub operation: String,
+    pub step: DisruptionStep,
+    /// The start of the step.
+    pub since: Timestamp,
+    /// The boot that a reboot or shutdown ends.
+    pub boot: String,
+    /// The number of serving pods before the drain, by the UID of each controller with a pod on the machine.
+    pub serving: BTreeMap<String, usize>,
+    /// What a requested patch waits for.
+    pub message: String,
+}
+
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub enum DisruptionStep {
+    #[default]
+    Requested,
+    Draining,
+    /// The action may be carried out.
+    Granted,
+    /// The machine is back, and its pods are starting.
+    Recovering,
+}
+
+impl Disruption {
+    /// Reads a Machine's annotation. An invalid one counts as absent.
+    #[must_use]
+    pub fn read(machine: &Value) -> Option<Self> {
+        serde_json::from_str(object::annotation(machine, DISRUPTION)?).ok()
+    }
+
+    /// Whether a machine in this boot must reboot or shut down now.
+    #[must_use]
+    pub fn ends_boot(&self, boot: &str) -> bool {
+        self.step == DisruptionStep::Granted
+            && self.action != MachineAction::Patch
+            && self.boot == boot
+    }
+}
+
+pub(in crate::kinds) fn definition() -> ResourceDefinition {
+    ResourceDefinition {
+        scope: Scope::Cluster,
+        subresources: vec![Subresource::status()],
+        ..ResourceDefinition::new(RESOURCE, "MachineOperation", OperationRules)
+    }
+}
+
+struct OperationRules;
+
+impl Rules for OperationRules {
+    fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
+        let (path, spec) = (Path::Root.child("spec"), &object["spec"]);
+        if !["Reboot", "Shutdown"].contains(&text(spec, "action")) {
+            report.invalid(
+                &path.child("action"),
+                text(spec, "action"),
+                "must be Reboot or Shutdown",
+            );
+        }
+        if list_at(spec, &["machines"]).is_empty() {
+            report.required(&path.child("machines"), "");
+        }
+        if spec["timeoutSeconds"].as_i64().is_some_and(|seconds| seconds < 1) {
+            report.forbidden(&path.child("timeoutSeconds"), "must be at least 1");
+        }
+        if old.is_some_and(|old| old["spec"] != *spec) {
+            report.forbidden(&path, "may not change: create another operation");
+        }
+    }
+
+    fn columns(&self) -> Vec<Column> {
+        vec![
+            NAME,
+            string("Action", "Reboot or Shutdown."),
+            string("Phase", "The state."),
+            string("Message", "What it waits for."),
+            AGE,
+        ]
+    }
+
+    fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        let fields = [["spec", "action"], ["status", "phase"], ["status", "message"]];
+        let [action, phase, message] = fields.map(|path| table::text(object, &path, ""));
+        vec![name(object), action, phase, message, since_creation(object, now)]
+    }
+}

@@ -1,0 +1,63 @@
+//! Whether the cluster can spare a machine for a reboot, a shutdown or a config patch.
+
+use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use podium_types::kinds::podium::allotment::Allotment;
+use podium_types::kinds::podium::machine_operation::MachineAction;
+use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
+use podium_types::trash;
+
+use super::fleet::Member;
+use crate::cache::Cache;
+
+/// Checks the quorum without the machines in `leaving`. No restart can keep the quorum of fewer than three voters.
+pub(super) fn find_quorum_obstacle(
+    members: &[Member<'_>],
+    leaving: &[&str],
+    action: MachineAction,
+) -> Option<String> {
+    let voters = members.iter().filter(|member| member.votes);
+    let others = voters.clone().filter(|voter| !leaving.contains(&voter.name));
+    let (total, remaining) = (voters.count(), others.clone().count());
+    let available = others.filter(|voter| voter.is_steady()).count();
+    let is_unavoidable = total < 3 && action != MachineAction::Shutdown && available == remaining;
+    (remaining < total && available <= total / 2 && !is_unavoidable)
+        .then(|| format!("the cluster has no quorum without {}", leaving.join(", ")))
+}
+
+/// An unreplicated volume is back after a reboot, so only a shutdown must keep it.
+pub(super) fn find_volume_obstacle(
+    cache: &Cache,
+    members: &[Member<'_>],
+    name: &str,
+    action: MachineAction,
+) -> Option<String> {
+    let is_shutdown = action == MachineAction::Shutdown;
+    let remains = |node: &str| {
+        node != name && members.iter().any(|member| member.name == node && member.is_steady())
+    };
+    let mut replicated = cache
+        .all::<ReplicatedVolume>()
+        .map(|(_, volume)| volume)
+        .filter(|volume| is_live(&volume.metadata) && (is_shutdown || volume.spec.replicas > 1));
+    if let Some(volume) = replicated.find(|volume| {
+        volume.in_sync().any(|replica| replica.node_name == name)
+            && !volume.in_sync().any(|replica| remains(&replica.node_name))
+    }) {
+        return Some(format!("{name} has the last in-sync replica of {}", volume.spec.claim));
+    }
+    let mut local = cache
+        .all::<Allotment>()
+        .map(|(_, allotment)| allotment)
+        .filter(|allotment| is_shutdown && is_live(&allotment.metadata));
+    let only = local.find(|allotment| {
+        allotment.spec.node_name == name
+            && allotment.spec.nfs.is_none()
+            && allotment.status.was_created()
+    })?;
+    Some(format!("{name} has the only copy of {}", only.spec.claim))
+}
+
+fn is_live(metadata: &ObjectMeta) -> bool {
+    metadata.deletion_timestamp.is_none()
+        && metadata.labels.as_ref().is_none_or(|labels| !labels.contains_key(trash::VOLUME_LABEL))
+}

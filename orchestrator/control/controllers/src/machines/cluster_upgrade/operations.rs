@@ -1,0 +1,343 @@
+//! Reboots, shutdowns and config patches. They take one machine at a time, and none while an upgrade has one.
+//!
+//! ```text
+//!   MachineOperation ──► Draining ──► Granted ──► Recovering ──► done      the machine reboots or shuts down itself
+//!   MachineConfigPatch ──► Requested ──► Granted                           the leader tries the config
+//! ```
+//!
+//! The [budget](super::budget) is checked before a machine is cordoned, and again before its action is granted.
+
+use std::time::Duration;
+
+use jiff::Timestamp;
+use podium_types::k8s::api::core::v1::Node;
+use podium_types::kinds::podium::machine::CORDONED_IN_BOOT;
+use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress};
+use podium_types::kinds::podium::machine_operation::{
+    DISRUPTION, Disruption, DisruptionStep, MachineAction, MachineOperation,
+    MachineOperationStatus, OperationPhase,
+};
+use podium_types::{Machine, Now, ObjectKey, Step};
+use serde_json::{Value, json};
+
+use super::fleet::{Cordon, Member};
+use super::{budget, drain, pacing};
+use crate::cache::Cache;
+use crate::object::Typed;
+use crate::pod::elapsed;
+
+pub(super) const RECHECK_INTERVAL: Duration = Duration::from_secs(1);
+const DEFAULT_TIMEOUT_SECONDS: u32 = 900;
+/// A grant for a patch ends if no trial has begun by then, for example because the patch was deleted.
+const PATCH_START_TIMEOUT: Duration = Duration::from_secs(30);
+/// By then the machine has reverted the config.
+const PATCH_TRIAL_TIMEOUT: Duration = Duration::from_mins(12);
+
+pub(super) struct Planner<'a> {
+    cache: &'a Cache,
+    members: &'a [Member<'a>],
+    now: Now,
+    /// The unfinished operations, oldest first.
+    running: Vec<&'a MachineOperation>,
+    /// The machine that uses the budget.
+    holder: Option<&'a str>,
+    steps: Vec<Step>,
+}
+
+enum Progress {
+    /// The step's time limit applies.
+    Waiting(String),
+    Advanced,
+    Done,
+}
+
+impl<'a> Planner<'a> {
+    pub(super) fn new(cache: &'a Cache, members: &'a [Member<'a>], now: Now) -> Self {
+        let all = cache.all::<MachineOperation>().map(|(_, operation)| &**operation);
+        let mut running: Vec<_> = all
+            .filter(|operation| {
+                operation.status.phase == OperationPhase::Running
+                    && operation.metadata.deletion_timestamp.is_none()
+            })
+            .collect();
+        running.sort_by_key(|operation| {
+            operation.metadata.creation_timestamp.as_ref().map(|time| time.0)
+        });
+        let mut planner = Self { cache, members, now, running, holder: None, steps: Vec::new() };
+        planner.holder =
+            members.iter().find(|member| planner.uses_budget(member)).map(|member| member.name);
+        planner
+    }
+
+    pub(super) fn holder(&self) -> Option<&'a str> {
+        self.holder
+    }
+
+    pub(super) fn has_work(&self) -> bool {
+        self.holder.is_some()
+            || !self.running.is_empty()
+            || self.members.iter().any(|member| member.serves && member.disruption.is_some())
+    }
+
+    /// `upgrading` is a machine that the upgrade has taken, or takes in this pass.
+    pub(super) fn plan(mut self, upgrading: Option<&'a str>) -> Vec<Step> {
+        self.holder = self.holder.or(upgrading);
+        for member in self.members {
+            match &member.disruption {
+                Some(work) if work.action == MachineAction::Patch => {
+                    self.advance_patch(member, work);
+                }
+                Some(work) if !self.is_wanted(member, work) => self.release(member, work),
+                Some(_) | None => {}
+            }
+        }
+        for operation in self.running.clone() {
+            let status = self.advance_operation(operation);
+            if status != operation.status {
+                self.patch::<MachineOperation>(
+                    operation.metadata.name.as_deref().unwrap_or_default(),
+                    Some("status"),
+                    json!({"status": status}),
+                );
+            }
+        }
+        self.steps
+    }
+
+    /// A machine that stays off no longer holds up others. It counts as unavailable.
+    fn uses_budget(&self, member: &Member<'_>) -> bool {
+        let started =
+            member.disruption.as_ref().filter(|work| work.step != DisruptionStep::Requested);
+        started.is_some_and(|work| {
+            member.serves || work.action == MachineAction::Patch || self.is_wanted(member, work)
+        })
+    }
+
+    fn is_wanted(&self, member: &Member<'_>, work: &Disruption) -> bool {
+        self.running.iter().any(|operation| {
+            operation.metadata.uid.as_ref() == Some(&work.operation)
+                && list_remaining(operation).first() == Some(&member.name)
+        })
+    }
+
+    /// Ends work that is finished or cancelled. A granted action cannot be taken back.
+    fn release(&mut self, member: &Member<'_>, work: &Disruption) {
+        if !work.ends_boot(self.read_boot(member)) && self.uncordon(member) {
+            self.save(member, None);
+        }
+    }
+
+    fn advance_patch(&mut self, member: &Member<'a>, work: &Disruption) {
+        if work.step == DisruptionStep::Granted {
+            let annotation = self
+                .find_machine(member)
+                .and_then(|machine| machine.metadata.annotations.as_ref()?.get(PROGRESS));
+            let progress = annotation
+                .and_then(|text| serde_json::from_str::<PatchProgress>(text).ok())
+                .unwrap_or_default();
+            let limit =
+                if progress.trial.is_some() { PATCH_TRIAL_TIMEOUT } else { PATCH_START_TIMEOUT };
+            if elapsed(work.since, self.now) > limit {
+                self.save(member, None);
+            }
+        } else if !member.serves {
+            self.save(member, None);
+        } else if let Some(message) =
+            self.describe_holder().or_else(|| self.find_obstacle(member, work.action))
+        {
+            self.save(member, Some(&Disruption { message, ..work.clone() }));
+        } else {
+            self.begin_step(member, work, DisruptionStep::Granted);
+        }
+    }
+
+    fn advance_operation(&mut self, operation: &MachineOperation) -> MachineOperationStatus {
+        let mut status = operation.status.clone();
+        let end = |phase, message| MachineOperationStatus {
+            phase,
+            message,
+            blocked_since: None,
+            ..operation.status.clone()
+        };
+        let remaining = list_remaining(operation);
+        let find_member = |name: &str| self.members.iter().find(|member| member.name == name);
+        if let Some(name) = remaining.iter().find(|name| find_member(name).is_none()) {
+            return end(OperationPhase::Failed, format!("there is no machine {name}"));
+        }
+        let Some(member) = remaining.first().and_then(|name| find_member(name)) else {
+            return end(OperationPhase::Succeeded, String::new());
+        };
+        let blocked_since = status.blocked_since.take().unwrap_or(self.now.wall);
+        let own = member
+            .disruption
+            .as_ref()
+            .filter(|work| operation.metadata.uid.as_ref() == Some(&work.operation));
+        let (progress, since): (Progress, Timestamp) = if let Some(work) = own {
+            (self.advance_machine(member, work), work.since)
+        } else if let Some(message) = self.describe_holder() {
+            return MachineOperationStatus { message, ..status };
+        } else if let Some(message) = self.refuse_shutdown(operation, &remaining) {
+            return end(OperationPhase::Failed, message);
+        } else {
+            status.blocked_since = Some(blocked_since);
+            (self.start(member, operation), blocked_since)
+        };
+        let limit = Duration::from_secs(
+            operation.spec.timeout_seconds.unwrap_or(DEFAULT_TIMEOUT_SECONDS).into(),
+        );
+        match progress {
+            Progress::Waiting(message) if elapsed(since, self.now) > limit => {
+                return end(OperationPhase::TimedOut, message);
+            }
+            Progress::Waiting(message) => status.message = message,
+            Progress::Advanced => {}
+            Progress::Done => status.done.push(member.name.to_owned()),
+        }
+        status
+    }
+
+    fn refuse_shutdown(&self, operation: &MachineOperation, remaining: &[&str]) -> Option<String> {
+        let action =
+            Some(operation.spec.action).filter(|action| *action == MachineAction::Shutdown)?;
+        budget::find_quorum_obstacle(self.members, remaining, action)
+    }
+
+    fn start(&mut self, member: &Member<'a>, operation: &MachineOperation) -> Progress {
+        let (name, action) = (member.name, operation.spec.action);
+        let unready = (!member.is_steady()).then(|| format!("{name} is not Ready"));
+        if let Some(obstacle) = unready
+            .or_else(|| self.find_obstacle(member, action))
+            .or_else(|| drain::leaving(self.cache, name).blocked.pop())
+        {
+            return Progress::Waiting(format!("waiting until {name} can be spared: {obstacle}"));
+        }
+        let work = Disruption {
+            action,
+            operation: operation.metadata.uid.clone().unwrap_or_default(),
+            serving: pacing::measure(self.cache, name),
+            ..Disruption::default()
+        };
+        self.begin_step(member, &work, DisruptionStep::Draining)
+    }
+
+    fn advance_machine(&mut self, member: &Member<'a>, work: &Disruption) -> Progress {
+        let name = member.name;
+        let is_same_boot = work.boot == self.read_boot(member);
+        let obstacle = match (work.step, work.action) {
+            (DisruptionStep::Requested | DisruptionStep::Draining, _) => {
+                match self.drain(member, work) {
+                    Some(obstacle) => Some(format!("draining {name}: {obstacle}")),
+                    None => return self.begin_step(member, work, DisruptionStep::Granted),
+                }
+            }
+            (DisruptionStep::Granted, MachineAction::Shutdown) => {
+                (member.serves && is_same_boot).then(|| format!("{name} is shutting down"))
+            }
+            (DisruptionStep::Granted, _)
+                if is_same_boot || !member.serves || !self.uncordon(member) =>
+            {
+                Some(format!("{name} is rebooting"))
+            }
+            (DisruptionStep::Granted, _) => {
+                return self.begin_step(member, work, DisruptionStep::Recovering);
+            }
+            (DisruptionStep::Recovering, _) => {
+                let counts =
+                    if member.cordon == Cordon::No { |_: &_| true } else { pacing::can_start };
+                pacing::find_unready(self.cache, &work.serving, counts)
+                    .map(|pod| format!("waiting for the pods: {pod}"))
+            }
+        };
+        obstacle.map_or(Progress::Done, Progress::Waiting)
+    }
+
+    /// Returns what the drain waits for.
+    fn drain(&mut self, member: &Member<'_>, work: &Disruption) -> Option<String> {
+        if !member.serves {
+            return Some("it is not Ready".to_owned());
+        } else if member.cordon == Cordon::No {
+            let boot = self.read_boot(member);
+            self.patch::<Node>(member.name, None, json!({"metadata": {"annotations": {CORDONED_IN_BOOT: boot}}, "spec": {"unschedulable": true}}));
+            return Some("it is being cordoned".to_owned());
+        }
+        let mut state = drain::leaving(self.cache, member.name);
+        self.steps.extend(pacing::select_evictions(self.cache, &work.serving, state.free));
+        let remaining = (state.left > 0).then(|| format!("{} pods remain", state.left));
+        state
+            .blocked
+            .pop()
+            .or_else(|| pacing::find_unready(self.cache, &work.serving, pacing::can_start))
+            .or(remaining)
+            .or_else(|| self.find_obstacle(member, work.action))
+    }
+
+    fn describe_holder(&self) -> Option<String> {
+        self.holder.map(|name| format!("waiting for other work on {name}"))
+    }
+
+    fn find_obstacle(&self, member: &Member<'_>, action: MachineAction) -> Option<String> {
+        budget::find_quorum_obstacle(self.members, &[member.name], action)
+            .or_else(|| budget::find_volume_obstacle(self.cache, self.members, member.name, action))
+    }
+
+    fn begin_step(
+        &mut self,
+        member: &Member<'a>,
+        work: &Disruption,
+        step: DisruptionStep,
+    ) -> Progress {
+        self.holder = Some(member.name);
+        let next = Disruption {
+            step,
+            since: self.now.wall,
+            boot: self.read_boot(member).to_owned(),
+            message: String::new(),
+            ..work.clone()
+        };
+        self.save(member, Some(&next));
+        Progress::Advanced
+    }
+
+    /// Returns whether the cordon for this work is gone.
+    fn uncordon(&mut self, member: &Member<'_>) -> bool {
+        let annotations =
+            self.cache.node(member.name).and_then(|node| node.metadata.annotations.as_ref());
+        let is_cordoned =
+            annotations.is_some_and(|annotations| annotations.contains_key(CORDONED_IN_BOOT));
+        if is_cordoned {
+            self.patch::<Node>(member.name, None, json!({"metadata": {"annotations": {CORDONED_IN_BOOT: null}}, "spec": {"unschedulable": null}}));
+        }
+        !is_cordoned
+    }
+
+    fn save(&mut self, member: &Member<'_>, work: Option<&Disruption>) {
+        if member.disruption.as_ref() != work {
+            self.patch::<Machine>(member.name, None, json!({"metadata": {"annotations": {DISRUPTION: work.map(|work| json!(work).to_string())}}}));
+        }
+    }
+
+    fn patch<T: Typed>(&mut self, name: &str, subresource: Option<&'static str>, patch: Value) {
+        let object = self.cache.object(&ObjectKey::new(T::RESOURCE, "", name));
+        self.steps.extend(object.map(|object| object.patch(subresource, patch)));
+    }
+
+    fn find_machine(&self, member: &Member<'_>) -> Option<&'a Machine> {
+        self.cache.named::<Machine>("", member.name).map(|machine| &**machine)
+    }
+
+    fn read_boot(&self, member: &Member<'_>) -> &'a str {
+        self.find_machine(member)
+            .and_then(|machine| machine.status.as_ref()?.boot_id.as_deref())
+            .unwrap_or_default()
+    }
+}
+
+fn list_remaining(operation: &MachineOperation) -> Vec<&str> {
+    operation
+        .spec
+        .machines
+        .iter()
+        .filter(|name| !operation.status.done.contains(name))
+        .map(String::as_str)
+        .collect()
+}
