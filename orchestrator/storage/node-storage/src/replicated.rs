@@ -12,6 +12,7 @@
 
 mod comparison;
 mod failure_detector;
+mod history;
 mod kernel;
 mod reconciler;
 
@@ -36,6 +37,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::{RepairReporter, driver_error};
 pub use failure_detector::Reachability;
+pub use history::mark_store_rolled_back;
 use reconciler::{MountWaiter, Task, TaskMessage};
 
 /// The state shared by all volume tasks.

@@ -35,6 +35,9 @@
 //! **7. A hung local disk.** Its I/O cannot be aborted. If another replica is in sync, the primary commits that its own is stale and hung,
 //! and applies rule 5.
 //!
+//! **8. Store rollback.** A node saves the newest record that it has seen. If the store later returns an older one, all nodes close the
+//! volume until one replica is proven to be the newest, or is chosen.
+//!
 //! The reconciler never acts on an older record than before. It reads the first one directly from the store, because the node's cache may
 //! predate a previous reconciler's actions. Otherwise its state may be lost at any time.
 //!

@@ -9,6 +9,7 @@ mod primary;
 mod raid_members;
 mod redundancy;
 mod replica;
+mod rollback;
 mod self_fencing;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -17,6 +18,7 @@ use std::time::Duration;
 
 use podium_types::Now;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
+use podium_types::kinds::podium::replicated_volume::rollback::ReplicaHistory;
 use podium_types::kinds::podium::replicated_volume::{
     CopyId, CopyOrder, CopySnapshot, ReplicatedVolume, ReplicatedVolumeStatus, SnapshotPhase,
 };
@@ -46,6 +48,7 @@ pub struct VolumeReconciler {
     own: Identity,
     timings: Timings,
     store: Store,
+    history: Option<ReplicaHistory>,
     in_flight: InFlight,
     file: File,
     session: Session,
@@ -149,6 +152,7 @@ impl VolumeReconciler {
             own,
             timings,
             store: Store::default(),
+            history: None,
             in_flight: InFlight::default(),
             file: File::default(),
             session: Session::default(),
@@ -250,6 +254,9 @@ impl VolumeReconciler {
     pub fn wait_reason(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
         let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
+        if let Some(reason) = volume.and_then(|volume| volume.describe_suspension()) {
+            return reason;
+        }
         match own {
             _ if self.session.self_fence.is_some() => {
                 "the volume is still being taken away from the pods that used it before"
@@ -288,7 +295,9 @@ impl VolumeReconciler {
         let own =
             record.as_ref().and_then(|it| Some((it, it.volume.spec.copy_on(&self.own.node)?)));
         let mut commit = None;
-        if let Some((Record { revision, volume }, me)) = own {
+        if let Some((record, me)) = own.filter(|(record, _)| self.is_suspended(&record.volume)) {
+            commit = self.suspend(&record.volume, me.id, seen, &mut todo);
+        } else if let Some((Record { revision, volume }, me)) = own {
             let (revision, next, todo) = (*revision, volume.status.clone(), &mut todo);
             let round = ReconcilePass {
                 reconciler: self,
@@ -301,7 +310,8 @@ impl VolumeReconciler {
                 next,
                 todo,
             };
-            commit = Some(round.run()).filter(|next| *next != volume.status);
+            let changed = Some(round.run()).filter(|next| *next != volume.status);
+            commit = changed.map(|next| self.raise_sequence(next, me.id));
         } else if self.store.has_answered {
             self.leave(seen, &mut todo);
         }
@@ -321,6 +331,11 @@ impl VolumeReconciler {
         let known = self.store.record.as_ref().map(|it| it.revision);
         let goes_back = planted_bugs::active(Bug::RecordGoesBack) && known != Some(record.revision);
         if known.is_none_or(|known| known < record.revision) || goes_back {
+            if let Some(own) = record.volume.spec.copy_on(&self.own.node) {
+                let saved = self.history.take().filter(|_| !goes_back);
+                self.history =
+                    Some(ReplicaHistory::advance(saved, &record.volume, record.revision, own));
+            }
             (self.store.record, self.store.pending) = (Some(record), None);
             self.store.call_at = Duration::ZERO;
         }

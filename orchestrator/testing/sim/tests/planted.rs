@@ -30,6 +30,8 @@ enum Scenario {
     Overworked,
     /// Recovery from quorum loss.
     Recovered,
+    /// Voters whose disks return to a snapshot.
+    RolledBack,
 }
 
 impl Scenario {
@@ -55,6 +57,7 @@ impl Scenario {
             Self::Voters => (WorkloadKind::Voters, 9, usual),
             Self::Upgrade => (WorkloadKind::Upgrade, 5, usual),
             Self::Overworked => return promised(Guarantee::Work),
+            Self::RolledBack => return promised(Guarantee::Rollback),
             Self::Recovered => return promised(Guarantee::Recovery),
         };
         let options = Options { seed, steps, nodes: Some(nodes), mistakes, load: Some(load) };
@@ -195,6 +198,7 @@ mod extended {
                 // Lost updates can give two specs the same generation.
                 || rule("its spec changed and its generation ")(violation)
         };
+        ignore_divergence: RolledBack 1, |violation| matches!(violation, Violation::Rule(_) | Violation::Stuck(_));
         replace_who_reboots: Voters 4, rule(" lost its vote by a reboot");
         // An existing voter that becomes ineligible is not demoted.
         let_anybody_vote: Voters 7, |violation| {

@@ -67,6 +67,9 @@ impl Simulation {
     }
 
     pub(crate) fn check_copies(&mut self) {
+        if self.store.is_outdated {
+            return;
+        }
         let volume = self.store.volume();
         let (status, promised) = (&volume.status, &self.promises.acknowledged);
         let has_one = volume.spec.members().any(|it| status.in_sync.contains(&it.id));

@@ -8,6 +8,7 @@ use podium_replicated_volumes::{
     VolumeReconciler,
 };
 use podium_types::Now;
+use podium_types::kinds::podium::replicated_volume::rollback::ReplicaHistory;
 
 use crate::Report;
 use crate::agent::Agent;
@@ -52,6 +53,7 @@ pub(crate) struct Machine {
     /// The node daemon, if it is running.
     pub(crate) process: Option<Process>,
     pub(crate) file: Option<File>,
+    pub(crate) history: Option<ReplicaHistory>,
     pub(crate) offer: Option<u64>,
     pub(crate) array: Option<Array>,
     pub(crate) agent: Agent,
@@ -171,6 +173,18 @@ impl Simulation {
         self.report.violation.is_none()
     }
 
+    /// Returns the store to an earlier revision. Its connections break, and the node daemons restart.
+    #[cfg(test)]
+    pub(crate) fn roll_back_store(&mut self, revision: u64) {
+        self.store.history.truncate(revision as usize + 1);
+        self.store.is_outdated = true;
+        self.events.retain(|_, (_, event)| !matches!(event, Event::Hear(_) | Event::Call { .. }));
+        for node in 0..NAMES.len() {
+            let delay = self.dice.within(1..3_000);
+            self.harm(node, Fault::NodeKilled, delay);
+        }
+    }
+
     pub(crate) fn pass(&mut self, time: Time) {
         self.until(time, |_| false);
     }
@@ -209,13 +223,14 @@ impl Simulation {
 
     /// Returns a running process's reconciler, creating it if needed.
     pub(crate) fn keeper(&mut self, node: Node) -> Option<&mut VolumeReconciler> {
-        let Machine { process, boot, .. } = &mut self.machines[node];
+        let Machine { process, boot, history, .. } = &mut self.machines[node];
         Some(process.as_mut()?.keeper.get_or_insert_with(|| {
             let (name, boot) = (NAMES[node].to_owned(), boot.to_string());
             VolumeReconciler::new(
                 Identity { node: name.clone(), boot, address: name },
                 Timings::default(),
             )
+            .with_history(history.clone())
         }))
     }
 
@@ -259,9 +274,11 @@ impl Simulation {
         let pause = plan.pause.as_millis() as Time;
         process.look_at = self.now + pause;
         process.is_working |= plan.work.is_some();
+        let history = keeper.history().cloned();
         if keeper.is_done() {
             process.keeper = None;
         }
+        self.machines[node].history = history;
         self.tell(pause, node, Message::Look);
         if let Some(call) = plan.call {
             self.call(node, call);

@@ -13,7 +13,9 @@ use crate::simulation::{Event, Message, NAMES, Node, Simulation, Time};
 #[derive(Default)]
 pub(crate) struct Store {
     /// All versions of the volume, indexed by revision.
-    history: Vec<Arc<ReplicatedVolume>>,
+    pub(crate) history: Vec<Arc<ReplicatedVolume>>,
+    /// Whether the store was rolled back and the volume has not resumed yet.
+    pub(crate) is_outdated: bool,
     pub(crate) lacks_quorum_until: Time,
     /// Whether requests are randomly delayed and lost, apart from named faults.
     pub(crate) is_moody: bool,
@@ -83,6 +85,12 @@ impl Simulation {
             }
         }
         self.count("commits");
+        if let Some(rollback) = &status.rollback {
+            if !rollback.resolved && !self.store.is_outdated {
+                self.violate(format!("{} reports a rollback that did not happen", NAMES[node]));
+            }
+            self.store.is_outdated &= !rollback.resolved;
+        }
         if let Some(writer) = status.writer.filter(|_| status.epoch > old.status.epoch) {
             self.count("takeovers");
             if old.is_loss_accepted(writer) {

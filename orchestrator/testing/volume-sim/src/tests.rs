@@ -1,4 +1,5 @@
 mod planted;
+mod rollback;
 mod scenarios;
 
 use std::collections::BTreeMap;

@@ -1,4 +1,5 @@
-//! `podium volume accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost.
+//! `podium volume accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost, or chooses a replica after a
+//! rollback of the cluster.
 //!
 //! It first shows each replica's age, and changes nothing until one is chosen.
 
@@ -9,7 +10,7 @@ use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
-use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, ReplicatedVolume};
+use podium_types::kinds::podium::replicated_volume::{AcceptedLoss, CopyOrder, ReplicatedVolume};
 use serde_json::json;
 
 use super::{State, VOLUMES};
@@ -68,8 +69,20 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     )])?;
     let path = format!("{VOLUMES}/{handle}");
     let unchanged = json!({"resourceVersion": volume.metadata.resource_version});
-    api.send("PATCH", &path, &json!({"metadata": unchanged, "spec": {"acceptedLoss": word}}))?;
     let kept = options.keep.as_deref().unwrap_or_default();
+    let mut spec = json!({"acceptedLoss": word});
+    if !volume.spec.is_member(word.copy) {
+        let mut copies = volume.spec.copies.clone();
+        copies.retain(|copy| copy.node_name != kept);
+        copies.push(CopyOrder {
+            id: word.copy,
+            node_name: kept.to_owned(),
+            ..CopyOrder::default()
+        });
+        spec["copies"] = json!(copies);
+        spec["lastCopy"] = json!(word.copy);
+    }
+    api.send("PATCH", &path, &json!({"metadata": unchanged, "spec": spec}))?;
     let is_taken = || -> anyhow::Result<Option<()>> {
         let now: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;
         Ok(now.is_in_sync(word.copy).then_some(()))
@@ -84,6 +97,28 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"volume": handle, "kept": kept}), words)
 }
 
+/// A replica that the rolled-back store does not list gets a new ID.
+fn choose_after_rollback(
+    state: &State,
+    volume: &ReplicatedVolume,
+    node: &str,
+    allows_inconsistent: bool,
+) -> Result<AcceptedLoss, String> {
+    if !state.ready.contains(node) {
+        return Err(format!("{node} is not Ready"));
+    }
+    let member = volume.spec.members().find(|copy| copy.node_name == node).map(|copy| copy.id);
+    let mut histories = volume.suspension().into_iter().flat_map(|rollback| &rollback.histories);
+    let was_in_sync = histories.any(|history| history.in_sync.contains(node))
+        || member.is_some_and(|id| volume.status.in_sync.contains(&id));
+    if !was_in_sync && !allows_inconsistent {
+        return Err(format!(
+            "{node} is not known to have a complete replica; pass --allow-inconsistent to use it anyway"
+        ));
+    }
+    Ok(volume.choose_replica(member.unwrap_or(volume.spec.last_copy.saturating_add(1))))
+}
+
 /// Returns the update to apply, or the reason for making none.
 fn choose(
     state: &State,
@@ -91,6 +126,9 @@ fn choose(
     keep: Option<&str>,
     even_mixed: bool,
 ) -> Result<AcceptedLoss, String> {
+    if let Some(reason) = volume.describe_suspension() {
+        return choose_after_rollback(state, volume, keep.ok_or(reason)?, even_mixed);
+    }
     if state.tell(volume).state != VolumeHealth::Closed {
         return Err(
             "the volume is not closed (unavailable), so there is no loss to accept".to_owned()

@@ -13,7 +13,11 @@ pub(super) fn definitions() -> impl Iterator<Item = (&'static str, Value)> {
         "the handle of the volume",
         ["Desired replicas.", "Replication state recorded by the nodes. Read-only."],
     );
-    [("ReplicatedVolume", volume)].into_iter().chain(spec_schemas()).chain(status_schemas())
+    [("ReplicatedVolume", volume)]
+        .into_iter()
+        .chain(spec_schemas())
+        .chain(status_schemas())
+        .chain(rollback_schemas())
 }
 
 fn spec_schemas() -> [(&'static str, Value); 4] {
@@ -68,6 +72,7 @@ fn status_schemas() -> [(&'static str, Value); 6] {
         "differingBytes": number("int64", "Size of the ranges in which the replicas differed at that time."),
         "comparison": own("ComparisonProgress", "Progress of an unfinished comparison."),
         "repair": own("RepairStatus", "Last repair of the file system."),
+        "rollback": own("RollbackStatus", "Recovery from the last rollback of the store."),
         "writer": number("int32", "ID of the primary replica."),
         "open": flag("Whether the primary has fenced its predecessor and may write."),
         "serving": flag("Whether the primary serves pods, rather than only resynchronizing replicas."),
@@ -82,6 +87,7 @@ fn status_schemas() -> [(&'static str, Value); 6] {
         "message": text("Error on the replica's node."),
         "wanted": flag("Whether a pod on the replica's node is waiting for it to be in sync."),
         "reserved": number("int64", "The size of a pending expansion for which the replica's node has allocated space, or 0 if that has failed."),
+        "sequence": number("int64", "Rises with each status update by the replica's node."),
         "hung": flag("Whether the replica's disk hangs, so that its node cannot close the volume."),
         "boot": text("Boot of the node in which the replica was last exported."),
         "offer": own("CopyOffer", "Export through which the primary reaches the replica."),
@@ -121,5 +127,40 @@ fn status_schemas() -> [(&'static str, Value); 6] {
             object("ComparisonProgress is the point at which a comparison resumes.", &comparison),
         ),
         ("CopyLag", object("CopyLag is the replication lag of a replica.", &lag)),
+    ]
+}
+
+fn rollback_schemas() -> [(&'static str, Value); 2] {
+    let rollback = json!({
+        "histories": list(&own("ReplicaHistory", "One report."), "What each node had last seen."),
+        "resolved": flag("Whether the volume has resumed."),
+    });
+    let history = json!({
+        "nodeName": text("Reporting node."),
+        "uid": text("UID of the volume."),
+        "copy": number("int32", "ID of the node's replica."),
+        "sequence": number("int64", "Highest sequence of that replica."),
+        "revision": number("int64", "Resource version of the volume."),
+        "epoch": number("int64", "Epoch of the volume."),
+        "primary": flag("Whether the node was the primary."),
+        "members": list(&text("A node."), "Nodes with replicas."),
+        "inSync": list(&text("A node."), "Nodes whose replicas were in sync."),
+        "newer": flag("Whether the store has lost this history."),
+    });
+    [
+        (
+            "RollbackStatus",
+            object(
+                "RollbackStatus lists what nodes have reported after a rollback of the store.",
+                &rollback,
+            ),
+        ),
+        (
+            "ReplicaHistory",
+            object(
+                "ReplicaHistory is the newest revision of a volume that one node has seen.",
+                &history,
+            ),
+        ),
     ]
 }

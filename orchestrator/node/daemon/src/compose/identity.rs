@@ -36,6 +36,7 @@ impl NodeContext {
         let (state, guard, name) =
             (Arc::clone(&self.state), Arc::clone(&self.clone_guard), self.name.clone());
         if state.status().role == Role::Diverged {
+            podium_node_storage::mark_store_rolled_back();
             return;
         }
         let boot_id = self.machine_status.boot_id.clone();

@@ -171,6 +171,7 @@ pub(super) fn worker(
     let on_rollback = restart.clone();
     podium_tasks::spawn(async move {
         worker::follow(dial, followed, hear).await;
+        drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
         on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
     });
     let seating = Arc::clone(&cluster.seating);

@@ -11,8 +11,8 @@ use futures::{FutureExt as _, StreamExt as _};
 use jiff::Timestamp;
 use podium_agent::DriverError;
 use podium_replicated_volumes::{
-    ClusterView, DiskOperation, IoHoldOperation, MountRequest, Plan, Record, StoreCall,
-    VolumeReconciler,
+    ClusterView, DiskOperation, IoHoldOperation, MountRequest, ObservedVolume, Plan, Record,
+    StoreCall, VolumeReconciler,
 };
 use podium_tasks::spawn_blocking;
 use podium_types::kind::resources;
@@ -25,6 +25,7 @@ use tokio::sync::oneshot;
 use tokio::time::Instant;
 
 use super::Replicator;
+use super::history::HistoryFile;
 use super::kernel::MountOptions;
 
 /// Timeout of a mount or unmount request from the node agent. On timeout, the agent gets the reason for the delay, rechecks that the node
@@ -85,11 +86,13 @@ impl Task {
     }
 
     pub(super) async fn run(mut self, mut messages: UnboundedReceiver<TaskMessage>) {
+        let (mut history_file, history) = HistoryFile::open(&self.handle).await;
+        self.reconciler = self.reconciler.with_history(history);
         loop {
             while let Ok(word) = messages.try_recv() {
                 self.hear(word);
             }
-            let pause = self.reconcile().await;
+            let pause = self.reconcile(&mut history_file).await;
             self.answer();
             if self.reconciler.is_done() && self.in_flight.is_empty() && self.retire(&messages) {
                 return;
@@ -119,7 +122,7 @@ impl Task {
     }
 
     /// Runs one reconcile pass and returns the delay until the next.
-    async fn reconcile(&mut self) -> Duration {
+    async fn reconcile(&mut self, history_file: &mut HistoryFile) -> Duration {
         let (shared, handle) = (Arc::clone(&self.shared), Arc::clone(&self.handle));
         let observed = spawn_blocking(move || shared.observe(&handle)).await;
         let observed = match observed.unwrap_or_else(|error| Err(DriverError(error.to_string()))) {
@@ -129,6 +132,12 @@ impl Task {
                 return OBSERVE_RETRY;
             }
         };
+        let plan = self.plan(&observed);
+        history_file.save(self.reconciler.history().cloned()).await;
+        self.begin(plan)
+    }
+
+    fn plan(&mut self, observed: &ObservedVolume) -> Plan {
         let absence = &self.shared.reachability;
         let patience = self.shared.timings.patience.saturating_add(absence.eviction_grace());
         self.reconciler.set_patience(patience);
@@ -136,8 +145,7 @@ impl Task {
         let around =
             ClusterView { is_partitioned: &|| absence.is_partitioned(), is_down: &is_away };
         let now = Now { monotonic: self.began.elapsed(), wall: Timestamp::now() };
-        let plan = self.reconciler.plan(&observed, around, now);
-        self.begin(plan)
+        self.reconciler.plan(observed, around, now)
     }
 
     fn begin(&mut self, Plan { call, work, io_hold: gate, pause }: Plan) -> Duration {

@@ -10,7 +10,7 @@ use crate::simulation::{Node, Simulation, Time};
 const FOR_GOOD: Time = 10_000_000;
 
 /// Runs a scenario for several seeds, from a healthy volume with its pod and replica 1 on node 0, and replica 2 on node 1.
-fn story(copies: u32, tell: impl Fn(&mut Simulation)) {
+pub(super) fn story(copies: u32, tell: impl Fn(&mut Simulation)) {
     for seed in 1..=20 {
         let mut world = Simulation::new(seed, Some(copies));
         world.is_traced = true;
@@ -24,7 +24,7 @@ fn story(copies: u32, tell: impl Fn(&mut Simulation)) {
 }
 
 #[track_caller]
-fn within(world: &mut Simulation, limit: Time, holds: impl Fn(&Simulation) -> bool) {
+pub(super) fn within(world: &mut Simulation, limit: Time, holds: impl Fn(&Simulation) -> bool) {
     let held = world.until(limit, holds);
     assert!(
         held,
@@ -36,7 +36,7 @@ fn within(world: &mut Simulation, limit: Time, holds: impl Fn(&Simulation) -> bo
 }
 
 #[track_caller]
-fn flushes_within(world: &mut Simulation, limit: Time) {
+pub(super) fn flushes_within(world: &mut Simulation, limit: Time) {
     let before = count(world, "flushes");
     within(world, limit, |it| count(it, "flushes") > before);
 }
@@ -45,7 +45,7 @@ fn count(world: &Simulation, what: &str) -> u64 {
     world.report.counts.get(what).copied().unwrap_or_default()
 }
 
-fn runs_on(node: Node) -> impl Fn(&Simulation) -> bool {
+pub(super) fn runs_on(node: Node) -> impl Fn(&Simulation) -> bool {
     move |world| world.machines[node].agent.has_pod
 }
 

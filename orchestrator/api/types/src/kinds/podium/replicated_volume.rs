@@ -15,6 +15,7 @@
 //! `podium_disks::replicated` drives the kernel.
 
 pub mod health;
+pub mod rollback;
 pub mod transition;
 
 use std::collections::BTreeSet;
@@ -160,6 +161,8 @@ pub struct ReplicatedVolumeStatus {
     pub comparison: Option<ComparisonProgress>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub repair: Option<RepairStatus>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub rollback: Option<rollback::RollbackStatus>,
 }
 
 /// The point at which a comparison of the replicas resumes.
@@ -205,6 +208,9 @@ pub struct CopyStatus {
     pub was_in_sync: bool,
     /// Replication lag; empty while in sync.
     pub lag: CopyLag,
+    /// Rises with each status update by the replica's node.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub sequence: Option<u64>,
 }
 
 /// The network export of a replica's file.
@@ -266,6 +272,7 @@ static EMPTY_STATUS: CopyStatus = CopyStatus {
     wanted: false,
     hung: false,
     reserved: None,
+    sequence: None,
     boot: String::new(),
     offer: None,
     snapshot: None,
@@ -316,10 +323,11 @@ impl ReplicatedVolumeSpec {
 }
 
 impl ReplicatedVolume {
-    /// The replicas from which the volume can be opened: in-sync members whose file exists.
+    /// The replicas from which the volume can be opened: in-sync members whose file exists. A suspended volume has none.
     pub fn in_sync(&self) -> impl Iterator<Item = &CopyOrder> {
         self.spec.members().filter(|it| {
-            self.status.in_sync.contains(&it.id)
+            self.suspension().is_none()
+                && self.status.in_sync.contains(&it.id)
                 && self.status.copy(it.id).phase == Some(AllotmentPhase::Ready)
         })
     }

@@ -25,7 +25,7 @@ impl VolumeHealth {
     pub fn of(volume: &ReplicatedVolume, is_available: impl Fn(&str) -> bool) -> Self {
         match volume.in_sync().filter(|copy| is_available(&copy.node_name)).count() {
             _ if volume.spec.erase => Self::Erasing,
-            0 if volume.status.bytes == 0 => Self::Making,
+            0 if volume.status.bytes == 0 && volume.suspension().is_none() => Self::Making,
             0 => Self::Closed,
             copies if copies < volume.spec.replicas as usize => Self::Degraded,
             _ => Self::Protected,

@@ -21,7 +21,13 @@ pub fn check_status(
     node: &str,
     new: &ReplicatedVolumeStatus,
 ) -> Result<(), &'static str> {
-    let me = old.spec.copy_on(node).ok_or("has no replica of this volume")?.id;
+    let own = old.spec.copy_on(node).ok_or("has no replica of this volume")?;
+    // Release 0.3.0 drops the field.
+    if old.suspension().is_some() || (new.rollback.is_some() && new.rollback != old.status.rollback)
+    {
+        return super::rollback::check_status(old, own, new);
+    }
+    let me = own.id;
     let ids: BTreeSet<CopyId> = new.copies.iter().map(|it| it.id).collect();
     let is_ordered = |id: &CopyId| old.spec.copy(*id).is_some();
     let named = ids.len() == new.copies.len() && ids.iter().all(is_ordered);

@@ -35,6 +35,9 @@ pub(in crate::volumes::volume_drivers) fn closed(
     cache: &Cache,
     volume: &ReplicatedVolume,
 ) -> Option<String> {
+    if let Some(reason) = volume.describe_suspension() {
+        return Some(reason);
+    }
     (standing(cache, volume) == VolumeHealth::Closed).then(|| {
         format!("no available machine has an up-to-date copy: {}", describe_unusable(cache, volume))
     })

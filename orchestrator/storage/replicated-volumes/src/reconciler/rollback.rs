@@ -1,0 +1,61 @@
+//! A node's part in the recovery from a rollback of the store (rule 8 in the crate documentation).
+
+use podium_types::kinds::podium::replicated_volume::rollback::ReplicaHistory;
+use podium_types::kinds::podium::replicated_volume::{
+    CopyId, ReplicatedVolume, ReplicatedVolumeStatus,
+};
+
+use super::{PendingOperations, VolumeReconciler};
+use crate::{DiskOperation, ObservedVolume};
+
+impl VolumeReconciler {
+    /// Supplies the history that an earlier reconciler has saved.
+    #[must_use]
+    pub fn with_history(self, history: Option<ReplicaHistory>) -> Self {
+        Self { history, ..self }
+    }
+
+    /// The history to save before the operations of the last [`Self::plan`] start.
+    #[must_use]
+    pub fn history(&self) -> Option<&ReplicaHistory> {
+        self.history.as_ref()
+    }
+
+    pub(super) fn is_suspended(&self, volume: &ReplicatedVolume) -> bool {
+        volume.suspension().is_some() || self.history().is_some_and(|history| history.newer)
+    }
+
+    /// Stops all writes to the replica, and returns the status to commit.
+    pub(super) fn suspend(
+        &mut self,
+        volume: &ReplicatedVolume,
+        own: CopyId,
+        observed: &ObservedVolume,
+        todo: &mut PendingOperations,
+    ) -> Option<ReplicatedVolumeStatus> {
+        if observed.open.is_some() {
+            self.self_fence("the cluster was rolled back, so its record of the volume is outdated");
+        } else if observed.offer.is_some() {
+            todo.works.push(DiskOperation::Fence);
+        }
+        let reported = volume.report_history(self.history()?);
+        if reported != volume.status {
+            return Some(reported);
+        }
+        let is_closed =
+            observed.open.is_none() && observed.offer.is_none() && self.work().is_none();
+        let bytes =
+            observed.bytes.filter(|_| is_closed && volume.find_replica_to_resume() == Some(own))?;
+        Some(volume.resume_from(own, bytes))
+    }
+
+    pub(super) fn raise_sequence(
+        &self,
+        mut status: ReplicatedVolumeStatus,
+        own: CopyId,
+    ) -> ReplicatedVolumeStatus {
+        status.copy_mut(own).sequence =
+            self.history().map(|history| history.sequence.saturating_add(1));
+        status
+    }
+}
