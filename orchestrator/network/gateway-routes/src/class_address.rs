@@ -60,8 +60,15 @@ pub fn validate_class(class: &Value) -> Result<(), InvalidClass> {
         ]
         .iter()
         .any(|start| lower_case.starts_with(start));
+        let is_misspelled = (lower_case.contains("podium")
+            && ["adr", "addr", "pool", "range", "type"]
+                .iter()
+                .any(|part| lower_case.contains(part)))
+            || ADDRESS_SETTINGS
+                .iter()
+                .any(|setting| setting.rsplit('/').next() == lower_case.rsplit('/').next());
         let reason = match name {
-            _ if is_reserved && !known.contains(&name) => {
+            _ if (is_reserved || is_misspelled) && !known.contains(&name) => {
                 Some(format!("it is not one of {}", known.join(", ")))
             }
             _ if ADDRESS_SETTINGS.contains(&name) && split_list(value).next().is_none() => {

@@ -89,6 +89,7 @@ pub(crate) fn of(
     listeners.sort_by_key(|listener| listener.created);
     entries.retain(|entry| hosts.has(&entry.owner.0, &entry.host));
     demote_expressions(&mut entries);
+    promote_restricted(&mut entries);
     entries.sort_by_key(|entry| entry.rank);
     let mut named = BTreeMap::<u16, BTreeMap<String, HostEntries>>::new();
     for it in listeners.into_iter().filter(|it| hosts.has(&it.owner.0, &it.host)) {
@@ -159,6 +160,21 @@ fn virtual_host(named: &BTreeMap<String, HostEntries>, host: &str) -> Option<Vir
         tls_mode: first.tls_mode.clone(),
         rules: entries.map(|it| it.rank.rule).collect(),
     })
+}
+
+/// A restricted Ingress precedes a route with the same path, even if that also matches on the method, headers or query.
+fn promote_restricted(entries: &mut [Entry]) {
+    let of_routes =
+        entries.iter().filter(|entry| entry.listener.is_some() && !entry.host.is_empty());
+    let hosts: BTreeSet<String> = of_routes.map(|entry| entry.host.clone()).collect();
+    for entry in
+        entries.iter_mut().filter(|entry| entry.listener.is_none() && hosts.contains(&entry.host))
+    {
+        let specificity = &mut entry.rank.specificity.0;
+        if specificity.is_restricted {
+            specificity.method_bytes = usize::MAX;
+        }
+    }
 }
 
 /// On a host with a restricted Ingress, a route's regular expression ranks just above `/`, so that `/.*` does not hide that rule.

@@ -24,6 +24,7 @@ pub(super) struct HostSettings<'a> {
     pub(super) closed_by: Option<&'a str>,
     pub(super) uses_regex: bool,
     pub(super) has_tls: bool,
+    pub(super) has_default_backend: bool,
     pub(super) is_passthrough: bool,
     pub(super) client_certificate: Option<Rc<ClientCertificate>>,
     /// For each path, the oldest canary Ingress and its item.
@@ -54,6 +55,7 @@ pub(super) fn collect<'a>(builder: &mut TableBuilder<'_>, sources: &[&'a Source<
                 settings.closed_by = Some(object::name(source.object));
             }
             settings.uses_regex |= source.uses_regex;
+            settings.has_default_backend |= spec["defaultBackend"].is_object();
             settings.has_tls |= !items(spec, "tls").is_empty();
             settings.is_passthrough |= annotations.is_on("ssl-passthrough");
         }
@@ -93,6 +95,17 @@ pub(super) fn share(hosts: &mut Hosts<'_>, owners: &HostOwners) {
         own.client_certificate =
             own.client_certificate.take().or(shared.client_certificate.clone());
     }
+}
+
+/// Whether a request that matches no path of a host may reach a wildcard or catch-all rule.
+pub(super) fn has_fallback(builder: &TableBuilder<'_>, hosts: &Hosts<'_>, host: &str) -> bool {
+    let wider: Vec<_> = covering(host).filter(|wider| wider != host).collect();
+    let of_routes =
+        builder.entries.iter().map(|entry| (entry.owner.0.as_str(), entry.host.as_str()));
+    let mut all = hosts.keys().copied().chain(of_routes);
+    all.any(|(namespace, other)| {
+        wider.iter().any(|wider| wider == other) && hosts.contains_key(&(namespace, host))
+    })
 }
 
 /// Closes the rules that would get the requests of restricted Ingresses over the quota: routes for their hosts, and the wider rules of

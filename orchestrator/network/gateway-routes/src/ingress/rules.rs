@@ -14,7 +14,7 @@ use podium_types::object;
 use serde_json::{Value, json};
 
 use super::annotations::reject;
-use super::hosts::{HostSettings, Hosts};
+use super::hosts::{HostSettings, Hosts, has_fallback};
 use super::paths::{self, Matcher};
 use super::{Source, access, backends, features, headers};
 use crate::builder::{RouteProblem, TableBuilder, items, route_name, text};
@@ -74,6 +74,11 @@ pub(super) fn add_all<'a>(
         if spec["defaultBackend"].is_object() {
             let action = rules.build_action(&json!({"backend": spec["defaultBackend"]}), None);
             rules.add(host, paths::match_all(PathKind::Any), source.report(action).flatten());
+        }
+        let needs_certificate = source.annotations.get("auth-tls-secret").is_some()
+            && !rules.settings.has_default_backend;
+        if needs_certificate && has_fallback(rules.builder, hosts, host) {
+            rules.add(host, paths::match_all(PathKind::Any), None);
         }
         source.report(rules.add_app_root());
         source.report(rules.add_www_redirect(hosts));

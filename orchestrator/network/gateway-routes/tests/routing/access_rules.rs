@@ -206,3 +206,53 @@ async fn wildcards_and_route_expressions_take_no_restricted_request() {
     rig.expect("http://own.b.org/ -> 500\n http://guest.b.org/ -> v1\n http://alias.b.org/admin -> 500\n http://alias.b.org/ -> v1").await;
     rig.expect("http://a.org/admin -> 403\n http://a.org/x -> v3").await;
 }
+
+#[tokio::test]
+async fn route_that_also_matches_the_method_takes_no_restricted_path() {
+    let rig = &mut Fixture::with_gateway().await;
+    serve(rig, "v2", "/admin", ALLOWLIST);
+    let matches = "[{path: {type: PathPrefix, value: /admin}, method: GET}, {path: {type: PathPrefix, value: /other}, method: GET}]";
+    rig.route(
+        "HTTPRoute",
+        "route",
+        "",
+        &format!("hostnames: [a.org], rules: [{{matches: {matches}, => v3}}]"),
+    );
+    rig.expect("http://a.org/admin -> 403\n http://a.org/other -> v3").await;
+}
+
+#[tokio::test]
+async fn host_with_client_certificates_leaves_no_path_to_a_wildcard() {
+    let rig = &mut Fixture::new().await;
+    let authority = rig.certify("client").cert.pem();
+    put_secret(rig, "clients", "ca.crt", &authority);
+    let narrow = with_paths("x.b.org", &[path("Prefix", "/x", "v2")], "");
+    rig.apply(
+        "Ingress",
+        "narrow",
+        &annotated(&narrow, &format!("{NGINX}/auth-tls-secret: clients")),
+    );
+    rig.apply("Ingress", "wide", &ingress("*.b.org", "v1", ""));
+    rig.expect(
+        "http://x.b.org/x -> 400\n http://x.b.org/admin -> 500\n http://y.b.org/admin -> v1",
+    )
+    .await;
+}
+
+#[test]
+fn class_with_a_misspelled_address_setting_is_invalid() {
+    let validate = |name: &str| {
+        podium_gateway_routes::validate_class(&json!({"metadata": {"annotations": {name: "lan"}}}))
+    };
+    for name in [
+        "podium.dev/adress-pool",
+        "podium.io/address-pool",
+        "podum.dev/address-pool",
+        "address-pool",
+    ] {
+        assert!(validate(name).is_err(), "{name}");
+    }
+    assert!(
+        validate("podium.dev/address-pool").is_ok() && validate("podium.dev/imported-from").is_ok()
+    );
+}
