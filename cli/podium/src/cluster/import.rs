@@ -63,7 +63,7 @@ pub(crate) struct ImportArgs {
     allow_unprotected: bool,
     /// Let the gateway serve this IngressClass or GatewayClass, even if it lacks some of the controller's features.
     #[arg(long, value_name = "CLASS", value_delimiter = ',', hide_short_help = true)]
-    take_over: Vec<String>,
+    serve_class: Vec<String>,
     /// Image of the temporary pods. It needs a shell, and GNU tar if a node cannot run this program; the default is then Debian.
     #[arg(long, value_name = "IMAGE", default_value = tools::DEFAULT_IMAGE, hide_short_help = true)]
     helper_image: String,
@@ -86,7 +86,7 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     .context("cannot read the source cluster")?;
     let existing = source::read_destination(&destination, &whole)?;
     let mut findings = Findings::default();
-    let choices = Choices { skip: &run.skip, take_over: &arguments.take_over };
+    let choices = Choices { skip: &run.skip, take_over: &arguments.serve_class };
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
     let takeovers = prepare(&mut contents, &existing, choices, &mut findings);
 

@@ -389,7 +389,7 @@ impl Takeover {
         };
         let name = &self.class.name;
         Some(format!(
-            "the gateway cannot serve the class {name} in full: {keep}, or accept that with --take-over {name}"
+            "the gateway cannot serve the class {name} in full: {keep}, or accept that with --serve-class {name}"
         ))
     }
 }
