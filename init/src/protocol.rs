@@ -342,7 +342,7 @@ pub struct NetworkStatus {
     pub gateways: Vec<IpAddr>,
     /// Upstream DNS servers to forward to.
     pub nameservers: Vec<IpAddr>,
-    /// DNS search domain from DHCP, if any.
+    /// DNS search domains from DHCP, separated by spaces.
     pub domain: Option<String>,
 }
 

@@ -53,7 +53,7 @@ pub struct Lease {
     pub routes: Vec<StaticRoute>,
     /// DNS servers, best first.
     pub nameservers: Vec<Ipv4Addr>,
-    /// The network's domain.
+    /// The search domains, separated by spaces.
     pub domain: Option<String>,
     /// A name for this machine.
     pub hostname: Option<String>,

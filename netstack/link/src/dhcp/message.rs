@@ -24,13 +24,16 @@ pub const CLIENT_PORT: u16 = 68;
 pub const SERVER_PORT: u16 = 67;
 const OPTION_HOST_NAME: u8 = 12;
 const OPTION_DOMAIN: u8 = 15;
+const OPTION_SEARCH: u8 = 119;
+/// Each domain costs a pod one more query for every external name.
+const SEARCH_DOMAINS_MAX: usize = 6;
 const OPTION_MTU: u8 = 26;
 const OPTION_TIME_SERVERS: u8 = 42;
 const OPTION_ROUTERS: u8 = 3;
 const OPTION_ROUTES: u8 = 121;
-/// Mask, routes (which have to come before the router, RFC 3442), router, DNS, host name, domain, MTU, time servers, lease,
+/// Mask, routes (which have to come before the router, RFC 3442), router, DNS, host name, domain, search list, MTU, time servers, lease,
 /// renewal and rebinding times.
-const PARAMETERS: &[u8] = &[1, 121, 3, 6, 12, 15, 26, 42, 51, 58, 59];
+const PARAMETERS: &[u8] = &[1, 121, 3, 6, 12, 15, 119, 26, 42, 51, 58, 59];
 /// The maximum message size advertised to servers: the receive buffer minus headers.
 const MAX_MESSAGE_BYTES: u16 = 1472;
 /// The size of a BOOTP message. Relay agents and servers may drop shorter ones (RFC 1542, section 2.1).
@@ -239,7 +242,9 @@ fn lease(dhcp: &DhcpPacket<&[u8]>, repr: &DhcpRepr<'_>, server: Ipv4Addr) -> Opt
             .copied()
             .filter(|server| usable(*server).is_some())
             .collect(),
-        domain: text(OPTION_DOMAIN),
+        domain: option(dhcp, OPTION_SEARCH)
+            .and_then(|data| parse_search_list(&data))
+            .or_else(|| text(OPTION_DOMAIN)),
         hostname: text(OPTION_HOST_NAME),
         time_servers: option(dhcp, OPTION_TIME_SERVERS).map(addresses).unwrap_or_default(),
         mtu: option(dhcp, OPTION_MTU)
@@ -278,6 +283,40 @@ fn routes(mut data: &[u8]) -> Option<Vec<StaticRoute>> {
         data = rest;
     }
     (!routes.is_empty()).then_some(routes)
+}
+
+/// Parses the search list of RFC 3397 into names separated by spaces. Returns `None` if malformed.
+pub(super) fn parse_search_list(data: &[u8]) -> Option<String> {
+    let mut names = Vec::new();
+    let mut start = 0;
+    while start < data.len() && names.len() < SEARCH_DOMAINS_MAX {
+        let (name, end) = parse_name(data, start)?;
+        names.push(plain_text(name)?);
+        start = end;
+    }
+    (!names.is_empty()).then(|| names.join(" "))
+}
+
+/// Returns a compressed name (RFC 1035, section 4.1.4), and the offset after it.
+fn parse_name(data: &[u8], mut offset: usize) -> Option<(Vec<u8>, usize)> {
+    const LABELS_MAX: usize = 128;
+    let mut labels = Vec::new();
+    let mut end = None;
+    for _ in 0..LABELS_MAX {
+        let next = offset.checked_add(1)?;
+        match *data.get(offset)? {
+            0 => return Some((labels.join(&b'.'), end.unwrap_or(next))),
+            high @ 0xc0.. => {
+                end = end.or(next.checked_add(1));
+                offset = u16::from_be_bytes([high & 0x3f, *data.get(next)?]).into();
+            }
+            length => {
+                offset = next.checked_add(length.into())?;
+                labels.push(data.get(next..offset)?);
+            }
+        }
+    }
+    None
 }
 
 fn addresses(data: Vec<u8>) -> Vec<Ipv4Addr> {

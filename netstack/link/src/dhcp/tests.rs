@@ -407,3 +407,15 @@ proptest! {
         let _ = decode([2, 0, 0, 0, 0, 1], &bytes);
     }
 }
+
+#[test]
+fn search_list_follows_pointers_and_rejects_loops_and_control_characters() {
+    let parse = super::message::parse_search_list;
+    assert_eq!(
+        parse(b"\x03eng\x07example\x03org\0\x03lab\xc0\x04").unwrap(),
+        "eng.example.org lab.example.org"
+    );
+    for malformed in [&b"\x01a\xc0\0"[..], b"\x03a\nb\0", b"\x05ab", b""] {
+        assert_eq!(parse(malformed), None);
+    }
+}
