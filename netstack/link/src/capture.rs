@@ -28,6 +28,8 @@ pub struct Filter {
     /// The source or destination port of TCP or UDP.
     pub port: Option<u16>,
     pub ignored_tcp_ports: Vec<u16>,
+    /// Longer packets are truncated.
+    pub snapshot_length: Option<usize>,
 }
 
 #[derive(Debug)]
@@ -75,12 +77,15 @@ impl Capture {
             return Ok(None);
         }
         let now = SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default();
-        let record_bytes = u32::try_from(length).unwrap_or_default().saturating_add(16);
+        let packet =
+            self.filter.snapshot_length.and_then(|limit| packet.get(..limit)).unwrap_or(packet);
+        let [record_bytes, original_bytes] = [packet.len(), length]
+            .map(|bytes| u32::try_from(bytes).unwrap_or_default().saturating_add(16));
         let mut record = [
             u32::try_from(now.as_secs()).unwrap_or_default(),
             now.subsec_micros(),
             record_bytes,
-            record_bytes,
+            original_bytes,
         ]
         .map(u32::to_be_bytes)
         .concat();

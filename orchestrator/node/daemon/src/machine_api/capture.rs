@@ -14,7 +14,11 @@ use tokio::sync::{Semaphore, mpsc};
 /// Each capture has a thread, and gets a copy of every packet.
 static CAPTURES: Semaphore = Semaphore::const_new(4);
 const API_PORT: u16 = 6443;
-const QUEUED_PACKETS: usize = 64;
+/// A capture of the ports that carry it would feed on itself. With short records in batches, it causes fewer packets than it reports.
+const OWN_PORT_SNAPSHOT_LENGTH: usize = 160;
+const BATCH_INTERVAL: Duration = Duration::from_millis(500);
+const BATCH_BYTES: usize = 16 << 10;
+const QUEUED_BATCHES: usize = 64;
 
 pub(super) fn build_filter(
     link: Option<&str>,
@@ -34,6 +38,9 @@ pub(super) fn build_filter(
             .transpose()
             .map_err(|_| Status::bad_request("host: must be an IP address"))?,
         port,
+        snapshot_length: port
+            .filter(|port| [API_PORT, PEER_PORT].contains(port))
+            .map(|_| OWN_PORT_SNAPSHOT_LENGTH),
         // These carry the capture itself.
         ignored_tcp_ports: if port.is_some() { Vec::new() } else { vec![API_PORT, PEER_PORT] },
     })
@@ -48,16 +55,33 @@ pub(super) fn start(
         .try_acquire()
         .map_err(|_| Status::too_many_requests("too many captures are running on this machine"))?;
     let mut capture = Capture::open(filter).map_err(Status::internal)?;
-    let (sender, mut receiver) = mpsc::channel(QUEUED_PACKETS);
+    let (sender, mut receiver) = mpsc::channel(QUEUED_BATCHES);
     let run = move || {
         let _permit = permit;
         let started = Instant::now();
-        while count > 0 && started.elapsed() < duration && !sender.is_closed() {
-            if let Some(record) = capture.receive().transpose() {
-                count = if record.is_ok() { count.saturating_sub(1) } else { 0 };
-                // The loop ends if the client has gone.
-                let _ = sender.blocking_send(record);
+        let mut batch = Vec::new();
+        let mut sent_at = started;
+        let mut failure = None;
+        while count > 0 && failure.is_none() && started.elapsed() < duration && !sender.is_closed()
+        {
+            match capture.receive() {
+                Ok(Some(record)) => {
+                    count = count.saturating_sub(1);
+                    batch.extend(record);
+                }
+                Ok(None) => {}
+                Err(error) => failure = Some(error),
             }
+            if batch.len() >= BATCH_BYTES
+                || (!batch.is_empty() && sent_at.elapsed() >= BATCH_INTERVAL)
+            {
+                // The loop ends if the client has gone.
+                let _ = sender.blocking_send(Ok(std::mem::take(&mut batch)));
+                sent_at = Instant::now();
+            }
+        }
+        for last in (!batch.is_empty()).then_some(Ok(batch)).into_iter().chain(failure.map(Err)) {
+            let _ = sender.blocking_send(last);
         }
     };
     std::thread::Builder::new().name("capture".to_owned()).spawn(run).map_err(Status::internal)?;
