@@ -9,6 +9,8 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use podium_client::exit::ExitReason;
+use podium_types::k8s::jiff::Timestamp;
+use rustls::CertificateError;
 
 /// The default API server port.
 pub(crate) const PORT: u16 = podium_types::ports::API;
@@ -87,8 +89,29 @@ pub(super) fn first<T: Send + 'static>(
 pub(super) fn words(error: &anyhow::Error) -> String {
     match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::WouldBlock) => "timed out".to_owned(),
-        _ => format!("{error:#}"),
+        _ => describe_clock_skew(error).unwrap_or_else(|| format!("{error:#}")),
     }
+}
+
+fn describe_clock_skew(error: &anyhow::Error) -> Option<String> {
+    let tls_error = error.chain().find_map(|cause| {
+        cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<rustls::Error>()
+    });
+    let (relation, limit, now) = match tls_error? {
+        rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            time,
+            not_before,
+        }) => ("from", not_before, time),
+        rustls::Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after }) => {
+            ("until", not_after, time)
+        }
+        _ => return None,
+    };
+    let [limit, now] = [limit, now]
+        .map(|time| Timestamp::from_second(time.as_secs().cast_signed()).unwrap_or(Timestamp::MAX));
+    Some(format!(
+        "its certificate is valid only {relation} {limit}, and it is {now} here: check both clocks, and the machine's time servers"
+    ))
 }
 
 fn addresses(url: &str) -> anyhow::Result<Vec<Server>> {
@@ -121,6 +144,19 @@ mod tests {
     fn servers(count: u8) -> Vec<Server> {
         let urls: Vec<_> = (0..count).map(|it| format!("https://10.0.0.1:{it}")).collect();
         resolve(&urls).expect("addresses")
+    }
+
+    #[test]
+    fn certificate_from_the_future_is_reported_with_dates() {
+        let [time, not_before] = [0, 86_400].map(|seconds| {
+            rustls::pki_types::UnixTime::since_unix_epoch(Duration::from_secs(seconds))
+        });
+        let cause = rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
+            time,
+            not_before,
+        });
+        let message = words(&std::io::Error::other(cause).into());
+        assert!(message.contains("from 1970-01-02T00:00:00Z"), "{message}");
     }
 
     #[test]
