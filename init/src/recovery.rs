@@ -115,6 +115,6 @@ mod tests {
 
     #[test]
     fn recovery_survey_format_matches_its_fixtures() {
-        podium_formats::Format::new("recovery-survey", 2).json::<QuorumReport>("survey").check();
+        podium_formats::Format::new("recovery-survey", 3).json::<QuorumReport>("survey").check();
     }
 }
