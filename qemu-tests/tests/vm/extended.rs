@@ -5,3 +5,4 @@ mod disks;
 mod fault_injection;
 mod recovery;
 mod snapshot;
+mod vm_rollback;

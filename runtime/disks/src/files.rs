@@ -1,6 +1,7 @@
 //! Creation, expansion and deletion of volume and snapshot files.
 
 mod copy;
+pub(crate) mod inventory;
 mod transfer;
 
 use std::collections::BTreeMap;

@@ -38,6 +38,7 @@ mod sparse_copy;
 mod staging;
 
 pub use error::DiskError;
+pub use files::inventory::ListedVolume;
 pub use files::{Checkpoint, Disks, FileSpec, Layout, Part};
 pub use image::VolumeImage;
 pub use origin::{ModuleLoader, SNAPSHOT_MODULES};

@@ -21,6 +21,7 @@ use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 mod accept_loss;
+mod adopt;
 mod discard_replica;
 mod persistent;
 mod repair;
@@ -44,6 +45,8 @@ enum Command {
     List(ClusterArgs),
     /// Check and repair a volume's file system when it is next mounted.
     Repair(repair::Options),
+    /// Create a claim for a volume that is on a machine's disk, but that the cluster has forgotten.
+    Adopt(adopt::Options),
     /// Destructive: erase one replica of a volume, and rebuild it from the others.
     DiscardReplica(discard_replica::Options),
     /// Destructive: recover an unavailable volume from a stale replica, discarding newer writes.
@@ -54,6 +57,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     match &options.command {
         None => list(dir, &options.at),
         Some(Command::List(cluster)) => list(dir, cluster),
+        Some(Command::Adopt(options)) => adopt::run(dir, options),
         Some(Command::Repair(options)) => repair::run(dir, options),
         Some(Command::DiscardReplica(options)) => discard_replica::run(dir, options),
         Some(Command::AcceptLoss(options)) => accept_loss::run(dir, options),

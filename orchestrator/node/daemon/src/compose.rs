@@ -18,7 +18,7 @@ mod pki;
 mod pod_network;
 mod problem_detector;
 mod registration;
-mod storage;
+pub(crate) mod storage;
 mod store_disk;
 mod telemetry;
 mod upgrade;

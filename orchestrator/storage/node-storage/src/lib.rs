@@ -32,7 +32,9 @@ pub use allotment_reconciler::AllotmentReconciler;
 pub use local::LocalDriver;
 pub use nfs::NfsDriver;
 pub use repair::RepairReporter;
-pub use replicated::{Reachability, ReplicatedDriver, Replicator, mark_store_rolled_back};
+pub use replicated::{
+    Reachability, ReplicatedDriver, Replicator, mark_store_rolled_back, read_history,
+};
 
 /// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";

@@ -37,7 +37,7 @@ use tokio::sync::mpsc::{UnboundedSender, unbounded_channel};
 
 use super::{RepairReporter, driver_error};
 pub use failure_detector::Reachability;
-pub use history::mark_store_rolled_back;
+pub use history::{mark_store_rolled_back, read_history};
 use reconciler::{MountWaiter, Task, TaskMessage};
 
 /// The state shared by all volume tasks.

@@ -18,11 +18,16 @@ use super::NodeContext;
 /// Creates the handle for this machine's disks without accessing them.
 pub(super) fn open(config: &MachineConfig) -> Arc<Disks> {
     let given = config.machine.disks.iter().filter(|disk| disk.volumes);
+    open_disks(given.map(|disk| disk.name.clone()).collect())
+}
+
+/// `given` names the disks that take new volumes.
+pub(crate) fn open_disks(given: Vec<String>) -> Arc<Disks> {
     Arc::new(podium_node_storage::open_disks(Layout {
         run: "/run/podium/mirrors".into(),
         state: VOLUMES_DIR.into(),
         others: Storage::FOLDER.into(),
-        given: given.map(|disk| disk.name.clone()).collect(),
+        given,
         templates: podium_init::ext4::TEMPLATES.into(),
     }))
 }

@@ -1,4 +1,4 @@
-//! The tables of `podium machine get`. They come from the kernel alone, so they need neither a pod nor quorum.
+//! The tables of `podium machine get`. They come from the machine alone, so they need neither a pod nor quorum.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _};
@@ -53,15 +53,30 @@ pub(super) fn read_table(name: &str) -> Result<Value, Status> {
         ),
         "routes" => (&["destination", "gateway", "link", "source", "metric"], list_routes()),
         "sockets" => (&["protocol", "local", "remote", "state", "process"], list_sockets()),
+        "volumes" => {
+            (&["name", "class", "mode", "sizeBytes", "epoch", "revision", "inSync"], list_volumes())
+        }
         "dmesg" => (&["time", "level", "message"], list_kernel_messages()),
         _ => {
             return Err(Status::bad_request(
-                "what: must be disks, mounts, processes, links, routes, sockets or dmesg",
+                "what: must be disks, mounts, processes, links, routes, sockets, volumes or dmesg",
             ));
         }
     };
     let rows = rows.map_err(|error| Status::internal(format!("cannot read {name}: {error:#}")))?;
     Ok(json!({"columns": columns, "rows": rows}))
+}
+
+fn list_volumes() -> Rows {
+    let volumes = crate::compose::storage::open_disks(Vec::new()).list_volumes()?;
+    let rows = volumes.into_iter().map(|volume| {
+        let class = if volume.is_replica { "replicated" } else { "local" };
+        let mode = if volume.is_block { "Block" } else { "Filesystem" };
+        let history = podium_node_storage::read_history(&volume.name).unwrap_or_default();
+        let in_sync = Vec::from_iter(history.in_sync).join(",");
+        json!([volume.name, class, mode, volume.bytes, history.epoch, history.revision, in_sync])
+    });
+    Ok(rows.collect())
 }
 
 /// Lists the drives, and then the file systems on block devices. Asking a network file system could block for ever.

@@ -23,7 +23,7 @@ pub(super) struct HistoryFile {
 impl HistoryFile {
     /// Also returns the saved history.
     pub(super) async fn open(handle: &str) -> (Self, Option<ReplicaHistory>) {
-        let path = Path::new(DIRECTORY).join(format!("{handle}.json"));
+        let path = locate(handle);
         let source = path.clone();
         let saved = spawn_blocking(move || read(&source)).await.ok().flatten();
         let (requested, requests) = watch::channel(saved.clone());
@@ -59,6 +59,16 @@ pub fn mark_store_rolled_back() {
             write(&entry.path(), &ReplicaHistory { newer: true, ..history });
         }
     }
+}
+
+/// Blocks.
+#[must_use]
+pub fn read_history(handle: &str) -> Option<ReplicaHistory> {
+    read(&locate(handle))
+}
+
+fn locate(handle: &str) -> PathBuf {
+    Path::new(DIRECTORY).join(format!("{handle}.json"))
 }
 
 async fn write_changes(

@@ -17,7 +17,10 @@ const FIELD_TABLE: &str = "types/src/version_gate/table.txt";
 const OTHER_FIELDS: [(&str, &str); 12] = [
     ("ACME settings", "acceptTermsOfService dnsPropagationSeconds"),
     ("Cloudflare's API", "errors result success"),
-    ("the config subresource of a Machine", "changes lacks onTrial text undone"),
+    (
+        "the config subresource of a Machine",
+        "changes lacks narrowedApi onTrial setting text undone",
+    ),
     ("the gateway's summary of a Service", "traefik"),
     ("audit events", "impersonatedUser objectRef requestURI responseStatus stage stageTimestamp"),
     ("CDI and OTLP", "containerEdits severityNumber severityText"),

@@ -47,6 +47,7 @@ fn rollback_to_any_step_of_a_failover_loses_no_write() {
         let first = world.store.revision();
         fail_over(world);
         within(world, 60_000, Simulation::is_whole);
+        world.pass(1_000);
         let revision = world.dice.within(first..world.store.revision());
         world.roll_back_store(revision);
         expect_recovery(world);

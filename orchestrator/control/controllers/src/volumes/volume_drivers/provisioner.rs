@@ -297,6 +297,9 @@ impl<'a> ProvisionRequest<'a> {
 
     /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the others.
     fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
+        if let Some(reason) = volume.describe_suspension() {
+            return Err(reason);
+        }
         let (ReplicatedVolume { spec, status, .. }, holding) =
             (volume, BackingVolume::Replicated(volume));
         let recreate = Plan::of(vec![object.delete(Propagation::Background)]);

@@ -1,0 +1,230 @@
+//! `podium volume adopt`: recreates the objects of a volume that was created after the state to which the cluster was rolled back.
+
+use std::path::Path;
+
+use anyhow::{Context as _, ensure};
+use clap::Args;
+use podium_types::kinds::podium::replicated_volume::FIRST_COPY;
+use podium_types::{Quantity, object};
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::VOLUMES;
+use crate::cluster::objects::MACHINES;
+use crate::connect::{Api, ClusterArgs};
+use crate::{output, progress};
+
+const ALLOTMENTS: &str = "/apis/podium.dev/v1/allotments";
+const PERSISTENT_VOLUMES: &str = "/api/v1/persistentvolumes";
+/// Marks the objects of an adoption with its claim, so that the command can be repeated.
+const ADOPTED_FOR: &str = "podium.dev/adopted-for";
+
+#[derive(Debug, Args)]
+pub(super) struct Options {
+    /// Name of the volume. If omitted, the forgotten volumes are listed.
+    #[arg(requires = "claim")]
+    volume: Option<String>,
+    /// Name of the new PersistentVolumeClaim.
+    #[arg(long, requires = "volume")]
+    claim: Option<String>,
+    /// Namespace of the claim. Defaults to the context's.
+    #[arg(long, short)]
+    namespace: Option<String>,
+    /// Use this machine's replica, even if another may be newer. The others may be overwritten.
+    #[arg(long, requires = "volume")]
+    machine: Option<String>,
+    #[command(flatten)]
+    at: ClusterArgs,
+}
+
+/// A row of `podium machine get NAME volumes`.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct VolumeFile {
+    name: String,
+    class: String,
+    mode: String,
+    size_bytes: i64,
+    epoch: u64,
+    revision: u64,
+    in_sync: String,
+    #[serde(default)]
+    machine: String,
+}
+
+pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let api = options.at.api(dir)?;
+    let (mut files, is_complete) = list_files(&api)?;
+    let Some((name, claim)) = options.volume.as_ref().zip(options.claim.as_ref()) else {
+        return print_forgotten(&api, files);
+    };
+    files.retain(|file| file.name == *name);
+    let file = choose(&files, options.machine.as_deref(), is_complete)
+        .with_context(|| format!("cannot adopt {name}"))?;
+    let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
+    let mark = format!("{namespace}/{claim}");
+    let mut missing = Vec::new();
+    for (collection, mut request) in build_objects(file, files.len(), namespace, claim) {
+        object::set_annotation(&mut request, ADOPTED_FOR, Some(&mark));
+        if let Some(live) = api.find(&format!("{collection}/{}", object::name(&request)))? {
+            let is_own = object::annotation(&live, ADOPTED_FOR) == Some(&mark)
+                && live["spec"]["volumeName"] == request["spec"]["volumeName"];
+            ensure!(
+                is_own,
+                "nothing was changed: the {} {} exists",
+                live["kind"].as_str().unwrap_or_default(),
+                object::name(&live)
+            );
+        } else {
+            api.send("POST", &format!("{collection}?dryRun=All"), &request)?;
+            missing.push((collection, request));
+        }
+    }
+    for (collection, request) in missing {
+        api.send("POST", &collection, &request)?;
+    }
+    let summary =
+        format!("{mark} has the data of {name} on {}. Its reclaim policy is Retain.", file.machine);
+    output::print_result(&json!({"volume": name, "claim": mark, "machine": file.machine}), summary)
+}
+
+/// Also returns whether all machines have responded.
+fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
+    let mut files = Vec::new();
+    let mut is_complete = true;
+    for machine in api.items(MACHINES)?.iter().map(object::name) {
+        match api.read(&format!("{MACHINES}/{machine}/inspect?what=volumes")) {
+            Ok(table) => {
+                let rows = Vec::<VolumeFile>::deserialize(&table["rows"])?;
+                files.extend(
+                    rows.into_iter().map(|row| VolumeFile { machine: machine.to_owned(), ..row }),
+                );
+            }
+            Err(error) => {
+                progress::note(format!(
+                    "podium: warning: cannot list the volumes of {machine}: {error:#}"
+                ));
+                is_complete = false;
+            }
+        }
+    }
+    Ok((files, is_complete))
+}
+
+fn print_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<()> {
+    let known = [api.items(ALLOTMENTS)?, api.items(VOLUMES)?].concat();
+    files.retain(|file| known.iter().all(|storage| object::name(storage) != file.name));
+    let describe = |file: &VolumeFile| {
+        format!(
+            "{}: {}, {}, on {}",
+            file.name,
+            file.class,
+            Quantity::from_bytes(file.size_bytes),
+            file.machine
+        )
+    };
+    let lines: Vec<String> = files.iter().map(describe).collect();
+    let text = if lines.is_empty() {
+        "No forgotten volume was found.".to_owned()
+    } else {
+        lines.join("\n")
+    };
+    output::print_result(&json!({"volumes": files}), text)
+}
+
+/// Chooses a replica that is in sync according to the newest history.
+fn choose<'a>(
+    files: &'a [VolumeFile],
+    machine: Option<&str>,
+    is_complete: bool,
+) -> anyhow::Result<&'a VolumeFile> {
+    if let Some(machine) = machine {
+        return files
+            .iter()
+            .find(|file| file.machine == machine)
+            .with_context(|| format!("--machine: {machine} has no such volume"));
+    }
+    let newest = files
+        .iter()
+        .max_by_key(|file| (file.epoch, file.revision))
+        .context("no machine that responds has such a volume")?;
+    if newest.class == "local" && files.len() == 1 {
+        return Ok(newest);
+    }
+    let in_sync =
+        files.iter().find(|file| newest.in_sync.split(',').any(|name| name == file.machine));
+    let has_all_histories = is_complete && files.iter().all(|file| file.revision > 0);
+    in_sync
+        .filter(|_| has_all_histories)
+        .context("no replica is known to be the newest; choose one with --machine")
+}
+
+/// Returns the objects with the paths of their collections. A node keeps a file that it is asked to create.
+fn build_objects(
+    file: &VolumeFile,
+    copies: usize,
+    namespace: &str,
+    claim: &str,
+) -> [(String, Value); 3] {
+    let size = json!({"storage": Quantity::from_bytes(file.size_bytes).to_string()});
+    let driver = format!("{}.podium.dev", file.class);
+    let mut storage = json!({
+        "apiVersion": "podium.dev/v1", "metadata": {"name": file.name, "finalizers": ["podium.dev/bytes"]},
+        "spec": {"bytes": file.size_bytes, "block": file.mode == "Block", "claim": format!("{namespace}/{claim}")},
+    });
+    let mut volume = json!({
+        "apiVersion": "v1", "kind": "PersistentVolume",
+        "metadata": {"name": file.name, "annotations": {"pv.kubernetes.io/provisioned-by": driver}},
+        "spec": {
+            "capacity": size, "accessModes": ["ReadWriteOnce"], "volumeMode": file.mode, "storageClassName": file.class,
+            "persistentVolumeReclaimPolicy": "Retain", "claimRef": {"namespace": namespace, "name": claim},
+            "csi": {"driver": driver, "volumeHandle": file.name},
+        },
+    });
+    let collection = if file.class == "local" {
+        storage["kind"] = json!("Allotment");
+        storage["spec"]["nodeName"] = json!(file.machine);
+        let node =
+            json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [file.machine]});
+        volume["spec"]["nodeAffinity"] =
+            json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [node]}]}});
+        ALLOTMENTS
+    } else {
+        storage["kind"] = json!("ReplicatedVolume");
+        storage["spec"]["replicas"] = json!(copies.clamp(2, 3));
+        storage["spec"]["copies"] = json!([{"id": FIRST_COPY, "nodeName": file.machine}]);
+        storage["spec"]["lastCopy"] = json!(FIRST_COPY);
+        // Without a source, the volume would count as blank, and further replicas as in sync at once.
+        storage["spec"]["source"] = json!("adopted");
+        VOLUMES
+    };
+    let request = json!({
+        "apiVersion": "v1", "kind": "PersistentVolumeClaim", "metadata": {"name": claim},
+        "spec": {
+            "resources": {"requests": size}, "accessModes": ["ReadWriteOnce"], "volumeMode": file.mode,
+            "storageClassName": file.class, "volumeName": file.name,
+        },
+    });
+    let claims = format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims");
+    [(collection.to_owned(), storage), (PERSISTENT_VOLUMES.to_owned(), volume), (claims, request)]
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn stale_replica_is_adopted_only_by_name() {
+        let files =
+            [("n1", 1, "n1,n2"), ("n2", 2, "n2")].map(|(machine, epoch, in_sync)| VolumeFile {
+                machine: machine.to_owned(),
+                epoch,
+                revision: 7,
+                in_sync: in_sync.to_owned(),
+                ..VolumeFile::default()
+            });
+        assert_eq!(choose(&files, None, true).unwrap().machine, "n2");
+        assert!(choose(&files[..1], None, false).is_err());
+        assert_eq!(choose(&files, Some("n1"), false).unwrap().machine, "n1");
+    }
+}

@@ -1,0 +1,159 @@
+//! Some of a cluster's machines return to a snapshot, and the others keep their state.
+
+use std::fs;
+
+use anyhow::{Context as _, ensure};
+use podium_local_cluster::disk::copy_sparse;
+use podium_local_cluster::links::machine_name;
+use podium_local_cluster::snapshot::Snapshot;
+use podium_qemu_tests::scenario::{Rig, blank, native_options, refused, snapshot_options};
+use tempfile::TempDir;
+
+/// Saves all machines with their memory.
+fn save(rig: &mut Rig) -> anyhow::Result<TempDir> {
+    let directory = tempfile::tempdir_in(rig.cluster.layout().cache())?;
+    Snapshot::save(&mut rig.cluster, &directory.path().join("saved"))?;
+    Ok(directory)
+}
+
+/// Continues the cluster under a new name, with its first machine from `earlier`.
+fn roll_back_first(mut rig: Rig, earlier: &TempDir, name: &str) -> anyhow::Result<Rig> {
+    let later = save(&mut rig)?;
+    drop(rig);
+    for file in fs::read_dir(earlier.path().join("saved/machines/n1"))? {
+        let file = file?;
+        let target = later.path().join("saved/machines/n1").join(file.file_name());
+        fs::remove_file(&target)?;
+        fs::hard_link(file.path(), target)?;
+    }
+    load(&later, name)
+}
+
+fn load(saved: &TempDir, name: &str) -> anyhow::Result<Rig> {
+    Rig::of(Snapshot::open(&saved.path().join("saved"))?.load(&snapshot_options(name)?)?)
+}
+
+fn write(rig: &mut Rig, machine: u16, name: &str) -> anyhow::Result<()> {
+    rig.until("a write", |rig| Ok(rig.write(machine, name)?.then_some(())))
+}
+
+fn expect_everywhere(rig: &mut Rig, present: &str, absent: &str) -> anyhow::Result<()> {
+    for machine in 0..3 {
+        write(rig, machine, &format!("through-{machine}"))?;
+        let names = rig.until("a list", |rig| rig.written(machine).map(Some))?;
+        ensure!(names.contains(present) && !names.contains(absent), "{names:?}");
+    }
+    Ok(())
+}
+
+#[test]
+fn one_voter_and_then_all_return_to_a_snapshot_with_memory() -> anyhow::Result<()> {
+    let mut rig = Rig::thaw(&snapshot_options("rollback-voters")?, 3)?;
+    write(&mut rig, 0, "before")?;
+    let earlier = save(&mut rig)?;
+    write(&mut rig, 0, "after")?;
+    let mut rig = roll_back_first(rig, &earlier, "rollback-one-voter")?;
+    expect_everywhere(&mut rig, "after", "never").with_context(|| rig.cluster.consoles())?;
+    drop(rig);
+    expect_everywhere(&mut load(&earlier, "rollback-all-voters")?, "before", "after")
+}
+
+#[test]
+fn administrator_can_keep_either_history() -> anyhow::Result<()> {
+    for (kept, present, absent) in [("n1", "new", "old"), ("n3", "old", "new")] {
+        let rig = &mut Rig::boot(&native_options("rollback-choice", 3)?)?;
+        rig.wait_for_voters(&[0, 1, 2])?;
+        let disks = [0, 1].map(|machine| rig.cluster.layout().machine(machine).join("disk.raw"));
+        rig.cut_all_power()?;
+        disks.iter().try_for_each(|disk| copy_sparse(disk, &disk.with_extension("saved")))?;
+        rig.cluster.power_on()?;
+        write(rig, 2, "old")?;
+        expect_everywhere(rig, "old", "new")?;
+        rig.cut_all_power()?;
+        disks.iter().try_for_each(|disk| fs::rename(disk.with_extension("saved"), disk))?;
+        (0..2).try_for_each(|machine| rig.cluster.machine(machine).power_on())?;
+        write(rig, 0, "new")?;
+        rig.cluster.machine(2).power_on()?;
+        rig.until("the diagnosis", |rig| {
+            Ok(rig.kubectl.run(&["get", "troubles", "-A"])?.contains("Diverged").then_some(()))
+        })?;
+        let endpoint = rig.forward_port(2, 6443)?.to_string();
+        let credentials = rig.cluster.layout().cluster().display().to_string();
+        let connection = ["--endpoint", &endpoint, "--credentials", &credentials];
+        podium_qemu_tests::scenario::podium(
+            &[&["cluster", "recover", "--keep", kept, "--yes"][..], &connection].concat(),
+        )?;
+        expect_everywhere(rig, present, absent).with_context(|| rig.cluster.consoles())?;
+    }
+    Ok(())
+}
+
+fn deploy(rig: &Rig, name: &str, class: &str) -> anyhow::Result<String> {
+    rig.apply(&format!("
+apiVersion: apps/v1
+kind: StatefulSet
+metadata: {{name: {name}}}
+spec:
+  selector: {{matchLabels: {{app: {name}}}}}
+  template:
+    metadata: {{labels: {{app: {name}}}}}
+    spec:
+      terminationGracePeriodSeconds: 1
+      containers: [{{name: main, image: busybox, command: [sleep, '1000000'], volumeMounts: [{{name: data, mountPath: /data}}]}}]
+  volumeClaimTemplates:
+  - metadata: {{name: data}}
+    spec: {{storageClassName: {class}, accessModes: [ReadWriteOnce], resources: {{requests: {{storage: 64Mi}}}}}}
+"))
+}
+
+fn run_in(rig: &mut Rig, name: &str, script: &str) -> anyhow::Result<String> {
+    rig.until(script, |rig| rig.strict_shell("default", &format!("{name}-0"), script).map(Some))
+}
+
+#[test]
+fn volumes_on_workers_keep_their_newest_data_when_the_voter_returns() -> anyhow::Result<()> {
+    const WRITE: &str = "echo newest >/data/file; sync";
+    let mut rig = Rig::boot(&blank("rollback-volumes")?.with_workers(2))?;
+    rig.kubectl.run(&["cordon", "n1"])?;
+    deploy(&rig, "moved", "replicated")?;
+    run_in(&mut rig, "moved", "echo old >/data/file; sync")?;
+    rig.wait_for_copies("data-moved-0")?;
+    let earlier = save(&mut rig)?;
+
+    let mut created = Vec::new();
+    for class in ["local", "replicated"] {
+        deploy(&rig, class, class)?;
+        run_in(&mut rig, class, WRITE)?;
+        created.push((
+            class,
+            rig.field("default", &format!("pvc/data-{class}-0"), ".spec.volumeName")?,
+        ));
+    }
+    let first = rig.machine_of("moved-0")?;
+    rig.kubectl.run(&["cordon", &machine_name(first)])?;
+    rig.kubectl.run(&["delete", "pod", "moved-0"])?;
+    run_in(&mut rig, "moved", WRITE)?;
+    assert_ne!(rig.machine_of("moved-0")?, first);
+
+    let rig = &mut roll_back_first(rig, &earlier, "rollback-volumes-restored")?;
+    rig.wait_ready()?;
+    let is_resumed = |rig: &mut Rig| {
+        Ok((rig.field("default", "replicatedvolumes", ".items[0].status.rollback.resolved")?
+            == "true")
+            .then_some(()))
+    };
+    rig.until("the volume to resume", is_resumed).with_context(|| rig.cluster.consoles())?;
+    assert_eq!(run_in(rig, "moved", "cat /data/file")?.trim(), "newest");
+    rig.wait_for_copies("data-moved-0")?;
+    for (class, volume) in created {
+        ensure!(rig.podium_volumes(&["adopt"])?.contains(&volume));
+        refused(
+            rig.podium_volumes(&["adopt", &volume, "--claim", "data-moved-0"]),
+            "nothing was changed",
+        )?;
+        rig.podium_volumes(&["adopt", &volume, "--claim", &format!("data-{class}-0")])?;
+        deploy(rig, class, class)?;
+        assert_eq!(run_in(rig, class, "cat /data/file")?.trim(), "newest");
+    }
+    rig.wait_for_copies("data-replicated-0").map(drop)
+}
