@@ -47,6 +47,8 @@ pub enum DiskError {
         "a replica of volume {0} has a damaged file system, and is being replaced by an intact one"
     )]
     ReplicaDamaged(String),
+    #[error("a machine with a replica of volume {0} was rolled back")]
+    RolledBack(String),
     #[error(
         "the file system of volume {0} is damaged, and has not been repaired; `podium why` shows what to do"
     )]

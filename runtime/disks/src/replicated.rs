@@ -23,6 +23,7 @@
 mod comparison;
 mod error_filter;
 mod expansion;
+mod generation;
 mod initial_sync;
 mod inspection;
 mod io_hold;
@@ -30,6 +31,7 @@ mod ioctl;
 mod nvme_initiator;
 mod nvme_target;
 mod raid;
+mod rollback;
 mod runtime_state;
 mod superblock;
 pub(crate) mod sysfs;
@@ -98,7 +100,7 @@ pub enum ReplicaLocation {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resync {
     /// Copy only the chunks that are dirty on either side. The replica must have been in sync, and its RAID slot must have stayed empty
-    /// since.
+    /// since. One that turns out to have been rolled back gets [`Resync::Whole`].
     Partial,
     /// Copy all used blocks, through calls to [`MirroredVolume::seed`]. The rest of the replica is zeroed.
     Whole,
@@ -291,6 +293,7 @@ impl MirroredVolume<'_> {
         let copy = self.copy()?;
         let opened = self.runtime_state.begin(copy.form.block).and_then(|()| {
             let gate = self.create_hold(own, &ReplicaLocation::Own, copy.bytes)?;
+            self.open_generation(own, &gate)?;
             self.array()
                 .start(&gate, superblock::ArrayGeometry { id: self.id, bytes: copy.bytes, width })
         });
@@ -317,9 +320,12 @@ impl MirroredVolume<'_> {
         }
         let shape = self.geometry(&array);
         let laid = self.create_hold(leg, place, shape.bytes);
-        let joined = laid.and_then(|gate| match resync {
-            Resync::Partial => array.add(&gate, shape, *place != ReplicaLocation::Own),
-            Resync::Whole => self.begin_seeding(leg, &gate),
+        let joined = laid.and_then(|gate| {
+            if resync == Resync::Whole || self.choose_resync(leg, &gate)? == Resync::Whole {
+                return self.begin_seeding(leg, &gate);
+            }
+            self.share_generation(leg, &gate)?;
+            array.add(&gate, shape, *place != ReplicaLocation::Own)
         });
         joined.inspect_err(|_| drop(self.give_up(leg)))
     }
@@ -338,6 +344,7 @@ impl MirroredVolume<'_> {
             return Err(closed());
         }
         let device = connection.make(*address, *patience)?;
+        self.check_generation(leg, &device).inspect_err(|_| connection.end())?;
         let _turn = self.disks.turns.take(gate.name())?;
         let Some(seen) = gate.look()?.filter(|it| it.passage != HoldState::GivenUp) else {
             connection.end();
@@ -430,6 +437,8 @@ impl MirroredVolume<'_> {
             self.unblock_writes()?;
         }
         self.disks.unmount(self.name)?;
+        // A volume must close also while a member fails.
+        let _ = self.advance_after_writes();
         self.tear_down()
     }
 

@@ -157,3 +157,39 @@ fn volumes_on_workers_keep_their_newest_data_when_the_voter_returns() -> anyhow:
     }
     rig.wait_for_copies("data-replicated-0").map(drop)
 }
+
+/// The machine's disk is copied while it runs, and restored after a write.
+#[test]
+fn volume_keeps_its_newest_data_when_a_worker_returns() -> anyhow::Result<()> {
+    let rig = &mut Rig::boot(&blank("rollback-worker")?.with_workers(1))?;
+    rig.kubectl.run(&["cordon", "n1"])?;
+    deploy(rig, "db", "replicated")?;
+    rig.until("the pod's placement", |rig| rig.machine_of("db-0").map(Some))?;
+    rig.kubectl.run(&["uncordon", "n1"])?;
+    run_in(rig, "db", "echo old >/data/file; sync")?;
+    rig.wait_for_copies("data-db-0")?;
+    rig.kubectl.run(&["cordon", "n1"])?;
+    let disk = rig.cluster.layout().machine(1).join("disk.raw");
+    copy_sparse(&disk, &disk.with_extension("saved"))?;
+    run_in(rig, "db", "echo newest >/data/file; sync")?;
+    rig.kubectl.run(&["scale", "statefulset/db", "--replicas=0"])?;
+    rig.until("the volume to close", |rig| {
+        Ok((rig.field("default", "replicatedvolumes", ".items[0].status.open")? == "false")
+            .then_some(()))
+    })?;
+    rig.cluster.machine(1).cut_power()?;
+    fs::rename(disk.with_extension("saved"), &disk)?;
+    rig.cluster.machine(1).power_on()?;
+    rig.kubectl.run(&["scale", "statefulset/db", "--replicas=1"])?;
+    rig.until("the diagnosis", |rig| {
+        Ok(rig
+            .kubectl
+            .run(&["get", "troubles", "-o", "json"])?
+            .contains("before the rollback: n1;")
+            .then_some(()))
+    })
+    .with_context(|| rig.cluster.consoles())?;
+    rig.podium_volumes(&["accept-loss", "data-db-0", "--keep", "n1", "--yes"])?;
+    assert_eq!(run_in(rig, "db", "cat /data/file")?.trim(), "newest");
+    rig.wait_for_copies("data-db-0").map(drop)
+}

@@ -47,6 +47,7 @@ impl MirroredVolume<'_> {
             }
             clear_excess(&target, shape.bytes)
                 .map_err(failed("seed a replica of", &array.device()))?;
+            self.share_generation(leg, &gate)?;
             array.add(&gate, shape, self.runtime_state.offer(leg).is_some())?;
             self.runtime_state.end_seeding(leg)
         };
@@ -73,11 +74,11 @@ impl MirroredVolume<'_> {
     }
 
     /// Opens a member's replica below its error filter, which does not support Write Zeroes.
-    fn open_replica(&self, leg: u32) -> Result<File, DiskError> {
+    pub(super) fn open_replica(&self, leg: u32) -> Result<File, DiskError> {
         let gate = self.gate(leg);
         let _turn = self.disks.turns.take(gate.name())?;
         let path = gate.find_replica()?;
-        open_direct(&path, OFlags::WRONLY).map_err(failed("open", &path))
+        open_direct(&path, OFlags::RDWR).map_err(failed("open", &path))
     }
 }
 

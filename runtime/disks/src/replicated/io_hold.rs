@@ -48,6 +48,12 @@ impl HoldStatus {
         mapper::device_path(self.device)
     }
 
+    /// The number of completed writes, or 0 if the device is gone.
+    pub(super) fn count_writes(&self) -> u64 {
+        let statistics = sysfs::read(&mapper::sysfs_directory(self.device).join("stat"));
+        statistics.split_whitespace().nth(4).and_then(|count| count.parse().ok()).unwrap_or(0)
+    }
+
     /// Reads [`RaidMember::completions`](super::RaidMember::completions) from the device's I/O statistics.
     pub(super) fn read_completions(&self) -> [Option<u64>; 2] {
         let read = |name| sysfs::read(&mapper::sysfs_directory(self.device).join(name));

@@ -25,6 +25,8 @@ pub(super) enum Flag {
     AwaitsReplica,
     /// This member's file system is damaged, and another's is intact.
     Damaged(u32),
+    /// This replica has writes that the primary's has lost.
+    Newer(u32),
 }
 
 impl Flag {
@@ -33,6 +35,7 @@ impl Flag {
             Self::Expanding => "expanding".to_owned(),
             Self::Comparing => "comparing".to_owned(),
             Self::AwaitsReplica => "awaits-replica".to_owned(),
+            Self::Newer(leg) => format!("{leg}.newer"),
             Self::Damaged(leg) => format!("{leg}.damaged"),
         }
     }
@@ -103,7 +106,7 @@ impl RuntimeState {
     }
 
     pub(super) fn set_seeded(&self, leg: u32, bytes: u64) -> Result<(), DiskError> {
-        self.put(&format!("{leg}.{SEEDED}"), &bytes.to_string())
+        self.put(&format!("{leg}.{SEEDED}"), bytes.to_string())
     }
 
     pub(super) fn end_seeding(&self, leg: u32) -> Result<(), DiskError> {
@@ -124,8 +127,14 @@ impl RuntimeState {
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
-    fn put(&self, name: &str, text: &str) -> Result<(), DiskError> {
+    pub(super) fn read(&self, name: &str) -> Option<Vec<u8>> {
+        fs::read(self.0.join(name)).ok()
+    }
+
+    pub(super) fn put(&self, name: &str, content: impl AsRef<[u8]>) -> Result<(), DiskError> {
         let (path, new) = (self.0.join(name), self.0.join(format!("{name}.new")));
-        fs::write(&new, text).and_then(|()| fs::rename(&new, &path)).map_err(failed("write", &path))
+        fs::write(&new, content)
+            .and_then(|()| fs::rename(&new, &path))
+            .map_err(failed("write", &path))
     }
 }

@@ -19,7 +19,7 @@ const CLEANING_SECONDS: u32 = 5;
 pub(super) const NUMBERS: u32 = 16;
 
 const SECTOR_BYTES: u64 = 512;
-const SUPERBLOCK_AT: u64 = 4096;
+pub(super) const SUPERBLOCK_AT: u64 = 4096;
 const BITMAP_AT: u64 = 8192;
 /// The distance from the superblock to the bitmap.
 pub(super) const BITMAP_OFFSET_SECTORS: u64 = (BITMAP_AT - SUPERBLOCK_AT) / SECTOR_BYTES;
@@ -123,8 +123,13 @@ fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
 /// after an I/O error, and waits for that before it acknowledges the failed write. The resulting `EIO` closes the replica's I/O hold.
 fn add_bad_block_log(mut block: Vec<u8>) -> Vec<u8> {
     block[186..188].copy_from_slice(&1_u16.to_le_bytes()); // bblog_size, in sectors
-    block[188..192].copy_from_slice(&(-8_i32).to_le_bytes()); // bblog_offset: the unused start of the file
+    block[188..192].copy_from_slice(&(-8_i32).to_le_bytes()); // bblog_offset: the start of the file
     set_checksum(block)
+}
+
+/// Releases before 0.4.0 write a superblock without one.
+pub(super) fn has_bad_block_log(block: &[u8; 4096]) -> bool {
+    block[188..192] != [0; 4]
 }
 
 fn set_checksum(mut block: Vec<u8>) -> Vec<u8> {

@@ -5,6 +5,7 @@
 mod disk_faults;
 mod maintenance;
 mod repair;
+mod rollback;
 mod sequences;
 mod snapshots;
 

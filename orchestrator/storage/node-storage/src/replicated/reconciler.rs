@@ -27,12 +27,16 @@ use tokio::time::Instant;
 use super::Replicator;
 use super::history::HistoryFile;
 use super::kernel::MountOptions;
+use crate::driver_error;
 
 /// Timeout of a mount or unmount request from the node agent. On timeout, the agent gets the reason for the delay, rechecks that the node
 /// may use the volume, and retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Retry delay after reading the kernel state fails, which can happen during teardown.
 const OBSERVE_RETRY: Duration = Duration::from_millis(200);
+
+/// A rollback is recognized if it loses writes that are older than this. md keeps a dirty bit for at least 10 s.
+const GENERATION_INTERVAL: Duration = Duration::from_secs(3);
 
 /// A message to a volume's task.
 pub enum TaskMessage {
@@ -54,6 +58,7 @@ enum Completion {
     Call(Option<Option<Record>>),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
     IoHold(IoHoldOperation, Result<(), DriverError>),
+    Generation(Result<(), DriverError>),
 }
 
 /// The reconcile task of one volume.
@@ -69,6 +74,8 @@ pub(super) struct Task {
     mounted: PathBuf,
     /// The last logged failure, kept to suppress duplicates during retries.
     failure: String,
+    /// When the generation was last advanced; `None` while that is in progress.
+    generation_at: Option<Instant>,
 }
 
 impl Task {
@@ -82,6 +89,7 @@ impl Task {
             caller: None,
             mounted: PathBuf::new(),
             failure: String::new(),
+            generation_at: Some(Instant::now()),
         }
     }
 
@@ -134,7 +142,25 @@ impl Task {
         };
         let plan = self.plan(&observed);
         history_file.save(self.reconciler.history().cloned()).await;
+        if observed.open.is_some() {
+            self.advance_generation();
+        }
         self.begin(plan)
+    }
+
+    fn advance_generation(&mut self) {
+        if self.generation_at.take_if(|time| time.elapsed() >= GENERATION_INTERVAL).is_none() {
+            return;
+        }
+        let disks = Arc::clone(&self.shared.disks);
+        let handle = Arc::clone(&self.handle);
+        let advance = move || {
+            disks
+                .mirror(&handle)
+                .and_then(|volume| volume.advance_generation())
+                .map_err(driver_error)
+        };
+        self.in_flight.push(run_on_thread(advance).map(Completion::Generation).boxed());
     }
 
     fn plan(&mut self, observed: &ObservedVolume) -> Plan {
@@ -183,7 +209,22 @@ impl Task {
             Completion::Work(DiskOperation::Seed(_), Ok(_)) => {
                 self.reconciler.disk_operation_completed(Ok(()), now);
             }
+            Completion::Generation(outcome) => {
+                self.generation_at = Some(Instant::now());
+                if let Err(error) = outcome {
+                    self.warn_once(format!("cannot advance the replicas' generation: {error}"));
+                }
+            }
             Completion::Work(work, outcome) => {
+                if let DiskOperation::Join { leg, .. } = work
+                    && self
+                        .shared
+                        .disks
+                        .mirror(&self.handle)
+                        .is_ok_and(|volume| volume.is_replica_newer(leg))
+                {
+                    self.reconciler.report_newer_replica(leg);
+                }
                 self.log(&work.to_string(), outcome.as_ref().err());
                 if let Ok(Some(path)) = &outcome {
                     self.mounted.clone_from(path);

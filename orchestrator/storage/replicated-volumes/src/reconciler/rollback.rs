@@ -21,6 +21,15 @@ impl VolumeReconciler {
         self.history.as_ref()
     }
 
+    /// Suspends the volume, because this machine was rolled back and another replica has writes that it has lost.
+    pub fn report_newer_replica(&mut self, id: CopyId) {
+        let replica = self.store.record.as_ref().and_then(|record| record.volume.spec.copy(id));
+        if let (Some(replica), Some(history)) = (replica, &mut self.history) {
+            history.newer = true;
+            history.in_sync = [replica.node_name.clone()].into();
+        }
+    }
+
     pub(super) fn is_suspended(&self, volume: &ReplicatedVolume) -> bool {
         volume.suspension().is_some() || self.history().is_some_and(|history| history.newer)
     }
@@ -34,7 +43,7 @@ impl VolumeReconciler {
         todo: &mut PendingOperations,
     ) -> Option<ReplicatedVolumeStatus> {
         if observed.open.is_some() {
-            self.self_fence("the cluster was rolled back, so its record of the volume is outdated");
+            self.self_fence("machines were rolled back, so the volume may lack writes");
         } else if observed.offer.is_some() {
             todo.works.push(DiskOperation::Fence);
         }

@@ -200,7 +200,7 @@ impl ReplicatedVolume {
             .map(|nodes| if nodes.is_empty() { "none".to_owned() } else { nodes.join(", ") });
         let name = self.metadata.name.as_deref().unwrap_or_default();
         Some(format!(
-            "the cluster was rolled back, and all replicas are kept until one is known to be the newest (last in sync before the \
+            "machines were rolled back, and all replicas are kept until one is known to be the newest (last in sync before the \
              rollback: {newest}; in sync according to the cluster: {stored}; no report from: {missing}). To choose, run \
              `podium volume accept-loss {name} --keep MACHINE`"
         ))
