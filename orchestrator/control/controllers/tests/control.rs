@@ -18,6 +18,7 @@ mod control {
     mod load_balancers;
     mod namespaces;
     mod node_lifecycle;
+    mod planned_work;
     mod planted;
     mod pod_rosters;
     mod preemption;

@@ -131,6 +131,13 @@ const CAMPAIGNS: [Suite; 37] = [
         program: Program::Suite("rolling-upgrade"),
     },
     Suite {
+        name: "planned-work",
+        case: "a patch and a reboot of three machines during an upgrade, under clients of a Service",
+        round: 1,
+        share: 1,
+        program: Program::Suite("planned-work"),
+    },
+    Suite {
         name: "setbacks",
         case: "in turn: a bad version that is offered to five machines, an upgrade whose leader loses its power at each step, and one that leaves a version out",
         round: 1,

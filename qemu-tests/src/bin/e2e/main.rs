@@ -17,6 +17,7 @@ mod native_bench;
 mod node_replacement;
 mod operations;
 mod operators;
+mod planned_work;
 mod releases;
 mod replicated_volumes;
 mod rolling_upgrade;
@@ -74,6 +75,8 @@ enum Command {
     ReplicatedVolumes(Filter),
     /// A rolling upgrade under API and Service load.
     RollingUpgrade,
+    /// A patch and a reboot of all machines during an upgrade.
+    PlannedWork,
     /// Installation on randomly varied hardware.
     Shapes(shapes::Arguments),
     /// Argo CD, Patroni, Vault, Prometheus and a web application under faults, on native machines.
@@ -119,6 +122,7 @@ fn main() -> anyhow::Result<()> {
         Command::Operators => operators::run(),
         Command::ReleaseUpgrade(options) => releases::run(&options),
         Command::ReplicatedVolumes(filter) => replicated_volumes::run(&filter.tests),
+        Command::PlannedWork => planned_work::run(),
         Command::RollingUpgrade => rolling_upgrade::run(),
         Command::Shapes(arguments) => shapes::run(arguments),
         Command::Stack(arguments) => stack::run(&arguments),

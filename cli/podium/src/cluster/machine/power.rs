@@ -160,7 +160,7 @@ impl Power<'_> {
             "spec": {"action": format!("{:?}", self.action), "machines": names, "timeoutSeconds": self.timeout.as_secs().clamp(1, i32::MAX as u64)},
         });
         let created = self.api.send("POST", OPERATIONS, &request).context(
-            "cannot create a MachineOperation, which needs Podium 0.4.0 on all machines",
+            "cannot create a MachineOperation, which needs that permission, and Podium 0.4.0 on all machines; the CLI of 0.3.0 works without",
         )?;
         let name = object::name(&created);
         let path = format!("{OPERATIONS}/{name}");

@@ -15,7 +15,7 @@
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
 use podium_types::kinds::podium::cluster_upgrade::{CLUSTER, ClusterUpgradeStatus};
-use podium_types::kinds::podium::machine_operation::MachineOperation;
+use podium_types::kinds::podium::machine_operation::{MachineAction, MachineOperation};
 use podium_types::{
     ClusterUpgrade, EventRecord, GroupResource, Machine, Now, ObjectKey, OsOrder, Severity, Step,
 };
@@ -148,17 +148,35 @@ fn plan_upgrade(
     if object.terminating() {
         return (Plan::nothing(), Vec::new());
     }
+    let find_last_replica = |node: &str, others: &[String]| {
+        budget::find_last_replica(cache, members, node, others, MachineAction::Reboot)
+    };
     let leaving = |node: &str| match holder {
         Some(name) => drain::DrainState {
             left: 1,
             free: Vec::new(),
             blocked: vec![format!("waiting for other work on {name}")],
         },
-        None => drain::leaving(cache, node),
+        None => {
+            let mut state = drain::leaving(cache, node);
+            if let Some(obstacle) = find_last_replica(node, &[]) {
+                state.left += 1;
+                state.blocked.push(obstacle);
+            }
+            state
+        }
     };
-    let decision = planner::next(members, upgrade, now, &leaving);
-    let booting = decision.orders.iter().filter(|(_, order)| order.boot).map(|(name, _)| name);
-    let taken = booting.chain(&decision.cordon).cloned().collect();
+    let mut decision = planner::next(members, upgrade, now, &leaving);
+    // Machines that reboot in the same pass cannot count on each other's replicas.
+    let mut taken = Vec::new();
+    decision.orders.retain(|(name, order)| {
+        let may_boot = order.boot && find_last_replica(name, &taken).is_none();
+        if may_boot {
+            taken.push(name.clone());
+        }
+        may_boot || !order.boot
+    });
+    taken.extend_from_slice(&decision.cordon);
     (apply(cache, object, upgrade, decision), taken)
 }
 

@@ -36,7 +36,7 @@ fn machines(zones: &[&str]) -> ReplicatedCluster {
 }
 
 /// Creates the machines and a StatefulSet with one running pod.
-fn with_database(zones: &[&str]) -> ReplicatedCluster {
+pub(super) fn with_database(zones: &[&str]) -> ReplicatedCluster {
     let mut setup = machines(zones);
     let template = json!({"metadata": {"name": "data"}, "spec": claim_spec("two", "1Gi")});
     let spec = json!({"volumeClaimTemplates": [template]});

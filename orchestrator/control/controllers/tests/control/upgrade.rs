@@ -73,7 +73,7 @@ pub(super) fn step_machine(cluster: &mut Cluster, name: &str, fails: bool) -> bo
     }
     let generation = order.generation;
     let os = json!({"running": running, "other": other, "phase": phase, "generation": generation});
-    set_os(cluster, name, &os);
+    cluster.patch(&machine_key(name), Some("status"), json!({"status": {"os": os}}));
     true
 }
 

@@ -3,11 +3,11 @@
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::machine_operation::MachineAction;
-use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::trash;
 
 use super::fleet::Member;
 use crate::cache::Cache;
+use crate::volumes::volume_drivers::replicated;
 
 /// Checks the quorum without the machines in `leaving`. No restart can keep the quorum of fewer than three voters.
 pub(super) fn find_quorum_obstacle(
@@ -24,27 +24,39 @@ pub(super) fn find_quorum_obstacle(
         .then(|| format!("the cluster has no quorum without {}", leaving.join(", ")))
 }
 
-/// An unreplicated volume is back after a reboot, so only a shutdown must keep it.
+/// Finds a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a single replica is back
+/// after a reboot, so only a shutdown must keep it.
+pub(super) fn find_last_replica(
+    cache: &Cache,
+    members: &[Member<'_>],
+    name: &str,
+    leaving: &[String],
+    action: MachineAction,
+) -> Option<String> {
+    let remains = |node: &String| {
+        node != name
+            && !leaving.contains(node)
+            && members.iter().any(|member| member.name == node && member.is_steady())
+    };
+    let volume = replicated::volumes_on_node(cache, name).find(|volume| {
+        is_live(&volume.metadata)
+            && (action == MachineAction::Shutdown || volume.spec.members().count() > 1)
+            && volume.in_sync().any(|replica| replica.node_name == name)
+            && !volume.in_sync().any(|replica| remains(&replica.node_name))
+    })?;
+    Some(format!("{name} has the last in-sync replica of {}", volume.spec.claim))
+}
+
 pub(super) fn find_volume_obstacle(
     cache: &Cache,
     members: &[Member<'_>],
     name: &str,
     action: MachineAction,
 ) -> Option<String> {
-    let is_shutdown = action == MachineAction::Shutdown;
-    let remains = |node: &str| {
-        node != name && members.iter().any(|member| member.name == node && member.is_steady())
-    };
-    let mut replicated = cache
-        .all::<ReplicatedVolume>()
-        .map(|(_, volume)| volume)
-        .filter(|volume| is_live(&volume.metadata) && (is_shutdown || volume.spec.replicas > 1));
-    if let Some(volume) = replicated.find(|volume| {
-        volume.in_sync().any(|replica| replica.node_name == name)
-            && !volume.in_sync().any(|replica| remains(&replica.node_name))
-    }) {
-        return Some(format!("{name} has the last in-sync replica of {}", volume.spec.claim));
+    if let Some(obstacle) = find_last_replica(cache, members, name, &[], action) {
+        return Some(obstacle);
     }
+    let is_shutdown = action == MachineAction::Shutdown;
     let mut local = cache
         .all::<Allotment>()
         .map(|(_, allotment)| allotment)

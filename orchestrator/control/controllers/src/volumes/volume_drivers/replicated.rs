@@ -148,7 +148,7 @@ fn key_of(volume: &ReplicatedVolume) -> ObjectKey {
 }
 
 /// The volumes with a replica on a node, including replicas pending erasure.
-pub(super) fn volumes_on_node<'a>(
+pub(crate) fn volumes_on_node<'a>(
     cache: &'a Cache,
     node: &str,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> + use<'a> {
