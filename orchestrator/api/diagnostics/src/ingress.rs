@@ -110,7 +110,7 @@ fn check_ingress(view: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
             })
         });
     let expiry = secrets.find_map(|name| certificate::check_secret(view, name));
-    [finding, ask_gateway(view, object), expiry]
+    [finding, ask_gateway(view, object), expiry, crate::firewall::check_ingress(view.cache, object)]
         .into_iter()
         .flatten()
         .min_by_key(|finding| finding.severity)

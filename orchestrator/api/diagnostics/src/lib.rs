@@ -24,6 +24,7 @@ mod capacity;
 mod certificate;
 mod cluster;
 mod extension;
+mod firewall;
 mod identity;
 mod ingress;
 mod load_balancer;

@@ -39,6 +39,7 @@ pub(crate) struct ObjectCache<'a> {
     /// Bytes charged to the parse budget, by namespace.
     parsed: RefCell<BTreeMap<String, usize>>,
     pub(crate) nodes: OnceCell<Vec<pod::NodeLabelsAndTaints>>,
+    pub(crate) firewalls: OnceCell<Vec<Vec<podium_types::problem::PortRule>>>,
 }
 
 /// Objects by the kind and name of their controller. Objects without a controller have the key `("", "")`.
@@ -75,6 +76,7 @@ impl<'a> ObjectCache<'a> {
             unreadable: RefCell::default(),
             parsed: RefCell::default(),
             nodes: OnceCell::new(),
+            firewalls: OnceCell::new(),
         }
     }
 

@@ -168,6 +168,8 @@ reasons! {
     WrongTargetPort,
     /// A pod does not listen on the port that a Service targets.
     PortClosed,
+    /// The host firewall drops a published port.
+    FirewallBlocks,
     /// NetworkPolicies drop a pod's DNS queries, or all connections to a Service.
     TrafficDenied,
     /// A Service has no ready endpoints for another reason.

@@ -94,7 +94,8 @@ fn check_path(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<
         (Some(undeclared), Some(closed)) => Some(Finding { origin: closed.origin, ..undeclared }),
         (undeclared, closed) => undeclared
             .or(closed)
-            .or_else(|| crate::network_policy::check_service(view, service, pod)),
+            .or_else(|| crate::network_policy::check_service(view, service, pod))
+            .or_else(|| crate::firewall::check_service(view.cache, service)),
     }
 }
 

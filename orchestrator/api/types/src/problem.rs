@@ -35,6 +35,19 @@ pub enum PeerConflict {
 /// The Node annotation with the address of a stopped clone of its machine.
 pub const CLONE_ADDRESS: &str = "podium.dev/clone-address";
 
+/// The Node annotation with the [`PortRule`]s of its host firewall, as JSON.
+pub const PORT_RULES: &str = "podium.dev/firewall-rules";
+
+/// A rule of `cluster.firewall`, without its sources.
+#[derive(Debug, Clone, PartialEq, Eq, serde::Serialize, serde::Deserialize)]
+pub struct PortRule {
+    /// As in a Service, such as `TCP`.
+    pub protocols: Vec<String>,
+    pub ports: std::ops::RangeInclusive<u16>,
+    /// Whether the rule has any source.
+    pub open: bool,
+}
+
 /// Whether a message quotes `ENOSPC`, in the C library's or Go's spelling. CSI drivers report it only as text.
 #[must_use]
 pub fn is_out_of_space(message: &str) -> bool {

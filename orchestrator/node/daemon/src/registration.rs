@@ -21,7 +21,7 @@ use podium_node_health::problem_detector::NodeProblem;
 use podium_node_network::overlay::OverlayEndpoint;
 use podium_pki::service_account_tokens;
 use podium_types::kind::resources;
-use podium_types::problem::CLONE_ADDRESS;
+use podium_types::problem::{CLONE_ADDRESS, PORT_RULES};
 use podium_types::requirements::is_extended;
 use podium_types::{ObjectKey, OsStatus, Severity, Step, StoreKey, object};
 use serde_json::{Value, json};
@@ -113,6 +113,8 @@ pub(crate) struct Registration {
     pub(crate) marks: LabelsAndTaints,
     /// The config settings that other machines must have too.
     pub(crate) shared_settings: Vec<String>,
+    /// The value of the annotation [`PORT_RULES`].
+    pub(crate) port_rules: Option<String>,
     pub(crate) config_committed: watch::Receiver<bool>,
     /// Whether a cloud-controller-manager initializes the Node.
     pub(crate) in_cloud: bool,
@@ -237,9 +239,11 @@ impl Registration {
             node = self.update(key, node).await?;
         }
         let clone = self.peers.find_clone().map(|address| address.to_string());
-        if object::annotation(&node, CLONE_ADDRESS) != clone.as_deref() {
-            object::set_annotation(&mut node, CLONE_ADDRESS, clone.as_deref());
-            node = self.update(key, node).await?;
+        for (annotation, value) in [(CLONE_ADDRESS, &clone), (PORT_RULES, &self.port_rules)] {
+            if object::annotation(&node, annotation) != value.as_deref() {
+                object::set_annotation(&mut node, annotation, value.as_deref());
+                node = self.update(key, node).await?;
+            }
         }
         let provided =
             self.in_cloud && cloud_provider::set_provided_ip(&mut node, &self.addresses.borrow());

@@ -44,6 +44,18 @@ fn ingress_diagnosis_checks_class_then_tls_secret_then_backend() {
     });
     world.put(resources::ENDPOINT_SLICES, "shop/web-x", slice);
     assert_eq!(world.listed(), []);
+    for (open_port, reason) in [(22, Reason::FirewallBlocks), (443, Reason::Fine)] {
+        let rule = |start, end, open| json!({"protocols": ["TCP"], "ports": {"start": start, "end": end}, "open": open});
+        let rules = json!([rule(1, 65535, false), rule(open_port, open_port, true)]).to_string();
+        for node in ["n1", "n2", "n3"] {
+            world.put(
+                resources::NODES,
+                node,
+                json!({"metadata": {"annotations": {podium_types::problem::PORT_RULES: rules}}}),
+            );
+        }
+        assert_eq!(world.at("ingress.web").reason, reason);
+    }
 }
 
 #[test]

@@ -15,6 +15,7 @@ use podium_dataplane::overlay::{VXLAN_PORT, WIREGUARD_PORT};
 use podium_init::config::{Cidr, IpProtocol, MachineConfig, PEER_PORT};
 use podium_node_common::atomic_file;
 use podium_node_network::ip_families::ClusterCidrs;
+use podium_types::problem::PortRule;
 use podium_uplink::machine_directory::MachineDirectory;
 use tokio::sync::watch;
 
@@ -84,6 +85,22 @@ impl HostFirewall {
         self.cluster = podium_tasks::spawn_blocking(write).await??;
         Ok(())
     }
+}
+
+/// Returns the value of the Node's annotation for `podium why`.
+pub(super) fn encode_port_rules(config: &MachineConfig) -> Option<String> {
+    let summarize = |rule: &podium_init::config::FirewallRule| PortRule {
+        protocols: rule
+            .protocols
+            .iter()
+            .map(|protocol| format!("{protocol:?}").to_uppercase())
+            .collect(),
+        ports: rule.first_port..=rule.last_port,
+        open: !rule.from.is_empty(),
+    };
+    let rules: Vec<PortRule> =
+        config.cluster.firewall.as_ref()?.rules.iter().map(summarize).collect();
+    rules.iter().any(|rule| !rule.open).then(|| serde_json::json!(rules).to_string())
 }
 
 fn read_cache() -> anyhow::Result<BTreeSet<Cidr>> {

@@ -35,6 +35,7 @@ impl NodeContext {
             store_key: self.start_rotator(os),
             marks: LabelsAndTaints::of(&self.config.machine),
             shared_settings: podium_init::config::diff::list_shared(&self.config),
+            port_rules: super::firewall::encode_port_rules(&self.config),
             in_cloud: self.config.cluster.external_cloud,
             config_committed: self.machine.config_committed.clone(),
         }
