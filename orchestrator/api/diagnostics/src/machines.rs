@@ -4,6 +4,7 @@ use std::collections::BTreeMap;
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::JOIN_REFUSED;
+use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress, selects};
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
@@ -32,7 +33,8 @@ pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let mut troubles = find_refusals(cache);
     // The machines with each value of each setting.
     let mut settings = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
-    for machine in cache.objects(&resources::MACHINES, None) {
+    for machine in cache.objects(&resources::MACHINES, None).filter(|machine| !is_expelled(machine))
+    {
         let name = object::name(&machine);
         for (field, value) in list_at(&machine, &["status", "sharedSettings"])
             .iter()

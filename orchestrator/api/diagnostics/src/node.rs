@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 
 use podium_types::LabelSelector;
 use podium_types::kind::resources;
+use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::object::{self, i64_at};
 use serde_json::Value;
 
@@ -168,6 +169,15 @@ fn is_healthy(node: &ObjectSummary<'_>) -> bool {
 fn examine(cache: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> Vec<Trouble> {
     let name = object::name(node);
     let (about, ready) = (ObjectRef::new("Node", "", name), condition(node, "Ready"));
+    if cache.get(resources::MACHINES, "", name).is_some_and(|machine| is_expelled(&machine)) {
+        let next = format!(
+            "Unless you have done so, run `podium machine expel {name} --rotate-keys`. Then run `kubectl delete node/{name} machine/{name}`"
+        );
+        return vec![
+            Finding::new(Reason::Expelled, "", next)
+                .into_trouble(&about, &format!("{about} was expelled")),
+        ];
+    }
     let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
     let is_unreachable = ready["status"] == "Unknown";
     let mut found = Vec::new();

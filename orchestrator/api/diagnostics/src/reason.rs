@@ -36,6 +36,8 @@ reasons! {
     Diverged,
     /// A second machine has the same identity.
     Cloned,
+    /// A machine is permanently banned, and still has a Node.
+    Expelled,
     /// A machine with the cluster's token has founded another cluster.
     SecondCluster,
     /// A machine is unreachable.

@@ -25,6 +25,7 @@ mod priority;
 mod rbac_escalation;
 mod reservation;
 mod restore_hold;
+mod revocation;
 mod runtime_class;
 mod service_account;
 mod startup_taint;
@@ -119,6 +120,7 @@ impl AdmissionChain {
                 Arc::new(StartupTaint),
                 Arc::new(IngressAdmission),
                 Arc::new(RestoreHold),
+                Arc::new(revocation::Revocations),
                 Arc::new(trash_settings::TrashSettings),
                 Arc::new(pause::PausedNamespaces),
                 Arc::new(reservation::Reservations),
@@ -128,6 +130,7 @@ impl AdmissionChain {
                 Arc::new(VersionGate::default()),
                 Arc::new(CrdValidationRules),
                 Arc::new(NodeRestriction),
+                Arc::new(revocation::Revocations),
                 Arc::new(system_events::SystemEvents),
                 Arc::new(NodeLimits::default()),
                 Arc::new(NoEscalation::default()),

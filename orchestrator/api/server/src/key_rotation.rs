@@ -179,8 +179,14 @@ impl<Key> RotationRing<Key> {
         std::mem::swap(&mut self.signer, &mut self.others[index]);
         self.signer.stage = KeyPhase::Signs { since: Some(now) };
         // A leader with a slow clock must not shorten the overlap.
-        self.others[index].stage =
-            KeyPhase::Retired { until: now.max(since).saturating_add(overlap) };
+        let end = now.max(since).saturating_add(overlap);
+        self.others[index].stage = KeyPhase::Retired { until: end };
+        // No earlier key outlasts the one that it preceded.
+        for entry in &mut self.others {
+            if let KeyPhase::Retired { until } = &mut entry.stage {
+                *until = end.min(*until);
+            }
+        }
     }
 
     /// Returns the announced key's index, followed by its `since`, `notice` and `overlap`.

@@ -39,6 +39,7 @@ mod priority_and_fairness;
 mod query;
 pub mod registry;
 mod request_info;
+pub mod revocations;
 pub mod scaling;
 mod service_endpoints;
 pub mod status;

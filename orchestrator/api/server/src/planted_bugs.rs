@@ -25,3 +25,15 @@ pub mod trash {
         CollectedClaimIsErased,
     }
 }
+
+/// The bugs that the model test of revocations detects.
+pub mod revocations {
+    podium_planted_bugs::define! {
+        /// `spec.voting` of an expelled Machine can be changed.
+        ExpulsionCanBeLifted,
+        /// A rotation revokes only the configured admin key of the voter that handles it.
+        OtherConfigsIgnored,
+        /// A restore takes the admin keys from the backup.
+        RestoreReplacesAdminKeys,
+    }
+}

@@ -373,6 +373,12 @@ impl Status {
         Self::new(422, "Invalid", message).cause("UnexpectedServerResponse", why, "patch")
     }
 
+    /// 422 for a request that the cluster's state does not permit.
+    #[must_use]
+    pub fn rejected(message: impl Into<String>) -> Self {
+        Self::new(422, "Invalid", message)
+    }
+
     /// 429 with a `Retry-After` delay, which clients honour automatically.
     #[must_use]
     pub fn retry_after(message: impl Into<String>, wait: Duration) -> Self {

@@ -204,6 +204,8 @@ fn machine_status() -> Value {
             "addresses": list(&json!({"$ref": NODE_ADDRESS}), "The machine's own addresses, the preferred one first."),
             "configDigest": text("Short digest of the active machine config."),
             "sharedSettings": list(&json!({"type": "string"}), "FIELD=VALUE for each setting that other machines must have too."),
+            "adminKeys": list(&json!({"type": "string"}), "Fingerprints of the current cluster.adminKey and of earlier ones, newest first."),
+            "keyRevision": number("int64", "On a voter, the store revision of the last key rotation that it enforces."),
             "bootID": text("Identifier that changes with every boot."),
             "bootedAt": {"$ref": TIME, "description": "When the machine booted, by its own clock."},
             "version": text("Running Podium version."),

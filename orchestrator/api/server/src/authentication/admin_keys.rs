@@ -11,15 +11,21 @@
 use std::collections::BTreeSet;
 
 use podium_store::View;
+use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::object::list_at;
 use serde::{Deserialize, Serialize};
 
 use super::client_certificate::AdminKey;
 use super::identity;
+use crate::planted_bugs::revocations::{Bug, active};
+use crate::revocations::list_machines;
 
 /// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is not an API object.
 pub const KEY: &str = "/podium/administrators";
 /// Maximum number of admin keys added through the API. There can be several, because an interrupted rotation leaves its key behind.
 const ADMITTED_MAX: usize = 8;
+/// Maximum number of configured keys in a Machine's status.
+const REPORTED_MAX: usize = 8;
 
 /// The stored set of admin keys, identified by fingerprint ([`identity`]). Stored as JSON, so later releases can add fields.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -123,6 +129,58 @@ impl Administrators {
         self.admitted = vec![own];
         Ok(())
     }
+
+    /// Revokes the keys that any machine's config has or had, unless they were added through the API.
+    pub fn revoke_configured(&mut self, state: &View) {
+        if active(Bug::OtherConfigsIgnored) {
+            return;
+        }
+        let machines = list_machines(state);
+        let configured =
+            machines.iter().flat_map(|machine| list_configured(machine).take(REPORTED_MAX));
+        self.revoked.extend(configured.filter(|key| !self.admitted.contains(key)));
+    }
+
+    /// Returns the fingerprints of the keys that any machine accepts, or would accept as a voter.
+    #[must_use]
+    pub fn list_valid(&self, configured: &AdminKey, state: &View) -> BTreeSet<String> {
+        let mut keys = self.fingerprints(configured);
+        let machines = list_machines(state);
+        keys.extend(
+            machines
+                .iter()
+                .filter(|machine| !is_expelled(machine))
+                .filter_map(|machine| list_configured(machine).next()),
+        );
+        keys.difference(&self.revoked).cloned().collect()
+    }
+
+    /// Adds a backup's revocations. Its valid keys may have been revoked since, so they are left out.
+    #[must_use]
+    pub fn merge_backup(mut self, backup: Self) -> Self {
+        if active(Bug::RestoreReplacesAdminKeys) {
+            return backup;
+        }
+        self.revoked.extend(backup.revoked);
+        self
+    }
+}
+
+/// Returns a Machine's `status.adminKeys` with this key first.
+#[must_use]
+pub fn report_configured(machine: &serde_json::Value, configured: &AdminKey) -> Vec<String> {
+    let current = identity(&configured.0);
+    let earlier = list_configured(machine).filter(|key| *key != current);
+    [current.clone()].into_iter().chain(earlier).take(REPORTED_MAX).collect()
+}
+
+/// A node writes this list, so anything but a SHA-256 digest is ignored.
+fn list_configured(machine: &serde_json::Value) -> impl Iterator<Item = String> {
+    list_at(machine, &["status", "adminKeys"])
+        .iter()
+        .filter_map(|key| key.as_str())
+        .filter(|key| key.len() == 64)
+        .map(str::to_owned)
 }
 
 #[cfg(test)]

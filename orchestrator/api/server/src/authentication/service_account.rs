@@ -28,6 +28,8 @@ pub enum TokenError {
     /// The object that the token is bound to was deleted, or has not reached this server yet.
     #[error("{0} {1:?} does not exist or has a different UID")]
     Absent(GroupResource, String),
+    #[error("the token belongs to the expelled machine {0:?}")]
+    Expelled(String),
 }
 
 /// The few fields of an object that token validation needs. Decoding entire objects on every request would be slow.
@@ -71,6 +73,11 @@ pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenE
     there(resources::SERVICE_ACCOUNTS, &bound.namespace, &bound.serviceaccount)?;
     if let Some(secret) = &bound.secret {
         there(resources::SECRETS, &bound.namespace, secret)?;
+    }
+    if let Some(node) = &bound.node
+        && crate::revocations::is_name_expelled(state, &node.name)
+    {
+        return Err(TokenError::Expelled(node.name.clone()));
     }
     match (&bound.pod, &bound.node) {
         (Some(pod), _) => there(resources::PODS, &bound.namespace, pod),

@@ -116,7 +116,7 @@ impl JoinRequest {
         let key = self.object(resources::NODES);
         let node = match client.get(&key).await? {
             Some(node) => node,
-            None => self.create(client, &key, self.node()).await?,
+            None => self.create_node(client, &machine).await?,
         };
         let range = range(&node).ok_or_else(|| EnrolmentError::NoAddresses(self.name.clone()))?;
         let ranges = json!([range]);
@@ -125,6 +125,25 @@ impl JoinRequest {
             client.call(update(&self.object(resources::MACHINES), machine)).await?;
         }
         Ok(range)
+    }
+
+    /// A machine whose Node was deleted keeps its pod CIDR, if that is still free.
+    async fn create_node(
+        &self,
+        client: &SharedClient,
+        machine: &Value,
+    ) -> Result<Value, EnrolmentError> {
+        let key = self.object(resources::NODES);
+        if let Some(range) = machine.pointer("/spec/podCIDRs/0") {
+            let mut node = self.node();
+            set_spec(&mut node, "podCIDR", range.clone());
+            set_spec(&mut node, "podCIDRs", json!([range]));
+            match self.create(client, &key, node).await {
+                Err(EnrolmentError::Refused(refusal)) if refusal.is("Invalid") => {}
+                created => return created,
+            }
+        }
+        self.create(client, &key, self.node()).await
     }
 
     /// Takes over a Machine object that has no key yet, overriding any unauthenticated join request for the name.

@@ -20,6 +20,7 @@ use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::{self, FOUNDING, InactiveReason, LABEL, VOTER};
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
+use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::object::{self, at, bool_at, str_at};
 use podium_types::{GroupResource, ObjectKey, VoterEligibility, canonical, time};
 use serde_json::{Value, json};
@@ -28,6 +29,7 @@ use super::served_object::parse;
 use super::write::PendingWrite;
 use super::{ATTEMPTS_MAX, Pipeline, WriteOptions};
 use crate::authentication::User;
+use crate::revocations::Revocation;
 use crate::status::Status;
 
 /// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It is long enough to
@@ -35,8 +37,6 @@ use crate::status::Status;
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
 /// Store key that records that the JoinToken for the machine config's token was created, so that it is not recreated after deletion.
 const FOUNDED: &str = "/joining/founded";
-/// Store key prefix for the identity keys of removed machines.
-const REMOVED: &str = "/joining/removed/";
 /// Maximum Machines pending approval, so that a token holder cannot fill the store.
 pub const WAITING_MAX: usize = 64;
 
@@ -196,7 +196,10 @@ fn decide(
         None => {}
     }
     let (record, token) = find_token(application, view).ok_or(JoinError::Unknown)?;
-    if let Some(why) = join_token::closed(&token, now) {
+    let exposure = Revocation::of_join_token(&token)
+        .is_in(view)
+        .then(|| InactiveReason::Revoked("it is on an expelled machine".to_owned()));
+    if let Some(why) = join_token::closed(&token, now).or(exposure) {
         return Err(JoinError::Closed { name: object::name(&token).to_owned(), why });
     }
     let newcomer = at(&machine, &["spec", "newcomer"]);
@@ -254,24 +257,35 @@ fn spend(record: &Record, write: &mut PendingWrite) {
     }
 }
 
-/// Adds the side effects of removing, expelling or readmitting a machine. Revoked tokens stay revoked.
+/// Adds the revocations that follow from removing a user, or from removing or expelling a machine.
 pub(super) fn settle(
     resource: &GroupResource,
     (old, new): (Option<&Value>, Option<&Value>),
     view: &View,
     write: &mut PendingWrite,
 ) {
-    let Some(old) = old.filter(|_| *resource == resources::MACHINES) else { return };
+    let Some(old) = old.or(new) else { return };
+    if *resource == resources::PEOPLE && new.is_none() {
+        revoke(Revocation::Person(object::uid(old)), write);
+    }
+    if *resource != resources::MACHINES {
+        return;
+    }
     let Some(key) = identity(old) else { return };
-    let how = match (is_expelled(old), new.map(is_expelled)) {
-        (false, None) => "removed",
-        (false, Some(true)) => "expelled",
-        (true, Some(false)) => return write.delete(removed_key(key)),
-        // Skip if already barred: the tokens were revoked then, unless a release without tokens expelled it.
-        (true, None) if view.get(&removed_key(key)).is_none() => "expelled",
-        (false, Some(false)) | (true, Some(true) | None) => return,
-    };
     let name = object::name(old);
+    let expels = is_expelled(new.unwrap_or(old));
+    // Any later write completes the records of an expulsion by an earlier release.
+    let reason = match (expels, new) {
+        (false, None) => join_token::describe_removal(name),
+        (true, _) if !Revocation::ExpelledMachine(key).is_in(view) => {
+            format!("it is on the disk of {name}, which was expelled")
+        }
+        _ => return,
+    };
+    if expels {
+        revoke(Revocation::ExpelledMachine(key), write);
+        revoke(Revocation::JoinToken(FOUNDING), write);
+    }
     write.put(removed_key(key), json!({"machine": name}).to_string());
     if view.get(FOUNDED).is_none() {
         write.put(FOUNDED.into(), "{}");
@@ -284,12 +298,18 @@ pub(super) fn settle(
         };
         write.guard_unchanged(record);
         let mut token = parse(record);
+        if expels && object::name(&token) != FOUNDING {
+            revoke(Revocation::of_join_token(&token), write);
+        }
         if str_at(&token, &["spec", "revoked"]).is_none() {
-            let reason = format!("it is on the disk of {name}, which was {how}");
-            spec(&mut token).insert("revoked".to_owned(), reason.into());
+            spec(&mut token).insert("revoked".to_owned(), reason.clone().into());
             write.put(key, canonical::encode(&token));
         }
     }
+}
+
+fn revoke(revocation: Revocation<'_>, write: &mut PendingWrite) {
+    write.put(revocation.format_key().into(), "{}");
 }
 
 /// Returns the number of Machines pending approval.
@@ -319,10 +339,6 @@ fn identity(machine: &Value) -> Option<&str> {
     str_at(machine, &["spec", "identityKey"])
 }
 
-fn is_expelled(machine: &Value) -> bool {
-    *at(machine, &["spec", "voting"]) == json!(VoterEligibility::Expelled)
-}
-
 fn spec(object: &mut Value) -> &mut serde_json::Map<String, Value> {
     object::child_mut(object::map_of(object), "spec")
 }
@@ -333,5 +349,5 @@ fn token_key(name: &str) -> Arc<str> {
 
 /// Returns the store key that marks a machine's identity key as removed. `key` is base64, as in a Machine.
 fn removed_key(key: &str) -> Arc<str> {
-    format!("{REMOVED}{key}").into()
+    Revocation::RemovedMachine(key).format_key().into()
 }

@@ -117,8 +117,11 @@ fn removed_machine_cannot_rejoin_with_old_or_new_key() {
             }
             admitted(&world, join_request("honest", 2, 1)).await;
             admitted(&world, join_request("new", 4, 2)).await;
-            world.merge(&founding(), "", json!({"spec": {"revoked": null}})).await.expect("open");
-            admitted(&world, join_request("replacement", 5, 0)).await;
+            let reopened = world.merge(&founding(), "", json!({"spec": {"revoked": null}})).await;
+            assert_eq!(reopened.is_err(), is_expelled);
+            if !is_expelled {
+                admitted(&world, join_request("replacement", 5, 0)).await;
+            }
         });
     }
 }

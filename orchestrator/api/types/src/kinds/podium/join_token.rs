@@ -56,6 +56,12 @@ pub fn closed(token: &Value, now: Timestamp) -> Option<InactiveReason> {
     uses_left(token).is_some_and(|left| left == 0).then_some(InactiveReason::Spent)
 }
 
+/// The value of `spec.revoked` after this machine's removal.
+#[must_use]
+pub fn describe_removal(machine: &str) -> String {
+    format!("it is on the disk of {machine}, which was removed")
+}
+
 /// The number of machines that have joined with the token. Counted only if the token has `spec.uses`.
 #[must_use]
 pub fn used(token: &Value) -> i64 {

@@ -45,6 +45,12 @@ pub const JOIN_REFUSED: &str = "join-refused.";
 
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 
+/// Whether a Machine is permanently banned.
+#[must_use]
+pub fn is_expelled(machine: &Value) -> bool {
+    machine["spec"]["voting"] == "Expelled"
+}
+
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
@@ -308,6 +314,12 @@ pub struct MachineStatus {
     /// `FIELD=VALUE` for each setting that other machines must have too.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub shared_settings: Vec<String>,
+    /// The fingerprints of the current `cluster.adminKey` and of earlier ones, newest first.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub admin_keys: Vec<String>,
+    /// On a voter, the store revision of the last key rotation that it enforces.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub key_revision: Option<u64>,
     /// The kernel release.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub kernel: Option<String>,
