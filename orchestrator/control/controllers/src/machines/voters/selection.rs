@@ -112,6 +112,9 @@ impl<'a> Selection<'a> {
         if fault_tolerance(&now) < 0 {
             return None;
         }
+        if let Some(change) = self.remove_expelled(&now) {
+            return Some(change);
+        }
         if let Some(to) = failing_leader_successor(&now) {
             return Some(Change::TransferLeadership { to });
         }
@@ -121,6 +124,26 @@ impl<'a> Selection<'a> {
             Some(goal) => self.towards(&now, &goal),
             None => self.unneeded_learner(&now).map(|member| Change::RemoveLearner { member }),
         }
+    }
+
+    /// An expelled member receives every write, so it leaves before any replacement, if the others have a quorum.
+    fn remove_expelled(&self, voters: &Voters<'_>) -> Option<Change> {
+        let is_expelled =
+            |machine: &Participant| machine.voting == Some(VoterEligibility::Expelled);
+        if let Some(member) = self
+            .people
+            .iter()
+            .filter(|machine| is_expelled(machine) && !machine.votes)
+            .find_map(|machine| machine.member)
+        {
+            return Some(Change::RemoveLearner { member });
+        }
+        let remaining: Voters =
+            voters.iter().copied().filter(|voter| !is_expelled(voter)).collect();
+        if remaining.len() == voters.len() || fault_tolerance(&remaining) < 0 {
+            return None;
+        }
+        self.towards(voters, &remaining)
     }
 
     /// A machine's rank; `None` if it is ineligible or unavailable.

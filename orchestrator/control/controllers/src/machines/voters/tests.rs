@@ -421,6 +421,16 @@ fn demoted_voter_awaits_replacement_but_expelled_does_not() {
 }
 
 #[test]
+fn expelled_voter_leaves_before_its_replacement_is_added() {
+    let mut cluster = TestCluster::new(4, 3);
+    cluster.set("n3", Some(VoterEligibility::Expelled));
+    cluster.run(2);
+    assert_eq!(cluster.voters(), ["n1", "n2"]);
+    cluster.run(MINUTE);
+    assert_eq!(cluster.voters(), ["n1", "n2", "n4"]);
+}
+
+#[test]
 fn preferred_machine_is_promoted_and_reserve_voter_replaced() {
     let mut cluster = TestCluster::new(4, 3);
     cluster.run(MINUTE);
