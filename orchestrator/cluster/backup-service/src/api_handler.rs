@@ -55,9 +55,12 @@ impl BackupHandler {
             ("GET", wire::KEY) => {
                 let view = backups.store.read().await?;
                 let key = key(&view).ok();
+                let kept: Vec<String> =
+                    super::credentials::list_kept(&view).into_iter().map(|(key, _)| key).collect();
                 let fingerprint = key.map(|key| key.fingerprint());
                 return Ok(
-                    json!({"fingerprint": fingerprint, "restoreHold": true, "partialRestore": true, "resumableRestore": restore::can_resume(&view)}),
+                    json!({"fingerprint": fingerprint, "restoreHold": true, "partialRestore": true,
+                        "keptKeys": kept, "resumableRestore": restore::can_resume(&view)}),
                 );
             }
             ("GET", wire::RESTORE) => {
@@ -81,6 +84,7 @@ impl BackupHandler {
 
     async fn set_key(&self, key: Key) -> anyhow::Result<()> {
         let view = self.0.store.read().await?;
+        podium_api::revocations::check_expulsions_complete(&*self.0.store, &view)?;
         let guard = match view.get(KEY) {
             Some(before) => Guard::At(KEY.into(), before.mod_revision),
             None => Guard::Absent(KEY.into()),

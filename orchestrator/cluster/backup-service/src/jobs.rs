@@ -54,8 +54,9 @@ impl JobRun<'_> {
     }
 
     async fn back_up(&mut self) -> anyhow::Result<JobOutcome> {
-        let repository = self.open_repository()?;
+        // In this order, a replaced backup key never encrypts state from after its replacement.
         let view = self.backups.confirm(self.standing).await?;
+        let repository = self.open_repository()?;
         let started = self.backups.pipeline.now().wall;
         self.progress.set_step("reading the bucket's index");
         let mut writer = Writer::open(&repository, view.revision().0, started).await?;

@@ -17,6 +17,7 @@
 mod api_handler;
 mod capture;
 mod create;
+pub mod credentials;
 mod distribution;
 mod groups;
 mod hook_lock;

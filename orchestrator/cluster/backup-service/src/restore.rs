@@ -13,9 +13,9 @@ use std::time::Duration;
 
 use anyhow::{Context as _, bail, ensure};
 use futures::StreamExt as _;
-use podium_api::authentication::admin_keys::{self, Administrators};
 use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::machines::ImageBody;
+use podium_api::revocations::check_expulsions_complete;
 use podium_backup::format::Records;
 use podium_backup::restore::{KeyScope, belongs, shows_use};
 use podium_backup::wire::{
@@ -33,7 +33,7 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::io::AsyncWriteExt as _;
 
-use super::{Backups, all, read_response};
+use super::{Backups, all, credentials, read_response};
 
 /// Timeout for a machine to sync a volume to disk after receiving its last chunk.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(1800);
@@ -103,7 +103,7 @@ impl Backups {
             if restoring.phase != Phase::Clearing {
                 return Ok(restoring);
             }
-            let own = view.range("").filter(|record| belongs(&record.key) == KeyScope::Objects);
+            let own = view.range("").filter(|record| credentials::is_cleared(&record.key));
             let removal = |key: &Arc<str>| Operation::Delete { key: Arc::clone(key) };
             let mut operations: Vec<_> =
                 own.take(OPERATION_LIMIT).map(|it| removal(&it.key)).collect();
@@ -138,13 +138,7 @@ impl Backups {
             versions.all(|it| Some(it) == first),
             "the machines run different versions of Podium"
         );
-        let revoked = beginning.identity.iter().any(|(key, value)| {
-            key == admin_keys::KEY && Administrators::read(value).is_revoked(&self.admin)
-        });
-        ensure!(
-            !revoked,
-            "the cluster.adminKey of these machines is revoked in the backup: configure a different key"
-        );
+        credentials::merge_identity(view, &self.admin, beginning.identity.clone())?;
         Ok(())
     }
 
@@ -187,15 +181,27 @@ impl Backups {
     }
 
     /// Writes a batch of restored objects.
-    pub(super) async fn fill(&self, backup: &str, records: Records) -> anyhow::Result<()> {
-        let (_, guard) = filling(&self.store.read().await?, backup)?;
+    pub(super) async fn fill(&self, backup: &str, mut records: Records) -> anyhow::Result<()> {
+        let view = self.store.read().await?;
+        let (_, guard) = filling(&view, backup)?;
+        credentials::drop_removed_users(&view, &mut records);
         self.write(guard, puts(records, KeyScope::Objects)?).await
     }
 
-    /// Completes the restore by replacing the cluster's identity with the backup's.
+    /// Completes the restore with the backup's identity, except for the [`credentials`] that the target keeps.
     pub(super) async fn end(&self, backup: &str, identity: Records) -> anyhow::Result<()> {
         let view = self.store.read().await?;
         let (restoring, guard) = filling(&view, backup)?;
+        check_expulsions_complete(&*self.store, &view)?;
+        let identity = credentials::merge_identity(&view, &self.admin, identity)?;
+        // A rotation at the same time must not be overwritten.
+        let unchanged = |key: &str| {
+            view.get(key).map_or_else(
+                || Guard::Absent(key.into()),
+                |record| Guard::At(key.into(), record.mod_revision),
+            )
+        };
+        let guards = identity.iter().map(|(key, _)| unchanged(key)).chain([guard]).collect();
         let is_left =
             |key: &str| belongs(key) == KeyScope::Identity && identity.iter().all(|it| it.0 != key);
         let left = view.range("/podium/").filter(|record| is_left(&record.key));
@@ -203,7 +209,7 @@ impl Backups {
             left.map(|it| Operation::Delete { key: it.key.clone() }).collect();
         operations.extend(puts(identity, KeyScope::Identity)?);
         operations.push(put(&RestoreProgress { phase: Phase::Done, ..restoring })?);
-        self.write(guard, operations).await?;
+        self.write_guarded(guards, operations).await?;
         tracing::warn!(backup, "restore completed; the cluster now has the backup's identity");
         Ok(())
     }
@@ -213,8 +219,16 @@ impl Backups {
         guard: Guard,
         operations: Vec<Operation>,
     ) -> anyhow::Result<()> {
+        self.write_guarded(vec![guard], operations).await
+    }
+
+    async fn write_guarded(
+        &self,
+        guards: Vec<Guard>,
+        operations: Vec<Operation>,
+    ) -> anyhow::Result<()> {
         let id = TransactionId(SystemIds.random());
-        match self.store.submit(Transaction { id, guards: vec![guard], operations }).await? {
+        match self.store.submit(Transaction { id, guards, operations }).await? {
             Outcome::Committed { .. } => Ok(()),
             Outcome::Refused { .. } => {
                 bail!("the write conflicts with a concurrent backup or restore operation")
