@@ -11,6 +11,7 @@
 mod client_certificate;
 pub mod front_proxy;
 mod node_certificate;
+mod propagation;
 pub(crate) mod renewal;
 mod root;
 mod rotation;
@@ -40,6 +41,7 @@ use tokio::sync::watch;
 
 pub(crate) use client_certificate::{CLIENT_LIFETIME, ClientCertRequest};
 pub(crate) use node_certificate::LIFE as NODE_LIFE;
+pub use propagation::follow_key_revision;
 pub use rotation::RotationController;
 pub use rotation_requests::{FEATURE, RotationHandler};
 pub use serving_certificate::{ServerNames, ServingCertificate};

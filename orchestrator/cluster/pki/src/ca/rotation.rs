@@ -101,7 +101,7 @@ impl RotationController {
         view: &View,
     ) -> anyhow::Result<Option<(RotationStep, Vec<u8>)>> {
         let mut roots: Roots = serde_json::from_slice(&record.value)?;
-        let is_told = || awaited(purpose, &roots, view).is_none();
+        let is_told = || list_stale(purpose, &roots, view).is_empty();
         let Some((turn, now)) = self.due(&roots, record, None, is_told) else { return Ok(None) };
         roots.take(turn, (now, 0), |signer| RootCa::generate(purpose, Some(signer)))?;
         Ok(Some((turn, serde_json::to_vec(&roots)?)))
@@ -115,6 +115,10 @@ impl RotationController {
         let Some((turn, now)) = self.due(&keys, record, self.period, || true) else {
             return Ok(None);
         };
+        if turn == RotationStep::Announce {
+            let store = self.pipeline.store();
+            podium_api::revocations::check_expulsions_complete(&**store, &store.local())?;
+        }
         keys.take(turn, (now, TOKEN_OVERLAP_SECONDS), |_| StoredKey::generate())?;
         Ok(Some((turn, StoredKey::record(keys)?)))
     }
@@ -184,8 +188,8 @@ impl RotationController {
     }
 }
 
-/// Names an object that should publish these roots but is still stale.
-pub(super) fn awaited(purpose: CaPurpose, roots: &Roots, view: &View) -> Option<String> {
+/// Names the objects that should publish these roots but have others.
+pub(super) fn list_stale(purpose: CaPurpose, roots: &Roots, view: &View) -> Vec<String> {
     let pem = bundle(roots);
     let lags = |namespace: &str, name: &str, field: &str| {
         let key = ObjectKey::new(resources::CONFIG_MAPS, namespace, name);
@@ -195,13 +199,13 @@ pub(super) fn awaited(purpose: CaPurpose, roots: &Roots, view: &View) -> Option<
     };
     if purpose.key != CLUSTER.key {
         let name = "extension-apiserver-authentication";
-        return lags(namespace::SYSTEM, name, "requestheader-client-ca-file");
+        return lags(namespace::SYSTEM, name, "requestheader-client-ca-file").into_iter().collect();
     }
     if PublishedKeys::of(view).is_none_or(|it| it.authority_pem != pem) {
-        return Some(format!("ClusterTrustBundle {}", trust_bundle::key().name));
+        return vec![format!("ClusterTrustBundle {}", trust_bundle::key().name)];
     }
     let all = ObjectKey::prefix(&resources::NAMESPACES, None);
     let namespaces = view.range(&all).map(|it| serde_json::from_slice::<Value>(&it.value));
-    let mut active = namespaces.flatten().filter(|it| object::deletion_timestamp(it).is_none());
-    active.find_map(|it| lags(object::name(&it), "kube-root-ca.crt", "ca.crt"))
+    let active = namespaces.flatten().filter(|it| object::deletion_timestamp(it).is_none());
+    active.filter_map(|it| lags(object::name(&it), "kube-root-ca.crt", "ca.crt")).collect()
 }

@@ -11,6 +11,7 @@ use podium_api::authentication::tokens::{self, StoredKey};
 use podium_api::host_traits::{IdSource as _, SystemIds};
 use podium_api::http::{Rotation, RotationRequest};
 use podium_api::key_rotation::{KeyPhase, RingFull, RotationRing};
+use podium_api::revocations;
 use podium_store::{Guard, Operation, Outcome, StoreHandle, Transaction, TransactionId, View};
 use podium_types::kind::resources;
 use podium_types::time::print_time;
@@ -18,7 +19,7 @@ use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
 use super::root::RootCa;
-use super::rotation::{TOKEN_OVERLAP_SECONDS, awaited};
+use super::rotation::{TOKEN_OVERLAP_SECONDS, list_stale};
 use super::{CLUSTER, CaPurpose, CertificateAuthority, Roots, front_proxy};
 
 /// The entry in `status.declaredFeatures` of nodes that support key rotation.
@@ -51,7 +52,9 @@ impl Rotation for RotationHandler {
             // Reload, so that this voter signs with the root that it reports.
             self.authority.reload(&*self.store);
             match order {
-                RotationRequest::Renew => Ok(json!({"authority": self.authority.pem()})),
+                RotationRequest::Renew => Ok(
+                    json!({"authority": self.authority.pem(), "announced": self.authority.roots().is_rotating()}),
+                ),
                 _ => self.survey(&view).map_err(internal),
             }
         })
@@ -70,12 +73,20 @@ impl RotationHandler {
             RotationRequest::Admit { key, asker } => {
                 administrators(view, |all| all.admit(key, asker.as_ref()))?
             }
-            RotationRequest::KeepOnly(key) => {
-                administrators(view, |all| all.keep_only(key, &self.configured))?
-            }
+            RotationRequest::KeepOnly(key) => administrators(view, |all| {
+                all.keep_only(key, &self.configured)?;
+                all.revoke_configured(view);
+                Ok(())
+            })?,
         };
+        // The store has no private half of an admin key.
+        let creates_secret =
+            matches!(order, RotationRequest::Authority { .. } | RotationRequest::Tokens { .. });
+        if creates_secret {
+            revocations::check_expulsions_complete(&*self.store, view)?;
+        }
         if let Some(voter) = older_voter(view) {
-            return Err(Status::unprocessable(format!(
+            return Err(Status::rejected(format!(
                 "the voter {voter} runs a version that would keep using the old keys: upgrade the cluster first"
             )));
         }
@@ -84,9 +95,16 @@ impl RotationHandler {
             None => Guard::Absent(key.into()),
         };
         let guards = writes.iter().map(|(key, _)| guard(key)).collect();
-        let put =
-            |(key, value): (&str, Vec<u8>)| Operation::Put { key: key.into(), value: value.into() };
-        let operations = writes.into_iter().map(put).collect();
+        let mut operations = Vec::new();
+        for (key, value) in writes {
+            operations.push(Operation::Put { key: key.into(), value: value.into() });
+            if creates_secret {
+                operations.push(Operation::Put {
+                    key: revocations::format_rotation_marker(key).into(),
+                    value: "{}".into(),
+                });
+            }
+        }
         Ok(Some(Transaction { id: TransactionId(SystemIds.random()), guards, operations }))
     }
 
@@ -97,7 +115,8 @@ impl RotationHandler {
             "authority": describe_roots(CLUSTER, view)?,
             "frontProxy": describe_roots(front_proxy::PURPOSE, view)?,
             "tokens": {"keys": keys},
-            "administrators": Administrators::of(view).fingerprints(&self.configured),
+            "administrators": Administrators::of(view).list_valid(&self.configured, view),
+            "unreached": super::propagation::list_unreached(&*self.store, view),
         }))
     }
 }
@@ -132,7 +151,7 @@ fn rotate_roots(view: &View, now: i64, overlap: Option<i64>) -> Result<Writes, S
 
 fn rotate_token_key(view: &View, now: i64, at_once: bool) -> Result<Writes, Status> {
     let none = || {
-        Status::unprocessable(
+        Status::rejected(
             "this cluster issues no service account tokens until all its nodes support them",
         )
     };
@@ -173,9 +192,11 @@ fn older_voter(view: &View) -> Option<String> {
 
 fn describe_roots(purpose: CaPurpose, view: &View) -> anyhow::Result<Value> {
     let Some(roots) = purpose.read(view)? else { return Ok(Value::Null) };
+    let stale = list_stale(purpose, &roots, view);
     Ok(json!({
         "keys": describe_ring(&roots, RootCa::fingerprint)?,
-        "waitsFor": roots.is_rotating().then(|| awaited(purpose, &roots, view)),
+        "waitsFor": roots.is_rotating().then(|| stale.first()),
+        "stale": stale,
         "leadsOn": roots.entries().all(|it| it.key.can_cross_sign()),
     }))
 }
@@ -201,5 +222,5 @@ fn internal(error: anyhow::Error) -> Status {
 }
 
 fn full(error: RingFull) -> Status {
-    Status::unprocessable(error.to_string())
+    Status::rejected(error.to_string())
 }

@@ -1,5 +1,7 @@
 //! Key rotation tests against a voter's API over TLS.
 
+mod revocations;
+
 use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 
@@ -94,6 +96,10 @@ impl Voter {
     }
 
     async fn start_on(store: Arc<dyn StoreHandle>) -> Self {
+        Self::start_with(store, &new_key().0).await
+    }
+
+    async fn start_with(store: Arc<dyn StoreHandle>, key: &KeyPair) -> Self {
         let authority =
             Arc::new(CertificateAuthority::obtain(&*store).await.expect("an authority"));
         tokio::spawn(Arc::clone(&authority).follow(Arc::clone(&store)));
@@ -110,7 +116,6 @@ impl Voter {
         };
         let shown = ServingCertificate::start(Arc::clone(&authority), watch::channel(names).1)
             .expect("shown");
-        let (key, _) = new_key();
         let own = AdminKey(key.subject_public_key_info());
         let tls = tls_config_from_store(Arc::clone(&store), Arc::new(shown), own.clone());
         let server = Server::new(pipeline.clone(), Arc::new(NoPodStreams));
@@ -124,7 +129,7 @@ impl Voter {
         let api = listener.local_addr().expect("an address");
         let acceptor = TlsAcceptor::from(Arc::new(tls.expect("TLS")));
         tokio::spawn(serve(listener, acceptor, server, own, std::future::pending()));
-        Self { pipeline, api, admin: administrator(&authority.pem(), &key), authority }
+        Self { pipeline, api, admin: administrator(&authority.pem(), key), authority }
     }
 
     async fn begin(
@@ -258,6 +263,17 @@ async fn ca_rotation_survives_failover_and_keeps_clients_until_drop() {
     cut.await;
     assert!(!voter.authenticates(&anna).await && voter.authenticates(&renewed).await);
     assert!(!voter.authority.pem().contains(&old));
+}
+
+#[tokio::test]
+async fn second_rotation_ends_the_overlap_of_the_first() {
+    let voter = Voter::start().await;
+    for request in ["authority", "authority?overlapSeconds=0"] {
+        voter.order(&voter.admin, request).await;
+        assert_eq!(voter.order(&voter.admin, "renewal").await["announced"], true);
+        voter.lead(9).await;
+    }
+    assert_eq!(voter.stages("authority").await, ["Signs"]);
 }
 
 #[tokio::test]

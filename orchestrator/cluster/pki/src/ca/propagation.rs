@@ -1,0 +1,68 @@
+//! Which machines a key rotation or an expulsion has reached. Each voter reports the keys that it enforces in its Machine.
+
+use std::sync::Arc;
+
+use podium_api::authentication::{admin_keys, tokens};
+use podium_api::{key_watch, revocations};
+use podium_store::{StoreHandle, View};
+use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::object;
+use serde::Serialize;
+use tokio::sync::watch;
+
+use super::{CLUSTER, front_proxy};
+
+const KEYS: [&str; 4] = [admin_keys::KEY, CLUSTER.key, front_proxy::PURPOSE.key, tokens::KEY];
+
+#[derive(Debug, Default, Serialize)]
+pub(super) struct Unreached {
+    /// Members that still accept earlier keys.
+    voters: Vec<String>,
+    /// Workers that are not Ready.
+    workers: Vec<String>,
+    /// Expelled machines that are still members.
+    expelled: Vec<String>,
+}
+
+/// Publishes the value of a voter's `status.keyRevision`.
+pub fn follow_key_revision(store: Arc<dyn StoreHandle>) -> watch::Receiver<Option<u64>> {
+    let (sender, receiver) = watch::channel(read_key_revision(&store.local()));
+    tokio::spawn(async move {
+        loop {
+            let seen = store.local().revision();
+            sender.send_replace(read_key_revision(&store.local()));
+            key_watch::of(&*store, &KEYS, seen).await;
+        }
+    });
+    receiver
+}
+
+pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached {
+    let mut unreached = Unreached::default();
+    let machines = revocations::list_machines(view);
+    for member in store.status().membership.members.values() {
+        if !machines.iter().any(|machine| revocations::has_identity(machine, &member.public_key)) {
+            unreached.voters.extend(revocations::find_removed_name(view, &member.public_key));
+        }
+    }
+    for machine in machines.iter().filter(|machine| machine["spec"]["identityKey"].is_string()) {
+        let name = object::name(machine);
+        let is_member = revocations::is_member(store, machine);
+        // Workers, and voters before 0.4.0, report no revision.
+        let is_current = match machine["status"]["keyRevision"].as_u64() {
+            Some(revision) if is_member => Some(revision) >= read_key_revision(view),
+            _ => revocations::is_node_ready(view, name),
+        };
+        match (is_expelled(machine), is_member, is_current) {
+            (true, true, _) => unreached.expelled.push(name.to_owned()),
+            (false, true, false) => unreached.voters.push(name.to_owned()),
+            (false, false, false) => unreached.workers.push(name.to_owned()),
+            (true, false, _) | (false, _, true) => {}
+        }
+    }
+    unreached
+}
+
+fn read_key_revision(view: &View) -> Option<u64> {
+    KEYS.iter().filter_map(|key| view.get(key)).map(|record| record.mod_revision.0).max()
+}
