@@ -456,6 +456,10 @@ impl Services for NodeBootstrap {
         self.voters.has(key) || self.sessions.get().is_some_and(|sessions| sessions.knows(key))
     }
 
+    fn is_expelled(&self, key: &[u8]) -> bool {
+        podium_api::revocations::is_key_expelled(&self.store.local(), key)
+    }
+
     fn votes(&self, key: Fingerprint) -> bool {
         self.voters.keys().iter().any(|voter| Fingerprint::of(voter) == key)
     }

@@ -7,10 +7,12 @@ use std::time::Duration;
 use futures::future::BoxFuture;
 use podium_api::Pipeline;
 use podium_api::client::JoinRequest;
-use podium_api::client::{LocalClient, SharedClient};
+use podium_api::client::{EnrolmentError, LocalClient, SharedClient};
 use podium_api::pipeline::join::JoinAttempt;
 use podium_bootstrap::{ClusterId, JoinResponse, MachineIdentity};
 use podium_peer::{JoinCredential, JoiningMachine, maintenance};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
 use podium_uplink::voters::Voters;
 
 use crate::bootstrap::JoinHandler;
@@ -50,6 +52,25 @@ impl JoinHandler for JoinServer {
                 voters: self.voters.keys().into_iter().collect(),
             })
         })
+    }
+}
+
+/// Creates the Node of a worker that has connected after its Node was deleted. Workers cannot create Nodes themselves.
+pub async fn register_again(pipeline: Pipeline, worker: JoinRequest) {
+    let key = ObjectKey::new(resources::NODES, "", &worker.name).storage_key();
+    let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), &worker.name));
+    while pipeline.store().local().get(&key).is_none() {
+        match worker.complete(&client).await {
+            Ok(_) => return,
+            Err(EnrolmentError::Refused(refusal))
+                if refusal.is_transient() || refusal.is("Conflict") =>
+            {
+                tokio::time::sleep(RETRY).await;
+            }
+            Err(error) => {
+                return tracing::warn!(name = worker.name, %error, "cannot register a worker again");
+            }
+        }
     }
 }
 

@@ -85,6 +85,12 @@ impl QuorumRecovery {
     }
 
     async fn recover_without(&self, lost: &str) -> Result<QuorumReport, Status> {
+        if podium_api::revocations::is_name_expelled(&self.store.local(), &self.name) {
+            return Err(Status::bad_request(format!(
+                "{} was expelled: use another machine (--endpoint)",
+                self.name
+            )));
+        }
         let survey = self.survey_voters().await;
         let discards = survey.diverged && lost == survey.node;
         let prevails = survey.diverged && lost == survey.format_others();

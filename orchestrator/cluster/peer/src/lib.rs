@@ -34,6 +34,7 @@ mod announce;
 pub mod clone_probe;
 mod dialer;
 mod discover;
+pub mod expulsion;
 pub mod frame;
 #[doc(hidden)]
 pub mod fuzz;

@@ -239,6 +239,10 @@ async fn serve(
                         .run(async move { services.session(protocol, secured.into()).await })
                         .await;
                 }
+            } else if protocol == crate::expulsion::PROTOCOL
+                && shared.services.is_expelled(&secured.key)
+            {
+                Box::pin(crate::expulsion::notify(secured.stream)).await;
             } else {
                 let (ip, key) = (secured.remote.ip(), secured.fingerprint);
                 shared.warnings.record(format!("{ip} (key {key}): is not a node of this cluster"));

@@ -81,6 +81,10 @@ pub trait Services: Send + Sync {
     /// Whether this key belongs to a node of the cluster.
     fn knows(&self, key: &[u8]) -> bool;
 
+    fn is_expelled(&self, _key: &[u8]) -> bool {
+        false
+    }
+
     /// Whether this fingerprint belongs to a voter.
     fn votes(&self, key: Fingerprint) -> bool;
 

@@ -6,6 +6,7 @@ mod capacity;
 mod cidrs;
 mod console_status;
 mod crash_log;
+mod expulsion;
 mod firewall;
 mod gateway;
 mod identity;
@@ -184,6 +185,10 @@ async fn join_and_run(
         node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
     named.send_replace(name.clone());
     let firewall = firewall::HostFirewall::open(&config)?;
+    if expulsion::is_recorded() {
+        no_place.send_replace(Some(expulsion::MESSAGE.to_owned()));
+        return unless_shutdown::<()>(&machine, std::future::pending()).await.map(drop);
+    }
     let discovery = DiscoveryConfig {
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
@@ -281,7 +286,7 @@ async fn wait_for_address(machine: &mut InitEvents) {
 }
 
 impl NodeContext {
-    async fn start(mut self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
+    async fn start(self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
         podium_images::set_panic_boundary(|work| {
             let _logged = podium_types::panic_containment::contain("images", work);
         });
@@ -347,6 +352,7 @@ impl NodeContext {
             os: Arc::clone(&os),
             machine: Arc::clone(&machine),
             peer_logs: copies,
+            in_cloud: self.config.cluster.external_cloud,
         };
         // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
@@ -367,10 +373,7 @@ impl NodeContext {
             }
             None => self.start_api_proxy(closed).await?,
         };
-        let ended = self.machine.shutdown.wait_for(Option::is_some).await;
-        let Some(grace) = ended.ok().and_then(|ended| *ended) else {
-            bail!("lost the connection to PID 1");
-        };
+        let grace = self.wait_for_end(&close).await?;
         let left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
         tracing::info!(left, "pod shutdown finished");
         handed_over.await;
@@ -382,6 +385,19 @@ impl NodeContext {
             voter.store.shutdown().await;
         }
         Ok(())
+    }
+
+    /// Waits for a shutdown or an expulsion, and returns the pods' grace period.
+    async fn wait_for_end(&self, close_api: &watch::Sender<bool>) -> anyhow::Result<Duration> {
+        let mut shutdown = self.machine.shutdown.clone();
+        tokio::select! {
+            grace = shutdown.wait_for(Option::is_some) => grace.ok().and_then(|grace| *grace).context("lost the connection to PID 1"),
+            () = self.wait_for_expulsion() => {
+                tracing::error!("{}", expulsion::MESSAGE);
+                close_api.send_replace(true);
+                expulsion::record().map(|()| expulsion::POD_GRACE_PERIOD)
+            }
+        }
     }
 
     /// Returns a backend for the logs, exec and port forwarding of pods on any node.

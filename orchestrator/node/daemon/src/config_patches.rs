@@ -17,6 +17,7 @@ use podium_init::config::patch::{self, Patch};
 use podium_init::config::{ConfigError, Problem};
 use podium_store::View;
 use podium_types::kind::resources;
+use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::kinds::podium::machine_config_patch::{
     FORCE, PROGRESS, PatchProgress, PatchTrial, REVERT_SECONDS, selects,
 };
@@ -306,7 +307,10 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
         return Ok(all_work);
     }
     let mut failed = Vec::new();
-    for machine in list_objects(view, &resources::MACHINES)? {
+    for machine in list_objects(view, &resources::MACHINES)?
+        .into_iter()
+        .filter(|machine| !is_expelled(machine))
+    {
         let node =
             view.get(&ObjectKey::new(resources::NODES, "", object::name(&machine)).storage_key());
         // `podium why` reports unreadable progress.

@@ -337,6 +337,7 @@ async fn start(
         names: podium_uplink::key_index::KeyIndex::follow(directory),
         voters: cluster.voters.clone(),
         node_service: None,
+        in_cloud: false,
         heartbeats: HeartbeatTable::new(&name, Timings::default(), clock, progress),
         streams: Arc::new(NoPodStreams),
         os,

@@ -13,9 +13,11 @@
 use std::sync::Arc;
 
 use futures::future::BoxFuture;
+use podium_api::client::JoinRequest;
 use podium_api::machines::MachineStreams;
 use podium_api::streams::PodStreams;
 use podium_membership::bootstrap::NodeSessions;
+use podium_membership::join_server;
 use podium_node_telemetry::crash_log::PeerLogs;
 use podium_peer::{Protocol, Session};
 use podium_upgrade::OsUpgrader;
@@ -45,6 +47,8 @@ pub(crate) struct Sessions {
     pub(crate) machine: Arc<dyn MachineStreams>,
     /// Stores peers' replicated logs.
     pub(crate) peer_logs: Arc<PeerLogs>,
+    /// Whether a cloud-controller-manager initializes the Nodes.
+    pub(crate) in_cloud: bool,
 }
 
 /// The service for which a session is authorized.
@@ -137,6 +141,17 @@ impl Sessions {
     }
 
     async fn serve_mux(&self, node: String, session: Session) -> Result<(), String> {
+        if let Some(service) = &self.node_service {
+            let worker = JoinRequest {
+                name: node.clone(),
+                key: session.key.clone(),
+                voter: false,
+                may_vote: false,
+                in_cloud: self.in_cloud,
+            };
+            podium_tasks::ThreadPool::General
+                .spawn(join_server::register_again(service.pipeline.clone(), worker));
+        }
         let address = Some(session.remote.ip().to_canonical());
         let caller = AuthenticatedNode { node, key: session.key, address };
         let served =

@@ -14,6 +14,8 @@ use base64::engine::general_purpose::STANDARD;
 use jiff::Timestamp;
 use podium_agent::{Agent, NodeFacts, NodePressure};
 use podium_api::Status;
+use podium_api::authentication::admin_keys;
+use podium_api::authentication::client_certificate::AdminKey;
 use podium_api::host_traits::Clock;
 use podium_init::protocol::Status as MachineStatus;
 use podium_node_common::events;
@@ -113,6 +115,8 @@ pub(crate) struct Registration {
     pub(crate) marks: LabelsAndTaints,
     /// The config settings that other machines must have too.
     pub(crate) shared_settings: Vec<String>,
+    pub(crate) admin_key: AdminKey,
+    pub(crate) key_revision: watch::Receiver<Option<u64>>,
     /// The value of the annotation [`PORT_RULES`].
     pub(crate) port_rules: Option<String>,
     pub(crate) config_committed: watch::Receiver<bool>,
@@ -148,6 +152,7 @@ impl Registration {
                 () = self.agent.devices_changed() => {}
                 Ok(()) = self.os.changed() => {}
                 Ok(()) = self.store_key.changed() => {}
+                Ok(()) = self.key_revision.changed() => {}
                 Ok(()) = self.config_committed.changed() => {}
                 Ok(()) = self.problems.changed() => {}
                 Ok(()) = self.path_mtu.changed() => {}
@@ -207,6 +212,11 @@ impl Registration {
         if !*self.config_committed.borrow() {
             want["status"]["sharedSettings"] =
                 json!(object::list_at(&present, &["status", "sharedSettings"]));
+        }
+        want["status"]["adminKeys"] =
+            json!(admin_keys::report_configured(&present, &self.admin_key));
+        if let Some(revision) = *self.key_revision.borrow() {
+            want["status"]["keyRevision"] = json!(revision);
         }
         let machine = self.publish(key, present, addresses).await?;
         if let Some(store_key) = self.store_key.borrow().as_ref() {

@@ -4,12 +4,15 @@ use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use anyhow::Context as _;
 use podium_api::Pipeline;
 use podium_api::client::JoinRequest;
 use podium_api::client::{LocalClient, SharedClient};
 use podium_api::host_traits::Clock;
 use podium_api::http::{Aggregator, Server};
+use podium_api::machines::MachineCommand;
 use podium_api::webhook_client::HttpsClient;
+use podium_bootstrap::StateFiles;
 use podium_bootstrap::{JoinResponse, MemberList};
 use podium_control_plane::RaftStore;
 use podium_init::config::MachineConfig;
@@ -22,6 +25,9 @@ use podium_pki::ca::{CertificateAuthority, PublishedKeys, front_proxy};
 use podium_pki::node_credential::CredentialRenewer;
 use podium_pki::service_account_tokens;
 use podium_store::{HistoryLimits, StoreHandle, WatchCache};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
+use podium_uplink::informer::Informer;
 use podium_uplink::machine_directory::{self, MachineDirectory};
 use podium_uplink::voters::VoterKeyCache;
 use podium_uplink::worker::{self, AnyVoter, RemoteClient};
@@ -29,6 +35,7 @@ use tokio::sync::watch;
 
 use super::cidrs::pipeline_config;
 use super::{RestartSender, STATE};
+use crate::machine_api::commands;
 
 /// A machine's handles to its cluster.
 pub(super) struct Membership {
@@ -176,6 +183,12 @@ pub(super) fn worker(
     });
     let seating = Arc::clone(&cluster.seating);
     podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
+    podium_tasks::spawn(follow_pod_cidr(
+        name.to_owned(),
+        joined.pods.clone(),
+        cluster.files.clone(),
+        Arc::clone(&state),
+    ));
     let pods: Cidr = joined.pods.parse().map_err(|error| anyhow::anyhow!("{error}"))?;
     Ok(Membership {
         state,
@@ -186,6 +199,39 @@ pub(super) fn worker(
         voter: None,
         node_pods: pods,
     })
+}
+
+/// Reboots with the Node's pod CIDR if that differs: another machine has taken the previous one while the Node was deleted.
+async fn follow_pod_cidr(
+    name: String,
+    current: String,
+    files: StateFiles,
+    state: Arc<dyn StoreHandle>,
+) {
+    let key = ObjectKey::new(resources::NODES, "", name).storage_key();
+    let mut changes = Informer::new(Arc::clone(&state), key.clone());
+    loop {
+        changes.next().await;
+        let node = state
+            .local()
+            .get(&key)
+            .and_then(|record| serde_json::from_slice::<serde_json::Value>(&record.value).ok());
+        if let Some(pods) = node.as_ref().and_then(|node| node["spec"]["podCIDR"].as_str())
+            && pods != current
+        {
+            tracing::warn!(pods, "the Node has a new pod CIDR; rebooting");
+            match reboot_with_pod_cidr(&files, pods).await {
+                Ok(()) => return,
+                Err(error) => tracing::error!("cannot change the pod CIDR: {error:#}"),
+            }
+        }
+    }
+}
+
+async fn reboot_with_pod_cidr(files: &StateFiles, pods: &str) -> anyhow::Result<()> {
+    let joined = files.read_joined().await?.context("the saved result of joining is missing")?;
+    files.write_joined(&JoinResponse { pods: pods.to_owned(), ..joined }).await?;
+    commands::execute(MachineCommand::Reset { what: "reboot".to_owned() }).await.map(drop)
 }
 
 /// Starts renewing the node's API credential after the initial sync, because the CA may have rotated since this machine joined.

@@ -36,6 +36,11 @@ impl NodeContext {
             marks: LabelsAndTaints::of(&self.config.machine),
             shared_settings: podium_init::config::diff::list_shared(&self.config),
             port_rules: super::firewall::encode_port_rules(&self.config),
+            admin_key: super::AdminKey(self.config.cluster.admin_key.clone()),
+            key_revision: match self.voter {
+                Some(_) => podium_pki::ca::follow_key_revision(Arc::clone(&self.state)),
+                None => tokio::sync::watch::channel(None).1,
+            },
             in_cloud: self.config.cluster.external_cloud,
             config_committed: self.machine.config_committed.clone(),
         }
