@@ -17,6 +17,7 @@ use rustls::pki_types::pem::PemObject as _;
 
 /// Twice the 128 bits that the machine config requires.
 const TOKEN_BYTES: usize = 32;
+const NEXT_TOKEN: &str = "token.next";
 
 /// The files of [`Credentials`].
 pub const FILES: [&str; 3] = ["token", "admin.crt", "admin.key"];
@@ -54,10 +55,7 @@ impl Credentials {
     /// Loads the credentials in `folder`. Fails if a file is missing.
     pub fn open(folder: &Path) -> anyhow::Result<Self> {
         let mut credentials = Self { folder: folder.to_owned(), token: Vec::new() };
-        let path = credentials.token_file();
-        let text = std::fs::read_to_string(&path).with_context(|| path.display().to_string())?;
-        credentials.token =
-            URL_SAFE_NO_PAD.decode(text.trim()).with_context(|| path.display().to_string())?;
+        credentials.token = read_token(&credentials.token_file())?;
         for path in [credentials.key_file(), credentials.certificate_file()] {
             std::fs::metadata(&path).with_context(|| path.display().to_string())?;
         }
@@ -106,10 +104,63 @@ impl Credentials {
             (self.key_file(), new.key_pem.clone()),
             (self.certificate_file(), new.administrator_pem()?),
         ];
-        for path in ["machine.yaml", "worker.yaml"].map(|name| self.folder.join(name)) {
-            let config = read(&path).ok().filter(|config| config.contains(&from));
-            files.extend(config.map(|config| (path, config.replace(&from, &to))));
+        files.extend(self.edit_configs(|config| config.replace(&from, &to))?);
+        self.replace_files(files)
+    }
+
+    /// Returns the token that machines are being changed to, if any.
+    pub fn read_next_token(&self) -> anyhow::Result<Option<Vec<u8>>> {
+        let path = self.folder.join(NEXT_TOKEN);
+        path.exists().then(|| read_token(&path)).transpose()
+    }
+
+    /// Saves a token before any machine gets it.
+    pub fn save_next_token(&self, token: &str) -> anyhow::Result<()> {
+        self.replace_files(vec![(self.folder.join(NEXT_TOKEN), token.to_owned())]).map(drop)
+    }
+
+    /// Replaces the cluster token, and both tokens in the directory's machine configs.
+    pub fn replace_tokens(&self, token: &str, voter_token: &str) -> anyhow::Result<()> {
+        let previous = URL_SAFE_NO_PAD.encode(&self.token);
+        let mut files = self.edit_configs(|config| {
+            let edited = config.replace(&previous, token);
+            match document::Document::from_yaml(config)
+                .ok()
+                .and_then(|document| document.cluster.voter_token)
+            {
+                Some(old) if edited != config && !old.is_empty() => {
+                    edited.replace(&old, voter_token)
+                }
+                _ => edited,
+            }
+        })?;
+        files.push((self.token_file(), token.to_owned()));
+        self.replace_files(files)?;
+        std::fs::remove_file(self.folder.join(NEXT_TOKEN)).context(NEXT_TOKEN)
+    }
+
+    /// Returns the directory's YAML files that `edit` changes, with their new contents.
+    fn edit_configs(
+        &self,
+        edit: impl Fn(&str) -> String,
+    ) -> anyhow::Result<Vec<(PathBuf, String)>> {
+        let mut files = Vec::new();
+        for entry in std::fs::read_dir(&self.folder)? {
+            let path = entry?.path();
+            if path.extension().is_some_and(|extension| extension == "yaml")
+                && let Ok(config) = read(&path)
+            {
+                let edited = edit(&config);
+                if edited != config {
+                    files.push((path, edited));
+                }
+            }
         }
+        files.sort();
+        Ok(files)
+    }
+
+    fn replace_files(&self, files: Vec<(PathBuf, String)>) -> anyhow::Result<Vec<PathBuf>> {
         for (path, text) in &files {
             let whole = path.with_added_extension("new");
             secret_file(&whole, text.as_bytes())?;
@@ -170,6 +221,20 @@ impl NewKey {
     pub fn administrator_pem(&self) -> anyhow::Result<String> {
         self_signed(&KeyPair::from_pem(&self.key_pem)?)
     }
+}
+
+/// Returns the fingerprint by which the cluster lists an admin key, or `None` if this is not a supported private key.
+#[must_use]
+pub fn compute_fingerprint(key_pem: &str) -> Option<String> {
+    let public = KeyPair::from_pem(key_pem).ok()?.subject_public_key_info();
+    Some(podium_init::os_image::hex(&podium_init::sealing::sha256(&[&public])))
+}
+
+/// Accepts what a machine config does.
+fn read_token(path: &Path) -> anyhow::Result<Vec<u8>> {
+    let text = read(path)?;
+    let unpadded = text.trim_start_matches('\u{feff}').trim().trim_end_matches('=');
+    URL_SAFE_NO_PAD.decode(unpadded).with_context(|| path.display().to_string())
 }
 
 fn random_bytes() -> anyhow::Result<Vec<u8>> {

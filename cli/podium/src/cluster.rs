@@ -11,6 +11,7 @@ use clap::{Args, Subcommand};
 pub(crate) mod backup;
 pub(crate) mod bootstrap;
 mod dashboard;
+pub(crate) mod expulsion;
 pub(crate) mod generate;
 pub(crate) mod import;
 mod kubeconfig;

@@ -157,7 +157,12 @@ impl SecretsDir {
             )));
         }
         let (all, token) = (servers::resolve(&urls)?, credentials.token().to_vec());
-        let ask = move |server: &servers::Server| cluster_authority(server.address, &token);
+        let next_token = credentials.read_next_token()?;
+        let ask = move |server: &servers::Server| match &next_token {
+            Some(next) => cluster_authority(server.address, next)
+                .or_else(|_| cluster_authority(server.address, &token)),
+            None => cluster_authority(server.address, &token),
+        };
         let found = progress::during(api::WAITING, || servers::first(&all, 0, ask));
         let (answers, authority) = found.with_context(|| api::silent(name))?;
         // Put the responding server first, because kubectl uses only that one.

@@ -102,6 +102,17 @@ pub(crate) fn follow(
     old: &Context,
     new: &Context,
 ) -> anyhow::Result<Vec<PathBuf>> {
+    let old_key = read_key(&old.user);
+    follow_keys(files, old, new, &|key| Some(key) == old_key.as_deref())
+}
+
+/// Like [`follow`], for all users of the cluster whose key is selected by `is_replaced`.
+pub(crate) fn follow_keys(
+    files: &[PathBuf],
+    old: &Context,
+    new: &Context,
+    is_replaced: &dyn Fn(&str) -> bool,
+) -> anyhow::Result<Vec<PathBuf>> {
     let read = |file: &PathBuf| {
         let config = parse(&fs::read_to_string(file).ok()?).ok()?;
         Some((std::path::absolute(file).ok()?, config))
@@ -118,16 +129,26 @@ pub(crate) fn follow(
         all.iter().flat_map(of).collect::<Vec<_>>()
     };
     // A context, its cluster and its user may each be in a file of their own.
-    let clusters = found("cluster", &|_, it| is_same(it, &old.cluster));
+    let holders = found("user", &|_, user| read_key(user).is_some_and(|key| is_replaced(&key)));
+    let own_contexts =
+        found("context", &|_, context| holders.iter().any(|(_, user, _)| context["user"] == *user));
+    // After an immediate CA rotation no root is shared, but the key and the name or address still are.
+    let clusters = found("cluster", &|entry_name, cluster| {
+        let is_alike = entry_name == name(&old.name) || cluster["server"] == old.cluster["server"];
+        is_same(cluster, &old.cluster)
+            || (is_alike
+                && own_contexts.iter().any(|(.., context)| context["cluster"] == entry_name))
+    });
     let contexts =
         found("context", &|_, it| clusters.iter().any(|(_, name, _)| it["cluster"] == *name));
-    let key = |user: &Value| pem(user, "client-key").ok().flatten();
-    let users = found("user", &|name, it| {
-        let is_used = contexts.iter().any(|(.., context)| context["user"] == name);
-        is_used && new.user != old.user && key(it).is_some() && key(it) == key(&old.user)
+    let mut users = holders;
+    users.retain(|(_, user, _)| {
+        new.user != old.user && contexts.iter().any(|(.., context)| context["user"] == *user)
     });
     let authority = json!({AUTHORITY: new.cluster[AUTHORITY]});
-    let clusters = clusters.into_iter().filter(|(.., it)| roots(it) != roots(&new.cluster));
+    let clusters = clusters
+        .into_iter()
+        .filter(|(.., it)| !roots(it).is_empty() && roots(it) != roots(&new.cluster));
     let clusters = clusters.map(|(file, name, _)| (file, "cluster", name, &authority));
     let users = users.into_iter().map(|(file, name, _)| (file, "user", name, &new.user));
     let mut changed = Vec::new();
@@ -141,6 +162,10 @@ pub(crate) fn follow(
         }
     }
     Ok(changed)
+}
+
+fn read_key(user: &Value) -> Option<String> {
+    pem(user, "client-key").ok().flatten()
 }
 
 /// Sets an entry's `*-data` fields and removes the corresponding file paths.
@@ -228,7 +253,7 @@ fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     ensure!(
         cluster(config, &name).is_none_or(may_go),
         "{name} is another cluster in this kubeconfig: choose a different --name, or run `podium kubeconfig --remove \
-         --name {}`",
+         --name {}`; if its CA was replaced, run `podium key rotate kubeconfig` with these options",
         context.name
     );
     let new = context.document(&name, &name);

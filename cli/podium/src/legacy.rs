@@ -62,7 +62,7 @@ pub(crate) enum Shared {
     Capture(rig::capture::Options),
     Demote(machine::MachineArgs),
     Drops(packet_drops::Options),
-    Expel(removal::ExpelArgs),
+    Expel(crate::cluster::expulsion::Options),
     Fault(rig::fault::Options),
     List,
     Load(load_image::Options),

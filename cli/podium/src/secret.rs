@@ -22,6 +22,24 @@ pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     written.with_context(|| path.display().to_string())
 }
 
+/// Fails if an output file exists, and is a private key, a kubeconfig or a backup key.
+pub(crate) fn refuse_overwrite(path: &Path) -> anyhow::Result<()> {
+    const CREDENTIAL_BYTES_MAX: u64 = 1 << 20;
+    if path.metadata().is_ok_and(|found| found.is_file() && found.len() <= CREDENTIAL_BYTES_MAX)
+        && let Ok(text) = std::fs::read_to_string(path)
+    {
+        let has_key = text.contains("PRIVATE KEY")
+            || text.contains("client-key")
+            || podium_backup::Key::parse(text.as_bytes()).is_ok();
+        anyhow::ensure!(
+            !has_key,
+            "{} has a key, so it is not overwritten: choose another file",
+            path.display()
+        );
+    }
+    Ok(())
+}
+
 /// Creates or replaces a file that no other user can read at any time. `write` creates it at a temporary path.
 pub(crate) fn replace(
     path: &Path,

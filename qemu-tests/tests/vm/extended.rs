@@ -5,4 +5,5 @@ mod disks;
 mod fault_injection;
 mod recovery;
 mod snapshot;
+mod stolen_machine;
 mod vm_rollback;

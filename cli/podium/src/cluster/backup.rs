@@ -3,6 +3,7 @@
 //! The BackupPlan schedules automatic backups. [`restore`] restores one.
 
 mod contents;
+mod credentials;
 mod delivery;
 mod inspect;
 mod jobs;
@@ -128,6 +129,20 @@ fn path(end: &str) -> String {
 }
 
 fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow::Result<()> {
+    let fingerprint = set_key(api, file, *replace)?;
+    let words = format!(
+        "The backup key is {fingerprint}. Store {} outside the cluster: backups cannot be read without it.",
+        file.display()
+    );
+    output::print_result(&json!({"fingerprint": fingerprint}), words)
+}
+
+pub(super) fn read_key_fingerprint(api: &Api) -> anyhow::Result<Option<String>> {
+    Ok(api.read(&path(wire::KEY))?["fingerprint"].as_str().map(str::to_owned))
+}
+
+/// Creates the file if needed, and returns the key's fingerprint.
+pub(super) fn set_key(api: &Api, file: &Path, replace: bool) -> anyhow::Result<String> {
     let held = api.read(&path(wire::KEY))?;
     let own = file.exists().then(|| source::read_key(file)).transpose()?;
     let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
@@ -149,11 +164,7 @@ fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow:
     if held["fingerprint"].as_str().is_some_and(|held| held != key.fingerprint()) {
         progress::note("podium: warning: the existing backups need the old key, so keep it");
     }
-    let (fingerprint, file) = (key.fingerprint(), file.display());
-    let words = format!(
-        "The backup key is {fingerprint}. Store {file} outside the cluster: backups cannot be read without it."
-    );
-    output::print_result(&json!({"fingerprint": fingerprint}), words)
+    Ok(key.fingerprint())
 }
 
 fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> {
@@ -195,6 +206,7 @@ fn keep(
     key: &Key,
     write: impl FnOnce(&mut std::fs::File) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
+    crate::secret::refuse_overwrite(file)?;
     let folder = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
     let mut new =
         tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;

@@ -5,6 +5,7 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use podium_client::kubeconfig::Context;
+use podium_types::kinds::podium::machine::is_expelled;
 use serde_json::{Value, json};
 
 use super::objects::{MACHINES, address, votes};
@@ -76,7 +77,10 @@ fn with_voters(mut urls: Vec<String>, machines: &[Value], given: &[Value]) -> Ve
     if machines.iter().filter_map(url).chain(lasting.clone()).any(|own| urls.contains(&own)) {
         urls.retain(|url| Some(url) != lasting.as_ref());
         urls.splice(..0, lasting);
-        let voters = machines.iter().filter(|machine| votes(machine)).filter_map(url);
+        let voters = machines
+            .iter()
+            .filter(|machine| votes(machine) && !is_expelled(machine))
+            .filter_map(url);
         let more: Vec<String> = voters.filter(|url| !urls.contains(url)).collect();
         urls.extend(more);
     }

@@ -8,7 +8,7 @@ pub(super) mod impact;
 mod inspection;
 mod list;
 mod maintenance;
-mod patch;
+pub(super) mod patch;
 mod power;
 mod selection;
 mod watch;
@@ -107,7 +107,7 @@ pub(crate) enum Command {
     /// Destructive: wipe a machine's container images, state or entire disk.
     Reset(ResetArgs),
     /// Destructive: permanently ban a compromised machine.
-    Expel(removal::ExpelArgs),
+    Expel(super::expulsion::Options),
 }
 
 /// Options of `podium machine approve`.
@@ -177,7 +177,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Replace(arguments) => removal::replace(dir, &arguments),
         Command::DeleteFiles(arguments) => delete_files(dir, &arguments),
         Command::Reset(arguments) => reset(dir, &arguments),
-        Command::Expel(arguments) => removal::expel(dir, &arguments),
+        Command::Expel(arguments) => super::expulsion::run(dir, &arguments),
     }
 }
 

@@ -47,7 +47,7 @@ pub(super) struct RunArgs {
     #[arg(long)]
     pub(super) dry_run: bool,
     #[command(flatten)]
-    confirmation: Confirmation,
+    pub(super) confirmation: Confirmation,
 }
 
 impl SelectionArgs {

@@ -1,4 +1,4 @@
-//! `podium machine replace` and `podium machine expel`: take a dead or compromised machine out of the cluster.
+//! `podium machine replace`: takes a dead machine out of the cluster.
 
 use std::path::Path;
 
@@ -11,19 +11,11 @@ use serde_json::{Value, json};
 
 use super::machine::MachineArgs;
 use super::machine::impact::list_losses;
-use super::objects::NODES;
+use super::objects::{NODES, votes};
 use super::token;
 use super::voters::{VoterAction, read_quorum, set_voting};
 use crate::confirm::Confirmation;
-use crate::output;
-
-#[derive(Debug, Args)]
-pub(crate) struct ExpelArgs {
-    #[command(flatten)]
-    machine: MachineArgs,
-    #[command(flatten)]
-    confirmation: Confirmation,
-}
+use crate::{output, progress};
 
 #[derive(Debug, Args)]
 pub(crate) struct ReplaceArgs {
@@ -34,19 +26,6 @@ pub(crate) struct ReplaceArgs {
     reinstall: bool,
     #[command(flatten)]
     confirmation: Confirmation,
-}
-
-pub(super) fn expel(
-    dir: &Path,
-    ExpelArgs { machine, confirmation }: &ExpelArgs,
-) -> anyhow::Result<()> {
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
-    machine.read(&api)?;
-    let mut losses =
-        vec![format!("{name} is cut off, and the join tokens on its disk are revoked")];
-    losses.extend(list_losses(&api, name));
-    confirmation.warn(&losses)?;
-    set_voting(dir, machine, VoterAction::Expel)
 }
 
 pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()> {
@@ -76,15 +55,28 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         "{name} was expelled, so its token must stay revoked: use `podium token create`"
     );
     let token = object::label(&old, LABEL).unwrap_or(FOUNDING);
-    let mut losses = vec![format!(
-        "the old {name} can never rejoin, and the join token {token} on its disk admits one machine within a day"
-    )];
+    let may_reopen = token::may_reopen(&api, token, name)?;
+    let mut losses = vec![format!("the old {name} can never rejoin")];
+    if may_reopen {
+        losses.push(format!("the join token {token} on its disk admits one machine within a day"));
+    }
     losses.extend(list_losses(&api, name));
     confirmation.warn(&losses)?;
     for path in [node_path, machine.path()] {
         if api.find(&path)?.is_some() {
             api.send("DELETE", &path, &Value::Null)?;
         }
+    }
+    if !may_reopen {
+        progress::note(format!(
+            "{name} is removed. The join token {token} stays revoked, so add this to its config, and install it on a blank disk:"
+        ));
+        let may_vote = is_missing_voter
+            || ["Preferred", "Allowed", "Reserve"]
+                .iter()
+                .any(|value| old["spec"]["voting"] == *value)
+            || votes(&old);
+        return token::create_replacement(&api, token, name, may_vote);
     }
     token::renew_once(&api, token).map_err(|error| {
         error.context(format!("{name} is removed, but it needs a token from `podium token`"))

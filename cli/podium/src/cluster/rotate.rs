@@ -4,6 +4,9 @@
 //! performs.
 
 mod admin;
+mod files;
+mod propagation;
+pub(super) mod stolen_machine;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -17,14 +20,18 @@ use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use serde_json::{Value, json};
 
+use self::files::CredentialFiles;
+use self::propagation::Scope;
 use super::objects::{list, text};
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{duration, output, progress};
 
-const PATH: &str = "/podium/v1/rotation";
+pub(super) const PATH: &str = "/podium/v1/rotation";
 /// Timeout for a new key to become active. It takes seconds, plus as long again for each leader failure.
 const LIMIT: Duration = Duration::from_secs(600);
+/// Covers an election, the restart of a voter, or the announcement of a CA.
+const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
 const PAUSE: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
@@ -88,7 +95,10 @@ pub(crate) fn run(dir: &Path, command: &KeyCommand) -> anyhow::Result<()> {
 
 fn list_keys(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let keys = at.api(dir)?.read(PATH)?;
-    output::print_result(&keys, draw(&keys))
+    let obstacles = propagation::list_obstacles(&keys, Scope::VotersAndPods);
+    let notes: String =
+        obstacles.iter().map(|obstacle| format!("Not complete: {obstacle}.\n")).collect();
+    output::print_result(&keys, draw(&keys) + &notes)
 }
 
 fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
@@ -97,8 +107,13 @@ fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
         RotateCommand::Authority(options) => authority(dir, options),
         RotateCommand::Tokens(TokenKeyArgs { now, at }) => {
             let api = at.api(dir)?;
+            api.read(PATH)?;
             order(&api, &format!("tokens?now={now}"))?;
-            let keys = signing(&api, "/tokens")?;
+            let keys = if *now {
+                propagation::confirm(&api, Scope::Voters)?
+            } else {
+                signing(&api, "/tokens")?
+            };
             let words = match now {
                 true => {
                     "All tokens and dashboard sessions are invalid. Pods get new tokens; recreate manually issued ones."
@@ -110,24 +125,29 @@ fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
         RotateCommand::Admin(options) => admin::run(dir, options),
         RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
         RotateCommand::Kubeconfig(at) => {
-            let files = renew(&at.api(dir)?, &at.kubeconfigs(dir))?;
+            let (locked, api) = CredentialFiles::lock(dir, at)?;
+            api.read("/version")?;
+            let (_, files) = renew(&api, &locked.kubeconfigs)?;
             output::print_result(&json!({"kubeconfigs": files}), renewed(&files))
         }
     }
 }
 
 fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
-    let api = at.api(dir)?;
+    let (locked, api) = CredentialFiles::lock(dir, at)?;
     let leads_on = api.read(PATH)?["authority"]["leadsOn"] == true;
     order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap.as_secs()))?;
     let mut keys = signing(&api, "/authority")?;
-    let files = renew(&api, &at.kubeconfigs(dir)).context(
+    let (api, files) = renew(&api, &locked.kubeconfigs).context(
         "the CA was rotated, but your kubeconfig was not updated: run `podium key rotate kubeconfig`",
     )?;
+    if *now || overlap.is_zero() {
+        keys = propagation::confirm(&api, Scope::VotersAndPods)?;
+    }
     let mut words = format!("{}\n{}", draw(&keys), renewed(&files));
-    words += match now {
+    words += match *now || overlap.is_zero() {
         true => {
-            "All user certificates are invalid: run `podium user remove` and `podium user add` for each user. Until \
+            "All user certificates are invalid: run `podium user kubeconfig NAME` for each user. Until \
              a kubeconfig has the new CA, anyone with the old CA key can impersonate the cluster, so distribute it \
              over a trusted channel.\n"
         }
@@ -144,8 +164,46 @@ fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result
     output::print_result(&keys, words)
 }
 
+/// Each request is safe to repeat.
 fn order(api: &Api, what: &str) -> anyhow::Result<Value> {
-    api.send("POST", &format!("{PATH}/{what}"), &Value::Null)
+    retry(|| api.send("POST", &format!("{PATH}/{what}"), &Value::Null))
+}
+
+fn read_keys(api: &Api) -> anyhow::Result<Value> {
+    retry(|| api.read(PATH))
+}
+
+/// Repeats a request while the cluster is unavailable.
+pub(super) fn retry<T>(request: impl Fn() -> anyhow::Result<T>) -> anyhow::Result<T> {
+    let attempt = || match request() {
+        Err(error)
+            if matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Trouble) =>
+        {
+            Ok(None)
+        }
+        result => result.map(Some),
+    };
+    progress::until(RETRY_TIMEOUT, PAUSE, attempt)?.map_or_else(request, Ok)
+}
+
+/// Returns the context with the cluster's current CA, unless it cannot connect with that, as behind a proxy that terminates TLS.
+pub(super) fn refresh_authority(api: &Api, context: Context) -> Context {
+    let Ok(renewal) = api.send("POST", &format!("{PATH}/renewal"), &Value::Null) else {
+        return context;
+    };
+    let refreshed = with_authority(context.clone(), text(&renewal, "/authority"));
+    if Api::new(refreshed.clone()).and_then(|api| api.read("/version")).is_ok() {
+        refreshed
+    } else {
+        context
+    }
+}
+
+pub(super) fn with_authority(mut context: Context, authority_pem: &str) -> Context {
+    if context.cluster[kubeconfig_merge::AUTHORITY].is_string() {
+        context.cluster[kubeconfig_merge::AUTHORITY] = json!(kubeconfig::data(authority_pem));
+    }
+    context
 }
 
 /// Waits until the new key of this kind is active, and returns the cluster's keys.
@@ -179,23 +237,26 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
     })
 }
 
-/// Writes the new CA and user certificate into the files that have the old ones, and returns those files.
-fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<Vec<PathBuf>> {
+/// Writes the new CA and user certificate into the files that have the old ones. Returns a client that uses them, and those files.
+fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<(Api, Vec<PathBuf>)> {
     let NewKey { key_pem, request } = NewKey::make()?;
-    let given = order(api, &format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request)))?;
-    let mut new: Context = api.context().clone();
-    if new.cluster[kubeconfig_merge::AUTHORITY].is_string() {
-        new.cluster[kubeconfig_merge::AUTHORITY] =
-            json!(kubeconfig::data(text(&given, "/authority")));
-    }
+    let request = format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request));
+    let ask = || Ok(Some(order(api, &request)?).filter(|renewal| renewal["announced"] != true));
+    let given =
+        progress::during("waiting for the new CA", || progress::until(RETRY_TIMEOUT, PAUSE, ask))?;
+    let given = given.ok_or_else(|| {
+        ExitReason::Late
+            .because("nothing was renewed: the new CA does not sign yet; try again later")
+    })?;
+    let mut new = with_authority(api.context().clone(), text(&given, "/authority"));
     if let Some(certificate) = given["certificate"].as_str() {
         new.user = kubeconfig::user(certificate, &key_pem);
     }
-    let tried = Api::new(new.clone()).and_then(|api| api.read("/version"));
-    tried.context(
+    let renewed = Api::new(new.clone())?;
+    retry(|| renewed.read("/version")).context(
         "the updated kubeconfig cannot connect and was not saved; check for a proxy that terminates TLS",
     )?;
-    kubeconfig_merge::follow(files, api.context(), &new)
+    Ok((renewed, kubeconfig_merge::follow(files, api.context(), &new)?))
 }
 
 fn renewed(files: &[PathBuf]) -> String {

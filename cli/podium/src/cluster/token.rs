@@ -25,6 +25,7 @@ use crate::connect::{Api, ClusterArgs};
 use crate::{duration, output, secret};
 
 const TOKENS: &str = "/apis/podium.dev/v1/jointokens";
+const REINSTALL_TTL: Duration = Duration::from_hours(24);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -34,7 +35,7 @@ pub(crate) enum Command {
     List(ClusterArgs),
     /// Revoke a join token. Joined machines stay. The token in the cluster's initial config is named `founding`.
     Revoke(TokenArgs),
-    /// Reactivate a join token for anyone who has it, including on a removed disk.
+    /// Reactivate a join token for anyone who has it, including on a removed disk. One on an expelled machine stays revoked.
     Renew(RenewArgs),
 }
 
@@ -69,12 +70,15 @@ pub(crate) struct CreateArgs {
 pub(crate) struct RenewArgs {
     #[command(flatten)]
     token: TokenArgs,
+    /// Stop requiring approval, which the token otherwise keeps.
+    #[arg(long, conflicts_with = "approval")]
+    no_approval: bool,
     #[command(flatten)]
     terms: TokenLimits,
 }
 
 /// A token's lifetime, use limit and approval requirement.
-#[derive(Debug, Args)]
+#[derive(Debug, Clone, Copy, Args)]
 struct TokenLimits {
     /// Lifetime, such as 30m, 12h or 7d. 0s never expires.
     #[arg(long, default_value = "24h", value_name = "DURATION", value_parser = duration::parse)]
@@ -126,9 +130,20 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
                 .map_err(|error| unknown(token, error))?;
             output::print_result(&json!({"name": token}), format!("the token {token} is revoked"))
         }
-        Command::Renew(RenewArgs { token, terms }) => {
+        Command::Renew(RenewArgs { token, terms, no_approval }) => {
             let name = &token.token;
-            renew(&token.at.api(dir)?, name, terms)?;
+            let api = token.at.api(dir)?;
+            let before = api.find(&path(name))?.unwrap_or_default();
+            let terms = TokenLimits {
+                approval: terms.approval || (before["spec"]["approval"] == true && !no_approval),
+                ..*terms
+            };
+            renew(&api, name, &terms)?;
+            if let Some(reason) = before["spec"]["revoked"].as_str() {
+                crate::progress::note(format!(
+                    "podium: warning: all copies of the token are valid again, although it was revoked: {reason}"
+                ));
+            }
             output::print_result(&json!({"name": name}), format!("{name} admits {terms}"))
         }
     }
@@ -180,14 +195,53 @@ fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Whether a reinstalled machine may use its token again: it has no revocation other than for that machine's own removal.
+pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result<bool> {
+    let Some(token) = api.find(&path(name))? else { return Ok(false) };
+    if token["spec"]["revoked"]
+        .as_str()
+        .is_some_and(|reason| reason != join_token::describe_removal(machine))
+    {
+        return Ok(false);
+    }
+    let patch = json!({"spec": {"revoked": null, "uses": 0}}).to_string();
+    let response = api.request(
+        "PATCH",
+        &format!("{}?dryRun=All", path(name)),
+        "application/merge-patch+json",
+        patch.as_bytes(),
+    )?;
+    Ok(response.status != 422)
+}
+
+/// Creates and prints a token for one reinstalled machine, in place of a revoked one.
+pub(super) fn create_replacement(
+    api: &Api,
+    revoked: &str,
+    machine: &str,
+    may_vote: bool,
+) -> anyhow::Result<()> {
+    let approval = api.find(&path(revoked))?.is_some_and(|token| token["spec"]["approval"] == true);
+    let bytes = secret::random()?;
+    let mut spec =
+        TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
+    spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
+    spec["right"] = json!(if may_vote { VOTER } else { WORKER });
+    let created = make(api, &json!({"generateName": "join-"}), spec)?;
+    let token = URL_SAFE_NO_PAD.encode(bytes);
+    output::print_result(
+        &json!({"machine": machine, "token": object::name(&created), "joinToken": token}),
+        format!("cluster:\n  expect: 0\n  joinToken: {token}"),
+    )
+}
+
 /// Lets a token admit one more machine within a day. It keeps its need for approval.
 pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
-    const TTL: Duration = Duration::from_hours(24);
     let token = api.find(&path(name))?.unwrap_or_default();
     let (spec, now) = (&token["spec"], Timestamp::now());
     // Uses that an earlier call has added stay.
     let expires = spec["expires"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
-    let is_recent = expires.is_some_and(|time| (now..=now + TTL).contains(&time));
+    let is_recent = expires.is_some_and(|time| (now..=now + REINSTALL_TTL).contains(&time));
     let unused = spec["uses"]
         .as_i64()
         .filter(|_| is_recent)
@@ -196,7 +250,7 @@ pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
         api,
         name,
         &TokenLimits {
-            ttl: TTL,
+            ttl: REINSTALL_TTL,
             uses: (unused + 1).try_into()?,
             approval: spec["approval"] == true,
         },

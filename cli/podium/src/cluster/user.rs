@@ -4,6 +4,7 @@
 //! bindings, so one deletion revokes everything.
 
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
@@ -16,10 +17,13 @@ use super::kubeconfig::portable;
 use super::objects::{list, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
-use crate::output;
+use crate::{output, progress};
 
 const PEOPLE: &str = "/apis/podium.dev/v1/people";
 const RBAC: &str = "/apis/rbac.authorization.k8s.io/v1";
+/// A removed user's name is free once the garbage collector has deleted the bindings.
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(30);
+const POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Command {
@@ -65,9 +69,8 @@ pub(crate) struct KubeconfigArgs {
     /// Default namespace of the kubeconfig.
     #[arg(long, short)]
     namespace: Option<String>,
-    /// Write the kubeconfig to this file instead of printing it.
-    #[arg(long)]
-    out: Option<PathBuf>,
+    #[command(flatten)]
+    out: Destination,
 }
 
 /// Options of `podium user add`.
@@ -75,9 +78,33 @@ pub(crate) struct KubeconfigArgs {
 pub(crate) struct AddArgs {
     #[command(flatten)]
     grant: GrantArgs,
+    #[command(flatten)]
+    out: Destination,
+}
+
+#[derive(Debug, Args)]
+struct Destination {
     /// Write the kubeconfig to this file instead of printing it.
     #[arg(long)]
     out: Option<PathBuf>,
+    /// Replace that file if it exists.
+    #[arg(long, requires = "out")]
+    replace: bool,
+}
+
+impl Destination {
+    fn check(&self) -> anyhow::Result<Option<&Path>> {
+        if let Some(file) = &self.out
+            && !self.replace
+            && file.metadata().is_ok_and(|found| found.len() > 0)
+        {
+            anyhow::bail!(
+                "--out: {} exists, and nothing was changed; choose another file, or pass --replace",
+                file.display()
+            );
+        }
+        Ok(self.out.as_deref())
+    }
 }
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
@@ -93,19 +120,20 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             )
         }
         Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => {
-            issue(&person.at.api(dir)?, &person.user, namespace.clone(), out.as_deref())
+            issue(&person.at.api(dir)?, &person.user, namespace.clone(), out.check()?)
         }
         Command::List(at) => {
             let api = at.api(dir)?;
-            let bindings = [
-                api.items(&format!("{RBAC}/clusterrolebindings"))?,
-                api.items(&format!("{RBAC}/rolebindings"))?,
-            ];
-            let people = people(&api.items(PEOPLE)?, &bindings.concat());
+            let people = people(&api.items(PEOPLE)?, &list_bindings(&api)?);
             output::print_result(&json!({"users": people}), draw(&people))
         }
         Command::Remove(UserArgs { user, at }) => {
-            remove(&at.api(dir)?, user)?;
+            let api = at.api(dir)?;
+            remove(&api, user)?;
+            warn_of_bindings(&api, user);
+            progress::note(
+                "ServiceAccount tokens that the user obtained stay valid until `podium key rotate service-account --now`.",
+            );
             output::print_result(&json!({"user": user}), format!("removed the user {user}"))
         }
     }
@@ -126,7 +154,14 @@ fn check_roles(api: &Api, roles: &[String]) -> anyhow::Result<()> {
 
 fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     let name = &grant.person.user;
+    let out = out.check()?;
     check_roles(api, &grant.roles)?;
+    let is_being_removed = || {
+        api.read(&format!("{PEOPLE}/{name}"))
+            .is_ok_and(|person| person["metadata"]["deletionTimestamp"].is_string())
+    };
+    progress::until(REMOVAL_TIMEOUT, POLL_INTERVAL, || Ok((!is_being_removed()).then_some(())))?;
+    warn_of_bindings(api, name);
     let wanted =
         json!({"apiVersion": "podium.dev/v1", "kind": "Person", "metadata": {"name": name}});
     let response =
@@ -137,11 +172,50 @@ fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     );
     let user = api::json(&response).with_context(|| format!("add {name}"))?;
     let handed = bind(api, grant, &user)
-        .and_then(|()| issue(api, name, grant.namespaces.first().cloned(), out.as_deref()));
+        .and_then(|()| issue(api, name, grant.namespaces.first().cloned(), out));
     handed.inspect_err(|_| {
         // Clean up the partial user. A cleanup failure would have the same cause as the reported error.
         let _ = remove(api, name);
     })
+}
+
+fn list_bindings(api: &Api) -> anyhow::Result<Vec<Value>> {
+    Ok([
+        api.items(&format!("{RBAC}/clusterrolebindings"))?,
+        api.items(&format!("{RBAC}/rolebindings"))?,
+    ]
+    .concat())
+}
+
+fn has_subject(binding: &Value, name: &str) -> bool {
+    list(binding, "/subjects")
+        .iter()
+        .any(|subject| subject["kind"] == "User" && subject["name"] == name)
+}
+
+/// Names the bindings that outlive the user, because `podium user` did not create them.
+fn warn_of_bindings(api: &Api, name: &str) {
+    let bindings = list_bindings(api).unwrap_or_else(|error| {
+        progress::note(format!(
+            "podium: warning: cannot check for other bindings of {name}: {error:#}"
+        ));
+        Vec::new()
+    });
+    let is_owned = |binding: &Value| {
+        list(binding, "/metadata/ownerReferences")
+            .iter()
+            .any(|owner| owner["kind"] == "Person" && owner["name"] == name)
+    };
+    for binding in
+        bindings.iter().filter(|binding| has_subject(binding, name) && !is_owned(binding))
+    {
+        let place = binding["metadata"]["namespace"].as_str().unwrap_or("the whole cluster");
+        progress::note(format!(
+            "podium: warning: the binding {} gives any user named {name} the role {} in {place}",
+            text(binding, "/metadata/name"),
+            text(binding, "/roleRef/name")
+        ));
+    }
 }
 
 fn bind(api: &Api, grant: &GrantArgs, user: &Value) -> anyhow::Result<()> {
@@ -168,7 +242,8 @@ fn issue(
     let answer = api.request("POST", &path, "application/pkcs10", &request)?;
     let user =
         kubeconfig::user(&api::text(&answer).context("issue the user's certificate")?, &key_pem);
-    let context = Context { user, namespace, ..portable(api) };
+    let context =
+        Context { user, namespace, ..super::rotate::refresh_authority(api, portable(api)) };
     let config = context.document(&context.name, name);
     let text = format!("{config:#}");
     let Some(file) = out else { return output::print_result(&config, text) };
@@ -209,21 +284,17 @@ fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
 }
 
 fn secret_file(path: &Path, content: &str) -> anyhow::Result<()> {
-    use std::io::Write as _;
-    use std::os::unix::fs::OpenOptionsExt as _;
-    let mut options = std::fs::OpenOptions::new();
-    let file = options.write(true).create(true).truncate(true).mode(0o600).open(path);
-    let written = file.and_then(|mut file| file.write_all(content.as_bytes()));
-    written.with_context(|| format!("write {}", path.display()))
+    let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
+    crate::secret::replace(&path, |path| {
+        std::fs::write(path, content).with_context(|| format!("write {}", path.display()))
+    })
 }
 
 /// Lists users with their roles. A role without a namespace is cluster-wide.
 fn people(users: &[Value], bindings: &[Value]) -> Vec<Value> {
     let person = |user: &Value| {
         let name = text(user, "/metadata/name");
-        let is_of = |binding: &&Value| {
-            list(binding, "/subjects").iter().any(|it| it["kind"] == "User" && it["name"] == name)
-        };
+        let is_of = |binding: &&Value| has_subject(binding, name);
         let role = |it: &Value| json!({"role": it["roleRef"]["name"], "namespace": it["metadata"]["namespace"]});
         let roles: Vec<Value> = bindings.iter().filter(is_of).map(role).collect();
         let is_going = !text(user, "/metadata/deletionTimestamp").is_empty();

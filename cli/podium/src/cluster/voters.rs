@@ -1,4 +1,4 @@
-//! `podium cluster voters`, `promote`, `demote`, `replace` and `expel`: control-plane membership.
+//! `podium cluster voters`, `promote`, `demote` and `replace`: control-plane membership.
 //!
 //! The cluster selects its voters from the eligible machines. These commands only set a Machine's `spec.voting`, and the leader changes the
 //! membership when it is safe.
@@ -7,6 +7,7 @@ use std::path::Path;
 
 use podium_client::conditions::is_ready;
 use podium_init::recovery::{self, QuorumReport};
+use podium_types::kinds::podium::machine::is_expelled;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -24,8 +25,6 @@ pub(crate) enum VoterAction {
     Demote,
     /// Replace the voter with another machine.
     Replace,
-    /// Ban the machine from the cluster.
-    Expel,
 }
 
 impl VoterAction {
@@ -37,10 +36,6 @@ impl VoterAction {
             Self::Replace => (
                 "Reserve",
                 "will be replaced, and will be a voter again only if no other machine is eligible",
-            ),
-            Self::Expel => (
-                "Expelled",
-                "is disconnected and cannot rejoin; the tokens on its disk are revoked",
             ),
         }
     }
@@ -119,7 +114,9 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
             text(node, "/metadata/name") == name && node["spec"]["unschedulable"] == true
         })
     };
-    let available = || workers.iter().filter(|row| row.ready && !is_cordoned(row.name));
+    let available = || {
+        workers.iter().filter(|row| row.ready && row.voting != "Expelled" && !is_cordoned(row.name))
+    };
     let eligible =
         available().find(|row| ["Preferred", "Allowed", "Reserve"].contains(&row.voting));
     match (eligible.map(|row| row.name), available().next().map(|row| row.name)) {
@@ -140,7 +137,12 @@ pub(crate) fn set_voting(
     let (api, name) = (machine.at.api(dir)?, &machine.machine);
     let (voting, outcome) = word.told();
     // Read first, for a helpful error if the machine does not exist.
-    machine.read(&api)?;
+    let current = machine.read(&api)?;
+    // Servers before 0.4.0 would lift the ban.
+    anyhow::ensure!(
+        !is_expelled(&current),
+        "{name} was expelled, which is permanent; the cluster replaces it by itself"
+    );
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
     // The change may already be restarting the API server, and this note is optional.
     if let (Ok(machines), Ok(nodes), VoterAction::Demote | VoterAction::Replace) =

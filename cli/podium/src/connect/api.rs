@@ -266,6 +266,9 @@ impl Api {
     }
 
     fn broken(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
+        if servers::is_certificate_refused(error) {
+            return ExitReason::Denied.because(format!("authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an administrator for a new kubeconfig", self.context.name));
+        }
         let next = match method {
             "GET" => "try again",
             _ => "the request may have been applied, so check before retrying",

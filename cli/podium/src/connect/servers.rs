@@ -93,11 +93,26 @@ pub(super) fn words(error: &anyhow::Error) -> String {
     }
 }
 
+pub(super) fn is_certificate_refused(error: &anyhow::Error) -> bool {
+    use rustls::AlertDescription::{
+        BadCertificate, CertificateExpired, CertificateUnknown, DecryptError, UnknownCA,
+    };
+    matches!(
+        find_tls_error(error),
+        Some(rustls::Error::AlertReceived(
+            BadCertificate | CertificateExpired | CertificateUnknown | DecryptError | UnknownCA
+        ))
+    )
+}
+
+fn find_tls_error(error: &anyhow::Error) -> Option<&rustls::Error> {
+    error
+        .chain()
+        .find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
+}
+
 fn describe_clock_skew(error: &anyhow::Error) -> Option<String> {
-    let tls_error = error.chain().find_map(|cause| {
-        cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref::<rustls::Error>()
-    });
-    let (relation, limit, now) = match tls_error? {
+    let (relation, limit, now) = match find_tls_error(error)? {
         rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
             time,
             not_before,

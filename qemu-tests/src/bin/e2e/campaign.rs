@@ -31,7 +31,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 37] = [
+const CAMPAIGNS: [Suite; 38] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",

@@ -18,9 +18,11 @@ use podium_backup::restore::{
 };
 use podium_backup::wire::{self, Phase, RestoreProgress, RestoreRequest};
 use podium_client::exit::ExitReason;
+use podium_types::kind::resources;
 use podium_types::{ObjectKey, namespace, object, restore_hold};
 use serde_json::{Value, json};
 
+use super::credentials::RestoredKeys;
 use super::delivery::{VolumeSender, post, retry};
 use super::source::{Source, runtime};
 use super::{inspect, path};
@@ -30,6 +32,10 @@ use crate::{output, progress};
 
 /// Record and byte limits per transaction. They leave room for one more maximum-size record within the store's limit.
 const BATCH: (usize, usize) = (500, 1 << 20);
+const RESTORED_CA: &str =
+    ", including its CA: existing kubeconfigs work once they use the new address.";
+const KEPT_CA: &str =
+    ". This cluster keeps its rotated CA, so users need `podium user kubeconfig`.";
 const ON_HOLD: &str = "\nNFS and CSI volumes and address pools are on hold, because the original cluster may still use them.\n\
                        To use them here, stop that cluster and run `podium backup take-over`.";
 
@@ -79,6 +85,7 @@ struct Inspection {
     claims: Claims,
     /// The Namespace `kube-system`.
     system: Records,
+    users: Vec<String>,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -95,7 +102,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             "--namespace, --empty-volumes, --replace, --dry-run and --skip need objects to restore, such as namespace/shop",
         ));
     }
-    let ((key, shelf), api, runtime) = (options.source.open()?, options.at.api(dir)?, runtime()?);
+    let ((key, shelf), api) = (options.source.open()?, options.at.api(dir)?);
     let features = api.read(&path(wire::KEY))?;
     let can_resume = features["resumableRestore"] == true;
     if is_partial || run.paused {
@@ -107,7 +114,18 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if is_partial {
         return super::partial::run(&api, options, can_resume);
     }
-    let reader = Reader { key: &key, storage: &*shelf };
+    restore_all(dir, options, &api, Reader { key: &key, storage: &*shelf }, &features)
+}
+
+fn restore_all(
+    dir: &Path,
+    options: &Options,
+    api: &Api,
+    reader: Reader<'_>,
+    features: &Value,
+) -> anyhow::Result<()> {
+    let (run, runtime) = (&options.run, runtime()?);
+    let can_resume = features["resumableRestore"] == true;
     let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
     // Resume with the same backup, even if the bucket now has a newer one.
     let unfinished =
@@ -119,16 +137,16 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));
     inspect::check_stale(gaps::list(&root), options.stale_volumes)?;
     let (name, mut steps) = (root.name(), Steps::default());
-    let restore = Restore { api: &api, reader, runtime: &runtime, root: &root };
+    let restore = Restore { api, reader, runtime: &runtime, root: &root };
     let sender = VolumeSender {
-        api: &api,
+        api,
         reader,
         runtime: &runtime,
         endpoint: wire::VOLUME,
         backup: name.clone(),
         can_resume,
     };
-    let Inspection { identity, needs_hold, claims, system } =
+    let Inspection { identity, needs_hold, claims, system, users } =
         steps.take("checking the state", || restore.inspect())?;
     let is_held = needs_hold && !options.take_over;
     ensure!(
@@ -136,6 +154,11 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         "the backup has NFS or CSI volumes or address pools, and this cluster's version cannot put them on hold; \
          upgrade it, or stop the original cluster and pass --take-over"
     );
+    let keys = RestoredKeys::select(identity.clone(), features);
+    if begun.is_none() {
+        run.confirmation.warn(&[keys.describe(&users)])?;
+    }
+    let kubeconfigs = options.at.kubeconfigs(dir);
     let restoring = steps.take("clearing the cluster", || {
         let places = match begun {
             Some(begun) => begun.places,
@@ -144,7 +167,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         restore.begin(places, identity.clone())
     })?;
     if restoring.phase == Phase::Done {
-        let result = json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": check_finished(&api, &root, options)?});
+        let result = json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": check_finished(api, &root, options)?});
         return report(
             &root,
             &claims,
@@ -157,17 +180,19 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let rest = (|| {
         steps.take("volumes", || send_volumes(&sender, &root, &restoring.places))?;
         steps.take("objects", || restore.objects(&moving, is_held, is_paused))?;
-        steps.take("identity", || post(&api, wire::END, &name, &identity))
+        steps.take("identity", || post(api, wire::END, &name, &identity))
     })();
     rest.context(
             "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
+    keys.update_kubeconfigs(api, &kubeconfigs).context("the restore is complete, but your kubeconfig lacks its CA: run `podium key rotate kubeconfig --name NAME`")?;
     let moved =
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
     let words = format!(
-        "{}Restored {name}, including its CA: existing kubeconfigs work once they use the new address.\nAny \
+        "{}Restored {name}{}\nAny \
          BackupPlan is suspended.{}{}",
         moved.collect::<String>(),
+        if keys.has_authority() { RESTORED_CA } else { KEPT_CA },
         if is_held { ON_HOLD } else { "" },
         if is_paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" }
     );
@@ -263,11 +288,15 @@ impl Restore<'_> {
     /// Reads the whole state, so that a damaged backup is found before the cluster is cleared.
     fn inspect(&self) -> anyhow::Result<Inspection> {
         let mut found = Inspection::default();
+        let people = ObjectKey::new(resources::PEOPLE, "", "").storage_key();
         let system_key = ObjectKey::of_namespace(namespace::SYSTEM).storage_key();
         let mut state = self.reader.state(self.root);
         while let Some(records) = self.runtime.block_on(state.try_next())? {
             found.needs_hold = found.needs_hold || records.iter().any(needs_hold);
             found.claims.add(&records);
+            found.users.extend(
+                records.iter().filter_map(|(key, _)| key.strip_prefix(&people)).map(str::to_owned),
+            );
             found.system.extend(records.iter().find(|(key, _)| *key == system_key).cloned());
             found
                 .identity

@@ -96,10 +96,34 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
     progress::note(summary);
     options.confirmation.require("Apply the patch?")?;
-    if let Some(stored) = record::store(&api, options, &patch, &patch_text, !changes.is_empty())? {
+    if let Some(stored) = record::store(
+        &api,
+        &options.selection,
+        options.trial,
+        &patch,
+        &patch_text,
+        !changes.is_empty(),
+    )? {
         rollout::watch(&api, &stored, &changes, options.trial)?;
     }
     output::print_result(&result, format!("Patched {} machines.{later}", changes.len()))
+}
+
+/// Applies a patch to these machines, or to all if there are none. Returns the machines that get it later.
+pub(in crate::cluster) fn roll_out(
+    api: &Api,
+    machines: Vec<String>,
+    text: &str,
+) -> anyhow::Result<Vec<String>> {
+    let selection = Selection { all: machines.is_empty(), machine: machines, selector: None };
+    let trial = TrialArgs { dry_run: false, revert_after: Duration::from_secs(120), force: true };
+    let patch = Patch::parse(text)?;
+    let nodes = selection.list_nodes(api)?;
+    let (changes, absent) = plan(api, &nodes, &patch, trial)?;
+    if let Some(stored) = record::store(api, &selection, trial, &patch, text, true)? {
+        rollout::watch(api, &stored, &changes, trial)?;
+    }
+    Ok(absent.into_iter().map(str::to_owned).collect())
 }
 
 /// Returns the changes, each validated by its machine, and the machines that are down.

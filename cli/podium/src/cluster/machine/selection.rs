@@ -2,6 +2,7 @@
 
 use clap::Args;
 use podium_client::exit::ExitReason;
+use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::object;
 use serde_json::Value;
 
@@ -40,7 +41,7 @@ impl Selection {
             machines.iter().find(|machine| object::name(machine) == object::name(node))
         };
         nodes.retain(|node| {
-            find_machine(node).is_some()
+            find_machine(node).is_some_and(|machine| !is_expelled(machine))
                 && (self.machine.is_empty()
                     || self.machine.iter().any(|name| name == object::name(node)))
         });

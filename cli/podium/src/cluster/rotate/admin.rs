@@ -10,12 +10,14 @@ use anyhow::Context as _;
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use clap::Args;
-use podium_client::credentials::{Credentials, NewKey};
+use podium_client::credentials::NewKey;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
 use serde_json::json;
 
-use super::{PATH, PAUSE, order};
+use super::files::{CredentialFiles, is_admin_key};
+use super::propagation::{self, Scope};
+use super::{PATH, PAUSE, order, read_keys};
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{output, progress, secret};
@@ -34,49 +36,63 @@ pub(crate) struct Options {
 }
 
 pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<()> {
-    let api = at.api(dir)?;
-    let (old, has_key) = (api.context(), api.read(PATH)?["byAdministratorKey"] == true);
-    let old_key = kubeconfig::pem(&old.user, "client-key")?.filter(|_| has_key);
-    if old_key.is_none() && out.is_none() {
+    let (files, api) = CredentialFiles::lock(dir, at)?;
+    let (api, updated) = replace_key(&api, &files, out.as_deref())?;
+    let list: String = updated.iter().map(|file| format!("  {}\n", file.display())).collect();
+    let mut keys = propagation::confirm(&api, Scope::Voters)
+        .inspect_err(|_| progress::note(format!("The new admin key is in:\n{list}")))?;
+    keys["files"] = json!(updated);
+    output::print_result(
+        &keys,
+        format!(
+            "The admin key was rotated. The old key is revoked and its connections are closed. \
+             Updated:\n{list}Other copies of the old key no longer work, so save these files again where you keep them for a \
+             restore. Running machines need no new config.\n"
+        ),
+    )
+}
+
+/// Returns a client with the new key, and the files that have it.
+pub(super) fn replace_key(
+    api: &Api,
+    files: &CredentialFiles,
+    out: Option<&Path>,
+) -> anyhow::Result<(Api, Vec<PathBuf>)> {
+    let has_key = read_keys(api)?["byAdministratorKey"] == true;
+    if !has_key && out.is_none() {
         return Err(ExitReason::Usage.because(
             "the current admin key is not in your kubeconfig: pass --out to choose a file for the new key",
         ));
     }
     let key = NewKey::make()?;
-    order(&api, &format!("administrator?request={}", URL_SAFE_NO_PAD.encode(&key.request)))?;
+    let keys =
+        order(api, &format!("administrator?request={}", URL_SAFE_NO_PAD.encode(&key.request)))?;
+    let old = api.context();
     let new =
         Context { user: kubeconfig::user(&key.administrator_pem()?, &key.key_pem), ..old.clone() };
     let by_new = Api::new(new.clone())?;
     let works = || Ok(by_new.read(PATH).ok().filter(|it| it["byAdministratorKey"] == true));
     progress::until(LIMIT, PAUSE, works)?
         .context("the new key failed to authenticate; the old key remains valid")?;
-    let mut files = Vec::new();
+    let mut updated = Vec::new();
     if let Some(file) = out {
         secret::write(file, &format!("{:#}", new.document(&new.name, "admin")))?;
-        files.push(file.clone());
+        updated.push(file.to_owned());
     }
-    if let Some(old_key) = old_key {
-        let credentials = Credentials::open(&at.folder(dir, &old.name)).ok();
-        if let Some(credentials) =
-            credentials.filter(|it| it.key_pem().is_ok_and(|pem| pem == old_key))
-        {
-            files.extend(credentials.replace_key(&key)?);
+    if has_key {
+        // An interrupted rotation leaves different valid keys in the files.
+        let own_key = kubeconfig::pem(&old.user, "client-key")?;
+        let is_replaced = |pem: &str| own_key.as_deref() == Some(pem) || is_admin_key(&keys, pem);
+        if let Some(credentials) = files.open_credentials(&keys)? {
+            updated.extend(credentials.replace_key(&key)?);
         }
-        files.extend(kubeconfig_merge::follow(&at.kubeconfigs(dir), old, &new)?);
+        updated.extend(kubeconfig_merge::follow_keys(&files.kubeconfigs, old, &new, &is_replaced)?);
     }
     anyhow::ensure!(
-        !files.is_empty(),
+        !updated.is_empty(),
         "the new key was not saved to any file, so the old key remains valid: pass --out"
     );
-    let mut keys = order(&by_new, "revocation")
+    order(&by_new, "revocation")
         .context("cannot revoke the old key, which may still be valid: run this command again")?;
-    keys["files"] = json!(files);
-    let files: String = files.iter().map(|file| format!("  {}\n", file.display())).collect();
-    output::print_result(
-        &keys,
-        format!(
-            "The admin key was rotated. The old key is revoked and its connections are closed. \
-             Updated:\n{files}Other copies of the old key no longer work. Machine configs need no change.\n"
-        ),
-    )
+    Ok((by_new, updated))
 }

@@ -8,7 +8,7 @@ use podium_types::kinds::podium::machine_config_patch::{FORCE, REVERT_SECONDS};
 use podium_types::object;
 use serde_json::{Value, json};
 
-use super::Options;
+use super::{Selection, TrialArgs};
 use crate::connect::{Api, api};
 
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
@@ -17,15 +17,16 @@ const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 /// Returns `None` if no machine needs a change, and the latest stored patch is the same.
 pub(super) fn store(
     api: &Api,
-    options: &Options,
+    selection: &Selection,
+    trial: TrialArgs,
     patch: &Patch,
     text: &str,
     has_changes: bool,
 ) -> anyhow::Result<Option<Value>> {
-    let annotations = json!({FORCE: options.trial.force.to_string(), REVERT_SECONDS: options.trial.revert_after.as_secs().to_string()});
+    let annotations = json!({FORCE: trial.force.to_string(), REVERT_SECONDS: trial.revert_after.as_secs().to_string()});
     let mut record = json!({
         "apiVersion": "podium.dev/v1", "kind": "MachineConfigPatch", "metadata": {"annotations": annotations},
-        "spec": {"machines": options.selection.machine, "selector": options.selection.selector},
+        "spec": {"machines": selection.machine, "selector": selection.selector},
     });
     if !patch.has_secrets() {
         record["spec"]["patch"] = json!(text);

@@ -1,0 +1,82 @@
+//! The credentials that a restore makes valid. The target cannot know whether they were revoked after the backup was taken.
+
+use std::path::PathBuf;
+
+use podium_backup::format::Records;
+use serde_json::Value;
+
+use crate::cluster::objects::{list, text};
+use crate::cluster::rotate::with_authority;
+use crate::connect::Api;
+use crate::kubeconfig_merge;
+
+const AUTHORITY: &str = "/podium/authority";
+/// Each store key, what it holds, and the command that replaces it.
+const KEYS: [(&str, &str, &str); 4] = [
+    (AUTHORITY, "the CA and its certificates", "key rotate ca --now"),
+    (
+        "/podium/tokens",
+        "ServiceAccount signing keys and tokens",
+        "key rotate service-account --now",
+    ),
+    (
+        "/podium/backup-key",
+        "the backup key, for later backups too",
+        "backup key NEW_FILE --replace",
+    ),
+    (ADMIN_KEYS, "admin keys", "key rotate admin"),
+];
+const ADMIN_KEYS: &str = "/podium/administrators";
+
+/// The backup's identity records that replace the target's.
+pub(super) struct RestoredKeys(Records);
+
+impl RestoredKeys {
+    /// `features` is the target's description of itself. One before 0.4.0 keeps no keys.
+    pub(super) fn select(mut identity: Records, features: &Value) -> Self {
+        if let Some(kept) = features["keptKeys"].as_array() {
+            identity.retain(|(key, _)| key != ADMIN_KEYS && kept.iter().all(|kept| kept != key));
+        }
+        Self(identity)
+    }
+
+    pub(super) fn describe(&self, users: &[String]) -> String {
+        let mut lines = vec![
+            "these credentials from the backup become valid, even if they were revoked since:"
+                .to_owned(),
+        ];
+        for (_, what, command) in KEYS.iter().filter(|(key, ..)| self.find(key).is_some()) {
+            lines.push(format!("{what} (`podium {command}`)"));
+        }
+        if !users.is_empty() {
+            lines.push(format!("the users {} (`podium user remove`)", users.join(", ")));
+        }
+        lines.push("all Secrets, role bindings and identity providers".to_owned());
+        lines.join("\n  ")
+    }
+
+    pub(super) fn has_authority(&self) -> bool {
+        self.find(AUTHORITY).is_some()
+    }
+
+    /// Makes the caller's kubeconfigs for the target trust the restored CA.
+    pub(super) fn update_kubeconfigs(&self, api: &Api, files: &[PathBuf]) -> anyhow::Result<()> {
+        let Some(record) = self.find(AUTHORITY) else { return Ok(()) };
+        let ring: Value = serde_json::from_slice(record)?;
+        let roots: String = [&ring]
+            .into_iter()
+            .chain(list(&ring, "/others"))
+            .map(|root| text(root, "/certificate"))
+            .collect();
+        kubeconfig_merge::follow(
+            files,
+            api.context(),
+            &with_authority(api.context().clone(), &roots),
+        )
+        .map(drop)
+    }
+
+    fn find(&self, key: &str) -> Option<&[u8]> {
+        self.0.iter().find(|(found, _)| found == key).map(|(_, value)| &value[..])
+    }
+}

@@ -1,0 +1,171 @@
+//! `podium machine expel`: bans a compromised machine, and returns once it receives nothing.
+
+use std::net::{IpAddr, SocketAddr};
+use std::path::{Path, PathBuf};
+use std::time::Duration;
+
+use clap::Args;
+use podium_client::conditions::is_ready;
+use podium_client::exit::ExitReason;
+use podium_types::kinds::podium::machine::is_expelled;
+use serde_json::{Value, json};
+
+use super::kubeconfig::portable;
+use super::machine::MachineArgs;
+use super::machine::impact::list_losses;
+use super::objects::{MACHINES, NODES, list, text, votes};
+use super::rotate::{self, retry, stolen_machine};
+use super::voters::read_quorum;
+use crate::confirm::Confirmation;
+use crate::connect::{Api, PORT, api};
+use crate::{output, progress};
+
+const DRY_RUN: &str = "?dryRun=All";
+const REMOVAL_TIMEOUT: Duration = Duration::from_secs(120);
+const NOT_READY_TIMEOUT: Duration = Duration::from_secs(15);
+const POLL_INTERVAL: Duration = Duration::from_millis(250);
+
+#[derive(Debug, Args)]
+pub(crate) struct Options {
+    #[command(flatten)]
+    pub(super) machine: MachineArgs,
+    /// For a lost or stolen machine: also replace every key and token that it had. Run it again to resume.
+    #[arg(long)]
+    rotate_keys: bool,
+    /// File to create for the new backup key. Defaults to `backup-after-MACHINE.key`.
+    #[arg(long, value_name = "FILE", requires = "rotate_keys")]
+    pub(super) new_backup_key: Option<PathBuf>,
+    #[command(flatten)]
+    confirmation: Confirmation,
+}
+
+pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    if options.rotate_keys {
+        return stolen_machine::run(dir, options);
+    }
+    let api = options.machine.at.api(dir)?;
+    let name = &options.machine.machine;
+    let machine = read_machine(&api, &options.machine)?;
+    confirm(&api, options, &machine, Vec::new())?;
+    expel(&api, &options.machine, &machine)?;
+    output::print_result(
+        &json!({"machine": name, "voting": "Expelled"}),
+        format!(
+            "{name} is disconnected and cannot rejoin; the tokens on its disk are revoked\nIts other keys stay valid until you run `podium machine expel {name} --rotate-keys`."
+        ),
+    )
+}
+
+/// For a Machine that was deleted, returns what the cluster remembers of it.
+pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result<Value> {
+    match arguments.read(api) {
+        Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
+            let mut deleted = ban(api, arguments, DRY_RUN)?;
+            deleted["spec"]["voting"].take();
+            if deleted["spec"]["identityKey"].is_string() { Ok(deleted) } else { Err(error) }
+        }
+        result => result,
+    }
+}
+
+/// Checks the quorum, and warns of the expulsion's losses and of these others.
+pub(super) fn confirm(
+    api: &Api,
+    options: &Options,
+    machine: &Value,
+    mut losses: Vec<String>,
+) -> anyhow::Result<()> {
+    let name = &options.machine.machine;
+    if !is_expelled(machine) {
+        check_quorum(api, name)?;
+        ban(api, &options.machine, DRY_RUN)?;
+        losses.push(format!(
+            "{name} is cut off for ever, and the join tokens on its disk are revoked"
+        ));
+        losses.extend(list_losses(api, name));
+    }
+    options.confirmation.warn(&losses)
+}
+
+/// Returns a client that avoids the machine's addresses.
+pub(super) fn expel(api: &Api, arguments: &MachineArgs, machine: &Value) -> anyhow::Result<Api> {
+    let name = &arguments.machine;
+    let api = connect_elsewhere(api, machine)?;
+    retry(|| ban(&api, arguments, ""))?;
+    let poll = || Ok(retry(|| has_left(&api, arguments))?.then_some(()));
+    let removed = progress::during(&format!("removing {name}"), || {
+        progress::until(REMOVAL_TIMEOUT, POLL_INTERVAL, poll)
+    });
+    if !matches!(removed, Ok(Some(()))) {
+        let cause = removed.err().map(|error| format!(" ({error:#})")).unwrap_or_default();
+        return Err(ExitReason::Late.because(format!(
+            "{name} is banned, but may still receive all writes{cause}. Check the other voters with `podium cluster voters`, and run this command again"
+        )));
+    }
+    // By then it has closed its API port, so a load balancer sends the next request elsewhere.
+    let is_down = || {
+        api.find(&format!("{NODES}/{name}"))
+            .is_ok_and(|node| node.is_none_or(|node| !is_ready(&node)))
+    };
+    progress::until(NOT_READY_TIMEOUT, POLL_INTERVAL, || Ok(is_down().then_some(())))?;
+    Ok(api)
+}
+
+fn ban(api: &Api, arguments: &MachineArgs, query: &str) -> anyhow::Result<Value> {
+    let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": arguments.machine}, "spec": {"voting": "Expelled"}});
+    match api.send("PATCH", &(arguments.path() + query), &machine) {
+        Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
+            api.send("POST", &format!("{MACHINES}{query}"), &machine)
+        }
+        result => result,
+    }
+}
+
+/// The server checks this too, but from Node conditions, which lag.
+fn check_quorum(api: &Api, name: &String) -> anyhow::Result<()> {
+    let Some(mut quorum) = read_quorum(api)? else { return Ok(()) };
+    if quorum.leader.is_none() {
+        return Err(ExitReason::Trouble.because(
+            "nothing was changed: the cluster has no leader; see `podium cluster recover`",
+        ));
+    }
+    let is_voter = quorum.here.contains(name) || quorum.missing.contains(name);
+    quorum.here.retain(|voter| voter != name);
+    quorum.missing.retain(|voter| voter != name);
+    match quorum.missing.first() {
+        Some(missing) if is_voter && quorum.here.len() <= quorum.missing.len() => Err(ExitReason::Trouble.because(format!(
+            "nothing was changed: the other voters have no quorum while {missing} is down. Repair it, or run `podium machine replace {missing}`. \
+             If that cannot wait, disconnect {name} and run `podium cluster recover`. Then run this command again"
+        ))),
+        _ => Ok(()),
+    }
+}
+
+fn has_left(api: &Api, machine: &MachineArgs) -> anyhow::Result<bool> {
+    let response = api.get(rotate::PATH)?;
+    let keys =
+        if [403, 404].contains(&response.status) { Value::Null } else { api::json(&response)? };
+    match keys["unreached"]["expelled"].as_array() {
+        Some(members) => Ok(!members.contains(&json!(machine.machine))),
+        // The leader clears this flag some time after the removal.
+        None => Ok(!votes(&machine.read(api)?)),
+    }
+}
+
+fn connect_elsewhere(api: &Api, machine: &Value) -> anyhow::Result<Api> {
+    let addresses = list(machine, "/status/addresses")
+        .iter()
+        .filter_map(|entry| text(entry, "/address").parse::<IpAddr>().ok());
+    let avoided: Vec<String> =
+        addresses.map(|address| format!("https://{}", SocketAddr::new(address, PORT))).collect();
+    if let Some(url) = api.context().servers().iter().find(|url| avoided.contains(url)) {
+        progress::note(format!(
+            "podium: warning: remove {url} from all kubeconfigs; `podium kubeconfig --merge --endpoint ADDRESS` updates yours"
+        ));
+    }
+    let mut context = portable(api);
+    let mut servers = context.servers();
+    servers.retain(|url| !avoided.contains(url));
+    context.set_servers(&servers);
+    Api::new(context)
+}

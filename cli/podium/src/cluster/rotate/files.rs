@@ -1,0 +1,58 @@
+//! The files on this computer that a rotation rewrites, locked against other rotations.
+
+use std::collections::BTreeSet;
+use std::fs::File;
+use std::path::{Path, PathBuf};
+
+use podium_client::credentials::{Credentials, compute_fingerprint};
+use serde_json::Value;
+
+use crate::cluster::objects::list;
+use crate::connect::{Api, ClusterArgs};
+use crate::progress;
+
+pub(super) struct CredentialFiles {
+    pub(super) kubeconfigs: Vec<PathBuf>,
+    directory: PathBuf,
+    /// Locks on the directories, because the files are replaced. They end with the process.
+    _locks: Vec<File>,
+}
+
+impl CredentialFiles {
+    /// Also returns a client with the credentials that the files have once they are locked.
+    pub(super) fn lock(dir: &Path, at: &ClusterArgs) -> anyhow::Result<(Self, Api)> {
+        let directory = at.folder(dir, &at.api(dir)?.context().name);
+        let kubeconfigs = at.kubeconfigs(dir);
+        let key_file = directory.join("admin.key");
+        let existing =
+            kubeconfigs.iter().chain([&key_file]).filter_map(|file| file.canonicalize().ok());
+        let parents: BTreeSet<PathBuf> =
+            existing.filter_map(|file| file.parent().map(Path::to_owned)).collect();
+        let mut locks = Vec::new();
+        for parent in parents {
+            let lock = || File::open(&parent).and_then(|file| file.lock().map(|()| file));
+            match progress::during("waiting for another key rotation", lock) {
+                Ok(lock) => locks.push(lock),
+                // NFS cannot lock a directory.
+                Err(error) => progress::note(format!(
+                    "podium: warning: cannot lock {} ({error}); run no other rotation meanwhile",
+                    parent.display()
+                )),
+            }
+        }
+        Ok((Self { kubeconfigs, directory, _locks: locks }, at.api(dir)?))
+    }
+
+    /// Opens the credentials directory, if it has one of the cluster's admin keys.
+    pub(super) fn open_credentials(&self, keys: &Value) -> anyhow::Result<Option<Credentials>> {
+        let key = std::fs::read_to_string(self.directory.join("admin.key"));
+        key.is_ok_and(|pem| is_admin_key(keys, &pem))
+            .then(|| Credentials::open(&self.directory))
+            .transpose()
+    }
+}
+
+pub(super) fn is_admin_key(keys: &Value, key_pem: &str) -> bool {
+    compute_fingerprint(key_pem)
+        .is_some_and(|fingerprint| list(keys, "/administrators").contains(&fingerprint.into()))
+}

@@ -1,0 +1,271 @@
+//! `podium machine expel --rotate-keys`: expels a machine, and replaces the credentials that it had.
+//!
+//! The progress is kept on this computer, because the thief could forge it in the cluster. Without it, every step is repeated.
+
+use std::collections::BTreeSet;
+use std::path::{Path, PathBuf};
+
+use anyhow::{Context as _, ensure};
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use podium_client::conditions::is_ready;
+use podium_init::config::document::Document;
+use podium_types::kinds::podium::join_token::LABEL;
+use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::object;
+use serde::{Deserialize, Serialize};
+use serde_json::{Value, json};
+
+use super::files::CredentialFiles;
+use super::propagation::{self, Scope};
+use super::{admin, order, read_keys, renew, retry};
+use crate::cluster::backup;
+use crate::cluster::expulsion::{self, Options};
+use crate::cluster::machine::patch;
+use crate::cluster::objects::{MACHINES, NODES, text, votes};
+use crate::connect::Api;
+use crate::connect::api::escaped;
+use crate::{output, progress, secret};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+enum Step {
+    /// First, because each backup has the other keys.
+    BackupKey,
+    /// The CA, the token signing key and the admin key. Each gives access that can replace the others, so they are repeated together.
+    ApiKeys,
+    /// Last, because an administrator can read them.
+    ConfigTokens,
+}
+
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+struct Progress {
+    remaining: Vec<Step>,
+    /// False only for a machine that was never eligible to vote.
+    had_store: bool,
+    backup_key: Option<PathBuf>,
+    token: String,
+    voter_token: String,
+    /// What only the user can do.
+    tasks: Vec<String>,
+}
+
+pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
+    let name = &options.machine.machine;
+    let (files, api) = CredentialFiles::lock(dir, &options.machine.at)?;
+    let machine = expulsion::read_machine(&api, &options.machine)?;
+    let identity = blake3::hash(text(&machine, "/spec/identityKey").as_bytes()).to_hex();
+    let path = dir.join("expulsions").join(format!("{}-{}.json", escaped(name), &identity[..16]));
+    let mut state = if path.exists() && is_expelled(&machine) {
+        serde_json::from_slice(&std::fs::read(&path)?)
+            .with_context(|| path.display().to_string())?
+    } else {
+        let state = plan(&api, options, &machine)?;
+        let mut losses =
+            vec!["`node` restarts on each machine in turn; pods keep running".to_owned()];
+        if state.had_store {
+            losses.push(
+                "all other kubeconfigs, and all ServiceAccount tokens, stop working".to_owned(),
+            );
+        }
+        expulsion::confirm(&api, options, &machine, losses)?;
+        state
+    };
+    save(&path, &state)?;
+    progress::note("If this command is interrupted, run it again.");
+    let mut api = expulsion::expel(&api, &options.machine, &machine)?;
+    progress::note(format!("{name} is expelled"));
+    while let Some(&step) = state.remaining.first() {
+        api = perform(step, api, &files, &mut state).with_context(|| {
+            format!(
+                "{name} is expelled, but some of its keys are still valid: run this command again"
+            )
+        })?;
+        state.remaining.remove(0);
+        save(&path, &state)?;
+    }
+    let tasks: String = state.tasks.iter().map(|task| format!("\n- {task}")).collect();
+    propagation::confirm(&api, if state.had_store { Scope::VotersAndPods } else { Scope::Voters })
+        .inspect_err(|_| progress::note(format!("You must do the rest:{tasks}")))?;
+    output::print_result(
+        &json!({"machine": name, "voting": "Expelled", "backupKey": state.backup_key, "tasks": state.tasks}),
+        format!(
+            "{name} is expelled, and the cluster's keys on it are replaced. You must do the rest:{tasks}"
+        ),
+    )
+}
+
+fn plan(api: &Api, options: &Options, machine: &Value) -> anyhow::Result<Progress> {
+    let name = object::name(machine);
+    let keys = read_keys(api)?;
+    ensure!(
+        keys["unreached"].is_object(),
+        "--rotate-keys needs Podium 0.4.0 on the voters; use `podium key rotate` instead"
+    );
+    let had_store = votes(machine)
+        || machine["spec"]["voting"].is_string()
+        || object::label(machine, LABEL).is_none();
+    ensure!(
+        !had_store || keys["byAdministratorKey"] == true,
+        "nothing was changed: --rotate-keys needs the admin key; `podium key rotate admin --out FILE` creates one"
+    );
+    let mut tasks = if had_store { list_voter_tasks(api)? } else { list_worker_tasks(api, name)? };
+    let mut backup_key = None;
+    if had_store && backup::read_key_fingerprint(api)?.is_some() {
+        let file = options
+            .new_backup_key
+            .clone()
+            .unwrap_or_else(|| format!("backup-after-{name}.key").into());
+        let file = std::path::absolute(file)?;
+        ensure!(
+            !file.exists(),
+            "--new-backup-key: {} exists, and nothing was changed",
+            file.display()
+        );
+        tempfile::tempfile_in(file.with_file_name(""))
+            .with_context(|| format!("--new-backup-key: cannot create {}", file.display()))?;
+        tasks.push(format!(
+            "Store the new backup key {} outside the cluster, and take a backup. Older backups stay readable with the old key, also for \
+             the thief: keep that key as long as you keep them. Restoring one brings back the stolen CA.", file.display()));
+        backup_key = Some(file);
+    }
+    tasks.push(format!("Replace registry and proxy passwords in the config of {name}, and any secret in its volumes and logs."));
+    tasks.push("Save the credentials again. Other copies of them, of machine configs and of install media are outdated.".to_owned());
+    tasks.push(format!(
+        "Run `kubectl delete node/{name} machine/{name}`. New machines need `podium token create`."
+    ));
+    Ok(Progress {
+        remaining: if had_store {
+            vec![Step::BackupKey, Step::ApiKeys, Step::ConfigTokens]
+        } else {
+            vec![Step::ConfigTokens]
+        },
+        had_store,
+        backup_key,
+        token: URL_SAFE_NO_PAD.encode(secret::random()?),
+        voter_token: URL_SAFE_NO_PAD.encode(secret::random()?),
+        tasks,
+    })
+}
+
+fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {
+    let mut tasks = Vec::new();
+    for plan in api.items("/apis/podium.dev/v1/backupplans")? {
+        if let Some(secret) = plan["spec"]["s3"]["secretName"].as_str() {
+            tasks.push(format!("Replace the bucket credentials in the Secret kube-system/{secret} now: they can delete all backups."));
+        }
+    }
+    tasks.push("Replace the passwords and keys in all Secrets (`kubectl get secrets -A`), including those in the trash.".to_owned());
+    tasks.push(
+        "Restart applications that read their ServiceAccount token or ca.crt only once.".to_owned(),
+    );
+    tasks.push("Look for back doors in users, role bindings, join tokens, machines and their configs, webhooks and workloads.".to_owned());
+    let people = api.items("/apis/podium.dev/v1/people")?;
+    let users: Vec<&str> = people.iter().map(object::name).collect();
+    if !users.is_empty() {
+        tasks.push(format!(
+            "Send these users a new `podium user kubeconfig NAME` over a trusted channel: {}.",
+            users.join(", ")
+        ));
+    }
+    Ok(tasks)
+}
+
+fn list_worker_tasks(api: &Api, name: &str) -> anyhow::Result<Vec<String>> {
+    let pods = api.items(&format!("/api/v1/pods?fieldSelector=spec.nodeName={name}"))?;
+    let namespaces: BTreeSet<&str> = pods.iter().map(object::namespace).collect();
+    let current = if namespaces.is_empty() {
+        "none".to_owned()
+    } else {
+        Vec::from_iter(namespaces).join(", ")
+    };
+    Ok(vec![
+        format!(
+            "Replace the Secrets that pods on {name} used or could read (namespaces of its current pods: {current})."
+        ),
+        "Replace the TLS and password Secrets of Ingresses and Gateways, which every machine has."
+            .to_owned(),
+    ])
+}
+
+/// Returns the client for the next step.
+fn perform(
+    step: Step,
+    mut api: Api,
+    files: &CredentialFiles,
+    state: &mut Progress,
+) -> anyhow::Result<Api> {
+    match step {
+        Step::BackupKey => set_backup_key(&api, state)?,
+        Step::ApiKeys => {
+            progress::note("replacing the CA, the ServiceAccount signing key and the admin key");
+            order(&api, "authority?now=true")?;
+            (api, _) = renew(&api, &files.kubeconfigs)?;
+            order(&api, "tokens?now=true")?;
+            (api, _) = admin::replace_key(&api, files, None)?;
+            // The thief could have set another until now.
+            set_backup_key(&api, state)?;
+        }
+        Step::ConfigTokens => replace_config_tokens(&api, files, state)?,
+    }
+    Ok(api)
+}
+
+fn set_backup_key(api: &Api, state: &Progress) -> anyhow::Result<()> {
+    state
+        .backup_key
+        .iter()
+        .try_for_each(|file| retry(|| backup::set_key(api, file, true)).map(drop))
+}
+
+fn replace_config_tokens(
+    api: &Api,
+    files: &CredentialFiles,
+    state: &mut Progress,
+) -> anyhow::Result<()> {
+    progress::note("replacing cluster.token and cluster.voterToken");
+    let Progress { token, voter_token, tasks, .. } = state;
+    let credentials = files.open_credentials(&read_keys(api)?)?;
+    if let Some(credentials) = &credentials {
+        credentials.save_next_token(token)?;
+    }
+    let holders = retry(|| list_voter_token_holders(api))?;
+    if !holders.is_empty() {
+        let both = json!({"cluster": {"token": token, "voterToken": voter_token}}).to_string();
+        retry(|| patch::roll_out(api, holders.clone(), &both))?;
+    }
+    let absent = retry(|| {
+        patch::roll_out(api, Vec::new(), &json!({"cluster": {"token": token}}).to_string())
+    })?;
+    if !absent.is_empty() {
+        tasks.push(format!("These machines get cluster.token when they return; then patch their voterToken, if they have one: {}.", absent.join(", ")));
+    }
+    match credentials {
+        Some(credentials) => credentials.replace_tokens(token, voter_token)?,
+        None => tasks.push("Copy cluster.token from `podium machine config NAME` into your `token` file and saved configs.".to_owned()),
+    }
+    token.clear();
+    voter_token.clear();
+    Ok(())
+}
+
+fn list_voter_token_holders(api: &Api) -> anyhow::Result<Vec<String>> {
+    let nodes = api.items(NODES)?;
+    let mut holders = Vec::new();
+    for name in
+        api.items(MACHINES)?.iter().filter(|machine| !is_expelled(machine)).map(object::name)
+    {
+        if nodes.iter().any(|node| object::name(node) == name && is_ready(node)) {
+            let config = api.read(&format!("{MACHINES}/{name}/config"))?;
+            if Document::from_yaml(text(&config, "/text"))?.cluster.voter_token.is_some() {
+                holders.push(name.to_owned());
+            }
+        }
+    }
+    Ok(holders)
+}
+
+fn save(path: &Path, state: &Progress) -> anyhow::Result<()> {
+    std::fs::create_dir_all(path.with_file_name("")).with_context(|| path.display().to_string())?;
+    secret::replace(path, |path| secret::write(path, &serde_json::to_string(state)?))
+}
