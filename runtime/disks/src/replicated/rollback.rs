@@ -137,7 +137,7 @@ impl MirroredVolume<'_> {
                 OnMemberFailure::Fail => self.open_replica(*id)?,
             };
             let written = file.write_all_at(&block.0, 0).and_then(|()| file.sync_data());
-            if self.find_hold(*id)?.is_some() {
+            if on_failure == OnMemberFailure::Fail || self.find_hold(*id)?.is_some() {
                 written.map_err(failed("write the generation record of", &path))?;
                 confirmed.push(*id);
             }

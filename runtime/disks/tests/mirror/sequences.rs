@@ -103,7 +103,8 @@ impl<'a> Sequence<'a> {
             13 => self.fail_over(),
             _ => self.take_snapshot(),
         }
-        self.under_load(|| ());
+        let primary = self.primary();
+        self.under_load(|| primary.mirror().advance_generation().unwrap());
     }
 
     fn mark_absent(&mut self, index: usize) {
@@ -138,6 +139,8 @@ impl<'a> Sequence<'a> {
         let place = if index == self.primary { ReplicaLocation::Own } else { joining.offer() };
         let joined = self.under_load(|| {
             primary.mirror().join(joining.number, &place, resync)?;
+            let state = primary.mirror().observe()?.open.unwrap().legs[&joining.number].state;
+            assert_eq!(matches!(state, RaidMemberState::Seeding { .. }), resync == Resync::Whole);
             primary.mirror().seed(joining.number, LIMIT)
         });
         let is_resyncing =
