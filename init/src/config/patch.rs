@@ -2,6 +2,7 @@
 //!
 //! A patch is a part of a config. Mappings are merged, `null` removes a field, and a list replaces the old one, as in RFC 7386. The lists in
 //! [`MERGE_KEYS`] are merged by key instead, and an item with `$patch: delete` is removed, as in a strategic merge patch.
+//! The fields under the key `$ifPresent` only replace those that the mapping already has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -209,6 +210,28 @@ pub fn compare(old: &str, new: &str) -> Result<Vec<Difference>, Problem> {
     Ok(changed.into_iter().map(describe).collect())
 }
 
+/// Returns the text of a patch that turns one config into another.
+pub fn derive(from: &str, to: &str) -> Result<String, Problem> {
+    Ok(format!("{:#}", derive_fields(&parse_config(from)?, &parse_config(to)?, "")))
+}
+
+fn derive_fields(from: &Value, to: &Value, path: &str) -> Value {
+    match (from, to, find_merge_key(path)) {
+        (Value::Object(old), Value::Object(new), _) => {
+            let changed = old.keys().chain(new.keys()).filter(|name| from[name] != to[name]);
+            changed
+                .map(|name| (name, derive_fields(&from[name], &to[name], &child(path, name))))
+                .collect()
+        }
+        (Value::Array(old), Value::Array(new), Some(key)) => {
+            let deletions =
+                old.iter().map(|item| serde_json::json!({key: item[key], "$patch": "delete"}));
+            deletions.chain(new.iter().cloned()).collect()
+        }
+        _ => to.clone(),
+    }
+}
+
 fn parse_config(text: &str) -> Result<Value, Problem> {
     serde_json::to_value(Document::from_yaml(text)?).map_err(|error| reject("", &error.to_string()))
 }
@@ -222,7 +245,16 @@ fn merge(target: &mut Value, patch: &Value, path: &str) -> Result<(), Problem> {
         (old, Value::Object(changes), _) => {
             let mut fields = if let Value::Object(fields) = old { fields } else { Map::new() };
             for (name, change) in changes {
-                if change.is_null() {
+                if name == "$ifPresent" {
+                    let replacements = change
+                        .as_object()
+                        .ok_or_else(|| reject(&child(path, name), "must be a mapping"))?;
+                    for (name, replacement) in replacements {
+                        if let Some(value) = fields.get_mut(name).filter(|value| !value.is_null()) {
+                            value.clone_from(replacement);
+                        }
+                    }
+                } else if change.is_null() {
                     fields.remove(name);
                 } else {
                     merge(fields.entry(name).or_insert(Value::Null), change, &child(path, name))?;
@@ -310,6 +342,26 @@ mod tests {
     fn merge_text(mut fields: Value, patch: &str) -> Result<Value, Problem> {
         merge(&mut fields, &Patch::parse(patch)?.0, "")?;
         Ok(fields)
+    }
+
+    #[test]
+    fn conditional_fields_are_replaced_but_not_added() {
+        assert_eq!(
+            merge_text(json!({"a": 1}), "$ifPresent: {a: 2, b: 2}").unwrap(),
+            json!({"a": 2})
+        );
+    }
+
+    #[test]
+    fn derived_patch_leads_to_its_target() {
+        let one = json!({"registries": [{"host": "a", "ca": "pem"}, {"host": "b"}], "cluster": {"peers": ["x"], "voters": 3}});
+        let other = json!({"registries": [{"host": "a"}], "cluster": {"peers": []}, "machine": {"labels": {"a": "b"}}});
+        for (from, to) in [(&one, &other), (&other, &one)] {
+            assert_eq!(
+                merge_text(from.clone(), &derive_fields(from, to, "").to_string()).unwrap(),
+                *to
+            );
+        }
     }
 
     #[test]

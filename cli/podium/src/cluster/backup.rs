@@ -71,7 +71,7 @@ pub(crate) enum Command {
 pub(crate) struct SetKeyArgs {
     /// Key file. Store it outside the cluster: backups cannot be read without it.
     file: PathBuf,
-    /// Replace the current key. Its backups are kept and no longer pruned.
+    /// Replace the current key for good. Its backups are kept and no longer pruned.
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
@@ -129,7 +129,7 @@ fn path(end: &str) -> String {
 }
 
 fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow::Result<()> {
-    let fingerprint = set_key(api, file, *replace)?;
+    let fingerprint = set_key(api, file, *replace, "")?;
     let words = format!(
         "The backup key is {fingerprint}. Store {} outside the cluster: backups cannot be read without it.",
         file.display()
@@ -141,8 +141,8 @@ pub(super) fn read_key_fingerprint(api: &Api) -> anyhow::Result<Option<String>> 
     Ok(api.read(&path(wire::KEY))?["fingerprint"].as_str().map(str::to_owned))
 }
 
-/// Creates the file if needed, and returns the key's fingerprint.
-pub(super) fn set_key(api: &Api, file: &Path, replace: bool) -> anyhow::Result<String> {
+/// Creates the file if needed, and returns the key's fingerprint. `when` is empty, or a value such as [`wire::BACK_UP_NOW`].
+pub(super) fn set_key(api: &Api, file: &Path, replace: bool, when: &str) -> anyhow::Result<String> {
     let held = api.read(&path(wire::KEY))?;
     let own = file.exists().then(|| source::read_key(file)).transpose()?;
     let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
@@ -160,7 +160,12 @@ pub(super) fn set_key(api: &Api, file: &Path, replace: bool) -> anyhow::Result<S
             key
         }
     };
-    api::json(&api.request("PUT", &path(wire::KEY), "text/plain", key.text().as_bytes())?)?;
+    api::json(&api.request(
+        "PUT",
+        &format!("{}?{}={when}", path(wire::KEY), wire::ABOUT),
+        "text/plain",
+        key.text().as_bytes(),
+    )?)?;
     if held["fingerprint"].as_str().is_some_and(|held| held != key.fingerprint()) {
         progress::note("podium: warning: the existing backups need the old key, so keep it");
     }

@@ -24,6 +24,8 @@ pub enum Revocation<'a> {
     JoinToken(&'a str),
     /// The UID of a deleted Person.
     Person(&'a str),
+    /// The fingerprint of a backup key that was replaced.
+    BackupKey(&'a str),
 }
 
 impl<'a> Revocation<'a> {
@@ -31,11 +33,13 @@ impl<'a> Revocation<'a> {
         Self::JoinToken(object::str_at(token, &["spec", "publicKey"]).unwrap_or(FOUNDING))
     }
 
-    pub(crate) fn format_key(self) -> String {
+    #[must_use]
+    pub fn format_key(self) -> String {
         match self {
             Self::RemovedMachine(key) => format!("{REMOVED_MACHINES}{key}"),
             Self::ExpelledMachine(key) => format!("{PREFIX}machines/{key}"),
             Self::JoinToken(key) => format!("{PREFIX}join-tokens/{key}"),
+            Self::BackupKey(fingerprint) => format!("{PREFIX}backup-keys/{fingerprint}"),
             Self::Person(uid) => format!("{PREFIX}people/{uid}"),
         }
     }
@@ -56,6 +60,11 @@ pub fn is_revocation(key: &str) -> bool {
 #[must_use]
 pub fn format_rotation_marker(key: &str) -> String {
     format!("{key}-rotated")
+}
+
+#[must_use]
+pub fn count_expulsions(view: &View) -> usize {
+    view.range(&Revocation::ExpelledMachine("").format_key()).count()
 }
 
 /// Whether the machine with this identity key was expelled.

@@ -10,6 +10,7 @@ use futures::stream::{self, StreamExt as _};
 use podium_api::Status;
 use podium_api::http::{BackupRequest, BackupResponse};
 use podium_api::machines::ImageBody;
+use podium_api::revocations::{Revocation, check_expulsions_complete};
 use podium_backup::{Key, Writer, archive, wire};
 use podium_peer::frame::FrameError;
 use podium_store::{Guard, Operation, StoreHandle as _, TRANSACTION_LIMIT_BYTES};
@@ -70,7 +71,7 @@ impl BackupHandler {
             ("POST", wire::PROBE) => {
                 return Ok(json!(backups.probe(about, read(body).await?).await?));
             }
-            ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?).await?,
+            ("PUT", wire::KEY) => self.set_key(Key::parse(&read_body(body).await?)?, about).await?,
             ("POST", wire::VOLUME) => backups.deliver(serde_json::from_str(about)?, body).await?,
             ("POST", wire::PARTIAL_VOLUME) => {
                 backups.forward(serde_json::from_str(about)?, body).await?;
@@ -82,17 +83,29 @@ impl BackupHandler {
         Ok(json!({}))
     }
 
-    async fn set_key(&self, key: Key) -> anyhow::Result<()> {
+    async fn set_key(&self, key: Key, when: &str) -> anyhow::Result<()> {
         let view = self.0.store.read().await?;
-        podium_api::revocations::check_expulsions_complete(&*self.0.store, &view)?;
+        check_expulsions_complete(&*self.0.store, &view)?;
         let guard = match view.get(KEY) {
             Some(before) => Guard::At(KEY.into(), before.mod_revision),
             None => Guard::Absent(KEY.into()),
         };
-        self.0
-            .write(guard, vec![Operation::Put { key: KEY.into(), value: key.text().into() }])
-            .await?;
-        if plan_of(&view).is_some() && super::key(&view).is_ok_and(|before| before != key) {
+        ensure!(
+            !Revocation::BackupKey(&key.fingerprint()).is_in(&view),
+            "this backup key was replaced, so it cannot encrypt new backups: create a new key file"
+        );
+        let replaced = super::key(&view).ok().filter(|before| *before != key);
+        let mut operations = vec![Operation::Put { key: KEY.into(), value: key.text().into() }];
+        if let Some(replaced) = &replaced {
+            operations.push(Operation::Put {
+                key: Revocation::BackupKey(&replaced.fingerprint()).format_key().into(),
+                value: "{}".into(),
+            });
+        }
+        self.0.write(guard, operations).await?;
+        let needs_backup =
+            when == wire::BACK_UP_NOW || (replaced.is_some() && when != wire::BACK_UP_LATER);
+        if plan_of(&view).is_some() && needs_backup {
             // No backup has the new key yet. A job without a generation is pending.
             let pending = json!({"generation": 0});
             let patch = json!({"status": {"backup": pending, "rehearsal": pending, "workers": pending, "verified": null}});

@@ -37,8 +37,11 @@ pub fn drop_removed_users(view: &View, records: &mut Records) {
 
 /// Lists the target's keys that take precedence over a backup's.
 pub(crate) fn list_kept(view: &View) -> Records {
+    // By the end of a restore, the view also has the backup's revocations.
+    let has_backup_key =
+        super::key(view).is_ok_and(|key| !Revocation::BackupKey(&key.fingerprint()).is_in(view));
     let kept = view.range("/podium/").filter(|record| {
-        &*record.key == super::KEY
+        (has_backup_key && &*record.key == super::KEY)
             || view.get(&revocations::format_rotation_marker(&record.key)).is_some()
     });
     kept.map(|record| (record.key.to_string(), record.value.clone())).collect()

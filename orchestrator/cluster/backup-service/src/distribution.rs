@@ -108,6 +108,8 @@ fn workers(view: &View) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::MACHINES, None);
     let machines =
         view.range(&prefix).filter_map(|it| serde_json::from_slice::<Machine>(&it.value).ok());
-    let workers = machines.filter(|it| !it.is_voter());
+    let workers = machines.filter(|it| {
+        !it.is_voter() && it.spec.voting != Some(podium_types::VoterEligibility::Expelled)
+    });
     workers.filter_map(|it| it.metadata.name).filter(is_node).collect()
 }

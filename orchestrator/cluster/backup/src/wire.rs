@@ -17,6 +17,9 @@ pub const PATH: &str = "/podium/v1/backup/";
 /// from its text form. `"partialRestore": true` says that this version has [`PARTIAL_VOLUME`] and paused namespaces.
 /// `"resumableRestore": true` says that all machines have [`PROBE`] and [`Resume`].
 pub const KEY: &str = "key";
+/// The values of [`ABOUT`] with which setting the key starts no backup, or starts one even if the key is unchanged.
+pub const BACK_UP_LATER: &str = "later";
+pub const BACK_UP_NOW: &str = "now";
 /// GET: a new backup, as an [archive](crate::archive).
 pub const ARCHIVE: &str = "archive";
 /// GET: the [`RestoreProgress`] in JSON, or null. POST: a [`RestoreRequest`].

@@ -101,6 +101,7 @@ fn running_voter_gets_no_new_key_and_its_credentials_are_refused() -> anyhow::Re
     for name in ["n1", "n2"] {
         ensure!(!rig.podium(&["machine", "config", name])?.contains(&cluster_token));
     }
+    refused(rig.podium(&["backup", "key", &old_key, "--replace"]), "was replaced")?;
     refused(rig.podium(&["token", "renew", "founding"]), "stays revoked")?;
     refused(
         rig.kubectl.run(&["patch", "machine/n3", "--type=merge", "-p", "spec: {voting: Allowed}"]),

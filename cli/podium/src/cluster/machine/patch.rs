@@ -109,13 +109,9 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&result, format!("Patched {} machines.{later}", changes.len()))
 }
 
-/// Applies a patch to these machines, or to all if there are none. Returns the machines that get it later.
-pub(in crate::cluster) fn roll_out(
-    api: &Api,
-    machines: Vec<String>,
-    text: &str,
-) -> anyhow::Result<Vec<String>> {
-    let selection = Selection { all: machines.is_empty(), machine: machines, selector: None };
+/// Applies a patch to all machines. Returns those that get it later.
+pub(in crate::cluster) fn roll_out(api: &Api, text: &str) -> anyhow::Result<Vec<String>> {
+    let selection = Selection { all: true, machine: Vec::new(), selector: None };
     let trial = TrialArgs { dry_run: false, revert_after: Duration::from_secs(120), force: true };
     let patch = Patch::parse(text)?;
     let nodes = selection.list_nodes(api)?;

@@ -8,10 +8,9 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, ensure};
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
-use podium_client::conditions::is_ready;
-use podium_init::config::document::Document;
+use podium_backup::wire::{BACK_UP_LATER, BACK_UP_NOW};
 use podium_types::kinds::podium::join_token::LABEL;
-use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::kinds::podium::machine::{WAS_ELIGIBLE, is_expelled};
 use podium_types::object;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
@@ -22,7 +21,7 @@ use super::{admin, order, read_keys, renew, retry};
 use crate::cluster::backup;
 use crate::cluster::expulsion::{self, Options};
 use crate::cluster::machine::patch;
-use crate::cluster::objects::{MACHINES, NODES, text, votes};
+use crate::cluster::objects::{text, votes};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
@@ -33,14 +32,18 @@ enum Step {
     BackupKey,
     /// The CA, the token signing key and the admin key. Each gives access that can replace the others, so they are repeated together.
     ApiKeys,
-    /// Last, because an administrator can read them.
+    /// An administrator can read them.
     ConfigTokens,
+    /// Starts the first backup without stolen keys.
+    Backup,
 }
 
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Progress {
     remaining: Vec<Step>,
+    /// The number of expulsions when the first new key was used. A machine that is expelled later may have these keys.
+    expulsions: Option<u64>,
     /// False only for a machine that was never eligible to vote.
     had_store: bool,
     backup_key: Option<PathBuf>,
@@ -60,7 +63,7 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
         serde_json::from_slice(&std::fs::read(&path)?)
             .with_context(|| path.display().to_string())?
     } else {
-        let state = plan(&api, options, &machine)?;
+        let state = plan(&api, options, &machine, may_have_voted(&machine))?;
         let mut losses =
             vec!["`node` restarts on each machine in turn; pods keep running".to_owned()];
         if state.had_store {
@@ -75,7 +78,17 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     progress::note("If this command is interrupted, run it again.");
     let mut api = expulsion::expel(&api, &options.machine, &machine)?;
     progress::note(format!("{name} is expelled"));
-    while let Some(&step) = state.remaining.first() {
+    while !state.remaining.is_empty() {
+        let expulsions = read_keys(&api)?["expulsions"].as_u64();
+        if state.expulsions.is_some() && state.expulsions != expulsions {
+            progress::note(
+                "another machine was expelled meanwhile, so all steps are repeated with new keys",
+            );
+            state = plan(&api, options, &machine, state.had_store)?;
+        }
+        state.expulsions = expulsions;
+        save(&path, &state)?;
+        let step = state.remaining[0];
         api = perform(step, api, &files, &mut state).with_context(|| {
             format!(
                 "{name} is expelled, but some of its keys are still valid: run this command again"
@@ -95,16 +108,26 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     )
 }
 
-fn plan(api: &Api, options: &Options, machine: &Value) -> anyhow::Result<Progress> {
+fn may_have_voted(machine: &Value) -> bool {
+    let is_founder = object::label(machine, LABEL).is_none();
+    is_founder
+        || votes(machine)
+        || machine["spec"]["voting"].is_string()
+        || object::annotation(machine, WAS_ELIGIBLE).is_some()
+}
+
+fn plan(
+    api: &Api,
+    options: &Options,
+    machine: &Value,
+    had_store: bool,
+) -> anyhow::Result<Progress> {
     let name = object::name(machine);
     let keys = read_keys(api)?;
     ensure!(
         keys["unreached"].is_object(),
         "--rotate-keys needs Podium 0.4.0 on the voters; use `podium key rotate` instead"
     );
-    let had_store = votes(machine)
-        || machine["spec"]["voting"].is_string()
-        || object::label(machine, LABEL).is_none();
     ensure!(
         !had_store || keys["byAdministratorKey"] == true,
         "nothing was changed: --rotate-keys needs the admin key; `podium key rotate admin --out FILE` creates one"
@@ -117,15 +140,11 @@ fn plan(api: &Api, options: &Options, machine: &Value) -> anyhow::Result<Progres
             .clone()
             .unwrap_or_else(|| format!("backup-after-{name}.key").into());
         let file = std::path::absolute(file)?;
-        ensure!(
-            !file.exists(),
-            "--new-backup-key: {} exists, and nothing was changed",
-            file.display()
-        );
+        ensure!(!file.exists(), "--new-backup-key: {} exists; name a new file", file.display());
         tempfile::tempfile_in(file.with_file_name(""))
             .with_context(|| format!("--new-backup-key: cannot create {}", file.display()))?;
         tasks.push(format!(
-            "Store the new backup key {} outside the cluster, and take a backup. Older backups stay readable with the old key, also for \
+            "Store the new backup key {} outside the cluster, and check that a backup follows. Older backups stay readable with the old key, also for \
              the thief: keep that key as long as you keep them. Restoring one brings back the stolen CA.", file.display()));
         backup_key = Some(file);
     }
@@ -136,11 +155,12 @@ fn plan(api: &Api, options: &Options, machine: &Value) -> anyhow::Result<Progres
     ));
     Ok(Progress {
         remaining: if had_store {
-            vec![Step::BackupKey, Step::ApiKeys, Step::ConfigTokens]
+            vec![Step::BackupKey, Step::ApiKeys, Step::ConfigTokens, Step::Backup]
         } else {
             vec![Step::ConfigTokens]
         },
         had_store,
+        expulsions: None,
         backup_key,
         token: URL_SAFE_NO_PAD.encode(secret::random()?),
         voter_token: URL_SAFE_NO_PAD.encode(secret::random()?),
@@ -159,7 +179,7 @@ fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {
     tasks.push(
         "Restart applications that read their ServiceAccount token or ca.crt only once.".to_owned(),
     );
-    tasks.push("Look for back doors in users, role bindings, join tokens, machines and their configs, webhooks and workloads.".to_owned());
+    tasks.push("Look for back doors in users, identity providers, role bindings, join tokens, machine configs, webhooks and workloads.".to_owned());
     let people = api.items("/apis/podium.dev/v1/people")?;
     let users: Vec<&str> = people.iter().map(object::name).collect();
     if !users.is_empty() {
@@ -196,7 +216,7 @@ fn perform(
     state: &mut Progress,
 ) -> anyhow::Result<Api> {
     match step {
-        Step::BackupKey => set_backup_key(&api, state)?,
+        Step::BackupKey => set_backup_key(&api, state, BACK_UP_LATER)?,
         Step::ApiKeys => {
             progress::note("replacing the CA, the ServiceAccount signing key and the admin key");
             order(&api, "authority?now=true")?;
@@ -204,18 +224,19 @@ fn perform(
             order(&api, "tokens?now=true")?;
             (api, _) = admin::replace_key(&api, files, None)?;
             // The thief could have set another until now.
-            set_backup_key(&api, state)?;
+            set_backup_key(&api, state, BACK_UP_LATER)?;
         }
+        Step::Backup => set_backup_key(&api, state, BACK_UP_NOW)?,
         Step::ConfigTokens => replace_config_tokens(&api, files, state)?,
     }
     Ok(api)
 }
 
-fn set_backup_key(api: &Api, state: &Progress) -> anyhow::Result<()> {
+fn set_backup_key(api: &Api, state: &Progress, when: &str) -> anyhow::Result<()> {
     state
         .backup_key
         .iter()
-        .try_for_each(|file| retry(|| backup::set_key(api, file, true)).map(drop))
+        .try_for_each(|file| retry(|| backup::set_key(api, file, true, when)).map(drop))
 }
 
 fn replace_config_tokens(
@@ -229,16 +250,14 @@ fn replace_config_tokens(
     if let Some(credentials) = &credentials {
         credentials.save_next_token(token)?;
     }
-    let holders = retry(|| list_voter_token_holders(api))?;
-    if !holders.is_empty() {
-        let both = json!({"cluster": {"token": token, "voterToken": voter_token}}).to_string();
-        retry(|| patch::roll_out(api, holders.clone(), &both))?;
-    }
-    let absent = retry(|| {
-        patch::roll_out(api, Vec::new(), &json!({"cluster": {"token": token}}).to_string())
-    })?;
+    let text =
+        json!({"cluster": {"token": token, "$ifPresent": {"voterToken": voter_token}}}).to_string();
+    let absent = retry(|| patch::roll_out(api, &text))?;
     if !absent.is_empty() {
-        tasks.push(format!("These machines get cluster.token when they return; then patch their voterToken, if they have one: {}.", absent.join(", ")));
+        progress::note(format!(
+            "podium: warning: these machines get the new tokens when they return: {}",
+            absent.join(", ")
+        ));
     }
     match credentials {
         Some(credentials) => credentials.replace_tokens(token, voter_token)?,
@@ -247,22 +266,6 @@ fn replace_config_tokens(
     token.clear();
     voter_token.clear();
     Ok(())
-}
-
-fn list_voter_token_holders(api: &Api) -> anyhow::Result<Vec<String>> {
-    let nodes = api.items(NODES)?;
-    let mut holders = Vec::new();
-    for name in
-        api.items(MACHINES)?.iter().filter(|machine| !is_expelled(machine)).map(object::name)
-    {
-        if nodes.iter().any(|node| object::name(node) == name && is_ready(node)) {
-            let config = api.read(&format!("{MACHINES}/{name}/config"))?;
-            if Document::from_yaml(text(&config, "/text"))?.cluster.voter_token.is_some() {
-                holders.push(name.to_owned());
-            }
-        }
-    }
-    Ok(holders)
 }
 
 fn save(path: &Path, state: &Progress) -> anyhow::Result<()> {

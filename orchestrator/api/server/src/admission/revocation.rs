@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::FOUNDING;
-use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::kinds::podium::machine::{WAS_ELIGIBLE, is_expelled};
 use podium_types::object;
 use serde_json::Value;
 
@@ -53,6 +53,14 @@ impl MutatingPlugin for Revocations {
             && let Some(key) = revocations::find_removed_key(review.state, review.name)
         {
             machine["spec"]["identityKey"] = key.into();
+        }
+        if let Some(old) = review.old
+            && *review.resource.stored_as() == resources::MACHINES
+        {
+            let is_unset = old["spec"]["voting"].is_string() && machine["spec"]["voting"].is_null();
+            if is_unset || object::annotation(old, WAS_ELIGIBLE).is_some() {
+                object::set_annotation(machine, WAS_ELIGIBLE, Some("true"));
+            }
         }
         ready(Ok(())).boxed()
     }

@@ -167,3 +167,22 @@ fn node_cannot_change_its_token_label_or_proven_addresses() {
         }
     });
 }
+
+#[test]
+fn machine_cannot_hide_that_it_was_eligible_to_vote() {
+    block_on(async {
+        let world = Fixture::new().await;
+        admitted(&world, join_request("n1", 1, 0)).await;
+        for patch in [json!({"spec": {"voting": null}}), json!({"metadata": {"annotations": null}})]
+        {
+            world.merge(&machine("n1"), "", patch).await.unwrap();
+            assert!(
+                object::annotation(
+                    &world.get(&machine("n1")).await.unwrap(),
+                    "podium.dev/was-eligible"
+                )
+                .is_some()
+            );
+        }
+    });
+}

@@ -16,7 +16,7 @@ const KEYS: [&str; 4] = [admin_keys::KEY, CLUSTER.key, front_proxy::PURPOSE.key,
 
 #[derive(Debug, Default, Serialize)]
 pub(super) struct Unreached {
-    /// Members that still accept earlier keys.
+    /// Voters that still accept earlier keys.
     voters: Vec<String>,
     /// Workers that are not Ready.
     workers: Vec<String>,
@@ -40,7 +40,8 @@ pub fn follow_key_revision(store: Arc<dyn StoreHandle>) -> watch::Receiver<Optio
 pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached {
     let mut unreached = Unreached::default();
     let machines = revocations::list_machines(view);
-    for member in store.status().membership.members.values() {
+    let membership = store.status().membership;
+    for member in membership.members.values() {
         if !machines.iter().any(|machine| revocations::has_identity(machine, &member.public_key)) {
             unreached.voters.extend(revocations::find_removed_name(view, &member.public_key));
         }
@@ -53,11 +54,14 @@ pub(super) fn list_unreached(store: &dyn StoreHandle, view: &View) -> Unreached 
             Some(revision) if is_member => Some(revision) >= read_key_revision(view),
             _ => revocations::is_node_ready(view, name),
         };
-        match (is_expelled(machine), is_member, is_current) {
-            (true, true, _) => unreached.expelled.push(name.to_owned()),
-            (false, true, false) => unreached.voters.push(name.to_owned()),
-            (false, false, false) => unreached.workers.push(name.to_owned()),
-            (true, false, _) | (false, _, true) => {}
+        let votes = membership.members.values().any(|member| {
+            membership.is_voter(member.id) && revocations::has_identity(machine, &member.public_key)
+        });
+        match (is_expelled(machine), is_current) {
+            (true, _) if is_member => unreached.expelled.push(name.to_owned()),
+            (false, false) if votes => unreached.voters.push(name.to_owned()),
+            (false, false) => unreached.workers.push(name.to_owned()),
+            (true, _) | (false, true) => {}
         }
     }
     unreached

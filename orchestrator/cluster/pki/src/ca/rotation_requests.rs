@@ -116,6 +116,7 @@ impl RotationHandler {
             "frontProxy": describe_roots(front_proxy::PURPOSE, view)?,
             "tokens": {"keys": keys},
             "administrators": Administrators::of(view).list_valid(&self.configured, view),
+            "expulsions": revocations::count_expulsions(view),
             "unreached": super::propagation::list_unreached(&*self.store, view),
         }))
     }

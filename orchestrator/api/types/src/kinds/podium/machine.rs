@@ -45,6 +45,9 @@ pub const JOIN_REFUSED: &str = "join-refused.";
 
 const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 
+/// The annotation that the API server keeps on a Machine whose `spec.voting` was unset, because it may have had the store.
+pub const WAS_ELIGIBLE: &str = "podium.dev/was-eligible";
+
 /// Whether a Machine is permanently banned.
 #[must_use]
 pub fn is_expelled(machine: &Value) -> bool {
