@@ -151,6 +151,12 @@ fn plan_upgrade(
     let find_last_replica = |node: &str, others: &[String]| {
         budget::find_last_replica(cache, members, node, others, MachineAction::Reboot)
     };
+    // The pods of a volume need one of its machines to stay schedulable.
+    let cordoned: Vec<String> = members
+        .iter()
+        .filter(|member| member.cordon == Cordon::Ours)
+        .map(|member| member.name.to_owned())
+        .collect();
     let leaving = |node: &str| match holder {
         Some(name) => drain::DrainState {
             left: 1,
@@ -159,7 +165,8 @@ fn plan_upgrade(
         },
         None => {
             let mut state = drain::leaving(cache, node);
-            if let Some(obstacle) = find_last_replica(node, &[]) {
+            let others = if cordoned.iter().any(|name| name == node) { &[] } else { &cordoned[..] };
+            if let Some(obstacle) = find_last_replica(node, others) {
                 state.left += 1;
                 state.blocked.push(obstacle);
             }
@@ -167,7 +174,7 @@ fn plan_upgrade(
         }
     };
     let mut decision = planner::next(members, upgrade, now, &leaving);
-    // Machines that reboot in the same pass cannot count on each other's replicas.
+    // Machines that are taken in the same pass cannot count on each other's replicas.
     let mut taken = Vec::new();
     decision.orders.retain(|(name, order)| {
         let may_boot = order.boot && find_last_replica(name, &taken).is_none();
@@ -176,7 +183,13 @@ fn plan_upgrade(
         }
         may_boot || !order.boot
     });
-    taken.extend_from_slice(&decision.cordon);
+    decision.cordon.retain(|name| {
+        let may_drain = find_last_replica(name, &[&cordoned[..], &taken].concat()).is_none();
+        if may_drain {
+            taken.push(name.clone());
+        }
+        may_drain
+    });
     (apply(cache, object, upgrade, decision), taken)
 }
 

@@ -56,6 +56,9 @@ pub(super) fn find_volume_obstacle(
     if let Some(obstacle) = find_last_replica(cache, members, name, &[], action) {
         return Some(obstacle);
     }
+    if let Some(claim) = replicated::waiting_for(cache, name).next() {
+        return Some(format!("the other replicas of PVC {claim} are catching up"));
+    }
     let is_shutdown = action == MachineAction::Shutdown;
     let mut local = cache
         .all::<Allotment>()

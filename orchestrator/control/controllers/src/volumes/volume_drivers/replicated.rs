@@ -131,9 +131,11 @@ pub(crate) fn waiting_for<'a>(cache: &'a Cache, node: &'a str) -> impl Iterator<
                 && volume.status.copy(copy.id).message.is_empty()
                 && cache.node(&copy.node_name).is_some_and(|it| filter::ready(it))
         };
+        // A node that opens the volume for a resync has the only in-sync replica for a moment.
+        let may_open = volume.writer().is_none_or(|primary| primary.node_name == node);
+        let spare = available_replicas(cache, volume).filter(|it| it.node_name != node).count();
         volume.in_sync().any(|it| it.node_name == node)
-            && available_replicas(cache, volume).filter(|it| it.node_name != node).count()
-                < volume.min_in_sync()
+            && (may_open || spare < volume.min_in_sync())
             && others().any(catches_up)
     };
     volumes_on_node(cache, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())
