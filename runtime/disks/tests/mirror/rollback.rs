@@ -19,12 +19,17 @@ fn roll_back_first() -> [Machine; 2] {
 }
 
 #[test]
-fn rolled_back_replica_overwrites_no_other_and_is_copied_in_full() {
+fn rolled_back_primary_overwrites_no_replica() {
     let [a, b] = roll_back_first();
     a.mirror().open(a.number, 2).unwrap();
     let joined = a.mirror().join(b.number, &b.offer(), Resync::Partial);
     assert!(joined.is_err() && a.mirror().is_replica_newer(b.number), "{joined:?}");
-    a.mirror().close().unwrap();
+    assert_eq!(b.has(), [1, 2, 0]);
+}
+
+#[test]
+fn rolled_back_secondary_is_copied_in_full() {
+    let [a, b] = roll_back_first();
     b.open(&[&a]);
     assert_eq!([a.has(), b.has()], [[1, 2, 0]; 2]);
 }
