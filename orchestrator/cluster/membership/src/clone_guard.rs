@@ -1,15 +1,18 @@
 //! Keeps two machines from using one identity, as they would after a VM is cloned or its backup is restored beside it.
 //!
 //! A machine looks for its own key at the addresses that it had before, and at those that its Machine lists. Only a machine in service
-//! listens, so the one that finds the other is the newcomer. It stays out of service until its next boot.
+//! listens, so the one that finds the other is the newcomer. It stays out of service until its next boot. If both have started, one that
+//! the cluster does not serve keeps looking, and yields to a stronger [`Claim`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::time::Duration;
 
 use podium_init::protocol::{Request, ShutdownKind};
 use podium_node_common::{atomic_file, init_client};
-use podium_peer::{NodeKey, PeerTimeouts, clone_probe};
+use podium_peer::clone_probe::{self, Claim};
+use podium_peer::{NodeKey, PeerTimeouts, Peers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
@@ -19,6 +22,9 @@ const ADDRESSES: &str = "addresses";
 const ORIGINAL: &str = "original";
 /// How long a known clone waits for its original at boot, so that the original wins after a power failure.
 const ORIGINAL_WAIT: Duration = Duration::from_secs(120);
+/// A machine reads its Machine every ten seconds.
+const IN_SERVICE_TIMEOUT: Duration = Duration::from_secs(30);
+const SEARCH_INTERVAL: Duration = Duration::from_secs(1);
 
 pub struct CloneGuard {
     pub key: NodeKey,
@@ -27,6 +33,8 @@ pub struct CloneGuard {
     pub port: u16,
     pub timeouts: PeerTimeouts,
     pub own_addresses: watch::Receiver<Vec<IpAddr>>,
+    /// When the cluster last listed no other machine with this identity.
+    pub confirmed_at: watch::Sender<Option<Instant>>,
 }
 
 impl CloneGuard {
@@ -58,9 +66,54 @@ impl CloneGuard {
 
     /// Checks the addresses that the cluster has for this identity. A clone reboots, which stops its pods, and this never returns.
     pub async fn check_registered(&self, registered: &[IpAddr]) {
-        let Some(address) = self.probe(registered).await else {
-            return self.write(ADDRESSES, &self.own_addresses.borrow().clone());
-        };
+        if let Some(address) = self.probe(registered).await {
+            self.yield_to(address).await;
+        }
+    }
+
+    /// Like [`Self::check_registered`], for addresses from a linearizable read.
+    pub async fn confirm(&self, registered: &[IpAddr]) {
+        self.check_registered(registered).await;
+        self.write(ADDRESSES, &self.own_addresses.borrow().clone());
+        self.confirmed_at.send_replace(Some(Instant::now()));
+    }
+
+    /// The leader replicates to only one of two voters with the same key, so the other never reads the current addresses.
+    pub async fn search_while_unconfirmed(self: Arc<Self>, peers: Arc<Peers>) {
+        let mut confirmations = self.confirmed_at.subscribe();
+        loop {
+            let confirmed_at = *confirmations.borrow_and_update();
+            if confirmed_at.is_some_and(|time| time.elapsed() < IN_SERVICE_TIMEOUT) {
+                peers.set_claim(Claim::InService);
+                let _ = tokio::time::timeout(IN_SERVICE_TIMEOUT, confirmations.changed()).await;
+                continue;
+            }
+            let own = self.own_addresses.borrow().clone();
+            let mut candidates = self.read(ADDRESSES);
+            let claim = if candidates.iter().any(|address| own.contains(address)) {
+                Claim::Unmoved
+            } else {
+                Claim::Moved
+            };
+            peers.set_claim(claim);
+            candidates.extend(peers.take_clone_hints());
+            if let Some((address, other)) = self.find(&candidates).await
+                && *confirmations.borrow() == confirmed_at
+            {
+                // Between equal claims, the lower address keeps the identity.
+                let is_lower = own
+                    .iter()
+                    .filter(|own| own.is_ipv4() == address.is_ipv4())
+                    .all(|own| address < *own);
+                if other > claim || (other == claim && is_lower) {
+                    self.yield_to(address).await;
+                }
+            }
+            let _ = tokio::time::timeout(SEARCH_INTERVAL, confirmations.changed()).await;
+        }
+    }
+
+    async fn yield_to(&self, address: IpAddr) {
         self.write(ORIGINAL, &[address]);
         loop {
             let reason = format!("the machine at {address} has the same identity");
@@ -79,6 +132,10 @@ impl CloneGuard {
     }
 
     async fn probe(&self, addresses: &[IpAddr]) -> Option<IpAddr> {
+        self.find(addresses).await.map(|(address, _)| address)
+    }
+
+    async fn find(&self, addresses: &[IpAddr]) -> Option<(IpAddr, Claim)> {
         let others =
             addresses.iter().filter(|address| !self.own_addresses.borrow().contains(address));
         let candidates: Vec<SocketAddr> =

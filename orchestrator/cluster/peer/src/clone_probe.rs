@@ -4,6 +4,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, UdpSocket};
 use std::time::Duration;
 
 use futures::stream::{FuturesUnordered, StreamExt as _};
+use tokio::io::AsyncReadExt as _;
 
 use crate::tls::Tls;
 use crate::{NodeKey, PeerTimeouts, Protocol};
@@ -13,19 +14,37 @@ pub const INTERVAL: Duration = Duration::from_secs(5);
 /// A machine never opens this to itself otherwise.
 pub(crate) const PROTOCOL: Protocol = Protocol::Record;
 
+/// How strong a machine's claim to its identity is. It answers a probe with this byte.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum Claim {
+    /// Its addresses have changed since the cluster last accepted it.
+    Moved = 0,
+    Unmoved = 1,
+    InService = 2,
+}
+
 /// Returns one of `candidates` at which another machine has this key. Local addresses cost no time.
 pub async fn find(
     key: &NodeKey,
     candidates: &[SocketAddr],
     timeouts: PeerTimeouts,
-) -> Option<IpAddr> {
+) -> Option<(IpAddr, Claim)> {
     let probe = |address: SocketAddr| async move {
         let tls = Tls::new(key, timeouts.peer_timeout).ok()?;
-        let stream = tokio::time::timeout(timeouts.connect, tls.connect(address, PROTOCOL))
+        let mut stream = tokio::time::timeout(timeouts.connect, tls.connect(address, PROTOCOL))
             .await
             .ok()?
             .ok()?;
-        (stream.fingerprint == key.fingerprint()).then_some(address.ip())
+        if stream.fingerprint != key.fingerprint() {
+            return None;
+        }
+        let claim = match tokio::time::timeout(timeouts.connect, stream.stream.read_u8()).await {
+            Ok(Ok(0)) => Claim::Moved,
+            Ok(Ok(1)) => Claim::Unmoved,
+            // Releases before 0.4.0 do not answer, and never yield.
+            _ => Claim::InService,
+        };
+        Some((address.ip(), claim))
     };
     let probes: FuturesUnordered<_> =
         candidates.iter().copied().filter(is_remote).map(probe).collect();

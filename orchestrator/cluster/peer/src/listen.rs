@@ -14,6 +14,7 @@ use podium_bootstrap::Fingerprint;
 use podium_limits::{ConnectionSlot, Quota, UnauthenticatedPool, sizing};
 use podium_tasks::ThreadPool;
 use socket2::{Domain, Socket, Type};
+use tokio::io::AsyncWriteExt as _;
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{OwnedSemaphorePermit, Semaphore, oneshot};
 use tokio::task::JoinSet;
@@ -197,7 +198,7 @@ async fn serve(
     let Ok(remote) = stream.peer_addr() else { return };
     let remote = SocketAddr::new(remote.ip().to_canonical(), remote.port());
     let accept = Box::pin(shared.tls.accept(stream, remote));
-    let secured = match timeout(shared.pace.connect, accept).await {
+    let mut secured = match timeout(shared.pace.connect, accept).await {
         Ok(Ok(secured)) => secured,
         Ok(Err(error)) => {
             return tracing::debug!(%remote, %error, "the handshake of an inbound peer connection failed");
@@ -222,6 +223,9 @@ async fn serve(
         Protocol::Setup => {}
         crate::clone_probe::PROTOCOL if secured.fingerprint == shared.me => {
             shared.last_clone.send_replace(Some((remote.ip(), shared.now())));
+            let claim = *shared.claim.borrow();
+            // Without an answer, the other machine yields.
+            let _ = secured.stream.write_u8(claim as u8).await;
         }
         protocol @ (Protocol::Node
         | Protocol::Trunk

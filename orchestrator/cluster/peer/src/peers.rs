@@ -21,6 +21,7 @@ use tokio::sync::{Notify, Semaphore, mpsc, oneshot, watch};
 use tokio::task::{AbortHandle, JoinSet};
 
 use crate::address_book::AddressBook;
+use crate::clone_probe::Claim;
 use crate::handshake::{self, Command, GOSSIP_MAX, HelloFrame};
 use crate::identity::NodeKey;
 use crate::join_credential::{JoinToken, JoiningMachine};
@@ -169,6 +170,9 @@ pub(crate) struct Shared {
     pub(crate) last_announcement: watch::Sender<Option<(IpAddr, Duration)>>,
     /// The source and time of the last probe from a [clone](crate::clone_probe).
     pub(crate) last_clone: watch::Sender<Option<(IpAddr, Duration)>>,
+    pub(crate) claim: watch::Sender<Claim>,
+    /// Other addresses at which this machine's key was announced or reported.
+    clone_hints: Mutex<BTreeSet<IpAddr>>,
     hearing: Mutex<HelloTracker>,
     links: Mutex<Option<Links>>,
     book: Mutex<AddressBook>,
@@ -227,6 +231,8 @@ impl Peers {
             heard: watch::Sender::new(BTreeMap::new()),
             last_announcement: watch::Sender::default(),
             last_clone: watch::Sender::default(),
+            claim: watch::Sender::new(Claim::Moved),
+            clone_hints: Mutex::default(),
             hearing: Mutex::default(),
             links: Mutex::new(Some(BTreeMap::new())),
             book: Mutex::new(AddressBook::new(me, (pace.retry_min, pace.retry_max))),
@@ -377,6 +383,15 @@ impl Peers {
             .then(|| format!("{address} has this cluster's token but does not respond; check cluster.firewall.joinFrom there"))
     }
 
+    pub fn set_claim(&self, claim: Claim) {
+        self.shared.claim.send_replace(claim);
+    }
+
+    /// Returns the other addresses that were reported for this machine's key since the last call.
+    pub fn take_clone_hints(&self) -> BTreeSet<IpAddr> {
+        std::mem::take(&mut self.shared.clone_hints.lock().unwrap_or_else(PoisonError::into_inner))
+    }
+
     /// Returns the address of a clone that has recently probed this machine.
     #[must_use]
     pub fn find_clone(&self) -> Option<IpAddr> {
@@ -443,6 +458,17 @@ impl Shared {
 
     /// Adds addresses to the address book, with the machine's key if known.
     pub(crate) fn learn(&self, addresses: &[SocketAddr], key: Option<Fingerprint>) {
+        if key == Some(self.me) {
+            let mut hints = self.clone_hints.lock().unwrap_or_else(PoisonError::into_inner);
+            let room = crate::address_book::PER_MACHINE_MAX.saturating_sub(hints.len());
+            hints.extend(
+                addresses
+                    .iter()
+                    .map(SocketAddr::ip)
+                    .filter(|address| !self.addresses.borrow().contains(address))
+                    .take(room),
+            );
+        }
         if key.is_some_and(|key| !self.circle().has(&key)) {
             return;
         }

@@ -181,7 +181,7 @@ impl Registration {
         let present = self.ensure(&key, &want).await?;
         if let Ok(machine) = podium_types::from_value(&present) {
             self.clone_guard
-                .check_registered(&podium_uplink::machine_directory::entry(&machine).addresses)
+                .confirm(&podium_uplink::machine_directory::entry(&machine).addresses)
                 .await;
         }
         // A Ready Node receives pods, so its Machine publishes the overlay endpoint at the same time.
