@@ -129,6 +129,25 @@ mod native {
         }
 
         #[test]
+        fn patch_that_fails_on_the_last_machine_is_reverted_on_the_others() -> anyhow::Result<()> {
+            let rig = &mut Rig::boot(&native_options("patch-revert", 2)?.with_workers(1))?;
+            // A machine keeps a config that fails only the checks that it failed before.
+            let file =
+                write_file(rig, "patch.yaml", "machine: {network: {nameservers: [10.77.0.250]}}")?;
+            rig.podium(&["machine", "patch", "n2", "--yes", "--force", "-f", &file])?;
+            refused(
+                patch_all(
+                    rig,
+                    "machine: {labels: {a: patched}, network: {nameservers: [10.77.0.250]}}",
+                ),
+                "n2 is reverted",
+            )?;
+            assert!(!has_setting(rig, 1, "patched")?);
+            assert_eq!(rig.list("/apis/podium.dev/v1/machineconfigpatches")?.len(), 1);
+            refused(patch_all(rig, "cluster:\n  firewall:\n"), "has no value").map(drop)
+        }
+
+        #[test]
         fn patch_reaches_absent_and_new_machines_and_a_bad_one_stops() -> anyhow::Result<()> {
             let probe = ServiceProbe::listen()?;
             let rig = &mut Rig::prepare(&ClusterOptions {

@@ -54,17 +54,21 @@ struct Work {
 }
 
 impl Work {
-    /// Finds an annotation of the latest patch that this machine lacks.
-    fn find_option(&self, name: &str) -> Option<&str> {
-        let pending = self
-            .patches
+    fn list_pending(&self) -> impl DoubleEndedIterator<Item = &Value> {
+        self.patches
             .iter()
-            .rfind(|patch| !self.progress.applied.iter().any(|uid| uid == object::uid(patch)))?;
-        object::annotation(pending, name)
+            .filter(|patch| !self.progress.applied.iter().any(|uid| uid == object::uid(patch)))
+    }
+
+    fn is_forced(&self) -> bool {
+        self.list_pending().next().is_some()
+            && self.list_pending().all(|patch| object::annotation(patch, FORCE) == Some("true"))
     }
 
     fn choose_trial_seconds(&self) -> u32 {
-        self.find_option(REVERT_SECONDS)
+        self.list_pending()
+            .next_back()
+            .and_then(|patch| object::annotation(patch, REVERT_SECONDS))
             .and_then(|text| text.parse().ok())
             .unwrap_or(TRIAL_SECONDS)
             .min(TRIAL_SECONDS_MAX)
@@ -225,9 +229,7 @@ impl PatchController {
                 }
             }
             let lost = list_failed_checks(&active).find(|check| {
-                check == "cluster"
-                    || (work.find_option(FORCE) != Some("true")
-                        && !trial.failed_before.contains(check))
+                check == "cluster" || (!work.is_forced() && !trial.failed_before.contains(check))
             });
             if let Some(check) = lost.filter(|_| active["onTrial"] == true) {
                 obstacle = format!("the machine cannot reach its {check}");
@@ -303,7 +305,13 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
         patch["spec"]["patch"] = json!(source::read_text(view, patch));
     }
     let mut all_work = Vec::new();
-    if patches.is_empty() {
+    let prefix = ObjectKey::prefix(&resources::MACHINES, None);
+    // The last patch may have been deleted during its trial.
+    let has_planned_work = || {
+        view.range(&prefix)
+            .any(|record| str::from_utf8(&record.value).is_ok_and(|text| text.contains(DISRUPTION)))
+    };
+    if patches.is_empty() && !has_planned_work() {
         return Ok(all_work);
     }
     let mut failed = Vec::new();
@@ -322,6 +330,15 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
             failed.extend(
                 progress.checked.iter().filter(|uid| !progress.applied.contains(uid)).cloned(),
             );
+            // Another patch must not repeat the failed trial.
+            let present = list_uids(&patches);
+            if progress
+                .checked
+                .iter()
+                .all(|uid| progress.applied.contains(uid) || present.contains(uid))
+            {
+                continue;
+            }
         }
         let is_ready = object::list_at(&node, &["status", "conditions"])
             .iter()

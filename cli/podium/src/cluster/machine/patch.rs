@@ -56,7 +56,10 @@ struct Change<'a> {
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let patch_text = crate::config::read_text(&options.file)?;
     let patch = Patch::parse(&patch_text).with_context(|| options.file.display().to_string())?;
-    patch.check().with_context(|| options.file.display().to_string())?;
+    patch
+        .check()
+        .and_then(|()| patch::check_values(&patch_text))
+        .with_context(|| options.file.display().to_string())?;
     if options.selection.machine.len() != 1 {
         let is_individual = |field: &String| {
             field == "machine.hostname"
@@ -129,6 +132,9 @@ fn plan<'a>(
     patch: &Patch,
     mut trial: TrialArgs,
 ) -> anyhow::Result<(Vec<Change<'a>>, Vec<&'a str>)> {
+    if let Some(obstacle) = record::find_failed(api, nodes)? {
+        anyhow::bail!("the patch was not stored: {obstacle}");
+    }
     trial.dry_run = true;
     let mut changes = Vec::new();
     let mut absent = Vec::new();

@@ -55,5 +55,16 @@ fn validate(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status
                 .to_owned(),
         );
     }
+    patch::check_values(&text).map_err(reject)?;
+    let last = request
+        .state
+        .range(&ObjectKey::prefix(&resources::MACHINE_CONFIG_PATCHES, None))
+        .last()
+        .and_then(|record| ObjectKey::parse(&record.key));
+    if let Some(ObjectKey { name, .. }) = last
+        && name.as_str() > podium_types::object::name(object)
+    {
+        request.warnings.say(format!("patches apply in the order of their names, so {name} overrides this one where both set a field"));
+    }
     patch.check().map_err(reject)
 }

@@ -1,10 +1,16 @@
 //! Stores a patch in the cluster. One with secrets goes into a Secret, which its MachineConfigPatch owns.
 
+use std::collections::BTreeMap;
+
+use crate::cluster::objects::MACHINES;
 use crate::secret;
 use anyhow::Context as _;
 use podium_init::config::patch::{self, Patch};
 use podium_init::os_image::hex;
-use podium_types::kinds::podium::machine_config_patch::{FORCE, REVERT_SECONDS};
+use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::kinds::podium::machine_config_patch::{
+    FORCE, PatchProgress, REVERT_SECONDS, selects,
+};
 use podium_types::object;
 use serde_json::{Value, json};
 
@@ -60,16 +66,62 @@ fn create(api: &Api, mut record: Value, has_changes: bool) -> anyhow::Result<Opt
         if !has_changes && stored.last().is_some_and(is_same) {
             return Ok(None);
         }
-        let last = stored
-            .iter()
-            .filter_map(|patch| object::name(patch).strip_prefix("patch-")?.parse::<u32>().ok())
-            .max();
         record["metadata"]["name"] =
-            json!(format!("patch-{:06}", u64::from(last.unwrap_or_default()) + 1));
+            json!(choose_name(stored.last().map(object::name).unwrap_or_default()));
         let response =
             api.request("POST", PATCHES, "application/json", record.to_string().as_bytes())?;
         if response.status != 409 {
             return api::json(&response).map(Some);
+        }
+    }
+}
+
+/// Returns a name that sorts after `last`, so that no stored patch overrides the new one.
+fn choose_name(last: &str) -> String {
+    const FIRST: &str = "patch-000001";
+    if last < FIRST {
+        return FIRST.to_owned();
+    }
+    let next = last.rsplit_once("patch-").and_then(|(prefix, number)| {
+        Some(format!("{prefix}patch-{:06}", number.parse::<u32>().ok()?.checked_add(1)?))
+    });
+    next.filter(|next| next.as_str() > last).unwrap_or_else(|| format!("{last}.{FIRST}"))
+}
+
+/// Describes a failed patch that one of these Nodes lacks, and that therefore holds up later patches.
+pub(super) fn find_failed(api: &Api, nodes: &[Value]) -> anyhow::Result<Option<String>> {
+    let mut machines = BTreeMap::new();
+    for machine in api.items(MACHINES)?.iter().filter(|machine| !is_expelled(machine)) {
+        machines.insert(object::name(machine).to_owned(), PatchProgress::read(machine)?);
+    }
+    let failed = api
+        .items(PATCHES)
+        .context("cannot list the config patches, which need Podium 0.3.0")?
+        .into_iter()
+        .find(|patch| {
+            let uid = object::uid(patch).to_owned();
+            let lacks = |progress: &PatchProgress| !progress.applied.contains(&uid);
+            machines.values().any(|progress| {
+                progress.failure.is_some() && progress.checked.contains(&uid) && lacks(progress)
+            }) && nodes.iter().any(|node| {
+                selects(patch, node) && machines.get(object::name(node)).is_some_and(lacks)
+            })
+        });
+    Ok(failed.map(|patch| format!("the patch {0} has failed; see `podium why`, and run `kubectl delete machineconfigpatch {0}`", object::name(&patch))))
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn new_patch_sorts_last() {
+        for (last, next) in [
+            ("", "patch-000001"),
+            ("base", "patch-000001"),
+            ("patch-000009", "patch-000010"),
+            ("patch-7", "patch-7.patch-000001"),
+            ("z.patch-000001", "z.patch-000002"),
+        ] {
+            assert_eq!(super::choose_name(last), next);
         }
     }
 }

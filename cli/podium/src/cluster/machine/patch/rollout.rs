@@ -1,4 +1,4 @@
-//! Watches the leader apply a stored patch. The CLI itself only confirms a narrower API rule, and undoes a patch that has failed.
+//! Watches the leader apply a stored patch. The CLI itself only confirms a narrower API rule, and stores the patches that undo a failed one.
 
 use std::fmt::Write as _;
 use std::time::Duration;
@@ -6,17 +6,18 @@ use std::time::Duration;
 use anyhow::anyhow;
 use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
-use podium_init::config::patch;
+use podium_init::config::patch::{self, Patch};
 use podium_types::kinds::podium::machine_config_patch::{PatchProgress, PatchTrial};
 use podium_types::kinds::podium::machine_operation::Disruption;
 use podium_types::object;
 use serde_json::Value;
 
-use super::super::apply::{self, Config, TrialArgs, try_config};
+use super::super::apply::{self, Config, TrialArgs};
 use super::super::watch::{self, Observation};
-use super::record::PATCHES;
-use super::{Change, when_settled};
-use crate::cluster::objects::{MACHINES, NODES, text};
+use super::record::{self, PATCHES};
+use super::{Change, Selection};
+use crate::cluster::objects::{MACHINES, NODES};
+use crate::cluster::rotate::retry;
 use crate::connect::Api;
 use crate::progress;
 
@@ -44,6 +45,31 @@ pub(super) fn watch(
     changes: &[Change<'_>],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
+    let (failure, done) = follow(api, stored, changes, options)?;
+    let Some((machine, reason)) = failure else { return Ok(()) };
+    let mut outcome = format!("the patch failed on {machine}, and went to no further machine");
+    delete(api, stored).map_err(|error| error.context(format!("{outcome}: {reason}")))?;
+    // The old config may have had an unreachable mirror, for example.
+    let options = TrialArgs { force: true, ..options };
+    // All are stored first, so that the cluster completes them by itself.
+    let reversals: Vec<_> =
+        done.iter().map(|change| (change.name, store_reversal(api, change, options))).collect();
+    for (name, reversal) in reversals {
+        match reversal.and_then(|(stored, change)| finish_reversal(api, &stored, change, options)) {
+            Ok(()) => write!(outcome, "; {name} is reverted")?,
+            Err(error) => write!(outcome, "; {name} still has it ({error:#})")?,
+        }
+    }
+    Err(anyhow!(reason).context(outcome))
+}
+
+/// Also returns the machines that have the patch.
+fn follow<'a>(
+    api: &'a Api,
+    stored: &'a Value,
+    changes: &'a [Change<'a>],
+    options: TrialArgs,
+) -> anyhow::Result<(Option<Failure>, Vec<&'a Change<'a>>)> {
     let name = object::name(stored);
     let mut servers = if changes.iter().any(changes_firewall) && !options.force {
         api.split()?
@@ -56,19 +82,8 @@ pub(super) fn watch(
     let advice = format!(
         "Follow with `podium why`, or stop it with `kubectl delete machineconfigpatch {name}`."
     );
-    let Some((machine, reason)) = watch::run(&advice, STALL_TIMEOUT, || rollout.observe())? else {
-        return Ok(());
-    };
-    let mut outcome = format!("the patch failed on {machine}, and went to no further machine");
-    api.send("DELETE", &format!("{PATCHES}/{name}"), &Value::Null)
-        .map_err(|error| error.context(format!("{outcome}: {reason}")))?;
-    for change in rollout.done.iter().rev() {
-        match revert(api, change, options) {
-            Ok(()) => write!(outcome, "; {} is reverted", change.name)?,
-            Err(error) => write!(outcome, "; {} still has it ({error:#})", change.name)?,
-        }
-    }
-    Err(anyhow!(reason).context(outcome))
+    let failure = watch::run(&advice, STALL_TIMEOUT, || rollout.observe())?;
+    Ok((failure, rollout.done))
 }
 
 impl<'a> Rollout<'a> {
@@ -95,6 +110,12 @@ impl<'a> Rollout<'a> {
                 }
                 state = state.max(Some(self.describe_wait(&machine)?));
             }
+        }
+        if failure.is_none() && state.as_ref().is_some_and(String::is_empty) {
+            let mut nodes = self.api.items(NODES)?;
+            nodes
+                .retain(|node| self.changes.iter().any(|change| change.name == object::name(node)));
+            state = record::find_failed(self.api, &nodes)?.or(state);
         }
         Ok(state
             .filter(|_| failure.is_none())
@@ -140,14 +161,40 @@ fn changes_firewall(change: &Change<'_>) -> bool {
     change.fields.iter().any(|field| field == "cluster.firewall")
 }
 
-fn revert(api: &Api, change: &Change<'_>, mut options: TrialArgs) -> anyhow::Result<()> {
-    // The old config may have had an unreachable mirror, for example.
-    options.force = true;
-    let config = Config::of(api, change.name);
-    let active = when_settled(&config, |active| Ok(active.clone()))?;
-    anyhow::ensure!(
-        patch::compare(text(&active, "/text"), &change.new)?.is_empty(),
-        "its config was changed by someone else"
-    );
-    try_config(&config, &change.old, &active, options).map(drop)
+fn store_reversal<'a>(
+    api: &Api,
+    change: &Change<'a>,
+    options: TrialArgs,
+) -> anyhow::Result<(Value, Change<'a>)> {
+    let Change { name, old, new, before, fields } = change;
+    let text = patch::derive(new, old)?;
+    let selection = Selection { machine: vec![(*name).to_owned()], selector: None, all: false };
+    let stored =
+        retry(|| record::store(api, &selection, options, &Patch::parse(&text)?, &text, true))?;
+    Ok((
+        stored.unwrap_or_default(),
+        Change {
+            name,
+            old: new.clone(),
+            new: old.clone(),
+            before: before.clone(),
+            fields: fields.clone(),
+        },
+    ))
+}
+
+fn finish_reversal(
+    api: &Api,
+    stored: &Value,
+    change: Change<'_>,
+    options: TrialArgs,
+) -> anyhow::Result<()> {
+    let failure = follow(api, stored, &[change], options)?.0;
+    delete(api, stored)?;
+    failure.map_or(Ok(()), |(_, reason)| Err(anyhow!(reason)))
+}
+
+fn delete(api: &Api, stored: &Value) -> anyhow::Result<()> {
+    retry(|| api.send("DELETE", &format!("{PATCHES}/{}", object::name(stored)), &Value::Null))
+        .map(drop)
 }
