@@ -13,6 +13,7 @@ use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
 use serde_json::{Value, json};
 
 use crate::confirm::Confirmation;
+use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
@@ -87,13 +88,21 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 
 /// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
 fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Result<()> {
-    let ask = |server: &Api| server.read(PATH).and_then(survey);
+    let ask = |server: &Api, voter: &str| {
+        server.read(&format!("{PATH}?machine={}", escaped(voter))).and_then(survey)
+    };
     let servers = api.split()?;
-    let reports = servers.iter().filter_map(|server| {
-        ask(server).ok().map(|report| (report.node.clone(), (server, report)))
-    });
-    let mut diverged: BTreeMap<String, (&Api, QuorumReport)> =
-        reports.filter(|(_, (_, report))| report.diverged).collect();
+    let mut diverged: BTreeMap<String, (&Api, QuorumReport)> = BTreeMap::new();
+    for server in &servers {
+        let Ok(own) = server.read(PATH).and_then(survey) else { continue };
+        let reports =
+            own.here.iter().chain(&own.missing).filter_map(|voter| ask(server, voter).ok());
+        diverged.extend(
+            reports
+                .filter(|report| report.diverged)
+                .map(|report| (report.node.clone(), (server, report))),
+        );
+    }
     ensure!(
         !diverged.is_empty(),
         "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it"
@@ -112,9 +121,13 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
             report.revision
         ));
         confirmation.require(&format!("Keep the history of {name}?"))?;
-        server.send("POST", &format!("{PATH}?{LOST_PARAMETER}={lost}"), &Value::Null)?;
+        server.send(
+            "POST",
+            &format!("{PATH}?{LOST_PARAMETER}={lost}&machine={node}"),
+            &Value::Null,
+        )?;
         let find_leader = || {
-            Ok(ask(server)
+            Ok(ask(server, node)
                 .ok()
                 .filter(|now| !now.diverged && !now.damaged.contains(node))
                 .and_then(|now| now.leader))

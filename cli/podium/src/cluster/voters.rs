@@ -124,7 +124,7 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
 (Some(_), _) => format!("{subject} is replaced after ten minutes, or an hour if it is cordoned. `podium machine replace {subject}` does it now.\n"),
 (None, Some(worker)) => format!("No eligible machine can replace {subject}: run `podium machine promote {worker}`.\n"),
 (None, None) if is_deleted => "The cluster waits for a machine to join in place of a deleted voter. `podium why` shows refused joins.\n".to_owned(),
-(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium machine replace {subject} --reinstall`.\n"),
+(None, None) => format!("No machine can replace {subject}: add one, or power it off and run `podium machine replace {subject} --reinstall`.\nCheck `podium why` first: it may have data that the others lack.\n"),
 }
 }
 

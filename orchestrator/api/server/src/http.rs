@@ -451,7 +451,7 @@ impl Server {
             Route::NoResource => Err(Status::no_such_resource()),
             Route::NotFound | Route::Resource(_) => match self.recovery.get() {
                 Some(recovery) if recovery.path() == context.path => {
-                    recovery::answer(&**recovery, context).await
+                    recovery::answer(self, &**recovery, context).await
                 }
                 Some(_) | None => Ok(response::not_found()),
             },

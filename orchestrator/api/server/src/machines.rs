@@ -161,6 +161,8 @@ pub enum MachineCommand {
     },
     /// List packets that the packet filter dropped recently.
     ShowDrops,
+    /// Return a voter's quorum report, after a recovery without the `lost` voters if they are given.
+    Recover { lost: Option<String> },
 }
 
 impl std::fmt::Debug for MachineCommand {
@@ -174,6 +176,7 @@ impl std::fmt::Debug for MachineCommand {
             Self::KeepConfig { digest } => write!(out, "keep {digest}"),
             Self::Reset { what } => write!(out, "reset {what}"),
             Self::ShowDrops => write!(out, "show drops"),
+            Self::Recover { lost } => write!(out, "recover without {lost:?}"),
             Self::ShowImages => write!(out, "show images"),
             Self::UnloadImage { name } => write!(out, "unload {name}"),
         }

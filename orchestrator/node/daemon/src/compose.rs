@@ -48,7 +48,6 @@ use podium_init::config::{MachineConfig, PEER_PORT};
 use podium_init::protocol::Status as MachineStatus;
 use podium_leader::{ControllerManager, VoterManager};
 use podium_membership::node_name;
-use podium_membership::quorum_recovery::QuorumRecovery;
 use podium_membership::startup::{Cluster, DiscoveryConfig, OpenedMachine, Options, RestartSender};
 use podium_node_common::init_client::{self, InitEvents};
 use podium_node_health::self_check::HealthCheck;
@@ -207,6 +206,9 @@ async fn join_and_run(
     };
     let cluster = unless_shutdown(&machine, meeting).await?;
     let Some(cluster) = cluster else { return Ok(()) };
+    podium_tasks::spawn(
+        Arc::clone(&clone_guard).search_while_unconfirmed(Arc::clone(&cluster.peers)),
+    );
     if cluster.joined.is_none() {
         // Only set here, so this cannot fail.
         let _ = health_check.store.set(Arc::clone(&cluster.store));
@@ -619,12 +621,7 @@ impl NodeContext {
         let pipeline = voter.pipeline.clone().with_heartbeats(heartbeats);
         let server = Server::with_open_path(pipeline, Arc::clone(&streams), Some(authority));
         let acceptor = self.tls_acceptor(voter, &server, serving_certificate, &admin)?;
-        server.set_recovery(Arc::new(QuorumRecovery {
-            name: self.name.clone(),
-            former: Arc::clone(&self.cluster.former),
-            store: Arc::clone(&voter.store),
-            restart: voter.restart.clone(),
-        }));
+        server.set_recovery(self.build_recovery(voter));
         self.start_backups(voter, &server, streams, Arc::clone(&machine));
         let machines = self.machines(machine);
         server.set_machine_streams(Arc::clone(&machines) as _);

@@ -319,6 +319,7 @@ async fn start(
         attempt_file: disk.join("tried"),
     });
     let machine = ThisMachine {
+        recovery: None,
         name: name.clone(),
         recorder: disk.join("recorder"),
         take_image: Box::new(|_, _, _| Box::pin(async { Err(Vec::new()) })),

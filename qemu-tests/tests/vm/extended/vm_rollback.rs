@@ -77,15 +77,26 @@ fn administrator_can_keep_either_history() -> anyhow::Result<()> {
         rig.until("the diagnosis", |rig| {
             Ok(rig.kubectl.run(&["get", "troubles", "-A"])?.contains("Diverged").then_some(()))
         })?;
-        let endpoint = rig.forward_port(2, 6443)?.to_string();
-        let credentials = rig.cluster.layout().cluster().display().to_string();
-        let connection = ["--endpoint", &endpoint, "--credentials", &credentials];
-        podium_qemu_tests::scenario::podium(
-            &[&["cluster", "recover", "--keep", kept, "--yes"][..], &connection].concat(),
-        )?;
+        rig.podium(&["cluster", "recover", "--keep", kept, "--yes"])?;
         expect_everywhere(rig, present, absent).with_context(|| rig.cluster.consoles())?;
     }
     Ok(())
+}
+
+#[test]
+fn voter_stops_if_its_clone_has_started_first() -> anyhow::Result<()> {
+    let rig = &mut Rig::boot(&native_options("voter-clone", 3)?)?;
+    rig.wait_for_voters(&[0, 1, 2])?;
+    (1..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
+    let [original, clone] =
+        [1, 2].map(|machine| rig.cluster.layout().machine(machine).join("disk.raw"));
+    fs::remove_file(&clone)?;
+    copy_sparse(&original, &clone)?;
+    rig.cluster.machine(2).power_on()?;
+    rig.wait_for_line(2, &["node n2 is ready"])?;
+    rig.cluster.machine(1).power_on()?;
+    rig.wait_for_line(1, &["is a clone of"])?;
+    write(rig, 0, "after")
 }
 
 fn deploy(rig: &Rig, name: &str, class: &str) -> anyhow::Result<String> {

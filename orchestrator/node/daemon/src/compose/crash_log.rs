@@ -51,6 +51,7 @@ impl NodeContext {
             measure,
             metrics,
             backup_session: hold,
+            recovery: self.voter.as_ref().map(|voter| self.build_recovery(voter)),
         };
         (Arc::new(copies), Arc::new(machine))
     }

@@ -6,6 +6,7 @@ use std::sync::Arc;
 use podium_agent::Agent;
 use podium_init::config::MachineConfig;
 use podium_membership::clone_guard::CloneGuard;
+use podium_membership::quorum_recovery::QuorumRecovery;
 use podium_membership::startup::OpenedMachine;
 use podium_peer::PeerTimeouts;
 use podium_store::Role;
@@ -26,11 +27,21 @@ pub(super) fn build_guard(
         directory: Path::new(STATE).join("identity"),
         port: PEER_PORT,
         timeouts: PeerTimeouts::default().scaled(config.timings.factor.max(1)),
+        confirmed_at: tokio::sync::watch::Sender::default(),
         own_addresses: machine.addresses.clone(),
     })
 }
 
 impl NodeContext {
+    pub(super) fn build_recovery(&self, voter: &super::VoterParts) -> Arc<QuorumRecovery> {
+        Arc::new(QuorumRecovery {
+            name: self.name.clone(),
+            former: Arc::clone(&self.cluster.former),
+            store: Arc::clone(&voter.store),
+            restart: voter.restart.clone(),
+        })
+    }
+
     /// Starts to act on the store: on this node's pods, and on planned reboots.
     pub(super) fn start_pod_watch(&self, agent: Agent) {
         let (state, guard, name) =

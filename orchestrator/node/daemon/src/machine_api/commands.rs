@@ -44,6 +44,7 @@ pub(crate) async fn execute(command: MachineCommand) -> anyhow::Result<Value> {
             bail!("image commands are not handled by PID 1")
         }
         MachineCommand::ShowDrops => bail!("dropped-packet queries are not handled by PID 1"),
+        MachineCommand::Recover { .. } => bail!("recovery is not handled by PID 1"),
         MachineCommand::KeepConfig { digest } => Request::KeepConfig { digest },
         MachineCommand::Reset { what } => match what.as_str() {
             "state" => Request::Reset(WipeScope::State),

@@ -4,12 +4,14 @@ use std::fmt::Write as _;
 use std::future::ready;
 use std::io;
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
 use futures::future::BoxFuture;
 use futures::stream::{self, BoxStream, StreamExt as _};
 use jiff::Timestamp;
+use podium_api::http::Recovery as _;
 use podium_api::machines::{
     BootLog, ImageArchive, ImageBody, Inspection, LoadedImage, MachineCommand, MachineStreams,
     MetricsEndpoint,
@@ -20,6 +22,7 @@ use podium_images::Images;
 use podium_init::flight_recorder::kmsg::Line;
 use podium_init::flight_recorder::{self, COPIES, RecordedBoot};
 use podium_init::protocol::{Client, SOCKET, Status as MachineStatus};
+use podium_membership::quorum_recovery::QuorumRecovery;
 use podium_node_telemetry::crash_log::KernelLog;
 use podium_tasks::spawn_blocking;
 use podium_types::kinds::metrics::summary::{StatsDetail, Summary};
@@ -60,6 +63,8 @@ pub(crate) struct ThisMachine {
     pub(crate) metrics: Box<Metrics>,
     /// Opens a session with this machine's backup agent.
     pub(crate) backup_session: Box<BackupSessionFn>,
+    /// `None` on a worker.
+    pub(crate) recovery: Option<Arc<QuorumRecovery>>,
 }
 
 impl MachineStreams for ThisMachine {
@@ -128,6 +133,11 @@ impl MachineStreams for ThisMachine {
                 MachineCommand::ShowDrops => {
                     podium_node_network::network_policy_enforcement::drops::show().await
                 }
+                MachineCommand::Recover { lost } => match (&self.recovery, lost) {
+                    (Some(recovery), Some(lost)) => recovery.recover(lost).await,
+                    (Some(recovery), None) => Ok(recovery.survey().await),
+                    (None, _) => Err(Status::bad_request("this machine is not a voter")),
+                },
                 MachineCommand::ShowImages => image_import::show(self.images.clone()).await,
                 MachineCommand::UnloadImage { name } => {
                     image_import::unload(self.images.clone(), &name).await

@@ -232,7 +232,7 @@ mod tests {
 
     #[test]
     fn peer_streams_format_matches_its_fixtures() {
-        podium_formats::Format::new("peer-streams", 2)
+        podium_formats::Format::new("peer-streams", 3)
             .postcard::<StreamRequest>("request")
             .postcard::<StreamResponse>("response")
             .postcard::<ClientFrame>("input")

@@ -8,7 +8,9 @@ use http::Method;
 use serde_json::Value;
 
 use crate::http::RequestContext;
+use crate::http::Server;
 use crate::http::response::{self, Reply};
+use crate::machines::MachineCommand;
 use crate::status::Status;
 
 /// Handler for requests to recover a cluster that has lost its Raft quorum.
@@ -26,17 +28,25 @@ pub trait Recovery: Send + Sync {
     fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
-/// Handles an authorized recovery request.
+/// Handles an authorized recovery request. With the parameter `machine`, that voter handles it, because a load balancer avoids a diverged one.
 pub(in crate::http) async fn answer(
+    server: &Server,
     recovery: &dyn Recovery,
     context: &RequestContext<'_>,
 ) -> Result<Reply, Status> {
-    match *context.method {
-        Method::GET => Ok(response::json(&recovery.survey().await)),
+    let lost = match *context.method {
+        Method::GET => None,
         Method::POST => {
-            let lost = context.query.get(recovery.parameter()).unwrap_or_default().to_owned();
-            Ok(response::json(&recovery.recover(lost).await?))
+            Some(context.query.get(recovery.parameter()).unwrap_or_default().to_owned())
         }
-        _ => Err(Status::method_not_allowed_on_path()),
-    }
+        _ => return Err(Status::method_not_allowed_on_path()),
+    };
+    let report = match (context.query.get("machine"), lost) {
+        (Some(name), lost) => {
+            server.reached_machines()?.order(name, MachineCommand::Recover { lost }).await?
+        }
+        (None, Some(lost)) => recovery.recover(lost).await?,
+        (None, None) => recovery.survey().await,
+    };
+    Ok(response::json(&report))
 }
