@@ -60,6 +60,13 @@ impl StateHashes {
         SavedSamples { epoch: self.epoch, samples: self.samples.clone().into_iter().collect() }
     }
 
+    /// Takes a leader's samples for the entries after `applied`, which its snapshot skips.
+    pub(crate) fn adopt(&mut self, applied: u64, leader: SavedSamples) {
+        self.samples.retain(|index, _| *index <= applied && self.epoch == leader.epoch);
+        self.epoch = leader.epoch;
+        self.samples.extend(leader.samples.into_iter().filter(|(index, _)| *index > applied));
+    }
+
     /// Adds the samples from before the loaded snapshot. The log supplies the later ones.
     pub(crate) fn import(&mut self, saved: SavedSamples) {
         let first = self.samples.keys().next().copied().filter(|_| saved.epoch == self.epoch);

@@ -173,13 +173,12 @@ fn volumes_on_workers_keep_their_newest_data_when_the_voter_returns() -> anyhow:
 #[test]
 fn volume_keeps_its_newest_data_when_a_worker_returns() -> anyhow::Result<()> {
     let rig = &mut Rig::boot(&blank("rollback-worker")?.with_workers(1))?;
-    rig.kubectl.run(&["cordon", "n1"])?;
     deploy(rig, "db", "replicated")?;
-    rig.until("the pod's placement", |rig| rig.machine_of("db-0").map(Some))?;
-    rig.kubectl.run(&["uncordon", "n1"])?;
+    run_in(rig, "db", "true")?;
+    rig.kubectl.run(&["cordon", "n1"])?;
+    rig.kubectl.run(&["delete", "pod", "db-0"])?;
     run_in(rig, "db", "echo old >/data/file; sync")?;
     rig.wait_for_copies("data-db-0")?;
-    rig.kubectl.run(&["cordon", "n1"])?;
     let disk = rig.cluster.layout().machine(1).join("disk.raw");
     copy_sparse(&disk, &disk.with_extension("saved"))?;
     run_in(rig, "db", "echo newest >/data/file; sync")?;

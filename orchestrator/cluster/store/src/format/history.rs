@@ -7,6 +7,9 @@ use super::{Kind, StableFormat, v1};
 /// Log indices, each with the hash of the state after that entry.
 pub(crate) type Samples = Vec<(u64, u64)>;
 
+/// The value of [`SummaryRequest::applied`] that asks for all samples.
+pub(crate) const ALL_SAMPLES: u64 = u64::MAX;
+
 /// It has the kind of a vote request, which earlier releases answer with an error instead of closing the connection.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) struct SummaryRequest {

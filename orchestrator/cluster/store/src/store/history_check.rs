@@ -17,7 +17,7 @@ use crate::consensus::Entry;
 use crate::divergence::{has_other_entry, summarize_entry, summarize_log};
 use crate::epoch_fence::era;
 use crate::error::StoreError;
-use crate::format::history::{Summary, SummaryRequest};
+use crate::format::history::{ALL_SAMPLES, SavedSamples, Summary, SummaryRequest};
 use crate::member::MemberId;
 use crate::planted_bugs::{self, Bug};
 use crate::transport::{Message, MessageKind};
@@ -158,8 +158,10 @@ impl<R: AsyncRuntime> Core<R> {
         set_member(&mut self.lock_comparisons().reported, from, request.has_conflict);
         let leadership = standing(&self.raft.server_metrics());
         let applied = self.replica.applied_index();
-        let samples =
-            self.replica.with_hashes(|hashes| hashes.select(applied.min(request.applied)));
+        let samples = self.replica.with_hashes(|hashes| match request.applied {
+            ALL_SAMPLES => hashes.export().samples,
+            index => hashes.select(applied.min(index)),
+        });
         let log = self.log.shared.memory();
         Summary {
             term: leadership.term,
@@ -167,6 +169,34 @@ impl<R: AsyncRuntime> Core<R> {
             last: log.last().unwrap_or_default().index.max(applied),
             samples,
             entries: summarize_log(&log, request.applied, request.last),
+        }
+    }
+
+    /// Runs before a leader's snapshot is received. Without its hashes, this member could not recognize a branch from those entries.
+    /// A failure does not stop the snapshot: earlier releases have no hashes, and an empty member may not know the leader's key.
+    pub(super) async fn copy_hashes(&self, leader: MemberId) {
+        let request = Message::encode(
+            MessageKind::Vote,
+            &SummaryRequest { applied: ALL_SAMPLES, last: 0, has_conflict: false },
+        );
+        let Ok(Ok(reply)) =
+            R::timeout(self.config.timings.election_max, self.transport.call(leader, request))
+                .await
+        else {
+            return;
+        };
+        let Ok(Summary { term, samples, .. }) = reply.decode() else { return };
+        let applied = self.replica.applied_index();
+        self.replica.with_hashes(|hashes| {
+            hashes.adopt(applied, SavedSamples { epoch: era(term), samples });
+        });
+        self.save_hashes().await;
+    }
+
+    pub(super) async fn save_hashes(&self) {
+        let hashes = self.replica.with_hashes(|hashes| hashes.export());
+        if let Err(error) = history_files::write_hashes(&*self.disk, &hashes).await {
+            tracing::warn!(%error, "cannot save the hashes of earlier states");
         }
     }
 

@@ -7,7 +7,7 @@ use openraft::AsyncRuntime;
 use openraft::async_runtime::{Instant, WatchReceiver};
 
 use super::key_rotation::Rotation;
-use super::{Core, history_files, saved_membership, stopped};
+use super::{Core, saved_membership, stopped};
 use crate::config::{LogLimits, Timings};
 use crate::disk::passes;
 use crate::error::StoreError;
@@ -124,10 +124,7 @@ impl<R: AsyncRuntime> Core<R> {
         if state.applied.is_none() {
             return Ok(());
         }
-        let hashes = self.replica.with_hashes(|hashes| hashes.export());
-        if let Err(error) = history_files::write_hashes(&*self.disk, &hashes).await {
-            tracing::warn!(%error, "cannot save the hashes of earlier states");
-        }
+        self.save_hashes().await;
         self.snapshots.write(&state).await.map_err(|error| match passes(&error) {
             true => StoreError::DiskFull { outcome_unknown: false },
             false => StoreError::disk("writing a snapshot", error),

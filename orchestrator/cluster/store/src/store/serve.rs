@@ -253,6 +253,9 @@ impl<R: AsyncRuntime> Core<R> {
         self.check_probed()?;
         self.check_leader(from, part.vote.term, &[]).await.map_err(failed)?;
         self.check_sole_leader(part.vote)?;
+        if part.offset == 0 {
+            Box::pin(self.copy_hashes(from)).await;
+        }
         self.receive_snapshot(part).await
     }
 }
