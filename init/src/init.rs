@@ -138,9 +138,12 @@ impl Init {
         }
     }
 
-    /// Starts shutting the machine down. Later calls have no effect.
+    /// Starts shutting the machine down. A later call can only turn a reboot into a power-off.
     pub(crate) fn shut_down(&mut self, kind: ShutdownKind, reason: &str, grace: Duration) {
-        if self.shutdown.is_some() {
+        if let Some(shutdown) = &mut self.shutdown {
+            if kind == ShutdownKind::PowerOff {
+                shutdown.kind = kind;
+            }
             return;
         }
         let verb = match kind {

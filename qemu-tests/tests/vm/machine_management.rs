@@ -148,6 +148,17 @@ mod native {
         }
 
         #[test]
+        fn shutdown_replaces_a_reboot_in_progress() -> anyhow::Result<()> {
+            let rig = &mut Rig::boot(&native_options("shutdown-reboot", 1)?)?;
+            // The pod ignores SIGTERM, so the reboot waits for its grace period.
+            rig.kubectl.run(&["run", "slow", "--image=busybox", "--", "sleep", "1000"])?;
+            rig.wait_for_pods("default", &["slow"])?;
+            rig.podium(&["machine", "reboot", "n1", "--yes"])?;
+            rig.podium(&["machine", "shutdown", "--all", "--yes"])?;
+            rig.until("the power-off", |rig| Ok((!rig.cluster.machine(0).is_on()).then_some(())))
+        }
+
+        #[test]
         fn patch_reaches_absent_and_new_machines_and_a_bad_one_stops() -> anyhow::Result<()> {
             let probe = ServiceProbe::listen()?;
             let rig = &mut Rig::prepare(&ClusterOptions {
