@@ -12,7 +12,7 @@ use serde_json::Value;
 #[derive(Debug, thiserror::Error)]
 #[error(
     "cluster.firewall.apiFrom is narrower, so an administrator must confirm it: `podium machine patch`, `apply` or `confirm` must reach \
-     a voter from an address outside the cluster that the new rule admits"
+     a voter from an address outside the cluster that the new rule admits, and not through a worker (--endpoint)"
 )]
 pub struct UnconfirmedRule;
 

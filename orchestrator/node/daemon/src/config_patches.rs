@@ -145,7 +145,11 @@ impl PatchController {
         let Some(trial) = work.progress.trial.clone() else { return Ok(()) };
         let mut progress = PatchProgress { trial: None, ..work.progress.clone() };
         match self.confirm(work, &trial).await {
-            TrialOutcome::Confirmed => progress.applied.clone_from(&progress.checked),
+            TrialOutcome::Confirmed => {
+                progress.applied.clone_from(&progress.checked);
+                // A machine that returns to its previous config must be checked too.
+                progress.digest.clear();
+            }
             TrialOutcome::NotStarted => progress.checked.clear(),
             TrialOutcome::Failed(reason) => progress.failure = Some(reason),
         }
@@ -220,6 +224,12 @@ impl PatchController {
             < REVERT_TIMEOUT.saturating_add(Duration::from_secs(work.choose_trial_seconds().into()))
         {
             sleep(POLL_INTERVAL).await;
+            if podium_api::revocations::is_name_expelled(
+                &self.pipeline.store().local(),
+                object::name(&work.machine),
+            ) {
+                return TrialOutcome::NotStarted;
+            }
             let Ok(active) = self.send(work, MachineCommand::ShowConfig).await else { continue };
             if active["digest"] != trial.digest {
                 match active["undone"].as_str() {
