@@ -7,7 +7,7 @@ use std::time::Duration;
 use clap::Args;
 use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
 use serde_json::{Value, json};
 
 use super::kubeconfig::portable;
@@ -39,6 +39,12 @@ pub(crate) struct Options {
     confirmation: Confirmation,
 }
 
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Cause {
+    Compromise,
+    Reinstall,
+}
+
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.rotate_keys {
         return stolen_machine::run(dir, options);
@@ -60,7 +66,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result<Value> {
     match arguments.read(api) {
         Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
-            let mut deleted = ban(api, arguments, DRY_RUN)?;
+            let mut deleted = ban(api, arguments, Cause::Compromise, DRY_RUN)?;
             deleted["spec"]["voting"].take();
             if deleted["spec"]["identityKey"].is_string() { Ok(deleted) } else { Err(error) }
         }
@@ -78,7 +84,7 @@ pub(super) fn confirm(
     let name = &options.machine.machine;
     if !is_expelled(machine) {
         check_quorum(api, name)?;
-        ban(api, &options.machine, DRY_RUN)?;
+        ban(api, &options.machine, Cause::Compromise, DRY_RUN)?;
         losses.push(format!(
             "{name} is cut off for ever, and the join tokens on its disk are revoked"
         ));
@@ -89,10 +95,16 @@ pub(super) fn confirm(
 
 /// Returns a client that avoids the machine's addresses.
 pub(super) fn expel(api: &Api, arguments: &MachineArgs, machine: &Value) -> anyhow::Result<Api> {
-    let name = &arguments.machine;
     let api = connect_elsewhere(api, machine)?;
-    retry(|| ban(&api, arguments, ""))?;
-    let poll = || Ok(retry(|| has_left(&api, arguments))?.then_some(()));
+    remove(&api, arguments, Cause::Compromise)?;
+    Ok(api)
+}
+
+/// Bans the machine, and waits until it has left the store.
+pub(super) fn remove(api: &Api, arguments: &MachineArgs, cause: Cause) -> anyhow::Result<()> {
+    let name = &arguments.machine;
+    retry(|| ban(api, arguments, cause, ""))?;
+    let poll = || Ok(retry(|| has_left(api, arguments))?.then_some(()));
     let removed = progress::during(&format!("removing {name}"), || {
         progress::until(REMOVAL_TIMEOUT, POLL_INTERVAL, poll)
     });
@@ -108,13 +120,18 @@ pub(super) fn expel(api: &Api, arguments: &MachineArgs, machine: &Value) -> anyh
             .is_ok_and(|node| node.is_none_or(|node| !is_ready(&node)))
     };
     progress::until(NOT_READY_TIMEOUT, POLL_INTERVAL, || Ok(is_down().then_some(())))?;
-    Ok(api)
+    Ok(())
 }
 
-fn ban(api: &Api, arguments: &MachineArgs, query: &str) -> anyhow::Result<Value> {
-    let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": arguments.machine}, "spec": {"voting": "Expelled"}});
+fn ban(api: &Api, arguments: &MachineArgs, cause: Cause, query: &str) -> anyhow::Result<Value> {
+    let mut machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": arguments.machine}, "spec": {"voting": "Expelled"}});
+    let is_reinstall = cause == Cause::Reinstall;
+    machine["metadata"]["annotations"] = json!({REINSTALL: is_reinstall.then_some("true")});
     match api.send("PATCH", &(arguments.path() + query), &machine) {
         Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
+            if !is_reinstall {
+                machine["metadata"]["annotations"] = json!({});
+            }
             api.send("POST", &format!("{MACHINES}{query}"), &machine)
         }
         result => result,

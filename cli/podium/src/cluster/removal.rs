@@ -6,9 +6,11 @@ use anyhow::ensure;
 use clap::Args;
 use podium_client::conditions::is_ready;
 use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
+use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
 use podium_types::object;
 use serde_json::{Value, json};
 
+use super::expulsion::{self, Cause};
 use super::machine::MachineArgs;
 use super::machine::impact::list_losses;
 use super::objects::{NODES, votes};
@@ -51,7 +53,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         || quorum.is_some_and(|quorum| quorum.here.contains(name));
     ensure!(!is_running, "{name} is running: power it off first");
     ensure!(
-        old["spec"]["voting"] != "Expelled",
+        !is_expelled(&old) || object::annotation(&old, REINSTALL).is_some(),
         "{name} was expelled, so its token must stay revoked: use `podium token create`"
     );
     let token = object::label(&old, LABEL).unwrap_or(FOUNDING);
@@ -62,6 +64,10 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
     }
     losses.extend(list_losses(&api, name));
     confirmation.warn(&losses)?;
+    // A deleted voter would stay a member, and recreate its Machine when it returns.
+    if is_missing_voter {
+        expulsion::remove(&api, machine, Cause::Reinstall)?;
+    }
     for path in [node_path, machine.path()] {
         if api.find(&path)?.is_some() {
             api.send("DELETE", &path, &Value::Null)?;
@@ -72,7 +78,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
             "{name} is removed. The join token {token} stays revoked, so add this to its config, and install it on a blank disk:"
         ));
         let may_vote = is_missing_voter
-            || ["Preferred", "Allowed", "Reserve"]
+            || ["Preferred", "Allowed", "Reserve", "Expelled"]
                 .iter()
                 .any(|value| old["spec"]["voting"] == *value)
             || votes(&old);

@@ -133,3 +133,19 @@ fn expulsion_keeps_the_quorum_and_reaches_a_voter_that_was_off() -> anyhow::Resu
     rig.podium(&["machine", "expel", "n2"])?;
     refused(rig.podium(&["machine", "expel", "n1"]), "only voter").map(drop)
 }
+
+#[test]
+fn old_disk_of_a_reinstalled_voter_stays_out() -> anyhow::Result<()> {
+    let rig = &mut Rig::boot(&native_options("stolen-reinstalled", 3)?)?;
+    rig.wait_for_voters(&[0, 1, 2])?;
+    rig.cluster.machine(2).cut_power()?;
+    rig.wait_for_ready(&[0, 1])?;
+    let command = ["machine", "replace", "n3", "--reinstall"];
+    rig.podium(&command)?;
+    refused(rig.podium(&command), "there is no machine n3")?;
+    assert_eq!(rig.field("default", "jointoken/founding", ".spec.uses")?, "1");
+    rig.cluster.machine(2).power_on()?;
+    rig.wait_for_line(2, &["was expelled"])?;
+    rig.podium(&["machine", "expel", "n3"])?;
+    refused(rig.podium(&["token", "renew", "founding"]), "stays revoked").map(drop)
+}

@@ -135,10 +135,7 @@ fn plan(
     let mut tasks = if had_store { list_voter_tasks(api)? } else { list_worker_tasks(api, name)? };
     let mut backup_key = None;
     if had_store && backup::read_key_fingerprint(api)?.is_some() {
-        let file = options
-            .new_backup_key
-            .clone()
-            .unwrap_or_else(|| format!("backup-after-{name}.key").into());
+        let file = options.new_backup_key.clone().unwrap_or_else(|| choose_key_file(name));
         let file = std::path::absolute(file)?;
         ensure!(!file.exists(), "--new-backup-key: {} exists; name a new file", file.display());
         tempfile::tempfile_in(file.with_file_name(""))
@@ -166,6 +163,16 @@ fn plan(
         voter_token: URL_SAFE_NO_PAD.encode(secret::random()?),
         tasks,
     })
+}
+
+fn choose_key_file(machine: &str) -> PathBuf {
+    let mut file = PathBuf::from(format!("backup-after-{machine}.key"));
+    let mut number = 1;
+    while file.exists() {
+        number += 1;
+        file = format!("backup-after-{machine}-{number}.key").into();
+    }
+    file
 }
 
 fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {

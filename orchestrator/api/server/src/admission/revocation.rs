@@ -4,7 +4,7 @@ use futures::FutureExt as _;
 use futures::future::{BoxFuture, ready};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::FOUNDING;
-use podium_types::kinds::podium::machine::{WAS_ELIGIBLE, is_expelled};
+use podium_types::kinds::podium::machine::{REINSTALL, WAS_ELIGIBLE, is_expelled};
 use podium_types::object;
 use serde_json::Value;
 
@@ -138,6 +138,8 @@ fn check_token(review: AdmissionRequest<'_>, token: &Value) -> Result<(), Revoca
     // An expulsion by a release before 0.4.0 has left no record of its tokens.
     let is_exposed = Revocation::of_join_token(token).is_in(review.state)
         || (object::name(token) == FOUNDING
-            && revocations::list_machines(review.state).iter().any(is_expelled));
+            && revocations::list_machines(review.state).iter().any(|machine| {
+                is_expelled(machine) && object::annotation(machine, REINSTALL).is_none()
+            }));
     if is_exposed { Err(RevocationError::ExposedToken) } else { Ok(()) }
 }

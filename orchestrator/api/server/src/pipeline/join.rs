@@ -20,7 +20,7 @@ use podium_store::{Guard, Outcome, Record, View};
 use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::{self, FOUNDING, InactiveReason, LABEL, VOTER};
 use podium_types::kinds::podium::machine::PROVEN_ADDRESSES;
-use podium_types::kinds::podium::machine::is_expelled;
+use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
 use podium_types::object::{self, at, bool_at, str_at};
 use podium_types::{GroupResource, ObjectKey, VoterEligibility, canonical, time};
 use serde_json::{Value, json};
@@ -274,17 +274,22 @@ pub(super) fn settle(
     let Some(key) = identity(old) else { return };
     let name = object::name(old);
     let expels = is_expelled(new.unwrap_or(old));
+    let is_stolen =
+        |machine: &Value| is_expelled(machine) && object::annotation(machine, REINSTALL).is_none();
+    let exposes_tokens = is_stolen(new.unwrap_or(old));
     // Any later write completes the records of an expulsion by an earlier release.
-    let reason = match (expels, new) {
-        (false, None) => join_token::describe_removal(name),
-        (true, _) if !Revocation::ExpelledMachine(key).is_in(view) => {
-            format!("it is on the disk of {name}, which was expelled")
-        }
-        _ => return,
-    };
+    let is_recorded = Revocation::ExpelledMachine(key).is_in(view)
+        && (!exposes_tokens || (is_stolen(old) && Revocation::JoinToken(FOUNDING).is_in(view)));
+    if is_recorded || (!expels && new.is_some()) {
+        return;
+    }
     if expels {
         revoke(Revocation::ExpelledMachine(key), write);
+    }
+    let mut reason = join_token::describe_removal(name);
+    if exposes_tokens {
         revoke(Revocation::JoinToken(FOUNDING), write);
+        reason = format!("it is on the disk of {name}, which was expelled");
     }
     write.put(removed_key(key), json!({"machine": name}).to_string());
     if view.get(FOUNDED).is_none() {
@@ -298,7 +303,7 @@ pub(super) fn settle(
         };
         write.guard_unchanged(record);
         let mut token = parse(record);
-        if expels && object::name(&token) != FOUNDING {
+        if exposes_tokens && object::name(&token) != FOUNDING {
             revoke(Revocation::of_join_token(&token), write);
         }
         if str_at(&token, &["spec", "revoked"]).is_none() {

@@ -48,6 +48,9 @@ const MERGE: &[MergeMarker] = &[("MachineStatus", "conditions", by("type"))];
 /// The annotation that the API server keeps on a Machine whose `spec.voting` was unset, because it may have had the store.
 pub const WAS_ELIGIBLE: &str = "podium.dev/was-eligible";
 
+/// The annotation of a dead voter that is expelled only to be reinstalled. Its join tokens can be renewed, as after a deletion.
+pub const REINSTALL: &str = "podium.dev/reinstall";
+
 /// Whether a Machine is permanently banned.
 #[must_use]
 pub fn is_expelled(machine: &Value) -> bool {
