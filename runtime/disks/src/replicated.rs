@@ -78,6 +78,8 @@ pub struct MirroredVolume<'a> {
     /// A digest of the volume's name, used for kernel objects whose names must be short.
     id: [u8; 16],
     runtime_state: RuntimeState,
+    /// The name of the lock for [`Self::lock_generation`].
+    generation_lock: String,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -177,7 +179,9 @@ impl Disks {
     pub fn mirror<'a>(&'a self, name: &'a str) -> Result<MirroredVolume<'a>, DiskError> {
         check_name(name)?;
         let runtime_state = RuntimeState(self.layout.run.join(name));
-        Ok(MirroredVolume { disks: self, name, id: digest(name), runtime_state })
+        let id = digest(name);
+        let generation_lock = format!("generation-{:x}", u128::from_le_bytes(id));
+        Ok(MirroredVolume { disks: self, name, id, runtime_state, generation_lock })
     }
 
     /// The names of the replicated volumes that are open on this machine.
@@ -288,6 +292,7 @@ impl MirroredVolume<'_> {
         if self.array().is_running() {
             return Ok(());
         }
+        let _generation = self.lock_generation()?;
         self.tear_down()?;
         self.fence()?;
         let copy = self.copy()?;
@@ -319,6 +324,7 @@ impl MirroredVolume<'_> {
             self.fence()?;
         }
         let shape = self.geometry(&array);
+        let _generation = self.lock_generation()?;
         let laid = self.create_hold(leg, place, shape.bytes);
         let joined = laid.and_then(|gate| {
             if resync == Resync::Whole || self.choose_resync(leg, &gate)? == Resync::Whole {
@@ -437,6 +443,7 @@ impl MirroredVolume<'_> {
             self.unblock_writes()?;
         }
         self.disks.unmount(self.name)?;
+        let _generation = self.lock_generation()?;
         // A volume must close also while a member fails.
         let _ = self.advance_after_writes();
         self.tear_down()

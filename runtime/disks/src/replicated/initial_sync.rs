@@ -47,6 +47,9 @@ impl MirroredVolume<'_> {
             }
             clear_excess(&target, shape.bytes)
                 .map_err(failed("seed a replica of", &array.device()))?;
+            self.runtime_state.set_seeded(leg, reached)?;
+            // The next step tries again.
+            let Ok(_generation) = self.lock_generation() else { return Ok(()) };
             self.share_generation(leg, &gate)?;
             array.add(&gate, shape, self.runtime_state.offer(leg).is_some())?;
             self.runtime_state.end_seeding(leg)

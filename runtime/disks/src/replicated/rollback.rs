@@ -11,7 +11,7 @@ use rustix::fs::OFlags;
 use super::generation::{GenerationRecord, RECORD_BYTES, ReplicaAge};
 use super::io_hold::{HoldState, HoldStatus};
 use super::runtime_state::Flag;
-use super::{MirroredVolume, Resync, superblock};
+use super::{MirroredVolume, Resync, VolumeGuard, superblock};
 use crate::error::{DiskError, failed};
 use crate::sparse_copy::open_direct;
 
@@ -34,7 +34,7 @@ impl MirroredVolume<'_> {
     /// Marks the writes so far, so that a replica that loses them is recognized. Call it more often than md clears dirty bits.
     /// Does nothing for an idle volume, and fails while a member does.
     pub fn advance_generation(&self) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _generation = self.lock_generation()?;
         self.advance_after_writes()
     }
 
@@ -42,6 +42,11 @@ impl MirroredVolume<'_> {
     #[must_use]
     pub fn is_replica_newer(&self, replica: u32) -> bool {
         self.runtime_state.has(Flag::Newer(replica))
+    }
+
+    /// Keeps the generation from advancing while members are added or closed. With the volume's own lock, slow flushes would hold up mounts.
+    pub(super) fn lock_generation(&self) -> Result<VolumeGuard<'_>, DiskError> {
+        self.disks.turns.take(&self.generation_lock)
     }
 
     pub(super) fn advance_after_writes(&self) -> Result<(), DiskError> {
