@@ -151,7 +151,7 @@ fn check_quorum(api: &Api, name: &String) -> anyhow::Result<()> {
     quorum.missing.retain(|voter| voter != name);
     match quorum.missing.first() {
         Some(missing) if is_voter && quorum.here.len() <= quorum.missing.len() => Err(ExitReason::Trouble.because(format!(
-            "nothing was changed: the other voters have no quorum while {missing} is down. Repair it, or run `podium machine replace {missing}`. \
+            "nothing was changed: the other voters have no quorum while {missing} is down. Wait if it is restarting, or repair it, or run `podium machine replace {missing}`. \
              If that cannot wait, disconnect {name} and run `podium cluster recover`. Then run this command again"
         ))),
         _ => Ok(()),

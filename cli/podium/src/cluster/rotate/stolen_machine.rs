@@ -21,7 +21,7 @@ use super::{admin, order, read_keys, renew, retry};
 use crate::cluster::backup;
 use crate::cluster::expulsion::{self, Options};
 use crate::cluster::machine::patch;
-use crate::cluster::objects::{text, votes};
+use crate::cluster::objects::{list, text, votes};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
@@ -41,6 +41,10 @@ enum Step {
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 struct Progress {
+    /// The UID of the Machine, which a restored copy of the cluster does not share.
+    machine_uid: String,
+    /// The ID of the CA at the start.
+    stolen_root: String,
     remaining: Vec<Step>,
     /// The number of expulsions when the first new key was used. A machine that is expelled later may have these keys.
     expulsions: Option<u64>,
@@ -53,15 +57,31 @@ struct Progress {
     tasks: Vec<String>,
 }
 
+impl Progress {
+    /// Whether the completed steps hold in this cluster, which may have been restored or rolled back.
+    fn applies_to(&self, machine: &Value, keys: &Value) -> bool {
+        let has_replaced_root = self.had_store && !self.remaining.contains(&Step::ApiKeys);
+        let trusts_stolen_root =
+            list(keys, "/authority/keys").iter().any(|key| key["id"] == self.stolen_root);
+        is_expelled(machine)
+            && object::uid(machine) == self.machine_uid
+            && !(has_replaced_root && trusts_stolen_root)
+    }
+}
+
 pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.machine.machine;
     let (files, api) = CredentialFiles::lock(dir, &options.machine.at)?;
     let machine = expulsion::read_machine(&api, &options.machine)?;
     let identity = blake3::hash(text(&machine, "/spec/identityKey").as_bytes()).to_hex();
     let path = dir.join("expulsions").join(format!("{}-{}.json", escaped(name), &identity[..16]));
-    let mut state = if path.exists() && is_expelled(&machine) {
-        serde_json::from_slice(&std::fs::read(&path)?)
-            .with_context(|| path.display().to_string())?
+    let mut state = if let Some(saved) = load(&path)?
+        && saved.applies_to(&machine, &read_keys(&api)?)
+    {
+        if saved.remaining.is_empty() {
+            progress::note("An earlier run has completed all steps, so no key is changed.");
+        }
+        saved
     } else {
         let state = plan(&api, options, &machine, may_have_voted(&machine))?;
         let mut losses =
@@ -78,6 +98,9 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     progress::note("If this command is interrupted, run it again.");
     let mut api = expulsion::expel(&api, &options.machine, &machine)?;
     progress::note(format!("{name} is expelled"));
+    // The expulsion creates the Machine again if it was deleted.
+    let machine = retry(|| options.machine.read(&api))?;
+    object::uid(&machine).clone_into(&mut state.machine_uid);
     while !state.remaining.is_empty() {
         let expulsions = read_keys(&api)?["expulsions"].as_u64();
         if state.expulsions.is_some() && state.expulsions != expulsions {
@@ -151,6 +174,8 @@ fn plan(
         "Run `kubectl delete node/{name} machine/{name}`. New machines need `podium token create`."
     ));
     Ok(Progress {
+        machine_uid: object::uid(machine).to_owned(),
+        stolen_root: text(&keys, "/authority/keys/0/id").to_owned(),
         remaining: if had_store {
             vec![Step::BackupKey, Step::ApiKeys, Step::ConfigTokens, Step::Backup]
         } else {
@@ -275,7 +300,32 @@ fn replace_config_tokens(
     Ok(())
 }
 
+fn load(path: &Path) -> anyhow::Result<Option<Progress>> {
+    if !path.exists() {
+        return Ok(None);
+    }
+    serde_json::from_slice(&std::fs::read(path)?).with_context(|| path.display().to_string())
+}
+
 fn save(path: &Path, state: &Progress) -> anyhow::Result<()> {
     std::fs::create_dir_all(path.with_file_name("")).with_context(|| path.display().to_string())?;
     secret::replace(path, |path| secret::write(path, &serde_json::to_string(state)?))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn progress_holds_neither_for_a_copy_nor_after_a_rollback() {
+        let done = json!({"machineUid": "a", "stolenRoot": "old", "remaining": [], "hadStore": true, "token": "", "voterToken": "", "tasks": []});
+        let done: Progress = serde_json::from_value(done).unwrap();
+        for (uid, root, applies) in [("a", "new", true), ("b", "new", false), ("a", "old", false)] {
+            let machine = json!({"metadata": {"uid": uid}, "spec": {"voting": "Expelled"}});
+            assert_eq!(
+                done.applies_to(&machine, &json!({"authority": {"keys": [{"id": root}]}})),
+                applies
+            );
+        }
+    }
 }
