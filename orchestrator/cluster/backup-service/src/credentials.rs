@@ -17,6 +17,8 @@ pub enum CredentialError {
     RevokedAdminKey,
     #[error("cannot read the backup's admin keys")]
     Unreadable(#[from] serde_json::Error),
+    #[error(transparent)]
+    Target(#[from] admin_keys::AdminKeyError),
 }
 
 /// Whether a restore starts by deleting this record of the target.
@@ -61,7 +63,7 @@ pub fn merge_identity(
         .find(|(key, _)| key == admin_keys::KEY)
         .map(|(_, value)| serde_json::from_slice(value))
         .transpose()?;
-    let current = Administrators::of(view);
+    let current = Administrators::load_for_update(view)?;
     let merged = current.clone().merge_backup(saved.unwrap_or_default());
     if !current.list_valid(configured, view).is_subset(&merged.list_valid(configured, view)) {
         return Err(CredentialError::RevokedAdminKey);

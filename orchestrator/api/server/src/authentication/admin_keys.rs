@@ -34,6 +34,9 @@ pub struct Administrators {
     /// Fingerprints of the added keys, oldest first.
     admitted: Vec<String>,
     revoked: BTreeSet<String>,
+    /// The record cannot be parsed, so any key may have been revoked.
+    #[serde(skip)]
+    is_unreadable: bool,
 }
 
 /// Error from changing the admin keys.
@@ -45,6 +48,10 @@ pub enum AdminKeyError {
     /// Another administrator revoked the caller's key first.
     #[error("your key is no longer an admin key")]
     Unknown,
+    #[error(
+        "the cluster's record of admin keys is unreadable: restore a backup into a new cluster"
+    )]
+    Unreadable,
 }
 
 impl Administrators {
@@ -54,10 +61,19 @@ impl Administrators {
         state.get(KEY).map(|record| Self::read(&record.value)).unwrap_or_default()
     }
 
-    /// Parses the stored record. If it is corrupt, the admin key in the machine config stays valid, so that an administrator can repair it.
+    /// Parses the stored record. If that fails, every key counts as revoked.
     #[must_use]
     pub fn read(record: &[u8]) -> Self {
-        serde_json::from_slice(record).unwrap_or_default()
+        serde_json::from_slice(record).unwrap_or_else(|error| {
+            tracing::error!(%error, "{}", AdminKeyError::Unreadable);
+            Self { is_unreadable: true, ..Self::default() }
+        })
+    }
+
+    /// Loads the admin keys in order to replace their record, which must not lose revocations.
+    pub fn load_for_update(state: &View) -> Result<Self, AdminKeyError> {
+        let keys = Self::of(state);
+        if keys.is_unreadable { Err(AdminKeyError::Unreadable) } else { Ok(keys) }
     }
 
     /// Whether a key is a valid admin key on a machine whose config contains the admin key `configured`.
@@ -69,7 +85,7 @@ impl Administrators {
     /// Returns true if the key is revoked. Revocation is permanent.
     #[must_use]
     pub fn is_revoked(&self, key: &AdminKey) -> bool {
-        self.revoked.contains(&identity(&key.0))
+        self.is_unreadable || self.revoked.contains(&identity(&key.0))
     }
 
     /// Returns the fingerprints of all valid keys.
@@ -82,7 +98,7 @@ impl Administrators {
     /// Returns a value that changes whenever a key is revoked, or `None` if none has been revoked.
     #[must_use]
     pub fn revocation_epoch(&self) -> Option<String> {
-        (!self.revoked.is_empty()).then(|| self.revoked.len().to_string())
+        (self.is_unreadable || !self.revoked.is_empty()).then(|| self.revoked.len().to_string())
     }
 
     /// Adds a key. At the limit, evicts the oldest key other than the caller's.
@@ -217,6 +233,13 @@ mod tests {
         }
         assert!(all.include(&key(1), &configured) && all.include(&key(49), &configured));
         assert_eq!(all.fingerprints(&configured).len(), ADMITTED_MAX);
+    }
+
+    #[test]
+    fn unreadable_record_makes_no_key_or_session_valid() {
+        let keys = Administrators::read(br#"{"revoked": 1}"#);
+        assert!(!keys.include(&key(0), &key(0)));
+        assert_ne!(keys.revocation_epoch(), Administrators::default().revocation_epoch());
     }
 
     #[test]

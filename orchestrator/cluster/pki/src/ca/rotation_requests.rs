@@ -170,7 +170,7 @@ fn administrators(
     view: &View,
     change: impl FnOnce(&mut Administrators) -> Result<(), AdminKeyError>,
 ) -> Result<Writes, Status> {
-    let mut all = Administrators::of(view);
+    let mut all = Administrators::load_for_update(view).map_err(Status::internal)?;
     change(&mut all).map_err(|refusal| Status::not_allowed(&refusal.to_string()))?;
     Ok(vec![(admin_keys::KEY, serde_json::to_vec(&all).map_err(Status::internal)?)])
 }
