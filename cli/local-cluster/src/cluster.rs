@@ -557,7 +557,7 @@ fn write_machine_configs(
     (0..options.machines).map(own).collect()
 }
 
-/// A machine config holds the cluster's token, and may hold the password of the user's proxy.
+/// Writes a machine config or a kubeconfig, which hold credentials.
 fn write_private(path: &Path, text: &str) -> std::io::Result<()> {
     let mut file = std::fs::File::create(path)?;
     file.set_permissions(std::fs::Permissions::from_mode(0o600))?;

@@ -352,6 +352,7 @@ impl ExportArgs {
         dir: &Path,
         write: impl FnOnce(&OsImage, Option<&str>, &Path) -> anyhow::Result<()>,
     ) -> anyhow::Result<()> {
+        secret::refuse_overwrite(&self.out)?;
         let image =
             OsImage::open(&Locations::from_environment().image(dir, self.image.as_deref())?)?;
         let config = self.config.as_deref().map(read_config).transpose()?;

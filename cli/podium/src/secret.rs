@@ -22,7 +22,7 @@ pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
     written.with_context(|| path.display().to_string())
 }
 
-/// Fails if an output file exists, and is a private key, a kubeconfig or a backup key.
+/// Fails if an output file exists, and is a private key, a kubeconfig, a machine config, a join token or a backup key.
 pub(crate) fn refuse_overwrite(path: &Path) -> anyhow::Result<()> {
     const CREDENTIAL_BYTES_MAX: u64 = 1 << 20;
     if path.metadata().is_ok_and(|found| found.is_file() && found.len() <= CREDENTIAL_BYTES_MAX)
@@ -30,6 +30,8 @@ pub(crate) fn refuse_overwrite(path: &Path) -> anyhow::Result<()> {
     {
         let has_key = text.contains("PRIVATE KEY")
             || text.contains("client-key")
+            || text.contains("adminKey")
+            || path.ends_with("token")
             || podium_backup::Key::parse(text.as_bytes()).is_ok();
         anyhow::ensure!(
             !has_key,
@@ -58,4 +60,22 @@ pub(crate) fn replace(
     write(&temporary)?;
     std::fs::set_permissions(&temporary, Permissions::from_mode(0o600))?;
     std::fs::rename(&temporary, path).with_context(|| path.display().to_string())
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn only_credentials_are_protected() {
+        let directory = tempfile::tempdir().unwrap();
+        for (name, text, is_protected) in [
+            ("a.key", "-----BEGIN PRIVATE KEY-----", true),
+            ("machine.yaml", "cluster: {adminKey: a}", true),
+            ("token", "a", true),
+            ("a.pcap", "packets", false),
+        ] {
+            let path = directory.path().join(name);
+            std::fs::write(&path, text).unwrap();
+            assert_eq!(super::refuse_overwrite(&path).is_err(), is_protected, "{name}");
+        }
+    }
 }

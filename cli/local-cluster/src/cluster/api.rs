@@ -120,7 +120,7 @@ impl Cluster {
     ) -> anyhow::Result<PathBuf> {
         let authority = self.authority_at(server)?;
         let text = kubeconfig(self.layout().name(), server, &authority, &self.credentials)?;
-        std::fs::write(&path, text).with_context(|| path.display().to_string())?;
+        super::write_private(&path, &text).with_context(|| path.display().to_string())?;
         Ok(path)
     }
 

@@ -55,6 +55,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     {
         return Err(error);
     }
+    crate::secret::refuse_overwrite(&options.out)?;
     let path = options.out.display();
     let mut file = std::fs::File::options();
     let file = file.write(true).create(true).truncate(true).mode(0o600).open(&options.out);

@@ -36,6 +36,7 @@ pub(crate) struct Options {
 
 /// Captures until the time is over or Ctrl-C comes, and writes the file.
 pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
+    crate::secret::refuse_overwrite(&options.out)?;
     let layout = Layout::new(dir, &options.name.name)?;
     let started = control::ask(&layout, &Request::Capture { between: options.between });
     let id = match started.context("this command captures the local cluster that --name selects; for any cluster, use `podium machine capture`")? {

@@ -89,6 +89,7 @@ fn format_cell(column: &str, value: &Value) -> String {
 pub(super) fn capture(dir: &Path, arguments: &CaptureArgs) -> anyhow::Result<()> {
     let CaptureArgs { machine, out, link, host, port, duration, count } = arguments;
     let seconds = duration.as_secs();
+    crate::secret::refuse_overwrite(out)?;
     let is_piped = out == Path::new("-");
     anyhow::ensure!(
         !(is_piped && std::io::stdout().is_terminal()),
