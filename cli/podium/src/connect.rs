@@ -75,6 +75,23 @@ impl ClusterArgs {
         Api::new(context)
     }
 
+    /// Like [`Self::api`], and adds each machine of a local cluster as a server. The cluster's own address may lead to a worker.
+    pub(crate) fn api_with_local_machines(&self, dir: &Path) -> anyhow::Result<Api> {
+        let api = self.api(dir)?;
+        let Some(rig) = self.rig(dir) else { return Ok(api) };
+        let machines = rig::control::status(&rig)?.machines;
+        let mut urls = vec![api.url()];
+        urls.extend(
+            machines
+                .iter()
+                .filter(|machine| machine.on && !machine.paused)
+                .map(|machine| format!("https://{}", machine.api)),
+        );
+        let mut context = api.context().clone();
+        context.set_servers(&urls);
+        Api::new(context)
+    }
+
     /// Returns the selected local cluster, unless an endpoint is given.
     pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
         if !self.is_by_kubeconfig(dir) {

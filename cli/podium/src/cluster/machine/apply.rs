@@ -69,7 +69,13 @@ impl<'a> Config<'a> {
 
     fn keep(&self, digest: &str) -> anyhow::Result<()> {
         let path = format!("{}?digest={digest}", self.path);
-        self.api.send("POST", &path, &Value::Null).map(drop)
+        let send = |server: &Api| server.send("POST", &path, &Value::Null);
+        let Err(error) = send(self.api) else { return Ok(()) };
+        // A worker hides the client's address, so only a voter can confirm a narrower API rule.
+        let others = self.api.split()?;
+        let is_confirmed =
+            others.iter().any(|server| server.url() != self.api.url() && send(server).is_ok());
+        if is_confirmed { Ok(()) } else { Err(error) }
     }
 }
 
@@ -81,7 +87,7 @@ pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
 
 /// Confirms the active config.
 pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let api = machine.at.api(dir)?;
+    let api = machine.at.api_with_local_machines(dir)?;
     let config = Config::of(&api, &machine.machine);
     let now = config.look()?;
     if let Some(undone) = now["undone"].as_str() {
@@ -98,7 +104,7 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
 /// Applies a config provisionally, and confirms it if it works.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let (new, name) = (read_config(&options.file)?, &options.machine.machine);
-    let api = options.machine.at.api(dir)?;
+    let api = options.machine.at.api_with_local_machines(dir)?;
     let config = Config::of(&api, name);
     let before = config.look()?;
     let dry_run = options.trial.dry_run;
