@@ -167,7 +167,8 @@ fn store_reversal<'a>(
     options: TrialArgs,
 ) -> anyhow::Result<(Value, Change<'a>)> {
     let Change { name, old, new, before, fields } = change;
-    let text = patch::derive(new, old)?;
+    let active = super::when_settled(&Config::of(api, name), |active| Ok(active.clone()))?;
+    let text = derive_reversal(old, new, active["text"].as_str().unwrap_or_default())?;
     let selection = Selection { machine: vec![(*name).to_owned()], selector: None, all: false };
     let stored =
         retry(|| record::store(api, &selection, options, &Patch::parse(&text)?, &text, true))?;
@@ -181,6 +182,14 @@ fn store_reversal<'a>(
             fields: fields.clone(),
         },
     ))
+}
+
+fn derive_reversal(old: &str, new: &str, active: &str) -> anyhow::Result<String> {
+    anyhow::ensure!(
+        patch::compare(active, new)?.is_empty(),
+        "its config was changed by someone else"
+    );
+    Ok(patch::derive(new, old)?)
 }
 
 fn finish_reversal(
@@ -197,4 +206,15 @@ fn finish_reversal(
 fn delete(api: &Api, stored: &Value) -> anyhow::Result<()> {
     retry(|| api.send("DELETE", &format!("{PATCHES}/{}", object::name(stored)), &Value::Null))
         .map(drop)
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn reversal_does_not_overwrite_a_later_change() {
+        let version = podium_init::config::API_VERSION;
+        let [old, new, later] = [10, 20, 30].map(|pods| format!("{{apiVersion: {version}, kind: MachineConfig, cluster: {{name: a, token: a, adminKey: a}}, machine: {{maxPods: {pods}}}}}"));
+        assert!(super::derive_reversal(&old, &new, &new).unwrap().contains("10"));
+        assert!(super::derive_reversal(&old, &new, &later).is_err());
+    }
 }
