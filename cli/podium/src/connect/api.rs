@@ -83,6 +83,10 @@ impl Api {
         &self.context
     }
 
+    pub(crate) fn addresses(&self) -> impl Iterator<Item = std::net::SocketAddr> {
+        self.servers.iter().map(|server| server.address)
+    }
+
     /// Returns a client for each server, which does not fail over to the others.
     pub(crate) fn split(&self) -> anyhow::Result<Vec<Self>> {
         self.servers

@@ -1,5 +1,7 @@
 //! `podium machine reboot` and `shutdown`.
 
+use std::io::ErrorKind;
+use std::net::{SocketAddr, TcpStream};
 use std::path::Path;
 use std::time::Duration;
 
@@ -23,10 +25,10 @@ use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs, api};
-use crate::{duration, output, progress};
+use crate::{duration, output, progress, rig};
 
 const OPERATIONS: &str = "/apis/podium.dev/v1/machineoperations";
-const UNMOUNT_TIME: Duration = Duration::from_secs(5);
+const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not wait.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(90);
@@ -90,8 +92,23 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
             .confirmation
             .warn(&["all machines power off, and all workloads stop until they are powered on"
                 .to_owned()])?;
-        Power { timeout: options.timeout.min(STAGE_TIMEOUT), ..power }
-            .stop_cluster(&nodes, options.wait)?;
+        watch::explain_interruption("The shutdown is incomplete. Run it again, or keep a machine in service with `kubectl uncordon NAME`.".to_owned())?;
+        let power = Power { timeout: options.timeout.min(STAGE_TIMEOUT), ..power };
+        power.stop_cluster(&nodes, options.wait)?;
+        if options.wait {
+            let local_cluster = options.at.rig(dir);
+            // PID 1 unmounts the disks after the API server has stopped.
+            power.wait("powering off", || match &local_cluster {
+                Some(layout) => {
+                    let machines = rig::control::status(layout)?.machines;
+                    Ok(machines
+                        .iter()
+                        .find(|machine| machine.on)
+                        .map(|machine| format!("{} is still on", machine.name)))
+                }
+                None => Ok(find_running_host(&api, &nodes)),
+            })?;
+        }
         if options.wait { after } else { during }
     } else {
         power.roll(&nodes, options.confirmation)?;
@@ -101,6 +118,21 @@ pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Resu
         &json!({"machines": names, "action": verb}),
         format!("{}: {state}", names.join(", ")),
     )
+}
+
+/// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's, show nothing.
+fn find_running_host(api: &Api, nodes: &[Value]) -> Option<String> {
+    let is_machine = |address: &SocketAddr| {
+        let mut entries =
+            nodes.iter().flat_map(|node| object::list_at(node, &["status", "addresses"]));
+        entries.any(|entry| entry["address"] == address.ip().to_string())
+    };
+    let rejects = |address: &SocketAddr| {
+        TcpStream::connect_timeout(address, PROBE_TIMEOUT)
+            .is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+    };
+    let address = api.addresses().filter(is_machine).find(rejects)?;
+    Some(format!("{} is still on", address.ip()))
 }
 
 impl Power<'_> {
@@ -298,8 +330,6 @@ impl Power<'_> {
             && waits
         {
             patient.wait_until_done(machine)?;
-            // Nothing on the network shows when PID 1 has unmounted the disks.
-            std::thread::sleep(UNMOUNT_TIME);
         }
         others?;
         ensure!(failed.is_empty(), "these machines may still be on: {}", failed.join(", "));

@@ -22,14 +22,7 @@ pub(super) fn run<T>(
     limit: Duration,
     mut observe: impl FnMut() -> anyhow::Result<Observation<T>>,
 ) -> anyhow::Result<T> {
-    let mut signals = Signals::new([SIGINT, SIGTERM])?;
-    let note = format!("The cluster continues. {advice}");
-    std::thread::spawn(move || {
-        if let Some(signal) = signals.forever().next() {
-            progress::note(note);
-            std::process::exit(128 + signal);
-        }
-    });
+    explain_interruption(format!("The cluster continues. {advice}"))?;
     let mut shown = String::new();
     loop {
         let mut obstacle = shown.clone();
@@ -58,4 +51,16 @@ pub(super) fn run<T>(
         }
         progress::note(&shown);
     }
+}
+
+/// Prints the note and exits, if the command is interrupted.
+pub(super) fn explain_interruption(note: String) -> std::io::Result<()> {
+    let mut signals = Signals::new([SIGINT, SIGTERM])?;
+    std::thread::spawn(move || {
+        if let Some(signal) = signals.forever().next() {
+            progress::note(note);
+            std::process::exit(128 + signal);
+        }
+    });
+    Ok(())
 }
