@@ -1,4 +1,4 @@
-//! Checks that concern all machines together: config drift, config patches and refused joins.
+//! Checks that concern all machines together: config drift, config patches, operations and refused joins.
 
 use std::collections::BTreeMap;
 
@@ -6,6 +6,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::JOIN_REFUSED;
 use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress, selects};
+use podium_types::kinds::podium::machine_operation::{MachineOperationStatus, OperationPhase};
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
 use podium_types::time::time_of;
@@ -31,6 +32,11 @@ const REFUSAL_SECONDS: i64 = 180;
 pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let patches: Vec<Value> = cache.objects(&resources::MACHINE_CONFIG_PATCHES, None).collect();
     let mut troubles = find_refusals(cache);
+    troubles.extend(
+        cache
+            .objects(&resources::MACHINE_OPERATIONS, None)
+            .filter_map(|operation| check_operation(&operation)),
+    );
     // The machines with each value of each setting.
     let mut settings = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
     for machine in cache.objects(&resources::MACHINES, None).filter(|machine| !is_expelled(machine))
@@ -76,6 +82,32 @@ pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
         );
     }
     troubles
+}
+
+fn check_operation(operation: &Value) -> Option<Trouble> {
+    let name = object::name(operation);
+    // An operation has no status until its controller has seen it.
+    let status: MachineOperationStatus =
+        serde_json::from_value(operation["status"].clone()).ok()?;
+    if status.phase != OperationPhase::Running {
+        return None;
+    }
+    let message = quote(&status.message);
+    let finding = match status.blocked_since {
+        Some(_) => Finding::new(
+            Reason::MachineOperation,
+            message,
+            format!(
+                "Remove the obstacle, or cancel with `kubectl delete machineoperation {}`",
+                shell_safe(name)
+            ),
+        ),
+        None => Finding::waiting(Reason::MachineOperation, message),
+    };
+    Some(finding.into_trouble(
+        &ObjectRef::new("MachineOperation", "", name),
+        &format!("MachineOperation {name} has not finished"),
+    ))
 }
 
 fn check_patches(cache: &ObjectCache<'_>, machine: &Value, patches: &[Value]) -> Option<Finding> {

@@ -42,6 +42,8 @@ reasons! {
     SecondCluster,
     /// A machine is unreachable.
     NodeDown,
+    /// A drained reboot or shutdown is in progress or blocked.
+    MachineOperation,
     /// Reconciliation of an object is suspended after a panic.
     Quarantined,
     /// A machine reports that it cannot run pods.

@@ -221,3 +221,19 @@ fn stuck_terminating_namespace_reports_only_its_finalizer() {
         "controller",
     );
 }
+
+#[test]
+fn blocked_machine_operation_is_reported_with_its_obstacle() {
+    let mut world = Fixture::with(unpulled(NO_TAG));
+    let status =
+        json!({"message": "n2 has the last replica", "blockedSince": "2026-01-01T00:00:00Z"});
+    world.put(resources::MACHINE_OPERATIONS, "reboot-a", json!({"status": status}));
+    let troubles = world.all();
+    let trouble = troubles.iter().find(|trouble| trouble.reason == Reason::MachineOperation);
+    says(
+        trouble.unwrap(),
+        Reason::MachineOperation,
+        "last replica",
+        "delete machineoperation reboot-a",
+    );
+}
