@@ -3,30 +3,33 @@
 use std::fs;
 use std::path::{Path, PathBuf};
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
 use podium_init::ext4::E2FSCK;
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
-use podium_init::{Architecture, config, sealing};
+use podium_init::{config, sealing};
 
 use crate::built_image::PACKAGES;
 use crate::bytes::sha256_hex;
 use crate::cpio::{self, Node};
-use crate::deb::{self, Tree};
+use crate::deb::Tree;
 use crate::extension::Extensions;
-use crate::fetch::{Archive, Gone, Mirrors};
+use crate::fetch::Mirrors;
 use crate::initramfs::{self, CompressionLevel, Contents};
-use crate::lock::{self, Lock, Role};
-use crate::microcode::Microcode;
 use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
-use crate::{Hardware, Variant, disk, elf, file_systems, firmware, modules, uki};
+use crate::variant::device_tree_name;
+use crate::{Variant, disk, elf, file_systems, firmware, modules, uki};
+
+mod inputs;
+
+use inputs::{Inputs, kernel_release, single_match};
 
 /// Inputs and output location of a build.
 #[derive(Clone, Debug)]
 pub struct BuildOptions {
     /// Directory with the static binaries `init`, `node` and `shim`.
     pub programs: PathBuf,
-    /// Path of the package lock file. The default is [`lock::BUILT_IN`].
+    /// Path of the package lock file. The default is [`crate::lock::BUILT_IN`].
     pub lock: Option<PathBuf>,
     /// Where packages are downloaded from.
     pub mirrors: Mirrors,
@@ -75,9 +78,9 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut notes = Vec::new();
     let inputs = Inputs::fetch(options, &mut notes)?;
     let (stub, kernel_tree) = (&inputs.stub, &inputs.kernel.files);
-    let (kernel_path, kernel) =
-        single_match(kernel_tree, |path| path.starts_with("boot/vmlinuz-"))?;
-    let uname = kernel_path.trim_start_matches("boot/vmlinuz-");
+    let mut kernels =
+        kernel_tree.iter().filter_map(|(path, bytes)| Some((kernel_release(path)?, bytes)));
+    let (uname, kernel) = kernels.next().context("the kernel's packages have no vmlinuz")?;
     let boot_manager = &signer.map(|it| it.sign(&inputs.boot_manager)).transpose()?;
     let boot_manager = boot_manager.as_ref().unwrap_or(&inputs.boot_manager);
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
@@ -220,130 +223,8 @@ fn variant_files(
 /// Returns the device trees by their path on the EFI system partition, where U-Boot looks for them.
 fn device_trees(kernel: &Tree) -> impl Iterator<Item = (String, &[u8])> {
     kernel.iter().filter_map(|(path, bytes)| {
-        let (_, name) = path.strip_prefix("usr/lib/linux-image-")?.split_once('/')?;
-        Some((format!("dtb/{name}"), bytes.as_slice()))
+        Some((format!("dtb/{}", device_tree_name(path)?), bytes.as_slice()))
     })
-}
-
-/// What an image takes from Debian's packages.
-struct Inputs {
-    kernel: deb::Contents,
-    stub: Vec<u8>,
-    boot_manager: Vec<u8>,
-    certificates: Vec<u8>,
-    e2fsck: Vec<u8>,
-    microcode: Microcode,
-    used: Lock,
-}
-
-impl Inputs {
-    fn fetch(options: &BuildOptions, notes: &mut Vec<String>) -> Result<Self> {
-        let (variant, architecture) = (&options.variant, options.variant.architecture);
-        ensure!(
-            variant.microcode.is_empty() || architecture == Architecture::Amd64,
-            "--microcode is only for amd64: the firmware of an {architecture} machine updates its CPU"
-        );
-        let lock = match &options.lock {
-            Some(path) => read_lock(path).with_context(|| format!("reading {}", path.display()))?,
-            None => Lock::parse(lock::BUILT_IN)?,
-        };
-        let mut archive = Archive::new(options.mirrors.clone(), &options.cache);
-        let mut used = Lock::default();
-        let mut kernel_packages = Vec::new();
-        if let Some(version) = &variant.kernel {
-            let flavor = if variant.hardware == Hardware::Cloud {
-                format!("cloud-{architecture}")
-            } else {
-                architecture.to_string()
-            };
-            for (input, bytes) in archive.fetch_backported_kernel(version, &flavor, architecture)? {
-                notes.push(format!(
-                    "built with {} {}, which is not in the lock file",
-                    input.package, input.version
-                ));
-                used.inputs.entry(variant.hardware.kernel().on(architecture)).or_insert(input);
-                kernel_packages.push(bytes);
-            }
-        }
-        let mut package = |role: Role| {
-            let role = role.on(architecture);
-            let locked = lock.input(role)?;
-            let (input, bytes) = match archive.locked(role, locked) {
-                Err(error) if options.allow_newer && error.is::<Gone>() => {
-                    let (newest, bytes) = archive.latest(role)?;
-                    notes.push(format!(
-                        "{} {} is no longer in the Debian archive; built with {} {} instead",
-                        locked.package, locked.version, newest.package, newest.version
-                    ));
-                    (newest, bytes)
-                }
-                result => (locked.clone(), result?),
-            };
-            used.inputs.insert(role, input);
-            anyhow::Ok(bytes)
-        };
-        let boot = deb::files(&package(Role::Boot)?, |path| path.contains("/boot/efi/"))?.files;
-        let efi = architecture.efi_suffix().to_ascii_lowercase();
-        let boot_file =
-            |name: String| single_match(&boot, |it| it.ends_with(&name)).map(|it| it.1.clone());
-        let e2fsck =
-            deb::files(&package(Role::Fsck)?, |path| path.ends_with("sbin/e2fsck.static"))?.files;
-        if variant.kernel.is_none() {
-            kernel_packages.push(package(variant.hardware.kernel())?);
-        }
-        let mut microcode = Microcode::default();
-        for vendor in &variant.microcode {
-            microcode.add(*vendor, &package(vendor.role())?)?;
-        }
-        Ok(Self {
-            stub: boot_file(format!("/linux{efi}.efi.stub"))?,
-            boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
-            e2fsck: single_match(&e2fsck, |_| true)?.1.clone(),
-            certificates: certificates(&package(Role::Certificates)?)?,
-            kernel: extract_kernel(&kernel_packages, variant)?,
-            microcode,
-            used,
-        })
-    }
-}
-
-fn extract_kernel(packages: &[Vec<u8>], variant: &Variant) -> Result<deb::Contents> {
-    let endings = [".ko.xz", "/modules.builtin", "/modules.builtin.modinfo"];
-    let is_needed = |path: &str| {
-        path.starts_with("boot/vmlinuz-")
-            || endings.iter().any(|ending| path.ends_with(ending))
-            || variant.has_device_tree(path)
-    };
-    let mut kernel = deb::Contents::default();
-    for package in packages {
-        let contents = deb::files(package, is_needed)?;
-        kernel.files.extend(contents.files);
-        kernel.modified_seconds = kernel.modified_seconds.max(contents.modified_seconds);
-    }
-    Ok(kernel)
-}
-
-fn read_lock(path: &Path) -> Result<Lock> {
-    let mut lock = Lock::parse(&fs::read_to_string(path)?)?;
-    // Lock files from before 0.3.0 lack these.
-    let built_in = Lock::parse(lock::BUILT_IN)?;
-    for role in [Role::Fsck, Role::Arm64Fsck] {
-        lock.inputs.entry(role).or_insert(built_in.input(role)?.clone());
-    }
-    Ok(lock)
-}
-
-/// Updates the lock file to the newest packages in the Debian archive.
-///
-/// # Errors
-/// Fails if a package index or a package cannot be fetched and verified, or the lock file cannot be written.
-pub fn pin(lock: &Path, mirrors: Mirrors, cache: &Path) -> Result<Lock> {
-    let (mut archive, mut renewed) = (Archive::new(mirrors, cache), Lock::default());
-    for role in Role::ALL {
-        renewed.inputs.insert(role, archive.latest(role)?.0);
-    }
-    fs::write(lock, renewed.to_string()).with_context(|| format!("writing {}", lock.display()))?;
-    Ok(renewed)
 }
 
 /// Reads a binary and checks that the image can run it: the image has no dynamic linker.
@@ -363,33 +244,6 @@ fn read_static_binary(options: &BuildOptions, name: &str) -> Result<Vec<u8>> {
         bail!("{} needs a dynamic linker; the image has none", path.display());
     }
     Ok(bytes)
-}
-
-fn single_match(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> {
-    let mut found = tree.iter().filter(|(path, _)| wanted(path));
-    match (found.next(), found.next()) {
-        (Some((path, bytes)), None) => Ok((path, bytes)),
-        (None, _) => bail!("a file that the image needs is not in its package"),
-        (Some((first, _)), Some((second, _))) => {
-            bail!("expected one matching file in the package, found both {first} and {second}")
-        }
-    }
-}
-
-/// Concatenates the Mozilla CA certificates in Debian's package, ordered by file name.
-fn certificates(package: &[u8]) -> Result<Vec<u8>> {
-    let tree = deb::files(package, |path| {
-        path.starts_with("usr/share/ca-certificates/mozilla/") && path.ends_with(".crt")
-    })?
-    .files;
-    let mut bundle = Vec::new();
-    for pem in tree.values() {
-        bundle.extend_from_slice(pem);
-        if !pem.ends_with(b"\n") {
-            bundle.push(b'\n');
-        }
-    }
-    Ok(bundle)
 }
 
 /// Returns a file's SHA-256 digest as printed in the build summary.

@@ -24,7 +24,7 @@ mod release;
 #[cfg(test)]
 mod tests;
 
-use index::Index;
+use index::{Index, KernelPackages};
 pub use mirrors::Mirrors;
 use release::Release;
 
@@ -42,6 +42,13 @@ pub struct Gone {
     locked: String,
     newest: String,
     attempts: String,
+}
+
+/// A downloaded kernel from Debian's backports.
+pub(crate) struct BackportedKernel {
+    pub(crate) packages: Vec<(Input, Vec<u8>)>,
+    /// The newest kernel, if it is of a later series. The backports maintain only one.
+    pub(crate) superseded_by: Option<String>,
 }
 
 /// The Debian archive, behind a download cache.
@@ -107,7 +114,7 @@ impl Archive {
         version: &str,
         flavor: &str,
         architecture: Architecture,
-    ) -> Result<Vec<(Input, Vec<u8>)>> {
+    ) -> Result<BackportedKernel> {
         let mut index = Index::default();
         index.add(&self.packages_file("trixie-backports", &format!("main/binary-{architecture}"))?);
         let download = |input: &Input| {
@@ -116,7 +123,9 @@ impl Archive {
                 self.package(input).with_context(|| format!("downloading {}", input.package))?,
             ))
         };
-        index.find_kernel(version, flavor)?.into_iter().map(download).collect()
+        let KernelPackages { inputs, superseded_by } = index.find_kernel(version, flavor)?;
+        let packages = inputs.into_iter().map(download).collect::<Result<_>>()?;
+        Ok(BackportedKernel { packages, superseded_by })
     }
 
     fn package(&self, input: &Input) -> Result<Vec<u8>> {

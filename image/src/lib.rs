@@ -40,8 +40,10 @@ mod file_systems;
 mod firmware;
 mod host_tools;
 mod microcode;
+mod pin;
 mod variant;
 
-pub use assemble::{Artifacts, BuildOptions, build, checksum, pin};
+pub use assemble::{Artifacts, BuildOptions, build, checksum};
 pub use microcode::CpuVendor;
+pub use pin::pin;
 pub use variant::{Hardware, Variant};

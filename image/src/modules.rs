@@ -168,7 +168,10 @@ pub fn select(
         let section = elf::section(&file, ".modinfo")
             .map_err(|source| ModuleError::Elf { name: name.clone(), source })?;
         let mut info = parse_modinfo(section);
-        let before = metal::SOFT_DEPENDENCIES.iter().filter(|(of, _)| is_metal && *of == name);
+        // Later kernels have merged some of these modules.
+        let before = metal::SOFT_DEPENDENCIES
+            .iter()
+            .filter(|(of, needed)| is_metal && *of == name && by_name.contains_key(*needed));
         info.depends.extend(before.map(|(_, needed)| (*needed).to_owned()));
         open.extend(info.depends.iter().map(|dependency| (dependency.clone(), name.clone())));
         infos.insert(name.clone(), info);

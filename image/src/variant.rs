@@ -110,9 +110,15 @@ impl Variant {
 
     /// Returns true if a file of the kernel package is a device tree for the image's EFI system partition.
     pub(crate) fn has_device_tree(&self, path: &str) -> bool {
-        let is_listed = |glob| matches(&format!("usr/lib/linux-image-*/{glob}.dtb"), path);
-        self.hardware == Hardware::Metal && DEVICE_TREES.into_iter().any(is_listed)
+        let Some(name) = device_tree_name(path) else { return false };
+        self.hardware == Hardware::Metal && DEVICE_TREES.iter().any(|glob| matches(glob, name))
     }
+}
+
+/// Returns `VENDOR/BOARD.dtb` if this path of a kernel package is a device tree. Its directory differs between kernel series.
+pub(crate) fn device_tree_name(path: &str) -> Option<&str> {
+    let (vendor_at, _) = path.strip_suffix(".dtb")?.rmatch_indices('/').nth(1)?;
+    path.get(vendor_at + 1..)
 }
 
 /// Returns the kernel command line for every boot of the image.

@@ -78,7 +78,7 @@ pub(crate) struct BuildArgs {
     /// Target hardware.
     #[arg(long, value_enum, default_value_t = Hardware::Cloud)]
     hardware: Hardware,
-    /// Use this kernel series or version from Debian 13's backports, such as 6.18, instead of the locked kernel.
+    /// Use this kernel series or version from Debian 13's backports, such as 7.3, instead of the locked kernel.
     #[arg(long, value_name = "VERSION")]
     kernel: Option<String>,
     /// Directory laid out like /lib/firmware. The image gets the files that its drivers name.

@@ -17,6 +17,13 @@ struct Entry {
     first_dependency: String,
 }
 
+/// The packages that make up one kernel.
+pub(super) struct KernelPackages<'a> {
+    pub(super) inputs: Vec<&'a Input>,
+    /// The newest kernel in the index, if it is of another series.
+    pub(super) superseded_by: Option<String>,
+}
+
 impl Index {
     pub(super) fn add(&mut self, text: &str) {
         let mut entry = Entry::default();
@@ -60,7 +67,7 @@ impl Index {
     }
 
     /// Returns the packages of the newest kernel of a series or version. From 7.0 on, the binary and the modules are separate packages.
-    pub(super) fn find_kernel(&self, wanted: &str, flavor: &str) -> Result<Vec<&Input>> {
+    pub(super) fn find_kernel(&self, wanted: &str, flavor: &str) -> Result<KernelPackages<'_>> {
         let suffix = format!("+deb13-{flavor}");
         let mut versions: Vec<&str> = self
             .0
@@ -74,10 +81,13 @@ impl Index {
         let version = version.with_context(|| {
             format!("--kernel: Debian has no {wanted:?}, but it has {}", versions.join(", "))
         })?;
-        Ok(["binary", "modules", "image"]
+        let inputs = ["binary", "modules", "base", "image"]
             .iter()
             .filter_map(|part| self.newest(&format!("linux-{part}-{version}{suffix}")).ok())
-            .collect())
+            .collect();
+        let newest = versions.last().unwrap_or(version);
+        let is_maintained = newest.split('.').take(2).eq(version.split('.').take(2));
+        Ok(KernelPackages { inputs, superseded_by: (!is_maintained).then(|| (*newest).to_owned()) })
     }
 
     fn newest_entry(&self, package: &str) -> Result<&Entry> {
@@ -145,6 +155,19 @@ mod tests {
             }
         }
         assert_eq!(compare_versions("0:1.01-0", "1.1"), Ordering::Equal);
+    }
+
+    #[test]
+    fn backported_kernel_has_all_its_packages_and_names_its_successor() {
+        let mut index = Index::default();
+        for name in ["image-6.18.15", "image-7.3.4", "image-7.3.10", "binary-7.3.10", "base-7.3.10"]
+        {
+            index.add(&format!("Package: linux-{name}+deb13-amd64\nVersion: 1\n"));
+        }
+        let find = |version| index.find_kernel(version, "amd64").expect("listed");
+        assert_eq!((find("7.3").inputs.len(), find("7.3").superseded_by), (3, None));
+        assert_eq!(find("7.3.4").superseded_by, None);
+        assert_eq!(find("6.18").superseded_by.as_deref(), Some("7.3.10"));
     }
 
     #[test]

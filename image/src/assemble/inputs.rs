@@ -1,0 +1,172 @@
+//! The files that an image takes from Debian's packages.
+
+use std::fs;
+use std::path::Path;
+
+use anyhow::{Context as _, Result, bail, ensure};
+use podium_init::Architecture;
+
+use super::BuildOptions;
+use crate::deb::{self, Tree};
+use crate::fetch::{Archive, Gone};
+use crate::lock::{self, Lock, Role};
+use crate::microcode::Microcode;
+use crate::{Hardware, Variant};
+
+pub(super) struct Inputs {
+    pub(super) kernel: deb::Contents,
+    pub(super) stub: Vec<u8>,
+    pub(super) boot_manager: Vec<u8>,
+    pub(super) certificates: Vec<u8>,
+    pub(super) e2fsck: Vec<u8>,
+    pub(super) microcode: Microcode,
+    pub(super) used: Lock,
+}
+
+impl Inputs {
+    pub(super) fn fetch(options: &BuildOptions, notes: &mut Vec<String>) -> Result<Self> {
+        let (variant, architecture) = (&options.variant, options.variant.architecture);
+        ensure!(
+            variant.microcode.is_empty() || architecture == Architecture::Amd64,
+            "--microcode is only for amd64: the firmware of an {architecture} machine updates its CPU"
+        );
+        let lock = match &options.lock {
+            Some(path) => read_lock(path).with_context(|| format!("reading {}", path.display()))?,
+            None => Lock::parse(lock::BUILT_IN)?,
+        };
+        let mut archive = Archive::new(options.mirrors.clone(), &options.cache);
+        let mut used = Lock::default();
+        let mut kernel_packages = Vec::new();
+        if let Some(version) = &variant.kernel {
+            let flavor = if variant.hardware == Hardware::Cloud {
+                format!("cloud-{architecture}")
+            } else {
+                architecture.to_string()
+            };
+            let backport = archive.fetch_backported_kernel(version, &flavor, architecture)?;
+            notes.extend(backport.superseded_by.map(|newest| {
+                format!(
+                    "warning: --kernel {version} gets no more security updates from Debian's backports, which have moved on to {newest}"
+                )
+            }));
+            for (input, bytes) in backport.packages {
+                notes.push(format!(
+                    "built with {} {}, which is not in the lock file",
+                    input.package, input.version
+                ));
+                used.inputs.entry(variant.hardware.kernel().on(architecture)).or_insert(input);
+                kernel_packages.push(bytes);
+            }
+        }
+        let mut package = |role: Role| {
+            let role = role.on(architecture);
+            let locked = lock.input(role)?;
+            let (input, bytes) = match archive.locked(role, locked) {
+                Err(error) if options.allow_newer && error.is::<Gone>() => {
+                    let (newest, bytes) = archive.latest(role)?;
+                    notes.push(format!(
+                        "{} {} is no longer in the Debian archive; built with {} {} instead",
+                        locked.package, locked.version, newest.package, newest.version
+                    ));
+                    (newest, bytes)
+                }
+                result => (locked.clone(), result?),
+            };
+            used.inputs.insert(role, input);
+            anyhow::Ok(bytes)
+        };
+        let boot = deb::files(&package(Role::Boot)?, |path| path.contains("/boot/efi/"))?.files;
+        let efi = architecture.efi_suffix().to_ascii_lowercase();
+        let boot_file =
+            |name: String| single_match(&boot, |it| it.ends_with(&name)).map(|it| it.1.clone());
+        let e2fsck =
+            deb::files(&package(Role::Fsck)?, |path| path.ends_with("sbin/e2fsck.static"))?.files;
+        if variant.kernel.is_none() {
+            kernel_packages.push(package(variant.hardware.kernel())?);
+        }
+        let mut microcode = Microcode::default();
+        for vendor in &variant.microcode {
+            microcode.add(*vendor, &package(vendor.role())?)?;
+        }
+        Ok(Self {
+            stub: boot_file(format!("/linux{efi}.efi.stub"))?,
+            boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
+            e2fsck: single_match(&e2fsck, |_| true)?.1.clone(),
+            certificates: certificates(&package(Role::Certificates)?)?,
+            kernel: extract_kernel(&kernel_packages, variant)?,
+            microcode,
+            used,
+        })
+    }
+}
+
+/// Returns the release of the kernel at this path of a package, or `None` for another file.
+pub(super) fn kernel_release(path: &str) -> Option<&str> {
+    let beside_modules = || path.strip_prefix("usr/lib/modules/")?.strip_suffix("/vmlinuz");
+    path.strip_prefix("boot/vmlinuz-").or_else(beside_modules)
+}
+
+fn extract_kernel(packages: &[Vec<u8>], variant: &Variant) -> Result<deb::Contents> {
+    let endings = [".ko.xz", "/modules.builtin", "/modules.builtin.modinfo"];
+    let is_needed = |path: &str| {
+        kernel_release(path).is_some()
+            || endings.iter().any(|ending| path.ends_with(ending))
+            || variant.has_device_tree(path)
+    };
+    let mut kernel = deb::Contents::default();
+    for package in packages {
+        let contents = deb::files(package, is_needed)?;
+        kernel.files.extend(contents.files);
+        kernel.modified_seconds = kernel.modified_seconds.max(contents.modified_seconds);
+    }
+    Ok(kernel)
+}
+
+fn read_lock(path: &Path) -> Result<Lock> {
+    let mut lock = Lock::parse(&fs::read_to_string(path)?)?;
+    // Lock files from before 0.3.0 lack these.
+    let built_in = Lock::parse(lock::BUILT_IN)?;
+    for role in [Role::Fsck, Role::Arm64Fsck] {
+        lock.inputs.entry(role).or_insert(built_in.input(role)?.clone());
+    }
+    Ok(lock)
+}
+
+pub(super) fn single_match(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> {
+    let mut found = tree.iter().filter(|(path, _)| wanted(path));
+    match (found.next(), found.next()) {
+        (Some((path, bytes)), None) => Ok((path, bytes)),
+        (None, _) => bail!("a file that the image needs is not in its package"),
+        (Some((first, _)), Some((second, _))) => {
+            bail!("expected one matching file in the package, found both {first} and {second}")
+        }
+    }
+}
+
+/// Concatenates the Mozilla CA certificates in Debian's package, ordered by file name.
+fn certificates(package: &[u8]) -> Result<Vec<u8>> {
+    let tree = deb::files(package, |path| {
+        path.starts_with("usr/share/ca-certificates/mozilla/") && path.ends_with(".crt")
+    })?
+    .files;
+    let mut bundle = Vec::new();
+    for pem in tree.values() {
+        bundle.extend_from_slice(pem);
+        if !pem.ends_with(b"\n") {
+            bundle.push(b'\n');
+        }
+    }
+    Ok(bundle)
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn kernel_is_found_in_both_package_layouts() {
+        assert_eq!(kernel_release("boot/vmlinuz-6.12.1-amd64"), Some("6.12.1-amd64"));
+        assert_eq!(kernel_release("usr/lib/modules/7.3.8-amd64/vmlinuz"), Some("7.3.8-amd64"));
+        assert_eq!(kernel_release("usr/lib/modules/7.3.8-amd64/config"), None);
+    }
+}
