@@ -42,7 +42,7 @@ TOOLS = $(abspath .podium/cache/tools/bin)
 export PATH := $(TOOLS):$(PATH):/usr/sbin:/sbin
 # The Cargo profile of the shipped binaries: `release` builds faster, `dist` runs faster.
 BUILD_PROFILE = release
-release bench scale soak: BUILD_PROFILE = dist
+release production-image bench scale soak: BUILD_PROFILE = dist
 # binaries: an architecture. Returns Cargo's output directory for it and that profile.
 binaries = $(CARGO_TARGET_DIR)/$(call target,$(1))/$(BUILD_PROFILE)
 RELEASE = $(call binaries,$(HOST_ARCH))
@@ -74,12 +74,13 @@ PROGRAMS = --profile $(BUILD_PROFILE) --locked -p podium -p podium-init -p podiu
 install = @scripts/check-host.sh packages $(1)
 
 MAKEFLAGS += --no-print-directory
-.PHONY: help up down image release programs build-deps run-deps clean sim loss upgrade-test test-arm64 check-macos bench campaign fuzz scale soak
+.PHONY: help up down image production-image release programs build-deps run-deps clean sim loss upgrade-test test-arm64 check-macos bench campaign fuzz scale soak
 .PHONY: $(foreach arch,$(ALL_ARCHES),programs-$(arch) release-images-$(arch) toolchain-$(arch))
 help:
 	@echo "make up            boot a cluster in QEMU (NODES=$(NODES) MEMORY=$(MEMORY) NAME=$(NAME); FORWARD=8080:30080 DISK=100G OFFLINE=1)"
 	@echo "make down          shut the cluster down"
 	@echo "make image         build the OS image in $(IMAGE) (ARCH=amd64 or ARCH=arm64)"
+	@echo "make production-image  the same, optimised for speed and with the full kernel (HARDWARE=metal or HARDWARE=cloud)"
 	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE or THROW_AWAY=1; ARCHES='amd64 arm64')"
 	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
 	@echo "make test-crate    rebuild and run one crate's tests (CRATE=podium-controllers ONLY=deployment)"
@@ -107,6 +108,11 @@ down:
 image: $(addprefix programs-,$(filter $(ALL_ARCHES),$(ARCH))) programs
 	$(call build_image,$(ARCH)) $(IMAGE_FLAGS) --allow-newer --out $(call image_of,$(ARCH))
 
+# The binaries that `make release` ships and the benchmarks measure.
+production-image: HARDWARE = metal
+production-image:
+	@$(MAKE) image BUILD_PROFILE=$(BUILD_PROFILE) IMAGE_FLAGS='--hardware $(HARDWARE) $(IMAGE_FLAGS)'
+
 # build_image: an architecture.
 build_image = $(PODIUM) image build --arch $(1) --programs $(call binaries,$(1))
 
@@ -118,6 +124,9 @@ release:
 	$(call install,$(RELEASE_PACKAGES))
 	@$(MAKE) build-deps $(addprefix toolchain-,$(ARCHES))
 	@echo "Building a release for: $(ARCHES)"
+	@$(MAKE) programs BUILD_PROFILE=$(BUILD_PROFILE)
+	$(if $(filter-out 0,$(ALLOW_OUTDATED)),,@$(PODIUM) image pin --check || \
+	{ echo "To release these packages anyway: make release ALLOW_OUTDATED=1" >&2; exit 2; })
 	@$(MAKE) $(addprefix release-images-,$(ARCHES)) BUILD_PROFILE=$(BUILD_PROFILE)
 	rm -rf $(RELEASED)
 	$(PODIUM) release $(RELEASED) $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key) \

@@ -28,8 +28,7 @@ use index::{Index, KernelPackages};
 pub use mirrors::Mirrors;
 use release::Release;
 
-/// The suites of Debian 12.
-const SUITES: [&str; 3] = ["bookworm-security", "bookworm-updates", "bookworm"];
+const DEBIAN_12: &[&str] = &["bookworm-security", "bookworm-updates", "bookworm"];
 const MAX_RELEASE_BYTES: u64 = 4 << 20;
 
 /// A locked package could not be downloaded, and the package index no longer lists it.
@@ -42,6 +41,20 @@ pub struct Gone {
     locked: String,
     newest: String,
     attempts: String,
+}
+
+/// Names a package index, which is merged from several suites.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+struct IndexKey {
+    suites: &'static [&'static str],
+    component: &'static str,
+    architecture: Architecture,
+}
+
+impl IndexKey {
+    fn of(role: Role) -> Self {
+        Self { suites: DEBIAN_12, component: role.component(), architecture: role.architecture() }
+    }
 }
 
 /// A downloaded kernel from Debian's backports.
@@ -57,7 +70,7 @@ pub struct Archive {
     mirrors: Mirrors,
     cache: PathBuf,
     releases: BTreeMap<&'static str, Release>,
-    indexes: BTreeMap<(&'static str, Architecture), Index>,
+    indexes: BTreeMap<IndexKey, Index>,
 }
 
 impl Archive {
@@ -78,7 +91,7 @@ impl Archive {
             Err(error) => return Err(error),
         };
         let locked = format!("{} {}", input.package, input.version);
-        let index = match self.index(role.component(), role.architecture()) {
+        let index = match self.index(IndexKey::of(role)) {
             Ok(index) => index,
             Err(error) => bail!("downloading {locked}:{attempts}\n{error:#}"),
         };
@@ -94,7 +107,7 @@ impl Archive {
 
     /// Returns the newest package of a role's series, with its lock entry.
     pub fn latest(&mut self, role: Role) -> Result<(Input, Vec<u8>)> {
-        let index = self.index(role.component(), role.architecture())?;
+        let index = self.index(IndexKey::of(role))?;
         let input = index.newest_of_series(role.series())?.clone();
         let bytes =
             self.package(&input).with_context(|| format!("downloading {}", input.package))?;
@@ -102,9 +115,18 @@ impl Archive {
         Ok((Input { sha1, ..input }, bytes))
     }
 
+    /// Returns the newest package of a role's series, if it is newer than the locked one.
+    pub(crate) fn find_update(&mut self, role: Role, locked: &Input) -> Result<Option<Input>> {
+        let index = self.index(IndexKey::of(role))?;
+        let newest = index.newest_of_series(role.series())?;
+        let is_newer = index::compare_versions(&newest.version, &locked.version).is_gt();
+        Ok(is_newer.then(|| newest.clone()))
+    }
+
     /// Returns the newest version of a package in the component `main`.
     pub fn newest(&mut self, package: &str, architecture: Architecture) -> Result<Vec<u8>> {
-        let input = self.index("main", architecture)?.newest(package)?.clone();
+        let key = IndexKey { suites: DEBIAN_12, component: "main", architecture };
+        let input = self.index(key)?.newest(package)?.clone();
         self.package(&input).with_context(|| format!("downloading {package}"))
     }
 
@@ -177,11 +199,11 @@ impl Archive {
         Err(Attempts(attempts))
     }
 
-    fn index(&mut self, component: &'static str, architecture: Architecture) -> Result<&Index> {
-        let key = (component, architecture);
+    fn index(&mut self, key: IndexKey) -> Result<&Index> {
+        let IndexKey { suites, component, architecture } = key;
         if !self.indexes.contains_key(&key) {
             let mut index = Index::default();
-            for suite in SUITES {
+            for suite in suites {
                 let directory = format!("{component}/binary-{architecture}");
                 let text = self.packages_file(suite, &directory);
                 index.add(&text.with_context(|| format!("reading the package index of {suite}"))?);

@@ -45,5 +45,5 @@ mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum};
 pub use microcode::CpuVendor;
-pub use pin::pin;
+pub use pin::{check_lock, pin};
 pub use variant::{Hardware, Variant};

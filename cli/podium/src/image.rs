@@ -10,7 +10,7 @@ use podium_image::fetch::Mirrors;
 use podium_image::initramfs::CompressionLevel;
 use podium_image::secure_boot::Signer;
 use podium_image::sign::{SigningKey, new_key};
-use podium_image::{BuildOptions, Variant, build, checksum, export, pin};
+use podium_image::{BuildOptions, Variant, build, check_lock, checksum, export, pin};
 use podium_init::Architecture;
 use podium_local_cluster::boot::{Manifest, OsImage};
 use podium_local_cluster::locations::Locations;
@@ -192,6 +192,9 @@ pub(crate) struct PinArgs {
     /// The lock file.
     #[arg(long, default_value = LOCK_FILE)]
     lock: PathBuf,
+    /// Change nothing, and fail if Debian has a newer version of a locked package.
+    #[arg(long)]
+    check: bool,
     #[command(flatten)]
     archive: ArchiveArgs,
 }
@@ -229,16 +232,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Bundle(options) => publish::bundle(dir, options),
         Command::Release(options) => publish::release(dir, options),
         Command::Build(options) => build_image(dir, packages(dir)?, options),
-        Command::Pin(options) => {
-            let lock = progress::during("querying the Debian archive", || {
-                pin(
-                    &options.lock,
-                    Mirrors::of_host(options.archive.mirror.as_deref())?,
-                    &packages(dir)?,
-                )
-            })?;
-            output::print_result(&json!({"lock": lock.to_string()}), lock.to_string())
-        }
+        Command::Pin(options) => pin_packages(&packages(dir)?, &options),
         Command::Key(options) => make_key(&options.file),
         Command::Sign(options) => sign(&options),
         Command::SecureBootKey(SecureBootKey { folder, also }) => {
@@ -372,6 +366,17 @@ fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
     let cache = Locations::from_environment().cache(dir).join("packages");
     std::fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     Ok(cache)
+}
+
+fn pin_packages(cache: &Path, options: &PinArgs) -> anyhow::Result<()> {
+    const ACTIVITY: &str = "querying the Debian archive";
+    let mirrors = Mirrors::of_host(options.archive.mirror.as_deref())?;
+    if options.check {
+        progress::during(ACTIVITY, || check_lock(&options.lock, mirrors, cache))?;
+        return output::print_result(&json!({"current": true}), "The lock file is current.");
+    }
+    let lock = progress::during(ACTIVITY, || pin(&options.lock, mirrors, cache))?;
+    output::print_result(&json!({"lock": lock.to_string()}), lock.to_string())
 }
 
 fn make_key(path: &Path) -> anyhow::Result<()> {

@@ -109,7 +109,7 @@ pub(super) fn field<'a>(stanza: &'a str, name: &str) -> Option<&'a str> {
     Some(value[..end.unwrap_or(value.len())].trim())
 }
 
-fn compare_versions(a: &str, b: &str) -> Ordering {
+pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
     fn parts(version: &str) -> [&str; 3] {
         let (epoch, rest) = version.split_once(':').unwrap_or(("", version));
         let (upstream, revision) = rest.rsplit_once('-').unwrap_or((rest, ""));

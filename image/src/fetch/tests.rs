@@ -62,7 +62,7 @@ fn fetch(server: &str, (contents, path): (&[u8], &str)) -> Result<Vec<u8>> {
     let stanza = format!(
         "Package: ca-certificates\nVersion: 2\nFilename: {path}\nSize: 3\nSHA256: {sha256}"
     );
-    archive.indexes.entry(("main", Architecture::Amd64)).or_default().add(&stanza);
+    archive.indexes.entry(IndexKey::of(Role::Certificates)).or_default().add(&stanza);
     archive.locked(Role::Certificates, &input())
 }
 
@@ -84,6 +84,18 @@ fn package_is_retried_then_cached_and_a_corrupt_cache_is_replaced() {
 fn package_that_moved_to_the_main_archive_is_found() {
     let server = serve(&[("/debian/pool/main/a.deb", 200, b"deb")]);
     assert_eq!(fetch(&server, (b"deb", "pool/main/a.deb")).expect("found"), b"deb");
+}
+
+#[test]
+fn only_a_higher_version_is_an_update() {
+    let (mut archive, _cache) = client(&serve(&[]), AptConfig::default());
+    let index = archive.indexes.entry(IndexKey::of(Role::Certificates)).or_default();
+    index.add("Package: ca-certificates\nVersion: 1.10");
+    for (version, expected) in [("1.9", Some("1.10")), ("1.10", None), ("1.11", None)] {
+        let locked = Input { version: version.into(), ..input() };
+        let update = archive.find_update(Role::Certificates, &locked).expect("listed");
+        assert_eq!(update.map(|newer| newer.version).as_deref(), expected);
+    }
 }
 
 #[test]
