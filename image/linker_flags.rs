@@ -8,6 +8,13 @@ fn main() {
         // Packed relocations keep ASLR and take a fiftieth of the space.
         println!("cargo::rustc-link-arg-bins=-Wl,-z,pack-relative-relocs");
     }
+    // Cargo does not name the profile, but the workspace's three differ in this level.
+    let profile = match std::env::var("OPT_LEVEL").as_deref() {
+        Ok("s") => "dist",
+        Ok("z") => "release",
+        _ => "dev",
+    };
+    println!("cargo::rustc-env=PODIUM_CARGO_PROFILE={profile}");
     // Without such a line, Cargo runs this script again after any change to the package.
     println!("cargo::rerun-if-env-changed=TARGET");
 }

@@ -61,6 +61,8 @@ pub struct Variant {
     pub enrols: bool,
     /// Whether root may load unsigned modules and otherwise change the running kernel.
     pub no_lockdown: bool,
+    /// Whether the kernel isolates its page tables only on CPUs with Meltdown, instead of on all.
+    pub no_forced_pti: bool,
 }
 
 impl Default for Variant {
@@ -77,6 +79,7 @@ impl Default for Variant {
             signer: None,
             enrols: false,
             no_lockdown: false,
+            no_forced_pti: false,
         }
     }
 }
@@ -95,6 +98,9 @@ impl Variant {
 
     pub(crate) fn command_line(&self, has_own_modules: bool) -> anyhow::Result<String> {
         let mut common = command_line(self.architecture, self.hardware);
+        if self.no_forced_pti {
+            common = common.replace(" pti=on", "");
+        }
         if !self.no_lockdown && !has_own_modules {
             common += LOCKDOWN;
         }
@@ -145,4 +151,30 @@ fn command_line(architecture: Architecture, hardware: Hardware) -> String {
     format!(
         "{consoles}quiet cryptomgr.notests=1 {x86_only}slab_nomerge printk.devkmsg=on panic=10 rdinit=/init"
     )
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn forced_pti_can_be_turned_off_alone() {
+        let line = |no_forced_pti| {
+            let architecture = Architecture::Amd64;
+            Variant { architecture, no_forced_pti, ..Variant::default() }
+                .command_line(false)
+                .unwrap()
+        };
+        let (forced, automatic) = (line(false), line(true));
+        let dropped: Vec<_> = forced.split(' ').filter(|word| !automatic.contains(word)).collect();
+        assert_eq!(dropped, ["pti=on"]);
+    }
+
+    #[test]
+    fn device_trees_are_found_in_both_package_layouts() {
+        for directory in ["usr/lib/linux-image-6.12-arm64", "usr/lib/modules/7.3-arm64/dtb"] {
+            assert_eq!(device_tree_name(&format!("{directory}/apm/a.dtb")), Some("apm/a.dtb"));
+            assert_eq!(device_tree_name(&format!("{directory}/apm/a.ko.xz")), None);
+        }
+    }
 }

@@ -14,6 +14,8 @@ use serde::{Deserialize, Serialize};
 pub const HEAD_BYTES: usize = 256 * 1024;
 /// The store's feature level; a test of the node keeps it equal to `podium_store::FeatureLevel::SUPPORTED`.
 pub const STORE_LEVEL: u32 = 4;
+/// The Cargo profile of this program: `dist` for production, `release` for a quick build, or `dev` for tests.
+pub const BUILD_PROFILE: &str = env!("PODIUM_CARGO_PROFILE");
 /// The section with the manifest.
 pub const SECTION: &str = ".podium";
 /// The file in which an image's root file system records its version and build ID.

@@ -105,6 +105,9 @@ pub(crate) struct BuildArgs {
     /// Let privileged pods load unsigned kernel modules and change the running kernel.
     #[arg(long)]
     no_lockdown: bool,
+    /// Isolate the kernel's page tables only on CPUs with Meltdown, which makes system calls cheaper on the others.
+    #[arg(long)]
+    no_forced_pti: bool,
 }
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
@@ -436,6 +439,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
             signer: options.secure_boot.as_deref().map(Signer::open).transpose()?,
             enrols: options.enrol,
             no_lockdown: options.no_lockdown,
+            no_forced_pti: options.no_forced_pti,
         },
     };
     let artifacts = progress::during("building the image", || build(&wanted))?;

@@ -1,4 +1,4 @@
-//! `podium version`: the client's version, and each machine's version and image digest.
+//! `podium version`: the client's version, and each machine's version, image digest and build profile.
 
 use std::path::Path;
 
@@ -31,21 +31,27 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Ok(Some(machines)) = &machines {
         let rows = || machines.iter().map(fields);
         value["machines"] = rows()
-            .map(|[name, version, digest, kernel]| {
-                json!({"name": name, "version": version, "digest": digest, "kernel": kernel})
+            .map(|[name, version, digest, kernel, profile]| {
+                json!({"name": name, "version": version, "digest": digest, "kernel": kernel, "buildProfile": profile})
             })
             .collect();
-        let rows = rows().map(|[name, version, digest, kernel]| {
-            [name, version, digest.get(..SHORT_DIGEST_BYTES).unwrap_or(digest), kernel]
+        let rows = rows().map(|[name, version, digest, kernel, profile]| {
+            [name, version, digest.get(..SHORT_DIGEST_BYTES).unwrap_or(digest), kernel, profile]
         });
         words += "\n";
-        words += &output::table(["MACHINE", "VERSION", "IMAGE", "KERNEL"], rows);
+        words += &output::table(["MACHINE", "VERSION", "IMAGE", "KERNEL", "PROFILE"], rows);
     }
     output::print_result(&value, words)?;
     machines.map(drop).context("cannot read the machines' versions (--client skips them)")
 }
 
-fn fields(machine: &Value) -> [&str; 4] {
-    ["/metadata/name", "/status/version", "/status/os/running/digest", "/status/kernel"]
-        .map(|pointer| text(machine, pointer))
+fn fields(machine: &Value) -> [&str; 5] {
+    [
+        "/metadata/name",
+        "/status/version",
+        "/status/os/running/digest",
+        "/status/kernel",
+        "/status/buildProfile",
+    ]
+    .map(|pointer| text(machine, pointer))
 }

@@ -188,15 +188,14 @@ fn config_validate_reports_problems_and_survives_closed_pipes() {
 fn version_prints_the_client_and_each_machine() {
     let (world, client) = (Fixture::new(), format!("Client: {}\n", env!("CARGO_PKG_VERSION")));
     let digest = format!("sha256:{}", "ab".repeat(32));
-    let status =
-        json!({"version": "0.1.0", "kernel": "6.12", "os": {"running": {"digest": digest}}});
+    let status = json!({"version": "0.1.0", "kernel": "6.12", "buildProfile": "dist", "os": {"running": {"digest": digest}}});
     let mut machine = world.send("GET", &format!("{MACHINES}/n1"), &Value::Null);
     machine["status"] = status;
     world.send("PUT", &format!("{MACHINES}/n1/status"), &machine);
     let table = "
-MACHINE  VERSION  IMAGE                KERNEL
-n1       0.1.0    sha256:abababababab  6.12
-n2       -        -                    -
+MACHINE  VERSION  IMAGE                KERNEL  PROFILE
+n1       0.1.0    sha256:abababababab  6.12    dist
+n2       -        -                    -       -
 ";
     assert_eq!(world.run("version").ok(), format!("{client}{table}"));
     assert_eq!(world.json("version")["machines"][0]["digest"], digest);

@@ -430,6 +430,7 @@ impl Registration {
                 "bootID": facts.boot_id,
                 "bootedAt": format!("{booted:.0}"),
                 "version": self.machine.version,
+                "buildProfile": podium_init::os_image::BUILD_PROFILE,
                 "configDigest": self.machine.config.digest,
                 "sharedSettings": self.shared_settings,
                 "kernel": facts.kernel_version,

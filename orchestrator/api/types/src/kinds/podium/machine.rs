@@ -314,6 +314,9 @@ pub struct MachineStatus {
     /// The running Podium version.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub version: Option<String>,
+    /// The Cargo profile of the running binaries. `dist` is the production build.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub build_profile: Option<String>,
     /// A short digest of the active machine config.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_digest: Option<String>,
