@@ -100,6 +100,9 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut files = extensions.files;
     files.extend(inputs.microcode.files.clone());
     files.insert(E2FSCK.trim_start_matches('/').to_owned(), inputs.e2fsck.clone());
+    for (vendor, package) in &inputs.graphics {
+        files.extend(vendor.extract_firmware(package, &modules.firmware)?);
+    }
     files.extend(variant_files(variant, &modules, &mut notes)?);
     let mut templates = file_systems::templates()?;
     let template = &templates.remove(file_systems::STATE).context("no STATE template")?;

@@ -29,6 +29,7 @@ pub use mirrors::Mirrors;
 use release::Release;
 
 const DEBIAN_12: &[&str] = &["bookworm-security", "bookworm-updates", "bookworm"];
+const DEBIAN_13: &[&str] = &["trixie-security", "trixie"];
 const MAX_RELEASE_BYTES: u64 = 4 << 20;
 
 /// A locked package could not be downloaded, and the package index no longer lists it.
@@ -53,7 +54,10 @@ struct IndexKey {
 
 impl IndexKey {
     fn of(role: Role) -> Self {
-        Self { suites: DEBIAN_12, component: role.component(), architecture: role.architecture() }
+        let is_graphics = matches!(role, Role::IntelGraphics | Role::AmdGraphics);
+        // Debian 12's GPU firmware is older than the kernel's drivers need.
+        let suites = if is_graphics { DEBIAN_13 } else { DEBIAN_12 };
+        Self { suites, component: role.component(), architecture: role.architecture() }
     }
 }
 

@@ -38,12 +38,14 @@ mod assemble;
 mod checksums;
 mod file_systems;
 mod firmware;
+mod graphics;
 mod host_tools;
 mod microcode;
 mod pin;
 mod variant;
 
 pub use assemble::{Artifacts, BuildOptions, build, checksum};
+pub use graphics::GpuVendor;
 pub use microcode::CpuVendor;
 pub use pin::{check_lock, pin};
 pub use variant::{Hardware, Variant};

@@ -30,11 +30,14 @@ pub enum Role {
     /// The static e2fsck.
     Fsck,
     Arm64Fsck,
+    /// GPU firmware.
+    IntelGraphics,
+    AmdGraphics,
 }
 
 impl Role {
     /// All roles, in lock file order.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 13] = [
         Self::Kernel,
         Self::MetalKernel,
         Self::Boot,
@@ -46,6 +49,8 @@ impl Role {
         Self::AmdMicrocode,
         Self::Fsck,
         Self::Arm64Fsck,
+        Self::IntelGraphics,
+        Self::AmdGraphics,
     ];
 
     /// The role's keyword in the lock file.
@@ -62,6 +67,8 @@ impl Role {
             Self::AmdMicrocode => "amd-microcode",
             Self::Fsck => "fsck",
             Self::Arm64Fsck => "arm64-fsck",
+            Self::IntelGraphics => "intel-graphics",
+            Self::AmdGraphics => "amd-graphics",
         }
     }
 
@@ -77,6 +84,8 @@ impl Role {
             Self::IntelMicrocode => "intel-microcode",
             Self::AmdMicrocode => "amd64-microcode",
             Self::Fsck | Self::Arm64Fsck => "e2fsck-static",
+            Self::IntelGraphics => "firmware-intel-graphics",
+            Self::AmdGraphics => "firmware-amd-graphics",
         }
     }
 
@@ -88,6 +97,23 @@ impl Role {
             (Architecture::Arm64, Self::Boot) => Self::Arm64Boot,
             (Architecture::Arm64, Self::Fsck) => Self::Arm64Fsck,
             _ => self,
+        }
+    }
+
+    /// The SPDX licence of the files that an image takes from the package.
+    pub(crate) fn licence(self) -> &'static str {
+        match self {
+            Self::Kernel
+            | Self::MetalKernel
+            | Self::Arm64Kernel
+            | Self::Arm64MetalKernel
+            | Self::Fsck
+            | Self::Arm64Fsck => "GPL-2.0-only",
+            Self::Boot | Self::Arm64Boot => "LGPL-2.1-or-later",
+            Self::Certificates => "MPL-2.0",
+            Self::IntelMicrocode | Self::AmdMicrocode | Self::IntelGraphics | Self::AmdGraphics => {
+                "LicenseRef-proprietary"
+            }
         }
     }
 
@@ -104,7 +130,9 @@ impl Role {
     /// The component of the Debian archive that has this input.
     pub(crate) fn component(self) -> &'static str {
         match self {
-            Self::IntelMicrocode | Self::AmdMicrocode => "non-free-firmware",
+            Self::IntelMicrocode | Self::AmdMicrocode | Self::IntelGraphics | Self::AmdGraphics => {
+                "non-free-firmware"
+            }
             _ => "main",
         }
     }

@@ -134,6 +134,7 @@ pub fn list<'a>(variant: &'a Variant, built_in: &[String]) -> Vec<ModuleSpec<'a>
     let requested =
         |name| list::wanted(name, LoadStage::Hardware, "requested in the build options");
     all.extend(variant.modules.iter().map(String::as_str).map(requested));
+    all.extend(variant.graphics.iter().flat_map(|vendor| vendor.modules()).copied().map(requested));
     all.retain(|wanted| !built_in.contains(&canonical(wanted.name)));
     all
 }

@@ -7,6 +7,7 @@ use anyhow::ensure;
 use podium_init::Architecture;
 use podium_init::hardware::matches;
 
+use crate::graphics::GpuVendor;
 use crate::initramfs::CompressionLevel;
 use crate::lock::Role;
 use crate::microcode::CpuVendor;
@@ -22,10 +23,10 @@ pub(crate) const LOCKDOWN: &str = " lockdown=integrity module.sig_enforce=1";
 /// Target hardware of an image.
 #[derive(Clone, Copy, Debug, Default, PartialEq, Eq)]
 pub enum Hardware {
-    /// A small image for virtual machines.
+    /// A small image for clouds and test rigs, whose devices are paravirtual.
     #[default]
     Cloud,
-    /// Servers, mini PCs and the Raspberry Pi 4, and virtual machines too.
+    /// Servers, mini PCs and the Raspberry Pi 4, and virtual machines with emulated or passed-through devices.
     Metal,
 }
 
@@ -49,6 +50,8 @@ pub struct Variant {
     pub firmware: Option<PathBuf>,
     /// Vendors whose CPU microcode the kernel loads at boot.
     pub microcode: BTreeSet<CpuVendor>,
+    /// Vendors whose GPU drivers and firmware the image has.
+    pub graphics: BTreeSet<GpuVendor>,
     /// Additional modules from the kernel package.
     pub modules: Vec<String>,
     /// The files that describe the [extensions](crate::extension).
@@ -73,6 +76,7 @@ impl Default for Variant {
             kernel: None,
             firmware: None,
             microcode: BTreeSet::new(),
+            graphics: BTreeSet::new(),
             modules: Vec::new(),
             extensions: Vec::new(),
             config_url: None,
@@ -92,7 +96,12 @@ impl Variant {
             && matches!(compression, CompressionLevel::Best)
             && self.extensions.is_empty()
             && self.microcode.is_empty();
-        let mebibytes = if is_small { 128 } else { 256 };
+        let has_large_firmware = !self.graphics.is_empty();
+        let mebibytes = match (is_small, has_large_firmware) {
+            (_, true) => 512,
+            (true, false) => 128,
+            (false, false) => 256,
+        };
         (if self.architecture == Architecture::Arm64 { 2 * mebibytes } else { mebibytes }) << 20
     }
 

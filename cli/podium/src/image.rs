@@ -87,6 +87,9 @@ pub(crate) struct BuildArgs {
     /// Load this vendor's CPU microcode at boot, from Debian's non-free-firmware. Repeatable.
     #[arg(long, value_enum, value_name = "VENDOR", value_delimiter = ',')]
     microcode: Vec<CpuVendor>,
+    /// Add this vendor's GPU drivers, with firmware from Debian's non-free-firmware. Repeatable.
+    #[arg(long, value_enum, value_name = "VENDOR", value_delimiter = ',')]
+    graphics: Vec<GpuVendor>,
     /// Additional module from the kernel package. Repeatable.
     #[arg(long)]
     module: Vec<String>,
@@ -112,9 +115,9 @@ pub(crate) struct BuildArgs {
 
 #[derive(Clone, Copy, Debug, ValueEnum)]
 enum Hardware {
-    /// Virtual machines.
+    /// Clouds and local clusters: paravirtual devices only.
     Cloud,
-    /// Servers, mini PCs and the Raspberry Pi 4.
+    /// Physical machines, and VMs with emulated or passed-through devices.
     Metal,
 }
 
@@ -123,6 +126,14 @@ enum CpuVendor {
     /// The package intel-microcode.
     Intel,
     /// The package amd64-microcode.
+    Amd,
+}
+
+#[derive(Clone, Copy, Debug, ValueEnum)]
+enum GpuVendor {
+    /// The drivers i915 and xe.
+    Intel,
+    /// The driver amdgpu.
     Amd,
 }
 
@@ -331,6 +342,15 @@ impl From<CpuVendor> for podium_image::CpuVendor {
     }
 }
 
+impl From<GpuVendor> for podium_image::GpuVendor {
+    fn from(vendor: GpuVendor) -> Self {
+        match vendor {
+            GpuVendor::Intel => Self::Intel,
+            GpuVendor::Amd => Self::Amd,
+        }
+    }
+}
+
 impl From<Format> for export::Format {
     fn from(format: Format) -> Self {
         match format {
@@ -433,6 +453,7 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
             firmware: options.firmware,
             kernel: options.kernel,
             microcode: options.microcode.into_iter().map(Into::into).collect(),
+            graphics: options.graphics.into_iter().map(Into::into).collect(),
             modules: options.module,
             extensions: options.extension,
             config_url: options.config_url,

@@ -1,5 +1,6 @@
 //! The files that an image takes from Debian's packages.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
@@ -11,7 +12,7 @@ use crate::deb::{self, Tree};
 use crate::fetch::{Archive, Gone};
 use crate::lock::{self, Lock, Role};
 use crate::microcode::Microcode;
-use crate::{Hardware, Variant};
+use crate::{GpuVendor, Hardware, Variant};
 
 pub(super) struct Inputs {
     pub(super) kernel: deb::Contents,
@@ -20,6 +21,8 @@ pub(super) struct Inputs {
     pub(super) certificates: Vec<u8>,
     pub(super) e2fsck: Vec<u8>,
     pub(super) microcode: Microcode,
+    /// The packages with GPU firmware.
+    pub(super) graphics: BTreeMap<GpuVendor, Vec<u8>>,
     pub(super) used: Lock,
 }
 
@@ -29,6 +32,12 @@ impl Inputs {
         ensure!(
             variant.microcode.is_empty() || architecture == Architecture::Amd64,
             "--microcode is only for amd64: the firmware of an {architecture} machine updates its CPU"
+        );
+        let is_amd64_metal =
+            (architecture, variant.hardware) == (Architecture::Amd64, Hardware::Metal);
+        ensure!(
+            variant.graphics.is_empty() || is_amd64_metal,
+            "--graphics needs --hardware metal and amd64"
         );
         let lock = match &options.lock {
             Some(path) => read_lock(path).with_context(|| format!("reading {}", path.display()))?,
@@ -88,6 +97,10 @@ impl Inputs {
         for vendor in &variant.microcode {
             microcode.add(*vendor, &package(vendor.role())?)?;
         }
+        let mut graphics = BTreeMap::new();
+        for vendor in &variant.graphics {
+            graphics.insert(*vendor, package(vendor.role())?);
+        }
         Ok(Self {
             stub: boot_file(format!("/linux{efi}.efi.stub"))?,
             boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
@@ -95,6 +108,7 @@ impl Inputs {
             certificates: certificates(&package(Role::Certificates)?)?,
             kernel: extract_kernel(&kernel_packages, variant)?,
             microcode,
+            graphics,
             used,
         })
     }
@@ -124,9 +138,9 @@ fn extract_kernel(packages: &[Vec<u8>], variant: &Variant) -> Result<deb::Conten
 
 fn read_lock(path: &Path) -> Result<Lock> {
     let mut lock = Lock::parse(&fs::read_to_string(path)?)?;
-    // Lock files from before 0.3.0 lack these.
+    // Lock files of earlier releases lack these.
     let built_in = Lock::parse(lock::BUILT_IN)?;
-    for role in [Role::Fsck, Role::Arm64Fsck] {
+    for role in [Role::Fsck, Role::Arm64Fsck, Role::IntelGraphics, Role::AmdGraphics] {
         lock.inputs.entry(role).or_insert(built_in.input(role)?.clone());
     }
     Ok(lock)

@@ -93,7 +93,7 @@ impl Index {
     fn newest_entry(&self, package: &str) -> Result<&Entry> {
         let versions = self.0.get(package).into_iter().flatten();
         let newest = versions.max_by(|a, b| compare_versions(&a.input.version, &b.input.version));
-        newest.with_context(|| format!("Debian 12 has no package {package}"))
+        newest.with_context(|| format!("Debian has no package {package}"))
     }
 }
 
@@ -181,6 +181,6 @@ mod tests {
         let kernel = index.newest_of_series("meta").expect("listed");
         assert_eq!((&*kernel.path, kernel.size_bytes), ("pool/b.deb", 7));
         assert_eq!(index.find("linux-image-b", "bb"), Some(kernel));
-        assert_eq!(index.newest("x").unwrap_err().to_string(), "Debian 12 has no package x");
+        assert_eq!(index.newest("x").unwrap_err().to_string(), "Debian has no package x");
     }
 }

@@ -182,6 +182,11 @@ pub const WANTED: &[ModuleSpec] = &[
 /// Modules included in every amd64 image.
 pub(super) const AMD64: &[ModuleSpec] = &[
     wanted("i6300esb", LoadStage::Watchdog, "watchdog of QEMU"),
+    wanted(
+        "ata_piix",
+        LoadStage::Hardware,
+        "IDE disks and cloud-init drives of QEMU's default machine",
+    ),
     wanted("vmw_pvscsi", LoadStage::Hardware, "disks of VMware"),
 ];
 

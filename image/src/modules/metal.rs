@@ -9,7 +9,7 @@ use super::list::{LoadStage, ModuleSpec, wanted};
 use super::{ModuleError, ModuleInfo};
 
 /// Buses in addition to [`super::BUSES`]. On most of them a driver creates the devices, which triggers a uevent.
-pub(super) const BUSES: &[&str] = &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:"];
+pub(super) const BUSES: &[&str] = &["usb:", "hid:", "platform:", "mdio:", "mmc:", "cpu:", "mei:"];
 
 /// Soft dependencies: modules that another module requests during initialization, and that must be loaded first.
 pub(super) const SOFT_DEPENDENCIES: &[(&str, &str)] = &[
@@ -47,6 +47,8 @@ const COMMON: &[Group] = &[
         LoadStage::Hardware,
         "keyboards; the screen is as the firmware has left it",
     ),
+    ("cdc-acm ch341 cp210x ftdi_sio pl2303", LoadStage::Hardware, "USB serial adapters"),
+    ("virtio-gpu", LoadStage::Hardware, "the render node of VMs"),
     ("ipmi_si fan", LoadStage::Hardware, "sensors"),
     ("bonding 8021q", LoadStage::Hardware, "no device: loaded for machine.network.links"),
     (
@@ -64,6 +66,14 @@ const AMD64: &[Group] = &[
     ),
     ("aesni-intel", LoadStage::Encryption, "requested by the device mapper"),
     ("vmd isci arcmsr uhci-hcd", LoadStage::Hardware, "disk and USB controllers"),
+    ("sym53c8xx mptspi mptsas", LoadStage::Hardware, "LSI controllers that hypervisors emulate"),
+    ("8139cp pcnet32", LoadStage::Hardware, "NICs that hypervisors emulate"),
+    ("acpi-cpufreq", LoadStage::Hardware, "CPU frequency where neither P-state driver applies"),
+    (
+        "amd64_edac i10nm_edac i7core_edac ie31200_edac igen6_edac pnd2_edac sb_edac skx_edac",
+        LoadStage::Hardware,
+        "ECC error counts",
+    ),
     ("coretemp k10temp acpi_power_meter", LoadStage::Hardware, "sensors"),
     ("crc32c-intel kvm-intel kvm-amd", LoadStage::Hardware, "CPU features"),
 ];

@@ -14,7 +14,6 @@ use serde_json::{Value, json};
 use super::OsImage;
 use super::git_history::Commit;
 use crate::host_tools;
-use crate::lock::Role;
 
 const COMMAND_LINE: &str = "podium";
 const IN_IMAGE: [&str; 3] = ["podium-init", "podium-node", "podium-shim"];
@@ -95,24 +94,8 @@ impl Components {
         let whole = [all.add(&[], whole)];
         let programs = IN_IMAGE.iter().flat_map(|name| self.find_by_name(name));
         all.needs.insert(whole[0].clone(), programs.collect());
-        let microcode = [Role::IntelMicrocode, Role::AmdMicrocode].into_iter();
-        let microcode = microcode.filter(|role| image.packages.input(*role).is_ok());
-        let always = [
-            (image.hardware.kernel(), "GPL-2.0-only"),
-            (Role::Boot, "LGPL-2.1-or-later"),
-            (Role::Certificates, "MPL-2.0"),
-        ];
-        let e2fsck = image
-            .packages
-            .input(Role::Fsck.on(image.architecture))
-            .ok()
-            .map(|_| (Role::Fsck, "GPL-2.0-only"));
-        for (role, licence) in always
-            .into_iter()
-            .chain(e2fsck)
-            .chain(microcode.map(|it| (it, "LicenseRef-proprietary")))
-        {
-            let input = image.packages.input(role.on(image.architecture))?;
+        for (role, input) in &image.packages.inputs {
+            let licence = role.licence();
             let mut package = part("deb/debian", &input.package, &input.version, licence);
             package["hashes"] = hashes(&input.sha256);
             all.add(&whole, package);
