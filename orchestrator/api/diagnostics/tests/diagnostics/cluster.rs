@@ -228,7 +228,7 @@ fn blocked_machine_operation_is_reported_with_its_obstacle() {
     let status =
         json!({"message": "n2 has the last replica", "blockedSince": "2026-01-01T00:00:00Z"});
     world.put(resources::MACHINE_OPERATIONS, "reboot-a", json!({"status": status}));
-    let troubles = world.all();
+    let troubles = world.look().survey("").troubles;
     let trouble = troubles.iter().find(|trouble| trouble.reason == Reason::MachineOperation);
     says(
         trouble.unwrap(),
