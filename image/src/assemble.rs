@@ -4,8 +4,8 @@ use std::fs;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, Result, bail};
-use podium_init::ext4::E2FSCK;
 use podium_init::os_image::{Manifest, OsVersion, STORE_LEVEL};
+use podium_init::slots::grub;
 use podium_init::{config, sealing};
 
 use crate::built_image::PACKAGES;
@@ -18,7 +18,7 @@ use crate::initramfs::{self, CompressionLevel, Contents};
 use crate::os_release::{build_id, os_release, podium_release};
 use crate::secure_boot::Signer;
 use crate::variant::device_tree_name;
-use crate::{Variant, disk, elf, file_systems, firmware, modules, uki};
+use crate::{Variant, bios, disk, elf, file_systems, firmware, modules, uki};
 
 mod inputs;
 
@@ -86,6 +86,9 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
     let mut esp_additions = disk::enrolment_files(&keys, variant.enrols);
     esp_additions.extend(device_trees(kernel_tree));
+    let bios_loader = inputs.bios_loaders.get(grub::DISK_LOADER.trim_start_matches('/'));
+    let grub_files = if bios_loader.is_some() { bios::list_esp_files() } else { Tree::new() };
+    esp_additions.extend(grub_files.iter().map(|(path, bytes)| (path.clone(), bytes.as_slice())));
 
     let built = inputs.kernel.modified_seconds;
     let os_release = os_release(version, built);
@@ -98,11 +101,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     }
     let modules = select_modules(kernel_tree.clone(), variant, &extensions, &built_in, &mut notes)?;
     let mut files = extensions.files;
-    files.extend(inputs.microcode.files.clone());
-    files.insert(E2FSCK.trim_start_matches('/').to_owned(), inputs.e2fsck.clone());
-    for (vendor, package) in &inputs.graphics {
-        files.extend(vendor.extract_firmware(package, &modules.firmware)?);
-    }
+    files.extend(inputs.list_root_files(&modules)?);
     files.extend(variant_files(variant, &modules, &mut notes)?);
     let mut templates = file_systems::templates()?;
     let template = &templates.remove(file_systems::STATE).context("no STATE template")?;
@@ -141,6 +140,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
             config: config::LEVEL,
             store: STORE_LEVEL,
             drivers: drivers.collect(),
+            bios: bios_loader.is_some(),
             ..Manifest::default()
         },
         command_line: &command_line,
@@ -172,6 +172,9 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let mut files = disk::esp_files(variant.architecture, version, &uki, boot_manager);
     files.extend(esp_additions);
     disk::write(&artifacts.disk, &files, esp_bytes)?;
+    if let Some(loader) = bios_loader {
+        disk::add_bios_loader(&artifacts.disk, loader)?;
+    }
     Ok(artifacts)
 }
 

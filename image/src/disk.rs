@@ -1,4 +1,5 @@
-//! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition.
+//! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition, and on amd64 a BIOS boot
+//! partition.
 //!
 //! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE holds only the mark [`UNFORMATTED`]; `init` formats it
 //! and grows it to the end of the real disk. All GUIDs derive from a hash of the UKI, so builds are reproducible and different versions get
@@ -14,7 +15,7 @@ use podium_init::Architecture;
 use podium_init::ext4::UNFORMATTED;
 use podium_init::os_image::OsVersion;
 pub use podium_init::slots::SectorSize;
-use podium_init::slots::{BootCounter, file_name, loader_path};
+use podium_init::slots::{BootCounter, file_name, grub, loader_path};
 use sha2::{Digest, Sha256};
 
 use crate::ext4_template;
@@ -26,6 +27,7 @@ pub const STATE_TYPE: &str = "706F6469-756D-4E5F-8374-617465000000";
 /// Human-readable name of the STATE partition.
 pub const STATE_NAME: &str = "PODIUM-STATE";
 
+const BIOS_BOOT_TYPE: &str = "21686148-6449-6E6F-744E-656564454649";
 const MIB: u64 = 1 << 20;
 const SETTINGS: &str = "loader/loader.conf";
 /// Minimum FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting, has to extend it.
@@ -118,7 +120,20 @@ pub fn write(path: &Path, files: &EspFiles<'_>, esp_bytes: u64) -> Result<(), Di
     write_for(SectorSize::Bytes512, path, files, esp_bytes)
 }
 
-/// Writes a disk image with the same ESP files as `from`, for a disk with this sector size. STATE is not copied.
+/// Makes a disk image bootable by BIOS.
+pub(crate) fn add_bios_loader(path: &Path, loader: &[u8]) -> Result<(), DiskError> {
+    let mut table = gpt::GptConfig::new().writable(true).open(path).map_err(DiskError::Gpt)?;
+    let id = guid(&Sha256::digest(table.guid()).into(), "bios");
+    let sectors = grub::CORE_LAST_SECTOR + 1 - grub::CORE_FIRST_SECTOR;
+    let name = grub::CORE_PARTITION_NAME;
+    let mut partitions = table.partitions().clone();
+    partitions.insert(3, partition(BIOS_BOOT_TYPE, id, name, grub::CORE_FIRST_SECTOR, sectors)?);
+    table.update_partitions(partitions).map_err(DiskError::Gpt)?;
+    let file = table.write().map_err(DiskError::Gpt)?;
+    Ok(grub::write_loader(&file, loader)?)
+}
+
+/// Writes a disk image with the same ESP files as `from`, for a disk with this sector size. STATE and the BIOS loader are not copied.
 pub fn convert(from: &Path, to: &Path, sector_size: SectorSize) -> Result<(), DiskError> {
     let esp_bytes = esp_of(File::open(from)?)?.seek(SeekFrom::End(0))?;
     let (found, mut files) = (read_esp(from)?, EspFiles::new());
@@ -426,6 +441,9 @@ mod tests {
         let (one, two) = (folder.path().join("one.raw"), folder.path().join("two.raw"));
         write(&one, &files, ESP_BYTES).expect("written");
         write(&two, &files, ESP_BYTES).expect("written");
+        for path in [&one, &two] {
+            add_bios_loader(path, &[1; 1024]).expect("written");
+        }
         assert_eq!(std::fs::read(&one).expect("read"), std::fs::read(&two).expect("read"));
         let output = std::process::Command::new("sfdisk")
             .arg("--dump")
@@ -435,6 +453,7 @@ mod tests {
         let dump = String::from_utf8_lossy(&output.stdout).into_owned();
         assert!(output.stderr.is_empty(), "{}", String::from_utf8_lossy(&output.stderr));
         assert!(dump.contains("start=        2048, size=      262144"), "{dump}");
+        assert!(dump.contains(&format!("34, size=        2014, type={BIOS_BOOT_TYPE}")), "{dump}");
         assert!(dump.contains(STATE_TYPE) && dump.contains(ESP_TYPE), "{dump}");
     }
 

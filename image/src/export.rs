@@ -10,8 +10,9 @@ use anyhow::{Context as _, ensure};
 use podium_init::os_image::Manifest;
 use podium_init::slots::loader_path;
 
+use crate::cpio::Node;
 use crate::disk::{self, EspFiles};
-use crate::host_tools;
+use crate::{bios, derive, host_tools};
 
 /// Fixed creation time of every ISO: 2020-01-01.
 const ISO_SECONDS: &str = "1577836800";
@@ -76,7 +77,8 @@ pub fn disk(
     }
 }
 
-/// Writes an installer ISO that boots from a CD or USB drive. `init` recognizes it by its label and reads `podium.efi` and `config.yaml`
+/// Writes an installer ISO that boots from a CD or USB drive, by UEFI or BIOS.
+/// `init` recognizes it by its label and reads `podium.efi` and `config.yaml`
 /// from it. `enrolment` holds Secure Boot key files to make available to the firmware's setup menu.
 ///
 /// # Errors
@@ -96,7 +98,8 @@ pub fn iso(
 
     // Firmware reads only FAT. A single image needs no boot manager.
     let keys = enrolment.iter().map(|(name, bytes)| (format!("keys/{name}"), bytes.as_slice()));
-    let loader = loader_path(Manifest::read(uki)?.architecture.parse()?);
+    let manifest = Manifest::read(uki)?;
+    let loader = loader_path(manifest.architecture.parse()?);
     let files: EspFiles<'_> = keys.chain([(loader, uki)]).collect();
     let mut fat = Cursor::new(vec![0; (uki.len() + (2 << 20)).next_multiple_of(1 << 20)]);
     disk::fill(&mut fat, fatfs::FormatVolumeOptions::new(), &files)?;
@@ -108,10 +111,37 @@ pub fn iso(
     command.env("SOURCE_DATE_EPOCH", ISO_SECONDS).env("TZ", "UTC");
     command.arg("--set_all_file_dates").arg(format!("={ISO_SECONDS}"));
     command.args(["-uid", "0", "-gid", "0", "-file-mode", "0644", "-dir-mode", "0755"]);
+    if manifest.bios {
+        add_bios_boot(uki, &root, &folder.path().join("hybrid"), &mut command)?;
+    }
     // A CD's boot catalog cannot express the size of a boot image this large. Firmware then uses the rest of the volume, so the volume
     // must include the partition.
     command.args(["-partition_offset", "16"]);
     command.args(["-append_partition", "2", "0xef"]).arg(&boot).arg("-appended_part_as_gpt");
     command.args(["-e", "--interval:appended_partition_2:all::", "-no-emul-boot"]).arg(&root);
     host_tools::run("xorriso", &mut command)
+}
+
+/// Writes the image's GRUB into the ISO's `root` directory and to the file `boot_sector`, and adds xorriso's options for them.
+fn add_bios_boot(
+    uki: &[u8],
+    root: &Path,
+    boot_sector: &Path,
+    xorriso: &mut Command,
+) -> anyhow::Result<()> {
+    const BOOT_IMAGE: &str = "loader/cd.img";
+    let initramfs = derive::root(uki)?;
+    let read = |path: &str| match initramfs.get(path) {
+        Some(Node::File(_, bytes)) => Ok(bytes),
+        _ => Err(anyhow::anyhow!("the image has no {path}")),
+    };
+    fs::create_dir(root.join("loader"))?;
+    fs::write(root.join(bios::SCRIPT_PATH), bios::SCRIPT)?;
+    fs::write(root.join(BOOT_IMAGE), read(bios::CD_LOADER)?)?;
+    fs::write(boot_sector, read(bios::HYBRID_BOOT_SECTOR)?)?;
+    // Some BIOSes boot a USB drive only if a partition is marked active.
+    xorriso.arg("--grub2-mbr").arg(boot_sector).arg("--mbr-force-bootable");
+    xorriso.args(["-b", BOOT_IMAGE, "-no-emul-boot", "-boot-load-size", "4"]);
+    xorriso.args(["-boot-info-table", "--grub2-boot-info", "-eltorito-alt-boot"]);
+    Ok(())
 }

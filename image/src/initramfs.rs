@@ -11,6 +11,7 @@
 //! - `/lib/podium/esp.template`: an EFI system partition without an OS image, for the installer
 //! - `/lib/podium/signer`: the public key, if the image is signed
 //! - `/lib/podium/loader.efi`: the boot manager, for updating machines that have an older one
+//! - `/lib/podium/grub/`: the BIOS boot loaders, for the installer and for ISOs
 //! - `/etc/ssl/certs/ca-certificates.crt`: public CA certificates
 //! - `/etc/os-release`, `/etc/podium-release`: names and versions; the latter includes the kernel release and build time
 //! - `/etc/resolv.conf`: a symlink to `/run/podium/resolv.conf`, which `init` maintains

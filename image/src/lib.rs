@@ -35,6 +35,7 @@ pub mod sign;
 pub mod uki;
 
 mod assemble;
+mod bios;
 mod checksums;
 mod file_systems;
 mod firmware;

@@ -33,11 +33,13 @@ pub enum Role {
     /// GPU firmware.
     IntelGraphics,
     AmdGraphics,
+    /// The boot loader for BIOS.
+    Grub,
 }
 
 impl Role {
     /// All roles, in lock file order.
-    pub const ALL: [Self; 13] = [
+    pub const ALL: [Self; 14] = [
         Self::Kernel,
         Self::MetalKernel,
         Self::Boot,
@@ -51,6 +53,7 @@ impl Role {
         Self::Arm64Fsck,
         Self::IntelGraphics,
         Self::AmdGraphics,
+        Self::Grub,
     ];
 
     /// The role's keyword in the lock file.
@@ -69,6 +72,7 @@ impl Role {
             Self::Arm64Fsck => "arm64-fsck",
             Self::IntelGraphics => "intel-graphics",
             Self::AmdGraphics => "amd-graphics",
+            Self::Grub => "grub",
         }
     }
 
@@ -86,6 +90,7 @@ impl Role {
             Self::Fsck | Self::Arm64Fsck => "e2fsck-static",
             Self::IntelGraphics => "firmware-intel-graphics",
             Self::AmdGraphics => "firmware-amd-graphics",
+            Self::Grub => "grub-pc-bin",
         }
     }
 
@@ -110,6 +115,7 @@ impl Role {
             | Self::Fsck
             | Self::Arm64Fsck => "GPL-2.0-only",
             Self::Boot | Self::Arm64Boot => "LGPL-2.1-or-later",
+            Self::Grub => "GPL-3.0-or-later",
             Self::Certificates => "MPL-2.0",
             Self::IntelMicrocode | Self::AmdMicrocode | Self::IntelGraphics | Self::AmdGraphics => {
                 "LicenseRef-proprietary"

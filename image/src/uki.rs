@@ -6,8 +6,8 @@ use std::collections::BTreeMap;
 use podium_init::os_image::{Manifest, SECTION};
 use sha2::{Digest as _, Sha256};
 
-use crate::pe;
 use crate::secure_boot::Signer;
+use crate::{bios, pe};
 
 /// The parts of a UKI.
 #[derive(Clone, Copy, Debug)]
@@ -39,7 +39,10 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
         (".initrd".to_owned(), digest(parts.initramfs)),
         (".linux".to_owned(), digest(parts.kernel)),
     ]);
-    let manifest = Manifest { contents, ..parts.manifest.clone() }.to_text();
+    // The stub's section table has no room for a section of its own for the BIOS boot entry.
+    let mut manifest =
+        if parts.manifest.bios { bios::reserve_entry(parts.stub)? } else { String::new() };
+    manifest += &Manifest { contents, ..parts.manifest.clone() }.to_text();
     let (kernel, initramfs) = ((".linux", parts.kernel), (".initrd", parts.initramfs));
     let command_line = (".cmdline", parts.command_line.as_bytes());
     let os_release = (".osrel", parts.os_release.as_bytes());
@@ -53,7 +56,10 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     sections.extend(pcr_signature.as_ref().map(|text| (".pcrsig", text.as_bytes())));
     // os-release goes last: the boot manager skips images where it is unreadable, and therefore skips truncated images.
     sections.push(os_release);
-    let plain = pe::append(parts.stub, &sections)?;
+    let mut plain = pe::append(parts.stub, &sections)?;
+    if parts.manifest.bios {
+        bios::write_entry(&mut plain, parts.command_line)?;
+    }
     match parts.signer {
         Some(signer) => signer.sign(&plain),
         None => Ok(plain),

@@ -8,6 +8,7 @@ use std::process::Command;
 
 use podium_image::built_image::{BuiltImage, PACKAGES};
 use podium_image::bundle::{self, Bundle};
+use podium_image::lock::{BUILT_IN, Lock, Role};
 use podium_image::publish::{self, release};
 use podium_image::sign::{SigningKey, new_key};
 use podium_image::uki;
@@ -51,7 +52,11 @@ fn built(folder: &Path, uname: &str) -> BuiltImage {
     fs::write(&built.disk, uki).expect("written");
     let disk = fs::File::options().write(true).open(&built.disk).expect("there");
     disk.set_len(4 << 20).expect("longer");
-    fs::copy(project().join("image/podium-image.lock"), file(PACKAGES)).expect("copied");
+    let kernel = if uname.contains("cloud") { Role::Kernel } else { Role::MetalKernel };
+    let used = [kernel, Role::Boot, Role::Certificates].map(|role| role.on(architecture));
+    let mut packages = Lock::parse(BUILT_IN).expect("valid");
+    packages.inputs.retain(|role, _| used.contains(role));
+    fs::write(file(PACKAGES), packages.to_string()).expect("written");
     built
 }
 
@@ -139,6 +144,7 @@ fn disks_are_the_image(out: &Path) {
         zstd -dc podium-1.2.3.raw.zst | cmp - $raw
         zstd -dq podium-1.2.3.vhd.zst -o ../vhd; qemu-img compare -f vpc -F raw ../vhd $raw
         qemu-img compare podium-1.2.3.vmdk $raw; qemu-img compare podium-1.2.3.qcow2 $raw
+        qemu-img compare podium-1.2.3-metal.qcow2 ../6.12-amd64/podium-1.2.3.raw
         tar -xzf podium-1.2.3.gce.tar.gz -C ..; qemu-img compare ../disk.raw $raw
         tar -xzf podium-1.2.3-image.tar.gz -C ..; cmp ../image/podium-1.2.3.raw $raw
         cmp ../image/podium-1.2.3.efi.sig podium-1.2.3.efi.sig

@@ -16,7 +16,7 @@ use crate::disk::scan;
 use crate::hardware_wait;
 use crate::modules::ModuleLoader;
 
-const NO_UEFI: &str = "the machine was not started by UEFI, so it has no slots: install the disk image, and start it by UEFI";
+const NO_BOOT_MANAGER: &str = "the machine was not started by UEFI or BIOS from its disk, so it has no slots: install the disk image, and start the machine from it";
 const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
 
 /// State of the boot slots and of the running version's assessment.
@@ -48,14 +48,16 @@ impl BootSlots {
         self.running = OsImageId::running(version.parse().unwrap_or_default());
         // Without slots there is no boot assessment.
         self.status = SlotsStatus { blessed: true, ..SlotsStatus::default() };
-        if !firmware::is_uefi() {
-            self.status.trouble = Some(NO_UEFI.to_owned());
-            return Ok("none, without UEFI".to_owned());
+        if !firmware::is_uefi() && !firmware::is_grub() {
+            self.status.trouble = Some(NO_BOOT_MANAGER.to_owned());
+            return Ok("none, without a boot manager".to_owned());
         }
         let partitions = partitions(state);
         match find(&partitions, self.running) {
             Ok(Some((path, mut partition, running))) => {
                 self.running = running;
+                // Also with UEFI: the disk may have been moved since GRUB tried an image.
+                let counted = partition.count_grub_attempts().map_err(|error| chain(&error));
                 let settled = slots::plan_post_boot(partition.slots(), self.running);
                 let renamed = partition.rename(&settled.renames).map_err(|error| chain(&error));
                 let slots = partition.slots().to_vec();
@@ -68,7 +70,7 @@ impl BootSlots {
                     failed.push_str(&format!("; {why}"));
                 }
                 self.start_assessment(&slots, factor);
-                renamed.map(|()| self.summary())
+                counted.and(renamed).map(|()| self.summary())
             }
             Ok(None) => {
                 let version = self.running.version;
@@ -184,8 +186,12 @@ impl BootSlots {
         let mut partition = self.open()?;
         let plan = slots::prefer(partition.slots(), self.running, wanted)
             .map_err(|error| error.to_string())?;
-        // Set the EFI variable first: it has no effect until the file it names exists.
-        if let Some(image) = &plan.once {
+        // Set the variable first: it has no effect until the file it names exists.
+        if firmware::is_grub() {
+            partition
+                .write_grub_environment(plan.once.as_deref())
+                .map_err(|error| chain(&error))?;
+        } else if let Some(image) = &plan.once {
             firmware::boot_once(modules, image).map_err(|error| {
                 format!("cannot set the EFI variable that selects the next boot: {error}")
             })?;
@@ -194,7 +200,7 @@ impl BootSlots {
     }
 
     fn open(&self) -> Result<Partition, String> {
-        let trouble = || self.status.trouble.clone().unwrap_or_else(|| NO_UEFI.to_owned());
+        let trouble = || self.status.trouble.clone().unwrap_or_else(|| NO_BOOT_MANAGER.to_owned());
         let path = self.status.partition.as_ref().ok_or_else(trouble)?;
         Partition::open(path).map_err(|error| format!("{}: {}", path.display(), chain(&error)))
     }

@@ -185,7 +185,8 @@ pub(crate) fn installed(init: &mut Init, succeeded: bool) {
         return;
     }
     let disk = scan::disks().into_iter().find(|disk| disk.path == path);
-    if let Some(Contents::Partitioned(table, _)) = disk.map(|disk| disk.contents)
+    if firmware::is_uefi()
+        && let Some(Contents::Partitioned(table, _)) = disk.map(|disk| disk.contents)
         && let Some(esp) = table.partitions.first()
         && let Err(error) = firmware::boot_first(&mut init.modules.loader, esp)
     {

@@ -125,6 +125,8 @@ pub struct Manifest {
     pub store: u32,
     /// Loadable and built-in kernel modules.
     pub drivers: BTreeSet<String>,
+    /// Whether GRUB can boot the image, as it must on a machine with a BIOS.
+    pub bios: bool,
     /// SHA-256 of `.linux` and `.initrd`.
     pub contents: BTreeMap<String, [u8; 32]>,
 }
@@ -152,13 +154,16 @@ impl Manifest {
 
     /// Serializes the manifest.
     pub fn to_text(&self) -> String {
-        let Self { version, build, architecture, config, store, drivers, contents } = self;
+        let Self { version, build, architecture, config, store, drivers, bios, contents } = self;
         let drivers: Vec<&str> = drivers.iter().map(String::as_str).collect();
         let mut text = format!(
             "version={version}\narchitecture={architecture}\nconfig={config}\nstore={store}\ndrivers={}\n",
             drivers.join(" ")
         );
         text.extend(build.map(|build| format!("build={build}\n")));
+        if *bios {
+            text.push_str("bios=true\n");
+        }
         for (section, digest) in contents {
             text.push_str(&format!("{section}={}\n", hex(digest)));
         }
@@ -200,6 +205,7 @@ impl Manifest {
                 .flat_map(|names| names.split_whitespace())
                 .map(str::to_owned)
                 .collect(),
+            bios: lines.get("bios") == Some(&"true"),
             contents,
         })
     }
@@ -299,6 +305,7 @@ pub(crate) mod tests {
             config: 1,
             store: 2,
             drivers: ["nvme", "virtio_blk"].map(str::to_owned).into(),
+            bios: true,
             contents: [(".linux".to_owned(), [7; 32])].into(),
         }
     }
@@ -374,10 +381,11 @@ pub(crate) mod tests {
         let text = "version=0.1.0\narchitecture=amd64\nconfig=5\nstore=3\ndrivers=igb nbd\n";
         let text = format!("{text}.linux={}\n", "ab".repeat(32));
         let rewritten = |more| Manifest::parse(&format!("{text}{more}")).expect("valid").to_text();
-        podium_formats::Format::new("os-manifest", 2)
+        podium_formats::Format::new("os-manifest", 3)
             .bytes("section", SECTION)
             .bytes("text", rewritten(""))
             .bytes("with-build-id", rewritten("build=0123456789ab\n"))
+            .bytes("with-bios", rewritten("bios=true\n"))
             .check();
     }
 }

@@ -216,7 +216,7 @@ pub struct Status {
 /// Status of the machine's A/B boot slots.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct SlotsStatus {
-    /// The EFI system partition with the running slot, such as `/dev/vda1`. `None` without UEFI.
+    /// The EFI system partition with the running slot, such as `/dev/vda1`. `None` without a boot manager.
     pub partition: Option<PathBuf>,
     /// The reason the slots are missing or unusable, with a remedy.
     pub trouble: Option<String>,

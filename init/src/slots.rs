@@ -21,6 +21,7 @@
 //! - `directory` encodes and decodes directory entries.
 //! - `plan` turns an operation into ordered sector writes.
 //! - `device` implements [`Partition`].
+//! - [`grub`] adapts boot counting to BIOS.
 
 use crate::Architecture;
 use crate::os_image::{OsImageId, OsVersion};
@@ -28,6 +29,7 @@ use crate::os_image::{OsImageId, OsVersion};
 mod device;
 mod directory;
 mod fat32;
+pub mod grub;
 mod plan;
 mod sector_size;
 

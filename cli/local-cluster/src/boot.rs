@@ -11,7 +11,7 @@ use serde::{Deserialize, Serialize};
 /// The manifest's file name.
 pub const MANIFEST: &str = "image.json";
 
-/// Boot method: UEFI from a disk, as on bare metal, or QEMU's faster direct kernel boot.
+/// Boot method: UEFI or BIOS from a disk, as on bare metal, or QEMU's faster direct kernel boot.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub enum Firmware {
@@ -19,6 +19,8 @@ pub enum Firmware {
     Direct,
     /// UEFI firmware, systemd-boot and the UKI on the machine's first disk.
     Uefi,
+    /// SeaBIOS, GRUB and the UKI on the machine's first disk. Only for amd64.
+    Bios,
 }
 
 /// File names within an image directory.

@@ -100,7 +100,7 @@ struct QemuProcess {
 
 impl Vm {
     /// Creates a machine with its disk and logs in `folder` and its sockets in `sockets`, which must be a short path. A missing disk is
-    /// created: blank for direct boot, or from the image for UEFI.
+    /// created: blank for direct boot, or from the image for UEFI and BIOS.
     pub fn new(
         options: VmOptions,
         board: Board,
@@ -218,17 +218,14 @@ impl Vm {
 
     /// Replaces the disk with a blank one. The machine must be off.
     pub fn blank_disk(&mut self) -> anyhow::Result<()> {
-        self.replace_disk(self.options.firmware == Firmware::Uefi)
+        self.replace_disk(self.options.firmware != Firmware::Direct)
     }
 
     fn replace_disk(&mut self, with_image: bool) -> anyhow::Result<()> {
         if self.is_on() {
             bail!("{} is on", self.name());
         }
-        if self.has_uefi() {
-            let firmware = platform::uefi_firmware(self.architecture, self.board.secure_boot)?;
-            std::fs::copy(firmware.variables, self.folder.join(UEFI_VARIABLES))?;
-        }
+        self.reset_uefi_variables()?;
         let (image, disk) = (self.image.disk(), self.disk());
         match (with_image, self.board.sector_size) {
             (false, _) => std::fs::File::create(&disk).map(drop)?,
@@ -238,6 +235,21 @@ impl Vm {
         let file = std::fs::File::options().write(true).open(&disk)?;
         file.set_len(self.options.disk_mebibytes << 20)?;
         if self.board.random_disk { fill_holes(&file) } else { Ok(()) }
+    }
+
+    /// Moves the disk to a new machine with this firmware, from the next power-on.
+    pub fn change_firmware(&mut self, firmware: Firmware) -> anyhow::Result<()> {
+        ensure!(!self.is_on(), "{} is on", self.name());
+        self.options.firmware = firmware;
+        self.reset_uefi_variables()
+    }
+
+    fn reset_uefi_variables(&self) -> anyhow::Result<()> {
+        if self.has_uefi() {
+            let firmware = platform::uefi_firmware(self.architecture, self.board.secure_boot)?;
+            std::fs::copy(firmware.variables, self.folder.join(UEFI_VARIABLES))?;
+        }
+        Ok(())
     }
 
     /// On arm64, UEFI also starts a directly booted kernel: only then does it get ACPI, which delivers the power button.

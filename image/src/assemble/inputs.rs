@@ -6,23 +6,27 @@ use std::path::Path;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use podium_init::Architecture;
+use podium_init::ext4::E2FSCK;
 
 use super::BuildOptions;
 use crate::deb::{self, Tree};
 use crate::fetch::{Archive, Gone};
 use crate::lock::{self, Lock, Role};
 use crate::microcode::Microcode;
-use crate::{GpuVendor, Hardware, Variant};
+use crate::modules::Modules;
+use crate::{GpuVendor, Hardware, Variant, bios};
 
 pub(super) struct Inputs {
     pub(super) kernel: deb::Contents,
     pub(super) stub: Vec<u8>,
     pub(super) boot_manager: Vec<u8>,
+    /// The BIOS boot loaders by path in the initramfs. Empty for arm64.
+    pub(super) bios_loaders: Tree,
     pub(super) certificates: Vec<u8>,
-    pub(super) e2fsck: Vec<u8>,
+    e2fsck: Vec<u8>,
     pub(super) microcode: Microcode,
     /// The packages with GPU firmware.
-    pub(super) graphics: BTreeMap<GpuVendor, Vec<u8>>,
+    graphics: BTreeMap<GpuVendor, Vec<u8>>,
     pub(super) used: Lock,
 }
 
@@ -97,6 +101,10 @@ impl Inputs {
         for vendor in &variant.microcode {
             microcode.add(*vendor, &package(vendor.role())?)?;
         }
+        let bios_loaders = match architecture {
+            Architecture::Amd64 => bios::build_loaders(&package(Role::Grub)?)?,
+            Architecture::Arm64 => Tree::new(),
+        };
         let mut graphics = BTreeMap::new();
         for vendor in &variant.graphics {
             graphics.insert(*vendor, package(vendor.role())?);
@@ -107,10 +115,22 @@ impl Inputs {
             e2fsck: single_match(&e2fsck, |_| true)?.1.clone(),
             certificates: certificates(&package(Role::Certificates)?)?,
             kernel: extract_kernel(&kernel_packages, variant)?,
+            bios_loaders,
             microcode,
             graphics,
             used,
         })
+    }
+
+    /// Returns the files that go from the packages into the root file system.
+    pub(super) fn list_root_files(&self, modules: &Modules) -> Result<Tree> {
+        let mut files = self.microcode.files.clone();
+        files.insert(E2FSCK.trim_start_matches('/').to_owned(), self.e2fsck.clone());
+        files.extend(self.bios_loaders.clone());
+        for (vendor, package) in &self.graphics {
+            files.extend(vendor.extract_firmware(package, &modules.firmware)?);
+        }
+        Ok(files)
     }
 }
 
@@ -140,7 +160,7 @@ fn read_lock(path: &Path) -> Result<Lock> {
     let mut lock = Lock::parse(&fs::read_to_string(path)?)?;
     // Lock files of earlier releases lack these.
     let built_in = Lock::parse(lock::BUILT_IN)?;
-    for role in [Role::Fsck, Role::Arm64Fsck, Role::IntelGraphics, Role::AmdGraphics] {
+    for role in [Role::Fsck, Role::Arm64Fsck, Role::IntelGraphics, Role::AmdGraphics, Role::Grub] {
         lock.inputs.entry(role).or_insert(built_in.input(role)?.clone());
     }
     Ok(lock)

@@ -25,14 +25,14 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     fs::write(file(".efi.sig"), format!("{}\n", image.signature))?;
     export::iso(&image.uki, None, &[], &file(".iso"))?;
     compress(raw, &file(".raw.zst"))?;
+    let (work, id) = (tempfile::tempdir_in(out)?, Sha256::digest(&image.digest));
+    export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
+    export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
+    normalize_vmdk(&file(".vmdk"), &id[..4])?;
     if image.hardware == Hardware::Metal {
         return Ok(());
     }
-    let (work, id) = (tempfile::tempdir_in(out)?, Sha256::digest(&image.digest));
-    export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
     export::disk(raw, (Format::Gce, IMPORTED_GIBIBYTES), None, &file(".gce.tar.gz"))?;
-    export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
-    normalize_vmdk(&file(".vmdk"), &id[..4])?;
     let vhd = work.path().join("disk.vhd");
     export::disk(raw, (Format::Vhd, IMPORTED_GIBIBYTES), None, &vhd)?;
     normalize_vhd(&vhd, &id[..16])?;

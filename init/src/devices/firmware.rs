@@ -7,6 +7,7 @@ use std::io::{self, Write as _};
 use std::path::{Path, PathBuf};
 
 use podium_init::Architecture;
+use podium_init::slots::grub;
 use rustix::fs::{IFlags, ioctl_setflags};
 use rustix::mount::{MountFlags, UnmountFlags, mount, unmount};
 
@@ -29,7 +30,12 @@ pub(crate) fn is_uefi() -> bool {
     Path::new(FIRMWARE).exists()
 }
 
-/// Makes the boot manager start this image on the next boot only.
+/// Whether GRUB started the image from a slot, as it does on a machine with a BIOS.
+pub(crate) fn is_grub() -> bool {
+    grub::read_boot_partition().is_some()
+}
+
+/// Makes systemd-boot start this image on the next boot only.
 pub(crate) fn boot_once(modules: &mut ModuleLoader, image: &str) -> io::Result<()> {
     with_variables(modules, || write(&variable("LoaderEntryOneShot", OWNER), &utf16(image)))
 }
@@ -70,11 +76,17 @@ fn load_option(partition: &Partition) -> Vec<u8> {
 
 /// Returns true if a boot manager started the image. An installed disk has one; installer media do not.
 pub(crate) fn has_boot_manager(modules: &mut ModuleLoader) -> bool {
-    is_uefi() && with_variables(modules, || read(&variable("LoaderEntrySelected", OWNER))).is_ok()
+    if !is_uefi() {
+        return is_grub();
+    }
+    with_variables(modules, || read(&variable("LoaderEntrySelected", OWNER))).is_ok()
 }
 
 /// Returns the UUID of the partition that the boot manager was loaded from, if any.
 pub(crate) fn loader_partition(modules: &mut ModuleLoader) -> Option<String> {
+    if !is_uefi() {
+        return grub::read_boot_partition();
+    }
     let value = with_variables(modules, || read(&variable("LoaderDevicePartUUID", OWNER))).ok()?;
     let letters = value.as_chunks::<2>().0;
     let letters: Vec<u16> = letters.iter().map(|letter| u16::from_le_bytes(*letter)).collect();

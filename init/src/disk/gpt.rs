@@ -25,6 +25,9 @@ pub(crate) const STATE_TYPE: Guid =
 /// Partition type of a `machine.disks` data disk. The partition name is the disk's configured name.
 pub(crate) const STORAGE_TYPE: Guid =
     Guid::new(0x706F_6469, 0x756D, 0x4E5F, [0x83, 0x74, 0x6F, 0x72, 0x61, 0x67, 0x65, 0x00]);
+/// The type of the BIOS boot partition, which holds GRUB.
+pub(crate) const BIOS_BOOT_TYPE: Guid =
+    Guid::new(0x2168_6148, 0x6449, 0x6E6F, [0x74, 0x4E, 0x65, 0x65, 0x64, 0x45, 0x46, 0x49]);
 /// Human-readable name of the STATE partition.
 pub(crate) const STATE_NAME: &str = "PODIUM-STATE";
 

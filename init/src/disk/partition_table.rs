@@ -5,9 +5,9 @@ use std::io;
 use std::os::unix::fs::FileExt as _;
 use std::path::Path;
 
-use podium_init::slots::SectorSize;
+use podium_init::slots::{SectorSize, grub};
 
-use super::gpt::{Guid, Partition, Region, Table};
+use super::gpt::{BIOS_BOOT_TYPE, Guid, Partition, Region, Table};
 use super::{ioctl, scan};
 
 /// A partition to create: type, name, and size in bytes (`None` for all remaining space).
@@ -32,11 +32,48 @@ pub(crate) fn new(sector_size: SectorSize, disk_bytes: u64, wanted: &[PartitionS
     table
 }
 
-/// Writes the primary and backup tables and makes the kernel reread them.
+/// Adds the BIOS boot partition, if this image has a loader for it. BIOS boots only from disks with 512-byte sectors.
+pub(crate) fn add_bios_partition(table: &mut Table) {
+    if table.sector_size != SectorSize::Bytes512 || !Path::new(grub::DISK_LOADER).exists() {
+        return;
+    }
+    let last_number = table.partitions.last().map_or(0, |partition| partition.number);
+    table.partitions.push(Partition {
+        number: last_number.saturating_add(1),
+        kind: BIOS_BOOT_TYPE,
+        id: random_guid(),
+        first: grub::CORE_FIRST_SECTOR,
+        last: grub::CORE_LAST_SECTOR,
+        attributes: 0,
+        name: grub::CORE_PARTITION_NAME.encode_utf16().collect(),
+    });
+}
+
+/// Writes GRUB to a disk that has its partition but no boot code: after an installation, or after release 0.3.0 has rewritten the table.
+pub(crate) fn complete_bios_loader(path: &str, table: &Table) -> io::Result<()> {
+    let expected = (BIOS_BOOT_TYPE, grub::CORE_FIRST_SECTOR, grub::CORE_LAST_SECTOR);
+    let mut partitions = table.partitions.iter();
+    if !partitions.any(|partition| (partition.kind, partition.first, partition.last) == expected) {
+        return Ok(());
+    }
+    let mut code = [0; grub::BOOT_CODE_BYTES];
+    File::open(path)?.read_exact_at(&mut code, 0)?;
+    if code.iter().any(|byte| *byte != 0) {
+        return Ok(());
+    }
+    let loader = std::fs::read(grub::DISK_LOADER)?;
+    grub::write_loader(&File::options().write(true).open(path)?, &loader)
+}
+
+/// Writes the primary and backup tables and makes the kernel reread them. Keeps the boot code in the first sector.
 pub(crate) fn write(path: &str, table: &Table, disk_bytes: u64) -> io::Result<()> {
     let disk = File::options().read(true).write(true).open(path)?;
     for region in table.regions(disk_bytes) {
         match region {
+            Region::Write { sector: 0, bytes } => {
+                let protective_mbr = bytes.get(grub::BOOT_CODE_BYTES..).unwrap_or_default();
+                disk.write_all_at(protective_mbr, grub::BOOT_CODE_BYTES as u64)?;
+            }
             Region::Write { sector, bytes } => {
                 disk.write_all_at(&bytes, table.sector_size.offset(sector))?;
             }

@@ -123,6 +123,7 @@ impl StatePartition {
                 make_table(&disks, &disk).and_then(|()| self.open(disk, 1, machine, modules))
             }
             Decision::Use { disk, partition, grow_to, repair } => {
+                complete_bios_loader(&disks, &disk);
                 let table = match grow_to.is_some() || repair {
                     true => rewrite_table(&disks, &disk, partition, grow_to),
                     false => Ok(()),
@@ -297,6 +298,15 @@ fn make_table(disks: &[Disk], path: &str) -> Result<(), StateError> {
     partition_table::mark_unformatted(Path::new(path), start)
         .and_then(|()| partition_table::write(path, &new, disk.bytes))
         .map_err(|source| StateError::Table { disk: path.to_owned(), source })
+}
+
+/// A failure affects only later boots by BIOS, so it does not stop this one.
+fn complete_bios_loader(disks: &[Disk], path: &str) {
+    let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return };
+    let Contents::Partitioned(table, _) = &disk.contents else { return };
+    if let Err(error) = partition_table::complete_bios_loader(path, table) {
+        warn(&format!("cannot write GRUB to {path}, so it does not boot by BIOS: {error}"));
+    }
 }
 
 /// Writes both copies of a disk's table, with STATE ending at `last` if it is to grow.

@@ -53,7 +53,7 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     let template = fs::read(sector_size.esp_template())?;
     let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
     let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES));
-    let new =
+    let mut new =
         partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)]);
     let start = new.offsets().next().unwrap_or_default();
 
@@ -75,6 +75,8 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
         slots.rename(&[Rename { image, tries: Some(BootCounter::NEW) }])
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
+    // PID 1 fills this partition when it finds STATE. Until the table is written, the first MiB must stay blank.
+    partition_table::add_bios_partition(&mut new);
     partition_table::write(path, &new, drive.bytes)
 }
 

@@ -9,7 +9,7 @@ use std::path::Path;
 use super::directory::Name;
 use super::fat32::{FatError, ReadAt, SECTOR_BYTES, Volume};
 use super::plan::{self, NoSpace, Step};
-use super::{Rename, Slot, chosen, loader_path};
+use super::{Rename, Slot, chosen, grub, loader_path};
 use crate::Architecture;
 use crate::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 
@@ -37,6 +37,8 @@ pub enum SlotsError {
     /// There is no boot manager where the firmware looks for it.
     #[error("the partition has no {}", loader_path(Architecture::HOST))]
     NoLoader,
+    #[error("the partition has no {}", grub::ENVIRONMENT)]
+    NoEnvironment,
     #[error("writing to the partition")]
     Write(#[source] io::Error),
     /// The image cannot be read.
@@ -136,6 +138,33 @@ impl Partition {
             return Ok(());
         }
         self.execute(steps, &b"".as_slice())
+    }
+
+    /// Moves the boot attempts that GRUB has recorded into the slots' names, and clears its environment, if the partition has one.
+    pub fn count_grub_attempts(&mut self) -> Result<(), SlotsError> {
+        let Some(sector) = self.find_grub_environment() else { return Ok(()) };
+        let mut environment = [0; grub::ENVIRONMENT_BYTES];
+        let offset = sector.saturating_mul(SECTOR_BYTES);
+        self.disk.read_at(offset, &mut environment).map_err(FatError::Read)?;
+        if environment[..] == grub::encode_environment(None) {
+            return Ok(());
+        }
+        self.rename(&grub::plan_counting(&environment, &self.slots))?;
+        self.write_grub_environment(None)
+    }
+
+    /// Clears GRUB's environment. `once` is the file name of the image that it starts on the next boot only.
+    pub fn write_grub_environment(&mut self, once: Option<&str>) -> Result<(), SlotsError> {
+        let sector = self.find_grub_environment().ok_or(SlotsError::NoEnvironment)?;
+        let write = Step::Write { sector, bytes: grub::encode_environment(once) };
+        self.execute(vec![write, Step::Sync], &b"".as_slice())
+    }
+
+    /// Returns the sector of GRUB's environment block.
+    fn find_grub_environment(&self) -> Option<u64> {
+        let (_, file) = self.volume.file(grub::ENVIRONMENT)?;
+        let (clusters, _) = self.volume.chain(file.first);
+        Some(self.volume.sector_of(*clusters.first()?))
     }
 
     fn reader(&self, name: &Name) -> Result<Reader, SlotsError> {

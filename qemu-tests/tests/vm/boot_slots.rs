@@ -17,6 +17,8 @@ use podium_local_cluster::{Cluster, ClusterOptions};
 use podium_qemu_tests::scenario::{BOOT_LIMIT, Rig, blank, image, wait_console};
 use podium_qemu_tests::versions::{BaseImage, NextVersion};
 
+mod bios;
+
 /// Three attempts would take minutes under emulation. `podium_init::slots` and `make campaign ONLY=faults` test the counting.
 const ONE_TRY: BootCounter = BootCounter { left: 1, done: 0 };
 /// Number of power cuts; each costs a boot. `make campaign ONLY=upgrade-cuts` tries all cut points.
@@ -104,13 +106,17 @@ fn and_so_does_the_first_when_the_cluster_goes_back(rig: &mut Rig) -> anyhow::Re
 }
 
 /// Boots the disk as it was at points in `writes`, which the cluster's seed selects.
-fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> anyhow::Result<()> {
+fn a_power_cut_on_the_way_loses_nothing(
+    rig: &mut Rig,
+    writes: Range<usize>,
+    cuts: usize,
+) -> anyhow::Result<()> {
     let [before, log] =
         ["before.raw", "writes.log"].map(|it| rig.cluster.layout().cluster().join(it));
     rig.cluster.machine(0).take_writes(&before, &log)?;
     let (log, disk) = (WriteLog::open(&log)?, rig.cluster.machine(0).disk());
     let mut chance = Rng::new(rig.cluster.seed());
-    for _ in 0..CUTS {
+    for _ in 0..cuts {
         let point = writes.start + usize::try_from(chance.below(writes.len() as u64))?;
         println!("the power is cut after write {point} of {writes:?}");
         copy_sparse(&before, &disk)?;
@@ -128,10 +134,14 @@ fn a_power_cut_on_the_way_loses_nothing(rig: &mut Rig, writes: Range<usize>) -> 
 
 #[test]
 fn upgrade_and_rollback_preserve_data() -> anyhow::Result<()> {
-    let mut rig = Rig::boot(&ClusterOptions { volatile_cache: true, ..options("vm-slots")? })?;
+    upgrade_roll_back_and_cut_power(options("vm-slots")?, CUTS)
+}
+
+fn upgrade_roll_back_and_cut_power(options: ClusterOptions, cuts: usize) -> anyhow::Result<()> {
+    let mut rig = Rig::boot(&ClusterOptions { volatile_cache: true, ..options })?;
     let went = the_next_version_keeps_what_the_first_has_written(&mut rig).and_then(|writes| {
         and_so_does_the_first_when_the_cluster_goes_back(&mut rig)?;
-        a_power_cut_on_the_way_loses_nothing(&mut rig, writes)
+        a_power_cut_on_the_way_loses_nothing(&mut rig, writes, cuts)
     });
     went.with_context(|| rig.cluster.consoles())
 }

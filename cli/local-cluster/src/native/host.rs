@@ -28,6 +28,7 @@ pub(crate) struct Host {
 impl Host {
     pub(crate) fn prepare(options: &ClusterOptions, image: &OsImage) -> anyhow::Result<Self> {
         reject(options.firmware == Firmware::Uefi, "UEFI boot (--uefi)")?;
+        reject(options.firmware == Firmware::Bios, "BIOS boot (--bios)")?;
         reject(!options.extra_disks.is_empty(), "extra disks")?;
         reject(options.volatile_cache, "volatile disk caches")?;
         reject(options.panic_store, "kernel panic records")?;

@@ -169,6 +169,10 @@ impl Vm {
 
     fn boot(&self) -> anyhow::Result<Arguments> {
         let (options, mut all) = (&self.options, Vec::new());
+        anyhow::ensure!(
+            options.firmware != Firmware::Bios || self.architecture == Architecture::Amd64,
+            "--bios: only amd64 machines have a BIOS"
+        );
         if options.firmware == Firmware::Direct {
             let mut line = format!("{} {}", self.image.command_line(), options.extra_command_line);
             if options.accelerator == Accelerator::Tcg {
@@ -196,8 +200,8 @@ impl Vm {
             // By default, the firmware waits for a key press.
             all.push(("-boot", "menu=on,splash-time=0".to_owned()));
         }
-        // Wiping commits all guest memory on the host, so only UEFI machines, which reboot for upgrades, do it.
-        if (options.firmware, options.accelerator) == (Firmware::Uefi, Accelerator::Tcg) {
+        // Wiping commits all guest memory on the host, so only machines that reboot for upgrades do it.
+        if options.firmware != Firmware::Direct && options.accelerator == Accelerator::Tcg {
             let file = self.folder.join("eraser");
             let start = platform::memory_start_mebibytes(self.architecture);
             std::fs::write(&file, memory_wipe::program(start, options.memory_mebibytes))

@@ -60,9 +60,12 @@ pub(crate) struct Options {
     /// A PEM file with additional CAs for the machines to trust, such as that of a proxy that inspects TLS.
     #[arg(long, value_name = "FILE", hide_short_help = true)]
     ca_certificates: Option<PathBuf>,
-    /// Boot through UEFI firmware instead of loading the kernel directly. Required for upgrades.
+    /// Boot through UEFI firmware instead of loading the kernel directly. Upgrades need this or --bios.
     #[arg(long)]
     pub(crate) uefi: bool,
+    /// Boot through a BIOS instead of loading the kernel directly.
+    #[arg(long, conflicts_with = "uefi", hide_short_help = true)]
+    bios: bool,
     /// OS image directory. Defaults to `image` under `--dir`, then to the installed image.
     #[arg(long)]
     pub(crate) image: Option<PathBuf>,
@@ -154,7 +157,11 @@ impl Options {
             machines: self.nodes,
             memory_mebibytes: self.memory,
             processors: self.cpus,
-            firmware: if self.uefi { Firmware::Uefi } else { Firmware::Direct },
+            firmware: match (self.uefi, self.bios) {
+                (true, _) => Firmware::Uefi,
+                (_, true) => Firmware::Bios,
+                _ => Firmware::Direct,
+            },
             api_port: self.port,
             expect: self.expect,
             seed: self.seed,
@@ -199,6 +206,9 @@ impl Options {
         }
         if self.uefi {
             words.push("--uefi".into());
+        }
+        if self.bios {
+            words.push("--bios".into());
         }
         for (name, subnets) in [("--subnet", &self.subnets), ("--nat", &self.nat)] {
             words.extend(subnets.iter().flat_map(|it| [name.into(), it.to_string().into()]));

@@ -37,7 +37,7 @@ use podium_api::client::SharedClient;
 use podium_control_plane::RaftStore;
 use podium_init::os_image::{HEAD_BYTES, Manifest, OsImageId, OsVersion};
 use podium_init::protocol::SlotsStatus;
-use podium_init::slots::{Partition, SlotsError};
+use podium_init::slots::{Partition, SlotsError, grub};
 use podium_node_common::{init_client, readiness};
 use podium_node_images::peer_to_peer_protocol::{self, LocalBlob};
 use podium_peer::frame::FrameError;
@@ -344,6 +344,7 @@ impl OsUpgrader {
             config: self.parts.config,
             store: self.store_level().0,
             drivers,
+            is_bios: grub::read_boot_partition().is_some(),
             slot_bytes: inventory.free_bytes,
             memory_bytes,
             fallback: inventory.unfit.map_or(Ok(()), Err),

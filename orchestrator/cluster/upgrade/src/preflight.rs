@@ -29,6 +29,8 @@ pub(crate) struct PreflightInputs {
     pub(crate) store: u32,
     /// Drivers of the disks and network interfaces in use, each with a device that needs it.
     pub(crate) drivers: BTreeMap<String, String>,
+    /// Whether the machine booted by BIOS.
+    pub(crate) is_bios: bool,
     /// Space available on the boot partition.
     pub(crate) slot_bytes: u64,
     /// Memory available to buffer the image.
@@ -159,7 +161,11 @@ pub(crate) fn check_manifest(
         );
         refusal("store", found, "use a later version")
     });
-    let found = [version, architecture, config, store, drivers(manifest, &machine.drivers)];
+    let bios = (machine.is_bios && !manifest.bios).then(|| {
+        let found = "the machine boots by BIOS, and the image only by UEFI";
+        refusal("firmware", found, "use version 0.4.0 or later")
+    });
+    let found = [version, architecture, bios, config, store, drivers(manifest, &machine.drivers)];
     found.into_iter().flatten().chain(bytes.and_then(|bytes| check_space(bytes, machine))).collect()
 }
 

@@ -32,6 +32,7 @@ fn machine() -> PreflightInputs {
         config: 1,
         store: 2,
         drivers: BTreeMap::from([("virtio_blk".to_owned(), "vda".to_owned())]),
+        is_bios: false,
         slot_bytes: 60 << 20,
         memory_bytes: 50 << 20,
         fallback: Ok(()),
@@ -48,6 +49,7 @@ fn manifest() -> Manifest {
         config: 1,
         store: 2,
         drivers: ["virtio-blk", "nvme"].map(str::to_owned).into(),
+        bios: false,
         contents: BTreeMap::new(),
     }
 }
@@ -87,7 +89,10 @@ fn valid_unsigned_and_signed_upgrades_pass() {
 #[test]
 fn each_invalid_upgrade_fails_its_check() {
     type Corruption = fn(&mut Upgrade);
-    let cases: [(&str, &str, Corruption); 17] = [
+    let cases: [(&str, &str, Corruption); 18] = [
+        ("firmware", "the machine boots by BIOS, and the image only by UEFI", |case| {
+            case.machine.is_bios = true
+        }),
         ("firmware", "it was not started by UEFI", |it| {
             it.machine.slots.trouble = Some("it was not started by UEFI".to_owned());
         }),

@@ -17,6 +17,7 @@ fn machine() -> PreflightInputs {
         config: 0,
         store: 0,
         drivers: [].into(),
+        is_bios: false,
         slot_bytes: ROOM,
         memory_bytes: ROOM,
         fallback: Ok(()),
