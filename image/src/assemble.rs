@@ -64,6 +64,19 @@ pub struct Artifacts {
     pub notes: Vec<String>,
 }
 
+impl Artifacts {
+    fn in_directory(out: &Path, version: OsVersion, cmdline: String, notes: Vec<String>) -> Self {
+        Self {
+            uki: out.join(format!("podium-{version}.efi")),
+            kernel: out.join("vmlinuz"),
+            initramfs: out.join("initramfs.zst"),
+            disk: out.join(format!("podium-{version}.raw")),
+            cmdline,
+            notes,
+        }
+    }
+}
+
 /// Builds the image. The same inputs produce byte-identical output.
 ///
 /// # Errors
@@ -151,14 +164,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         signer,
     })?;
 
-    let artifacts = Artifacts {
-        uki: options.out.join(format!("podium-{version}.efi")),
-        kernel: options.out.join("vmlinuz"),
-        initramfs: options.out.join("initramfs.zst"),
-        disk: options.out.join(format!("podium-{version}.raw")),
-        cmdline: command_line,
-        notes,
-    };
+    let artifacts = Artifacts::in_directory(&options.out, version, command_line, notes);
     fs::create_dir_all(&options.out)
         .with_context(|| format!("creating {}", options.out.display()))?;
     for (path, bytes) in [

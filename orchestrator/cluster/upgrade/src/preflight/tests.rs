@@ -91,7 +91,7 @@ fn each_invalid_upgrade_fails_its_check() {
     type Corruption = fn(&mut Upgrade);
     let cases: [(&str, &str, Corruption); 18] = [
         ("firmware", "the machine boots by BIOS, and the image only by UEFI", |case| {
-            case.machine.is_bios = true
+            case.machine.is_bios = true;
         }),
         ("firmware", "it was not started by UEFI", |it| {
             it.machine.slots.trouble = Some("it was not started by UEFI".to_owned());
