@@ -156,6 +156,11 @@ pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
     for patch in patches {
         merge(&mut fields, &patch.0, "")?;
     }
+    format_config(fields)
+}
+
+/// Validates a config's fields, and returns its text.
+fn format_config(mut fields: Value) -> Result<String, ConfigError> {
     // DHCP is the default only while the section is absent.
     if let Some(Value::Object(network)) = fields.pointer_mut("/machine/network")
         && network.keys().all(|name| name == "nameservers")
@@ -176,6 +181,58 @@ pub fn apply(config: &str, patches: &[Patch]) -> Result<String, ConfigError> {
             .map(|problem| Problem { line: None, ..problem })
             .collect(),
     })
+}
+
+/// Returns the config after the patches for which `is_pending` holds, given their index.
+///
+/// A later patch takes precedence even if it was applied before. It is repeated only for the fields that a pending patch changes, so that
+/// it does not undo an administrator's changes to others.
+pub fn apply_pending(
+    config: &str,
+    patches: &[Patch],
+    is_pending: impl Fn(usize) -> bool,
+) -> Result<String, ConfigError> {
+    let mut with_pending = parse_config(config)?;
+    let mut without_pending = with_pending.clone();
+    for (index, patch) in patches.iter().enumerate().skip_while(|(index, _)| !is_pending(*index)) {
+        merge(&mut with_pending, &patch.0, "")?;
+        if !is_pending(index) {
+            merge(&mut without_pending, &patch.0, "")?;
+        }
+    }
+    let mut fields = parse_config(config)?;
+    copy_changes(&mut fields, &without_pending, &with_pending, "");
+    format_config(fields)
+}
+
+/// Copies into `target` the fields and keyed list items that differ between `before` and `after`.
+fn copy_changes(target: &mut Value, before: &Value, after: &Value, path: &str) {
+    match (target, before, after, find_merge_key(path)) {
+        _ if before == after => {}
+        (Value::Object(fields), Value::Object(old), Value::Object(new), _) => {
+            for name in old.keys().chain(new.keys()).collect::<BTreeSet<_>>() {
+                let field = fields.entry(name).or_insert(Value::Null);
+                copy_changes(field, &before[name], &after[name], &child(path, name));
+                if field.is_null() {
+                    fields.remove(name);
+                }
+            }
+        }
+        (Value::Array(items), Value::Array(old), Value::Array(new), Some(key)) => {
+            let has_key = |list: &[Value], item: &Value| {
+                list.iter().position(|other| other[key] == item[key])
+            };
+            items.retain(|item| has_key(old, item).is_none() || has_key(new, item).is_some());
+            for changed in new.iter().filter(|item| !old.contains(item)) {
+                let previous = has_key(old, changed).and_then(|index| old.get(index));
+                match has_key(items, changed).and_then(|index| items.get_mut(index)) {
+                    Some(item) => copy_changes(item, previous.unwrap_or(&Value::Null), changed, ""),
+                    None => items.push(changed.clone()),
+                }
+            }
+        }
+        (target, ..) => after.clone_into(target),
+    }
 }
 
 /// Returns the SHA-256 of a patch's text in hexadecimal.
@@ -350,6 +407,28 @@ mod tests {
             merge_text(json!({"a": 1}), "$ifPresent: {a: 2, b: 2}").unwrap(),
             json!({"a": 2})
         );
+    }
+
+    #[test]
+    fn applied_patch_is_repeated_only_where_a_pending_one_changes_a_field() {
+        let config = |machine: &str, registries: &str| {
+            let cluster = "{name: a, token: AAECAwQFBgcICQoLDA0ODw, adminKey: MFkwEwYHKoZIzj0CAQYIKoZIzj0DAQcDQgAEAAECAwQFBgcICQoLDA0ODxAREhMUFRYXGBkaGxwdHh8gISIjJCUmJygpKissLS4vMDEyMzQ1Njc4OTo7PD0+Pw==}";
+            let version = super::super::API_VERSION;
+            format!(
+                "{{apiVersion: {version}, kind: MachineConfig, cluster: {cluster}, machine: {machine}, registries: {registries}}}"
+            )
+        };
+        let pending = "{machine: {labels: {new: a, shared: a}}, registries: [{host: new.example}]}";
+        let applied =
+            "{machine: {maxPods: 10, labels: {shared: b}}, registries: [{host: removed.example}]}";
+        let patches = [pending, applied].map(|text| Patch::parse(text).unwrap());
+        let edited = config("{maxPods: 20, labels: {shared: b}}", "[{host: own.example}]");
+        let patched = apply_pending(&edited, &patches, |index| index == 0).unwrap();
+        let expected = config(
+            "{maxPods: 20, labels: {new: a, shared: b}}",
+            "[{host: own.example}, {host: new.example}]",
+        );
+        assert_eq!(compare(&patched, &expected).unwrap(), []);
     }
 
     #[test]

@@ -390,9 +390,9 @@ fn plan(
         }),
     };
     let patches = objects.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
-    // Later patches are repeated, because they take precedence.
-    if let Some(first) = progress.checked.iter().position(|uid| !progress.applied.contains(uid)) {
-        let patched = patch::apply(config, &patches[first..])?;
+    let is_pending = |index: usize| !progress.applied.contains(&progress.checked[index]);
+    if (0..patches.len()).any(is_pending) {
+        let patched = patch::apply_pending(config, &patches, is_pending)?;
         if !patch::compare(config, &patched)?.is_empty() {
             return Ok(Some(patched));
         }
