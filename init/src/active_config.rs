@@ -151,7 +151,7 @@ impl ActiveConfig {
             && may_replace
             && !self.stored.was_offered(&offered.text)
             && let Ok((old, _)) = config::decode_stored(stored)
-            && let Err(problems) = config::diff::between(&old, &offered.config, name)
+            && let Err(problems) = config::diff::check_boot_config(&old, &offered.config, name)
         {
             self.status.problems = problems;
             may_replace = false;

@@ -121,3 +121,21 @@ fn external_config_cannot_change_an_immutable_field_of_a_member() {
     config.reconcile_with_stored(false, Some("old"));
     assert_eq!((name(&config), config.status().problems.len()), ("old", 1));
 }
+
+#[test]
+fn external_config_may_widen_but_not_narrow_the_api_rule_of_a_member() {
+    let state = tempfile::tempdir().unwrap();
+    let boot_with = |network: &str| {
+        let rule = format!("cluster:\n  firewall: {{apiFrom: [{network}]}}");
+        let text = written("a").text.replace("cluster:", &rule);
+        let stored = PersistedConfig(state.path().to_owned());
+        let mut config = ActiveConfig { stored, ..ActiveConfig::default() };
+        config.offer(ConfigSource::NoCloud, text);
+        config.reconcile_with_stored(false, Some("a"));
+        let sources = config::diff::list_api_sources(config.get().unwrap());
+        (sources[0].to_string(), config.status().problems.len())
+    };
+    assert_eq!(boot_with("192.0.2.0/25"), ("192.0.2.0/25".to_owned(), 0));
+    assert_eq!(boot_with("192.0.2.0/26"), ("192.0.2.0/25".to_owned(), 1));
+    assert_eq!(boot_with("192.0.2.0/24"), ("192.0.2.0/24".to_owned(), 0));
+}

@@ -104,6 +104,35 @@ pub fn list_api_sources(config: &MachineConfig) -> Vec<Cidr> {
     firewall.api_from.iter().chain(rules.flat_map(|rule| &rule.from)).copied().collect()
 }
 
+/// Whether a config closes the API to any of these outside networks.
+#[must_use]
+pub fn narrows_api(admitted: &[Cidr], config: &MachineConfig) -> bool {
+    let sources = list_api_sources(config);
+    let stays_admitted = |old: &Cidr| {
+        sources
+            .iter()
+            .any(|new| new.prefix_length <= old.prefix_length && new.contains(old.address))
+    };
+    !admitted.iter().all(stays_admitted)
+}
+
+/// Like [`between`], for a config from a boot source. Nothing would revert it, so it must not narrow the API rule either.
+///
+/// # Errors
+/// Reports the fields that must not change in this way.
+pub fn check_boot_config(
+    old: &MachineConfig,
+    new: &MachineConfig,
+    name: &str,
+) -> Result<(), Vec<Problem>> {
+    between(old, new, name)?;
+    if !narrows_api(&list_api_sources(old), new) {
+        return Ok(());
+    }
+    let reason = "a narrower rule must first be confirmed: set it with `podium machine patch`";
+    Err(vec![Problem { field: API_SOURCES.to_owned(), line: None, reason: reason.to_owned() }])
+}
+
 /// Returns `FIELD=VALUE` for the settings that must be equal on all voters. Long values are replaced by a digest.
 pub fn list_shared(config: &MachineConfig) -> Vec<String> {
     let cluster = &config.cluster;

@@ -99,16 +99,12 @@ fn find_narrowed_rule(config: &MachineConfig) -> Option<Value> {
     let confirmed = std::fs::read(CONFIRMED_API_SOURCES)
         .ok()
         .and_then(|bytes| serde_json::from_slice::<Vec<Cidr>>(&bytes).ok());
-    let is_admitted = |old: &Cidr| {
-        sources
-            .iter()
-            .any(|new| new.prefix_length <= old.prefix_length && new.contains(old.address))
-    };
     let setting = diff::list_shared(config)
         .into_iter()
         .find(|setting| setting.starts_with(diff::API_SOURCES));
     let names: Vec<String> = sources.iter().map(ToString::to_string).collect();
-    (!confirmed.is_some_and(|confirmed| confirmed.iter().all(is_admitted)))
+    confirmed
+        .is_none_or(|confirmed| diff::narrows_api(&confirmed, config))
         .then(|| json!({"sources": names, "setting": setting}))
 }
 
