@@ -173,8 +173,9 @@ fn seats<'a>(
             false => "worker",
         };
         let zone = node.map(|node| text(node, "/metadata/labels/topology.kubernetes.io~1zone"));
-        let (ready, voting) =
-            (node.is_some_and(is_ready) && !has_failed, text(machine, "/spec/voting"));
+        let is_shutting_down = machine["status"]["shuttingDown"] == true;
+        let ready = node.is_some_and(is_ready) && !has_failed && !is_shutting_down;
+        let voting = text(machine, "/spec/voting");
         VoterRow { name, role, ready, voting, zone: zone.unwrap_or_default() }
     };
     let machines: Vec<VoterRow<'a>> = machines.iter().map(seat).collect();

@@ -203,6 +203,7 @@ fn machine_status() -> Value {
         &json!({
             "addresses": list(&json!({"$ref": NODE_ADDRESS}), "The machine's own addresses, the preferred one first."),
             "buildProfile": text("Cargo profile of the running binaries. dist is the production build."),
+            "shuttingDown": {"type": "boolean", "description": "True from the start of a shutdown or reboot until the next boot."},
             "configDigest": text("Short digest of the active machine config."),
             "sharedSettings": list(&json!({"type": "string"}), "FIELD=VALUE for each setting that other machines must have too."),
             "adminKeys": list(&json!({"type": "string"}), "Fingerprints of the current cluster.adminKey and of earlier ones, newest first."),

@@ -120,6 +120,8 @@ pub(crate) struct Registration {
     /// The value of the annotation [`PORT_RULES`].
     pub(crate) port_rules: Option<String>,
     pub(crate) config_committed: watch::Receiver<bool>,
+    /// The pods' grace period, once the machine is shutting down.
+    pub(crate) shutdown: watch::Receiver<Option<Duration>>,
     /// Whether a cloud-controller-manager initializes the Node.
     pub(crate) in_cloud: bool,
     /// The current node problems, each reported as a condition.
@@ -154,6 +156,7 @@ impl Registration {
                 Ok(()) = self.store_key.changed() => {}
                 Ok(()) = self.key_revision.changed() => {}
                 Ok(()) = self.config_committed.changed() => {}
+                Ok(()) = self.shutdown.changed() => {}
                 Ok(()) = self.problems.changed() => {}
                 Ok(()) = self.path_mtu.changed() => {}
             }
@@ -217,6 +220,9 @@ impl Registration {
             json!(admin_keys::report_configured(&present, &self.admin_key));
         if let Some(revision) = *self.key_revision.borrow() {
             want["status"]["keyRevision"] = json!(revision);
+        }
+        if self.shutdown.borrow().is_some() {
+            want["status"]["shuttingDown"] = json!(true);
         }
         let machine = self.publish(key, present, addresses).await?;
         if let Some(store_key) = self.store_key.borrow().as_ref() {

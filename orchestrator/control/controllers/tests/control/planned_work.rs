@@ -172,6 +172,25 @@ fn planned_work_keeps_the_quorum_and_a_replica() {
     [0, 1, 135].into_iter().for_each(run);
 }
 
+#[test]
+fn voter_that_is_still_stopping_its_pods_holds_up_the_reboot_of_another() {
+    let mut scenario = Scenario::new(0);
+    let set_shutting_down = |scenario: &mut Scenario, value: Value| {
+        let status = json!({"status": {"shuttingDown": value}});
+        scenario.setup.cluster.patch(&key("n4"), Some("status"), status);
+    };
+    set_shutting_down(&mut scenario, json!(true));
+    scenario.setup.cluster.put(json!({
+        "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"name": "reboot"},
+        "spec": {"action": "Reboot", "machines": ["n5"]},
+    }));
+    scenario.setup.run(10);
+    assert_eq!(Disruption::read(&scenario.read("n5")), None);
+    set_shutting_down(&mut scenario, Value::Null);
+    scenario.setup.run(10);
+    assert!(Disruption::read(&scenario.read("n5")).is_some());
+}
+
 mod extended {
     #[test]
     fn planned_work_keeps_the_quorum_and_a_replica_in_500_seeds() {

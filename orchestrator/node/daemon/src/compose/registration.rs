@@ -42,6 +42,7 @@ impl NodeContext {
                 None => tokio::sync::watch::channel(None).1,
             },
             in_cloud: self.config.cluster.external_cloud,
+            shutdown: self.machine.shutdown.clone(),
             config_committed: self.machine.config_committed.clone(),
         }
     }

@@ -317,6 +317,9 @@ pub struct MachineStatus {
     /// The Cargo profile of the running binaries. `dist` is the production build.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub build_profile: Option<String>,
+    /// True from the start of a shutdown or reboot until the next boot. The Node stays Ready while its pods stop.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub shutting_down: Option<bool>,
     /// A short digest of the active machine config.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub config_digest: Option<String>,

@@ -22,6 +22,7 @@ pub(super) struct Member<'a> {
     pub(super) leads: bool,
     /// Whether the machine is alive and Ready.
     pub(super) serves: bool,
+    pub(super) is_shutting_down: bool,
     pub(super) cordon: Cordon,
     /// Its planned reboot, shutdown or config patch.
     pub(super) disruption: Option<Disruption>,
@@ -81,6 +82,7 @@ fn observe_machine<'a>(
         votes: status.is_some_and(|status| status.voter == Some(true)),
         leads: name == leader,
         serves: lives && node.is_some_and(|node| serves(node)),
+        is_shutting_down: status.is_some_and(|status| status.shutting_down == Some(true)),
         cordon: node.map_or(Cordon::No, |node| cordon(node)),
         disruption: read_disruption(machine),
         order: machine.spec.os.as_ref(),
@@ -136,6 +138,7 @@ impl Member<'_> {
     pub(super) fn is_steady(&self) -> bool {
         let moves = [OsPhase::Booting, OsPhase::Trying];
         self.serves
+            && !self.is_shutting_down
             && !self.boots()
             && self.disruption.as_ref().is_none_or(|work| work.step != DisruptionStep::Granted)
             && !self.status.is_some_and(|status| moves.contains(&status.phase))

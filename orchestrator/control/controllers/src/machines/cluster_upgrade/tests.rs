@@ -137,6 +137,7 @@ impl Cluster {
         let mut members = Vec::new();
         for (name, machine) in &self.machines {
             members.push(Member {
+                is_shutting_down: false,
                 disruption: None,
                 name,
                 architecture: Some(machine.architecture),
