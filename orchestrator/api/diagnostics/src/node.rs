@@ -39,7 +39,7 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
         Reason::DiskFull,
         Critical,
         "Find the pods that fill the disk (`kubectl get pods -A --field-selector spec.nodeName=NODE`) and limit \
-         their ephemeral-storage, or give the machine a larger disk",
+         their ephemeral-storage, delete hostPath files with `podium machine delete-files`, or give the machine a larger disk",
     ),
     (
         "MemoryPressure",

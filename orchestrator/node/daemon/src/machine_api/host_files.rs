@@ -3,6 +3,8 @@
 use std::path::{Path, PathBuf};
 use std::{fs, io};
 
+use podium_init::host_files::{WRITABLE, WRITABLE_ROOT};
+
 const ROOT: &str = "/var";
 const PROTECTED: [&str; 4] =
     ["/var/lib/podium", "/var/lib/kubelet", "/var/log/pods", "/var/log/podium"];
@@ -20,12 +22,24 @@ pub(super) enum RemoveError {
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), RemoveError> {
+    let path = &resolve_host_link(path);
     if path.canonicalize()? != path {
         return Err(RemoveError::Outside);
     }
     check(path, &fs::read_to_string("/proc/self/mounts")?)?;
     tracing::warn!(path = %path.display(), "deleting files at an administrator's request");
     Ok(if path.is_dir() { fs::remove_dir_all(path) } else { fs::remove_file(path) }?)
+}
+
+/// Follows the image's own symlinks, such as `/data`, for a path below one of them.
+fn resolve_host_link(path: &Path) -> PathBuf {
+    let relative = path.strip_prefix("/").unwrap_or(path);
+    let is_below = |link: &&str| relative.starts_with(link) && relative != Path::new(link);
+    if WRITABLE.iter().any(is_below) {
+        Path::new("/").join(WRITABLE_ROOT).join(relative)
+    } else {
+        path.to_owned()
+    }
 }
 
 fn check(path: &Path, mounts: &str) -> Result<(), RemoveError> {
@@ -48,6 +62,15 @@ fn check(path: &Path, mounts: &str) -> Result<(), RemoveError> {
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn host_path_below_a_link_of_the_image_is_resolved() {
+        for (path, resolved) in
+            [("/data/app", "/var/host/data/app"), ("/data", "/data"), ("/var/app", "/var/app")]
+        {
+            assert_eq!(super::resolve_host_link(path.as_ref()).to_str(), Some(resolved));
+        }
+    }
+
     #[test]
     fn only_files_of_pods_on_state_may_be_removed() {
         let is_allowed = |path: &&str| {
