@@ -129,6 +129,16 @@ impl Netlink {
         self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
     }
 
+    /// Turns ARP and NDP on or off. Without them, an interface neither claims its addresses nor reaches a neighbour.
+    pub fn set_arp(&mut self, index: u32, is_enabled: bool) -> Result<(), NetlinkError> {
+        let mut message = LinkMessage::default();
+        message.header.index = index;
+        message.header.change_mask = LinkFlags::Noarp;
+        message.header.flags = if is_enabled { LinkFlags::empty() } else { LinkFlags::Noarp };
+        let doing = format!("setting ARP of link {index}");
+        self.call(RouteNetlinkMessage::SetLink(message), NLM_F_ACK, &doing).map(|_| ())
+    }
+
     /// Makes an interface that has just gained carrier ready to send. The kernel normally does this asynchronously and drops packets
     /// meanwhile; since Linux 6.8, querying the interface does it immediately.
     pub fn sync_carrier(&mut self, index: u32) -> Result<(), NetlinkError> {

@@ -31,6 +31,14 @@ impl PacketSocket {
         Self::bind(link, 0)
     }
 
+    /// Opens a socket that receives only the frames of one EtherType, and so may stay open.
+    ///
+    /// # Errors
+    /// As [`PacketSocket::open`].
+    pub fn open_for_ether_type(link: u32, ether_type: u16) -> io::Result<Self> {
+        Self::bind(link, ether_type.into())
+    }
+
     fn bind(link: u32, protocol: libc::c_int) -> io::Result<Self> {
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
         let socket = socket(AddressFamily::Packet, SockType::Raw, flags, None)?;
@@ -69,6 +77,12 @@ impl PacketSocket {
             Err(nix::errno::Errno::EAGAIN) => Ok(None),
             Err(error) => Err(error.into()),
         }
+    }
+}
+
+impl AsRawFd for PacketSocket {
+    fn as_raw_fd(&self) -> std::os::fd::RawFd {
+        self.socket.as_raw_fd()
     }
 }
 

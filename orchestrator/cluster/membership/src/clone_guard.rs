@@ -2,7 +2,7 @@
 //!
 //! A machine looks for its own key at the addresses that it had before, and at those that its Machine lists. Only a machine in service
 //! listens, so the one that finds the other is the newcomer. It stays out of service until its next boot. If both have started, one that
-//! the cluster does not serve keeps looking, and yields to a stronger [`Claim`].
+//! the cluster does not serve keeps looking, and yields to a stronger [`Claim`]. Copies with the same address meet on their [`link`].
 
 use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
@@ -16,6 +16,12 @@ use podium_peer::{NodeKey, PeerTimeouts, Peers};
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep};
 
+mod link;
+
+use link::{LinkProbe, LinkProbeError};
+
+/// The file with the MAC address with which this disk last started.
+const MAC_ADDRESS: &str = "mac-address";
 /// The file with this machine's last addresses, one per line.
 const ADDRESSES: &str = "addresses";
 /// The file with the address of the machine that has kept the identity.
@@ -43,25 +49,102 @@ impl CloneGuard {
         let original = self.read(ORIGINAL);
         let candidates = [self.read(ADDRESSES), original.clone()].concat();
         let started = Instant::now();
-        let mut found = self.probe(&candidates).await;
+        let mut found = self.probe_at_start(&candidates, &original).await;
         while let Some(address) =
             original.first().filter(|_| found.is_none() && started.elapsed() < ORIGINAL_WAIT)
         {
             problem.send_replace(Some(format!("this machine is a clone of {address}, and takes its place if that stays off for two minutes")));
             sleep(clone_probe::INTERVAL).await;
-            found = self.probe(&candidates).await;
+            found = self.probe_at_start(&candidates, &original).await;
         }
-        self.write(ORIGINAL, found.as_slice());
-        let Some(address) = found else { return drop(problem.send_replace(None)) };
+        let Some(address) = found else {
+            if let Err(error) = self.claim_address(&original) {
+                tracing::warn!(%error, "cannot record this machine's interface for the detection of clones");
+            }
+            self.write(ORIGINAL, &[]);
+            return drop(problem.send_replace(None));
+        };
+        self.write(ORIGINAL, &[address]);
         let message = format!(
-            "this machine is a clone of {address}, so it neither votes nor runs pods; wipe its disk to let it join"
+            "this machine is a clone of {address}, which was in service first, so it neither votes nor runs pods. Either disk may \
+             have the newer data, so keep both until you have checked. To use this one, power the other off and reboot this one"
         );
         tracing::error!("{message}");
         problem.send_replace(Some(message));
         loop {
+            self.probe_at_start(&[address], &[address]).await;
             sleep(clone_probe::INTERVAL).await;
-            self.probe(&[address]).await;
         }
+    }
+
+    /// Tells copies with this machine's address to stop, or stops if one of them was in service first.
+    pub async fn defend_address(self: Arc<Self>, peers: Arc<Peers>) {
+        let mut addresses = self.own_addresses.clone();
+        loop {
+            let primary = addresses.borrow_and_update().first().copied();
+            let defence = async {
+                let Some(address) = primary else { return std::future::pending().await };
+                LinkProbe::open(&self.key, address)?.defend(&peers).await.map(|()| address)
+            };
+            tokio::select! {
+                Ok(()) = addresses.changed() => {}
+                outcome = defence => match outcome {
+                    Ok(address) => self.yield_to(address).await,
+                    Err(error) => {
+                        // This is usual while the link is down.
+                        tracing::debug!(%error, "cannot probe for a clone with the same address");
+                        sleep(clone_probe::INTERVAL).await;
+                    }
+                },
+            }
+        }
+    }
+
+    /// Like [`Self::probe`], but also looks for a copy with this machine's own address.
+    async fn probe_at_start(&self, candidates: &[IpAddr], original: &[IpAddr]) -> Option<IpAddr> {
+        if let Some(address) = self.probe(candidates).await {
+            return Some(address);
+        }
+        let address = *self.own_addresses.borrow().first()?;
+        if !candidates.contains(&address) {
+            return None;
+        }
+        let probed = self.probe_link(address, original.contains(&address)).await;
+        let is_found = probed.unwrap_or_else(|error| {
+            tracing::warn!(%error, "cannot probe for a clone with the same address");
+            false
+        });
+        is_found.then_some(address)
+    }
+
+    /// Waits for an answer only on a known clone or on new hardware, so that a normal reboot is not slower.
+    async fn probe_link(
+        &self,
+        address: IpAddr,
+        is_known_clone: bool,
+    ) -> Result<bool, LinkProbeError> {
+        let probe = LinkProbe::open(&self.key, address)?;
+        let recorded = atomic_file::read(&self.directory.join(MAC_ADDRESS))?;
+        if is_known_clone {
+            probe.set_arp(false)?;
+        } else if recorded.is_none_or(|mac| mac == probe.mac) {
+            return Ok(false);
+        }
+        probe.find_copy(self.timeouts.connect).await
+    }
+
+    /// Turns ARP on again if this machine was a clone, and records its MAC address.
+    fn claim_address(&self, original: &[IpAddr]) -> Result<(), LinkProbeError> {
+        let Some(address) = self.own_addresses.borrow().first().copied() else { return Ok(()) };
+        let probe = LinkProbe::open(&self.key, address)?;
+        if original.contains(&address) {
+            probe.set_arp(true)?;
+        }
+        let path = self.directory.join(MAC_ADDRESS);
+        if atomic_file::read(&path)?.is_none_or(|mac| mac != probe.mac) {
+            atomic_file::replace(&path, &probe.mac)?;
+        }
+        Ok(())
     }
 
     /// Checks the addresses that the cluster has for this identity. A clone reboots, which stops its pods, and this never returns.

@@ -9,6 +9,8 @@ use tokio::io::AsyncReadExt as _;
 use crate::tls::Tls;
 use crate::{NodeKey, PeerTimeouts, Protocol};
 
+pub mod frame;
+
 /// How often a stopped clone probes its original.
 pub const INTERVAL: Duration = Duration::from_secs(5);
 /// A machine never opens this to itself otherwise.

@@ -4,6 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use podium_bootstrap::Fingerprint;
+use ring::hmac;
 use ring::rand::SystemRandom;
 use ring::signature::{ECDSA_P256_SHA256_ASN1_SIGNING, EcdsaKeyPair};
 use rustls::crypto::ring::sign::any_ecdsa_type;
@@ -23,6 +24,8 @@ pub enum IdentityError {
 pub struct NodeKey {
     certified: Arc<CertifiedKey>,
     fingerprint: Fingerprint,
+    /// Authenticates messages between copies of this machine.
+    pub(crate) clone_secret: hmac::Key,
 }
 
 impl NodeKey {
@@ -42,7 +45,12 @@ impl NodeKey {
         let public = key.public_key().ok_or_else(no_key)?.to_vec();
         let fingerprint = Fingerprint::of(&public);
         let certified = Arc::new(CertifiedKey::new(vec![CertificateDer::from(public)], key));
-        Ok(Self { certified, fingerprint })
+        let secret = [b"podium peer 1: clone probe", pkcs8].concat();
+        Ok(Self {
+            certified,
+            fingerprint,
+            clone_secret: hmac::Key::new(hmac::HMAC_SHA256, &secret),
+        })
     }
 
     /// Returns the public key (SubjectPublicKeyInfo, DER).

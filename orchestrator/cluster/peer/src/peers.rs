@@ -392,6 +392,11 @@ impl Peers {
         std::mem::take(&mut self.shared.clone_hints.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
+    /// Records a probe from a clone that did not arrive over IP.
+    pub fn record_clone(&self, address: IpAddr) {
+        self.shared.last_clone.send_replace(Some((address, self.shared.now())));
+    }
+
     /// Returns the address of a clone that has recently probed this machine.
     #[must_use]
     pub fn find_clone(&self) -> Option<IpAddr> {

@@ -206,9 +206,7 @@ async fn join_and_run(
     };
     let cluster = unless_shutdown(&machine, meeting).await?;
     let Some(cluster) = cluster else { return Ok(()) };
-    podium_tasks::spawn(
-        Arc::clone(&clone_guard).search_while_unconfirmed(Arc::clone(&cluster.peers)),
-    );
+    identity::start_guard(&clone_guard, &cluster.peers);
     if cluster.joined.is_none() {
         // Only set here, so this cannot fail.
         let _ = health_check.store.set(Arc::clone(&cluster.store));

@@ -8,7 +8,7 @@ use podium_init::config::MachineConfig;
 use podium_membership::clone_guard::CloneGuard;
 use podium_membership::quorum_recovery::QuorumRecovery;
 use podium_membership::startup::OpenedMachine;
-use podium_peer::PeerTimeouts;
+use podium_peer::{PeerTimeouts, Peers};
 use podium_store::Role;
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -30,6 +30,12 @@ pub(super) fn build_guard(
         confirmed_at: tokio::sync::watch::Sender::default(),
         own_addresses: machine.addresses.clone(),
     })
+}
+
+/// Keeps looking for clones while this machine is in service.
+pub(super) fn start_guard(guard: &Arc<CloneGuard>, peers: &Arc<Peers>) {
+    podium_tasks::spawn(Arc::clone(guard).search_while_unconfirmed(Arc::clone(peers)));
+    podium_tasks::spawn(Arc::clone(guard).defend_address(Arc::clone(peers)));
 }
 
 impl NodeContext {
