@@ -10,8 +10,10 @@ use anyhow::{Context as _, bail, ensure};
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
+use podium_types::object;
 use serde_json::{Value, json};
 
+use super::objects::MACHINES;
 use crate::confirm::Confirmation;
 use crate::connect::api::escaped;
 use crate::connect::{Api, ClusterArgs};
@@ -103,8 +105,9 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
                 .map(|report| (report.node.clone(), (server, report))),
         );
     }
+    let has_released = diverged.is_empty() && release_unlisted_voters(api, name, confirmation)?;
     ensure!(
-        !diverged.is_empty(),
+        has_released || !diverged.is_empty(),
         "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it"
     );
     if diverged.contains_key(name) {
@@ -143,6 +146,46 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
         &json!({"kept": name}),
         format!("The cluster continues with the history of {name}."),
     )
+}
+
+/// Makes workers of the machines that became voters after the state to which the cluster was rolled back. Returns whether there were any.
+fn release_unlisted_voters(
+    api: &Api,
+    kept: &str,
+    confirmation: Confirmation,
+) -> anyhow::Result<bool> {
+    let cluster = survey(api.read(PATH)?)?;
+    if cluster.leader.is_none() {
+        return Ok(false);
+    }
+    let is_voter =
+        |name: &str| cluster.here.iter().chain(&cluster.missing).any(|voter| voter == name);
+    let locate = |name: &str| format!("{PATH}?machine={}", escaped(name));
+    let machines = api.items(MACHINES)?;
+    let workers = machines.iter().map(object::name).filter(|name| !is_voter(name));
+    // A true worker refuses this request with status 400.
+    let reports = workers.filter_map(|name| api.read(&locate(name)).and_then(survey).ok());
+    let unlisted: Vec<QuorumReport> = reports.filter(|report| report.leader.is_none()).collect();
+    for QuorumReport { node, revision, .. } in &unlisted {
+        ensure!(
+            is_voter(kept),
+            "--keep: {kept} is not a voter of the running cluster. To continue from the history of {node}, power off the voters, and \
+             run `podium cluster recover` with its address as --endpoint"
+        );
+        progress::note(format!(
+            "{node} has stopped at revision {revision}. The changes that only it received will be lost."
+        ));
+        confirmation.require(&format!("Keep the history of {kept}?"))?;
+        api.send("POST", &format!("{PATH}?{LOST_PARAMETER}={node}&machine={node}"), &Value::Null)?;
+        let has_left = || Ok(api.get(&locate(node)).ok().filter(|response| response.status == 400));
+        let left = progress::during(&format!("waiting for {node}"), || {
+            progress::until(RECOVERY_TIMEOUT, PAUSE, has_left)
+        })?;
+        left.ok_or_else(|| {
+            ExitReason::Late.because(format!("timed out waiting for {node}; check its console"))
+        })?;
+    }
+    Ok(!unlisted.is_empty())
 }
 
 fn survey(said: Value) -> anyhow::Result<QuorumReport> {

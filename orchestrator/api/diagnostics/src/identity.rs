@@ -3,7 +3,7 @@
 use podium_types::kind::resources;
 use podium_types::object;
 use podium_types::problem::{CLONE_ADDRESS, PeerConflict};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
@@ -30,8 +30,28 @@ fn describe_conflict(conflict: &PeerConflict) -> Trouble {
                 Finding::new(Reason::Diverged, cause, next).with(crate::Severity::Critical);
             report(finding, &odd, "has stopped voting, and keeps its data")
         }
+        PeerConflict::Unregistered { name, key } => {
+            let name = shell_safe(name);
+            let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name}, "spec": {"identityKey": key}});
+            let next = format!(
+                "If you removed it or do not know it, power it off. Otherwise register it again: `echo '{machine}' | kubectl create -f -`"
+            );
+            let cause = "it has no Machine, as after a rollback to a time before it joined. It may run old pods, and hold volumes";
+            let finding = Finding::new(Reason::Unregistered, cause, next);
+            report(finding, &name, "runs outside the cluster's control")
+        }
+        PeerConflict::UnlistedVoter { odd, other } => {
+            let (odd, other) = (shell_safe(odd), shell_safe(other));
+            let cause = "it became a voter after the state to which the cluster was rolled back. Its pods no longer follow the cluster";
+            let next = format!(
+                "`podium cluster recover --keep {other}` discards its history and makes it a worker"
+            );
+            let finding =
+                Finding::new(Reason::Diverged, cause, next).with(crate::Severity::Critical);
+            report(finding, &odd, "has a history that the cluster has lost")
+        }
         PeerConflict::OtherCluster(name) => {
-            let next = "Save what you need from it, wipe its disk, and boot it with a config that has `cluster.expect: 0`";
+            let next = "Find out which of the two clusters has your data. Wipe the other's machines, and boot them with a config that has `cluster.expect: 0`";
             let finding = Finding::new(
                 Reason::SecondCluster,
                 "it has this cluster's token, so new machines join neither",
@@ -45,13 +65,13 @@ fn describe_conflict(conflict: &PeerConflict) -> Trouble {
 fn find_clone(node: &Value) -> Option<Trouble> {
     let address = object::annotation(node, CLONE_ADDRESS)?;
     let cause = format!(
-        "a machine at {} has the same identity, and neither votes nor runs pods",
+        "a machine at {} has the same identity and started later, so it neither votes nor runs pods",
         quote(address)
     );
     let finding = Finding::new(
         Reason::Cloned,
         cause,
-        "Power the clone off, or wipe its disk so that it joins as a new machine",
+        "Either may have the newer data. Power off the one that you do not want, and keep its disk until you have checked your volumes. To use the stopped one, then reboot it",
     );
     Some(report(finding, object::name(node), "has a clone"))
 }

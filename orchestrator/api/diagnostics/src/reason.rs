@@ -40,6 +40,8 @@ reasons! {
     Expelled,
     /// A machine with the cluster's token has founded another cluster.
     SecondCluster,
+    /// A machine of this cluster runs without a Machine object.
+    Unregistered,
     /// A machine is unreachable.
     NodeDown,
     /// A drained reboot or shutdown is in progress or blocked.

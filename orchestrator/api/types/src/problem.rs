@@ -24,12 +24,16 @@ pub enum IngressProblem {
 }
 
 /// What a voter knows of its peers apart from the store.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub enum PeerConflict {
     /// The history of the first voter conflicts with that of the second.
     Diverged { odd: String, other: String },
     /// This machine belongs to another cluster with the same token.
     OtherCluster(String),
+    /// A running machine of this cluster has no Machine. `key` is its identity key in base64.
+    Unregistered { name: String, key: String },
+    /// `odd` still acts as a voter, although the cluster of the voter `other` does not list it as one.
+    UnlistedVoter { odd: String, other: String },
 }
 
 /// The Node annotation with the address of a stopped clone of its machine.

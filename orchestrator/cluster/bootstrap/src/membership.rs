@@ -89,7 +89,8 @@ impl MemberList {
         voters.map(|member| member.key.clone()).collect()
     }
 
-    fn id_of(&self, key: &[u8]) -> Option<u64> {
+    #[must_use]
+    pub fn id_of(&self, key: &[u8]) -> Option<u64> {
         self.members.iter().find(|(_, member)| member.key == key).map(|(id, _)| *id)
     }
 }

@@ -24,6 +24,8 @@ use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
 use tokio::sync::watch;
 
+use crate::forgotten::{self, ConflictTimes, Registration};
+
 /// How long a read keeps trying without a known leader, because an election may just have finished.
 const GRACE: Duration = Duration::from_millis(500);
 
@@ -139,6 +141,16 @@ impl BootstrapPeers for PeerClient {
     }
 }
 
+/// This Raft member's place in the member list of the other voters.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Listing {
+    Listed,
+    /// It has no leader, and an older list without it is in use. It keeps its history.
+    Forgotten,
+    /// An administrator has chosen the history of the others.
+    Leaving,
+}
+
 /// Serves bootstrap, join and store requests from peers.
 pub struct NodeBootstrap {
     former: podium_bootstrap::Bootstrapper,
@@ -155,6 +167,10 @@ pub struct NodeBootstrap {
     pub reported_term: AtomicU64,
     /// Since when and why the cluster has had no leader. `None` while it has one.
     silence: watch::Sender<Option<Leaderless>>,
+    /// The peers that the store has forgotten.
+    forgotten_peers: watch::Sender<ConflictTimes>,
+    /// Whether the other voters have forgotten that this machine is one.
+    pub listing: watch::Sender<Listing>,
     /// Handler for join requests, set once this machine is a Raft member.
     pub join_handler: OnceLock<Arc<dyn JoinHandler>>,
     /// Handler for sessions from other nodes, once it has started.
@@ -174,6 +190,8 @@ impl NodeBootstrap {
             members: watch::Sender::default(),
             reported_term: AtomicU64::new(0),
             silence: watch::Sender::default(),
+            forgotten_peers: watch::Sender::default(),
+            listing: watch::Sender::new(Listing::Listed),
             join_handler,
             sessions,
         })
@@ -248,6 +266,8 @@ impl NodeBootstrap {
             self.voters.replace(voters::pinned(&status.membership));
             self.count();
             let now = ground.now();
+            let forgotten = self.find_forgotten(cluster, &status, now);
+            self.forgotten_peers.send_modify(|times| times.update(forgotten, now));
             let timeouts = if self.has_leader(&status, now) { SLOW_READ_TIMEOUTS } else { 1 };
             match self.former.reconcile().await {
                 Ok(look) => {
@@ -268,6 +288,37 @@ impl NodeBootstrap {
             }
             self.former.pause(news).await;
         }
+    }
+
+    /// Only a member with a leader can tell, because the state of another may be old.
+    fn find_forgotten(
+        &self,
+        cluster: ClusterId,
+        status: &Status,
+        now: Duration,
+    ) -> Vec<PeerConflict> {
+        if self.silence().is_some() || self.sessions.get().is_none() {
+            return Vec::new();
+        }
+        let config = self.former.config();
+        let mut conflicts = Vec::new();
+        for heard in self.former.heard().into_values() {
+            let key = &heard.hello.machine.public_key;
+            let registration =
+                if status.membership.members.values().any(|member| member.public_key == *key) {
+                    Registration::Member
+                } else if self.knows(key) {
+                    Registration::Worker
+                } else {
+                    Registration::Unknown
+                };
+            let conflict = forgotten::compare(&heard.hello, registration, cluster, &config.me.name);
+            let is_recent = now.saturating_sub(heard.at) <= config.peer_timeout;
+            if conflict.is_some() && is_recent && !self.is_expelled(key) {
+                conflicts.extend(conflict);
+            }
+        }
+        conflicts
     }
 
     /// Publishes the time of the last linearizable read. Only such a read proves that this member follows a leader with a quorum.
@@ -399,6 +450,7 @@ impl LeaderMonitor for NodeBootstrap {
                 conflicts.push(PeerConflict::OtherCluster(heard.hello.machine.name));
             }
         }
+        conflicts.extend(self.forgotten_peers.borrow().list_lasting(config.host.now()));
         conflicts
     }
 

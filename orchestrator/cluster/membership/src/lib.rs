@@ -6,6 +6,7 @@
 pub mod address_verification;
 pub mod bootstrap;
 pub mod clone_guard;
+mod forgotten;
 pub mod fsync_latency;
 mod identity;
 pub mod join_client;

@@ -28,7 +28,7 @@ use podium_uplink::worker::{AnyVoter, Dial as _, members};
 use tokio::sync::watch;
 use tokio::time::sleep;
 
-use crate::bootstrap::NodeBootstrap;
+use crate::bootstrap::{Listing, NodeBootstrap};
 use crate::identity;
 use crate::startup::{DeferredTransport, Options, open_store};
 
@@ -97,8 +97,10 @@ impl MembershipContext {
     ) -> &'static str {
         let has_diverged = || store.status().role == podium_store::Role::Diverged;
         let started_diverged = has_diverged();
+        let mut listing = self.former.listing.subscribe();
         loop {
             tokio::select! {
+                Ok(()) = listing.changed() => {}
                 () = sleep(POLL_INTERVAL) => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
@@ -119,7 +121,12 @@ impl MembershipContext {
                 Ok(received) if self.has_left(store, &received, &place).await => {
                     return "this machine is no longer a Raft member";
                 }
-                Ok(_) => {}
+                Ok(received) => {
+                    if self.compare_listing(&received) == Listing::Leaving {
+                        self.leave(&place, &MembershipState { member: None, list: received }).await;
+                        return "an administrator has discarded this voter's history";
+                    }
+                }
                 Err(error) => {
                     tracing::debug!("cannot fetch the member list from any voter: {error:#}");
                 }
@@ -146,12 +153,30 @@ impl MembershipContext {
         else {
             return false;
         };
-        let joined = JoinResponse { voters: received.voters(), ..place.clone() };
-        while let Err(error) = self.files.leave(&joined, &seat).await {
+        self.leave(place, &seat).await;
+        true
+    }
+
+    /// Records whether a list that is older than this member's own omits it, and returns the result.
+    fn compare_listing(&self, received: &MemberList) -> Listing {
+        let is_forgotten = received.id_of(&self.key).is_none() && self.former.silence().is_some();
+        self.former.listing.send_if_modified(|listing| {
+            let next = match *listing {
+                _ if !is_forgotten => Listing::Listed,
+                Listing::Listed | Listing::Forgotten => Listing::Forgotten,
+                Listing::Leaving => Listing::Leaving,
+            };
+            std::mem::replace(listing, next) != next
+        });
+        *self.former.listing.borrow()
+    }
+
+    async fn leave(&self, place: &JoinResponse, seat: &MembershipState) {
+        let joined = JoinResponse { voters: seat.list.voters(), ..place.clone() };
+        while let Err(error) = self.files.leave(&joined, seat).await {
             tracing::error!("{:#}", anyhow::Error::new(error));
             sleep(RETRY).await;
         }
-        true
     }
 
     async fn read(&self) -> MembershipState {

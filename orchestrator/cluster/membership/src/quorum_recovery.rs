@@ -23,7 +23,7 @@ use podium_types::time::print_time;
 use serde_json::{Value, json};
 use tokio::time::sleep;
 
-use crate::bootstrap::NodeBootstrap;
+use crate::bootstrap::{Listing, NodeBootstrap};
 use crate::startup::RestartSender;
 
 /// Delay between responding to a recovery request and restarting. A client that misses the response asks the restarted process.
@@ -92,6 +92,11 @@ impl QuorumRecovery {
             )));
         }
         let survey = self.survey_voters().await;
+        if lost == survey.node && *self.former.listing.borrow() != Listing::Listed {
+            tracing::warn!("an administrator has discarded this voter's history");
+            self.former.listing.send_replace(Listing::Leaving);
+            return Ok(survey);
+        }
         let discards = survey.diverged && lost == survey.node;
         let prevails = survey.diverged && lost == survey.format_others();
         if !discards && !prevails {

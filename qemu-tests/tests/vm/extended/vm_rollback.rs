@@ -3,10 +3,13 @@
 use std::fs;
 
 use anyhow::{Context as _, ensure};
+use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::disk::copy_sparse;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::snapshot::Snapshot;
-use podium_qemu_tests::scenario::{Rig, blank, native_options, refused, snapshot_options};
+use podium_qemu_tests::scenario::{
+    Rig, blank, client_on, native_options, refused, snapshot_options,
+};
 use tempfile::TempDir;
 
 /// Saves all machines with their memory.
@@ -83,6 +86,80 @@ fn administrator_can_keep_either_history() -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Cuts the power of these machines, copies their disks from or to a directory, and powers them on.
+fn copy_disks(
+    rig: &mut Rig,
+    machines: &[u16],
+    saved: &TempDir,
+    restores: bool,
+) -> anyhow::Result<()> {
+    machines.iter().try_for_each(|machine| rig.cluster.machine(*machine).cut_power())?;
+    for machine in machines {
+        let disk = rig.cluster.layout().machine(*machine).join("disk.raw");
+        let copy = saved.path().join(machine_name(*machine));
+        if restores {
+            fs::remove_file(&disk)?;
+            copy_sparse(&copy, &disk)?;
+        } else {
+            copy_sparse(&disk, &copy)?;
+        }
+        rig.cluster.machine(*machine).power_on()?;
+    }
+    Ok(())
+}
+
+/// Waits until `why` gives advice that contains this text, and returns the command in it.
+fn wait_for_advice(rig: &mut Rig, text: &str) -> anyhow::Result<String> {
+    rig.until(text, |rig| {
+        let troubles = rig.kubectl.run(&["get", "troubles", "--all-namespaces", "-o", "json"])?;
+        let command = troubles.split('`').find(|part| part.contains(text));
+        Ok(command.map(|command| command.replace("\\\"", "\"")))
+    })
+}
+
+fn expect_pod_to_run_on(rig: &mut Rig, machine: &str) -> anyhow::Result<()> {
+    rig.until("a new pod", |rig| rig.apply(&client_on("after", machine)).map(Some))?;
+    rig.wait_for_pods("default", &["after"])
+}
+
+#[test]
+fn machine_that_was_promoted_after_the_snapshot_becomes_a_worker_on_request() -> anyhow::Result<()>
+{
+    let options = ClusterOptions { expect: Some(3), ..native_options("rollback-promotion", 4)? };
+    let rig = &mut Rig::prepare(&options)?;
+    let (voters, saved) = ([0, 1, 2], tempfile::tempdir()?);
+    voters.iter().try_for_each(|machine| rig.cluster.machine(*machine).power_on())?;
+    rig.wait_for_ready(&voters)?;
+    rig.cluster.machine(3).power_on()?;
+    rig.wait_for_ready(&[0, 1, 2, 3])?;
+    copy_disks(rig, &voters, &saved, false)?;
+    rig.until("the demotion", |rig| rig.podium(&["machine", "demote", "n3"]).map(Some))?;
+    rig.wait_for_voters(&[0, 1, 3])?;
+    copy_disks(rig, &voters, &saved, true)?;
+    let advice = wait_for_advice(rig, "cluster recover --keep")?;
+    refused(rig.podium(&["cluster", "recover", "--yes", "--keep", "n4"]), "power off the voters")?;
+    let arguments: Vec<&str> = advice.split(' ').skip(1).chain(["--yes"]).collect();
+    rig.podium(&arguments)?;
+    expect_pod_to_run_on(rig, "n4")
+}
+
+#[test]
+fn machine_that_joined_after_the_snapshot_can_be_registered_again() -> anyhow::Result<()> {
+    let options = ClusterOptions { expect: Some(1), ..native_options("rollback-join", 2)? };
+    let (rig, saved) = (&mut Rig::prepare(&options)?, tempfile::tempdir()?);
+    rig.cluster.machine(0).power_on()?;
+    rig.wait_for_ready(&[0])?;
+    copy_disks(rig, &[0], &saved, false)?;
+    rig.wait_for_line(0, &["node n1 is ready"])?;
+    rig.cluster.machine(1).power_on()?;
+    rig.wait_for_ready(&[0, 1])?;
+    copy_disks(rig, &[0], &saved, true)?;
+    let advice = wait_for_advice(rig, "kubectl create")?;
+    rig.apply(advice.split('\'').nth(1).context("the advice has no manifest")?)?;
+    rig.wait_for_ready(&[0, 1])?;
+    expect_pod_to_run_on(rig, "n2")
+}
+
 #[test]
 fn voter_stops_if_its_clone_has_started_first() -> anyhow::Result<()> {
     let rig = &mut Rig::boot(&native_options("voter-clone", 3)?)?;
@@ -97,6 +174,35 @@ fn voter_stops_if_its_clone_has_started_first() -> anyhow::Result<()> {
     rig.cluster.machine(1).power_on()?;
     rig.wait_for_line(1, &["is a clone of"])?;
     write(rig, 0, "after")
+}
+
+#[test]
+fn clone_with_the_same_static_address_stops() -> anyhow::Result<()> {
+    const STATIC: &str =
+        "machine: {network: {dhcp: null, address: 10.77.0.11/24, gateway: 10.77.0.1}}";
+    let options = ClusterOptions { expect: Some(1), ..native_options("static-clone", 3)? };
+    let rig = &mut Rig::boot(&options)?;
+    let patch = rig.cluster.layout().cluster().join("patch.yaml");
+    fs::write(&patch, STATIC)?;
+    rig.podium(&["machine", "patch", "n2", "--yes", "-f", &patch.to_string_lossy()])?;
+    (1..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
+    let [original, clone] =
+        [1, 2].map(|machine| rig.cluster.layout().machine(machine).join("disk.raw"));
+    fs::remove_file(&clone)?;
+    copy_sparse(&original, &clone)?;
+    // The clone knows that its NIC is new. The original learns of the conflict only once it has started.
+    for (first, second) in [(1, 2), (2, 1)] {
+        rig.cluster.machine(first).power_on()?;
+        rig.wait_for_line(first, &["node n2 is ready"])?;
+        rig.cluster.machine(second).power_on()?;
+        rig.wait_for_line(second, &["is a clone of", "newer data"])?;
+        rig.until("the report of the clone", |rig| {
+            let node = rig.kubectl.run(&["get", "node", "n2", "-o", "yaml"])?;
+            Ok(node.contains("podium.dev/clone-address").then_some(()))
+        })?;
+        (1..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
+    }
+    Ok(())
 }
 
 fn deploy(rig: &Rig, name: &str, class: &str) -> anyhow::Result<String> {

@@ -17,6 +17,7 @@ use podium_bootstrap::{JoinResponse, MemberList};
 use podium_control_plane::RaftStore;
 use podium_init::config::MachineConfig;
 use podium_link::Cidr;
+use podium_membership::bootstrap::Listing;
 use podium_membership::join_server::{self, JoinServer};
 use podium_membership::startup::Cluster;
 use podium_membership::{address_verification, join_client};
@@ -135,7 +136,11 @@ pub(super) async fn voter(
         (Arc::clone(&cluster.seating), Arc::clone(&store), any_voter(cluster));
     let held = restart.clone();
     podium_tasks::spawn(async move {
-        held.send_replace(Some(seating.await_demotion(&member, &others, join_response).await));
+        let reason = seating.await_demotion(&member, &others, join_response).await;
+        if *seating.former.listing.borrow() == Listing::Leaving {
+            drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
+        }
+        held.send_replace(Some(reason));
     });
     let published = PublishedKeys::initial(&authority.pem()).follow(Arc::clone(&state));
     let aggregator = Aggregator::new(pipeline.clone());
