@@ -10,7 +10,7 @@ mod setup;
 pub use setup::{create, publish};
 
 /// Each of these paths is a symlink to the same path below [`WRITABLE_ROOT`].
-pub const WRITABLE: [&str; 14] = [
+pub const WRITABLE: [&str; 16] = [
     "data",
     "etc/cdi",
     "etc/ceph",
@@ -19,7 +19,9 @@ pub const WRITABLE: [&str; 14] = [
     "etc/kubernetes",
     "etc/lvm",
     "etc/nvme",
+    "etc/udev",
     "home",
+    "lib/udev",
     "mnt",
     "opt",
     "srv",

@@ -1,7 +1,7 @@
 //! The part of udev's rules for disks that CSI drivers rely on: the links in `/dev/disk`, and the I/O timeout of NVMe.
 //!
-//! A failing disk must not block PID 1. Most links therefore come from sysfs, and a thread reads the partition tables for `by-partuuid`.
-//! There is no `by-uuid` or `by-label`.
+//! A failing disk must not block PID 1, so two threads do the work. One reads sysfs, which blocks only while a USB device is reset. The other
+//! reads the partition tables for `by-partuuid`. There is no `by-uuid` or `by-label`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -24,15 +24,24 @@ const NVME_TIMEOUT_MILLISECONDS: &str = "300000";
 /// Amazon recommends never giving up on an EBS volume.
 const EBS_TIMEOUT_MILLISECONDS: &str = "2000000000";
 
+/// The targets of links, by path.
+type Links = BTreeMap<PathBuf, PathBuf>;
+
 /// Brings the links and timeouts up to date with the machine's disks.
 pub(crate) fn refresh() {
-    static UUID_THREAD: LazyLock<SyncSender<()>> = LazyLock::new(start_uuid_thread);
+    static THREADS: LazyLock<[SyncSender<()>; 2]> = LazyLock::new(|| {
+        [
+            start_thread("disk-links", |own| update(Path::new(BLOCK), Path::new(ROOT), own)),
+            start_thread("partuuid", |own| update_uuids(Path::new(ROOT), own)),
+        ]
+    });
     if native::is_native() {
         return;
     }
-    report(update(Path::new(BLOCK), Path::new(ROOT)));
-    // If the queue is full, the waiting request covers this one.
-    let _ = UUID_THREAD.try_send(());
+    for thread in THREADS.iter() {
+        // If the queue is full, the waiting request covers this one.
+        let _ = thread.try_send(());
+    }
 }
 
 fn report(result: io::Result<()>) {
@@ -41,15 +50,17 @@ fn report(result: io::Result<()>) {
     }
 }
 
-fn start_uuid_thread() -> SyncSender<()> {
+/// Starts a thread that calls `update` for each request, with the links that it has created.
+fn start_thread(name: &str, update: fn(&mut Links) -> io::Result<()>) -> SyncSender<()> {
     let (sender, requests) = mpsc::sync_channel(1);
-    let serve = move || requests.iter().for_each(|()| report(update_uuids(Path::new(ROOT))));
-    report(thread::Builder::new().name("partuuid".to_owned()).spawn(serve).map(drop));
+    let mut own = Links::new();
+    let serve = move || requests.iter().for_each(|()| report(update(&mut own)));
+    report(thread::Builder::new().name(name.to_owned()).spawn(serve).map(drop));
     sender
 }
 
 /// As with udev, a drive that cannot be read has no links by UUID.
-fn update_uuids(root: &Path) -> io::Result<()> {
+fn update_uuids(root: &Path, own: &mut Links) -> io::Result<()> {
     let mut links = BTreeMap::new();
     for drive in hardware::drives() {
         let partitions = scan::read_partition_ids(&drive).unwrap_or_else(|error| {
@@ -61,11 +72,11 @@ fn update_uuids(root: &Path) -> io::Result<()> {
             links.entry(root.join(UUID_DIRECTORY).join(id.to_string())).or_insert(target);
         }
     }
-    replace_links(root, &[UUID_DIRECTORY], links)
+    replace_links(root, &[UUID_DIRECTORY], own, links)
 }
 
-fn update(sysfs: &Path, root: &Path) -> io::Result<()> {
-    let mut links = BTreeMap::<PathBuf, PathBuf>::new();
+fn update(sysfs: &Path, root: &Path, own: &mut Links) -> io::Result<()> {
+    let mut links = Links::new();
     for entry in fs::read_dir(sysfs)? {
         let entry = entry?;
         // A device that is being removed causes another event.
@@ -77,27 +88,31 @@ fn update(sysfs: &Path, root: &Path) -> io::Result<()> {
                 .or_insert(Path::new("../..").join(entry.file_name()));
         }
     }
-    replace_links(root, &SYSFS_DIRECTORIES, links)
+    replace_links(root, &SYSFS_DIRECTORIES, own, links)
 }
 
-/// Makes `links` the only content of the directories.
+/// Replaces the `own` links with `wanted`. As with udev, the links that others have made stay unless their name is wanted.
 fn replace_links(
     root: &Path,
     directories: &[&str],
-    mut links: BTreeMap<PathBuf, PathBuf>,
+    own: &mut Links,
+    wanted: Links,
 ) -> io::Result<()> {
-    for directory in directories.iter().map(|name| root.join(name)) {
-        fs::create_dir_all(&directory)?;
-        for entry in fs::read_dir(directory)? {
-            let link = entry?.path();
-            if links.get(&link) == fs::read_link(&link).ok().as_ref() {
-                links.remove(&link);
-            } else {
-                fs::remove_file(link)?;
-            }
+    let points_to =
+        |link: &Path, target: &Path| fs::read_link(link).is_ok_and(|found| found == target);
+    directories.iter().try_for_each(|name| fs::create_dir_all(root.join(name)))?;
+    let mut result = Ok(());
+    for (link, target) in std::mem::replace(own, wanted) {
+        if !own.contains_key(&link) && points_to(&link, &target) {
+            result = result.and(fs::remove_file(link));
         }
     }
-    links.iter().try_for_each(|(link, target)| std::os::unix::fs::symlink(target, link))
+    for (link, target) in own.iter().filter(|(link, target)| !points_to(link, target)) {
+        // If the path exists and cannot be removed, creating the link fails.
+        let _ = fs::remove_file(link);
+        result = result.and(std::os::unix::fs::symlink(target, link));
+    }
+    result
 }
 
 /// Replicas use NVMe over TCP, and keep their own timeouts.
@@ -132,7 +147,9 @@ fn list_names(device: &Path) -> Vec<(&'static str, String)> {
     if !device.join("device").exists() || read(device, "hidden") == "1" {
         return Vec::new();
     }
-    let ids = list_ids(device).into_iter().map(|id| ("by-id", id));
+    let bus_ids = [find_ata_id(device), find_usb_id(device), find_mmc_id(device)];
+    let ids =
+        list_ids(device).into_iter().chain(bus_ids.into_iter().flatten()).map(|id| ("by-id", id));
     ids.chain(find_path(device).map(|path| ("by-path", path))).collect()
 }
 
@@ -170,6 +187,47 @@ fn list_ids(disk: &Path) -> Vec<String> {
         rest = tail;
     }
     ids
+}
+
+/// The ATA Information page (SAT-4) has the disk's IDENTIFY DEVICE data, in which each pair of characters is swapped.
+fn find_ata_id(disk: &Path) -> Option<String> {
+    let page = fs::read(disk.join("device/vpd_pg89")).ok()?;
+    let (words, _) = page.get(60..)?.as_chunks::<2>();
+    let decode = |words: &[[u8; 2]]| {
+        escape(&Vec::from_iter(words.iter().flat_map(|[low, high]| [*high, *low])))
+    };
+    let (serial, model) = (decode(words.get(10..20)?), decode(words.get(27..47)?));
+    (!model.is_empty()).then(|| format!("ata-{}", append_serial(model, &serial)))
+}
+
+/// Names a disk by its SCSI vendor and model, the USB device's serial number, and its target and LUN.
+fn find_usb_id(disk: &Path) -> Option<String> {
+    let usb = disk.ancestors().find(|directory| directory.join("idVendor").exists())?;
+    let scsi_address = disk
+        .iter()
+        .rev()
+        .filter_map(|part| part.to_str())
+        .find(|part| part.matches(':').count() == 3)?;
+    let unit = scsi_address.splitn(3, ':').last()?;
+    let read_first = |scsi_attribute, usb_attributes: [&str; 2]| {
+        let fallbacks = usb_attributes.into_iter().map(|attribute| read(usb, attribute));
+        let mut values = std::iter::once(read(disk, scsi_attribute)).chain(fallbacks);
+        values.find(|value| !value.is_empty()).unwrap_or_default()
+    };
+    let vendor = read_first("device/vendor", ["manufacturer", "idVendor"]);
+    let model = read_first("device/model", ["product", "idProduct"]);
+    Some(format!("usb-{vendor}_{}-{unit}", append_serial(model, &read(usb, "serial"))))
+}
+
+/// The boot areas of an eMMC, such as `mmcblk0boot0`, have no link.
+fn find_mmc_id(disk: &Path) -> Option<String> {
+    disk.file_name()?.to_str()?.strip_prefix("mmcblk")?.parse::<u32>().ok()?;
+    let [name, serial] = ["device/name", "device/serial"].map(|file| read(disk, file));
+    (!name.is_empty() && !serial.is_empty()).then(|| format!("mmc-{name}_{serial}"))
+}
+
+fn append_serial(model: String, serial: &str) -> String {
+    if serial.is_empty() { model } else { format!("{model}_{serial}") }
 }
 
 /// Names a disk by its PCI address, and its address on that controller.
@@ -238,7 +296,8 @@ mod tests {
             fs::create_dir_all(path.with_file_name(""))?;
             fs::write(path, content)?;
         }
-        update(&sysfs, &root)?;
+        let mut own = Links::new();
+        update(&sysfs, &root, &mut own)?;
         for (name, device) in [
             ("nvme-Amazon_Elastic_Block_Store_vol0abc", "nvme1n1"),
             ("scsi-0HC_Volume_4711", "sdb"),
@@ -254,8 +313,69 @@ mod tests {
             EBS_TIMEOUT_MILLISECONDS
         );
         fs::remove_dir_all(sysfs.join("sdb"))?;
-        update(&sysfs, &root)?;
+        update(&sysfs, &root, &mut own)?;
         assert!(!root.join("by-id/scsi-0HC_Volume_4711").is_symlink());
+        Ok(())
+    }
+
+    #[test]
+    fn ata_usb_and_mmc_disks_have_the_names_of_udev() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let identity =
+            format!("{:80}{:>20}{:14}{:40}", "", "S3Z9NB0K", "", "Samsung SSD 860  EVO 1TB");
+        let page: Vec<u8> =
+            identity.as_bytes().chunks(2).flat_map(|pair| [pair[1], pair[0]]).collect();
+        let usb_disk = "2-1/2-1:1.0/host6/6:0:0:1/block/sdb";
+        for (file, content) in [
+            ("sda/device/vpd_pg89", page.as_slice()),
+            ("sda/sda1/partition", b"1\n"),
+            ("2-1/idVendor", b"0781\n"),
+            ("2-1/manufacturer", b" USB\n"),
+            ("2-1/serial", b"4C53\n"),
+            (&format!("{usb_disk}/device/vendor"), b"        \n"),
+            (&format!("{usb_disk}/device/model"), b"SD/MMC Reader   \n"),
+            ("mmcblk0/device/name", b"SC32G\n"),
+            ("mmcblk0/device/serial", b"0x1a2b3c4d\n"),
+            ("mmcblk0boot0/device/name", b"SC32G\n"),
+            ("mmcblk0boot0/device/serial", b"0x1a2b3c4d\n"),
+            ("sdc/device/vpd_pg89", b"\0\x89\0\0"),
+        ] {
+            let path = directory.path().join(file);
+            fs::create_dir_all(path.with_file_name(""))?;
+            fs::write(path, content)?;
+        }
+        for (device, expected) in [
+            ("sda", "ata-Samsung_SSD_860_EVO_1TB_S3Z9NB0K"),
+            ("sda/sda1", "ata-Samsung_SSD_860_EVO_1TB_S3Z9NB0K-part1"),
+            (usb_disk, "usb-USB_SD_MMC_Reader_4C53-0:1"),
+            ("mmcblk0", "mmc-SC32G_0x1a2b3c4d"),
+            ("mmcblk0boot0", ""),
+            ("sdc", ""),
+        ] {
+            let names = list_names(&directory.path().join(device));
+            assert_eq!(String::from_iter(names.into_iter().map(|(_, name)| name)), expected);
+        }
+        Ok(())
+    }
+
+    #[test]
+    fn links_of_others_are_kept() -> io::Result<()> {
+        let directory = tempfile::tempdir()?;
+        let find_path = |name: &str| directory.path().join("by-id").join(name);
+        let mut own = Links::new();
+        let mut replace = |links: &[(&str, &str)]| {
+            let wanted = links.iter().map(|(name, target)| (find_path(name), target.into()));
+            replace_links(directory.path(), &["by-id"], &mut own, wanted.collect())
+        };
+        replace(&[("moved", "sda"), ("removed", "sdb"), ("taken", "sdc")])?;
+        fs::remove_file(find_path("taken"))?;
+        for name in ["google-data", "taken"] {
+            std::os::unix::fs::symlink("sdx", find_path(name))?;
+        }
+        replace(&[("moved", "sdd")])?;
+        let targets = ["moved", "removed", "taken", "google-data"]
+            .map(|name| fs::read_link(find_path(name)).ok());
+        assert_eq!(targets, [Some("sdd".into()), None, Some("sdx".into()), Some("sdx".into())]);
         Ok(())
     }
 }
