@@ -140,6 +140,7 @@ fn changes(
 /// Confirms the config in try mode.
 pub(crate) fn confirm(init: &mut Init, digest: &str) -> Result<(), String> {
     init.config.keep(digest)?;
+    init.pin_nics();
     info(&format!("config {digest} stays"));
     init.broadcast(&Event::Config(init.config.status().clone()));
     Ok(())

@@ -215,6 +215,13 @@ impl Init {
         Ok(())
     }
 
+    /// Stores which NIC each link uses. A config on trial must leave the record of the previous one intact.
+    pub(crate) fn pin_nics(&mut self) {
+        if self.state.is_mounted() && self.shutdown.is_none() && !self.config.status().on_trial {
+            self.network.pin_nics();
+        }
+    }
+
     /// Feeds the watchdog, unless a reset is the only remaining recovery.
     pub(crate) fn feed_watchdog(&mut self) {
         let now = uptime();

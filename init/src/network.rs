@@ -7,6 +7,7 @@ use std::fs::File;
 use std::io::{self, Write as _};
 use std::net::IpAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
+use std::path::Path;
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -23,6 +24,7 @@ mod bonds_vlans;
 pub(crate) mod child;
 mod link_order;
 mod links;
+mod pins;
 mod time;
 
 /// Configuration of the network process, sent once at startup.
@@ -30,6 +32,8 @@ mod time;
 pub(crate) struct NetworkConfig {
     /// DHCP or static addresses.
     pub(crate) network: Network,
+    /// The NICs that the links have used before.
+    pub(crate) pins: pins::Pins,
     /// Hostname to send to DHCP servers.
     pub(crate) hostname: Option<String>,
     /// Configured NTP servers. If empty, see [`time::Source::select`].
@@ -48,12 +52,20 @@ impl NetworkConfig {
         let machine = config.map(|config| config.machine.clone()).unwrap_or_default();
         let cluster = config.map(|it| vec![it.cluster.pod_cidr, it.cluster.service_cidr]);
         Self {
+            pins: pins::load(Path::new(pins::FILE), &machine.network),
             network: machine.network,
             hostname: machine.hostname,
             time_servers: machine.time_servers,
             cluster: cluster.unwrap_or_default(),
             ..Self::default()
         }
+    }
+
+    /// Whether both configs have the same links on the same NICs.
+    fn has_same_links(&self, other: &Self) -> bool {
+        let ports = pins::list_ports();
+        let resolve = |config: &Self| pins::resolve(&config.network, &config.pins, &ports);
+        self.network.links == other.network.links && resolve(self) == resolve(other)
     }
 }
 
@@ -132,13 +144,30 @@ impl NetworkSupervisor {
             }
             Some(before) if before == desired => {}
             Some(before) => {
-                if before.network.links != desired.network.links {
+                if !desired.has_same_links(&before) {
                     (self.status, self.is_another) = (NetworkStatus::default(), true);
                 }
                 // This exit is intentional, so skip the restart backoff.
                 self.step(Event::Serving);
                 self.child = None;
             }
+        }
+    }
+
+    /// Stores which NIC each link uses, for later boots.
+    pub(crate) fn pin_nics(&mut self) {
+        let Some(config) = self.desired.as_mut().filter(|config| !config.network.links.is_empty())
+        else {
+            return;
+        };
+        let current = pins::resolve(&config.network, &config.pins, &pins::list_ports());
+        let updated = pins::update(&config.pins, current, &self.status);
+        if updated == config.pins {
+            return;
+        }
+        match pins::save(Path::new(pins::FILE), &config.network, &updated) {
+            Ok(()) => config.pins = updated,
+            Err(error) => warn(&format!("cannot write {}: {error}", pins::FILE)),
         }
     }
 

@@ -161,6 +161,7 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     };
     // The network was started with the previous config, or without one.
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
+    init.pin_nics();
     outcome
 }
 

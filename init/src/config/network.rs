@@ -76,32 +76,51 @@ pub struct Addressing {
 
 impl PortMatch {
     fn selects(&self, port: &NetworkPort) -> bool {
-        matches_optional_glob(self.name.as_deref(), &port.name)
-            && matches_optional_glob(self.mac.as_deref(), &port.mac)
+        matches_optional_glob(self.name.as_deref(), &port.name) && self.selects_hardware(port)
+    }
+
+    fn selects_hardware(&self, port: &NetworkPort) -> bool {
+        matches_optional_glob(self.mac.as_deref(), &port.mac)
             && matches_optional_glob(self.driver.as_deref(), &port.driver)
             && matches_optional_glob(self.pci.as_deref(), &port.pci)
     }
 }
 
 impl Network {
-    /// Returns the NICs of each link, in link order. A NIC goes to the first link that selects it.
-    pub fn assign<'a>(&self, ports: &'a [NetworkPort]) -> Vec<Vec<&'a NetworkPort>> {
+    /// Returns the NICs of each link, in link order. `pins` has the MAC addresses that each link has used before. A link keeps the first of
+    /// those NICs that is present, even if its name has changed. Every other NIC goes to the first link that selects it.
+    pub fn assign<'a>(
+        &self,
+        ports: &'a [NetworkPort],
+        pins: &[Vec<String>],
+    ) -> Vec<Vec<&'a NetworkPort>> {
         let mut free: Vec<&NetworkPort> = ports.iter().collect();
-        let of = |link: &Link| {
-            let (wanted, most) = match &link.kind {
+        let mut assigned = vec![Vec::new(); self.links.len()];
+        let is_unique = |mac: &&String| ports.iter().filter(|port| port.mac == **mac).count() == 1;
+        for ((link, own), macs) in self.links.iter().zip(&mut assigned).zip(pins) {
+            let LinkKind::Port(selector) = &link.kind else { continue };
+            let find_free = |mac: &String| {
+                free.iter().position(|port| port.mac == *mac && selector.selects_hardware(port))
+            };
+            let position = macs.iter().filter(is_unique).find_map(find_free);
+            own.extend(position.map(|position| free.remove(position)));
+        }
+        for (link, own) in self.links.iter().zip(&mut assigned).filter(|(_, own)| own.is_empty()) {
+            let (selectors, most) = match &link.kind {
                 LinkKind::Port(wanted) => (std::slice::from_ref(wanted), 1),
                 LinkKind::Bond { ports, .. } => (ports.as_slice(), usize::MAX),
-                LinkKind::Vlan { .. } => return Vec::new(),
+                LinkKind::Vlan { .. } => continue,
             };
-            let is_selected = |port: &mut &NetworkPort| wanted.iter().any(|it| it.selects(port));
-            free.extract_if(.., is_selected).take(most).collect()
-        };
-        self.links.iter().map(of).collect()
+            let is_selected =
+                |port: &mut &NetworkPort| selectors.iter().any(|selector| selector.selects(port));
+            own.extend(free.extract_if(.., is_selected).take(most));
+        }
+        assigned
     }
 
     /// Returns an error message for the first link that matches no NIC, listing the available NICs.
     pub fn unmatched_link(&self, ports: &[NetworkPort]) -> Option<String> {
-        let mut links = self.links.iter().zip(self.assign(ports));
+        let mut links = self.links.iter().zip(self.assign(ports, &[]));
         let at = links.position(|(link, its)| {
             its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })
         })?;

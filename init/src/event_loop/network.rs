@@ -37,6 +37,7 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
         let _ = init.settings.set_hostname(&name);
     }
     init.network.status = status.clone();
+    init.pin_nics();
     init.broadcast(&Event::Network(status));
 }
 

@@ -17,6 +17,7 @@ pub(super) type DesiredLink = (u32, Addressing);
 pub(super) fn build(
     netlink: &mut Netlink,
     network: &Network,
+    pins: &[Vec<String>],
 ) -> Result<Vec<DesiredLink>, NetlinkError> {
     let present = netlink.links()?;
     let physical = || present.iter().filter(|link| is_port(link));
@@ -29,7 +30,7 @@ pub(super) fn build(
     let link_of = |port: &NetworkPort| physical().find(|link| link.name == port.name);
     let tried = |done: Result<(), NetlinkError>| done.unwrap_or_else(|error| report_error(&error));
     let mut made: Vec<Option<u32>> = Vec::new();
-    for (link, ports) in network.links.iter().zip(network.assign(&ports)) {
+    for (link, ports) in network.links.iter().zip(network.assign(&ports, pins)) {
         let found = match link.kind {
             LinkKind::Port(_) => ports.first().and_then(|port| link_of(port)).cloned(),
             LinkKind::Bond { mode, .. } => {

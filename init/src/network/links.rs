@@ -258,9 +258,22 @@ impl Links {
     }
 
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
-        let wanted = bonds_vlans::build(&mut self.netlink, &self.config.network)?;
+        let wanted =
+            bonds_vlans::build(&mut self.netlink, &self.config.network, &self.config.pins)?;
         let present = self.netlink.links()?;
-        self.links.retain(|index, _| wanted.iter().any(|(wanted, _)| wanted == index));
+        let is_unwanted = |index: &u32, link: &mut ManagedLink| {
+            !wanted
+                .iter()
+                .any(|(wanted, addressing)| wanted == index && *addressing == link.addressing)
+        };
+        // A pinned NIC that appears late takes the addresses over from another.
+        for (index, link) in self.links.extract_if(.., is_unwanted) {
+            let leased = link.client.lease().map(|lease| lease.address);
+            for address in link.addressing.addresses.iter().copied().chain(leased) {
+                // The NIC may have been removed.
+                let _ = self.netlink.delete_address(index, address);
+            }
+        }
         for (metric, (index, addressing)) in (FIRST_METRIC..).zip(wanted) {
             let Some(link) = present.iter().find(|link| link.index == index) else { continue };
             if let Err(error) = self.manage(link, addressing, metric, now) {

@@ -31,7 +31,7 @@ fn nic_is_assigned_to_first_matching_link() {
         port("eth3", "52:54:00:cc:00:04", "igb", "0000:06:00.0"),
     ];
     let names = |ports: Vec<&NetworkPort>| ports.iter().map(|it| &*it.name).collect::<String>();
-    let assigned: Vec<_> = network.assign(&ports).into_iter().map(names).collect();
+    let assigned: Vec<_> = network.assign(&ports, &[]).into_iter().map(names).collect();
     assert_eq!(assigned, ["eth1", "eth0eth2", ""]);
     assert_eq!(network.unmatched_link(&ports), None);
     let lack = network.unmatched_link(&ports[1..2]).expect("the bond has none");

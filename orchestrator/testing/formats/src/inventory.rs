@@ -45,7 +45,7 @@ const EXEMPT_TYPES: &[&str] = &[
     "None, Metadata, Request, RequestResponse",
     "RequestReceived, ResponseStarted, ResponseComplete, Panic",
     // Messages between PID 1 and children that run the same executable.
-    "network, hostname, time_servers, seed, cluster, is_another",
+    "network, pins, hostname, time_servers, seed, cluster, is_another",
     "Network, Time, Warning",
     "Loaded, Failed, Done",
     "Early, Data, Late, Esp, Guard, SoftGuard, Variables, Medium, Encryption",
