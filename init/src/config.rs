@@ -21,6 +21,7 @@ pub use network::{Addressing, Link, LinkKind, Network, PortMatch};
 pub use podium_link::Cidr;
 pub use yaml::{is_foreign_user_data, text_from_bytes};
 
+pub mod devices;
 pub mod diff;
 pub mod document;
 mod firewall;
@@ -41,7 +42,7 @@ pub const API_VERSION: &str = "podium.dev/v1";
 /// The `kind` that [`decode`] accepts.
 pub const KIND: &str = "MachineConfig";
 /// Config schema level that this build supports. Increment it for any addition that older releases reject.
-pub const LEVEL: u32 = 8;
+pub const LEVEL: u32 = 9;
 /// Maximum config file size: a few pages of settings plus the cluster's initial manifests.
 pub const BYTES_MAX: usize = 1 << 20;
 /// Length of an Ed25519 public key.

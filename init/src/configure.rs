@@ -3,7 +3,7 @@
 
 use std::time::Duration;
 
-use podium_init::config::{ConfigError, Machine, MachineConfig, diff};
+use podium_init::config::{ConfigError, Machine, MachineConfig, devices, diff};
 use podium_init::hardware;
 use podium_init::protocol::{ConfigPlan, ConfigSource, Event, ShutdownKind, StateStatus};
 
@@ -16,7 +16,7 @@ use crate::disk::selection::{Contents, Decision, DiskPreference, decide, has_sta
 use crate::init::Init;
 use crate::node_supervisor::Role;
 use crate::settings::sysctl;
-use crate::{install, network};
+use crate::{hardware_wait, install, network};
 
 /// Bounds of the try mode timeout: long enough to verify a config, and short enough that it is not forgotten.
 const TRY_TIMEOUT_RANGE: [Duration; 2] = [Duration::from_secs(5), Duration::from_secs(3600)];
@@ -62,7 +62,8 @@ pub(crate) fn apply(
     Ok(ConfigPlan { digest, changes })
 }
 
-/// Returns an error message if the config needs a module, sysctl or NIC that this machine or its image lacks.
+/// Returns an error message if the config needs a module, sysctl or NIC that this machine or its image lacks, or if it would offer a disk
+/// to pods.
 fn unmet_requirement(init: &Init, machine: &Machine) -> Option<String> {
     let modules = &init.modules.loader;
     if let Some(name) = machine.modules.iter().find(|name| !modules.has(name)) {
@@ -83,6 +84,12 @@ fn unmet_requirement(init: &Init, machine: &Machine) -> Option<String> {
             "machine.sysctls.{}: the kernel has no such parameter",
             name.replace('/', ".")
         ));
+    }
+    if !machine.devices.is_empty() {
+        let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
+        if let Err(error) = devices::check(&machine.devices, &hardware::devices::list()) {
+            return Some(error.to_string());
+        }
     }
     machine.network.unmatched_link(&hardware::ports())
 }

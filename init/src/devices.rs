@@ -4,11 +4,11 @@ pub(crate) mod block;
 pub(crate) mod firmware;
 pub(crate) mod power;
 pub(crate) mod tpm;
-pub(crate) mod uevent;
 pub(crate) mod watchdog;
 
+use podium_init::uevent::Uevents;
+
 use power::PowerButton;
-use uevent::Uevents;
 use watchdog::Watchdog;
 
 /// The devices that PID 1 has open.

@@ -1,5 +1,7 @@
 //! Read-only hardware inventory from `/sys` and `/proc`: NICs, disks and CPU features, including Node Feature Discovery labels.
 
+pub mod devices;
+
 use std::collections::BTreeSet;
 use std::fmt;
 use std::fs;
@@ -223,7 +225,7 @@ fn labels_of(processors: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTr
     all.map(|name| format!("{LABELS}/{name}")).collect()
 }
 
-fn entries(folder: &str) -> Vec<PathBuf> {
+fn entries(folder: impl AsRef<Path>) -> Vec<PathBuf> {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
     entries.map(|entry| entry.path()).collect::<BTreeSet<_>>().into_iter().collect()
 }

@@ -6,7 +6,7 @@
 //! - [`ca_discovery`]: token-based discovery of the cluster CA.
 //! - [`ext4`]: file system creation from templates, for STATE and volumes.
 //! - [`device_mapper`]: devices for STATE encryption and for holding I/O on [`replicated_volumes`].
-//! - [`hardware`]: inventory of NICs, disks and CPU features.
+//! - [`hardware`]: inventory of NICs, disks, character devices and CPU features.
 //! - [`maintenance`]: the protocol for machines that have no config or cannot unlock their disk.
 //! - [`sealing`]: key derivation for an encrypted STATE.
 //! - [`heap`]: allocator tuning for `node`.
@@ -17,6 +17,7 @@
 //! - [`slots`]: crash-safe A/B boot slots on the EFI system partition.
 //! - [`flight_recorder`]: logs and shutdown causes of recent boots.
 //! - [`stderr`]: console output that never fails or blocks.
+//! - [`uevent`]: the kernel's hotplug events.
 //!
 //! Boot phases, disk handling and process supervision are in this crate's binary.
 
@@ -46,5 +47,7 @@ pub mod replicated_volumes;
 pub mod sealing;
 pub mod slots;
 pub mod stderr;
+#[cfg(target_os = "linux")]
+pub mod uevent;
 
 pub use architecture::{Architecture, UnknownArchitecture};

@@ -28,7 +28,7 @@ pub use client::{Client, ClientError, Events};
 /// Path of PID 1's control socket. Only root may connect.
 pub const SOCKET: &str = "/run/podium/init.sock";
 /// The version of this protocol.
-pub const VERSION: u8 = 4;
+pub const VERSION: u8 = 5;
 
 /// A request to PID 1.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]

@@ -3,6 +3,7 @@
 use std::path::Path;
 
 use podium_init::protocol::{self, ClockSource, StateStatus};
+use podium_init::uevent::Uevents;
 
 use crate::boot_timeout;
 use crate::console::{chain, info, uptime, warn};
@@ -10,7 +11,6 @@ use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
 use crate::devices::power::PowerButton;
 use crate::devices::tpm::{Tpm, TpmError};
-use crate::devices::uevent::Uevents;
 use crate::devices::watchdog::Watchdog;
 use crate::disk::scan;
 use crate::hardware_wait;

@@ -76,6 +76,7 @@ pub fn between(
         "machine.maxPods": machine.max_pods,
         "machine.podPidsLimit": machine.pod_pids_limit,
         "machine.systemReserved": machine.system_reserved,
+        "machine.devices": machine.devices,
         "registries": registries,
         "imageSignatures": image_signatures,
         "netboot": netboot,

@@ -8,10 +8,12 @@ use serde::{Deserialize, Serialize};
 use super::Problem;
 use super::source_map::SourceMap;
 
+mod devices;
 mod firewall;
 mod machine;
 mod network;
 
+pub use devices::{DeviceResource, DeviceSelector};
 pub use firewall::{Firewall, FirewallRule};
 pub use machine::{
     Disk, Encryption, Install, Machine, Proxy, State, Storage, SystemReserved, Taint, Time,

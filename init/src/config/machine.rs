@@ -6,6 +6,7 @@ use std::fmt;
 use serde::{Deserialize, Serialize};
 
 use super::Network;
+use super::devices::DeviceResource;
 use crate::hardware::{Drive, DriveKind, matches};
 
 /// Machine-specific settings, all optional.
@@ -42,6 +43,8 @@ pub struct Machine {
     /// Maximum number of processes and threads in one pod. `None` selects the default.
     pub pod_pids_limit: Option<u32>,
     pub system_reserved: SystemReserved,
+    /// Devices that pods request as extended resources.
+    pub devices: Vec<DeviceResource>,
 }
 
 /// Resources that pods cannot request. `None` selects the default.

@@ -1,10 +1,10 @@
-//! Parsers for values that have several common notations: sizes, MAC addresses and PCI addresses.
+//! Parsers for values that have several common notations: sizes, MAC addresses, PCI addresses and device IDs.
 
 use crate::hardware::matches;
 
 /// A smaller number without a unit is more likely gigabytes or megabytes than bytes.
 const BARE_BYTES_MIN: u64 = 100_000_000;
-const WILDCARDS: [char; 3] = ['*', '?', '['];
+pub(super) const WILDCARDS: [char; 3] = ['*', '?', '['];
 
 /// Parses `200GB`, `200 G`, `1.5TiB`, `200Gi` or a number of bytes. As in Kubernetes, a unit without `i` is decimal.
 pub(super) fn size_bytes(text: &str) -> Option<u64> {
@@ -60,4 +60,15 @@ pub(super) fn pci(text: &str) -> Option<String> {
     let is_valid = address.chars().all(|c| c.is_ascii_hexdigit() || ":.*?[]-".contains(c));
     let is_whole = address.contains(WILDCARDS) || matches("????:??:??.[0-7]", &address);
     (is_valid && is_whole).then_some(address)
+}
+
+/// Converts a vendor and product ID, as `lsusb`, `lspci -nn` or sysfs prints them, to the form `10c4:ea60`.
+pub(super) fn parse_device_id(text: &str) -> Option<String> {
+    let text = text.trim().trim_matches(['[', ']']).to_ascii_lowercase();
+    let parse = |number: &str| {
+        let digits = number.strip_prefix("0x").unwrap_or(number);
+        u16::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))
+    };
+    let (vendor, product) = text.split_once(':')?;
+    Some(format!("{:04x}:{:04x}", parse(vendor)?, parse(product)?))
 }

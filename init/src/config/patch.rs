@@ -13,8 +13,12 @@ use super::document::Document;
 use super::source_map::{SourceMap, child};
 use super::{ConfigError, Problem, decode, yaml};
 
-const MERGE_KEYS: [(&str, &str); 3] =
-    [("registries", "host"), ("imageSignatures", "images"), ("machine.disks", "name")];
+const MERGE_KEYS: [(&str, &str); 4] = [
+    ("registries", "host"),
+    ("imageSignatures", "images"),
+    ("machine.disks", "name"),
+    ("machine.devices", "name"),
+];
 /// The endings of fields whose values a difference does not show.
 const SECRET_FIELDS: [&str; 5] = [".token", "Token", ".password", ".manifests", "proxy.url"];
 
@@ -83,6 +87,7 @@ impl Patch {
         // An item may be merged into one that has the required fields.
         for (list, field, value) in [
             ("/machine/disks", "disk", Value::from(Map::new())),
+            ("/machine/devices", "selectors", Value::Array(Vec::new())),
             ("/imageSignatures", "keys", Value::Array(Vec::new())),
         ] {
             let items =

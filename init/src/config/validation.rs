@@ -14,6 +14,7 @@ use super::{
 };
 use crate::hardware::matches;
 
+mod devices;
 mod firewall;
 mod images;
 mod machine;
@@ -47,13 +48,14 @@ const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
 /// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select other
 /// hardware or turn a protection off.
-const NEVER_EMPTY: [&str; 12] = [
+const NEVER_EMPTY: [&str; 13] = [
     "cluster.firewall",
     "cluster.firewall.*",
     "cluster.voterToken",
     "cluster.joinToken",
     "cluster.podSecurity",
     "cluster.upgradeKeys",
+    "*machine.devices*.selectors*.*",
     "*machine.state.disk",
     "*machine.state.encryption",
     "*machine.network.link",
@@ -137,6 +139,9 @@ pub(super) fn check(
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
     let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    if document.machine.iter().chain(newcomers).any(|machine| !machine.devices.is_empty()) {
+        return 9;
+    }
     if cluster.firewall.is_some()
         || document.machine.iter().chain(newcomers).any(machine::needs_level_8)
     {

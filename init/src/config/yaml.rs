@@ -8,7 +8,7 @@ use super::source_map::{SourceMap, child};
 use super::{BYTES_MAX, Problem};
 
 /// Example values for mappings that users tend to write as a string or a list, by the end of their path.
-const EXAMPLES: [(&str, &str); 17] = [
+const EXAMPLES: [(&str, &str); 19] = [
     ("disk", "disk: {path: /dev/sda}"),
     ("install", "install: {disk: {path: /dev/sda}}"),
     ("state", "state: {disk: /dev/vda}"),
@@ -24,6 +24,8 @@ const EXAMPLES: [(&str, &str); 17] = [
     ("labels", "labels: {rack: a1}"),
     ("sysctls", "sysctls: {vm.swappiness: 10}"),
     ("taints", "- {key: dedicated, value: db, effect: NoSchedule}"),
+    ("devices", "- {name: example.com/zigbee, selectors: [{usb: 10c4:ea60}]}"),
+    ("selectors", "- {usb: 10c4:ea60}"),
     ("registries", "- {host: docker.io, mirrors: [{url: https://mirror.example}]}"),
     ("mirrors", "- {url: https://mirror.example}"),
 ];

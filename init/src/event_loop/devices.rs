@@ -1,12 +1,12 @@
 //! Event handlers for device hotplug and the power button.
 
 use podium_init::protocol::ShutdownKind;
+use podium_init::uevent::Uevents;
 
 use super::GRACE;
 use crate::boot::{Boot, LATE_PHASES};
 use crate::console::{chain, warn};
 use crate::devices::power::PowerButton;
-use crate::devices::uevent::Uevents;
 use crate::disk::storage;
 use crate::guest_agent;
 use crate::init::Init;
@@ -14,7 +14,7 @@ use crate::init::Init;
 pub(super) fn handle_uevents(init: &mut Init) {
     let mut disks = false;
     let mut has_block_events = false;
-    while let Some(event) = init.devices.uevents.as_ref().and_then(Uevents::next) {
+    while let Some(event) = init.devices.uevents.as_ref().and_then(Uevents::receive) {
         if event.subsystem == "input" {
             init.devices.power_buttons = PowerButton::find();
         }

@@ -9,7 +9,9 @@ use std::time::Duration;
 use thiserror::Error;
 
 use crate::frame::{self, Decoder, FrameError};
-use crate::{ContainerConfig, Event, ExecConfig, ExecExit, Failure, PodStatus, Reply, Request};
+use crate::{
+    CharDevice, ContainerConfig, Event, ExecConfig, ExecExit, Failure, PodStatus, Reply, Request,
+};
 
 /// A failed request to a shim.
 #[derive(Debug, Error)]
@@ -109,6 +111,11 @@ impl Client {
     /// Starts a created container.
     pub fn start(&mut self, id: &str) -> Result<(), ClientError> {
         self.done(&Request::Start { id: id.to_owned() }, &[])
+    }
+
+    /// Replaces a container's changeable devices.
+    pub fn set_devices(&mut self, id: &str, devices: Vec<CharDevice>) -> Result<(), ClientError> {
+        self.done(&Request::SetDevices { id: id.to_owned(), devices }, &[])
     }
 
     /// Signals a container's init process.

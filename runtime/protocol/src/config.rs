@@ -134,6 +134,15 @@ pub struct Device {
     pub read_only: bool,
 }
 
+/// A character device that can be added to and removed from a running container.
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct CharDevice {
+    /// The path of its node, below `/dev`.
+    pub path: String,
+    pub major: u32,
+    pub minor: u32,
+}
+
 /// The user and groups of a container's init process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunAs {

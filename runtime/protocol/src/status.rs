@@ -2,7 +2,7 @@
 
 use serde::{Deserialize, Serialize};
 
-use crate::{ContainerConfig, ExecConfig, TerminalSize};
+use crate::{CharDevice, ContainerConfig, ExecConfig, TerminalSize};
 
 /// A request to a shim.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -38,6 +38,9 @@ pub enum Request {
     /// non-blocking. A slow reader blocks the container's output, and is detached after reading nothing for minutes. Answered by
     /// [`Reply::Done`]; the attachment ends with the connection or the container.
     Attach { id: String },
+    /// Replace the devices that a container has besides [`ContainerConfig::devices`]. The first such request must precede `Start`.
+    /// Descriptors that are open stay usable. Answered by [`Reply::Done`], even if the container has exited.
+    SetDevices { id: String, devices: Vec<CharDevice> },
 }
 
 /// A shim's reply.

@@ -13,14 +13,15 @@ use std::os::fd::OwnedFd;
 
 use libcontainer::container::Container as RuntimeContainer;
 use podium_shim_protocol::{
-    ContainerConfig, ContainerState, ContainerStatus, ExitRecord, Failure, FailureKind, Stdio,
-    User, WallTime,
+    CharDevice, ContainerConfig, ContainerState, ContainerStatus, ExitRecord, Failure, FailureKind,
+    Stdio, User, WallTime,
 };
 
 use crate::attach::{Attachment, Input};
 use crate::cgroup::ManagedCgroup;
 use crate::external_runtime::SandboxedContainer;
 use crate::failure;
+use crate::hotplug::{Hotplug, HotplugError};
 use crate::log::{Log, Stream};
 
 /// The highest signal number (SIGRTMAX). The kernel has 64 signals on every supported architecture.
@@ -62,6 +63,8 @@ pub(crate) struct Container {
     pub(crate) outputs: Vec<Output>,
     pub(crate) input: Option<Input>,
     pub(crate) terminal: Option<OwnedFd>,
+    /// `None` if the container cannot have devices.
+    pub(crate) hotplug: Option<Hotplug>,
     pub(crate) attachments: Vec<Attachment>,
     /// Whether output is paused for a slow attached client.
     pub(crate) waits: bool,
@@ -99,6 +102,7 @@ impl Container {
             outputs: Vec::new(),
             input: None,
             terminal: None,
+            hotplug: None,
             attachments: Vec::new(),
             waits: false,
         }
@@ -150,6 +154,17 @@ impl Container {
         }
         self.state = State::Running { pid, started_at: now };
         Ok(())
+    }
+
+    /// Replaces the container's changeable devices, unless it has exited.
+    pub(crate) fn set_devices(&mut self, devices: &[CharDevice]) -> Result<(), HotplugError> {
+        let hotplug = self.hotplug.as_mut().ok_or(HotplugError::Unsupported)?;
+        match self.state {
+            State::Created { pid } => hotplug.open(pid)?,
+            State::Running { .. } => {}
+            State::Ending { .. } | State::Exited(_) => return Ok(()),
+        }
+        hotplug.set(self.group.path(), devices)
     }
 
     /// Signals the init process, if it may be alive.

@@ -19,6 +19,7 @@ use crate::cgroup::{CgroupError, ManagedCgroup};
 use crate::container::Runtime;
 use crate::external_runtime;
 use crate::failure;
+use crate::hotplug::Hotplug;
 use crate::identity::Identity;
 use crate::log::Stream;
 use crate::pause_process::Namespace;
@@ -40,6 +41,8 @@ pub(crate) struct CreatedContainer {
     pub(crate) input: Option<OwnedFd>,
     /// The terminal's master side.
     pub(crate) terminal: Option<OwnedFd>,
+    /// `None` if the container cannot have devices.
+    pub(crate) hotplug: Option<Hotplug>,
 }
 
 /// The files of one container.
@@ -198,11 +201,12 @@ fn build(
 
     let name = config.cgroup_name.as_ref().unwrap_or(&config.id);
     let group = made_group.insert(pod.group.child(name).map_err(|error| group_failure(&error))?);
-    let mut nodes = Vec::new();
+    let (mut nodes, mut device_filter) = (Vec::new(), None);
     // The cgroup of a sandboxed container has only the runtime's helper processes. The pod's limits bound the sandbox.
     if pod.external.is_none() {
         group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
-        nodes = grant_devices(pod, config, &identity, group, capabilities.contains("NET_ADMIN"))?;
+        (nodes, device_filter) =
+            grant_devices(pod, config, &identity, group, capabilities.contains("NET_ADMIN"))?;
     }
     let mut value = spec::build(&SpecInputs {
         pod: &pod.config,
@@ -229,22 +233,25 @@ fn build(
     let created = run(pod, config, filter, group, identity)?;
     // The container now has its own mounts, so the staged ones are no longer needed.
     staging::clear(&folder.staged());
-    Ok(created)
+    let hotplug =
+        pod.users.is_none().then(|| Hotplug::new(device_filter, !spec::brings_dev(config)));
+    Ok(CreatedContainer { hotplug, ..created })
 }
 
-/// Applies the cgroup's device filter, and returns the nodes to create in the container's `/dev`.
+/// Applies the cgroup's device filter, and returns it with the nodes to create in the container's `/dev`.
 fn grant_devices(
     pod: &Pod,
     config: &ContainerConfig,
     identity: &Identity,
     group: &ManagedCgroup,
     allow_tun: bool,
-) -> Result<Vec<devices::Node>, Failure> {
+) -> Result<(Vec<devices::Node>, Option<devices::Filter>), Failure> {
     let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
     let mut nodes = given
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?
         .concat();
+    let mut filter = None;
     // Privileges in a user namespace do not reach the machine's devices.
     if config.security.privileged && pod.users.is_none() {
         let mut others = devices::machine_nodes();
@@ -252,11 +259,12 @@ fn grant_devices(
         others.retain(|other| !spec::is_mounted_over(config, &other.path));
         nodes.extend(others);
     } else {
-        devices::restrict(group.path(), &nodes, allow_tun)
-            .map_err(|error| failure::of(FailureKind::System, &error))?;
+        let system = |error: devices::DeviceError| failure::of(FailureKind::System, &error);
+        let filter = filter.insert(devices::Filter::new(&nodes, allow_tun).map_err(system)?);
+        filter.attach(group.path(), &[]).map_err(system)?;
     }
     nodes.retain(|node| node.path.starts_with("/dev"));
-    Ok(nodes)
+    Ok((nodes, filter))
 }
 
 fn write_specification(
@@ -311,7 +319,7 @@ fn run(
         terminal = Some(master);
     }
     let user = User { uid: identity.uid, gid: identity.gid, groups: identity.groups };
-    Ok(CreatedContainer { pid, user, group, runtime, outputs, input, terminal })
+    Ok(CreatedContainer { pid, user, group, runtime, outputs, input, terminal, hotplug: None })
 }
 
 /// Creates the init process and returns its PID.

@@ -11,7 +11,7 @@ use std::path::{Path, PathBuf};
 
 use libcgroups::v2::devices::{bpf, program};
 use oci_spec::runtime::{LinuxDeviceCgroup, LinuxDeviceCgroupBuilder, LinuxDeviceType};
-use podium_shim_protocol::Device;
+use podium_shim_protocol::{CharDevice, Device};
 use thiserror::Error;
 
 #[derive(Debug, Error)]
@@ -45,21 +45,55 @@ const DEFAULT_DEVICES: [(i64, Option<i64>); 9] = [
     (136, None),
 ];
 
-/// Restricts a cgroup to the default devices and the `given` ones. Privileged containers have no filter.
-pub(crate) fn restrict(group: &Path, given: &[Node], allow_tun: bool) -> Result<(), DeviceError> {
-    // The kernel reads the licence up to its NUL, which the binding does not add.
-    const LICENSE: &str = "Apache-2.0\0";
-    let mut rules = rules(given)?;
-    if allow_tun {
-        rules.push(rule(LinuxDeviceType::C, Some(10), Some(200), "rw")?);
+/// The device filter of a container. Privileged containers have none.
+pub(crate) struct Filter {
+    /// The rules that apply for the container's whole life.
+    rules: Vec<LinuxDeviceCgroup>,
+}
+
+impl Filter {
+    /// Allows the default devices and the `given` ones.
+    pub(crate) fn new(given: &[Node], allow_tun: bool) -> Result<Self, DeviceError> {
+        let mut rules = rules(given)?;
+        if allow_tun {
+            rules.push(rule(LinuxDeviceType::C, Some(10), Some(200), "rw")?);
+        }
+        Ok(Self { rules })
     }
-    let program = program::Program::from_rules(&rules, false)?;
-    let group = fs::File::open(group)?;
-    let filter = bpf::prog::load(LICENSE, program.bytecodes())?;
-    let attached = bpf::prog::attach(filter, group.as_raw_fd());
-    // The cgroup holds a reference to the program, so the descriptor can be closed.
-    let _ = nix::unistd::close(filter);
-    Ok(attached?)
+
+    /// Replaces the cgroup's filter with this one, which also allows the `hotplugged` devices. Access needs the consent of all attached
+    /// programs, so it is never wider than either filter.
+    pub(crate) fn attach(
+        &self,
+        group: &Path,
+        hotplugged: &[CharDevice],
+    ) -> Result<(), DeviceError> {
+        // The kernel reads the licence up to its NUL, which the binding does not add.
+        const LICENSE: &str = "Apache-2.0\0";
+        let mut rules = self.rules.clone();
+        for CharDevice { major, minor, .. } in hotplugged {
+            rules.push(rule(
+                LinuxDeviceType::C,
+                Some((*major).into()),
+                Some((*minor).into()),
+                "rw",
+            )?);
+        }
+        let program = program::Program::from_rules(&rules, false)?;
+        let group = fs::File::open(group)?;
+        let previous = bpf::prog::query(group.as_raw_fd())?;
+        let mut result = bpf::prog::load(LICENSE, program.bytecodes()).and_then(|filter| {
+            let attached = bpf::prog::attach(filter, group.as_raw_fd());
+            // The cgroup holds a reference to the program, so the descriptor can be closed.
+            let _ = nix::unistd::close(filter);
+            attached
+        });
+        for filter in previous {
+            result = result.and_then(|()| bpf::prog::detach2(filter.fd, group.as_raw_fd()));
+            let _ = nix::unistd::close(filter.fd);
+        }
+        Ok(result?)
+    }
 }
 
 fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {

@@ -31,6 +31,7 @@ mod external_runtime;
 mod failure;
 mod fd_leaks;
 mod hooks;
+mod hotplug;
 mod identity;
 mod launch;
 mod log;

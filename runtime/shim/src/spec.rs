@@ -125,7 +125,7 @@ pub(crate) fn is_mounted_over(container: &ContainerConfig, path: &Path) -> bool 
 }
 
 /// Whether one of the container's mounts has the destination `/dev`.
-fn brings_dev(container: &ContainerConfig) -> bool {
+pub(crate) fn brings_dev(container: &ContainerConfig) -> bool {
     container.mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"))
 }
 

@@ -71,7 +71,7 @@ pub(crate) enum Command {
     Shutdown(power::Options),
     /// Change the config of several machines, including those that are off or join later.
     Patch(patch::Options),
-    /// List a machine's disks, mounts, processes, links, routes, sockets or kernel messages.
+    /// List a machine's disks, devices, mounts, processes, links, routes, sockets or kernel messages.
     Get(inspection::GetArgs),
     /// Capture a machine's packets.
     Capture(inspection::CaptureArgs),

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 
 use serde::{Deserialize, Deserializer, Serialize};
 
-use super::Network;
+use super::{DeviceResource, Network};
 
 /// Machine-specific settings.
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]
@@ -56,6 +56,9 @@ pub struct Machine {
     /// Resources that pods cannot request.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub system_reserved: Option<SystemReserved>,
+    /// Devices that pods request as extended resources.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub devices: Vec<DeviceResource>,
 }
 
 /// The difference between a Node's capacity and its allocatable resources.

@@ -90,6 +90,7 @@ impl Validator<'_> {
             max_pods: machine.max_pods,
             pod_pids_limit: machine.pod_pids_limit,
             system_reserved: SystemReserved { cpu_millicores, memory_mib },
+            devices: self.check_devices(&format!("{at}.devices"), machine.devices),
         }
     }
 
@@ -229,22 +230,29 @@ impl Validator<'_> {
 
     /// Validates label syntax early, because an invalid label or taint would make the API server reject the Node.
     fn key_and_value(&mut self, at: &str, key: &str, value: &str) {
-        let is_name = |text: &str, inside: &str| {
-            let edge = |c: char| c.is_ascii_alphanumeric();
-            text.len() <= 63
-                && text.starts_with(edge)
-                && text.ends_with(edge)
-                && text.chars().all(|c| edge(c) || inside.contains(c))
-        };
-        let is_domain = |it: &str| {
-            it.len() <= 253 && it == it.to_lowercase() && it.split('.').all(|it| is_name(it, "-"))
-        };
-        let is_key = match key.split_once('/') {
-            Some((domain, name)) => is_domain(domain) && is_name(name, "-_."),
-            None => is_name(key, "-_."),
-        };
-        if !is_key || !(value.is_empty() || is_name(value, "-_.")) {
+        if !is_qualified_name(key) || !(value.is_empty() || is_name(value, "-_.")) {
             self.problem(at, "key and value must be at most 63 letters, digits and inner '-', '_', '.'; a domain and '/' may be in front of the key");
         }
     }
+}
+
+/// Checks the syntax of a label key or a resource name.
+pub(super) fn is_qualified_name(key: &str) -> bool {
+    let is_domain = |domain: &str| {
+        domain.len() <= 253
+            && domain == domain.to_lowercase()
+            && domain.split('.').all(|label| is_name(label, "-"))
+    };
+    match key.split_once('/') {
+        Some((domain, name)) => is_domain(domain) && is_name(name, "-_."),
+        None => is_name(key, "-_."),
+    }
+}
+
+fn is_name(text: &str, inside: &str) -> bool {
+    let edge = |c: char| c.is_ascii_alphanumeric();
+    text.len() <= 63
+        && text.starts_with(edge)
+        && text.ends_with(edge)
+        && text.chars().all(|c| edge(c) || inside.contains(c))
 }

@@ -192,6 +192,11 @@ impl Agent {
         facts
     }
 
+    /// Updates the devices of [`AgentConfig::device_resources`], also in running containers.
+    pub fn set_device_resources(&self, resources: Vec<crate::DeviceResource>) {
+        self.host.devices.set_configured(resources);
+    }
+
     /// Completes when the device counts in [`Agent::node_facts`] have changed. Only one task may wait.
     pub async fn devices_changed(&self) {
         self.host.devices.capacity_changed.notified().await;

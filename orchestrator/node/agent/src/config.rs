@@ -7,6 +7,8 @@ use std::time::Duration;
 use podium_limits::sizing;
 use podium_pod_lifecycle::WITHDRAW_LIMIT;
 
+use crate::devices::DeviceResource;
+
 /// Node resources reserved for the system (the kubelet's `systemReserved`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Reserved {
@@ -39,6 +41,8 @@ pub struct AgentConfig {
     pub kubelet_dir: PathBuf,
     /// The directories of CDI spec files, in order of rising priority.
     pub cdi_dirs: Vec<PathBuf>,
+    /// The extended resources of the machine config, with the devices that are present at startup.
+    pub device_resources: Vec<DeviceResource>,
     /// The parent directory of the pods' log directories.
     pub log_dir: PathBuf,
     /// Where cgroup2 is mounted.
@@ -81,6 +85,7 @@ impl AgentConfig {
             state_dir: PathBuf::from("/var/lib/podium/pods"),
             kubelet_dir: PathBuf::from("/var/lib/kubelet"),
             cdi_dirs: vec![PathBuf::from("/etc/cdi"), PathBuf::from("/var/run/cdi")],
+            device_resources: Vec::new(),
             log_dir: PathBuf::from("/var/log/pods"),
             cgroup_root: PathBuf::from("/sys/fs/cgroup"),
             cgroup_parent: "/kubepods".to_owned(),

@@ -2,6 +2,7 @@
 //!
 //! A pod gets devices from [`plugins`], as extended resources, and from [`dra`] drivers, as ResourceClaims. Both describe a device as
 //! container edits, directly or by naming an entry of a [`cdi`] spec. [`pod_resources`] reports the assignments to monitoring agents.
+//! The machine config's extended resources need no plugin; see [`configured`].
 //!
 //! # Invariants
 //!
@@ -10,6 +11,7 @@
 //! - Calls for one pod are sequential. No lock that other pods need is held while a plugin works, except that of a shared claim.
 
 mod cdi;
+mod configured;
 mod dra;
 mod plugins;
 mod pod_resources;
@@ -26,7 +28,7 @@ use podium_plugin_api::server::{self, Handler};
 use podium_shim_protocol::ContainerConfig;
 use podium_types::k8s::api::core::v1::{Container, Pod};
 use podium_types::requirements::is_extended;
-use tokio::sync::{Notify, mpsc};
+use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::AgentConfig;
 use crate::disk_usage;
@@ -35,6 +37,7 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::volume_manager::StorageApi;
 
+pub use configured::DeviceResource;
 use record::{PodDevices, Records};
 
 /// The reason and message of the Event for a pod whose devices are not ready.
@@ -46,10 +49,14 @@ pub(crate) struct DeviceError {
 pub(crate) struct DeviceManager {
     api: Arc<dyn StorageApi>,
     cdi_dirs: Vec<PathBuf>,
+    /// The parent of the shims' directories.
+    run_dir: PathBuf,
     records: Records,
     state: Mutex<State>,
     /// Notified when the device counts in the Node status change.
     pub(crate) capacity_changed: Notify,
+    /// Signalled when a configured device has changed, or a pod has released its devices.
+    pod_devices_changed: watch::Sender<()>,
     /// Channel for the UIDs of pods that should retry preparing their devices.
     retries: mpsc::UnboundedSender<String>,
 }
@@ -58,11 +65,14 @@ pub(crate) struct DeviceManager {
 struct State {
     /// The devices of each pod, by UID.
     pods: BTreeMap<String, PodDevices>,
-    /// Every extended resource that a device plugin has ever registered on this node.
+    /// Every extended resource that this node has ever had from a device plugin or the machine config.
     resources: BTreeMap<String, plugins::Resource>,
     /// The registered DRA drivers, newest last. A driver has two entries during its rolling update.
     drivers: Vec<dra::Driver>,
-    claim_locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// The locks that are in use, by the UID of their pod or claim.
+    locks: BTreeMap<String, Weak<tokio::sync::Mutex<()>>>,
+    /// The UIDs of the pods that have a task for their configured devices.
+    followed: BTreeSet<String>,
     /// The UIDs of the pods whose devices are not ready.
     waiting: BTreeSet<String>,
 }
@@ -77,9 +87,29 @@ impl DeviceManager {
         let records = Records::of(config);
         let resources =
             records.resources().map(|name| (name, plugins::Resource::default())).collect();
-        let state = Mutex::new(State { pods: records.pods(), resources, ..State::default() });
-        let cdi_dirs = config.cdi_dirs.clone();
-        Arc::new(Self { api, cdi_dirs, records, state, capacity_changed: Notify::new(), retries })
+        let mut state = State { pods: records.pods(), resources, ..State::default() };
+        for resource in &config.device_resources {
+            // The record keeps pods from starting without a device once the resource is removed from the config.
+            if !state.resources.contains_key(&resource.name)
+                && let Err(error) = records.add_resource(&resource.name)
+            {
+                tracing::error!(resource = resource.name, error, "cannot record a device resource");
+            }
+            state.configure(resource.clone());
+        }
+        let uids: Vec<String> = state.pods.keys().cloned().collect();
+        let manager = Arc::new(Self {
+            api,
+            cdi_dirs: config.cdi_dirs.clone(),
+            run_dir: config.run_dir.clone(),
+            records,
+            state: Mutex::new(state),
+            capacity_changed: Notify::new(),
+            pod_devices_changed: watch::Sender::new(()),
+            retries,
+        });
+        uids.iter().for_each(|uid| manager.start_follower(uid));
+        manager
     }
 
     /// Opens the sockets for device plugins and monitoring agents. A failure, as on a full disk, must not keep other pods from running.
@@ -96,17 +126,19 @@ impl DeviceManager {
     }
 
     /// Makes all devices of a pod ready. The caller retries on error.
-    pub(crate) async fn prepare(&self, pod: &Pod) -> Result<(), DeviceError> {
+    pub(crate) async fn prepare(self: &Arc<Self>, pod: &Pod) -> Result<(), DeviceError> {
         let uid = PodRef::of(pod).uid;
         if !may_use_devices(pod) || self.records.is_ready(&uid) {
             return Ok(());
         }
+        let _guard = self.find_lock(&uid).lock_owned().await;
         let failed = |reason| move |message| DeviceError { reason, message };
         self.state().waiting.insert(uid.clone());
         self.prepare_claims(pod).await.map_err(failed("FailedPrepareDynamicResources"))?;
         self.allocate(pod).await.map_err(failed("FailedAllocateDevices"))?;
         self.save(&uid, true).await.map_err(failed("FailedAllocateDevices"))?;
         self.state().waiting.remove(&uid);
+        self.start_follower(&uid);
         Ok(())
     }
 
@@ -116,10 +148,12 @@ impl DeviceManager {
         if !self.state().pods.contains_key(uid) {
             return Ok(());
         }
+        let _guard = self.find_lock(uid).lock_owned().await;
         self.records.clear_ready(uid)?;
         self.unprepare_claims(uid).await?;
         self.records.remove(uid)?;
         self.state().pods.remove(uid);
+        self.pod_devices_changed.send_replace(());
         self.retry_waiting_pods();
         Ok(())
     }
@@ -161,6 +195,15 @@ impl DeviceManager {
             (self.records.clone(), self.update(uid, |it| it.clone()), uid.to_owned());
         let written = podium_tasks::spawn_blocking(move || records.write(&uid, devices, is_ready));
         written.await.map_err(|error| error.to_string())?
+    }
+
+    /// Returns the lock of a pod or a claim. That of a claim keeps one pod from preparing it while another unprepares it.
+    fn find_lock(&self, uid: &str) -> Arc<tokio::sync::Mutex<()>> {
+        let locks = &mut self.state().locks;
+        locks.retain(|_, lock| lock.strong_count() > 0);
+        let lock = locks.get(uid).and_then(Weak::upgrade).unwrap_or_default();
+        locks.insert(uid.to_owned(), Arc::downgrade(&lock));
+        lock
     }
 
     fn retry_waiting_pods(&self) {

@@ -64,6 +64,7 @@ mod volumes;
 
 pub use agent::{Agent, AgentError};
 pub use config::{AgentConfig, Reserved};
+pub use devices::DeviceResource;
 pub use host::AgentEnv;
 pub use interface::{
     BoxFuture, CertificateError, CertificateSource, Change, EventSink, ImageError, ImageStore,
@@ -74,6 +75,7 @@ pub use interface::{
 pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};
+pub use podium_shim_protocol::CharDevice;
 pub use runtime_class::runtime_handlers;
 pub use sandbox::ProcessLauncher;
 pub use stats::inventory::PodInventory;

@@ -10,8 +10,8 @@ use std::time::Duration;
 
 use podium_shim_protocol::frame::{self, Decoder, FrameError};
 use podium_shim_protocol::{
-    ContainerConfig, Event, ExecConfig, ExecExit, Failure, FailureKind, PodStatus, Reply, Request,
-    TerminalSize, paths,
+    CharDevice, ContainerConfig, Event, ExecConfig, ExecExit, Failure, FailureKind, PodStatus,
+    Reply, Request, TerminalSize, paths,
 };
 use thiserror::Error;
 use tokio::io::Interest;
@@ -63,6 +63,11 @@ impl Shim {
         Self { socket: paths::socket(dir) }
     }
 
+    /// Whether a shim has been started, and has not been cleaned up since.
+    pub(crate) fn exists(&self) -> bool {
+        self.socket.exists()
+    }
+
     /// Returns the pod's status.
     pub(crate) async fn status(&self) -> Result<PodStatus, ShimError> {
         match self.send_request(&Request::Status).await? {
@@ -91,6 +96,15 @@ impl Shim {
     /// Starts a created container.
     pub(crate) async fn start(&self, id: &str) -> Result<(), ShimError> {
         self.done(&Request::Start { id: id.to_owned() }).await
+    }
+
+    /// Replaces a container's changeable devices.
+    pub(crate) async fn set_devices(
+        &self,
+        id: &str,
+        devices: Vec<CharDevice>,
+    ) -> Result<(), ShimError> {
+        self.done(&Request::SetDevices { id: id.to_owned(), devices }).await
     }
 
     /// Signals a container's init process or, with `all`, kills all its processes.

@@ -6,6 +6,7 @@ mod capacity;
 mod cidrs;
 mod console_status;
 mod crash_log;
+mod devices;
 mod expulsion;
 mod firewall;
 mod gateway;
@@ -522,6 +523,9 @@ impl NodeContext {
             vec![IpAddr::V4(self.ranges.dns)],
         );
         capacity::apply(&mut config, &self.config, self.voter.is_some());
+        let resources = self.config.machine.devices.clone();
+        config.device_resources =
+            podium_tasks::spawn_blocking(move || devices::scan(&resources)).await?;
         config.drain_timeout = config.drain_timeout.saturating_mul(self.config.timings.factor);
         let file = PathBuf::from(STATE).join("network").join("addresses.json");
         std::fs::create_dir_all(Path::new(STATE).join("network"))?;
@@ -569,7 +573,11 @@ impl NodeContext {
             }),
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
-        Agent::start(config, env).await.inspect(start_disks).context("cannot start the node agent")
+        let agent = Agent::start(config, env).await.context("cannot start the node agent")?;
+        start_disks(&agent);
+        devices::watch(self.config.machine.devices.clone(), agent.clone())
+            .context("cannot listen for uevents")?;
+        Ok(agent)
     }
 
     /// The API server addresses, updated as voters change.

@@ -1,7 +1,8 @@
 //! Request handlers of the shim.
 
 use podium_shim_protocol::{
-    ContainerConfig, Event, ExecConfig, Failure, FailureKind, Reply, Request, TerminalSize,
+    CharDevice, ContainerConfig, Event, ExecConfig, Failure, FailureKind, Reply, Request,
+    TerminalSize,
 };
 
 use super::Server;
@@ -31,6 +32,7 @@ impl Server {
             Request::StopPod => self.stop_pod(),
             Request::Shutdown => self.shut_down(),
             Request::Attach { id } => self.attach(number, &id),
+            Request::SetDevices { id, devices } => self.set_devices(&id, &devices),
         };
         // Requests that take descriptors have taken them.
         let reply = result.unwrap_or_else(Reply::Failed);
@@ -67,6 +69,7 @@ impl Server {
         let parts = (pid, created.user, created.group, created.runtime);
         let mut container = Container::new(number, config, parts, log, time::now());
         container.terminal = created.terminal;
+        container.hotplug = created.hotplug;
         let watched = self.watch_streams(&mut container, created.outputs, created.input);
         let status = container.status();
         self.containers.push(container);
@@ -103,6 +106,12 @@ impl Server {
         container.start(time::now())?;
         let status = container.status();
         self.broadcast(&Event::Changed(status));
+        Ok(Reply::Done)
+    }
+
+    fn set_devices(&mut self, id: &str, devices: &[CharDevice]) -> Result<Reply, Failure> {
+        let result = self.container(id)?.set_devices(devices);
+        result.map_err(|error| failure::of(FailureKind::System, &error))?;
         Ok(Reply::Done)
     }
 

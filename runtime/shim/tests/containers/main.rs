@@ -2,6 +2,7 @@
 //! memory, CPU and PID limits. These tests only check that a missing controller fails when a limit needs it.
 
 mod extended;
+mod hotplug;
 mod lifecycle;
 mod mounts;
 mod namespaces;

@@ -21,7 +21,7 @@ pub(crate) struct GetArgs {
     #[command(flatten)]
     machine: MachineArgs,
     /// What to list.
-    #[arg(value_parser = ["disks", "mounts", "processes", "links", "routes", "sockets", "volumes", "dmesg"])]
+    #[arg(value_parser = ["disks", "mounts", "processes", "links", "routes", "sockets", "volumes", "devices", "dmesg"])]
     table: String,
 }
 

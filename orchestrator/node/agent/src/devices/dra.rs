@@ -3,7 +3,6 @@
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
-use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use podium_plugin_api::client::Service;
@@ -13,7 +12,6 @@ use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::{Pod, PodResourceClaim};
 use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
-use tokio::sync::Mutex;
 
 use super::DeviceManager;
 use super::record::{PreparedClaim, PreparedDevice};
@@ -106,7 +104,7 @@ impl DeviceManager {
 
     /// Asks the driver to prepare a ResourceClaim. The call is idempotent, so each pod that shares the claim makes it.
     async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), String> {
-        let _exclusive = self.claim_lock(&claim).lock_owned().await;
+        let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
         let service = self.driver(&claim.driver)?;
         self.update(uid, |pod| {
             pod.claims.retain(|it| !is_same(it, &claim) || it.entry != claim.entry);
@@ -137,7 +135,7 @@ impl DeviceManager {
 
     pub(super) async fn unprepare_claims(&self, uid: &str) -> Result<(), String> {
         while let Some(claim) = self.devices_of(uid).claims.pop() {
-            let _exclusive = self.claim_lock(&claim).lock_owned().await;
+            let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
             let users = self
                 .state()
                 .pods
@@ -170,15 +168,6 @@ impl DeviceManager {
         let service =
             self.state().drivers.iter().rfind(|it| it.name == name).map(|it| it.service.clone());
         service.ok_or_else(|| format!("DRA driver {name} is not registered"))
-    }
-
-    /// Returns the lock that keeps one pod from preparing a claim while another unprepares it.
-    fn claim_lock(&self, claim: &PreparedClaim) -> Arc<Mutex<()>> {
-        let locks = &mut self.state().claim_locks;
-        locks.retain(|_, lock| lock.strong_count() > 0);
-        let lock = locks.get(&claim.uid).and_then(Weak::upgrade).unwrap_or_default();
-        locks.insert(claim.uid.clone(), Arc::downgrade(&lock));
-        lock
     }
 }
 

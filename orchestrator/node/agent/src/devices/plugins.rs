@@ -18,7 +18,7 @@ use tokio::task::AbortHandle;
 
 use super::cdi::{ContainerEdits, DeviceNode, Mount};
 use super::record::Assignment;
-use super::{DeviceManager, State};
+use super::{DeviceManager, DeviceResource, State};
 use crate::interface::PodRef;
 use crate::node::NodeFacts;
 use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
@@ -27,12 +27,14 @@ const VERSION: &str = "v1beta1";
 /// Timeout for calls to a device plugin. Matches the kubelet's for PreStartContainer, the slowest call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
 
-/// An extended resource that belongs to a device plugin.
+/// An extended resource that belongs to a device plugin or to the machine config.
 #[derive(Default)]
 pub(super) struct Resource {
     /// The plugin, while it is connected.
     plugin: Option<Plugin>,
-    /// The plugin's latest device list, by device ID.
+    /// Set if the resource belongs to the machine config.
+    pub(super) configured: Option<DeviceResource>,
+    /// The latest device list, by device ID.
     pub(super) devices: BTreeMap<String, api::Device>,
     /// The task of the newest registration. Only that task may update the other fields.
     task: Option<AbortHandle>,
@@ -46,10 +48,11 @@ struct Plugin {
 
 impl Resource {
     pub(super) fn healthy(&self) -> impl Iterator<Item = &String> {
+        let is_served = self.plugin.is_some() || self.configured.is_some();
         self.devices
             .values()
-            .filter(|it| self.plugin.is_some() && it.health == "Healthy")
-            .map(|it| &it.ID)
+            .filter(move |device| is_served && device.health == "Healthy")
+            .map(|device| &device.ID)
     }
 }
 
@@ -93,6 +96,11 @@ impl DeviceManager {
         if !is_extended(name) || !names::qualified_name(name).is_empty() {
             return Err(format!(
                 "resource_name: {name:?} is not an extended resource name, such as example.com/gpu"
+            ));
+        }
+        if self.is_configured(name) {
+            return Err(format!(
+                "resource_name: {name} is defined by machine.devices in the machine config"
             ));
         }
         let service = Service { socket, name: "v1beta1.DevicePlugin", timeout: CALL_TIMEOUT };
@@ -207,7 +215,11 @@ impl DeviceManager {
     }
 
     async fn assign(&self, request: &Request<'_>) -> Result<(), String> {
-        let plugin = self.plugin(request.resource).ok_or("its device plugin is not running")?;
+        if self.is_configured(request.resource) {
+            return self.state().reserve(request, &[]).map(drop);
+        }
+        let missing = "its device plugin is not running, and machine.devices does not define it";
+        let plugin = self.plugin(request.resource).ok_or(missing)?;
         let (held, free) = self.state().candidates(request)?;
         let mut preferred = Vec::new();
         if plugin.options.get_preferred_allocation_available && held.len() < request.count {
@@ -230,8 +242,13 @@ impl DeviceManager {
         Ok(())
     }
 
-    /// Calls PreStartContainer on the plugins that require it.
+    /// Checks that the container's configured devices are present, and calls PreStartContainer on the plugins that require it.
     pub(crate) async fn pre_start(&self, uid: &str, container: &str) -> Result<(), String> {
+        if let Some(resource) = self.state().find_missing(uid, container) {
+            return Err(format!(
+                "the device for {resource} is unplugged, or machine.devices no longer selects it"
+            ));
+        }
         for assignment in self.devices_of(uid).assignments {
             if assignment.container == container && assignment.needs_pre_start {
                 let missing =
@@ -246,6 +263,10 @@ impl DeviceManager {
             }
         }
         Ok(())
+    }
+
+    fn is_configured(&self, name: &str) -> bool {
+        self.state().resources.get(name).is_some_and(|resource| resource.configured.is_some())
     }
 
     fn plugin(&self, resource: &str) -> Option<Plugin> {

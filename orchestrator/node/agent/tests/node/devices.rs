@@ -1,4 +1,4 @@
-//! Device tests with a fake that is both a device plugin and a DRA driver.
+//! Device tests with a fake that is both a device plugin and a DRA driver, and with the devices of a machine config.
 
 use std::convert::Infallible;
 use std::fs;
@@ -12,7 +12,7 @@ use hyper::body::{Body, Frame, Incoming};
 use hyper::server::conn::http2::Builder;
 use hyper::service::service_fn;
 use hyper_util::rt::{TokioExecutor, TokioIo};
-use podium_agent::Change;
+use podium_agent::{Change, CharDevice, DeviceResource};
 use podium_plugin_api::client::Service;
 use podium_plugin_api::{decode, device_plugin, dra, encode, pod_resources, registration};
 use podium_types::kind::resources;
@@ -304,6 +304,82 @@ fn shared_claim_is_unprepared_after_its_last_pod() {
             (driver.calls("NodePrepareResources"), driver.calls("NodeUnprepareResources")),
             (0, 1)
         );
+    });
+    runtime.shutdown_background();
+}
+
+/// Builds the configured resource. Each device has one node, whose minor number is its key.
+fn configure(shares: u32, minors: &[u32]) -> Vec<DeviceResource> {
+    let build_device = |minor: &u32| {
+        let node = CharDevice { path: format!("/dev/gpu{minor}"), major: 226, minor: *minor };
+        (minor.to_string(), vec![node])
+    };
+    let devices = minors.iter().map(build_device).collect();
+    vec![DeviceResource { name: GPU.to_owned(), shares, container_path: None, devices }]
+}
+
+/// Lists the minor numbers of the configured devices in the container `c`.
+fn list_minors(machine: &Machine, uid: &str) -> Vec<u32> {
+    let devices = machine.shims.list_devices(&machine.shim_dir(uid), &instance(machine, uid, "c"));
+    devices.into_iter().map(|device| device.minor).collect()
+}
+
+#[test]
+fn configured_devices_are_shared_and_counted() {
+    let (machine, spec) = (Machine::new(), json!({"containers": [gpu_container("c", 1)]}));
+    machine.known(|known| known.device_resources = configure(2, &[0, 1]));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        assert_eq!(agent.node_facts().await.allocatable[GPU], "4");
+        for (uid, minor) in [("a", 0), ("b", 1), ("d", 0), ("e", 1)] {
+            run(&machine, &agent, uid, spec.clone()).await;
+            assert_eq!(list_minors(&machine, uid), [minor], "{uid}");
+        }
+        run(&machine, &agent, "plain", json!({"containers": [{"name": "c", "image": "redis:1"}]}))
+            .await;
+        assert!(list_minors(&machine, "plain").is_empty());
+        agent.take(Change::Pod(machine.create("f", spec))).await;
+        machine.wait("no share", |known| waiting_message_contains(known, "f", "available 0")).await;
+        delete(&machine, &agent, "b").await;
+        machine.wait_running("f", "c", 0).await;
+        assert_eq!(list_minors(&machine, "f"), [1]);
+        let error = register(&machine, GPU).await.expect_err("rejected");
+        assert!(error.contains("is defined by machine.devices"), "{error}");
+    });
+    runtime.shutdown_background();
+}
+
+#[test]
+fn running_container_follows_its_configured_device_across_restarts() {
+    let (machine, spec) = (Machine::new(), json!({"containers": [gpu_container("c", 1)]}));
+    let has_minors = |minors: &[u32]| list_minors(&machine, "a") == minors;
+    machine.known(|known| known.device_resources = configure(1, &[0]));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "a", spec.clone()).await;
+        agent.set_device_resources(configure(1, &[]));
+        machine.wait("the removal", |_| has_minors(&[])).await;
+        assert_eq!(agent.node_facts().await.allocatable[GPU], "0");
+        agent.set_device_resources(configure(1, &[5]));
+        machine.wait("the replacement", |_| has_minors(&[5])).await;
+    });
+    drop(runtime);
+    machine.known(|known| known.device_resources = configure(1, &[0, 5]));
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        run(&machine, &agent, "b", spec.clone()).await;
+        assert_eq!([list_minors(&machine, "a"), list_minors(&machine, "b")], [[5], [0]]);
+    });
+    drop(runtime);
+    machine.known(|known| known.device_resources.clear());
+    let (runtime, agent) = start(&machine);
+    runtime.block_on(async {
+        machine.wait("the revocation", |_| has_minors(&[])).await;
+        assert_eq!(agent.node_facts().await.allocatable[GPU], "0");
+        machine.shims.exit(&machine.shim_dir("a"), &instance(&machine, "a", "c"), 1);
+        machine
+            .wait("no device", |known| waiting_message_contains(known, "a", "is unplugged"))
+            .await;
     });
     runtime.shutdown_background();
 }

@@ -14,8 +14,9 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use podium_agent::{BoxFuture, LaunchError, ShimLauncher};
 use podium_shim_protocol::frame::{self, Decoder};
 use podium_shim_protocol::{
-    ContainerConfig, ContainerState, ContainerStatus, Event, ExecConfig, ExecExit, ExitRecord,
-    Failure, FailureKind, PodConfig, PodStatus, Reply, Request, WallTime, paths, record,
+    CharDevice, ContainerConfig, ContainerState, ContainerStatus, Event, ExecConfig, ExecExit,
+    ExitRecord, Failure, FailureKind, PodConfig, PodStatus, Reply, Request, WallTime, paths,
+    record,
 };
 
 /// The fake shims of one node. Like real shims, they outlive the agent.
@@ -40,6 +41,8 @@ struct State {
     containers: Vec<(ContainerConfig, ContainerStatus)>,
     subscribers: Vec<UnixStream>,
     signals: Vec<(String, i32)>,
+    /// The changeable devices, by container ID.
+    devices: BTreeMap<String, Vec<CharDevice>>,
 }
 
 impl ShimLauncher for FakeShims {
@@ -114,6 +117,10 @@ impl FakeShims {
     pub(crate) fn signals(&self, dir: &Path) -> Vec<(String, i32)> {
         self.shim(dir).state.lock().expect("a lock").signals.clone()
     }
+
+    pub(crate) fn list_devices(&self, dir: &Path, id: &str) -> Vec<CharDevice> {
+        self.shim(dir).state.lock().expect("a lock").devices.get(id).cloned().unwrap_or_default()
+    }
 }
 
 impl Shim {
@@ -172,6 +179,10 @@ impl Shim {
             }
             Request::Remove { id } => {
                 self.state.lock().expect("a lock").containers.retain(|(config, _)| config.id != id);
+                Reply::Done
+            }
+            Request::SetDevices { id, devices } => {
+                self.state.lock().expect("a lock").devices.insert(id, devices);
                 Reply::Done
             }
             Request::StopPod => {

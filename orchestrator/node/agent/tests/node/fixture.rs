@@ -8,9 +8,10 @@ use std::time::Duration;
 
 use podium_agent::{
     Agent, AgentConfig, AgentEnv, BoxFuture, BuiltInDrivers, CertificateError, CertificateSource,
-    Change, EventSink, ImageError, ImageStore, NetworkError, ObjectReader, PodCertificateParams,
-    PodNetwork, PodRef, PodToken, PodTokenRequest, PulledImage, ServiceAddress, SignerResponse,
-    SinkError, StatusSink, SubmittedRequest, TokenError, TokenSource,
+    Change, DeviceResource, EventSink, ImageError, ImageStore, NetworkError, ObjectReader,
+    PodCertificateParams, PodNetwork, PodRef, PodToken, PodTokenRequest, PulledImage,
+    ServiceAddress, SignerResponse, SinkError, StatusSink, SubmittedRequest, TokenError,
+    TokenSource,
 };
 use podium_pod_lifecycle::{LifecycleEvent, merge_status};
 use podium_types::k8s::api::certificates::v1::ClusterTrustBundle;
@@ -40,6 +41,7 @@ pub(crate) struct FakeState {
     pub(crate) answer: Option<SignerResponse>,
     pub(crate) writes: usize,
     pub(crate) drivers: BuiltInDrivers,
+    pub(crate) device_resources: Vec<DeviceResource>,
 }
 
 /// A test node with its directories, shims and fakes. It outlives individual agents.
@@ -81,6 +83,7 @@ impl Machine {
         config.state_dir = self.path("state");
         config.kubelet_dir = self.path("kubelet");
         config.cdi_dirs = vec![self.path("cdi")];
+        config.device_resources = self.known(|known| known.device_resources.clone());
         config.log_dir = self.path("logs");
         config.cgroup_root = self.path("cgroup");
         let around = Arc::new(self.clone());

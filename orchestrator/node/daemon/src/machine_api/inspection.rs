@@ -4,6 +4,9 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::io::{ErrorKind, Read as _};
 
 use podium_api::Status;
+use podium_init::config::devices::assign;
+use podium_init::hardware::devices::{Bus, Device};
+use podium_init::protocol::{Client, SOCKET};
 use podium_init::{hardware, native};
 use podium_link::netlink::Netlink;
 use procfs::ProcError;
@@ -56,15 +59,53 @@ pub(super) fn read_table(name: &str) -> Result<Value, Status> {
         "volumes" => {
             (&["name", "class", "mode", "sizeBytes", "epoch", "revision", "inSync"], list_volumes())
         }
+        "devices" => {
+            (&["bus", "id", "address", "serial", "product", "resource", "paths"], list_devices())
+        }
         "dmesg" => (&["time", "level", "message"], list_kernel_messages()),
         _ => {
             return Err(Status::bad_request(
-                "what: must be disks, mounts, processes, links, routes, sockets, volumes or dmesg",
+                "what: must be disks, mounts, processes, links, routes, sockets, volumes, devices or dmesg",
             ));
         }
     };
     let rows = rows.map_err(|error| Status::internal(format!("cannot read {name}: {error:#}")))?;
     Ok(json!({"columns": columns, "rows": rows}))
+}
+
+/// Lists the devices that `machine.devices` can select, each with the resources that have it.
+fn list_devices() -> Rows {
+    let config = Client::connect(SOCKET)?.config()?;
+    let resources = config.map(|config| config.machine.devices).unwrap_or_default();
+    let devices = hardware::devices::list();
+    let mut owners = BTreeMap::new();
+    for (resource, selection) in resources.iter().zip(assign(&resources, &devices)) {
+        owners.extend(selection.into_values().flatten().map(|node| (&node.path, &*resource.name)));
+    }
+    let mut rows = Vec::new();
+    for Device { bus, address, id, serial, product, nodes } in &devices {
+        let usable = nodes.iter().filter(|node| !node.is_reserved);
+        let paths: Vec<&str> = usable.map(|node| &*node.path).collect();
+        let names: BTreeSet<&str> =
+            nodes.iter().filter_map(|node| owners.get(&node.path).copied()).collect();
+        let address = bus.map(|_| address);
+        let bus = bus.map(|bus| match bus {
+            Bus::Usb => "usb",
+            Bus::Pci => "pci",
+        });
+        if !paths.is_empty() {
+            rows.push(json!([
+                bus,
+                id,
+                address,
+                serial,
+                product,
+                Vec::from_iter(names).join(","),
+                paths.join(",")
+            ]));
+        }
+    }
+    Ok(rows)
 }
 
 fn list_volumes() -> Rows {

@@ -79,6 +79,10 @@ impl PodRuntime {
         if let Err(error) = huge_pages.limit(root, &group, &self.pod(), &instance.container) {
             return failed(StartStage::Start, format!("cannot limit huge pages: {error}"));
         }
+        if let Err(error) = self.host.devices.attach(&self.name.uid, &instance.container, &id).await
+        {
+            return failed(StartStage::Start, describe(&error));
+        }
         match shim.start(&id).await {
             Ok(()) => None,
             Err(error) => failed(StartStage::Start, describe(&error)),

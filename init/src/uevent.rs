@@ -10,24 +10,26 @@ const KERNEL_GROUP: u32 = 1;
 
 /// A kernel event about one device.
 #[derive(Clone, Debug, Default, PartialEq, Eq)]
-pub(crate) struct Uevent {
+pub struct Uevent {
     /// Whether the device is new.
-    pub(crate) added: bool,
+    pub added: bool,
     /// Kernel subsystem, such as `block`.
-    pub(crate) subsystem: String,
+    pub subsystem: String,
     /// Device identifier used to select a kernel module.
-    pub(crate) modalias: Option<String>,
+    pub modalias: Option<String>,
+    /// Whether the device has a node in `/dev`.
+    pub has_node: bool,
 }
 
 /// A non-blocking stream of uevents.
 #[derive(Debug)]
-pub(crate) struct Uevents {
+pub struct Uevents {
     socket: Socket,
 }
 
 impl Uevents {
     /// Starts listening. Earlier events are not replayed, so scan the existing devices afterwards.
-    pub(crate) fn open() -> io::Result<Self> {
+    pub fn open() -> io::Result<Self> {
         let mut socket = Socket::new(NETLINK_KOBJECT_UEVENT)?;
         socket.bind(&SocketAddr::new(0, KERNEL_GROUP))?;
         socket.set_non_blocking(true)?;
@@ -35,7 +37,7 @@ impl Uevents {
     }
 
     /// Returns the next pending uevent, if any.
-    pub(crate) fn next(&self) -> Option<Uevent> {
+    pub fn receive(&self) -> Option<Uevent> {
         loop {
             match self.socket.recv_from_full() {
                 Ok((message, from)) if from.port_number() == 0 => return Some(parse(&message)),
@@ -64,6 +66,7 @@ fn parse(message: &[u8]) -> Uevent {
             Some(("ACTION", action)) => event.added = action == "add" || action == "bind",
             Some(("SUBSYSTEM", subsystem)) => event.subsystem = subsystem.to_owned(),
             Some(("MODALIAS", modalias)) => event.modalias = Some(modalias.to_owned()),
+            Some(("DEVNAME", _)) => event.has_node = true,
             Some(_) | None => {}
         }
     }
@@ -78,7 +81,11 @@ mod tests {
     fn uevent_is_parsed() {
         let event = parse(b"add@/devices/x\0ACTION=add\0DEVPATH=/devices/x\0SUBSYSTEM=virtio\0MODALIAS=virtio:d1v2\0SEQNUM=7\0");
         let modalias = Some("virtio:d1v2".to_owned());
-        assert_eq!(event, Uevent { added: true, subsystem: "virtio".to_owned(), modalias });
+        assert_eq!(
+            event,
+            Uevent { added: true, subsystem: "virtio".to_owned(), modalias, has_node: false }
+        );
+        assert!(parse(b"remove@/devices/x\0ACTION=remove\0DEVNAME=ttyUSB0\0").has_node);
         assert_eq!(parse(b"remove@/devices/x\0ACTION=remove\0"), Uevent::default());
     }
 }
