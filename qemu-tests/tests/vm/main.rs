@@ -13,6 +13,7 @@ mod client_expectations;
 mod clients;
 mod consistency;
 mod crash_logs;
+mod devices;
 mod diagnosis;
 mod endpoint_draining;
 mod error_reporting;

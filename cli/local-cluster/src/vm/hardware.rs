@@ -52,6 +52,8 @@ pub struct Board {
     pub strange_card: bool,
     /// The file of a second disk, which can be made to fail.
     pub data_disk: Option<PathBuf>,
+    /// Further values for QEMU's `-device`.
+    pub extra_devices: &'static [&'static str],
     /// The backend of the serial port.
     pub serial: Serial,
     /// Whether its own disk stops responding after the first 4 KiB, until [`super::Vm::release_disk`].
@@ -112,6 +114,7 @@ impl Default for Board {
             slot: false,
             strange_card: false,
             data_disk: None,
+            extra_devices: &[],
             serial: Serial::File,
             stalled_disk: false,
         }
@@ -215,6 +218,7 @@ impl Board {
             let bus = if self.slot { SLOT } else { "pcie.0" };
             all.push(("-device", format!("{UNSUPPORTED_NIC},id={CARD},bus={bus},romfile=")));
         }
+        all.extend(self.extra_devices.iter().map(|device| ("-device", (*device).to_owned())));
         all
     }
 

@@ -66,7 +66,8 @@ impl Vm {
         Ok(())
     }
 
-    pub(super) fn order(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
+    /// Runs a QMP command.
+    pub fn order(&mut self, command: &str, arguments: Value) -> anyhow::Result<()> {
         let name = self.name();
         let running = self.running.as_mut().with_context(|| format!("{name} is off"))?;
         running.qmp.command(command, arguments).map(drop)
