@@ -36,12 +36,12 @@ mod node;
 pub mod plan;
 mod pod;
 mod pvc;
-mod quarantine;
 mod reason;
 mod references;
 mod rejected_pods;
 mod service;
 pub mod service_path;
+mod stalled;
 mod summary;
 mod trouble;
 mod workload;
@@ -123,7 +123,7 @@ impl DiagnosisContext<'_> {
             survey.add(machines::check_all(&cache));
             survey.add(cluster::find_deleted_voters(&cache));
             survey.add(certificate::check_authority(&cache));
-            survey.add(quarantine::all(&cache, ""));
+            survey.add(stalled::all(&cache, ""));
             survey.add(Some(capacity::pod_network(&cache)).filter(Trouble::is_wrong));
             survey.add(Some(cluster::upgrade(&cache)).filter(Trouble::is_wrong));
             survey.add(Some(backup::plan(&cache)).filter(Trouble::is_wrong));
@@ -132,11 +132,11 @@ impl DiagnosisContext<'_> {
         if namespace.is_empty() {
             for it in cache.summaries(&resources::NAMESPACES, None) {
                 survey.add(NamespaceView::new(&cache, it.name()).all());
-                survey.add(quarantine::all(&cache, it.name()));
+                survey.add(stalled::all(&cache, it.name()));
             }
         } else {
             survey.add(NamespaceView::new(&cache, namespace).all());
-            survey.add(quarantine::all(&cache, namespace));
+            survey.add(stalled::all(&cache, namespace));
         }
         survey.add(cache.report_unreadable(home));
         survey.sort_and_truncate();
@@ -152,7 +152,7 @@ impl DiagnosisContext<'_> {
         let (kind, object) = object.split_once('.').ok_or(LookupError::NotFound)?;
         let cache = ObjectCache::new(self);
         let found = self.find(&cache, namespace, kind, object)?;
-        let mut found = quarantine::one(&cache, namespace, kind, object).into_iter().chain(found);
+        let mut found = stalled::one(&cache, namespace, kind, object).into_iter().chain(found);
         let found = if further { found.find(|it| it.name == name) } else { found.next() };
         if cache.is_over_budget(namespace) {
             let diagnosis = NamespaceView::new(&cache, namespace).incomplete();

@@ -98,6 +98,8 @@ reasons! {
     QuotaExceeded,
     /// The API server rejects pod creation for another reason.
     CreateRefused,
+    /// The API server keeps refusing another write of a controller.
+    WriteRefused,
     /// The registry has no such image, or the image name is invalid.
     ImageNotFound,
     /// The registry requires credentials, and the pod's image pull Secret is unset or does not exist.

@@ -12,6 +12,23 @@ use crate::panic_containment::{EVENT_PREFIX, PANICKED, RESUMED};
 use crate::step::Step;
 use crate::{Now, ObjectKey, namespace};
 
+/// The reason of the Event that a controller repeats while the API server keeps refusing one of its writes.
+pub const WRITE_REFUSED: &str = "WriteRefused";
+/// The reason of the Event that ends a series of [`WRITE_REFUSED`] Events.
+pub const WRITE_UNBLOCKED: &str = "WriteUnblocked";
+/// The name prefix of those Events, so that they can be listed without reading all Events.
+pub const REFUSAL_PREFIX: &str = "refused.";
+
+/// Returns the name prefix of the Events that `podium why` reports. Only the cluster's components may use their reasons.
+#[must_use]
+pub fn reserved_prefix(reason: &str) -> Option<&'static str> {
+    match reason {
+        PANICKED | RESUMED => Some(EVENT_PREFIX),
+        WRITE_REFUSED | WRITE_UNBLOCKED => Some(REFUSAL_PREFIX),
+        _ => None,
+    }
+}
+
 /// The type of an Event.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Severity {
@@ -85,7 +102,7 @@ impl EventRecord {
             &self.message,
             self.component,
         ]);
-        let prefix = if [PANICKED, RESUMED].contains(&&*self.reason) { EVENT_PREFIX } else { "" };
+        let prefix = reserved_prefix(&self.reason).unwrap_or_default();
         // Clients find Events by the object's name, so keep as much of it as fits in 253 characters.
         let base: String = prefix.chars().chain(about.key.name.chars()).take(236).collect();
         let name = format!("{}.{hash:.16}", base.trim_end_matches(['.', '-']));

@@ -179,6 +179,15 @@ pub enum Deletion {
     Definition,
 }
 
+/// Whether admission webhooks and policies see the writes of Podium's own components to a kind. They always see those of users.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum SystemWrites {
+    /// The components keep their own state in these objects, and must be able to while a webhook is down.
+    Exempt,
+    /// The objects hold only what users write.
+    Admitted,
+}
+
 /// The kind of query that a virtual resource answers. Such resources are not stored. Most are reviews: the client creates one and gets the
 /// result in its status.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -248,6 +257,8 @@ pub struct ResourceDefinition {
     pub verbs: &'static [Verb],
     pub subresources: Vec<Subresource>,
     pub deletion: Deletion,
+    /// Every `podium.dev` kind must declare this. The API server has the rules for the other kinds.
+    pub system_writes: Option<SystemWrites>,
     /// For a virtual resource, the kind of query that it answers. `None` if its objects are stored.
     pub question: Option<ReviewKind>,
     /// Whether an update may leave out the resourceVersion.
@@ -287,6 +298,7 @@ impl ResourceDefinition {
             verbs: Verb::ALL,
             subresources: Vec::new(),
             deletion: Deletion::Immediate,
+            system_writes: None,
             question: None,
             unconditional_update: true,
             returns_deleted: false,

@@ -36,6 +36,7 @@
 //!   never both spend a shared limit such as a Deployment's surge.
 //! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful create resets the
 //!   backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
+//! - A write that keeps being refused is reported in Events (`refusals`).
 //! - Events are recorded after their step has succeeded, and block nothing.
 //! - A key is reconciled only when it is enqueued or its timer fires.
 //! - A deferrable plan ([`Plan::may_wait`](crate::Plan::may_wait)) is deferred, then recomputed with all changes since.
@@ -69,12 +70,14 @@ use crate::workloads::autoscaler::{MetricsPoller, Summaries};
 
 mod backlog;
 mod quarantine;
+mod refusals;
 #[cfg(test)]
 mod tests;
 mod work_queue;
 
 use backlog::BacklogPublisher;
 use quarantine::Quarantine;
+use refusals::{Refusals, Write};
 
 pub use backlog::Backlog;
 pub use work_queue::{TaskKey, WorkQueue};
@@ -220,7 +223,7 @@ pub enum Action {
 
 struct Run {
     task: TaskKey,
-    verbs: Vec<Verb>,
+    writes: Vec<Write>,
     /// Kubernetes Events to record once their API calls succeed.
     reports: Vec<Report>,
     revision: u64,
@@ -251,6 +254,7 @@ pub struct Driver {
     meter: MetricsPoller,
     bulletin: BacklogPublisher,
     quarantine: Quarantine,
+    refusals: Refusals,
     /// The number of dropped Events.
     dropped_events: u64,
 }
@@ -283,6 +287,7 @@ impl Driver {
             meter: MetricsPoller::default(),
             bulletin: BacklogPublisher::default(),
             quarantine: Quarantine::default(),
+            refusals: Refusals::default(),
             dropped_events: 0,
         };
         driver.queue.reached(driver.cache.revision());
@@ -491,6 +496,9 @@ impl Driver {
                 );
                 plans = MAX_PLANS;
             }
+            if plan.steps.is_empty() {
+                actions.extend(self.refusals.end(&self.cache, &task, now));
+            }
             if plan.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);
                 continue;
@@ -511,7 +519,7 @@ impl Driver {
             let (at_once, reports): (Vec<_>, Vec<_>) =
                 plan.reports.into_iter().partition(|report| report.of.is_none());
             self.emit_events(at_once.iter().map(|report| &report.notice), now, actions);
-            let verbs = plan.steps.iter().map(Verb::from).collect();
+            let writes = plan.steps.iter().map(Write::from).collect();
             let (calls, wake_after) = (in_order(plan.steps), plan.wake_after);
             if calls.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, wake_after);
@@ -521,7 +529,7 @@ impl Driver {
             let run = RunId(self.last_run);
             actions.push(Action::Run { run, controller: name, key: task.key.clone(), calls });
             let outcome = Outcome::Done;
-            self.runs.insert(run, Run { task, verbs, reports, revision: 0, outcome, wake_after });
+            self.runs.insert(run, Run { task, writes, reports, revision: 0, outcome, wake_after });
         }
     }
 
@@ -529,7 +537,7 @@ impl Driver {
         let Some(run) = self.runs.get_mut(&id) else { return };
         let mut fence = false;
         let (mut notices, mut panics) = (Vec::new(), Vec::new());
-        for (index, verb) in run.verbs.iter().enumerate() {
+        for (index, Write { verb, .. }) in run.writes.iter().enumerate() {
             match results.get(index).unwrap_or(&CallResult::Unknown) {
                 CallResult::Done { revision } => {
                     run.revision = run.revision.max(*revision);
@@ -556,6 +564,7 @@ impl Driver {
             }
         }
         let controller = &self.controllers[run.task.controller];
+        actions.extend(self.refusals.observe(&self.cache, controller.name(), run, results, now));
         let note = notices.first().and_then(|first| {
             contain(controller.name(), || controller.record_rejection(&self.cache, first, now))
                 .ok()?

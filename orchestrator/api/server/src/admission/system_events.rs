@@ -1,9 +1,9 @@
-//! Admission plugin that reserves the Events from which `podium why` reports a bug in Podium for the cluster's own components.
+//! Admission plugin that reserves the Events from which `podium why` reports panics and refused writes for the cluster's own components.
 
 use futures::future::BoxFuture;
+use podium_types::event_record::reserved_prefix;
 use podium_types::kind::resources;
 use podium_types::object;
-use podium_types::panic_containment::{PANICKED, RESUMED};
 use serde_json::Value;
 
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
@@ -21,17 +21,15 @@ impl ValidatingPlugin for SystemEvents {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             let is_reserved =
-                |event: &Value| event["reason"] == PANICKED || event["reason"] == RESUMED;
+                |event: &Value| event["reason"].as_str().and_then(reserved_prefix).is_some();
             let writes_reserved = *review.resource.stored_as() == resources::EVENTS
                 && review.operation != Operation::Delete
                 && (is_reserved(event) || review.old.is_some_and(is_reserved));
             if !writes_reserved || review.user.is_cluster() || review.user.is_in(MASTERS) {
                 return Ok(());
             }
-            let message = format!(
-                "reason: {PANICKED} and {RESUMED} are reserved for the cluster's components"
-            );
-            Err(Status::forbidden(&review.resource.names, object::name(event), &message))
+            let message = "reason: this reason is reserved for the cluster's components";
+            Err(Status::forbidden(&review.resource.names, object::name(event), message))
         })
     }
 }

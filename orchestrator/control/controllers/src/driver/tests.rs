@@ -293,3 +293,24 @@ fn large_queue_is_processed_in_bounded_steps() {
     assert!(driver.idle());
     assert!(steps > 2, "all was done in {steps} steps");
 }
+
+#[test]
+fn write_that_keeps_being_refused_is_reported_until_it_succeeds() {
+    let mut driver = driver();
+    let mut run = observe(&mut driver, vec![node("a", 1)], 1)[0];
+    let mut finish = |at: u64, results| {
+        let actions = driver.step(now(at), Input::Finished { run, results });
+        run = runs(&driver.step(now(at + 1000), Input::Woken)).first().copied().unwrap_or(run);
+        actions.into_iter().find_map(|action| match action {
+            Action::Report(steps) => match steps.into_iter().next()? {
+                Step::Create { object, .. } => Some(json!([object["reason"], object["message"]])),
+                _ => None,
+            },
+            _ => None,
+        })
+    };
+    assert_eq!(finish(0, refused()), None);
+    assert_eq!(finish(9000, refused()), None);
+    assert_eq!(finish(10_000, refused()), Some(json!(["WriteRefused", "Cannot update nodes: no"])));
+    assert_eq!(finish(20_000, done(2)).expect("an Event")[0], "WriteUnblocked");
+}

@@ -140,3 +140,34 @@ fn taint_eviction_and_preemption_bypass_webhooks() {
         }
     });
 }
+
+#[test]
+fn wildcard_webhook_blocks_users_but_not_the_clusters_own_records() {
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    // This pipeline cannot reach any webhook.
+    let pipeline = pipeline(&store);
+    block_on(async {
+        let configuration = json!({"metadata": {"name": "all"}, "webhooks": [{
+            "name": "all.example.com", "clientConfig": {"url": "https://example.com"},
+            "sideEffects": "None", "admissionReviewVersions": ["v1"],
+            "rules": [{"operations": ["*"], "apiGroups": ["*"], "apiVersions": ["*"], "resources": ["*/*"]}],
+        }]});
+        make(&pipeline, resources::VALIDATING_WEBHOOK_CONFIGURATIONS, "", configuration).await;
+        let stub_domain =
+            json!({"metadata": {"name": "corp.test"}, "spec": {"nameservers": ["192.0.2.1"]}});
+        for (resource, object, is_exempt) in [
+            (resources::ANNOUNCEMENTS, json!({"metadata": {"name": "192.0.2.200"}}), true),
+            (resources::POD_ROSTERS, json!({"metadata": {"name": "n1"}}), true),
+            (resources::STUB_DOMAINS, stub_domain, false),
+        ] {
+            let step = Step::Create { resource, object };
+            for (user, refusal) in [
+                (User::admin(), Some(500)),
+                (User::system("controller:test"), (!is_exempt).then_some(500)),
+            ] {
+                let made = podium_api::step_executor::make(&pipeline, &user, step.clone()).await;
+                assert_eq!(made.err().map(|status| status.code), refusal, "{step:?}");
+            }
+        }
+    });
+}

@@ -3,18 +3,17 @@
 //! - Admission configuration itself, so that a broken webhook can be removed.
 //! - Authentication and audit configuration, which webhooks cannot affect in Kubernetes either.
 //! - Writes by Podium's own components that keep nodes and pods running, such as node status, endpoints and evictions. A webhook runs in a
-//!   pod, so a failed webhook could never recover if these writes depended on it.
+//!   pod, so a failed webhook could never recover if these writes depended on it. Podium's own kinds declare this with [`SystemWrites`].
 
 use podium_types::kind::resources;
+use podium_types::resource::SystemWrites;
 use podium_types::{GroupResource, object};
 
 use super::{AdmissionRequest, Operation};
 
-const EXEMPT_RESOURCES: [GroupResource; 8] = [
+/// The Kubernetes kinds that Podium's components write without webhooks and policies.
+const EXEMPT_RESOURCES: [GroupResource; 5] = [
     resources::NODES,
-    resources::MACHINES,
-    resources::MACHINE_OPERATIONS,
-    resources::CLUSTER_UPGRADES,
     resources::LEASES,
     resources::ENDPOINTS,
     resources::ENDPOINT_SLICES,
@@ -37,6 +36,9 @@ pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     if !review.user.is_cluster() {
         return false;
     }
+    if let Some(system_writes) = review.resource.definition.system_writes {
+        return system_writes == SystemWrites::Exempt;
+    }
     if *resource == resources::PODS {
         // The deletion was already admitted when it started.
         let is_final_deletion = review.operation == Operation::Delete
@@ -46,4 +48,17 @@ pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     }
     EXEMPT_RESOURCES.contains(resource)
         || (*resource == resources::SERVICE_ACCOUNTS && review.subresource == "token")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn every_podium_kind_declares_whether_system_writes_are_exempt() {
+        for resource in podium_types::kinds::served() {
+            let is_podium_kind = resource.names.group == resources::MACHINES.group;
+            assert_eq!(resource.definition.system_writes.is_some(), is_podium_kind, "{resource:?}");
+        }
+    }
 }

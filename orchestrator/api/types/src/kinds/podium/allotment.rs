@@ -20,7 +20,7 @@ use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::object::{annotation, at, bool_at, i64_at};
 use crate::quantity::Quantity;
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 
@@ -167,6 +167,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "Allotment", AllotmentRules)
     }
 }

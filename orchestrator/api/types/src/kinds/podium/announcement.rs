@@ -16,7 +16,7 @@ use serde_json::Value;
 use super::address_pool::{AnnounceMode, check_announcement};
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, ObjectKey};
@@ -97,6 +97,7 @@ impl Announcement {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "Announcement", AnnouncementRules)
     }
 }

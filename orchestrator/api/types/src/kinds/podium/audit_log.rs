@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::identity_provider::{check_ca_bundle, check_url};
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -33,6 +33,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "AuditLog", AuditLog)
     }
 }

@@ -13,7 +13,7 @@ use crate::defaults::absent;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::kinds::batch::cron_job::{Schedule, ScheduleError};
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
 use crate::{GroupResource, names, quantity, time};
@@ -173,6 +173,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "BackupPlan", BackupPlanRules)
     }
 }

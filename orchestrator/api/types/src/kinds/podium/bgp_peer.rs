@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
 use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, text};
@@ -87,6 +87,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "BGPPeer", PeerRules)
     }
 }

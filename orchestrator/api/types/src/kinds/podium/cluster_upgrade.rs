@@ -17,7 +17,7 @@ use super::os::{OsImage, OsRelease, version_numbers};
 use crate::GroupResource;
 use crate::defaults::absent;
 use crate::object::{annotation, at, child_mut, i64_at, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::schema::{MergeMarker, by};
 use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
@@ -49,6 +49,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: vec![Subresource::status()],
         counts_generations: true,
         merge_marks: MERGE,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "ClusterUpgrade", ClusterUpgradeRules)
     }
 }

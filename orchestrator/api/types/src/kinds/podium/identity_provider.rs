@@ -13,7 +13,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::kinds::certificates::pem;
 use crate::object::at;
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, NONE, name, since_creation, string, text as text_cell};
 use crate::validation::{Path, Report, items, text};
 
@@ -27,6 +27,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "IdentityProvider", IdentityProvider)
     }
 }

@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{self, at, i64_at, str_at};
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{AGE, Column, NAME, name, since_creation, string, text};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names, time};
@@ -90,6 +90,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "JoinToken", JoinToken)
     }
 }

@@ -16,7 +16,7 @@ use super::allotment::DiskCapacity;
 use super::os::{OsOrder, OsStatus};
 use crate::GroupResource;
 use crate::object::{at, bool_at, i64_at, list_at, str_at};
-use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, SystemWrites, Verb};
 use crate::schema::{MergeMarker, by};
 use crate::table::{
     AGE, Column, NAME, UNKNOWN, condition, name, or_none, since, since_creation, string,
@@ -63,6 +63,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         subresources: subresources(),
         counts_generations: true,
         merge_marks: MERGE,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "Machine", MachineRules)
     }
 }

@@ -6,7 +6,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::object::{self, list_at};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::selector::LabelSelector;
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, text};
@@ -65,6 +65,7 @@ pub fn selects(patch: &Value, node: &Value) -> bool {
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "MachineConfigPatch", PatchRules)
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 use crate::GroupResource;
 use crate::names;
 use crate::object;
-use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, Verb};
+use crate::resource::{Action, ResourceDefinition, Rules, Scope, Subresource, SystemWrites, Verb};
 use crate::validation::{Path, Report};
 
 /// The API resource `people.podium.dev`.
@@ -30,6 +30,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![certificate],
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "Person", Person)
     }
 }

@@ -9,7 +9,7 @@ use serde_json::Value;
 
 use crate::cidr::Cidr;
 use crate::object::str_at;
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, ObjectKey};
@@ -55,6 +55,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "PodNetwork", PodNetwork)
     }
 }

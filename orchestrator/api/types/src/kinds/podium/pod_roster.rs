@@ -10,7 +10,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::object::list_at;
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, integer, name, since_creation};
 
 /// The API resource `podrosters.podium.dev`.
@@ -19,6 +19,7 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "podrosters
 pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "PodRoster", PodRoster)
     }
 }

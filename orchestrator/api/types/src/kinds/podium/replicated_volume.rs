@@ -29,7 +29,7 @@ use crate::GroupResource;
 use crate::k8s::apimachinery::pkg::apis::meta::v1::{ObjectMeta, Time};
 use crate::object::{annotation, list_at};
 use crate::quantity::Quantity;
-use crate::resource::{ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::time;
 use crate::validation::{Path, Report};
@@ -414,6 +414,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
         scope: Scope::Cluster,
         subresources: vec![Subresource::status()],
         counts_generations: true,
+        system_writes: Some(SystemWrites::Exempt),
         ..ResourceDefinition::new(RESOURCE, "ReplicatedVolume", ReplicatedVolumeRules)
     }
 }

@@ -14,7 +14,7 @@ use crate::defaults::{absent, each, text as text_or};
 use crate::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use crate::kinds::admissionregistration::matching::{client_config, set_client_defaults};
 use crate::object::{child_mut, list_at, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, or_none, since_creation, string};
 use crate::validation::{Path, Report, entries, items, text};
 use crate::{GroupResource, names};
@@ -129,6 +129,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "SchedulerProfile", ProfileRules)
     }
 }

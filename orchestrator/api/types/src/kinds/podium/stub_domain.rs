@@ -10,7 +10,7 @@ use jiff::Timestamp;
 use serde_json::Value;
 
 use crate::object::{self, list_at};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report};
 use crate::{GroupResource, names};
@@ -34,6 +34,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "StubDomain", StubDomain)
     }
 }

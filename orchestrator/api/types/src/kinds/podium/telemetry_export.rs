@@ -12,7 +12,7 @@ use serde_json::Value;
 use super::identity_provider::check_ca_bundle;
 use crate::defaults::absent;
 use crate::object::{at, child_mut, map_of};
-use crate::resource::{ResourceDefinition, Rules, Scope};
+use crate::resource::{ResourceDefinition, Rules, Scope, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, name, since_creation, string};
 use crate::validation::{Path, Report, items, text};
 use crate::{GroupResource, names};
@@ -31,6 +31,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         scope: Scope::Cluster,
         counts_generations: true,
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "TelemetryExport", TelemetryExport)
     }
 }

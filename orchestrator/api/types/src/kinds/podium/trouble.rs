@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::GroupResource;
 use crate::names;
-use crate::resource::{ResourceDefinition, ReviewKind, Rules, Verb};
+use crate::resource::{ResourceDefinition, ReviewKind, Rules, SystemWrites, Verb};
 use crate::selector::Field;
 use crate::table::{Column, NAME, NONE, integer, name, number, since, string, text};
 use crate::time::time_of;
@@ -21,6 +21,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
     ResourceDefinition {
         verbs: &[Verb::Get, Verb::List],
         question: Some(ReviewKind::Trouble),
+        system_writes: Some(SystemWrites::Admitted),
         ..ResourceDefinition::new(RESOURCE, "Trouble", Trouble)
     }
     .selectable(fields.into_iter().map(Field::path).collect())

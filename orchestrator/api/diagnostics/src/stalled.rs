@@ -1,9 +1,11 @@
-//! `podium why` check for quarantined objects: objects that a controller or node has stopped reconciling because they caused a panic.
+//! `podium why` check for objects whose reconciliation has stalled: they are quarantined after a panic, or the API server keeps refusing a
+//! controller's write.
 //!
-//! They are found through the Events that the controller or node emits repeatedly while the quarantine lasts.
+//! They are found through the Events that the controller or node emits repeatedly while that lasts.
 
 use std::collections::BTreeMap;
 
+use podium_types::event_record::{REFUSAL_PREFIX, WRITE_REFUSED, WRITE_UNBLOCKED};
 use podium_types::kinds::{self, resources};
 use podium_types::namespace::{DEFAULT, SYSTEM};
 use podium_types::panic_containment::{EVENT_PREFIX, PANICKED, RESUMED};
@@ -20,22 +22,46 @@ use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 const EVENTS_MAX: usize = 2 * crate::LISTED_MAX;
 const EVENT_BYTES_MAX: usize = 8 << 10;
 
-/// Diagnoses the objects of a namespace whose reconciliation is suspended after a panic. An empty `namespace` selects cluster-scoped ones.
+/// The Events of one cause of stalls.
+struct Cause {
+    prefix: &'static str,
+    /// The reason of the Event that is repeated during a stall.
+    stalled: &'static str,
+    /// The reason of the Event that ends it.
+    resumed: &'static str,
+    diagnose: fn(&Value) -> Trouble,
+}
+
+const CAUSES: [Cause; 2] = [
+    Cause { prefix: EVENT_PREFIX, stalled: PANICKED, resumed: RESUMED, diagnose: diagnose_panic },
+    Cause {
+        prefix: REFUSAL_PREFIX,
+        stalled: WRITE_REFUSED,
+        resumed: WRITE_UNBLOCKED,
+        diagnose: diagnose_refusal,
+    },
+];
+
+/// Diagnoses the stalled objects of a namespace. An empty `namespace` selects cluster-scoped ones.
 pub(crate) fn all(cache: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
+    CAUSES.iter().flat_map(|cause| find_stalled(cache, namespace, cause)).collect()
+}
+
+fn find_stalled(cache: &ObjectCache<'_>, namespace: &str, cause: &Cause) -> Vec<Trouble> {
     let home = if namespace.is_empty() { DEFAULT } else { namespace };
-    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + EVENT_PREFIX;
+    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + cause.prefix;
     let stored = cache.context.state.under(&prefix, EVENTS_MAX).into_iter();
     let mut events: Vec<Value> = stored
         .filter(|it| it.len() <= EVENT_BYTES_MAX)
         .filter_map(|it| serde_json::from_slice(it).ok())
         .collect();
     events.retain(|it| {
-        (it["reason"] == PANICKED || it["reason"] == RESUMED)
+        (it["reason"] == cause.stalled || it["reason"] == cause.resumed)
             && involved(it, "namespace") == namespace
             && cache.is_within(REPEATED_WITHIN_SECONDS, time_of(&it["lastTimestamp"]))
     });
-    // Within one second the panic counts as the later Event: a retry may resume and fail at once.
-    events.sort_by_key(|it| (time_of(&it["lastTimestamp"]), it["reason"] == PANICKED));
+    // Within one second the stall counts as the later Event: a retry may resume and fail at once.
+    events.sort_by_key(|it| (time_of(&it["lastTimestamp"]), it["reason"] == cause.stalled));
     let mut latest = BTreeMap::new();
     for it in &events {
         latest.insert(
@@ -44,23 +70,27 @@ pub(crate) fn all(cache: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
         );
     }
     let view = NamespaceView::new(cache, namespace);
-    let current = latest.into_values().filter(|it| it["reason"] == PANICKED && exists(&view, it));
-    let mut troubles: Vec<Trouble> = current.map(trouble).collect();
+    let current =
+        latest.into_values().filter(|it| it["reason"] == cause.stalled && exists(&view, it));
+    let mut troubles: Vec<Trouble> = current.map(cause.diagnose).collect();
     troubles.dedup_by(|one, other| one.name == other.name);
     troubles
 }
 
-/// Diagnoses one object if its reconciliation is suspended after a panic. `kind` is in lower case.
+/// Diagnoses one object if it is stalled. `kind` is in lower case.
 pub(crate) fn one(
     cache: &ObjectCache<'_>,
     namespace: &str,
     kind: &str,
     name: &str,
-) -> Option<Trouble> {
+) -> Vec<Trouble> {
     let cluster = (cache.context.sees_all && namespace == SYSTEM).then_some("");
     let scopes = Some(namespace).filter(|it| !it.is_empty()).into_iter().chain(cluster);
-    let mut troubles = scopes.flat_map(|scope| all(cache, scope));
-    troubles.find(|it| it.about.name == name && it.about.kind.eq_ignore_ascii_case(kind))
+    let mut troubles: Vec<Trouble> = scopes.flat_map(|scope| all(cache, scope)).collect();
+    troubles.retain(|trouble| {
+        trouble.about.name == name && trouble.about.kind.eq_ignore_ascii_case(kind)
+    });
+    troubles
 }
 
 fn involved<'a>(event: &'a Value, field: &str) -> &'a str {
@@ -78,7 +108,7 @@ fn exists(view: &NamespaceView<'_>, event: &Value) -> bool {
     view.get(resource.stored_as().clone(), name).is_some_and(is_same)
 }
 
-fn trouble(event: &Value) -> Trouble {
+fn diagnose_panic(event: &Value) -> Trouble {
     let [kind, namespace, name, part] =
         ["kind", "namespace", "name", "fieldPath"].map(|it| involved(event, it));
     let (about, component) =
@@ -96,4 +126,18 @@ fn trouble(event: &Value) -> Trouble {
         .into_trouble(&about, &what);
     // The object may have another diagnosis under its plain name.
     Trouble { name: format!("{}:quarantined", diagnosis.name), ..diagnosis }
+}
+
+fn diagnose_refusal(event: &Value) -> Trouble {
+    let [kind, namespace, name, key] =
+        ["kind", "namespace", "name", "fieldPath"].map(|field| involved(event, field));
+    let about = ObjectRef::new(kind, namespace, name);
+    let component = shell_safe(text(event, &["reportingComponent"]));
+    let subject = if key.is_empty() { about.to_string() } else { quote(key) };
+    let next = "Repair the webhook, policy or quota that refuses the write, or exclude the controller from it";
+    let finding = Finding::new(Reason::WriteRefused, quote(text(event, &["message"])), next);
+    let finding = finding.since(time_of(&event["firstTimestamp"]));
+    let diagnosis =
+        finding.into_trouble(&about, &format!("{component} cannot reconcile {subject}"));
+    Trouble { name: format!("{}:writerefused", diagnosis.name), ..diagnosis }
 }
