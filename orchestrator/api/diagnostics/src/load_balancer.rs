@@ -1,7 +1,8 @@
-//! Diagnosis of LoadBalancer Services that are unreachable from outside the cluster, because they have no address or no node announces it.
+//! Diagnosis of LoadBalancer Services that are unreachable from outside the cluster, because they have no address, another controller
+//! overwrites it, or no node announces it.
 
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, CLASS};
+use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, CLASS, PUBLISHED, Publication};
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
@@ -19,6 +20,11 @@ pub(crate) fn of(view: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
         return None;
     }
     let about = view.about("Service", object::name(service));
+    if let Some(finding) = find_conflict(view, service) {
+        return Some(
+            finding.into_trouble(&about, &format!("{about} has two load balancer controllers")),
+        );
+    }
     match no_address(view, service) {
         Some(finding) => Some(
             finding.into_trouble(&about, &format!("{about} is waiting for an external address")),
@@ -34,6 +40,22 @@ pub(crate) fn of(view: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
 
 fn ingress(service: &Value) -> &[Value] {
     list_at(service, &["status", "loadBalancer", "ingress"])
+}
+
+fn find_conflict(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
+    let annotation = text(service, &["metadata", "annotations", PUBLISHED]);
+    let publication = Publication::parse(annotation, view.cache.context.now)?;
+    let shown = ingress(service).iter().map(|entry| text(entry, &["ip"]).parse().ok());
+    if !publication.is_contested() || shown.eq(publication.addresses.iter().copied().map(Some)) {
+        return None;
+    }
+    let because =
+        "another one keeps overwriting the address from the AddressPool, so Podium has backed off";
+    let next = format!(
+        "Choose one: recreate the Service with the loadBalancerClass {CLASS} or the other controller's, or set onRequest on the \
+         AddressPools and remove the Service's podium.dev annotations"
+    );
+    Some(Finding::new(Reason::AddressConflict, because, next))
 }
 
 fn no_address(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {

@@ -182,6 +182,8 @@ reasons! {
     TrafficDenied,
     /// A Service has no ready endpoints for another reason.
     NoEndpoints,
+    /// Another load balancer controller keeps overwriting the address of a LoadBalancer.
+    AddressConflict,
     /// A LoadBalancer has no address.
     NoAddress,
     /// No node announces the address of a LoadBalancer.

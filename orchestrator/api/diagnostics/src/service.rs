@@ -72,9 +72,10 @@ pub(crate) fn troubles(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
     serving(view, &service).map_or_else(|| without_endpoints(view, &service), |it| vec![it])
 }
 
-/// Diagnoses a Service without endpoints. A pending LoadBalancer address is reported as well, because endpoints will not fix it.
+/// Diagnoses a Service without endpoints. A pending or contested LoadBalancer address is reported as well, because endpoints will not
+/// fix it.
 fn without_endpoints(view: &NamespaceView<'_>, service: &Value) -> Vec<Trouble> {
-    let pending = load_balancer::of(view, service).filter(|it| it.reason == Reason::NoAddress);
+    let pending = load_balancer::of(view, service).filter(|it| it.reason != Reason::NotAnnounced);
     rank_and_name(pending.into_iter().chain([empty(view, service)]).collect())
 }
 

@@ -2,7 +2,7 @@
 
 use podium_diagnostics::Reason;
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::ADDRESS_ASSIGNED;
+use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, PUBLISHED};
 use serde_json::{Value, json};
 
 use crate::fixture::{Fixture, condition, ready, says};
@@ -47,4 +47,25 @@ fn missing_load_balancer_address_is_reported_even_if_the_service_has_no_endpoint
     world.put(resources::SERVICES, "shop/web", json!({"spec": {"type": "LoadBalancer"}}));
     let reasons: Vec<_> = world.listed().iter().map(|it| world.at(&it.0).reason).collect();
     assert_eq!(reasons, [Reason::NoEndpoints, Reason::NoAddress]);
+}
+
+#[test]
+fn conflict_is_reported_while_another_controllers_status_stands() {
+    for (rewrites, ingress, is_reported) in [
+        (3, json!([]), true),
+        (3, json!([{"hostname": "lb.example.com"}]), true),
+        (3, json!([{"ip": "192.0.2.8"}]), false),
+        (2, json!([]), false),
+    ] {
+        let mut world = Fixture::with(ready());
+        let record = json!({"addresses": ["192.0.2.8"], "time": 0, "rewrites": rewrites});
+        let service = json!({
+            "metadata": {"annotations": {PUBLISHED: record.to_string()}},
+            "spec": {"type": "LoadBalancer"}, "status": {"loadBalancer": {"ingress": ingress}},
+        });
+        world.put(resources::SERVICES, "shop/web", service);
+        let reasons: Vec<_> =
+            world.listed().iter().map(|listed| world.at(&listed.0).reason).collect();
+        assert_eq!(reasons.contains(&Reason::AddressConflict), is_reported, "{rewrites} {ingress}");
+    }
 }

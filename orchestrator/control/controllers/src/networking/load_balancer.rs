@@ -14,6 +14,7 @@
 //!   Other Services may [share](sharing) it, and one of them takes it over when the holder leaves.
 //! - A Service keeps its address while the pool contains it and the Service requests no other. Pool selectors apply only at allocation.
 //! - A Service that matches no pool is never written to, because a cloud load balancer may manage it.
+//! - Addresses that another controller keeps overwriting are written again only after a backoff.
 
 mod allocator;
 mod announcers;

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use podium_types::kind::resources;
-use podium_types::kinds::podium::address_pool::{CLASS, WANTED_ADDRESSES, WANTED_POOL};
+use podium_types::kinds::podium::address_pool::{CLASS, PUBLISHED, WANTED_ADDRESSES, WANTED_POOL};
 use podium_types::kinds::podium::announcement::OFFER;
 use podium_types::{ObjectKey, Propagation};
 use serde_json::{Value, json};
@@ -288,4 +288,39 @@ fn node_addresses_serve_each_free_port_once() {
     cluster.settle();
     assert_eq!(services.each_ref().map(|key| has(&cluster, key)), [""; 5]);
     assert_at_rest(&cluster);
+}
+
+#[test]
+fn allocator_backs_off_from_another_controller_and_resumes() {
+    let foreign = json!([{"ip": "203.0.113.1"}]);
+    for (annotations, ingress, shown) in
+        [(json!({}), Value::Null, ""), (json!({WANTED_POOL: "lan"}), foreign, "203.0.113.1")]
+    {
+        let mut cluster = cluster();
+        let web = balanced(&mut cluster, "web", annotations, json!({}));
+        let overwrite = |cluster: &mut Cluster| {
+            let status = json!({"conditions": null, "loadBalancer": {"ingress": ingress}});
+            cluster.patch(&web, Some("status"), json!({"status": status}));
+            cluster.settle_for(Duration::from_secs(1));
+            has(cluster, &web)
+        };
+        for _ in 0..3 {
+            assert_eq!(overwrite(&mut cluster), "192.0.2.200");
+        }
+        assert_eq!(cluster.event_messages("AddressConflict").len(), 1);
+        assert_eq!(overwrite(&mut cluster), shown);
+        assert_eq!(cluster.names(&resources::ANNOUNCEMENTS), ["192.0.2.200"], "it stays allocated");
+        cluster.settle_for(Duration::from_secs(30));
+        assert_eq!(has(&cluster, &web), "192.0.2.200");
+        assert_eq!(overwrite(&mut cluster), shown);
+        // A new request does not wait.
+        cluster.respec(&web, json!({"loadBalancerIP": "192.0.2.201"}));
+        cluster.settle_for(Duration::from_secs(1));
+        assert_eq!(has(&cluster, &web), "192.0.2.201");
+        cluster.respec(&web, json!({"type": "ClusterIP", "loadBalancerIP": null}));
+        cluster.settle();
+        let service = cluster.api.get(&web).expect("the Service");
+        assert_eq!(service["metadata"]["annotations"].get(PUBLISHED), None);
+        assert_at_rest(&cluster);
+    }
 }

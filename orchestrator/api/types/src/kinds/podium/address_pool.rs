@@ -2,6 +2,7 @@
 //!
 //! Overlap checks are in `podium_api::admission`, and allocation is in `podium_controllers::networking::load_balancer`.
 
+mod publication;
 mod range;
 
 use std::net::IpAddr;
@@ -14,11 +15,12 @@ use serde_json::{Value, json};
 use crate::GroupResource;
 use crate::defaults::absent;
 use crate::object::{at, child_mut, list_at, map_of};
-use crate::resource::{SystemWrites, ResourceDefinition, Rules, Scope, Subresource};
+use crate::resource::{ResourceDefinition, Rules, Scope, Subresource, SystemWrites};
 use crate::table::{self, AGE, Column, NAME, integer, name, since_creation, string};
 use crate::validation::selector::label_selector;
 use crate::validation::{Path, Report, items, text};
 
+pub use publication::{PUBLISHED, Publication};
 pub use range::{AddressRange, SpanError};
 
 /// The API resource `addresspools.podium.dev`.

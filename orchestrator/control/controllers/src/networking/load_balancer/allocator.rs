@@ -7,9 +7,11 @@ use podium_types::k8s::api::core::v1::{
     LoadBalancerIngress, LoadBalancerStatus, Namespace, Node, Service, ServiceStatus,
 };
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::{Condition, Time};
-use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, AddressPool};
+use podium_types::kinds::podium::address_pool::{
+    ADDRESS_ASSIGNED, AddressPool, PUBLISHED, Publication,
+};
 use podium_types::kinds::podium::announcement::{AnnouncedService, Announcement, AnnouncementSpec};
-use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
+use podium_types::{EventRecord, Now, ObjectKey, Propagation, Severity, Step};
 use serde_json::json;
 
 use super::pools::{self, AllocationFailure, NO_POOL, NOT_AVAILABLE};
@@ -22,7 +24,7 @@ use crate::cache::{Cache, Change, SERVICE_NAME};
 use crate::controller::Controller;
 use crate::object::{Object, Typed};
 use crate::plan::Plan;
-use crate::workload::status;
+use crate::workload::{annotation, status};
 
 /// The address allocator. It has one key per Service and one for the API server.
 #[derive(Debug, Clone, Copy, Default)]
@@ -40,10 +42,12 @@ impl Controller for AddressAllocator {
             all.map(|(key, _)| (**key).clone()).chain([api()]).collect::<Vec<_>>()
         };
         let mut keys = Vec::new();
-        if change
-            .sides_of::<Service>()
-            .any(|it| is_load_balancer(it) || status_addresses(it).next().is_some())
-        {
+        let may_hold_address = |service: &Service| {
+            is_load_balancer(service)
+                || status_addresses(service).next().is_some()
+                || annotation(&service.metadata, PUBLISHED).is_some()
+        };
+        if change.sides_of::<Service>().any(|service| may_hold_address(service)) {
             keys.push((*change.key).clone());
         }
         let holder = |given: &Announcement| given.spec.service.as_ref().map_or_else(api, key_of);
@@ -162,7 +166,8 @@ fn want(cache: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
     want
 }
 
-/// Returns a plan that publishes the allocation in the Service's status, if the status is out of date.
+/// Returns a plan that publishes the allocation in the Service's status, if the status is out of date. While another controller keeps
+/// overwriting the status, the plan only waits.
 fn publish_status(
     object: &Object,
     service: &Service,
@@ -183,11 +188,22 @@ fn publish_status(
     }));
     let told = condition(service).map(|it| (&*it.reason, &*it.message));
     let shares = want.kept.iter().any(|address| !held.contains(address));
+    let recorded = annotation(&service.metadata, PUBLISHED);
     if ingress == old
+        && (want.is_ours || recorded.is_none())
         && shares == is_sharing(service)
         && told == want.lack.as_ref().map(|it| (it.reason, &*it.message))
     {
         return None;
+    }
+    let last = recorded.and_then(|text| Publication::parse(text, now.wall));
+    let publication = want.is_ours.then(|| {
+        // A change of the conditions alone is no rewrite.
+        Publication::after(last.as_ref().filter(|_| ingress != old), &want.kept, now.wall)
+    });
+    let is_contested = publication.as_ref().is_some_and(Publication::is_contested);
+    if let Some(delay) = last.filter(|_| is_contested).and_then(|last| last.backoff(now.wall)) {
+        return Some(Plan::wait(delay));
     }
     let mut conditions = before.conditions.clone().unwrap_or_default();
     conditions.retain(|it| it.type_ != ADDRESS_ASSIGNED && it.type_ != SHARED);
@@ -213,8 +229,33 @@ fn publish_status(
             ingress: Some(ingress).filter(|it| !it.is_empty()),
         }),
     };
+    let record = publication.and_then(|publication| serde_json::to_string(&publication).ok());
+    let step = status::write_with_annotations(
+        object,
+        &podium_types::to_value(&before).ok()?,
+        podium_types::to_value(&after).ok()?,
+        Some(json!({PUBLISHED: record})),
+    );
+    let mut plan = Plan::nothing();
+    plan.push_with_event(step, describe_allocation(object, want, is_contested));
+    Some(plan)
+}
+
+/// Returns the Event for a write of the Service's status.
+fn describe_allocation(
+    object: &Object,
+    want: &DesiredAddresses,
+    is_contested: bool,
+) -> EventRecord {
     let addresses = want.kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
     let (severity, reason, message) = match &want.lack {
+        _ if is_contested => (
+            Severity::Warning,
+            "AddressConflict",
+            "Another load balancer controller keeps overwriting the Service's address; backing off. Set spec.loadBalancerClass to choose \
+             one controller, or set onRequest on the AddressPools"
+                .to_owned(),
+        ),
         Some(lack) => (
             Severity::Warning,
             lack.reason,
@@ -227,10 +268,7 @@ fn publish_status(
         ),
         None => (Severity::Normal, "AddressGiven", format!("Allocated {addresses}")),
     };
-    let mut plan = Plan::nothing();
-    let notice = object.notice(COMPONENT, severity, reason, message);
-    plan.push_with_event(status::write(object, &before, &after)?, notice);
-    Some(plan)
+    object.notice(COMPONENT, severity, reason, message)
 }
 
 fn for_api(cache: &Cache) -> Vec<Step> {
@@ -299,4 +337,14 @@ fn condition(service: &Service) -> Option<&Condition> {
 
 fn api() -> ObjectKey {
     ObjectKey::new(AddressPool::RESOURCE, "", "")
+}
+
+#[cfg(test)]
+mod tests {
+    #[test]
+    fn published_addresses_format_matches_its_fixtures() {
+        podium_formats::Format::new("published-addresses", 1)
+            .json::<super::Publication>("annotation")
+            .check();
+    }
 }
