@@ -1,10 +1,20 @@
-//! Cleanup of stale UDP conntrack entries after Service endpoints change, as in kube-proxy.
+//! Cleanup of stale conntrack entries.
 //!
-//! A client that keeps its source port would otherwise be sent to the removed endpoint indefinitely. Once the entry is deleted, the next
-//! datagram selects a current endpoint. TCP entries are kept: both peers hold connection state, and the `podium` nftables table resets
-//! connections to deleted pods.
+//! | When | Deleted entries | Why |
+//! |---|---|---|
+//! | A UDP endpoint leaves its Service | Those that lead to it, as in kube-proxy | A client that keeps its port would never move. |
+//! | Another endpoint leaves | Those that it never answered | The same, while established connections drain. |
+//! | A local pod is detached | All of its address | The address's next pod would inherit them. |
+//! | Another node's pod ends | Those of its address that are not TCP | The same. TCP's sequence numbers end with the pod. |
+//!
+//! The first is part of a Service update, which must be complete before the endpoint terminates. [`FlowCleaner`] does the others in the
+//! background, because each needs a scan of the whole table.
 //!
 //! Constants are from the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
+
+mod cleaner;
+
+pub use cleaner::FlowCleaner;
 
 use std::io;
 use std::net::IpAddr;
@@ -21,6 +31,14 @@ const DELETE: u16 = (1 << 8) | 2;
 const ORIGINAL: u16 = 1;
 const REPLY: u16 = 2;
 const ID: u16 = 12;
+/// `ctattr_type`: the status bits, and the bits by which a dump is filtered.
+const STATUS: u16 = 3;
+const STATUS_MASK: u16 = 26;
+/// The status bit `IPS_SEEN_REPLY`.
+const SEEN_REPLY: u32 = 1 << 1;
+
+/// A Service frontend, and the endpoint that a connection to it was sent to.
+pub(crate) type Translation = (ServiceAddress, Endpoint);
 
 /// Returns whether a change may leave stale conntrack entries: it removes an endpoint from a UDP Service, or adds the Service. Flows to a
 /// node port that predate the Service would keep terminating at the node.
@@ -36,10 +54,13 @@ pub(crate) fn may_be_stale(
 /// A conntrack entry.
 #[derive(Debug, PartialEq, Eq)]
 struct Flow<'a> {
-    /// The original destination.
-    to: ServiceAddress,
-    /// The source of replies.
-    from: Endpoint,
+    /// The source before SNAT.
+    client: IpAddr,
+    /// The destination after DNAT.
+    server: IpAddr,
+    /// The destination before and after DNAT. `None` for a protocol without ports.
+    translation: Option<Translation>,
+    is_answered: bool,
     /// The encoded original tuple, which identifies the entry for deletion.
     original: &'a [u8],
     id: &'a [u8],
@@ -48,51 +69,107 @@ struct Flow<'a> {
 impl<'a> Flow<'a> {
     fn parse(family: Family, message: &'a [u8]) -> Option<Self> {
         let original = attribute(message, ORIGINAL)?;
-        let (protocol, _, (address, port)) = parse_tuple(family, original)?;
-        let (_, (from, from_port), _) = parse_tuple(family, attribute(message, REPLY)?)?;
+        let request = Tuple::parse(family, original)?;
+        let reply = Tuple::parse(family, attribute(message, REPLY)?)?;
+        let translation =
+            request.ports.zip(reply.ports).map(|((protocol, _, port), (_, reply_port, _))| {
+                let service = ServiceAddress { address: request.destination, protocol, port };
+                (service, Endpoint { address: reply.source, port: reply_port })
+            });
+        let status = u32::from_be_bytes(*attribute(message, STATUS)?.first_chunk()?);
         Some(Self {
-            to: ServiceAddress { address, protocol, port },
-            from: Endpoint { address: from, port: from_port },
+            client: request.source,
+            server: reply.source,
+            translation,
+            is_answered: status & SEEN_REPLY != 0,
             original,
             id: attribute(message, ID)?,
         })
     }
 
-    /// Returns whether the flow no longer matches the Services, assuming that only Services use DNAT. Deleting an entry needlessly is
-    /// harmless, because the next packet recreates it.
+    fn is(&self, protocol: Protocol) -> bool {
+        self.translation.is_some_and(|(service, _)| service.protocol == protocol)
+    }
+
+    /// Returns whether a new flow would be translated differently, assuming that only Services use DNAT.
     fn is_stale(&self, services: &ServiceTable) -> bool {
-        let is_rewritten = (self.to.address, self.to.port) != (self.from.address, self.from.port);
-        self.to.protocol == Protocol::Udp
-            && services.get(&self.to).map_or(is_rewritten, |row| !row.leads_to(&self.from))
+        self.translation.is_some_and(|(service, endpoint)| {
+            let is_rewritten = (service.address, service.port) != (endpoint.address, endpoint.port);
+            services.get(&service).map_or(is_rewritten, |row| !row.leads_to(&endpoint))
+        })
     }
 }
 
-type FlowEndpoint = (IpAddr, u16);
-
-/// Parses a conntrack tuple: the protocol, source and destination of one direction of a flow.
-fn parse_tuple(family: Family, tuple: &[u8]) -> Option<(Protocol, FlowEndpoint, FlowEndpoint)> {
-    let (addresses, ports) = (attribute(tuple, 1)?, attribute(tuple, 2)?);
-    // `ctattr_ip`.
-    let source = if family == Family::V4 { 1 } else { 3 };
-    let address = |kind| family.address(attribute(addresses, kind)?);
-    let port = |kind| attribute(ports, kind)?.first_chunk().copied().map(u16::from_be_bytes);
-    let protocol = Protocol::from_number(*attribute(ports, 1)?.first()?)?;
-    Some((protocol, (address(source)?, port(2)?), (address(source + 1)?, port(3)?)))
+/// One direction of a flow.
+struct Tuple {
+    source: IpAddr,
+    destination: IpAddr,
+    /// The protocol, source port and destination port.
+    ports: Option<(Protocol, u16, u16)>,
 }
 
-/// Deletes the UDP conntrack entries whose endpoint no longer belongs to their Service.
+impl Tuple {
+    fn parse(family: Family, tuple: &[u8]) -> Option<Self> {
+        let (addresses, transport) = (attribute(tuple, 1)?, attribute(tuple, 2)?);
+        // `ctattr_ip`.
+        let source = if family == Family::V4 { 1 } else { 3 };
+        let address = |kind| family.address(attribute(addresses, kind)?);
+        let port =
+            |kind| attribute(transport, kind)?.first_chunk().copied().map(u16::from_be_bytes);
+        let protocol = Protocol::from_number(*attribute(transport, 1)?.first()?);
+        let ports = protocol.and_then(|protocol| Some((protocol, port(2)?, port(3)?)));
+        Some(Self { source: address(source)?, destination: address(source + 1)?, ports })
+    }
+}
+
+/// The entries that the kernel returns for a scan.
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Scan {
+    All,
+    /// Those without a reply, which are few. A kernel without this filter returns all.
+    Unanswered,
+}
+
+/// Deletes the UDP entries whose endpoint no longer belongs to their Service. That is harmless even if it is needless, because the next
+/// datagram recreates the entry. Returns such endpoints of the other protocols' unanswered entries.
 pub(crate) fn delete_stale(
     socket: &NftSocket,
     family: Family,
     services: &ServiceTable,
+) -> Result<Vec<Translation>, NftError> {
+    let mut unanswered = Vec::new();
+    delete_matching(socket, family, Scan::All, |flow| {
+        if flow.is(Protocol::Udp) {
+            return flow.is_stale(services);
+        }
+        if !flow.is_answered && flow.is_stale(services) {
+            unanswered.extend(flow.translation);
+        }
+        false
+    })?;
+    Ok(unanswered)
+}
+
+fn delete_matching(
+    socket: &NftSocket,
+    family: Family,
+    scan: Scan,
+    mut matches: impl FnMut(&Flow<'_>) -> bool,
 ) -> Result<(), NftError> {
-    let flows = socket.dump(&message::request(family.number(), GET, message::DUMP, |_| {}))?;
-    let flows = flows.iter().filter_map(|message| Flow::parse(family, message));
-    for flow in flows.filter(|flow| flow.is_stale(services)) {
-        let forget = message::request(family.number(), DELETE, message::ACK, |it| {
-            it.nested(ORIGINAL, flow.original).bytes(ID, flow.id);
-        });
-        match socket.execute(&forget) {
+    let request = message::request(family.number(), GET, message::DUMP, |filter| {
+        if scan == Scan::Unanswered {
+            filter.number(STATUS, 0).number(STATUS_MASK, SEEN_REPLY);
+        }
+    });
+    let mut deletions = Vec::new();
+    socket.dump_each(&request, |entry| {
+        let Some(flow) = Flow::parse(family, entry).filter(&mut matches) else { return };
+        deletions.push(message::request(family.number(), DELETE, message::ACK, |entry| {
+            entry.nested(ORIGINAL, flow.original).bytes(ID, flow.id);
+        }));
+    })?;
+    for deletion in deletions {
+        match socket.execute(&deletion) {
             // The entry has already expired.
             Err(NftError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {}
             result => result?,
@@ -107,6 +184,8 @@ mod tests {
 
     use super::*;
     use crate::ip_family::octets;
+
+    type FlowEndpoint = (IpAddr, u16);
 
     const CLIENT: FlowEndpoint = (IpAddr::V4(Ipv4Addr::new(10, 244, 0, 2)), 40_000);
     const SERVICE: FlowEndpoint = (IpAddr::V4(Ipv4Addr::new(10, 96, 0, 50)), 53);
@@ -138,20 +217,20 @@ mod tests {
                     });
                 });
             }
-            it.number(ID, 7);
+            it.number(STATUS, SEEN_REPLY).number(ID, 7);
         });
         bytes[20..].to_vec()
     }
 
     #[test]
-    fn only_udp_flows_to_removed_endpoints_are_stale() {
+    fn only_flows_to_removed_endpoints_are_stale() {
         let (udp, tcp) = (Protocol::Udp, Protocol::Tcp);
         let services = ServiceTable::from([(service(udp), endpoints(&[3]))]);
         let elsewhere = (IpAddr::from([10, 96, 0, 51]), 53);
         for (protocol, to, answers, stale) in [
             (udp, SERVICE, pod(3), false),
             (udp, SERVICE, pod(4), true),
-            (tcp, SERVICE, pod(4), false),
+            (tcp, pod(4), pod(4), false),
             // The Service was deleted.
             (udp, elsewhere, pod(3), true),
             // A direct flow that uses no Service.

@@ -90,6 +90,12 @@ impl FamilyConfig {
         node_address(self.node_pods)
     }
 
+    /// The addresses that local pods can have: all of the pod CIDR but the first two and the last, which belong to the node.
+    pub(crate) fn pod_addresses(&self) -> impl Iterator<Item = IpAddr> {
+        let range = self.node_pods;
+        (2..last_offset(range)).map(move |offset| address_at(range, offset))
+    }
+
     /// Finds a configured range or address of the wrong IP family.
     pub(crate) fn mismatched_range(&self) -> Option<Cidr> {
         let mut others =
@@ -101,8 +107,20 @@ impl FamilyConfig {
 /// The node's own address in its pod CIDR: the first host address.
 #[must_use]
 pub fn node_address(node_pods: Cidr) -> IpAddr {
-    match node_pods.network().address {
-        IpAddr::V4(network) => Ipv4Addr::from_bits(network.to_bits().wrapping_add(1)).into(),
-        IpAddr::V6(network) => Ipv6Addr::from_bits(network.to_bits().wrapping_add(1)).into(),
+    address_at(node_pods, 1)
+}
+
+/// The offset of a pod CIDR's last address. A pod CIDR has at most 32 host bits in either family.
+fn last_offset(range: Cidr) -> u32 {
+    let host_bits = Family::of(range.address).bits().saturating_sub(range.prefix_length);
+    u32::MAX.checked_shl(host_bits.into()).map_or(u32::MAX, |network_bits| !network_bits)
+}
+
+fn address_at(range: Cidr, offset: u32) -> IpAddr {
+    match range.network().address {
+        IpAddr::V4(network) => Ipv4Addr::from_bits(network.to_bits().wrapping_add(offset)).into(),
+        IpAddr::V6(network) => {
+            Ipv6Addr::from_bits(network.to_bits().wrapping_add(offset.into())).into()
+        }
     }
 }

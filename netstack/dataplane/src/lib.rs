@@ -16,7 +16,8 @@
 //! The node daemon computes the [`ServiceTable`], PID 1 configures the machine's own address, `podium-dns` serves DNS, and [`overlay`]
 //! routes to pods on other nodes.
 //!
-//! Invariants: there is no NAT between pods and nodes, and a Service's endpoints change atomically.
+//! Invariants: there is no NAT between pods and nodes, a Service's endpoints change atomically, and a pod inherits no
+//! conntrack entry with its address.
 
 mod conntrack;
 mod ip_family;
@@ -27,6 +28,7 @@ mod pods;
 mod service_proxy;
 mod services;
 
+pub use conntrack::FlowCleaner;
 pub use ip_family::{Family, FamilyConfig, node_address};
 pub use pods::{PodLink, link_name};
 pub use services::{Endpoint, Protocol, ServiceAddress, ServiceChanges, ServiceRow, ServiceTable};
@@ -93,6 +95,7 @@ pub struct Dataplane {
     nodes: Option<BTreeSet<IpAddr>>,
     /// IP families that may have stale conntrack entries, possibly left by a previous process.
     flows_due: BTreeSet<Family>,
+    cleaner: FlowCleaner,
     /// The network namespaces of attached pods, by interface name. [`Dataplane::detach_pod`] releases the reference, which destroys the
     /// namespace if nothing else holds it.
     pods: BTreeMap<String, OwnedFd>,
@@ -114,10 +117,17 @@ impl Dataplane {
             ranges: None,
             nodes: None,
             flows_due: BTreeSet::new(),
+            cleaner: FlowCleaner::open()?,
             pods: BTreeMap::new(),
         };
         config.families.into_iter().try_for_each(|family| dataplane.add_family(family))?;
         Ok(dataplane)
+    }
+
+    /// Returns the queue of conntrack entries to delete, which the caller must process in the background.
+    #[must_use]
+    pub fn flow_cleaner(&self) -> FlowCleaner {
+        self.cleaner.clone()
     }
 
     /// Enables an IP family and programs its known Services, ranges and nodes. Idempotent.
@@ -139,6 +149,10 @@ impl Dataplane {
                 pods::ensure_node_link(&mut self.netlink, &config)?;
                 config.cluster_pods = pods::routed_network(&mut self.netlink, &config)?;
                 let ranges = pods::routed_services(&mut self.netlink, &config)?;
+                let in_use: BTreeSet<IpAddr> = self.attached()?.into_values().flatten().collect();
+                self.cleaner.add_local_pods(
+                    config.pod_addresses().filter(|address| !in_use.contains(address)),
+                );
                 self.tables.insert(family, Table::open(&self.socket, config, ranges)?);
                 self.flows_due.insert(family);
             }
@@ -172,6 +186,7 @@ impl Dataplane {
             if conntrack::may_be_stale(&service, services.get(&service), row.as_ref()) {
                 self.flows_due.insert(Family::of(service.address));
             }
+            self.cleaner.change_service(service, services.get(&service), row.as_ref());
             let before = match row {
                 Some(row) => services.insert(service, row),
                 None => services.remove(&service),
@@ -191,8 +206,9 @@ impl Dataplane {
         result?;
         for family in self.tables.keys() {
             if self.flows_due.contains(family) {
-                conntrack::delete_stale(&self.socket, *family, services)
-                    .map_err(failed("cannot delete stale conntrack entries"))?;
+                let unanswered = conntrack::delete_stale(&self.socket, *family, services)
+                    .map_err(failed("delete stale conntrack entries"))?;
+                self.cleaner.add_endpoints(unanswered);
                 self.flows_due.remove(family);
             }
         }
@@ -260,6 +276,7 @@ impl Dataplane {
                 .ok_or(DataplaneError::Family(ip_family::host_prefix(*address)))
         };
         let own: Vec<IpAddr> = pod.addresses.iter().map(own).collect::<Result<_, _>>()?;
+        self.cleaner.prepare_reuse(pod.addresses)?;
         pods::attach(&mut self.netlink, pod, &own, self.mtu_bytes)?;
         let failed = |error| DataplaneError::Namespace(pod.name.to_owned(), error);
         let held = pod.namespace.try_clone_to_owned().map_err(failed)?;
@@ -276,6 +293,7 @@ impl Dataplane {
         if let Some(link) = self.netlink.link(link)? {
             self.netlink.delete_link(link.index)?;
         }
+        self.cleaner.add_local_pods(addresses.iter().copied());
         Ok(())
     }
 

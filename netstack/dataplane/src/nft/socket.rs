@@ -70,24 +70,34 @@ impl NftSocket {
 
     /// Returns the payloads (after the nfgenmsg) of a dump. A missing object yields an empty dump.
     pub(crate) fn dump(&self, request: &[u8]) -> Result<Vec<Vec<u8>>, NftError> {
-        self.send(request)?;
         let mut all = Vec::new();
+        self.dump_each(request, |payload| all.push(payload.to_vec()))?;
+        Ok(all)
+    }
+
+    /// Like [`Self::dump`], without holding the whole dump in memory.
+    pub(crate) fn dump_each(
+        &self,
+        request: &[u8],
+        mut visit: impl FnMut(&[u8]),
+    ) -> Result<(), NftError> {
+        self.send(request)?;
         loop {
             let datagram = self.receive()?;
             for message in received(&datagram) {
                 match message.kind {
-                    NLMSG_DONE => return Ok(all),
+                    NLMSG_DONE => return Ok(()),
                     NLMSG_ERROR => {
                         let code =
                             message.payload.first_chunk().copied().map_or(0, i32::from_ne_bytes);
                         let error = io::Error::from_raw_os_error(-code);
                         return if error.kind() == io::ErrorKind::NotFound {
-                            Ok(all)
+                            Ok(())
                         } else {
                             Err(NftError::Io(error))
                         };
                     }
-                    _ => all.push(message.payload.get(4..).unwrap_or_default().to_vec()),
+                    _ => visit(message.payload.get(4..).unwrap_or_default()),
                 }
             }
         }

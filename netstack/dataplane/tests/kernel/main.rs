@@ -1,6 +1,7 @@
 //! Dataplane tests against the kernel, with nodes and pods as network namespaces.
 
 mod affinity;
+mod conntrack;
 mod namespace;
 mod overlay;
 mod scale;

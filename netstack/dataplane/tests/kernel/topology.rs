@@ -111,6 +111,24 @@ impl Topology {
         Self { outside, near, pods, far_pod, dataplane, _far: far }
     }
 
+    /// Reopens the first node's dataplane, as a restart of the node daemon does.
+    pub(crate) fn restart(&mut self) {
+        self.dataplane = open(&self.near, 0);
+    }
+
+    /// Detaches a pod of the first node.
+    pub(crate) fn stop(&mut self, number: u8) {
+        let link = format!("veth{number}");
+        let addresses = FAMILIES.map(|family| at(family, pod(number)));
+        self.near.run(|| self.dataplane.detach_pod(&link, &addresses)).expect("detach");
+    }
+
+    /// Attaches a new pod with the addresses of one that was detached.
+    pub(crate) fn start(&mut self, number: u8) {
+        let index = usize::from(number);
+        self.pods[index] = attach(&self.near, &mut self.dataplane, pod(number), NAMES[index]);
+    }
+
     pub(crate) fn serve(&mut self, service: ServiceAddress, row: ServiceRow) {
         self.dataplane.change_services([(service, Some(row))].into()).expect("a row");
     }

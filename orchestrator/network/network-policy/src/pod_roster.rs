@@ -30,6 +30,20 @@ pub struct PodRoster {
     pub identities: Vec<IdentityGroup>,
 }
 
+impl PodRoster {
+    /// Returns the addresses of the pods that a newer version of this PodRoster no longer lists.
+    #[must_use]
+    pub fn released_in(&self, newer: &Self) -> Vec<IpAddr> {
+        let remaining: BTreeSet<&str> = newer.pods().map(|pod| pod.uid.as_str()).collect();
+        let ended = self.pods().filter(|pod| !remaining.contains(pod.uid.as_str()));
+        ended.flat_map(|pod| pod.addresses.iter().copied()).collect()
+    }
+
+    fn pods(&self) -> impl Iterator<Item = &RosterPod> {
+        self.identities.iter().flat_map(|group| &group.pods)
+    }
+}
+
 /// Pods that no NetworkPolicy can tell apart, because they have the same identity.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct IdentityGroup {
@@ -120,4 +134,29 @@ pub fn identities(
         |it: &Identity| serde_json::to_vec(it).is_ok_and(|it| it.len() <= IDENTITY_BYTES_MAX);
     let groups = groups.into_iter().filter(|(identity, _)| fits(identity));
     groups.map(|(identity, pods)| IdentityGroup { identity, pods }).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn address_is_released_when_its_pod_ends_but_not_when_it_is_relabelled() {
+        let roster = |namespace: &str, pods: [(&str, u8); 2]| {
+            let pods = pods.into_iter().map(|(uid, last)| {
+                let identity = Identity { namespace: namespace.to_owned(), ..Identity::default() };
+                (
+                    identity,
+                    RosterPod { uid: uid.to_owned(), addresses: vec![[10, 244, 0, last].into()] },
+                )
+            });
+            PodRoster {
+                identities: identities(&["10.244.0.0/24".to_owned()], pods),
+                ..PodRoster::default()
+            }
+        };
+        let (old, new) =
+            (roster("a", [("stays", 2), ("ends", 3)]), roster("b", [("stays", 2), ("next", 3)]));
+        assert_eq!(old.released_in(&new), [IpAddr::from([10, 244, 0, 3])]);
+    }
 }

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use podium_dataplane::network_policy::{NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
-use podium_dataplane::{Family, node_address};
+use podium_dataplane::{Family, FlowCleaner, node_address};
 use podium_network_policy_rules::{CompiledRules, Compiler, DenyReason, Node, RULES_MAX};
 use podium_node_common::quarantine;
 use podium_store::{StoreHandle, View};
@@ -67,6 +67,8 @@ pub struct PolicyContext {
     pub overlay: OverlayMode,
     /// The API's port on every node.
     pub api_port: u16,
+    /// Receives the addresses of other nodes' pods that have ended.
+    pub flow_cleaner: FlowCleaner,
 }
 
 /// Keeps the kernel firewall in sync with the store. Never returns.
@@ -109,6 +111,7 @@ async fn run(
         (reconciler, found) =
             task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         state.send_replace(found);
+        context.flow_cleaner.add_remote_pods(reconciler.policy_cache.take_released());
         loop {
             tokio::select! {
                 news = pods.next() => if !reconciler.policy_cache.is_relevant(&news) { continue },

@@ -11,10 +11,11 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::AsFd as _;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, PoisonError};
+use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use podium_agent::{BoxFuture, NetworkError, PodNetwork, PodRef};
-use podium_dataplane::{Dataplane, FamilyConfig, PodLink, link_name};
+use podium_dataplane::{Dataplane, FamilyConfig, FlowCleaner, PodLink, link_name};
 use podium_link::Cidr;
 use podium_node_common::atomic_file;
 use podium_store::StoreHandle;
@@ -24,6 +25,13 @@ use podium_uplink::endpoint_draining::{self, DrainProgress};
 use serde::{Deserialize, Serialize};
 
 use crate::ip_families;
+
+/// The pause after a scan of the conntrack table, as a multiple of the scan's time. Scans therefore use a tenth of a core at most.
+const PAUSE_PER_SCAN: u32 = 9;
+/// The shortest pause, in which the pods and endpoints of one rollout step gather for a single scan.
+const PAUSE_MIN: Duration = Duration::from_millis(100);
+/// The pause after a failed scan.
+const RETRY: Duration = Duration::from_secs(5);
 
 /// The data plane handle, shared with the service proxy.
 pub type SharedDataplane = Arc<Mutex<Dataplane>>;
@@ -146,6 +154,11 @@ impl Network {
         let attached = dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
         addresses.record_attached(attached.context("cannot list pod network interfaces")?);
         let addresses = Arc::new(Mutex::new(addresses));
+        let cleaner = dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
+        let thread = std::thread::Builder::new().name("conntrack".to_owned());
+        thread
+            .spawn(move || clean_flows(&cleaner))
+            .context("cannot start the conntrack cleanup")?;
         Ok(Self { dataplane, range, file, addresses, store, progress })
     }
 
@@ -170,6 +183,22 @@ impl Network {
         });
         let done = done.await.map_err(|error| NetworkError(error.to_string()))?;
         done.map_err(|error| NetworkError(format!("{error:#}")))
+    }
+}
+
+/// Deletes stale conntrack entries until the process exits.
+fn clean_flows(cleaner: &FlowCleaner) {
+    loop {
+        cleaner.wait();
+        let started = Instant::now();
+        let pause = match cleaner.clean(started) {
+            Ok(()) => started.elapsed().saturating_mul(PAUSE_PER_SCAN).max(PAUSE_MIN),
+            Err(error) => {
+                tracing::error!("{:#}", anyhow::Error::from(error));
+                RETRY
+            }
+        };
+        std::thread::sleep(pause);
     }
 }
 

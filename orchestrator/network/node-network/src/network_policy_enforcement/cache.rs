@@ -23,6 +23,8 @@ pub(super) struct PolicyCache {
     policies: PrefixCache<Policy>,
     namespaces: PrefixCache<Labels>,
     rosters: PrefixCache<PodRoster>,
+    /// The addresses that pods have given up on other nodes, according to their PodRosters.
+    released: BTreeSet<IpAddr>,
     /// Each machine's addresses, and whether it serves the API.
     machines: PrefixCache<(Vec<IpAddr>, bool)>,
     /// The addresses of all machines.
@@ -52,9 +54,7 @@ impl PolicyCache {
         });
         self.namespaces
             .refresh(view, &of_cluster(resources::NAMESPACES), |it| Some(labels_of(&json(it)?)));
-        self.rosters.refresh(view, &of_cluster(resources::POD_ROSTERS), |it| {
-            serde_json::from_slice(it).ok()
-        });
+        self.refresh_rosters(view, &inputs.name);
         if self.machines.refresh(view, &of_cluster(resources::MACHINES), |it| {
             Some(machine(it).unwrap_or_default())
         }) || self.own != inputs.addresses
@@ -73,6 +73,28 @@ impl PolicyCache {
             identity: self.pods.get(link).and_then(|cached| cached.identity.clone()),
         };
         inputs.links.iter().map(pod).collect()
+    }
+
+    fn refresh_rosters(&mut self, view: &View, own_node: &str) {
+        let before = self.rosters.objects.clone();
+        let prefix = ObjectKey::prefix(&resources::POD_ROSTERS, Some(""));
+        self.rosters.refresh(view, &prefix, |stored| serde_json::from_slice(stored).ok());
+        // The rosters are deleted with the last policy, while their pods live on.
+        if self.policies.objects.is_empty() {
+            return;
+        }
+        let none = Arc::default();
+        for (node, old) in before.iter().filter(|(node, _)| ***node != *own_node) {
+            let new = self.rosters.objects.get(node).unwrap_or(&none);
+            if !Arc::ptr_eq(old, new) {
+                self.released.extend(old.released_in(new));
+            }
+        }
+    }
+
+    /// Returns the addresses that other nodes' pods have given up since the last call.
+    pub(super) fn take_released(&mut self) -> BTreeSet<IpAddr> {
+        std::mem::take(&mut self.released)
     }
 
     pub(super) fn cluster(&self) -> Cluster<'_> {

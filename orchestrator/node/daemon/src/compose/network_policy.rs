@@ -15,6 +15,8 @@ impl NodeContext {
         network: Network,
     ) -> anyhow::Result<PolicyPodNetwork<Network>> {
         let attached = self.dataplane.lock().unwrap_or_else(PoisonError::into_inner).attached();
+        let flow_cleaner =
+            self.dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
         let following = PolicyContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
@@ -23,6 +25,7 @@ impl NodeContext {
             dns: self.ranges.dns.into(),
             overlay: self.overlay.clone(),
             api_port: API_PORT,
+            flow_cleaner,
         };
         Ok(PolicyPodNetwork::start(
             network,
