@@ -253,7 +253,7 @@ impl Dataplane {
         Ok(())
     }
 
-    /// Sets the node addresses, which pods reach without masquerading. After an error, the next call completes the work.
+    /// Sets the node addresses that pods reach outside a tunnel without masquerading. After an error, the next call completes the work.
     pub fn apply_nodes(&mut self, desired: &BTreeSet<IpAddr>) -> Result<(), DataplaneError> {
         self.nodes = Some(desired.clone());
         self.sync_nodes()

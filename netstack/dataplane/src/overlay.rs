@@ -10,6 +10,10 @@
 //! This module owns the interfaces [`WIREGUARD_LINK`] and [`VXLAN_LINK`] with all their state, and the gateway routes to pod CIDRs whose
 //! preferred source is the node's own pod address. That address must already be assigned ([`crate::Dataplane::open`]).
 //!
+//! Pods reach other machines' own addresses through the tunnel too, because the underlay may drop their source addresses, and masquerading
+//! would make them pass for their machine. A routing rule for the local pod CIDR selects the table with those routes, so the machine's own
+//! packets, including the tunnel's, do not use them.
+//!
 //! Each IPv6 pod CIDR is derived from an IPv4 one with [`Cidr::twin`] and uses the same tunnel. The underlay may use either IP family.
 //!
 //! Specifications: the WireGuard protocol (its data message adds 32 bytes to UDP and IP), RFC 7348 (VXLAN).
@@ -23,7 +27,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use podium_link::Cidr;
-use podium_link::netlink::{Link, NeighbourTable, Netlink, NetlinkError, Route, Vxlan};
+use podium_link::netlink::{Link, NeighbourTable, Netlink, NetlinkError, Route, SourceRule, Vxlan};
 
 pub use key::{KeyError, PrivateKey, PublicKey};
 pub use wireguard::WireGuardError;
@@ -40,6 +44,11 @@ pub const WIREGUARD_PORT: u16 = 51820;
 pub const VXLAN_PORT: u16 = 4789;
 /// The VXLAN network identifier (VNI). One suffices, because pod addresses are unique.
 const VXLAN_ID: u32 = 1;
+/// The routing table for pods' packets to other machines, and the priority of its rule. Common add-ons use neither number.
+const MACHINES_TABLE: u8 = 244;
+const MACHINES_RULE_PRIORITY: u32 = 24_400;
+/// The packet mark bit that keeps a pod's packet out of that table.
+pub(crate) const UNDERLAY_MARK: u32 = 0x1000;
 /// The minimum MTU for IPv6 (RFC 8200, section 5).
 const MIN_IPV6_MTU_BYTES: u32 = 1280;
 
@@ -103,7 +112,7 @@ pub struct OverlayPeer {
     pub public_key: Option<PublicKey>,
     /// The peer's tunnel endpoint. Only WireGuard uses the port.
     pub endpoint: SocketAddr,
-    /// The peer's host addresses, from which traffic to pods is accepted.
+    /// The peer's host addresses, from which traffic to pods is accepted, and to which pods' traffic is tunnelled.
     pub addresses: BTreeSet<IpAddr>,
     /// The peer's IPv4 pod CIDRs. The first host address of the first CIDR belongs to the node.
     pub pods: Vec<Cidr>,
@@ -189,6 +198,12 @@ impl Overlay {
         self.ipv6 = Some(cluster_pods);
     }
 
+    /// Whether pod traffic between nodes is encapsulated.
+    #[must_use]
+    pub fn is_tunnel(&self) -> bool {
+        self.config.mode.link().is_some()
+    }
+
     /// Sets the IPv4 cluster CIDR for the next [`Overlay::apply`].
     pub fn set_network(&mut self, cluster_pods: Cidr) {
         self.config.cluster_pods = cluster_pods;
@@ -226,8 +241,26 @@ impl Overlay {
                 Err(error) => applied.errors.push(error),
             }
         }
+        if device.is_some() {
+            applied.errors.extend(self.add_rules().err());
+        }
         self.configured_endpoints.retain(|key, _| want.tunnels.contains_key(key));
         Ok(applied)
+    }
+
+    /// Makes packets from the local pod CIDRs try the routes to other machines first.
+    fn add_rules(&mut self) -> Result<(), OverlayError> {
+        let ipv4 = self.config.node_pods;
+        let ipv6 = self.ipv6.and_then(|cluster_pods| cluster_pods.embed_ipv4(ipv4));
+        for sources in std::iter::once(ipv4).chain(ipv6) {
+            self.netlink.add_rule(&SourceRule {
+                priority: MACHINES_RULE_PRIORITY,
+                sources,
+                unless_marked: UNDERLAY_MARK,
+                table: MACHINES_TABLE,
+            })?;
+        }
+        Ok(())
     }
 
     fn mtu_bytes(&self, uplink: &Link, own: IpAddr, peers: &BTreeMap<String, OverlayPeer>) -> u32 {
@@ -345,6 +378,14 @@ impl Overlay {
         have.routes =
             routes.filter(|it| self.is_ours(it, own_link)).map(|it| (it.destination, it)).collect();
         let Some(device) = device else { return Ok(have) };
+        let routes = self.netlink.routes_in(MACHINES_TABLE)?.into_iter();
+        // A new process learns of IPv6 later than of its peers, and must not remove those routes meanwhile.
+        let is_managed = |route: &Route| {
+            route.link == device.index
+                && (route.destination.address.is_ipv4() || self.ipv6.is_some())
+        };
+        have.machine_routes =
+            routes.filter(is_managed).map(|route| (route.destination, route)).collect();
         if let Some(wireguard) = &mut self.wireguard {
             have.tunnels = wireguard.tunnels(device.index)?;
         } else {
@@ -392,6 +433,8 @@ impl Overlay {
             }
             Step::Route(route) => self.netlink.replace_route(route)?,
             Step::Unroute(route) => self.netlink.delete_route(route)?,
+            Step::RouteMachine(route) => self.netlink.replace_route_in(MACHINES_TABLE, route)?,
+            Step::UnrouteMachine(route) => self.netlink.delete_route_in(MACHINES_TABLE, route)?,
         }
         Ok(())
     }

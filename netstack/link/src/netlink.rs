@@ -1,8 +1,8 @@
 //! Blocking rtnetlink client (rtnetlink(7)), the counterpart of `ip link`, `ip address` and `ip route`.
 //!
 //! A client stays bound to the network namespace in which it was opened. Additions and removals are idempotent. Tunnels and static
-//! neighbours are in `netlink/overlay.rs`, bonds and VLANs in `netlink/bonds_vlans.rs`, and autoconfigured IPv6 addresses in
-//! `netlink/slaac.rs`.
+//! neighbours are in `netlink/overlay.rs`, bonds and VLANs in `netlink/bonds_vlans.rs`, autoconfigured IPv6 addresses in
+//! `netlink/slaac.rs`, and routing rules in `netlink/policy_routing.rs`.
 
 use std::io;
 use std::net::IpAddr;
@@ -31,11 +31,13 @@ use crate::Cidr;
 mod bonds_vlans;
 mod bridge;
 mod overlay;
+mod policy_routing;
 mod proxy_arp;
 mod slaac;
 mod types;
 
 pub use overlay::{Neighbour, NeighbourTable, Vxlan};
+pub use policy_routing::SourceRule;
 pub use proxy_arp::OnLink;
 pub use types::{BondMode, NIC_ALIAS, Route};
 
@@ -235,6 +237,11 @@ impl Netlink {
 
     /// Lists the IPv4 and IPv6 routes of the main table.
     pub fn routes(&mut self) -> Result<Vec<Route>, NetlinkError> {
+        self.routes_in(RouteHeader::RT_TABLE_MAIN)
+    }
+
+    /// Lists the IPv4 and IPv6 routes of a table.
+    pub fn routes_in(&mut self, table: u8) -> Result<Vec<Route>, NetlinkError> {
         let mut routes = Vec::new();
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let mut message = RouteMessage::default();
@@ -244,21 +251,30 @@ impl Netlink {
                 NLM_F_DUMP,
                 "listing the routes",
             )?;
-            routes.extend(replies.into_iter().filter_map(|reply| route(&reply)));
+            routes.extend(replies.into_iter().filter_map(|reply| route(table, &reply)));
         }
         Ok(routes)
     }
 
     /// Adds a route, or replaces the one with the same destination and metric.
     pub fn replace_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
+        self.replace_route_in(RouteHeader::RT_TABLE_MAIN, route)
+    }
+
+    pub fn replace_route_in(&mut self, table: u8, route: &Route) -> Result<(), NetlinkError> {
         let doing = format!("routing {}", route.destination);
         let flags = NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
-        self.call(RouteNetlinkMessage::NewRoute(route_message(route)), flags, &doing).map(|_| ())
+        self.call(RouteNetlinkMessage::NewRoute(route_message(table, route)), flags, &doing)
+            .map(|_| ())
     }
 
     pub fn delete_route(&mut self, route: &Route) -> Result<(), NetlinkError> {
+        self.delete_route_in(RouteHeader::RT_TABLE_MAIN, route)
+    }
+
+    pub fn delete_route_in(&mut self, table: u8, route: &Route) -> Result<(), NetlinkError> {
         let doing = format!("removing the route to {}", route.destination);
-        let message = RouteNetlinkMessage::DelRoute(route_message(route));
+        let message = RouteNetlinkMessage::DelRoute(route_message(table, route));
         self.call_unless(message, NLM_F_ACK, &doing, &[ESRCH, ENOENT])
     }
 
@@ -461,11 +477,9 @@ fn family(address: IpAddr) -> AddressFamily {
     if address.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 }
 }
 
-fn route(message: &RouteNetlinkMessage) -> Option<Route> {
+fn route(table: u8, message: &RouteNetlinkMessage) -> Option<Route> {
     let RouteNetlinkMessage::NewRoute(message) = message else { return None };
-    if message.header.table != RouteHeader::RT_TABLE_MAIN
-        || message.header.kind != RouteType::Unicast
-    {
+    if message.header.table != table || message.header.kind != RouteType::Unicast {
         return None;
     }
     let any = if message.header.address_family == AddressFamily::Inet {
@@ -505,11 +519,11 @@ fn ip(address: &RouteAddress) -> Option<IpAddr> {
     }
 }
 
-fn route_message(route: &Route) -> RouteMessage {
+fn route_message(table: u8, route: &Route) -> RouteMessage {
     let mut message = RouteMessage::default();
     message.header.address_family = family(route.destination.address);
     message.header.destination_prefix_length = route.destination.prefix_length;
-    message.header.table = RouteHeader::RT_TABLE_MAIN;
+    message.header.table = table;
     message.header.protocol = RouteProtocol::Static;
     message.header.scope =
         if route.gateway.is_some() { RouteScope::Universe } else { RouteScope::Link };

@@ -11,6 +11,7 @@
 //!                              from the gateway → "gateway": marked → accept;  replica port;  metadata;  "server";  "judged"
 //! departing                    to a pod address → "to-pods": not through a pod, tunnel or local interface → drop
 //! postrouting                  from the gateway to a pod → SNAT to the gateway's address
+//! departed (after SNAT)        from a pod address → "to-pods"
 //! judged                       the generation changed during evaluation → drop;  otherwise mark
 //! client, sender               address → map "egress" → the pod's chain;  no entry → drop
 //! server, receiver             the same with the map "ingress"
@@ -53,6 +54,8 @@ const BEFORE_SERVICES: i32 = -150;
 const AFTER_REJECTS: i32 = 10;
 /// The hook priority before the Service proxy's SNAT.
 const BEFORE_MASQUERADE: i32 = 90;
+/// The hook priority after all SNAT.
+const AFTER_MASQUERADE: i32 = 110;
 
 /// The blocked ports of a metadata address: all TCP ports except DNS. Some clouds serve DNS and NTP at that address.
 const METADATA_PORTS: [Ports; 2] = [
@@ -251,7 +254,7 @@ impl BaseChains<'_> {
     }
 
     /// Writes the rules that keep pod traffic in the overlay tunnel. Without them, a host on the LAN could divert it by injecting a more
-    /// specific route by router advertisement or DHCP.
+    /// specific route by router advertisement or DHCP, and packets that conntrack finds invalid would leave without being masqueraded.
     fn departing(&mut self) {
         let (networks, family) = (self.networks, self.family);
         let Some(tunnel) = networks.overlay.link() else { return };
@@ -263,7 +266,11 @@ impl BaseChains<'_> {
         }
         chain.otherwise(Verdict::Drop);
         self.change.base_chain("departing", "filter", Hook::Postrouting, AFTER_REJECTS);
+        self.change.base_chain("departed", "filter", Hook::Postrouting, AFTER_MASQUERADE);
         for range in of_family(&networks.cluster_pods, family) {
+            self.chain("departed").then(Verdict::Goto("to-pods"), |rule| {
+                rule.within(AddressField::Source, range);
+            });
             self.chain("departing").then(Verdict::Goto("to-pods"), |it| {
                 it.within(AddressField::Destination, range);
             });

@@ -10,6 +10,7 @@ use podium_link::Cidr;
 
 use super::Ports;
 use crate::ip_family::octets;
+use crate::nft::expression::ct::{self, ORIGINAL, REPLY};
 use crate::nft::expression::{Expressions, Header, Register, Verdict};
 use crate::nft::transaction::{TableId, Transaction, data_type};
 use crate::{Family, Protocol};
@@ -25,21 +26,6 @@ mod meta {
     pub(super) const OIFNAME: u32 = 7;
     pub(super) const SKUID: u32 = 10;
 }
-
-/// The conntrack keys of the kernel's `nft_ct_keys`.
-mod ct {
-    pub(super) const STATE: u32 = 0;
-    pub(super) const DIRECTION: u32 = 1;
-    pub(super) const MARK: u32 = 3;
-    pub(super) const PROTOCOL: u32 = 10;
-    pub(super) const PROTO_SRC: u32 = 11;
-    pub(super) const SRC_IP: u32 = 19;
-    pub(super) const SRC_IP6: u32 = 21;
-}
-
-/// The direction of a connection's first packet, in the kernel's `enum ip_conntrack_dir`.
-const ORIGINAL: u8 = 0;
-const REPLY: u8 = 1;
 
 /// Bits of `ct state`.
 #[derive(Clone, Copy)]
@@ -254,12 +240,7 @@ impl Match<'_, '_> {
     }
 
     fn connection(&mut self, to: Register, key: u32, direction: Option<u8>) -> &mut Self {
-        self.rule.push("ct", |it| {
-            it.number(1, to.number()).number(2, key);
-            if let Some(direction) = direction {
-                it.bytes(3, &[direction]);
-            }
-        });
+        self.rule.connection(to, key, direction);
         self
     }
 

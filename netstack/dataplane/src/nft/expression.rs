@@ -7,6 +7,32 @@ use std::time::Duration;
 
 use super::message::{Attributes, FAMILY_IPV6};
 
+/// The kernel's conntrack constants.
+pub(crate) mod ct {
+    // `nft_ct_keys`.
+    pub(crate) const STATE: u32 = 0;
+    pub(crate) const DIRECTION: u32 = 1;
+    pub(crate) const STATUS: u32 = 2;
+    pub(crate) const MARK: u32 = 3;
+    pub(crate) const PROTOCOL: u32 = 10;
+    pub(crate) const PROTO_SRC: u32 = 11;
+    pub(crate) const PROTO_DST: u32 = 12;
+    pub(crate) const SRC_IP: u32 = 19;
+    pub(crate) const DST_IP: u32 = 20;
+    pub(crate) const SRC_IP6: u32 = 21;
+    pub(crate) const DST_IP6: u32 = 22;
+
+    // `ip_conntrack_dir`. The original direction is that of a connection's first packet.
+    pub(crate) const ORIGINAL: u8 = 0;
+    pub(crate) const REPLY: u8 = 1;
+
+    // `ip_conntrack_status`.
+    pub(crate) const ASSURED: u32 = 1 << 2;
+    pub(crate) const CONFIRMED: u32 = 1 << 3;
+    pub(crate) const SOURCE_NAT: u32 = 1 << 4;
+    pub(crate) const DESTINATION_NAT: u32 = 1 << 5;
+}
+
 /// A 32-bit register.
 #[derive(Clone, Copy, Debug)]
 pub(crate) struct Register(pub(crate) u32);
@@ -119,15 +145,64 @@ impl Expressions<'_> {
         })
     }
 
+    /// Loads a conntrack value (`nft_ct_keys`) into a register. Stops the rule if the packet has no entry.
+    pub(crate) fn connection(
+        &mut self,
+        to: Register,
+        key: u32,
+        direction: Option<u8>,
+    ) -> &mut Self {
+        self.push("ct", |attributes| {
+            attributes.number(1, to.number()).number(2, key);
+            if let Some(direction) = direction {
+                attributes.bytes(3, &[direction]);
+            }
+        })
+    }
+
+    /// Matches connections that have a status bit, or that lack it if `is_set` is false. Overwrites the register.
+    pub(crate) fn has_status(&mut self, register: Register, bit: u32, is_set: bool) -> &mut Self {
+        self.connection(register, ct::STATUS, None);
+        // The conntrack status is in host byte order.
+        self.mask(register, &bit.to_ne_bytes()).compare(register, !is_set, &[0; 4])
+    }
+
     /// Matches connections that underwent DNAT. Overwrites the register.
     pub(crate) fn redirected(&mut self, register: Register) -> &mut Self {
-        const CT_STATUS: u32 = 2;
-        const DESTINATION_NAT: u32 = 1 << 5;
-        self.push("ct", |it| {
-            it.number(1, register.number()).number(2, CT_STATUS);
-        });
-        // The conntrack status is in host byte order.
-        self.mask(register, &DESTINATION_NAT.to_ne_bytes()).compare(register, false, &[0; 4])
+        self.has_status(register, ct::DESTINATION_NAT, true)
+    }
+
+    /// Matches packets that travel in this direction of their connection. Overwrites the register.
+    pub(crate) fn in_direction(&mut self, register: Register, direction: u8) -> &mut Self {
+        self.connection(register, ct::DIRECTION, None).compare(register, true, &[direction])
+    }
+
+    /// Sets bits of the packet mark. Overwrites the register.
+    pub(crate) fn set_mark_bits(&mut self, register: Register, bits: u32) -> &mut Self {
+        const META_MARK: u32 = 3;
+        self.meta(register, META_MARK).bitwise(
+            register,
+            &(!bits).to_ne_bytes(),
+            &bits.to_ne_bytes(),
+        );
+        self.push("meta", |attributes| {
+            attributes.number(2, META_MARK).number(3, register.number());
+        })
+    }
+
+    /// Overwrites the source address without conntrack, and updates the checksums.
+    pub(crate) fn set_source(&mut self, family: u8, from: Register) -> &mut Self {
+        const CHECKSUM_INET: u32 = 1;
+        const IPV4_CHECKSUM_OFFSET: u32 = 10;
+        const PSEUDO_HEADER: u32 = 1;
+        let (offset, length) = if family == FAMILY_IPV6 { (8, 16) } else { (12, 4) };
+        self.push("payload", |attributes| {
+            attributes.number(5, from.number()).number(2, Header::Network as u32);
+            attributes.number(3, offset).number(4, length).number(8, PSEUDO_HEADER);
+            if family != FAMILY_IPV6 {
+                attributes.number(6, CHECKSUM_INET).number(7, IPV4_CHECKSUM_OFFSET);
+            }
+        })
     }
 
     /// Matches if the register starts with `value`; negated if `equal` is false.
@@ -141,6 +216,11 @@ impl Expressions<'_> {
 
     /// Keeps only the bits of `mask` in a register.
     pub(crate) fn mask(&mut self, register: Register, mask: &[u8]) -> &mut Self {
+        self.bitwise(register, mask, &vec![0; mask.len()])
+    }
+
+    /// Replaces a register's value with `(value & mask) ^ xor`.
+    fn bitwise(&mut self, register: Register, mask: &[u8], xor: &[u8]) -> &mut Self {
         let bytes = u32::try_from(mask.len()).unwrap_or(u32::MAX);
         self.push("bitwise", |it| {
             it.number(1, register.number()).number(2, register.number()).number(3, bytes);
@@ -148,7 +228,7 @@ impl Expressions<'_> {
                 it.bytes(1, mask);
             });
             it.nest(5, |it| {
-                it.bytes(1, &vec![0; mask.len()]);
+                it.bytes(1, xor);
             });
         })
     }

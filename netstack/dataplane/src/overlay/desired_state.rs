@@ -1,4 +1,5 @@
-//! Computes the tunnels, neighbour entries and routes that a node needs to reach pods on other nodes. Does no I/O.
+//! Computes the tunnels, neighbour entries and routes that a node needs to reach pods on other nodes, and that its pods need to reach those
+//! nodes. Does no I/O.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -44,9 +45,13 @@ impl LocalEndpoint<'_> {
                 want.tunnels.insert(key, self.tunnel(peer, &parts));
             }
             for pods in parts {
-                match self.route(peer, node, pods, &mut want) {
-                    Some(route) => drop(want.routes.insert(pods, route)),
-                    None => errors.push(OverlayError::NoRoute { node: name.clone(), pods }),
+                let Some(route) = self.route(peer, node, pods, &mut want) else {
+                    errors.push(OverlayError::NoRoute { node: name.clone(), pods });
+                    continue;
+                };
+                want.routes.insert(pods, route);
+                if *self.mode != OverlayMode::Routes {
+                    want.machine_routes.extend(machine_routes(peer, route));
                 }
             }
         }
@@ -96,6 +101,15 @@ impl LocalEndpoint<'_> {
             onlink: *self.mode == OverlayMode::Vxlan && is_ipv4,
         })
     }
+}
+
+/// Routes a peer's own addresses in the same way as one of its pod CIDRs, in that CIDR's IP family.
+fn machine_routes(peer: &OverlayPeer, to_pods: Route) -> impl Iterator<Item = (Cidr, Route)> {
+    let is_ipv4 = to_pods.destination.address.is_ipv4();
+    let addresses = peer.addresses.iter().filter(move |address| address.is_ipv4() == is_ipv4);
+    addresses
+        .map(|address| Cidr::host(*address))
+        .map(move |destination| (destination, Route { destination, ..to_pods }))
 }
 
 /// The node's own pod address in the family of `destination`.

@@ -18,6 +18,8 @@ pub(super) struct Tables {
     pub(super) neighbours: BTreeMap<IpAddr, [u8; 6]>,
     pub(super) forwarding: BTreeMap<[u8; 6], IpAddr>,
     pub(super) routes: BTreeMap<Cidr, Route>,
+    /// The routes to other machines' own addresses, which only pods use.
+    pub(super) machine_routes: BTreeMap<Cidr, Route>,
 }
 
 /// A WireGuard peer.
@@ -46,6 +48,8 @@ pub(super) enum Step {
     Forget(NeighbourTable, Neighbour),
     Route(Route),
     Unroute(Route),
+    RouteMachine(Route),
+    UnrouteMachine(Route),
 }
 
 /// Returns the steps that turn `have` into `want`.
@@ -70,6 +74,11 @@ pub(super) fn plan(want: &Tables, have: &Tables) -> Vec<Step> {
         Step::Tell(NeighbourTable::Addresses, Neighbour { address: *address, mac: *mac })
     }));
     steps.extend(difference(&want.routes, &have.routes).map(|(_, route)| Step::Route(*route)));
+    let new = difference(&want.machine_routes, &have.machine_routes);
+    steps.extend(new.map(|(_, route)| Step::RouteMachine(*route)));
+    let gone =
+        have.machine_routes.iter().filter(|(cidr, _)| !want.machine_routes.contains_key(cidr));
+    steps.extend(gone.map(|(_, route)| Step::UnrouteMachine(*route)));
     let gone = have.routes.iter().filter(|(cidr, _)| !want.routes.contains_key(cidr));
     steps.extend(gone.map(|(_, route)| Step::Unroute(*route)));
     let gone = have.neighbours.iter().filter(|(address, _)| !want.neighbours.contains_key(address));
@@ -147,6 +156,7 @@ mod tests {
                 tables.neighbours.insert(IpAddr::from([10, 244, third, 1]), [peer; 6]);
                 tables.forwarding.insert([third; 6], IpAddr::from([10, 77, 0, last]));
                 tables.routes.insert(part(third), route(third, last));
+                tables.machine_routes.insert(part(peer), route(peer, last));
             }
             tables
         })
@@ -184,6 +194,12 @@ mod tests {
                     assert_eq!(kernel.forwarding.remove(&it.mac), Some(it.address));
                 }
                 Step::Route(route) => drop(kernel.routes.insert(route.destination, route)),
+                Step::RouteMachine(route) => {
+                    kernel.machine_routes.insert(route.destination, route);
+                }
+                Step::UnrouteMachine(route) => {
+                    assert_eq!(kernel.machine_routes.remove(&route.destination), Some(route));
+                }
                 Step::Unroute(route) => {
                     assert_eq!(kernel.routes.remove(&route.destination), Some(route));
                 }

@@ -5,7 +5,8 @@
 //! prerouting, output (nat)     Service address and port → its endpoint chain
 //! postrouting (nat)            hairpin traffic, or a client at 127.0.0.1 → SNAT to the node's pod address
 //!                              external client to a remote endpoint → SNAT to an address of this node
-//!                              pod to a destination outside the cluster → masquerade
+//!                              pod to anything but a pod, the tunnel or the set "nodes" → masquerade
+//! underlay                     pod's packet that will get another source → mark it to bypass the tunnel to other machines
 //! forward, output-filter       unassigned Service address → reject
 //!                              local pod address not in set "hairpin" (no such pod) → reset or reject
 //! raw-prerouting, raw-output   the DNS address bypasses conntrack
@@ -24,8 +25,9 @@ use super::packet::Packet;
 use super::{HAIRPIN, NODES};
 use crate::DNS_LISTEN_PORT;
 use crate::ip_family::{Family, FamilyConfig, octets};
-use crate::nft::expression::{Expressions, Header, Register, Verdict};
+use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
 use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
+use crate::overlay::{UNDERLAY_MARK, VXLAN_LINK, WIREGUARD_LINK};
 
 const GUARD: &str = "guard";
 const FIRST: Register = Packet::FIRST;
@@ -47,6 +49,8 @@ pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Tr
     transaction.chain(GUARD);
     destinations(&mut transaction, config);
     sources(&mut transaction, config);
+    mark_underlay(&mut transaction, config);
+    super::udp_replies::write(&mut transaction, config);
     refusals(&mut transaction, config, more_services);
     untracked(&mut transaction, config);
     translate_dns_port(&mut transaction, config);
@@ -99,6 +103,7 @@ fn destinations(transaction: &mut Transaction, config: &FamilyConfig) {
 
 fn sources(transaction: &mut Transaction, config: &FamilyConfig) {
     const CHAIN: &str = "postrouting";
+    const META_OIFNAME: u32 = 7;
     let (family, packet) = (config.family(), Packet(config.family()));
     let from_the_node = |it: &mut Expressions<'_>| {
         it.constant(FIRST, &octets(config.node_address())).source(family.number(), FIRST);
@@ -129,6 +134,13 @@ fn sources(transaction: &mut Transaction, config: &FamilyConfig) {
             }
         });
     }
+    for tunnel in [WIREGUARD_LINK, VXLAN_LINK] {
+        transaction.rule(CHAIN, |rule| {
+            rule.meta(FIRST, META_OIFNAME)
+                .compare(FIRST, true, tunnel.as_bytes())
+                .verdict(Verdict::Accept);
+        });
+    }
     transaction.rule(CHAIN, |it| {
         packet.address(it, Destination, FIRST);
         it.in_set(NODES, FIRST).verdict(Verdict::Accept);
@@ -138,6 +150,23 @@ fn sources(transaction: &mut Transaction, config: &FamilyConfig) {
         packet.within(it, Destination, config.cluster_pods, false);
         it.masquerade();
     });
+}
+
+/// Keeps a pod's packets on the underlay if NAT gives them another source after routing. These are replies from a published port, whose
+/// address a peer's tunnel may not accept, and connections that were masqueraded before their destination was known as a machine.
+fn mark_underlay(transaction: &mut Transaction, config: &FamilyConfig) {
+    const CHAIN: &str = "underlay";
+    // NF_IP_PRI_MANGLE: after conntrack.
+    transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -150);
+    for (direction, translation) in
+        [(ct::REPLY, ct::DESTINATION_NAT), (ct::ORIGINAL, ct::SOURCE_NAT)]
+    {
+        transaction.rule(CHAIN, |rule| {
+            Packet(config.family()).within(rule, Source, config.node_pods, true);
+            rule.in_direction(FIRST, direction).has_status(FIRST, translation, true);
+            rule.set_mark_bits(FIRST, UNDERLAY_MARK);
+        });
+    }
 }
 
 fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services: &BTreeSet<Cidr>) {

@@ -1,4 +1,4 @@
-//! Kernel tests of the conntrack cleanup after pods and endpoints end.
+//! Kernel tests of the conntrack cleanup after pods and endpoints end, and of UDP flows to the node.
 
 use std::io::{Read as _, Write as _};
 use std::net::{IpAddr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -8,7 +8,9 @@ use podium_dataplane::Endpoint;
 use rustix::net::{AddressFamily, SocketType};
 
 use crate::namespace::{LIMIT, Namespace};
-use crate::topology::{CLUSTER_IP, FAMILIES, FAR_POD, NODE, OUTSIDE, Topology, at, pod, row, tcp};
+use crate::topology::{
+    CLUSTER_IP, FAMILIES, FAR_POD, NODE, NODE_POD_ADDRESS, OUTSIDE, Topology, at, pod, row, tcp,
+};
 
 const SIP: u16 = 5060;
 
@@ -140,5 +142,22 @@ fn unanswered_connection_leaves_a_removed_endpoint_and_established_one_stays() {
         established.write_all(b"x").expect("write");
         accepted.set_read_timeout(Some(LIMIT)).expect("a limit");
         accepted.read_exact(&mut [0]).expect("the draining endpoint still receives");
+    }
+}
+
+#[test]
+fn udp_reply_follows_the_address_of_the_latest_flow_in_both_families() {
+    let topology = Topology::new(1);
+    let (server, client) = (bind(&topology.near, SIP), bind(&topology.pods[0], SIP));
+    // The first reply is fragmented.
+    for (address, bytes) in [(NODE, 60_000), (NODE_POD_ADDRESS, 1), ([198, 18, 0, 1], 1)] {
+        for family in FAMILIES {
+            client.send_to(b"?", (at(family, address), SIP)).expect("send");
+            let (_, from) = server.recv_from(&mut [0]).expect("a request");
+            assert_eq!(from.ip().to_canonical(), at(family, pod(0)));
+            server.send_to(&vec![7; bytes], from).expect("send");
+            let (_, from) = client.recv_from(&mut [0]).expect("a reply");
+            assert_eq!(from.ip().to_canonical(), at(family, address));
+        }
     }
 }

@@ -168,7 +168,8 @@ impl Node {
         assert!(applied.errors.is_empty(), "{:?}", applied.errors);
         let dataplane = &mut self.dataplane;
         self.namespace.run(|| dataplane.apply_mtu(applied.mtu_bytes)).expect("the pods' links");
-        let nodes = numbers.iter().map(|number| underlay(*number).into()).collect();
+        let direct = numbers.iter().filter(|_| !self.overlay.is_tunnel());
+        let nodes = direct.map(|number| underlay(*number).into()).collect();
         self.dataplane.apply_nodes(&nodes).expect("the nodes' addresses");
         applied
     }
@@ -272,6 +273,81 @@ fn cross_node_traffic_preserves_source_addresses() {
             assert_eq!(ask(&node.namespace, second.1, 9090), ("node".into(), own), "{mode:?}");
             // Traffic to a node's underlay address is not translated either.
             assert_eq!(ask(&node.pod, underlay(2), 9090), ("node".into(), pod), "{mode:?}");
+        }
+    }
+}
+
+/// The number of bytes that a node has sent through its tunnel.
+fn tunnelled_bytes(node: &Node) -> usize {
+    let links = node.namespace.run(|| std::fs::read_to_string("/proc/thread-self/net/dev"));
+    let links = links.expect("the counters");
+    let tunnel = links.lines().find(|line| line.trim_start().starts_with("podium-"));
+    let sent = tunnel.and_then(|line| line.split_whitespace().nth(9));
+    sent.expect("a tunnel").parse().expect("a number")
+}
+
+#[test]
+fn pods_reach_other_machines_through_the_tunnel_and_machines_do_not() {
+    const BYTES: usize = 1300;
+    for mode in modes().into_iter().filter(|mode| *mode != Mode::Routes) {
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
+        echo(&nodes[1].namespace);
+        echo(&nodes[0].pod);
+        let published =
+            ServiceAddress { address: underlay(1).into(), protocol: Protocol::Udp, port: ECHO };
+        let endpoint = Endpoint { address: pod_address(1).into(), port: ECHO };
+        let table = ServiceTable::from([(published, [endpoint].into_iter().collect())]);
+        nodes[0].dataplane.apply_services(&table).expect("a host port");
+        let is_tunnelled = |from: &Namespace, to| {
+            let before = tunnelled_bytes(&nodes[0]);
+            assert!(is_echoed(&unfragmented_socket(from, to), BYTES).expect("an answer"));
+            tunnelled_bytes(&nodes[0]) - before >= BYTES
+        };
+        assert!(is_tunnelled(&nodes[0].pod, underlay(2)), "{mode:?}");
+        assert!(!is_tunnelled(&nodes[0].namespace, underlay(2)), "{mode:?}");
+        assert!(!is_tunnelled(&nodes[1].namespace, underlay(1)), "{mode:?}: a host port's reply");
+    }
+}
+
+#[test]
+fn udp_reply_of_a_host_comes_from_the_address_that_was_asked() {
+    for mode in modes() {
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
+        echo(&nodes[1].namespace);
+        let service =
+            ServiceAddress { address: SERVICE.into(), protocol: Protocol::Udp, port: ECHO };
+        let endpoint = Endpoint { address: underlay(2).into(), port: ECHO };
+        let table = ServiceTable::from([(service, [endpoint].into_iter().collect())]);
+        for node in &mut nodes {
+            node.dataplane.apply_services(&table).expect("the service");
+        }
+        for client in nodes.iter().flat_map(|node| [&node.pod, &node.namespace]) {
+            for address in [underlay(2), SERVICE, node_address(2)] {
+                let socket = unfragmented_socket(client, address);
+                assert!(is_echoed(&socket, 100).expect("an answer"), "{mode:?} {address}");
+            }
+        }
+    }
+}
+
+#[test]
+fn pods_reach_machines_of_the_other_version_during_an_upgrade() {
+    for mode in modes() {
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
+        // Release 0.3.0 has no such routes, and exempts the machines from masquerading.
+        let flush = || Command::new("ip").args("route flush table 244".split(' ')).status();
+        assert!(
+            mode == Mode::Routes
+                || nodes[1].namespace.run(flush).expect("ip of iproute2").success()
+        );
+        nodes[1].dataplane.apply_nodes(&[underlay(1).into()].into()).expect("the machines");
+        for (client, server) in [(&nodes[0], &nodes[1]), (&nodes[1], &nodes[0])] {
+            server.namespace.serve(9090, "node");
+            let (_, seen) = client.pod.ask(underlay(server.number), 9090).expect("an answer");
+            assert_eq!(seen, pod_address(client.number), "{mode:?}");
         }
     }
 }

@@ -9,7 +9,7 @@ use crate::Cidr;
 /// The alias of a veth that serves as a native machine's NIC. Such a link has no kind, like hardware.
 pub const NIC_ALIAS: &str = "podium-nic";
 
-/// A route of the main table.
+/// A unicast route.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Route {
     /// Prefix length 0 is the default route.

@@ -285,8 +285,9 @@ async fn program(
             let (peers, changed, mtu) = (table.peers.len(), applied.changed, applied.mtu_bytes);
             tracing::info!(peers, changed, mtu, "overlay network updated");
         }
-        // Replies to a pod's own address could not pass through NAT.
-        let peers = table.peers.values().filter(|_| !table.underlay.behind_nat);
+        // Only with direct routes does the underlay carry pod addresses, and replies to them could not pass through NAT.
+        let peers =
+            table.peers.values().filter(|_| !overlay.is_tunnel() && !table.underlay.behind_nat);
         let nodes: BTreeSet<IpAddr> = peers.flat_map(|peer| &peer.addresses).copied().collect();
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
         dataplane.apply_nodes(&nodes)?;

@@ -249,3 +249,18 @@ fn local_node_bypasses_policy_and_gateway_counts_as_kube_system_pod() {
     assert_eq!(gateways(&lan), [both([10, 244, 0, 0]), both([10, 244, 1, 0])].concat());
     assert_eq!(pod(&lan, 1), [false; 2], "another node is not its gateway");
 }
+
+#[test]
+fn no_packet_leaves_a_tunnelling_node_with_a_pod_source() {
+    let mut lan = Lan::new();
+    // Without masquerading, as for a packet that conntrack finds invalid.
+    let Node { namespace, dataplane, .. } = &mut lan.nodes[0];
+    namespace.run(|| dataplane.apply_nodes(&both(EXTERNAL_HOST).into())).expect("an exemption");
+    for (overlay, leaves) in [(OverlayMode::Routes, true), (OverlayMode::Vxlan, false)] {
+        lan.nodes[0].surroundings.overlay = overlay;
+        lan.program();
+        for address in both(EXTERNAL_HOST) {
+            assert_eq!(lan.passes(&lan.pods[0].namespace, &lan.external_host, address, 80), leaves);
+        }
+    }
+}

@@ -1,0 +1,109 @@
+//! Correction of the source address of UDP replies from this machine to pods.
+//!
+//! A server that binds the wildcard address leaves the reply's source to the kernel, which takes it from the route to the pod: the node's own
+//! pod address. The client asked another address, and would discard the reply (kubernetes/kubernetes#95565).
+//!
+//! ```text
+//! request, reply ─► map "udp-servers": client address . client port . server port → the address that the client asked
+//! datagram from the node's pod address, before conntrack ─► in that map? ─► source := that address
+//! ```
+//!
+//! NAT would hide the client's or the server's address from the server and from NetworkPolicies. If the map is full, at 65,535 flows, replies
+//! of new flows stay uncorrected.
+
+use std::time::Duration;
+
+use super::elements::{address_type, joined};
+use super::packet::AddressField::{Destination, Source};
+use super::packet::Packet;
+use crate::Protocol;
+use crate::ip_family::{Family, FamilyConfig};
+use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
+use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
+
+const SERVERS: &str = "udp-servers";
+const REMEMBER: &str = "udp-remember";
+const FIRST: Register = Packet::FIRST;
+/// The timeouts of conntrack for a single exchange and for a stream of datagrams.
+const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
+const STREAM_TIMEOUT: Duration = Duration::from_secs(120);
+/// The hook priority after the firewalls, so that dropped datagrams take no room in the map.
+const AFTER_FILTERS: i32 = 50;
+/// The hook priority before conntrack, which must see the corrected source.
+const BEFORE_CONNTRACK: i32 = -350;
+
+/// Creates the map if it is missing, and rewrites its chains.
+pub(super) fn write(transaction: &mut Transaction, config: &FamilyConfig) {
+    const TIMEOUT_AND_FILLED_BY_PACKETS: u32 = 0x30;
+    let family = config.family();
+    let (packet, address) = (Packet(family), address_type(family));
+    let key = joined(family, &[&[address, data_type::PORT, data_type::PORT]]);
+    let value = Some(joined(family, &[&[address]]));
+    transaction.set(SERVERS, SetType { key, value, flags: TIMEOUT_AND_FILLED_BY_PACKETS });
+    write_remember(transaction, config);
+    for (chain, hook, client, direction) in [
+        ("udp-input", Hook::Input, Source, ct::ORIGINAL),
+        ("udp-output", Hook::Output, Destination, ct::REPLY),
+    ] {
+        transaction.base_chain(chain, "filter", hook, AFTER_FILTERS);
+        transaction.rule(chain, |rule| {
+            packet.within(match_udp(rule), client, config.cluster_pods, true);
+            rule.in_direction(FIRST, direction).verdict(Verdict::Goto(REMEMBER));
+        });
+    }
+    let [client_port, server_port, server] = registers(packet);
+    transaction.base_chain("udp-source", "filter", Hook::Output, BEFORE_CONNTRACK);
+    transaction.rule("udp-source", |rule| {
+        packet.is(match_udp(rule), Source, config.node_address(), true);
+        packet.address(rule, Destination, FIRST);
+        rule.payload(client_port, Header::Transport, 2, 2).payload(
+            server_port,
+            Header::Transport,
+            0,
+            2,
+        );
+        rule.value_by_map(SERVERS, FIRST, server).set_source(family.number(), server);
+    });
+}
+
+/// Writes the chain that stores the reply tuple of a packet's connection.
+fn write_remember(transaction: &mut Transaction, config: &FamilyConfig) {
+    let packet = Packet(config.family());
+    let [client_port, server_port, server] = registers(packet);
+    let (source, destination) = match config.family() {
+        Family::V4 => (ct::SRC_IP, ct::DST_IP),
+        Family::V6 => (ct::SRC_IP6, ct::DST_IP6),
+    };
+    let load_entry = |rule: &mut Expressions<'_>| {
+        for (register, key) in [
+            (FIRST, destination),
+            (client_port, ct::PROTO_DST),
+            (server_port, ct::PROTO_SRC),
+            (server, source),
+        ] {
+            rule.connection(register, key, Some(ct::REPLY));
+        }
+    };
+    transaction.chain(REMEMBER);
+    transaction.empty_chain(REMEMBER);
+    // An update keeps an element's value, so a new flow to another address of this machine first deletes it.
+    transaction.rule(REMEMBER, |rule| {
+        load_entry(rule.has_status(FIRST, ct::CONFIRMED, false));
+        rule.value_by_map(SERVERS, FIRST, server).delete_from_map(SERVERS, (FIRST, server));
+    });
+    for (is_stream, timeout) in [(false, EXCHANGE_TIMEOUT), (true, STREAM_TIMEOUT)] {
+        transaction.rule(REMEMBER, |rule| {
+            load_entry(rule.has_status(FIRST, ct::ASSURED, is_stream));
+            rule.update_map(SERVERS, (FIRST, server), timeout);
+        });
+    }
+}
+
+/// The registers that follow the client's address: its port, the server's port and the server's address.
+fn registers(packet: Packet) -> [Register; 3] {
+    [0, 1, 2].map(|offset| Register(packet.words() + offset))
+}
+
+fn match_udp<'a, 'b>(rule: &'a mut Expressions<'b>) -> &'a mut Expressions<'b> {
+    rule.protocol(FIRST).compare(FIRST, true, &[Protocol::Udp.number()])
+}
