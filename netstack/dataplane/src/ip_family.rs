@@ -110,6 +110,12 @@ pub fn node_address(node_pods: Cidr) -> IpAddr {
     address_at(node_pods, 1)
 }
 
+/// The address from which a node's cluster DNS server queries pods: the last of its pod CIDR.
+#[must_use]
+pub fn dns_source_address(node_pods: Cidr) -> IpAddr {
+    address_at(node_pods, last_offset(node_pods))
+}
+
 /// The offset of a pod CIDR's last address. A pod CIDR has at most 32 host bits in either family.
 fn last_offset(range: Cidr) -> u32 {
     let host_bits = Family::of(range.address).bits().saturating_sub(range.prefix_length);

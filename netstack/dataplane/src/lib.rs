@@ -29,7 +29,7 @@ mod service_proxy;
 mod services;
 
 pub use conntrack::FlowCleaner;
-pub use ip_family::{Family, FamilyConfig, node_address};
+pub use ip_family::{Family, FamilyConfig, dns_source_address, node_address};
 pub use pods::{PodLink, link_name};
 pub use services::{Endpoint, Protocol, ServiceAddress, ServiceChanges, ServiceRow, ServiceTable};
 

@@ -8,9 +8,10 @@
 //! input                        VXLAN not from a node → drop;  initiated by a pod → replica port, "sender";  "judged"
 //! forward                      marked → accept;  replica port;  metadata;  "client";  "server";  "judged"
 //! output                       tunnel traffic to a pod address → drop
-//!                              from the gateway → "gateway": marked → accept;  replica port;  metadata;  "server";  "judged"
+//!                              from the gateway, or from DNS to a local pod → "gateway"
+//! gateway                      marked → accept;  replica port;  metadata;  "server";  "judged"
 //! departing                    to a pod address → "to-pods": not through a pod, tunnel or local interface → drop
-//! postrouting                  from the gateway to a pod → SNAT to the gateway's address
+//! postrouting                  from the gateway or DNS to a pod → SNAT to its own address
 //! departed (after SNAT)        from a pod address → "to-pods"
 //! judged                       the generation changed during evaluation → drop;  otherwise mark
 //! client, sender               address → map "egress" → the pod's chain;  no entry → drop
@@ -31,7 +32,7 @@ use crate::nft::message::Kind;
 use crate::nft::transaction::{Hook, SetType, Transaction, Value, data_type};
 use crate::overlay::{OverlayMode, VXLAN_PORT};
 use crate::pods::LINK_PREFIX;
-use crate::{Family, NODE_LINK, Protocol, node_address};
+use crate::{Family, NODE_LINK, Protocol, dns_source_address, node_address};
 
 /// The set of valid pairs of pod interface and source address.
 pub(super) const LINKS: &str = "links";
@@ -342,7 +343,8 @@ impl BaseChains<'_> {
         chain.otherwise(DropReason::Closed.verdict());
     }
 
-    /// Gives the gateway (the Ingress proxy) a dedicated source address, so that other nodes can identify its packets.
+    /// Subjects the gateway (the Ingress proxy) and cluster DNS to ingress policies. Each gets a dedicated source address, so that other
+    /// nodes can identify its packets.
     fn gateway(&mut self, own: Cidr) {
         let (networks, family) = (self.networks, self.family);
         let metadata_services = self.metadata_services();
@@ -364,6 +366,10 @@ impl BaseChains<'_> {
         chain.then(Verdict::Goto("gateway"), |it| {
             it.sent_by(networks.gateway_user);
         });
+        // Its answers to pods are untracked, so they have no server.
+        chain.then(Verdict::Goto("gateway"), |rule| {
+            rule.sent_by(DNS_USER).within(AddressField::Server, own);
+        });
         for service in metadata_services {
             for user in [DNS_USER, DOWNLOAD_USER] {
                 chain.then(Verdict::Jump("to-metadata"), |it| {
@@ -372,13 +378,18 @@ impl BaseChains<'_> {
             }
         }
         self.change.base_chain("postrouting", "nat", Hook::Postrouting, BEFORE_MASQUERADE);
+        let sources =
+            [(networks.gateway_user, own.network().address), (DNS_USER, dns_source_address(own))];
         for range in of_family(&networks.cluster_pods, family) {
-            self.chain("postrouting").rule(|it| {
-                it.sent_by(networks.gateway_user).within(AddressField::Destination, range);
-                it.is(AddressField::Destination, false, &octets(node_address(own)));
-                it.rule.constant(Register(0), &octets(own.network().address));
-                it.rule.source(family.number(), Register(0));
-            });
+            for (user, source) in sources {
+                self.chain("postrouting").rule(|rule| {
+                    rule.sent_by(user).within(AddressField::Destination, range);
+                    rule.is(AddressField::Destination, false, &octets(node_address(own)));
+                    rule.rule
+                        .constant(Register(0), &octets(source))
+                        .source(family.number(), Register(0));
+                });
+            }
         }
     }
 
@@ -407,7 +418,7 @@ impl BaseChains<'_> {
     }
 }
 
-fn of_family(ranges: &[Cidr], family: Family) -> impl Iterator<Item = Cidr> {
+pub(super) fn of_family(ranges: &[Cidr], family: Family) -> impl Iterator<Item = Cidr> {
     ranges.iter().copied().filter(move |range| Family::of(range.address) == family)
 }
 

@@ -7,15 +7,15 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use super::base_chains::{EGRESS, INGRESS, LINKS, METADATA, NODES};
+use super::base_chains::{EGRESS, INGRESS, LINKS, METADATA, NODES, of_family};
 use super::drops::DropReason;
 use super::matches::{AddressField, Chain, LINK_BYTES, address_type, after, table_of};
-use super::{AllowList, AllowRule, Group, Member, Peers, Rules};
-use crate::Family;
+use super::{AllowList, AllowRule, Group, Member, NetworkRanges, Peers, Ports, Rules};
 use crate::ip_family::octets;
 use crate::nft::expression::Verdict;
 use crate::nft::message::Kind;
 use crate::nft::transaction::{SetType, Transaction, Value, data_type};
+use crate::{Family, Protocol};
 
 const DNS_PORT: u16 = 53;
 /// The most address ranges per netlink message. A message's element list holds 64 KiB, and a range takes at most 64 bytes.
@@ -137,7 +137,7 @@ fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
             Some((names.of_ranges(ranges), Set::Ranges(Arc::clone(ranges))))
         }
         AllowRule::Listeners(group) => Some((group_name(*group), Set::Listeners)),
-        AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) => None,
+        AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) | AllowRule::Api => None,
     }
 }
 
@@ -155,7 +155,7 @@ fn key_of(member: &Member) -> Vec<u8> {
 pub(super) struct TableDiff<'a> {
     pub(super) change: &'a mut Transaction,
     pub(super) family: Family,
-    pub(super) dns: IpAddr,
+    pub(super) networks: &'a NetworkRanges,
     pub(super) names: &'a NameHasher,
 }
 
@@ -263,8 +263,11 @@ impl TableDiff<'_> {
 
     fn add_chain(&mut self, name: &str, peer: AddressField, allowed: &AllowList) {
         self.change.chain(name);
-        let (family, dns) = (self.family, self.dns);
+        let (family, dns) = (self.family, self.networks.dns);
         let mut chain = Chain { change: &mut *self.change, family, name };
+        if peer == AddressField::Server {
+            decide_api(&mut chain, self.networks, allowed.contains(&AllowRule::Api));
+        }
         for allow in allowed.iter() {
             let set = set_of(allow, self.names).map(|(name, _)| name);
             match allow {
@@ -286,12 +289,26 @@ impl TableDiff<'_> {
                             .destination_port(*protocol, DNS_PORT);
                     });
                 }
-                AllowRule::Dns(_) => {}
+                AllowRule::Dns(_) | AllowRule::Api => {}
             }
         }
         let reason =
             if peer == AddressField::Client { DropReason::Ingress } else { DropReason::Egress };
         chain.otherwise(reason.verdict());
+    }
+}
+
+/// Writes the egress verdict for the API at the nodes' own pod addresses, which an address range for pods must not open.
+fn decide_api(chain: &mut Chain<'_>, networks: &NetworkRanges, is_allowed: bool) {
+    let Some(own) = of_family(&networks.node_pods, chain.family).next() else { return };
+    let verdict = if is_allowed { Verdict::Return } else { DropReason::Egress.verdict() };
+    let port = Ports { protocol: Protocol::Tcp, first: networks.api_port, last: networks.api_port };
+    for range in of_family(&networks.cluster_pods, chain.family) {
+        chain.then(verdict, |rule| {
+            rule.served_at(port)
+                .within(AddressField::Server, range)
+                .is_node_address(AddressField::Server, own);
+        });
     }
 }
 

@@ -13,7 +13,8 @@ use crate::overlay::OverlayMode;
 /// Network settings that rarely change. A change rewrites the filter's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct NetworkRanges {
-    /// The node's pod CIDRs. In each, the gateway (the Ingress proxy) sends from the network address, and the next address is the node's.
+    /// The node's pod CIDRs. In each, the gateway (the Ingress proxy) sends from the network address, the next address is the node's, and
+    /// cluster DNS sends from the last.
     pub node_pods: Vec<Cidr>,
     /// The cluster CIDRs.
     pub cluster_pods: Vec<Cidr>,
@@ -21,9 +22,11 @@ pub struct NetworkRanges {
     pub services: Vec<Cidr>,
     /// The cluster's DNS address.
     pub dns: IpAddr,
+    /// The port on which every node serves the API at its own pod address.
+    pub api_port: u16,
     pub overlay: OverlayMode,
-    /// The Unix user ID of the gateway (the Ingress proxy). Its traffic is subject to ingress policies; all other traffic from the node is
-    /// allowed.
+    /// The Unix user ID of the gateway (the Ingress proxy). Its traffic and that of cluster DNS are subject to ingress policies; all other
+    /// traffic from the node is allowed.
     pub gateway_user: u32,
 }
 
@@ -64,6 +67,8 @@ pub enum AllowRule {
     Listeners(Group),
     /// Queries to the cluster DNS address.
     Dns(Protocol),
+    /// Connections to the API at any node's own pod address, where the `kubernetes` Service leads. No other egress rule matches these.
+    Api,
 }
 
 /// The remote addresses that a rule matches.

@@ -45,7 +45,7 @@ impl Table {
         }
         let new = Contents::of(rules, family, &self.names);
         let mut difference =
-            TableDiff { change: &mut change, family, dns: networks.dns, names: &self.names };
+            TableDiff { change: &mut change, family, networks, names: &self.names };
         if difference.write(&old.unwrap_or_default(), &new) {
             BaseChains { change: &mut change, family, networks }.write_generation(next);
             self.generation = next;

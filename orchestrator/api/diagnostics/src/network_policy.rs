@@ -25,13 +25,12 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         return Vec::new();
     }
     let dns_service = view.cache.get(SERVICES, SYSTEM, "kube-dns").unwrap_or_default();
-    let server = ConnectionEnd::part_of_node(
-        Identity::names(),
-        &read_namespace(view, SYSTEM),
-        read_address(&dns_service["spec"]["clusterIP"]),
-    );
+    let dns_address = read_address(&dns_service["spec"]["clusterIP"]);
+    let system = read_namespace(view, SYSTEM);
     let mut troubles = Vec::<Trouble>::new();
     for pod in sample_pods(view).filter(|pod| pod["spec"]["dnsPolicy"] == "ClusterFirst") {
+        let client = text(&pod, &["status", "podIP"]).parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+        let server = ConnectionEnd::dns(&system, dns_address, client);
         let PolicyDecision::Denied(names) =
             judge(policies, &to_endpoint(view, &pod), &server, Protocol::Udp, 53).egress
         else {

@@ -1,7 +1,6 @@
 //! Per-pod allow lists: the union of the rules of all NetworkPolicies that select a pod.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use podium_dataplane::network_policy::{AllowList, AllowRule, Peers, Ports};
@@ -38,7 +37,7 @@ impl NamespaceUsage {
     fn try_add(&mut self, allow: &AllowRule) -> bool {
         self.rules += 1;
         let set = match allow {
-            AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) => None,
+            AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) | AllowRule::Api => None,
             AllowRule::Peers(peers, _) => Some(peers.clone()),
             AllowRule::Listeners(group) => Some(Peers::Group(*group)),
         };
@@ -174,7 +173,10 @@ impl RuleBuilder<'_> {
     fn names(&self, rule: &Rule) -> impl Iterator<Item = AllowRule> + use<> {
         let server = Identity::names();
         let labels = self.cluster.namespaces.get(server.namespace.as_str());
-        let is_peer = rule.has_peer(self.node.dns, labels.map(|labels| (&server, &**labels)));
+        let is_peer = self.node.dns_sources.first().is_some_and(|address| {
+            rule.has_peer(*address, labels.map(|labels| (&server, &**labels)))
+                || rule.has_dns_address(self.node.dns, *address)
+        });
         let allows = |protocol| {
             (is_peer && rule.has_port(protocol, DNS_PORT, Some(&server)))
                 .then(|| AllowRule::Dns(dataplane_protocol(protocol)))
@@ -182,24 +184,11 @@ impl RuleBuilder<'_> {
         [Protocol::Udp, Protocol::Tcp].map(allows).into_iter().flatten()
     }
 
-    /// Allows the node's own address if the rule allows a published endpoint of the `kubernetes` Service, because that Service is routed to
-    /// the local node.
-    fn api(&self, rule: &Rule) -> Vec<AllowRule> {
-        let is_allowed = |it: &&SocketAddr| {
-            rule.peers.is_some()
-                && rule.has_peer(it.ip(), None)
-                && rule.has_port(Protocol::Tcp, it.port(), None)
-        };
-        let here = |endpoint: &SocketAddr| {
-            let own: IpAddr =
-                *self.node.addresses.iter().find(|own| own.is_ipv4() == endpoint.is_ipv4())?;
-            let ports = Ports {
-                protocol: dataplane_protocol(Protocol::Tcp),
-                first: endpoint.port(),
-                last: endpoint.port(),
-            };
-            Some(AllowRule::Peers(Peers::Ranges(Arc::new([(own, own)])), Some(ports)))
-        };
-        self.cluster.api.iter().filter(is_allowed).filter_map(here).collect()
+    /// Allows the API if the rule allows a published endpoint of the `kubernetes` Service. That Service is routed to the local node.
+    fn api(&self, rule: &Rule) -> Option<AllowRule> {
+        let is_peer = rule.peers.is_none()
+            || self.cluster.api.iter().any(|endpoint| rule.has_peer(*endpoint, None));
+        (is_peer && rule.has_port(Protocol::Tcp, self.cluster.api_port, None))
+            .then_some(AllowRule::Api)
     }
 }

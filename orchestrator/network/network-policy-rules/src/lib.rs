@@ -19,7 +19,7 @@ mod ip_blocks;
 mod pod_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use podium_dataplane::link_name;
@@ -51,7 +51,8 @@ pub struct Cluster<'a> {
     /// The addresses of all machines.
     pub machines: &'a Arc<BTreeSet<IpAddr>>,
     /// The endpoints of the Service `kubernetes`.
-    pub api: &'a [SocketAddr],
+    pub api: &'a [IpAddr],
+    pub api_port: u16,
 }
 
 /// The local node.
@@ -60,6 +61,8 @@ pub struct Node<'a> {
     pub name: &'a str,
     /// The node's own addresses in the pod network.
     pub addresses: &'a [IpAddr],
+    /// The addresses that policies see for the node's cluster DNS server, IPv4 first.
+    pub dns_sources: &'a [IpAddr],
     /// The cluster's DNS address.
     pub dns: IpAddr,
     /// The pods that have a network interface.
@@ -150,7 +153,13 @@ impl Compiler {
         for (identity, addresses) in open {
             self.groups.add(&mut own, &self.namespaces, identity, addresses.iter().copied());
         }
-        // Gateway traffic is the only traffic from a node to its own pods that is subject to policy.
+        // Only these two are subject to policy on the way from a node to its own pods.
+        self.groups.add(
+            &mut own,
+            &self.namespaces,
+            &Identity::names(),
+            node.dns_sources.iter().copied(),
+        );
         self.groups.add_gateway(&mut own, &self.namespaces, node.addresses);
         compiled.rules.members.insert(node.name.into(), Arc::new(own));
         compiled

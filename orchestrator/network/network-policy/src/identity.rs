@@ -96,8 +96,8 @@ impl Identity {
         Self::system_pod("app.kubernetes.io/name", "podium-gateway")
     }
 
-    /// The pod identity that NetworkPolicy egress rules match for traffic to the cluster DNS address. It equals that of the kube-dns
-    /// (CoreDNS) pods in a standard cluster.
+    /// The pod identity that NetworkPolicy rules match for traffic to and from cluster DNS. It equals that of the kube-dns (CoreDNS)
+    /// pods in a standard cluster.
     #[must_use]
     pub fn names() -> Self {
         let port = |name: &str, protocol| NamedPort { name: name.to_owned(), protocol, port: 53 };

@@ -20,6 +20,9 @@ use crate::{Identity, Labels, NamedPort};
 /// one object, whatever tenants write. A PodRoster too large to update would keep listing deleted pods.
 const IDENTITY_BYTES_MAX: usize = 3 * 1024;
 
+/// The UID under which a node's cluster DNS server is listed. It is not empty, because release 0.3.0 would take that for the gateway.
+const DNS_UID: &str = "cluster-dns";
+
 /// The identities and addresses of one node's pods.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(default)]
@@ -57,7 +60,7 @@ pub struct IdentityGroup {
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct RosterPod {
-    /// The pod's UID. Empty for the node's gateway proxy.
+    /// The pod's UID. Empty for the node's gateway proxy, and `cluster-dns` for its DNS server.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub uid: String,
     /// The pod's addresses within its node's pod CIDRs.
@@ -113,7 +116,7 @@ impl<'a> ReferencedFields<'a> {
 }
 
 /// Groups a node's pods by identity, given the node's pod CIDRs. Includes the node's gateway, which sends from the first address of each
-/// range.
+/// range, and its cluster DNS server, which sends from the last.
 pub fn identities(
     ranges: &[String],
     pods: impl Iterator<Item = (Identity, RosterPod)>,
@@ -121,8 +124,16 @@ pub fn identities(
     let ranges: Vec<_> = ranges.iter().filter_map(|range| block(range)).collect();
     let own = ranges.iter().map(|range| *range.start()).collect();
     let gateway = RosterPod { uid: String::new(), addresses: own };
-    let mut taken: BTreeSet<IpAddr> = gateway.addresses.iter().copied().collect();
-    let mut groups = BTreeMap::from([(Identity::gateway(), vec![gateway])]);
+    let dns = RosterPod {
+        uid: DNS_UID.to_owned(),
+        addresses: ranges.iter().map(|range| *range.end()).collect(),
+    };
+    let mut taken: BTreeSet<IpAddr> =
+        gateway.addresses.iter().chain(&dns.addresses).copied().collect();
+    // Other nodes see it only as a client.
+    let dns_client = Identity { ports: Vec::new(), ..Identity::names() };
+    let mut groups =
+        BTreeMap::from([(Identity::gateway(), vec![gateway]), (dns_client, vec![dns])]);
     for (identity, mut pod) in pods {
         pod.addresses
             .retain(|it| ranges.iter().any(|range| range.contains(it)) && taken.insert(*it));

@@ -1,6 +1,6 @@
 //! NetworkPolicy verdict for a single connection.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::Value;
 
@@ -14,6 +14,8 @@ pub struct ConnectionEnd {
     pod: Option<(Identity, Labels)>,
     /// True if policies can select and isolate this end of the connection. If false, they can only match it as a peer.
     is_subject: bool,
+    /// The cluster DNS address, if this end is that server.
+    dns_address: Option<IpAddr>,
 }
 
 impl ConnectionEnd {
@@ -23,19 +25,30 @@ impl ConnectionEnd {
         if pod["spec"]["hostNetwork"] == true {
             return Self::address(address);
         }
-        Self { address, pod: Some((Identity::of(pod), labels_of(namespace))), is_subject: true }
+        let pod = Some((Identity::of(pod), labels_of(namespace)));
+        Self { pod, is_subject: true, ..Self::address(address) }
     }
 
     /// A node component that policies treat as a pod in this Namespace: [`Identity::gateway`] or [`Identity::names`].
     #[must_use]
     pub fn part_of_node(identity: Identity, namespace: &Value, address: IpAddr) -> Self {
-        Self { address, pod: Some((identity, labels_of(namespace))), is_subject: false }
+        Self { pod: Some((identity, labels_of(namespace))), ..Self::address(address) }
+    }
+
+    /// The cluster DNS server that answers the pod `client` at `dns_address`. Policies see it at the last address of its node's /24.
+    #[must_use]
+    pub fn dns(namespace: &Value, dns_address: IpAddr, client: Ipv4Addr) -> Self {
+        let address = Ipv4Addr::from_bits(client.to_bits() | 0xff).into();
+        Self {
+            dns_address: Some(dns_address),
+            ..Self::part_of_node(Identity::names(), namespace, address)
+        }
     }
 
     /// An address that is not a pod. Traffic to a pod from its own node is never subject to policy.
     #[must_use]
     pub fn address(address: IpAddr) -> Self {
-        Self { address, pod: None, is_subject: false }
+        Self { address, pod: None, is_subject: false, dns_address: None }
     }
 
     fn identity(&self) -> Option<&Identity> {
@@ -88,7 +101,10 @@ pub fn judge(
         };
         let peer = other.pod.as_ref().map(|(identity, labels)| (identity, labels));
         let allows = |rule: &Rule| {
-            rule.has_peer(other.address, peer) && rule.has_port(protocol, port, server.identity())
+            let names_dns = |service| rule.has_dns_address(service, other.address);
+            let has_peer =
+                rule.has_peer(other.address, peer) || other.dns_address.is_some_and(names_dns);
+            has_peer && rule.has_port(protocol, port, server.identity())
         };
         let mut isolating = Vec::new();
         for policy in policies {

@@ -22,7 +22,7 @@ use std::time::Duration;
 
 use podium_dataplane::network_policy::{NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
-use podium_dataplane::{Family, FlowCleaner, node_address};
+use podium_dataplane::{Family, FlowCleaner, dns_source_address, node_address};
 use podium_network_policy_rules::{CompiledRules, Compiler, DenyReason, Node, RULES_MAX};
 use podium_node_common::quarantine;
 use podium_store::{StoreHandle, View};
@@ -99,7 +99,6 @@ async fn run(
             name: context.name.clone(),
             links: links.borrow_and_update().clone(),
             addresses: context.addresses.borrow_and_update().clone(),
-            api_port: context.api_port,
             // Take the snapshot last, so that it is no older than any attached pod.
             view: store.local(),
         };
@@ -139,6 +138,7 @@ impl PolicyContext {
             cluster_pods,
             services,
             dns,
+            api_port: self.api_port,
             overlay,
             gateway_user: GATEWAY_USER_ID,
         }
@@ -154,7 +154,6 @@ struct ReconcileInputs {
     links: Links,
     addresses: Vec<IpAddr>,
     ranges: NetworkRanges,
-    api_port: u16,
 }
 
 /// The state kept between reconcile passes.
@@ -185,8 +184,16 @@ impl PolicyReconciler {
     fn look(&mut self, look: &ReconcileInputs) -> EnforcementState {
         let pods = self.policy_cache.refresh(look);
         let own: Vec<IpAddr> = look.ranges.node_pods.iter().copied().map(node_address).collect();
-        let node = Node { name: &look.name, addresses: &own, dns: look.ranges.dns, pods: &pods };
-        let compiled = self.compiler.compile(self.policy_cache.cluster(), node);
+        let dns_sources: Vec<IpAddr> =
+            look.ranges.node_pods.iter().copied().map(dns_source_address).collect();
+        let node = Node {
+            name: &look.name,
+            addresses: &own,
+            dns_sources: &dns_sources,
+            dns: look.ranges.dns,
+            pods: &pods,
+        };
+        let compiled = self.compiler.compile(self.policy_cache.cluster(look.ranges.api_port), node);
         for namespace in compiled.truncated.iter().filter(|it| !self.cut.contains(it)) {
             tracing::warn!(%namespace, "NetworkPolicy rules exceed the limit of {RULES_MAX} per pod or the namespace limit; the excess rules \
              allow no traffic");

@@ -17,9 +17,6 @@ use super::Outcome::{Ends, Partly, Unknown};
 use super::{PathTrace, Stage, addresses, has_terminated, listed};
 use crate::summary::{condition, text, true_condition};
 
-/// The port on which each node serves the API to its pods.
-const API_PORT: u16 = podium_types::ports::API;
-
 /// An endpoint that receives connections.
 struct Server<'a> {
     at: SocketAddr,
@@ -41,7 +38,7 @@ impl<'a> PathTrace<'a> {
     pub(super) fn endpoints(&mut self, port: &ServicePort, from: IpAddr) {
         let service = &self.facts.service;
         let is_api = (object::namespace(service), object::name(service)) == (DEFAULT, "kubernetes");
-        let mut servers = if is_api { self.own_api(from) } else { self.chosen(port, from) };
+        let mut servers = if is_api { self.own_api(port, from) } else { self.chosen(port, from) };
         let Some(protocol) = Protocol::named(port.protocol.as_deref().unwrap_or("TCP")) else {
             return;
         };
@@ -55,35 +52,40 @@ impl<'a> PathTrace<'a> {
         }
     }
 
-    fn own_api(&mut self, from: IpAddr) -> Vec<Server<'a>> {
+    /// Returns the endpoint by which policies decide on the API: an allowed one, if there is any.
+    fn own_api(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
+        let node = self.client_node();
         self.passes(
             Stage::Endpoints,
-            format!(
-                "{} serves the API locally, at its address in the pod network",
-                self.client_node()
-            ),
+            format!("{node} serves the API locally; policies must allow one of its endpoints"),
         );
-        let Some(address) = self.client_node_address(from.is_ipv6()) else {
+        let slices = self.slices();
+        let endpoints = backends::for_port(slices.iter(), port, from.is_ipv6()).into_iter();
+        let servers = endpoints.map(|endpoint| Server {
+            at: SocketAddr::new(endpoint.address, endpoint.port),
+            node: node.to_owned(),
+            pod: None,
+        });
+        let server =
+            servers.min_by_key(|server| !self.verdict(server, (from, Protocol::Tcp)).passes());
+        if server.is_none() {
             self.record(
                 Stage::Egress,
                 Unknown,
-                "the node's address is unknown because you are not allowed to read nodes"
-                    .to_owned(),
+                "the Service publishes no endpoint".to_owned(),
                 String::new(),
             );
-            return Vec::new();
-        };
-        vec![Server {
-            at: SocketAddr::new(address, API_PORT),
-            node: self.client_node().to_owned(),
-            pod: None,
-        }]
+        }
+        server.into_iter().collect()
+    }
+
+    fn slices(&self) -> Vec<EndpointSlice> {
+        self.facts.slices.iter().filter_map(|slice| object::from_value(slice).ok()).collect()
     }
 
     fn chosen(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
         let (service, home) = (&self.facts.service, self.client_node());
-        let slices: Vec<EndpointSlice> =
-            self.facts.slices.iter().filter_map(|it| object::from_value(it).ok()).collect();
+        let slices = self.slices();
         let all = backends::for_port(slices.iter(), port, from.is_ipv6());
         let is_headless = service["spec"]["clusterIP"] == "None";
         let policy = service["spec"]["internalTrafficPolicy"].as_str().filter(|_| !is_headless);

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
-use podium_network_policy::{ConnectionEnd, Identity, PolicyDecision, Protocol, judge};
+use podium_network_policy::{ConnectionEnd, PolicyDecision, Protocol, judge};
 use podium_types::k8s::api::core::v1::ServicePort;
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
@@ -90,14 +90,10 @@ impl PathTrace<'_> {
     /// Returns the NetworkPolicies that block the pod's access to the cluster DNS.
     fn policies_blocking_dns(&self) -> Option<Vec<String>> {
         let pod = &self.facts.pod;
-        let client = ConnectionEnd::pod(
-            pod,
-            &self.namespace(object::namespace(pod)),
-            addresses(pod).next()?,
-        );
+        let IpAddr::V4(own) = addresses(pod).find(IpAddr::is_ipv4)? else { return None };
+        let client = ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), own.into());
         let address = self.facts.names.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        let server =
-            ConnectionEnd::part_of_node(Identity::names(), &self.namespace(SYSTEM), address);
+        let server = ConnectionEnd::dns(&self.namespace(SYSTEM), address, own);
         match judge(&self.policies, &client, &server, Protocol::named("UDP")?, 53).egress {
             PolicyDecision::Denied(policies) => Some(policies),
             PolicyDecision::Open | PolicyDecision::Allowed(_) => None,

@@ -104,16 +104,30 @@ fn trace_outcome_is_unknown_when_policies_and_nodes_are_unreadable() {
     );
 }
 
+/// Returns a policy that allows the client's egress to one `ipBlock`.
+fn egress_to(block: &Value) -> Option<Vec<Value>> {
+    let spec = json!({"policyTypes": ["Egress"], "egress": [{"to": [{"ipBlock": block}]}]});
+    Some(vec![json!({"metadata": {"name": "wall", "namespace": "shop"}, "spec": spec})])
+}
+
 #[test]
-fn trace_to_api_service_targets_the_clients_node() {
-    let api = json!({"name": "kubernetes", "namespace": "default"});
-    let steps = walk(&PathInputs {
-        service: json!({"metadata": api, "spec": facts().service["spec"]}),
-        policies: policy("client", "Egress", 53),
-        ..facts()
-    });
-    assert_eq!(
-        steps.last().map(|it| it.said.as_str()),
-        Some("networkpolicy wall in shop drops traffic to 10.244.1.1:6443")
-    );
+fn trace_matches_the_api_as_its_endpoints_and_dns_as_a_pod() {
+    let (no_dns, no_api) = ((Stage::Name, Ends), (Stage::Egress, Ends));
+    for (block, expected) in [
+        (json!({"cidr": "0.0.0.0/0"}), vec![]),
+        (json!({"cidr": "0.0.0.0/0", "except": ["192.0.2.1/32", "10.96.0.0/16"]}), vec![]),
+        (json!({"cidr": "0.0.0.0/0", "except": ["192.0.2.0/24"]}), vec![no_api]),
+        (json!({"cidr": "0.0.0.0/0", "except": ["10.244.0.0/16"]}), vec![no_dns]),
+        (json!({"cidr": "10.244.0.0/16"}), vec![no_api]),
+        (json!({"cidr": "10.96.0.10/32"}), vec![no_api]),
+    ] {
+        let found = remarks(|facts| {
+            facts.service["metadata"] = json!({"name": "kubernetes", "namespace": "default"});
+            facts.slices[0]["endpoints"] =
+                json!([{"addresses": ["192.0.2.1"]}, {"addresses": ["192.0.2.2"]}]);
+            facts.names = Some([10, 96, 0, 10].into());
+            facts.policies = egress_to(&block);
+        });
+        assert_eq!(found, expected, "{block}");
+    }
 }

@@ -17,7 +17,8 @@ use std::time::Instant;
 use podium_dataplane::network_policy::{self, DropReason, NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
 use podium_dataplane::{
-    Dataplane, DataplaneConfig, FamilyConfig, NODE_LINK, PodLink, link_name, node_address,
+    Dataplane, DataplaneConfig, FamilyConfig, NODE_LINK, PodLink, dns_source_address, link_name,
+    node_address,
 };
 use podium_link::Cidr;
 use podium_link::netlink::Netlink;
@@ -30,6 +31,7 @@ use crate::model::{self, NAMESPACES};
 use crate::namespace::{LIMIT, Namespace, route_packets};
 
 pub(crate) const GATEWAY_USER: u32 = 65_480;
+pub(crate) const DNS_USER: u32 = 65_481;
 pub(crate) const DNS: [u8; 4] = [10, 96, 0, 10];
 pub(crate) const EXTERNAL_HOST: [u8; 4] = [192, 0, 2, 2];
 /// The first node's address on the link to the external host.
@@ -100,6 +102,7 @@ impl Node {
             cluster_pods: cluster_pods.into(),
             services: services.into(),
             dns: DNS.into(),
+            api_port: API_PORT,
             overlay: OverlayMode::Routes,
             gateway_user: GATEWAY_USER,
         };
@@ -255,13 +258,14 @@ impl Lan {
                 .flat_map(both)
                 .collect::<BTreeSet<_>>(),
         );
-        let api = [(machine(1), API_PORT).into()];
+        let api = [machine(1).into()];
         let cluster = Cluster {
             policies: &policies,
             namespaces: &self.namespaces,
             rosters: &self.rosters,
             machines: &machines,
             api: &api,
+            api_port: API_PORT,
         };
         [0, 1].map(|number| {
             let node = &mut self.nodes[number];
@@ -273,9 +277,12 @@ impl Lan {
             let pods: Vec<_> = self.pods.iter().filter(|it| it.node == number).map(pod).collect();
             let addresses: Vec<_> =
                 node.surroundings.node_pods.iter().copied().map(node_address).collect();
+            let dns_sources: Vec<_> =
+                node.surroundings.node_pods.iter().copied().map(dns_source_address).collect();
             let own = podium_network_policy_rules::Node {
                 name: &format!("n{number}"),
                 addresses: &addresses,
+                dns_sources: &dns_sources,
                 dns: DNS.into(),
                 pods: &pods,
             };

@@ -13,8 +13,8 @@ use serde_json::{Value, json};
 
 use crate::changes::{named, only_from};
 use crate::lan::{
-    API_PORT, DNS, EXTERNAL_HOST, GATEWAY_USER, Lan, NODE_EXTERNAL_IP, Node, both, configure,
-    listen, machine, send,
+    API_PORT, DNS, DNS_USER, EXTERNAL_HOST, GATEWAY_USER, Lan, NODE_EXTERNAL_IP, Node, both,
+    configure, listen, machine, send,
 };
 use crate::namespace::Namespace;
 
@@ -50,6 +50,23 @@ fn publish(lan: &mut Lan, addresses: &[[u8; 4]]) {
         .collect();
     let Node { namespace, dataplane, .. } = &mut lan.nodes[0];
     namespace.run(|| dataplane.apply_services(&table)).expect("services");
+}
+
+/// Sends datagrams to a pod as a user of each node, and returns the sources of those that arrive.
+pub(crate) fn arrives_from_user(lan: &Lan, user: u32, pod: usize, port: u16) -> Vec<IpAddr> {
+    let server = listen(&lan.pods[pod].namespace, port);
+    for node in &lan.nodes {
+        node.namespace.run(|| {
+            rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(user))
+                .expect("another user");
+            let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).expect("bind");
+            for address in lan.pods[pod].addresses {
+                // A packet dropped by the local kernel makes the send fail.
+                let _ = socket.send_to(&[0], (address, port));
+            }
+        });
+    }
+    lan.arrived(&server)
 }
 
 fn egress(rules: &Value) -> Value {
@@ -191,6 +208,8 @@ fn standard_dns_and_api_egress_rules_allow_the_local_node() {
     let mut lan = Lan::new();
     let system = json!({"matchLabels": {"kubernetes.io/metadata.name": "kube-system"}});
     let kube_dns = json!({"namespaceSelector": system, "podSelector": {"matchLabels": {"k8s-app": "kube-dns"}}});
+    let all_except =
+        |range: &str| json!({"to": [{"ipBlock": {"cidr": "0.0.0.0/0", "except": [range]}}]});
     for (rule, udp, tcp, api) in [
         (json!({"to": [kube_dns], "ports": [{"protocol": "UDP", "port": 53}]}), true, false, false),
         (json!({"to": [{"namespaceSelector": {}}]}), true, true, false),
@@ -198,6 +217,11 @@ fn standard_dns_and_api_egress_rules_allow_the_local_node() {
         (json!({"ports": [{"protocol": "UDP", "port": "dns"}]}), true, false, false),
         (json!({"to": [{"ipBlock": {"cidr": "10.96.0.10/32"}}]}), true, true, false),
         (json!({"to": [{"podSelector": {}}]}), false, false, false),
+        (json!({}), true, true, true),
+        (json!({"to": [{"ipBlock": {"cidr": "10.244.0.0/16"}}]}), true, true, false),
+        (all_except("10.77.0.0/24"), true, true, false),
+        (all_except("10.244.0.0/16"), false, false, true),
+        (all_except("10.96.0.0/16"), true, true, true),
         (
             json!({"to": [{"ipBlock": {"cidr": "10.77.0.2/32"}}], "ports": [{"port": API_PORT}]}),
             false,
@@ -214,6 +238,8 @@ fn standard_dns_and_api_egress_rules_allow_the_local_node() {
             by_tcp(([10, 244, 0, 1], API_PORT)),
         );
         assert_eq!(found, (udp, tcp, api), "{rule}");
+        let other_node = ([10, 244, 1, 1], API_PORT).into();
+        assert_eq!(connects(&lan, pod, &lan.nodes[1].namespace, other_node), api, "{rule}");
     }
 }
 
@@ -227,22 +253,7 @@ fn local_node_bypasses_policy_and_gateway_counts_as_kube_system_pod() {
         })
     };
     assert_eq!([pod(&lan, 0), pod(&lan, 1)], [[true; 2], [false; 2]]);
-    let gateways = |lan: &Lan| {
-        let server = listen(&lan.pods[0].namespace, 80);
-        for node in &lan.nodes {
-            node.namespace.run(|| {
-                rustix::thread::set_thread_uid(rustix::thread::Uid::from_raw(GATEWAY_USER))
-                    .expect("another user");
-                let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, 0)).expect("bind");
-                // A packet dropped by the local kernel makes the send fail.
-                lan.pods[0]
-                    .addresses
-                    .into_iter()
-                    .for_each(|it| drop(socket.send_to(&[0], (it, 80))));
-            });
-        }
-        lan.arrived(&server)
-    };
+    let gateways = |lan: &Lan| arrives_from_user(lan, GATEWAY_USER, 0, 80);
     assert_eq!(gateways(&lan), [] as [IpAddr; 0]);
     let labels = json!({"matchLabels": {"app.kubernetes.io/name": "podium-gateway"}});
     lan.enforce(&only_from(&json!([{"namespaceSelector": {}, "podSelector": labels}])));
@@ -262,5 +273,18 @@ fn no_packet_leaves_a_tunnelling_node_with_a_pod_source() {
         for address in both(EXTERNAL_HOST) {
             assert_eq!(lan.passes(&lan.pods[0].namespace, &lan.external_host, address, 80), leaves);
         }
+    }
+}
+
+#[test]
+fn dns_queries_to_pods_count_as_those_of_a_kube_dns_pod() {
+    let mut lan = Lan::new();
+    let all = [both([10, 244, 0, 255]), both([10, 244, 1, 255])].concat();
+    for (label, value, arrived) in
+        [("k8s-app", "kube-dns", all), ("app.kubernetes.io/name", "podium-gateway", Vec::new())]
+    {
+        let pods = json!({"matchLabels": {label: value}});
+        lan.enforce(&only_from(&json!([{"namespaceSelector": {}, "podSelector": pods}])));
+        assert_eq!(arrives_from_user(&lan, DNS_USER, 0, 53), arrived, "{value}");
     }
 }

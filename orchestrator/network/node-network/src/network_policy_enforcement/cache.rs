@@ -1,7 +1,7 @@
 //! Cache of the objects that NetworkPolicy enforcement reads. An object is decoded again only when its revision changes.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use podium_dataplane::link_name;
@@ -31,7 +31,8 @@ pub(super) struct PolicyCache {
     addresses: Arc<BTreeSet<IpAddr>>,
     /// This machine's addresses, which are known locally before they reach the store.
     own: Vec<IpAddr>,
-    api: Vec<SocketAddr>,
+    /// The endpoints of the Service `kubernetes`: the voters' IPv4 addresses or, if they have none, their others.
+    api: Vec<IpAddr>,
     /// Pods by interface name. A pod whose object is deleted while it still runs keeps its cached identity.
     pods: BTreeMap<String, CachedPod>,
 }
@@ -64,7 +65,8 @@ impl PolicyCache {
             let all = machines.clone().flat_map(|it| &it.0).chain(&self.own);
             self.addresses = Arc::new(all.copied().collect());
             let voters = machines.filter(|it| it.1).flat_map(|it| &it.0);
-            self.api = voters.map(|address| SocketAddr::new(*address, inputs.api_port)).collect();
+            let has_ipv4 = voters.clone().any(IpAddr::is_ipv4);
+            self.api = voters.copied().filter(|address| address.is_ipv4() == has_ipv4).collect();
         }
         self.find(view, &inputs.name, &inputs.links);
         let pod = |(link, attached): (&String, &AttachedPod)| Pod {
@@ -97,13 +99,14 @@ impl PolicyCache {
         std::mem::take(&mut self.released)
     }
 
-    pub(super) fn cluster(&self) -> Cluster<'_> {
+    pub(super) fn cluster(&self, api_port: u16) -> Cluster<'_> {
         Cluster {
             policies: &self.policies.objects,
             namespaces: &self.namespaces.objects,
             rosters: &self.rosters.objects,
             machines: &self.addresses,
             api: &self.api,
+            api_port,
         }
     }
 
