@@ -142,6 +142,9 @@ fn read(api: &Api, (home, pod): (&str, &str), target: &Target<'_>) -> anyhow::Re
         nodes: if_allowed(api.items(NODES))?,
         ..PathInputs::default()
     };
+    let on_node = escaped(&format!("spec.nodeName={}", text(&facts.pod, "/spec/nodeName")));
+    let neighbours = api.items(&within("/api/v1", home, &format!("/pods?fieldSelector={on_node}")));
+    facts.neighbours = if_allowed(neighbours)?.unwrap_or_default();
     for namespace in BTreeSet::from([home, target.namespace, SYSTEM]) {
         facts.namespaces.extend(if_allowed(api.read(&within("/api/v1", namespace, "")))?);
     }

@@ -219,14 +219,14 @@ impl DiagnosisContext<'_> {
                 .filter(|trouble| trouble.name == format!("{kind}.{name}"))
                 .collect(),
             "networkpolicy" => {
-                let problem = network_policy::check_dns(&view)
-                    .into_iter()
-                    .find(|trouble| trouble.about.name == name);
+                let mut troubles = network_policy::check_limits(&view);
+                troubles.extend(network_policy::check_dns(&view));
+                troubles.retain(|trouble| trouble.about.name == name);
                 let healthy = view.get(resources::NETWORK_POLICIES, name).map(|_| {
                     view.about("NetworkPolicy", name)
                         .fine("has no known problem; `podium path` checks a connection")
                 });
-                problem.or(healthy).into_iter().collect()
+                troubles.into_iter().chain(healthy).collect()
             }
             "pod" => pod::one(&view, name).into_iter().collect(),
             "service" => service::troubles(&view, name),

@@ -285,6 +285,7 @@ impl<'a> NamespaceView<'a> {
         all.extend(pvc::all(self));
         all.extend(ingress::all(self));
         all.extend(crate::network_policy::check_dns(self));
+        all.extend(crate::network_policy::check_limits(self));
         all.extend(crate::references::diagnose_all(self));
         all.retain(Trouble::is_wrong);
         let mut all = crate::trouble::merge_by_cause(all);

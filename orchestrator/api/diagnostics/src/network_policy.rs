@@ -1,9 +1,12 @@
-//! Finds NetworkPolicies that drop traffic which the namespace's own objects need. The nodes' policy evaluator gives the verdicts.
+//! Finds NetworkPolicies that drop traffic which the namespace's own objects need, or that exceed a node's limits. The nodes' policy
+//! evaluator gives the verdicts.
 //!
 //! A pod without any egress rule may be isolated on purpose. That is listed, but is not a warning.
 
+use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv4Addr};
 
+use podium_network_policy::allow_list::{LIMIT_REMEDY, find_omissions};
 use podium_network_policy::{
     ConnectionEnd, Direction, Identity, Peer, Policy, PolicyDecision, Protocol, Rule, judge,
     labels_of,
@@ -14,9 +17,75 @@ use podium_types::object::{self, list_at};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::summary::text;
+use crate::summary::{ObjectSummary, text};
 use crate::trouble::{Finding, Severity, Trouble, quote};
 use crate::{Reason, service};
+
+/// The most nodes whose rules are computed for a namespace that may exceed the limits. Those with the most pods come first.
+const CHECKED_NODES_MAX: usize = 64;
+
+/// Lists the policies that a node does not fully apply.
+pub(crate) fn check_limits(view: &NamespaceView<'_>) -> Vec<Trouble> {
+    let policies = read_policies(view);
+    if policies.is_empty() {
+        return Vec::new();
+    }
+    let mut nodes: Vec<_> = list_pods_by_node(view).into_iter().collect();
+    // What fits on one node also fits when it is spread over several.
+    let all_pods = nodes.iter().flat_map(|(_, pods)| pods.values()).map(|(_, identity)| identity);
+    if find_omissions(policies, all_pods).iter().all(Vec::is_empty) {
+        return Vec::new();
+    }
+    nodes.sort_by_key(|(_, pods)| std::cmp::Reverse(pods.len()));
+    let mut troubles = BTreeMap::new();
+    for (node, pods) in nodes.iter().take(CHECKED_NODES_MAX) {
+        let omissions = find_omissions(policies, pods.values().map(|(_, identity)| identity));
+        for ((pod, _), omissions) in pods.values().zip(omissions) {
+            for omission in omissions {
+                troubles.entry(omission.policy.clone()).or_insert_with(|| {
+                    let about = view.about("NetworkPolicy", &omission.policy);
+                    let finding =
+                        Finding::new(Reason::PolicyLimit, omission.to_string(), LIMIT_REMEDY);
+                    let trouble = finding.into_trouble(
+                        &about,
+                        &format!("{about} is not fully applied to pod {pod} on {node}"),
+                    );
+                    // The policy may have another diagnosis under its plain name.
+                    Trouble { name: format!("{}:policylimit", trouble.name), ..trouble }
+                });
+            }
+        }
+    }
+    troubles.into_values().collect()
+}
+
+/// The name and identity of each pod, by its UID.
+type NodePods<'a> = BTreeMap<&'a str, (&'a str, Identity)>;
+
+fn list_pods_by_node<'a>(view: &NamespaceView<'a>) -> BTreeMap<&'a str, NodePods<'a>> {
+    let mut nodes = BTreeMap::<_, NodePods<'_>>::new();
+    for ((kind, _), pods) in view.pods() {
+        let mut ports = None;
+        for pod in pods.iter().filter(|pod| pod.is_attached()) {
+            // One controller's pods have the same ports, so only the first is parsed.
+            let own_ports = ports.take().unwrap_or_else(|| Identity::of(&pod.parse_full()).ports);
+            ports = (!kind.is_empty()).then(|| own_ports.clone());
+            let identity = Identity { ports: own_ports, ..identify(view.name, pod) };
+            nodes
+                .entry(pod.spec.node_name)
+                .or_default()
+                .insert(pod.metadata.uid, (pod.name(), identity));
+        }
+    }
+    nodes
+}
+
+/// Returns a pod's identity, without its named ports.
+fn identify(namespace: &str, pod: &ObjectSummary<'_>) -> Identity {
+    let labels =
+        pod.metadata.labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+    Identity { namespace: namespace.to_owned(), labels: labels.collect(), ..Identity::default() }
+}
 
 /// Lists the policies that keep pods from resolving names.
 pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
@@ -144,20 +213,8 @@ fn may_have_client(view: &NamespaceView<'_>, rules: &[&Rule]) -> bool {
         let name = object::name(&namespace);
         let labels = labels_of(&namespace);
         let gateway = (name == SYSTEM).then(Identity::gateway);
-        let mut clients = view
-            .cache
-            .summaries(&PODS, Some(name))
-            .map(|pod| Identity {
-                namespace: name.to_owned(),
-                labels: pod
-                    .metadata
-                    .labels
-                    .iter()
-                    .map(|(key, value)| ((*key).to_owned(), (*value).to_owned()))
-                    .collect(),
-                ..Identity::default()
-            })
-            .chain(gateway);
+        let mut clients =
+            view.cache.summaries(&PODS, Some(name)).map(|pod| identify(name, &pod)).chain(gateway);
         clients.any(|client| {
             rules
                 .iter()

@@ -178,6 +178,8 @@ reasons! {
     PortClosed,
     /// The host firewall drops a published port.
     FirewallBlocks,
+    /// A NetworkPolicy exceeds the limits of a node, and is not fully applied.
+    PolicyLimit,
     /// NetworkPolicies drop a pod's DNS queries, or all connections to a Service.
     TrafficDenied,
     /// A Service has no ready endpoints for another reason.

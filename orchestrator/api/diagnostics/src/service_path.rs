@@ -9,6 +9,7 @@
 //! [`podium_network_policy::judge`] evaluates NetworkPolicies. It cannot detect whether a container is listening.
 
 mod endpoints;
+mod limits;
 mod start;
 
 use std::net::IpAddr;
@@ -35,6 +36,8 @@ pub struct PathInputs {
     pub slices: Vec<Value>,
     /// The pods in the Service's namespace.
     pub pods: Vec<Value>,
+    /// The pods of the client's namespace on the client's node, which share its NetworkPolicy limits.
+    pub neighbours: Vec<Value>,
     /// The namespaces of the client and the Service, and `kube-system`.
     pub namespaces: Vec<Value>,
     /// The NetworkPolicies in the namespaces of the client and the Service.

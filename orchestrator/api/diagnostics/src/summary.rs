@@ -33,6 +33,7 @@ pub(crate) struct ObjectSummary<'a> {
 pub(crate) struct Metadata<'a> {
     name: &'a str,
     pub(crate) namespace: &'a str,
+    pub(crate) uid: &'a str,
     #[serde(borrow)]
     pub(crate) labels: BTreeMap<&'a str, &'a str>,
     #[serde(borrow)]
@@ -57,6 +58,7 @@ struct Owner<'a> {
 #[serde(default, rename_all = "camelCase")]
 pub(crate) struct Spec<'a> {
     pub(crate) node_name: &'a str,
+    pub(crate) host_network: bool,
     pub(crate) replicas: usize,
     pub(crate) unschedulable: bool,
     #[serde(borrow)]
@@ -139,6 +141,12 @@ impl<'a> ObjectSummary<'a> {
     pub(crate) fn is_active(&self) -> bool {
         self.metadata.deletion_timestamp.is_none()
             && !matches!(&*self.status.phase, "Succeeded" | "Failed")
+    }
+
+    /// Whether the pod has an interface in the pod network, or is about to.
+    pub(crate) fn is_attached(&self) -> bool {
+        let has_ended = matches!(&*self.status.phase, "Succeeded" | "Failed");
+        !self.spec.node_name.is_empty() && !self.spec.host_network && !has_ended
     }
 
     pub(crate) fn serves(&self) -> bool {

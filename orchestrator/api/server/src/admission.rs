@@ -14,6 +14,7 @@ mod ingress;
 mod ip_families;
 mod limit_range;
 pub mod matching;
+mod network_policy_limits;
 mod node_limits;
 mod node_restriction;
 mod pause;
@@ -144,6 +145,7 @@ impl AdmissionChain {
                 Arc::new(IpFamilyProtection),
                 Arc::new(PodNetworkAdmission),
                 Arc::new(ExternalIps),
+                Arc::new(network_policy_limits::NetworkPolicyLimits),
                 Arc::new(DeviceRequests),
                 Arc::new(PodCertificates),
                 Arc::new(WebhookConditions),

@@ -38,6 +38,8 @@ mod deletion;
 mod join;
 #[path = "pipeline/load_balancers.rs"]
 mod load_balancers;
+#[path = "pipeline/network_policies.rs"]
+mod network_policies;
 #[path = "pipeline/pod_certificates.rs"]
 mod pod_certificates;
 #[path = "pipeline/pod_network.rs"]

@@ -1,172 +1,59 @@
-//! Per-pod allow lists: the union of the rules of all NetworkPolicies that select a pod.
+//! Conversion of pods' allow lists to kernel rules, with the rules for the cluster's built-in DNS and API servers.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
-use podium_dataplane::network_policy::{AllowList, AllowRule, Peers, Ports};
-use podium_network_policy::{Direction, Identity, NamedPort, Peer, Port, Protocol, Rule};
+use podium_dataplane::network_policy::{AllowList, AllowRule, Group, Peers, Ports};
+use podium_network_policy::allow_list::{self, Budget, Entry, Omission, PeerSet};
+use podium_network_policy::{Direction, Identity, Protocol, Rule};
 
-use crate::pod_groups::{GroupSelector, Groups, dataplane_protocol};
-use crate::{Cluster, Node, ip_blocks};
+use crate::pod_groups::{Groups, dataplane_protocol};
+use crate::{Cluster, Node};
 
-/// Maximum number of kernel rules per pod and direction. A policy rule yields one or two per port. A tenant must not be able to make the
-/// kernel reject a transaction, because one transaction contains all tenants' changes.
-pub const RULES_MAX: usize = 1000;
-/// Maximum number of kernel rules per namespace on one node: ten pods at the per-pod limit. Pods with the same policies count once.
-const NAMESPACE_RULES_MAX: usize = 10 * RULES_MAX;
-/// The number of address ranges that count as one additional rule.
-const RANGES_PER_RULE: usize = 16;
-/// Maximum number of distinct peer lists per namespace on one node, enough for several per pod. Each is a set, which the kernel finds by
-/// linear search and which may hold every pod in the cluster.
-const NAMESPACE_SETS_MAX: usize = 500;
 const DNS_PORT: u16 = 53;
-
-/// The inputs that determine a pod's rules: the direction, the policies that select it, and its named ports.
-type RuleKey = (Direction, Vec<Arc<str>>, Vec<NamedPort>);
-
-/// The kernel rules and sets used by one namespace's pods.
-#[derive(Default)]
-pub(crate) struct NamespaceUsage {
-    allow_lists: BTreeMap<RuleKey, AllowList>,
-    rules: usize,
-    sets: BTreeSet<Peers>,
-}
-
-impl NamespaceUsage {
-    /// Counts a kernel rule against the namespace's limits, and returns whether it is within them.
-    fn try_add(&mut self, allow: &AllowRule) -> bool {
-        self.rules += 1;
-        let set = match allow {
-            AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) | AllowRule::Api => None,
-            AllowRule::Peers(peers, _) => Some(peers.clone()),
-            AllowRule::Listeners(group) => Some(Peers::Group(*group)),
-        };
-        if let Some(Peers::Ranges(ranges)) = &set {
-            self.rules += ranges.len() / RANGES_PER_RULE;
-        }
-        self.sets.extend(set);
-        !self.is_exhausted()
-    }
-
-    fn is_exhausted(&self) -> bool {
-        self.rules > NAMESPACE_RULES_MAX || self.sets.len() > NAMESPACE_SETS_MAX
-    }
-}
 
 /// The state of one policy compilation.
 pub(crate) struct RuleBuilder<'a> {
-    pub(crate) cluster: Cluster<'a>,
-    pub(crate) node: Node<'a>,
-    pub(crate) groups: &'a mut Groups,
-    pub(crate) truncated: &'a mut BTreeSet<String>,
-    /// Usage by namespace.
-    pub(crate) usage_by_namespace: BTreeMap<String, NamespaceUsage>,
+    cluster: Cluster<'a>,
+    node: Node<'a>,
+    groups: &'a mut Groups,
+    /// The limits of each namespace.
+    budgets: BTreeMap<String, Budget>,
+    /// The kernel rules for each list that `budgets` holds.
+    converted: BTreeMap<*const allow_list::AllowList, AllowList>,
 }
 
-impl RuleBuilder<'_> {
-    /// Returns the pod's allow list, or `None` if no policy isolates the pod.
-    pub(crate) fn of(&mut self, pod: &Identity, direction: Direction) -> Option<AllowList> {
-        let policies = self.cluster.policies.iter();
-        let (names, lists): (Vec<_>, Vec<_>) = policies
-            .filter_map(|(name, policy)| {
-                policy.rules_for(pod, direction).map(|rules| (Arc::clone(name), rules))
-            })
-            .unzip();
-        if lists.is_empty() {
-            return None;
-        }
-        let rule_key = (direction, names, pod.ports.clone());
-        let mut usage = self.usage_by_namespace.remove(&pod.namespace).unwrap_or_default();
-        let known = usage.allow_lists.get(&rule_key).cloned();
-        let allowed =
-            known.unwrap_or_else(|| Arc::new(self.of_lists(&lists, pod, direction, &mut usage)));
-        usage.allow_lists.insert(rule_key, Arc::clone(&allowed));
-        self.usage_by_namespace.insert(pod.namespace.clone(), usage);
-        Some(allowed)
+impl<'a> RuleBuilder<'a> {
+    pub(crate) fn new(cluster: Cluster<'a>, node: Node<'a>, groups: &'a mut Groups) -> Self {
+        Self { cluster, node, groups, budgets: BTreeMap::new(), converted: BTreeMap::new() }
     }
 
-    /// Compiles a pod's lists of policy rules, dropping the kernel rules that exceed the limits.
-    fn of_lists(
+    /// Returns the pod's kernel rules, or `None` if no policy isolates the pod. Adds what exceeds the limits to `omissions`.
+    pub(crate) fn of(
         &mut self,
-        lists: &[&[Rule]],
         pod: &Identity,
         direction: Direction,
-        usage: &mut NamespaceUsage,
-    ) -> BTreeSet<AllowRule> {
-        let mut allowed = BTreeSet::new();
-        for rule in lists.iter().copied().flatten() {
-            if usage.is_exhausted() {
-                self.truncated.insert(pod.namespace.clone());
-                return allowed;
-            }
-            let mut allows = self.of_rule(rule, pod, direction);
-            if direction == Direction::Egress {
-                allows.extend(self.names(rule).chain(self.api(rule)));
-            }
-            for allow in allows {
-                let is_full = allowed.len() == RULES_MAX && !allowed.contains(&allow);
-                if is_full || !usage.try_add(&allow) {
-                    self.truncated.insert(pod.namespace.clone());
-                    return allowed;
-                }
-                allowed.insert(allow);
+        omissions: &mut Vec<Omission>,
+    ) -> Option<AllowList> {
+        let policies = self.cluster.policies.values().map(|policy| &**policy);
+        let budget = self.budgets.entry(pod.namespace.clone()).or_default();
+        let list = budget.allow_list(policies.clone(), pod, direction, &mut |selector| {
+            self.groups.of(selector).0
+        })?;
+        omissions.extend(list.omissions.iter().cloned());
+        if let Some(rules) = self.converted.get(&Arc::as_ptr(&list)) {
+            return Some(Arc::clone(rules));
+        }
+        let mut rules: BTreeSet<AllowRule> = list.entries.iter().map(convert).collect();
+        if direction == Direction::Egress {
+            // There are at most three of these, so the limits do not apply.
+            for rule in policies.filter_map(|policy| policy.rules_for(pod, direction)).flatten() {
+                rules.extend(self.names(rule).chain(self.api(rule)));
             }
         }
-        allowed
-    }
-
-    fn of_rule(&mut self, rule: &Rule, pod: &Identity, direction: Direction) -> Vec<AllowRule> {
-        let mut ports = if rule.ports.is_none() { vec![None] } else { Vec::new() };
-        let mut named = Vec::new();
-        let range = |protocol, first, last| {
-            Some(Ports { protocol: dataplane_protocol(protocol), first, last })
-        };
-        for port in rule.ports.iter().flatten() {
-            match (port, direction) {
-                (Port::Numbers(protocol, all), _) => {
-                    ports.push(range(*protocol, *all.start(), *all.end()));
-                }
-                (Port::Named(protocol, name), Direction::Ingress) => {
-                    ports.extend(
-                        pod.ports_named(name, *protocol).map(|it| range(*protocol, it, it)),
-                    );
-                }
-                // A named port resolves separately for each destination pod.
-                (Port::Named(protocol, name), Direction::Egress) => {
-                    named.push((*protocol, name.clone()));
-                }
-            }
-        }
-        let peers = if ports.is_empty() { Vec::new() } else { self.peers(rule, direction) };
-        let each =
-            |peers: Peers| ports.iter().map(move |ports| AllowRule::Peers(peers.clone(), *ports));
-        let mut allows: Vec<AllowRule> = peers.into_iter().flat_map(each).collect();
-        if !named.is_empty() {
-            let among = Rule { peers: rule.peers.clone(), ports: None };
-            allows
-                .push(AllowRule::Listeners(self.groups.of(GroupSelector::Listeners(among, named))));
-        }
-        allows
-    }
-
-    /// Merges a rule's peers into at most one pod group and one set of address ranges.
-    fn peers(&mut self, rule: &Rule, direction: Direction) -> Vec<Peers> {
-        let Some(peers) = &rule.peers else { return vec![Peers::Any] };
-        let (mut selections, mut blocks) = (Vec::new(), Vec::new());
-        for peer in peers {
-            match peer {
-                Peer::Pods(selection) => selections.push(selection.clone()),
-                Peer::Block(block) => blocks.push(block),
-            }
-        }
-        let mut all = Vec::new();
-        if !selections.is_empty() {
-            all.push(Peers::Group(self.groups.of(GroupSelector::Pods(selections, direction))));
-        }
-        if !blocks.is_empty() {
-            all.push(Peers::Ranges(ip_blocks::of(&blocks).into()));
-        }
-        all
+        let rules = Arc::new(rules);
+        self.converted.insert(Arc::as_ptr(&list), Arc::clone(&rules));
+        Some(rules)
     }
 
     /// Allows the cluster DNS address if the rule would allow the DNS pods of a standard cluster. In Podium the node serves DNS.
@@ -190,5 +77,24 @@ impl RuleBuilder<'_> {
             || self.cluster.api.iter().any(|endpoint| rule.has_peer(*endpoint, None));
         (is_peer && rule.has_port(Protocol::Tcp, self.cluster.api_port, None))
             .then_some(AllowRule::Api)
+    }
+}
+
+fn convert(entry: &Entry) -> AllowRule {
+    match entry {
+        Entry::Listeners(group) => AllowRule::Listeners(Group(*group)),
+        Entry::Peers(peers, ports) => {
+            let peers = match peers {
+                PeerSet::Any => Peers::Any,
+                PeerSet::Group(group) => Peers::Group(Group(*group)),
+                PeerSet::Ranges(ranges) => Peers::Ranges(Arc::clone(ranges)),
+            };
+            let ports = ports.map(|(protocol, first, last)| Ports {
+                protocol: dataplane_protocol(protocol),
+                first,
+                last,
+            });
+            AllowRule::Peers(peers, ports)
+        }
     }
 }

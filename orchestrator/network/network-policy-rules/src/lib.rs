@@ -15,7 +15,6 @@
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
 mod allow_rules;
-mod ip_blocks;
 mod pod_groups;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -24,10 +23,9 @@ use std::sync::Arc;
 
 use podium_dataplane::link_name;
 use podium_dataplane::network_policy::{Member, PodRules, Rules};
+use podium_network_policy::allow_list::Omission;
 use podium_network_policy::pod_roster::PodRoster;
 use podium_network_policy::{Direction, Identity, Labels, METADATA_LABEL, Policy};
-
-pub use allow_rules::RULES_MAX;
 
 use allow_rules::RuleBuilder;
 use pod_groups::Groups;
@@ -41,7 +39,7 @@ type Members = Arc<BTreeSet<Member>>;
 /// A node's snapshot of the cluster at one revision.
 #[derive(Clone, Copy, Debug)]
 pub struct Cluster<'a> {
-    /// All NetworkPolicies. The keys are arbitrary.
+    /// All NetworkPolicies. The keys must order those of a namespace by name.
     pub policies: &'a ByName<Policy>,
     /// The labels of each namespace.
     pub namespaces: &'a ByName<Labels>,
@@ -65,7 +63,7 @@ pub struct Node<'a> {
     pub dns_sources: &'a [IpAddr],
     /// The cluster's DNS address.
     pub dns: IpAddr,
-    /// The pods that have a network interface.
+    /// The pods that have a network interface, ordered by its name.
     pub pods: &'a [Pod],
 }
 
@@ -86,8 +84,8 @@ pub struct CompiledRules {
     pub rules: Rules,
     /// The interfaces of pods that are omitted from the rules and therefore blocked, with the reason.
     pub closed: BTreeMap<String, DenyReason>,
-    /// Namespaces in which a pod's rules were truncated, because the pod exceeds [`RULES_MAX`] or the namespace exceeds its total limit.
-    pub truncated: BTreeSet<String>,
+    /// The policies that exceed a limit, by the interface of the affected pod.
+    pub omissions: BTreeMap<String, Vec<Omission>>,
 }
 
 /// The reason all of a pod's traffic is denied.
@@ -113,13 +111,7 @@ impl Compiler {
     pub fn compile(&mut self, cluster: Cluster<'_>, node: Node<'_>) -> CompiledRules {
         let mut compiled = CompiledRules::default();
         let before = self.groups.begin();
-        let mut builder = RuleBuilder {
-            cluster,
-            node,
-            groups: &mut self.groups,
-            truncated: &mut compiled.truncated,
-            usage_by_namespace: BTreeMap::new(),
-        };
+        let mut builder = RuleBuilder::new(cluster, node, &mut self.groups);
         let inherited = inherited(cluster, node);
         let mut open = Vec::new();
         for pod in node.pods {
@@ -132,14 +124,18 @@ impl Compiler {
                 continue;
             }
             let labels = identity.and_then(|it| cluster.namespaces.get(it.namespace.as_str()));
+            let mut omissions = Vec::new();
             let guard = PodRules {
                 link: pod.link.clone(),
-                ingress: identity.and_then(|it| builder.of(it, Direction::Ingress)),
-                egress: identity.and_then(|it| builder.of(it, Direction::Egress)),
+                ingress: identity.and_then(|it| builder.of(it, Direction::Ingress, &mut omissions)),
+                egress: identity.and_then(|it| builder.of(it, Direction::Egress, &mut omissions)),
                 metadata: labels
                     .and_then(|it| it.get(METADATA_LABEL))
                     .is_some_and(|it| it == "allow"),
             };
+            if !omissions.is_empty() {
+                compiled.omissions.insert(pod.link.clone(), omissions);
+            }
             compiled.rules.pods.extend(pod.addresses.iter().map(|it| (*it, guard.clone())));
             open.extend(identity.map(|identity| (identity, pod.addresses.as_slice())));
         }

@@ -4,19 +4,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use podium_dataplane::network_policy::{Group, Member};
+use podium_network_policy::allow_list::GroupSelector;
 use podium_network_policy::pod_roster::PodRoster;
-use podium_network_policy::{Direction, Identity, Labels, Protocol, Rule, Selection};
+use podium_network_policy::{Direction, Identity, Labels, Protocol};
 
 use crate::ByName;
-
-/// Defines the members of a pod group: a set of pods that policy rules refer to.
-#[derive(Debug)]
-pub(crate) enum GroupSelector {
-    /// Pods that match any of the selections, as peers of a rule in this direction.
-    Pods(Vec<Selection>, Direction),
-    /// The peers of a rule that have these named ports, each with the port numbers that the names resolve to.
-    Listeners(Rule, Vec<(Protocol, String)>),
-}
 
 /// The pod groups in use on a node.
 #[derive(Debug, Default)]

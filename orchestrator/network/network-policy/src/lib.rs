@@ -3,13 +3,16 @@
 //! A [`Policy`] is a parsed NetworkPolicy. An [`Identity`] holds the pod attributes that policies can match; nodes learn the identities of
 //! remote pods from a per-node list, the [`pod_roster`]. [`judge`] evaluates one connection.
 //!
-//! `podium-network-policy-rules` compiles the same decisions into kernel rules for all connections.
+//! An [`allow_list`] has the same decisions for all of a pod's connections, within the limits of a node. `podium-network-policy-rules` turns
+//! it into kernel rules.
 //!
 //! Specification: Kubernetes' `networking.k8s.io/v1` NetworkPolicy.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
+pub mod allow_list;
 mod identity;
+mod ip_blocks;
 pub mod pod_roster;
 mod policy;
 mod verdict;

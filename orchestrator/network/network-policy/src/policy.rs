@@ -6,8 +6,10 @@ use std::ops::RangeInclusive;
 use podium_types::LabelSelector;
 use podium_types::kinds::networking::network_policy::block;
 use podium_types::object::{self, list_at};
+use podium_types::selector::Operator;
 use serde_json::Value;
 
+use crate::allow_list::Omission;
 use crate::{Identity, Labels, Protocol};
 
 /// The direction of a connection, relative to a pod.
@@ -108,6 +110,33 @@ impl Policy {
             Direction::Egress => self.egress.as_deref(),
         };
         rules.filter(|_| pod.namespace == self.namespace && pod.matches_selector(&self.pods))
+    }
+
+    /// Returns a pod that has just the labels that the policy's `podSelector` requires.
+    #[must_use]
+    pub fn example_pod(&self) -> Identity {
+        let labels = self.pods.requirements().iter().filter_map(|requirement| {
+            let value = match &requirement.operator {
+                Operator::In(values) => values.first()?.clone(),
+                Operator::Exists => String::new(),
+                _ => return None,
+            };
+            Some((requirement.key.clone(), value))
+        });
+        Identity {
+            namespace: self.namespace.clone(),
+            labels: labels.collect(),
+            ..Identity::default()
+        }
+    }
+
+    /// Removes the rules that a node does not fully apply.
+    pub fn omit(&mut self, omission: &Omission) {
+        let rules = match omission.direction {
+            Direction::Ingress => &mut self.ingress,
+            Direction::Egress => &mut self.egress,
+        };
+        rules.iter_mut().for_each(|rules| rules.truncate(omission.applied_rules));
     }
 }
 

@@ -13,6 +13,7 @@
 
 mod cache;
 pub mod drops;
+mod limit_events;
 mod pod_attachment;
 
 use std::collections::BTreeMap;
@@ -20,11 +21,13 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use podium_api::client::SharedClient;
+use podium_api::host_traits::Clock;
 use podium_dataplane::network_policy::{NetworkRanges, PolicyFilter};
 use podium_dataplane::overlay::OverlayMode;
 use podium_dataplane::{Family, FlowCleaner, dns_source_address, node_address};
-use podium_network_policy_rules::{CompiledRules, Compiler, DenyReason, Node, RULES_MAX};
-use podium_node_common::quarantine;
+use podium_network_policy_rules::{CompiledRules, Compiler, DenyReason, Node};
+use podium_node_common::{events, quarantine};
 use podium_store::{StoreHandle, View};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -36,6 +39,7 @@ use crate::ip_families::ClusterCidrs;
 use crate::overlay::caught_up;
 
 use cache::PolicyCache;
+use limit_events::LimitEvents;
 pub use pod_attachment::PolicyPodNetwork;
 
 /// Retry interval. It is short because kernel modules load during node startup and pods are waiting.
@@ -69,6 +73,8 @@ pub struct PolicyContext {
     pub api_port: u16,
     /// Receives the addresses of other nodes' pods that have ended.
     pub flow_cleaner: FlowCleaner,
+    pub client: SharedClient,
+    pub clock: Arc<dyn Clock>,
 }
 
 /// Keeps the kernel firewall in sync with the store. Never returns.
@@ -111,6 +117,11 @@ async fn run(
             task.await.unwrap_or_else(|error| std::panic::resume_unwind(error.into_panic()));
         state.send_replace(found);
         context.flow_cleaner.add_remote_pods(reconciler.policy_cache.take_released());
+        for event in reconciler.limit_events.take_new() {
+            tracing::warn!(pod = %event.regarding.key, "{}", event.message);
+            let (client, clock) = (Arc::clone(&context.client), Arc::clone(&context.clock));
+            podium_tasks::spawn(async move { events::record(&client, &*clock, &event).await });
+        }
         loop {
             tokio::select! {
                 news = pods.next() => if !reconciler.policy_cache.is_relevant(&news) { continue },
@@ -164,8 +175,7 @@ struct PolicyReconciler {
     filter: Option<PolicyFilter>,
     /// The error from the last attempt to program the kernel.
     last_error: Option<String>,
-    /// The namespaces that are known to have too many rules.
-    cut: Vec<String>,
+    limit_events: LimitEvents,
 }
 
 impl PolicyReconciler {
@@ -194,11 +204,10 @@ impl PolicyReconciler {
             pods: &pods,
         };
         let compiled = self.compiler.compile(self.policy_cache.cluster(look.ranges.api_port), node);
-        for namespace in compiled.truncated.iter().filter(|it| !self.cut.contains(it)) {
-            tracing::warn!(%namespace, "NetworkPolicy rules exceed the limit of {RULES_MAX} per pod or the namespace limit; the excess rules \
-             allow no traffic");
-        }
-        self.cut = compiled.truncated.iter().cloned().collect();
+        let affected = compiled.omissions.iter().filter_map(|(link, omissions)| {
+            Some((self.policy_cache.pod_on(link)?, omissions.as_slice()))
+        });
+        self.limit_events.update(affected);
         let last_error =
             self.apply(&look.ranges, &compiled).err().map(|error| format!("{error:#}"));
         match &last_error {

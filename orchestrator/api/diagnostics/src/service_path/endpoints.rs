@@ -4,7 +4,10 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use podium_network_policy::{ConnectionEnd, PolicyDecision, Protocol, Verdict, judge};
+use podium_network_policy::allow_list::{LIMIT_REMEDY, Omission};
+use podium_network_policy::{
+    ConnectionEnd, Direction, Policy, PolicyDecision, Protocol, Verdict, judge,
+};
 use podium_types::backends::{self, Backend, NodeTopology, SelectionReason, ZONE_LABEL};
 use podium_types::k8s::api::core::v1::ServicePort;
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
@@ -14,6 +17,7 @@ use podium_types::object;
 use serde_json::Value;
 
 use super::Outcome::{Ends, Partly, Unknown};
+use super::limits::apply_limits;
 use super::{PathTrace, Stage, addresses, has_terminated, listed};
 use crate::summary::{condition, text, true_condition};
 
@@ -36,9 +40,8 @@ impl Server<'_> {
 
 impl<'a> PathTrace<'a> {
     pub(super) fn endpoints(&mut self, port: &ServicePort, from: IpAddr) {
-        let service = &self.facts.service;
-        let is_api = (object::namespace(service), object::name(service)) == (DEFAULT, "kubernetes");
-        let mut servers = if is_api { self.own_api(port, from) } else { self.chosen(port, from) };
+        let mut servers =
+            if self.is_api() { self.own_api(port, from) } else { self.chosen(port, from) };
         let Some(protocol) = Protocol::named(port.protocol.as_deref().unwrap_or("TCP")) else {
             return;
         };
@@ -66,8 +69,9 @@ impl<'a> PathTrace<'a> {
             node: node.to_owned(),
             pod: None,
         });
-        let server =
-            servers.min_by_key(|server| !self.verdict(server, (from, Protocol::Tcp)).passes());
+        let server = servers.min_by_key(|server| {
+            !self.verdict(&self.policies, server, (from, Protocol::Tcp)).passes()
+        });
         if server.is_none() {
             self.record(
                 Stage::Egress,
@@ -156,7 +160,12 @@ impl<'a> PathTrace<'a> {
         }
     }
 
-    fn verdict(&self, server: &Server<'_>, (from, protocol): (IpAddr, Protocol)) -> Verdict {
+    fn verdict(
+        &self,
+        policies: &[Policy],
+        server: &Server<'_>,
+        (from, protocol): (IpAddr, Protocol),
+    ) -> Verdict {
         let party = |pod: &Value, address| {
             ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), address)
         };
@@ -169,7 +178,7 @@ impl<'a> PathTrace<'a> {
             || ConnectionEnd::address(server.at.ip()),
             |pod| party(pod, server.at.ip()),
         );
-        judge(&self.policies, &party(&self.facts.pod, from), &to, protocol, server.at.port())
+        judge(policies, &party(&self.facts.pod, from), &to, protocol, server.at.port())
     }
 
     /// Returns the endpoints that the egress or ingress policies allow.
@@ -190,11 +199,14 @@ impl<'a> PathTrace<'a> {
         }
         let (mut passing, mut denied, mut allowing, mut isolating) =
             (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut over_limit = None;
         for server in servers {
-            let verdict = self.verdict(&server, from);
+            let verdict = self.verdict(&self.policies, &server, from);
             match if stage == Stage::Egress { verdict.egress } else { verdict.ingress } {
                 PolicyDecision::Open => passing.push(server),
                 PolicyDecision::Allowed(policy) => {
+                    over_limit =
+                        over_limit.or_else(|| self.find_omission(stage, &server, from, &policy));
                     allowing.push(policy);
                     passing.push(server);
                 }
@@ -208,15 +220,52 @@ impl<'a> PathTrace<'a> {
             policies.sort();
             policies.dedup();
         }
+        if let Some(omission) = &over_limit {
+            let said = format!(
+                "networkpolicy {} allows it, but is not fully applied: {omission}",
+                omission.policy
+            );
+            self.record(stage, Partly, said, LIMIT_REMEDY.to_owned());
+        }
         if !denied.is_empty() {
             let (said, next) = self.denial(stage, &isolating, &denied);
             self.record(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
         } else if allowing.is_empty() {
             self.passes(stage, "no policy restricts this traffic".to_owned());
-        } else {
+        } else if over_limit.is_none() {
             self.passes(stage, format!("networkpolicy {} allows it", listed(&allowing)));
         }
         passing
+    }
+
+    /// Returns the omission that affects a connection which `policy` allows, unless a fully applied rule allows it too.
+    fn find_omission(
+        &self,
+        stage: Stage,
+        server: &Server<'_>,
+        from: (IpAddr, Protocol),
+        policy: &str,
+    ) -> Option<Omission> {
+        let facts = self.facts;
+        let (direction, pod, others) = match stage {
+            // The limits do not apply to the rule for the API.
+            Stage::Egress if self.is_api() => return None,
+            Stage::Egress => (Direction::Egress, &facts.pod, &facts.neighbours),
+            _ => (Direction::Ingress, server.pod?, &facts.pods),
+        };
+        let (applied, omissions) = apply_limits(&self.policies, pod, others);
+        let verdict = self.verdict(&applied, server, from);
+        let decision =
+            if direction == Direction::Egress { verdict.egress } else { verdict.ingress };
+        let omission = omissions
+            .into_iter()
+            .find(|omission| omission.direction == direction && omission.policy == policy);
+        omission.filter(|_| matches!(decision, PolicyDecision::Denied(_)))
+    }
+
+    fn is_api(&self) -> bool {
+        let service = &self.facts.service;
+        (object::namespace(service), object::name(service)) == (DEFAULT, "kubernetes")
     }
 
     fn denial(&self, stage: Stage, policies: &[String], denied: &[Server<'_>]) -> (String, String) {

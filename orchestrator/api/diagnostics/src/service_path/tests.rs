@@ -131,3 +131,20 @@ fn trace_matches_the_api_as_its_endpoints_and_dns_as_a_pod() {
         assert_eq!(found, expected, "{block}");
     }
 }
+
+#[test]
+fn trace_reports_only_an_allowing_rule_that_exceeds_the_limits() {
+    let from = |app: String| json!({"from": [{"podSelector": {"matchLabels": {"app": app}}}]});
+    let policy = |name: &str, rules: Vec<Value>| {
+        let spec = json!({"policyTypes": ["Ingress"], "ingress": rules});
+        json!({"metadata": {"name": name, "namespace": "shop"}, "spec": spec})
+    };
+    for (name, others, expected) in
+        [("web", 499, vec![]), ("web", 500, vec![(Stage::Ingress, Partly)]), ("a", 500, vec![])]
+    {
+        let customers =
+            policy("customers", (0..others).map(|number| from(format!("c{number}"))).collect());
+        let policies = vec![customers, policy(name, vec![from("client".to_owned())])];
+        assert_eq!(remarks(|facts| facts.policies = Some(policies)), expected, "{name} {others}");
+    }
+}

@@ -10,6 +10,7 @@ mod ingresses;
 mod load_balancers;
 mod manifests;
 mod pods;
+mod policy_limits;
 mod pvcs;
 mod quarantine;
 mod warnings;

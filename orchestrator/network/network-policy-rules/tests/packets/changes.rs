@@ -4,7 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 
 use podium_dataplane::network_policy::DropReason;
-use podium_network_policy_rules::{DenyReason, RULES_MAX};
+use podium_network_policy::allow_list::{Limit, RULES_MAX};
+use podium_network_policy_rules::DenyReason;
 use serde_json::{Value, json};
 
 use crate::lan::{Lan, listen, send, senders};
@@ -176,7 +177,7 @@ fn rules_over_limit_are_dropped_without_blocking_other_updates() {
     let ports: Vec<_> =
         (1..=RULES_MAX + 1).map(|port| json!({"protocol": "UDP", "port": port})).collect();
     lan.enforce(&json!({"policyTypes": ["Ingress"], "ingress": [{"ports": ports}]}));
-    assert!(lan.program()[0].truncated.contains("one"));
+    assert_eq!(lan.program()[0].omissions["vethpod0"][0].limit, Limit::PodRules);
     let passes = |port: usize| {
         lan.passes(
             &lan.pods[1].namespace,
@@ -199,7 +200,11 @@ fn set_limit_is_enforced_per_namespace() {
     };
     lan.policies = vec![policy("one", 501), policy("two", 500)];
     let [compiled, _] = lan.program();
-    assert_eq!(compiled.truncated.iter().collect::<Vec<_>>(), ["one"]);
+    let omitted = compiled
+        .omissions
+        .iter()
+        .map(|(link, omissions)| (link.as_str(), omissions[0].applied_rules));
+    assert_eq!(omitted.collect::<Vec<_>>(), [("vethpod0", 500), ("vethpod1", 0)]);
     // The first two pods are in the namespace `one` and have different named ports.
     let rules = [0, 1, 2].map(|pod| {
         let guard = &compiled.rules.pods[&lan.pods[pod].addresses[0]];

@@ -40,6 +40,7 @@ pub(super) struct PolicyCache {
 #[derive(Default)]
 struct CachedPod {
     key: Option<String>,
+    uid: String,
     revision: Option<Revision>,
     identity: Option<Arc<Identity>>,
 }
@@ -110,6 +111,12 @@ impl PolicyCache {
         }
     }
 
+    /// Returns the key and UID of the pod that has this interface.
+    pub(super) fn pod_on(&self, link: &str) -> Option<(ObjectKey, &str)> {
+        let pod = self.pods.get(link)?;
+        Some((ObjectKey::parse(pod.key.as_deref()?)?, &pod.uid))
+    }
+
     /// Returns whether a pod event may concern a locally attached pod. Control-plane nodes receive events for all pods.
     pub(super) fn is_relevant(&self, update: &InformerEvent) -> bool {
         let InformerEvent::Changes(events) = update else { return true };
@@ -131,6 +138,7 @@ impl PolicyCache {
                 let pod: Value = serde_json::from_slice(&record.value).unwrap_or_default();
                 // The name may have been reused by another pod.
                 if link_name(object::uid(&pod)) == *link {
+                    object::uid(&pod).clone_into(&mut cached.uid);
                     cached.identity = Some(Arc::new(Identity::of(&pod)));
                 }
             }

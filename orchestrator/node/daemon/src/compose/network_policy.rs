@@ -26,6 +26,8 @@ impl NodeContext {
             overlay: self.overlay.clone(),
             api_port: API_PORT,
             flow_cleaner,
+            client: Arc::clone(&self.client),
+            clock: Arc::clone(&self.clock),
         };
         Ok(PolicyPodNetwork::start(
             network,

@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use podium_network_policy::IpBlock;
+use crate::IpBlock;
 
 /// Returns the blocks' addresses as sorted, inclusive ranges that neither overlap nor touch.
 pub(crate) fn of(blocks: &[&IpBlock]) -> Vec<(IpAddr, IpAddr)> {
