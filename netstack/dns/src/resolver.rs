@@ -119,7 +119,7 @@ impl DnsResolver {
             }
             match self.follow(&zone, &question, answer, &mut buffers.name) {
                 ZoneLookup::Reply(reply) => {
-                    return self.reply(Source::Cluster, &question, &reply, &mut buffers.out);
+                    return self.reply(Source::Cluster, &question, reply, &mut buffers.out);
                 }
                 ZoneLookup::Elsewhere(aliases, name) => (aliases, name),
             }
@@ -128,7 +128,7 @@ impl DnsResolver {
             CacheKey { name, kind: question.query.query_type, signatures: question.signatures() };
         match self.0.forwarder.resolve(client, key, &buffers.name) {
             ForwardResult::Now(source, reply) => {
-                self.reply(source, &question, &prepend_aliases(aliases, reply), &mut buffers.out)
+                self.reply(source, &question, prepend_aliases(aliases, reply), &mut buffers.out)
             }
             ForwardResult::Later(pending) => Resolution::Deferred(Box::new(DeferredQuery {
                 resolver: self.clone(),
@@ -228,7 +228,7 @@ impl DnsResolver {
                 self.done(Source::Cluster, code, wire::write_error(&asked, code, out))
             }
             InvalidQuery::Declined(question, code) => {
-                self.reply(Source::Cluster, &question, &Reply::of(code), out)
+                self.reply(Source::Cluster, &question, Reply::of(code), out)
             }
         }
     }
@@ -237,10 +237,11 @@ impl DnsResolver {
         &self,
         source: Source,
         question: &DnsQuery,
-        reply: &Reply,
+        mut reply: Reply,
         out: &mut Vec<u8>,
     ) -> Resolution {
-        if question.write_reply(reply, out).is_ok() {
+        question.rotate(&mut reply.answers);
+        if question.write_reply(&reply, out).is_ok() {
             return self.done(source, reply.code, Ok(()));
         }
         // The upstream's response could be parsed but not encoded again.
@@ -270,7 +271,7 @@ impl DeferredQuery {
     pub(crate) async fn answer(self) -> Option<Vec<u8>> {
         let reply = prepend_aliases(self.aliases, self.pending.reply().await);
         let mut out = Vec::new();
-        let step = self.resolver.reply(Source::Upstream, &self.question, &reply, &mut out);
+        let step = self.resolver.reply(Source::Upstream, &self.question, reply, &mut out);
         matches!(step, Resolution::Answered).then_some(out)
     }
 }

@@ -135,6 +135,18 @@ impl DnsQuery {
         })
     }
 
+    /// Rotates each set of address or MX records, because most clients use the first. CNAMEs and signatures keep their places.
+    pub(crate) fn rotate(&self, answers: &mut [Record]) {
+        let is_one_set = |one: &Record, other: &Record| {
+            one.record_type() == other.record_type() && one.name == other.name
+        };
+        for set in answers.chunk_by_mut(is_one_set) {
+            if matches!(set[0].record_type(), RecordType::A | RecordType::AAAA | RecordType::MX) {
+                set.rotate_left(usize::from(self.metadata.id) % set.len());
+            }
+        }
+    }
+
     /// Encodes a response, truncated to the size limit.
     pub(crate) fn write_reply(&self, reply: &Reply, out: &mut Vec<u8>) -> Result<(), ProtoError> {
         self.write(out, |encoder, Header { metadata, counts }| {

@@ -25,6 +25,7 @@ fn names() -> DnsResolver {
         ("web", ServiceKind::Cluster(vec![[10, 96, 0, 7].into()]), Vec::new()),
         ("many", ServiceKind::Headless, (0..PODS).map(pod).collect()),
         ("to-web", alias("web"), Vec::new()),
+        ("to-many", alias("many"), Vec::new()),
         ("to-nobody", alias("nobody"), Vec::new()),
         ("circle", alias("circle"), Vec::new()),
     ] {
@@ -187,4 +188,19 @@ fn mutated_queries_yield_parsable_responses() {
             prop_assert!(Message::from_vec(&answer).is_ok(), "{answer:?}");
         }
     });
+}
+
+/// Forwarded and cached answers are encoded in the same way as those behind an alias.
+#[test]
+fn addresses_behind_an_alias_rotate_and_the_alias_stays_first() {
+    let (names, mut question) = (names(), question("to-many", RecordType::A));
+    let first = |id| {
+        question.metadata.id = id;
+        let bytes = say(&names, &question.to_vec().ok()?, Transport::Tcp)?;
+        let answers = Message::from_vec(&bytes).ok()?.answers;
+        assert_eq!(answers[0].record_type(), RecordType::CNAME);
+        answers[1].data.ip_addr()
+    };
+    let firsts: std::collections::BTreeSet<IpAddr> = (0..10).filter_map(first).collect();
+    assert_eq!(firsts.len(), 10);
 }

@@ -76,7 +76,7 @@ pub(super) struct Hosts {
     is_headless: bool,
     /// The sorted addresses of the Service's own name.
     addresses: Box<[IpAddr]>,
-    /// The ports with SRV records: those of the Service or, if it is headless, of its endpoints.
+    /// The ports of the Service or, if it is headless, of its endpoints. An unnamed one has an SRV record only at the Service's own name.
     ports: Box<[Port]>,
     /// The endpoints, sorted by hostname and then by address.
     backends: Box<[Backend]>,
@@ -107,7 +107,6 @@ impl Entry {
                 (true, backends.iter().map(|it| it.address).collect())
             }
         };
-        ports.retain(|port| !port.name.is_empty());
         let addresses: Box<[IpAddr]> = sorted(addresses).into();
         let (ports, backends) = (ports.into(), backends.into());
         (!addresses.is_empty()).then_some(Self::Hosts(Hosts {
@@ -159,8 +158,11 @@ impl Hosts {
             Some((name, protocol)) => (Some(name), protocol),
             None => (None, port),
         };
-        let is_meant =
-            |port: &Port| port.protocol == protocol && name.is_none_or(|name| name == port.name);
+        let is_meant = |port: &Port| {
+            !port.name.is_empty()
+                && port.protocol == protocol
+                && name.is_none_or(|name| name == port.name)
+        };
         match kind {
             _ if !self.ports.iter().any(is_meant) => Answer::NoSuchName,
             QueryType::Servers(limit) if name.is_some() => self.servers(is_meant, base, limit),

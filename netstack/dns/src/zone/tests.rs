@@ -232,3 +232,12 @@ proptest! {
         }
     }
 }
+
+#[test]
+fn unnamed_port_has_an_srv_record_only_at_the_services_name() {
+    let zone = zone(&[Service { ports: vec![port("", 6379)], ..redis() }]);
+    assert_eq!(zone.lookup(REDIS, SRV), Answer::Records(vec![server(6379, REDIS, &[v4(7)])]));
+    for prefix in ["_._tcp", "_tcp"] {
+        assert_eq!(zone.lookup(&format!("{prefix}.{REDIS}"), SRV), Answer::NoSuchName);
+    }
+}
