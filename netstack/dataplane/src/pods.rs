@@ -142,7 +142,8 @@ pub(crate) fn attach(
     let missing: Vec<_> = pairs.filter(|(address, _)| !is_routed(*address)).collect();
     let inside = in_namespace(pod.name, pod.namespace, || configure_inside(&missing, &outside))?;
     netlink.sync_carrier(outside.index)?;
-    for (&address, &own) in pod.addresses.iter().zip(own) {
+    // IPv4 comes last, so that an interrupted attachment does not look like that of an IPv4-only pod.
+    for (&address, &own) in pod.addresses.iter().zip(own).rev() {
         match Family::of(address) {
             Family::V4 => enable_route_localnet(pod.name)?,
             Family::V6 => {

@@ -130,6 +130,16 @@ fn dual_stack_addresses(address: Ipv4Addr, ipv6: Option<FamilyConfig>) -> Vec<Ip
     std::iter::once(address.into()).chain(twin.map(|twin| twin.address)).collect()
 }
 
+/// Returns the addresses to attach a pod with. A pod that is attached already gains no IP family, because its processes have bound theirs.
+fn choose_addresses(
+    address: Ipv4Addr,
+    ipv6: Option<FamilyConfig>,
+    attached: Option<&[IpAddr]>,
+) -> Vec<IpAddr> {
+    let is_ipv4_only = attached == Some(&[address.into()]);
+    dual_stack_addresses(address, ipv6.filter(|_| !is_ipv4_only))
+}
+
 /// Attaches pods to the data plane.
 pub struct Network {
     dataplane: SharedDataplane,
@@ -239,12 +249,19 @@ impl PodNetwork for Network {
     ) -> BoxFuture<'a, Result<Vec<IpAddr>, NetworkError>> {
         let (uid, namespace, ipv6) = (pod.uid.clone(), namespace.to_owned(), self.ipv6());
         Box::pin(self.blocking(move |dataplane, addresses, range, file| {
+            addresses.recover(&uid);
+            let was_allocated = addresses.taken.contains_key(&uid);
             let address = addresses.take(&uid, range)?;
             save(addresses, file)?;
             let opened = File::open(&namespace).with_context(|| namespace.display().to_string())?;
             let name = link_name(&uid);
             ipv6.map(|ipv6| dataplane.add_family(ipv6)).transpose()?;
-            let given = dual_stack_addresses(address, ipv6);
+            let attached = if was_allocated && ipv6.is_some() {
+                dataplane.attached()?.remove(&name)
+            } else {
+                None
+            };
+            let given = choose_addresses(address, ipv6, attached.as_deref());
             let link = PodLink { name: &name, namespace: opened.as_fd(), addresses: &given };
             if dataplane.attach_pod(&link).is_err() {
                 // If the pod sandbox was recreated, an interface with this name may still lead to the old network namespace.
@@ -341,6 +358,22 @@ mod tests {
         assert!(new != one && new != two, "{new}");
         assert_eq!(addresses.take("two", range).expect("its address"), two);
         assert_eq!(addresses.unexplained, [(link_name("one"), one)].into());
+    }
+
+    #[test]
+    fn running_pod_gains_no_ipv6_address() {
+        let ipv6 = FamilyConfig {
+            node_pods: range("fd00::af4:0/120"),
+            cluster_pods: range("fd00::/64"),
+            services: range("fd01::/112"),
+            dns: None,
+        };
+        let address = Ipv4Addr::new(10, 244, 0, 2);
+        let both = choose_addresses(address, Some(ipv6), None);
+        assert_eq!(both.len(), 2);
+        for attached in [&both[..1], &both[..]] {
+            assert_eq!(choose_addresses(address, Some(ipv6), Some(attached)), attached);
+        }
     }
 
     #[test]
