@@ -208,6 +208,7 @@ pub struct Cluster {
     vms: Vec<Vm>,
     native: Option<Arc<native::Host>>,
     is_capturing: bool,
+    checks_sources: bool,
     addresses: Vec<Ipv4Addr>,
     api_addresses: Vec<SocketAddr>,
     /// Host address that forwards to any responsive API server.
@@ -312,6 +313,7 @@ impl Cluster {
             vms,
             native,
             is_capturing: false,
+            checks_sources: false,
             addresses,
             api_addresses,
             api_front,

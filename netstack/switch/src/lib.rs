@@ -24,6 +24,7 @@ mod port;
 pub mod router;
 mod run;
 mod sntp;
+mod source_check;
 
 pub use capture::{Capture, CapturedFrame};
 pub use dhcp::Lease;

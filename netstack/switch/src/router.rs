@@ -25,6 +25,8 @@ mod nat;
 
 use nat::Nat;
 
+/// The first 16 bits of every subnet's IPv6 prefix.
+pub(crate) const IPV6_NETWORK: u16 = 0xfd77;
 /// The last octet of the router's address on every subnet.
 const LAST_OCTET: u8 = 254;
 /// Advertisements are periodic, because a late or restored VM sends no solicitation.

@@ -1,7 +1,7 @@
 //! The virtual switch's event loop thread and its control handle.
 
 use std::io;
-use std::net::{SocketAddr, SocketAddrV4};
+use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixDatagram;
 use std::sync::atomic::{AtomicU64, Ordering};
@@ -17,7 +17,7 @@ use crate::fabric::{Delivery, Fabric, LinkCondition, PortId};
 use crate::gateway::Gateway;
 use crate::port::Port;
 use crate::router::Router;
-use crate::{MacAddress, PortConfig, SwitchConfig};
+use crate::{MacAddress, PortConfig, SwitchConfig, source_check};
 
 /// The largest datagram that QEMU sends: a full-sized frame of a card with offloads on.
 const DATAGRAM_BYTES_MAX: usize = 64 * 1024 + 64;
@@ -46,6 +46,8 @@ pub struct Counters {
     pub delivered: AtomicU64,
     /// Frames lost because a VM did not read them, or was off.
     pub dropped: AtomicU64,
+    /// Packets dropped by [`Switch::set_source_check`].
+    pub foreign: AtomicU64,
 }
 
 enum Command {
@@ -53,10 +55,11 @@ enum Command {
     Condition(PortId, PortId, LinkCondition),
     ForwardDelay(PortId, Duration),
     Lease(Vec<Lease>),
-    TryLast(std::net::Ipv4Addr),
+    TryLast(Ipv4Addr),
     Time(Option<i64>),
     Skew(MacAddress, i64),
     Names(bool),
+    SourceCheck(bool),
     Record(Recorder),
     Stop,
 }
@@ -92,6 +95,8 @@ impl Switch {
             ports,
             gateway,
             gateway_port,
+            gateway_address: config.gateway,
+            checks_sources: false,
             orders,
             woken,
             started: Instant::now(),
@@ -151,7 +156,7 @@ impl Switch {
     }
 
     /// Makes the port forwards that have several guests try this one last.
-    pub fn try_last(&self, guest: std::net::Ipv4Addr) -> Result<(), SwitchError> {
+    pub fn try_last(&self, guest: Ipv4Addr) -> Result<(), SwitchError> {
         self.send_command(Command::TryLast(guest))
     }
 
@@ -173,6 +178,11 @@ impl Switch {
     /// Enables or disables the gateway's DNS replies, which are initially enabled.
     pub fn set_dns_enabled(&self, answers: bool) -> Result<(), SwitchError> {
         self.send_command(Command::Names(answers))
+    }
+
+    /// Enables or disables dropping the VMs' packets whose source is outside the cluster's subnets. It is initially disabled.
+    pub fn set_source_check(&self, is_enabled: bool) -> Result<(), SwitchError> {
+        self.send_command(Command::SourceCheck(is_enabled))
     }
 
     /// Captures traffic between any two of `ports` until the capture is dropped.
@@ -211,6 +221,8 @@ struct Worker {
     ports: Vec<Port>,
     gateway: Gateway,
     gateway_port: PortId,
+    gateway_address: Ipv4Addr,
+    checks_sources: bool,
     orders: mpsc::Receiver<Command>,
     woken: UnixDatagram,
     started: Instant,
@@ -260,6 +272,7 @@ impl Worker {
                 Ok(Command::Time(offset)) => self.gateway.set_time(offset),
                 Ok(Command::Skew(machine, by)) => self.gateway.set_skew(machine, by),
                 Ok(Command::Names(answers)) => self.gateway.set_dns_enabled(answers),
+                Ok(Command::SourceCheck(is_enabled)) => self.checks_sources = is_enabled,
                 Ok(Command::Record(recorder)) => self.recorders.push(recorder),
                 Err(mpsc::TryRecvError::Empty) => return true,
                 Ok(Command::Stop) | Err(mpsc::TryRecvError::Disconnected) => return false,
@@ -273,6 +286,10 @@ impl Worker {
             let mut out = Vec::new();
             for _ in 0..BURST {
                 let Some(frame) = self.ports[index].receive(&mut buffer) else { break };
+                if self.checks_sources && source_check::is_foreign(frame, self.gateway_address) {
+                    self.counters.foreign.fetch_add(1, Ordering::Relaxed);
+                    continue;
+                }
                 self.fabric.receive(now, PortId(index), frame, &mut out);
             }
             self.ports[index].flush();

@@ -7,6 +7,8 @@ mod load_balancer;
 mod network_policy;
 mod services;
 
+use std::sync::atomic::Ordering;
+
 use podium_qemu_tests::scenario::{Rig, Scenario, client_on, native_options};
 
 /// The QEMU smoke test: Services over WireGuard, with the image's kernel modules. It replaces the pod `client`.
@@ -27,6 +29,7 @@ mod native {
         let mut options = native_options("native-traffic", 2)?;
         options.wiring.ipv6 = true;
         let mut rig = Rig::boot(&options)?;
+        rig.cluster.set_source_check(true)?;
         rig.apply(&client_on("client", "n1"))?;
         rig.wait_for_pods("default", &["client"])?;
         // The first scenario enables IPv6, which the others use.
@@ -37,6 +40,12 @@ mod native {
             load_balancer::SCENARIOS,
             gateway::SCENARIOS,
             acme::SCENARIOS,
-        ])
+        ])?;
+        let foreign = rig.cluster.switch().counters().foreign.load(Ordering::Relaxed);
+        anyhow::ensure!(
+            foreign == 0,
+            "{foreign} packets left a machine with a foreign source address"
+        );
+        Ok(())
     }
 }

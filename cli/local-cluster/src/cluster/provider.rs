@@ -30,6 +30,16 @@ impl Cluster {
         self.update_bridge()
     }
 
+    /// Chooses whether the switch drops packets whose source is outside the cluster's subnets, as cloud networks do.
+    ///
+    /// # Errors
+    /// The switch has stopped, or the bridge cannot be configured.
+    pub fn set_source_check(&mut self, is_enabled: bool) -> anyhow::Result<()> {
+        self.checks_sources = is_enabled;
+        self.switch().set_source_check(is_enabled)?;
+        self.update_bridge()
+    }
+
     /// Lets native machines bypass the switch, except for frames to a machine with a faulty link.
     pub(crate) fn update_bridge(&self) -> anyhow::Result<()> {
         let Some(host) = &self.native else { return Ok(()) };
@@ -38,7 +48,8 @@ impl Cluster {
                 .links
                 .bad()
                 .any(|(from, to, _)| from != LinkEnd::Host && to == LinkEnd::Machine(machine));
-            host.network.set_through_switch(machine, has_fault || self.is_capturing)
+            host.network
+                .set_through_switch(machine, has_fault || self.is_capturing || self.checks_sources)
         })
     }
 

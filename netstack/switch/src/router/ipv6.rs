@@ -86,7 +86,7 @@ impl<'a> Packet<'a> {
 
 /// The /64 of a subnet.
 pub(super) fn prefix(subnet: u8) -> Ipv6Addr {
-    Ipv6Addr::new(0xfd77, 0, 0, subnet.into(), 0, 0, 0, 0)
+    Ipv6Addr::new(super::IPV6_NETWORK, 0, 0, subnet.into(), 0, 0, 0, 0)
 }
 
 /// Builds a router advertisement with a SLAAC prefix of infinite lifetime.

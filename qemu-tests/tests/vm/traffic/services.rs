@@ -51,6 +51,7 @@ fn a_service_is_reached_by_every_way(rig: &mut Rig) -> anyhow::Result<()> {
         outsiders_keep_their_address,
         clients_stay_until_that_is_switched_off,
         the_node_has_its_ports,
+        pod_keeps_its_address_at_another_nodes_port,
         the_path_is_told,
     ];
     let shown = checks.into_iter().try_for_each(|check| check(rig));
@@ -111,6 +112,18 @@ fn the_node_has_its_ports(rig: &mut Rig) -> anyhow::Result<()> {
         rig.shell(NAMESPACE, "on-node", &script).map(Some)
     })?;
     ensure!(said.starts_with("a "), "{said}");
+    Ok(())
+}
+
+fn pod_keeps_its_address_at_another_nodes_port(rig: &mut Rig) -> anyhow::Result<()> {
+    let script = format!("timeout 20 wget -qO- http://{}:{NODE_PORT}{WHO}", rig.cluster.address(1));
+    let answer = rig
+        .until("the other node's port", |rig| rig.shell("default", "client", &script).map(Some))?;
+    let client = rig.field("default", "pod/client", ".status.podIP")?;
+    ensure!(
+        answer.trim_end().trim_end_matches(']').ends_with(client.trim()),
+        "{answer} is not from {client}"
+    );
     Ok(())
 }
 
