@@ -1,5 +1,6 @@
 //! Packet-level NetworkPolicy tests: two dual-stack nodes with pods in real kernel network namespaces.
 
+mod built_in_matrix;
 mod changes;
 mod lan;
 mod matrix;

@@ -176,9 +176,8 @@ fn try_all(lan: &Lan, hosts: &[Host], policy_model: &PolicyModel, seed: u64) -> 
     (passed, lan.pods.len() * targets.len() - passed)
 }
 
-#[test]
-fn pod_connectivity_matches_network_policy_model() {
-    let seeds = match std::env::var("PODIUM_MATRICES") {
+pub(crate) fn seeds() -> std::ops::Range<u64> {
+    match std::env::var("PODIUM_MATRICES") {
         Ok(count) => {
             let first = std::time::UNIX_EPOCH.elapsed().expect("a clock").as_secs() * 1_000_000;
             let first =
@@ -186,7 +185,28 @@ fn pod_connectivity_matches_network_policy_model() {
             first..first + count.parse::<u64>().expect("a number of matrices")
         }
         Err(_) => 0..MATRICES,
-    };
+    }
+}
+
+/// Gives the network the labels and policies of a model.
+pub(crate) fn install(lan: &mut Lan, policy_model: &PolicyModel, seed: u64) {
+    for (pod, labels) in lan.pods.iter_mut().zip(&policy_model.pods) {
+        pod.object["metadata"]["labels"] = json!(labels);
+    }
+    for (name, labels) in &policy_model.namespaces {
+        let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
+        lan.namespaces.insert((*name).into(), Arc::new(labels.collect()));
+    }
+    lan.policies = policy_model.policies();
+    if seed % 5 == 4 {
+        lan.nodes[0].restart();
+    }
+    lan.program();
+}
+
+#[test]
+fn pod_connectivity_matches_network_policy_model() {
+    let seeds = seeds();
     let mut lan = Lan::new();
     let pods = lan.pods.iter().map(|pod| Host::new(&pod.namespace, pod.addresses));
     let others = [(&lan.external_host, EXTERNAL_HOST), (&lan.nodes[0].namespace, machine(0))];
@@ -200,18 +220,7 @@ fn pod_connectivity_matches_network_policy_model() {
             &addresses,
             [EXTERNAL_HOST, machine(0)].map(both).as_flattened(),
         );
-        for (pod, labels) in lan.pods.iter_mut().zip(&policy_model.pods) {
-            pod.object["metadata"]["labels"] = json!(labels);
-        }
-        for (name, labels) in &policy_model.namespaces {
-            let labels = labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-            lan.namespaces.insert((*name).into(), Arc::new(labels.collect()));
-        }
-        lan.policies = policy_model.policies();
-        if seed % 5 == 4 {
-            lan.nodes[0].restart();
-        }
-        lan.program();
+        install(&mut lan, &policy_model, seed);
         let (yes, no) = try_all(&lan, &hosts, &policy_model, seed);
         (passed, dropped) = (passed + yes, dropped + no);
     }

@@ -224,6 +224,8 @@ pub(crate) struct PolicyModel {
     pub(crate) namespaces: BTreeMap<&'static str, Labels>,
     pub(crate) pods: Vec<Labels>,
     addresses: Vec<Vec<IpAddr>>,
+    /// The addresses of pods in a namespace without policies. Neither they nor their namespace have a label in [`KEYS`].
+    pub(crate) system_pods: Vec<IpAddr>,
     policies: Vec<Policy>,
 }
 
@@ -243,6 +245,7 @@ impl PolicyModel {
             namespaces: NAMESPACES.into_iter().map(|name| (name, rng.labels())).collect(),
             pods: addresses.iter().map(|_| rng.labels()).collect(),
             addresses: addresses.to_vec(),
+            system_pods: Vec::new(),
             policies: (0..2 + rng.below(5)).map(|_| policy(&mut rng)).collect(),
         }
     }
@@ -306,6 +309,10 @@ impl PolicyModel {
         match peer {
             Peer::Block(whole, except) => {
                 whole.has(address) && !except.iter().any(|it| it.has(address))
+            }
+            Peer::Pods(namespaces, pods) if self.system_pods.contains(&address) => {
+                namespaces.is_some()
+                    && namespaces.iter().chain(pods).all(|selector| selector.has(&Labels::new()))
             }
             Peer::Pods(namespaces, pods) => self.pod_at(address).is_some_and(|pod| {
                 let namespace = namespace_of(pod);

@@ -21,7 +21,7 @@ use crate::namespace::Namespace;
 const SERVICE: [u8; 4] = [10, 96, 0, 50];
 
 /// Returns whether a TCP connection is established.
-fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> bool {
+pub(crate) fn connects(lan: &Lan, from: &Namespace, to: &Namespace, server: SocketAddr) -> bool {
     let listener = to
         .run(|| TcpListener::bind((Ipv6Addr::UNSPECIFIED, crate::lan::listening_port(server))))
         .expect("listen");
