@@ -7,7 +7,7 @@ use podium_link::Cidr;
 use crate::nft::message::{FAMILY_IPV4, FAMILY_IPV6};
 
 /// An IP address family.
-#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     V4,
     V6,

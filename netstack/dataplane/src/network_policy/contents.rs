@@ -7,6 +7,8 @@ use std::hash::{BuildHasher as _, RandomState};
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use podium_sandbox::DNS_USER;
+
 use super::base_chains::{EGRESS, INGRESS, LINKS, METADATA, NODES, of_family};
 use super::drops::DropReason;
 use super::matches::{AddressField, Chain, LINK_BYTES, address_type, after, table_of};
@@ -137,7 +139,10 @@ fn set_of(allow: &AllowRule, names: &NameHasher) -> Option<(String, Set)> {
             Some((names.of_ranges(ranges), Set::Ranges(Arc::clone(ranges))))
         }
         AllowRule::Listeners(group) => Some((group_name(*group), Set::Listeners)),
-        AllowRule::Peers(Peers::Any, _) | AllowRule::Dns(_) | AllowRule::Api => None,
+        AllowRule::Peers(Peers::Any, _)
+        | AllowRule::Dns(_)
+        | AllowRule::LocalDns(..)
+        | AllowRule::Api => None,
     }
 }
 
@@ -267,6 +272,8 @@ impl TableDiff<'_> {
         let mut chain = Chain { change: &mut *self.change, family, name };
         if peer == AddressField::Server {
             decide_api(&mut chain, self.networks, allowed.contains(&AllowRule::Api));
+        } else {
+            decide_local_dns(&mut chain, allowed);
         }
         for allow in allowed.iter() {
             let set = set_of(allow, self.names).map(|(name, _)| name);
@@ -289,7 +296,7 @@ impl TableDiff<'_> {
                             .destination_port(*protocol, DNS_PORT);
                     });
                 }
-                AllowRule::Dns(_) | AllowRule::Api => {}
+                AllowRule::Dns(_) | AllowRule::LocalDns(..) | AllowRule::Api => {}
             }
         }
         let reason =
@@ -310,6 +317,25 @@ fn decide_api(chain: &mut Chain<'_>, networks: &NetworkRanges, is_allowed: bool)
                 .is_node_address(AddressField::Server, own);
         });
     }
+}
+
+/// Writes the ingress verdicts for this node's cluster DNS server.
+fn decide_local_dns(chain: &mut Chain<'_>, allowed: &AllowList) {
+    for allow in allowed.iter() {
+        if let AllowRule::LocalDns(family, ports) = allow
+            && *family == chain.family
+        {
+            chain.then(Verdict::Return, |rule| {
+                rule.sent_by(DNS_USER);
+                if let Some(ports) = ports {
+                    rule.served_at(*ports);
+                }
+            });
+        }
+    }
+    chain.then(DropReason::Ingress.verdict(), |rule| {
+        rule.sent_by(DNS_USER);
+    });
 }
 
 /// Deletes a set, which no rule may still reference.

@@ -7,8 +7,8 @@ use std::sync::Arc;
 
 use podium_link::Cidr;
 
-use crate::Protocol;
 use crate::overlay::OverlayMode;
+use crate::{Family, Protocol};
 
 /// Network settings that rarely change. A change rewrites the filter's tables.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -67,6 +67,9 @@ pub enum AllowRule {
     Listeners(Group),
     /// Queries to the cluster DNS address.
     Dns(Protocol),
+    /// Connections from this node's cluster DNS server, in this IP family, to these ports. No other ingress rule matches them, because they
+    /// are evaluated before they get that server's source address.
+    LocalDns(Family, Option<Ports>),
     /// Connections to the API at any node's own pod address, where the `kubernetes` Service leads. No other egress rule matches these.
     Api,
 }

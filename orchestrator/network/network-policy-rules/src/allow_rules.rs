@@ -1,9 +1,11 @@
 //! Conversion of pods' allow lists to kernel rules, with the rules for the cluster's built-in DNS and API servers.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
-use podium_dataplane::network_policy::{AllowList, AllowRule, Group, Peers, Ports};
+use podium_dataplane::Family;
+use podium_dataplane::network_policy::{AllowList, AllowRule, Group, Member, Peers, Ports};
 use podium_network_policy::allow_list::{self, Budget, Entry, Omission, PeerSet};
 use podium_network_policy::{Direction, Identity, Protocol, Rule};
 
@@ -50,10 +52,39 @@ impl<'a> RuleBuilder<'a> {
             for rule in policies.filter_map(|policy| policy.rules_for(pod, direction)).flatten() {
                 rules.extend(self.names(rule).chain(self.api(rule)));
             }
+        } else {
+            rules.extend(self.local_dns(&rules));
         }
         let rules = Arc::new(rules);
         self.converted.insert(Arc::as_ptr(&list), Arc::clone(&rules));
         Some(rules)
+    }
+
+    /// Returns the rules for the node's own cluster DNS server as a client: one for each of the ingress rules that it matches.
+    fn local_dns(&self, rules: &BTreeSet<AllowRule>) -> Vec<AllowRule> {
+        let sources = self.node.dns_sources.iter().copied();
+        let mut members = BTreeSet::new();
+        self.groups.add(&mut members, self.cluster.namespaces, &Identity::names(), sources.clone());
+        let mut matching = Vec::new();
+        for rule in rules {
+            let AllowRule::Peers(peers, ports) = rule else { continue };
+            let is_peer = |address: &IpAddr| match peers {
+                Peers::Any => true,
+                Peers::Group(group) => {
+                    members.contains(&Member { group: *group, address: *address, port: None })
+                }
+                Peers::Ranges(ranges) => {
+                    ranges.iter().any(|(first, last)| (first..=last).contains(&address))
+                }
+            };
+            matching.extend(
+                sources
+                    .clone()
+                    .filter(is_peer)
+                    .map(|address| AllowRule::LocalDns(Family::of(address), *ports)),
+            );
+        }
+        matching
     }
 
     /// Allows the cluster DNS address if the rule would allow the DNS pods of a standard cluster. In Podium the node serves DNS.

@@ -149,13 +149,7 @@ impl Compiler {
         for (identity, addresses) in open {
             self.groups.add(&mut own, &self.namespaces, identity, addresses.iter().copied());
         }
-        // Only these two are subject to policy on the way from a node to its own pods.
-        self.groups.add(
-            &mut own,
-            &self.namespaces,
-            &Identity::names(),
-            node.dns_sources.iter().copied(),
-        );
+        // Besides cluster DNS, which has rules of its own, only the gateway is subject to policy on the way from a node to its own pods.
         self.groups.add_gateway(&mut own, &self.namespaces, node.addresses);
         compiled.rules.members.insert(node.name.into(), Arc::new(own));
         compiled
