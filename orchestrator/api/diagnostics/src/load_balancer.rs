@@ -6,10 +6,10 @@ use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, CLASS, PUBLISH
 use podium_types::object::{self, list_at};
 use serde_json::Value;
 
-use crate::Reason;
 use crate::namespace::NamespaceView;
 use crate::summary::text;
 use crate::trouble::{Finding, Trouble, quote};
+use crate::{Reason, stalled};
 
 /// Grace period for address assignment. An AddressPool assigns almost immediately; a cloud provider takes minutes.
 const ADDRESS_GRACE_SECONDS: i64 = 5;
@@ -65,7 +65,10 @@ fn no_address(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
             "Request another address, or enlarge a pool: `kubectl get addresspools,announcements`";
         return Some(Finding::new(Reason::NoAddress, quote(text(lack, &["message"])), next));
     }
-    if !ingress(service).is_empty() {
+    // If the allocator has stalled, that is reported instead of a guess about the pools.
+    if !ingress(service).is_empty()
+        || !stalled::one(view.cache, view.name, "service", object::name(service)).is_empty()
+    {
         return None;
     }
     let (because, next) = match service["spec"]["loadBalancerClass"].as_str() {

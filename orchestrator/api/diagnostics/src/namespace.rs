@@ -24,7 +24,7 @@ const SEARCHED_PER_PARSED: usize = 8;
 /// Maximum Events read per object. A ReplicaSet has one for each pod that it created in the last hour.
 const EVENTS_MAX: usize = 4096;
 /// Number of leading bytes of an object's name that are guaranteed to appear in the names of its Events.
-const EVENT_NAME_BYTES: usize = 200;
+pub(crate) const EVENT_NAME_BYTES: usize = 200;
 /// Time within which a deletion normally completes unless it is blocked.
 pub(crate) const DELETION_GRACE_SECONDS: i64 = 30;
 /// Controllers and nodes retry at least once a minute, so a failure that has not recurred for this long is resolved.

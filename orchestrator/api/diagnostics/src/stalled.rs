@@ -14,7 +14,7 @@ use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
 use crate::Reason;
-use crate::namespace::{NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
+use crate::namespace::{EVENT_NAME_BYTES, NamespaceView, ObjectCache, REPEATED_WITHIN_SECONDS};
 use crate::summary::text;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
@@ -44,12 +44,20 @@ const CAUSES: [Cause; 2] = [
 
 /// Diagnoses the stalled objects of a namespace. An empty `namespace` selects cluster-scoped ones.
 pub(crate) fn all(cache: &ObjectCache<'_>, namespace: &str) -> Vec<Trouble> {
-    CAUSES.iter().flat_map(|cause| find_stalled(cache, namespace, cause)).collect()
+    CAUSES.iter().flat_map(|cause| find_stalled(cache, namespace, "", cause)).collect()
 }
 
-fn find_stalled(cache: &ObjectCache<'_>, namespace: &str, cause: &Cause) -> Vec<Trouble> {
+/// Diagnoses the stalled objects whose names start with `name`.
+fn find_stalled(
+    cache: &ObjectCache<'_>,
+    namespace: &str,
+    name: &str,
+    cause: &Cause,
+) -> Vec<Trouble> {
     let home = if namespace.is_empty() { DEFAULT } else { namespace };
-    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + cause.prefix;
+    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home))
+        + cause.prefix
+        + name.get(..EVENT_NAME_BYTES).unwrap_or(name);
     let stored = cache.context.state.under(&prefix, EVENTS_MAX).into_iter();
     let mut events: Vec<Value> = stored
         .filter(|it| it.len() <= EVENT_BYTES_MAX)
@@ -86,7 +94,9 @@ pub(crate) fn one(
 ) -> Vec<Trouble> {
     let cluster = (cache.context.sees_all && namespace == SYSTEM).then_some("");
     let scopes = Some(namespace).filter(|it| !it.is_empty()).into_iter().chain(cluster);
-    let mut troubles: Vec<Trouble> = scopes.flat_map(|scope| all(cache, scope)).collect();
+    let in_scope =
+        |scope| CAUSES.iter().flat_map(move |cause| find_stalled(cache, scope, name, cause));
+    let mut troubles: Vec<Trouble> = scopes.flat_map(in_scope).collect();
     troubles.retain(|trouble| {
         trouble.about.name == name && trouble.about.kind.eq_ignore_ascii_case(kind)
     });

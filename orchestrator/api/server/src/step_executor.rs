@@ -1,6 +1,10 @@
 //! Executes the API writes that controllers request (`Step` values, such as create, patch or delete) through the API server's request
 //! pipeline. Also issues service account tokens, which are not steps because they write nothing.
 
+mod refusals;
+
+pub use refusals::{make_reported, report_result};
+
 use std::collections::BTreeMap;
 use std::pin::pin;
 

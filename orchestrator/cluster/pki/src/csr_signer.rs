@@ -120,7 +120,8 @@ impl Signer {
         let name = key.name.clone();
         let step = Step::Update { key, subresource: Some("status"), object: request };
         let user = User::system("controller:certificate-signer");
-        match step_executor::make(&self.pipeline, &user, step).await {
+        match step_executor::make_reported(&self.pipeline, &user, "certificate-signer", step).await
+        {
             Ok(_) => true,
             // The request changed or was deleted, which the watch will report.
             Err(status) if [404, 409].contains(&status.code) => true,

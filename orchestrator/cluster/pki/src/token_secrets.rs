@@ -90,7 +90,9 @@ impl TokenController {
         let steps: Vec<Step> = view.range(prefix).filter_map(plan).collect();
         let (user, mut is_done) = (User::system("controller:token"), true);
         for step in steps {
-            match step_executor::make(&self.pipeline, &user, step).await {
+            match step_executor::make_reported(&self.pipeline, &user, "token-controller", step)
+                .await
+            {
                 // The watch reports a Secret that was changed or deleted.
                 Err(status) if ![404, 409].contains(&status.code) => {
                     tracing::warn!("cannot update a token Secret: {}", status.message);

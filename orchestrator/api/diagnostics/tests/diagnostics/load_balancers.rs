@@ -1,11 +1,12 @@
 //! Tests of LoadBalancer Service diagnoses.
 
 use podium_diagnostics::Reason;
+use podium_types::event_record::WRITE_REFUSED;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::address_pool::{ADDRESS_ASSIGNED, PUBLISHED};
 use serde_json::{Value, json};
 
-use crate::fixture::{Fixture, condition, ready, says};
+use crate::fixture::{Fixture, ago, condition, ready, says};
 
 #[test]
 fn load_balancer_reports_missing_or_unannounced_address() {
@@ -68,4 +69,15 @@ fn conflict_is_reported_while_another_controllers_status_stands() {
             world.listed().iter().map(|listed| world.at(&listed.0).reason).collect();
         assert_eq!(reasons.contains(&Reason::AddressConflict), is_reported, "{rewrites} {ingress}");
     }
+}
+
+#[test]
+fn refused_status_write_is_not_blamed_on_the_pools() {
+    let mut world = Fixture::with(ready());
+    world.put(resources::SERVICES, "shop/web", json!({"spec": {"type": "LoadBalancer"}}));
+    let about = json!({"apiVersion": "v1", "kind": "Service", "namespace": "shop", "name": "web", "uid": "web"});
+    let event = json!({"involvedObject": about, "reason": WRITE_REFUSED, "lastTimestamp": ago(1)});
+    world.put(resources::EVENTS, "shop/refused.web.1", event);
+    let reasons: Vec<_> = world.listed().iter().map(|listed| listed.2).collect();
+    assert_eq!(reasons, [Reason::WriteRefused, Reason::NoEndpoints]);
 }

@@ -171,3 +171,38 @@ fn wildcard_webhook_blocks_users_but_not_the_clusters_own_records() {
         }
     });
 }
+
+#[test]
+fn refused_write_of_a_standalone_controller_has_an_event_until_it_succeeds() {
+    let store: Arc<dyn StoreHandle> = Arc::new(EphemeralStore::default());
+    // This pipeline cannot reach any webhook.
+    let pipeline = pipeline(&store);
+    block_on(async {
+        podium_api::bootstrap::ensure(&pipeline, &FrozenTimeEnv.servers(), 6443)
+            .await
+            .expect("made");
+        let spec = json!({"containers": [{"name": "c", "image": "i"}]});
+        make(
+            &pipeline,
+            resources::PODS,
+            "default",
+            json!({"metadata": {"name": "a"}, "spec": spec}),
+        )
+        .await;
+        register(&pipeline).await;
+        let key = ObjectKey::new(resources::PODS, "default", "a");
+        let user = User::system("controller:test");
+        // Only the pod's status is exempt.
+        for (subresource, events) in [(None, 1), (None, 1), (Some("status"), 0)] {
+            let patch = json!({"metadata": {"annotations": {"a": "b"}}});
+            let step = Step::Patch { key: key.clone(), subresource, patch };
+            let result =
+                podium_api::step_executor::make_reported(&pipeline, &user, "test", step).await;
+            assert_eq!(result.is_ok(), events == 0);
+            assert_eq!(
+                store.local().range("/registry/core/events/default/refused.a.").count(),
+                events
+            );
+        }
+    });
+}

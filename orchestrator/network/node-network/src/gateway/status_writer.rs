@@ -63,6 +63,9 @@ async fn write(
         }
         let plan = Arc::clone(&plans.borrow_and_update());
         let results = step_executor::make_all(&pipeline, &user, plan.steps.clone()).await;
+        for (step, result) in plan.steps.iter().zip(&results) {
+            step_executor::report_result(&pipeline, "gateway", step, result).await;
+        }
         // Ignore conflicts: the concurrent change triggers a new plan.
         let failure = results.into_iter().filter_map(Result::err).find(|it| it.code != 409);
         is_behind = failure.is_some();

@@ -154,7 +154,13 @@ impl Aggregator {
 
     /// Executes an API write and returns whether it succeeded.
     async fn write(&self, step: Step) -> bool {
-        let made = step_executor::make(&self.pipeline, &User::system("aggregator"), step).await;
+        let made = step_executor::make_reported(
+            &self.pipeline,
+            &User::system("aggregator"),
+            "aggregator",
+            step,
+        )
+        .await;
         made.inspect_err(|status| {
             tracing::debug!(message = status.message, "cannot update the APIService status yet");
         })
