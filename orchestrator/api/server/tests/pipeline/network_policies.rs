@@ -10,7 +10,7 @@ fn policy_that_displaces_another_ones_rules_gets_a_warning() {
             let rule = |number| json!({"from": [{"podSelector": {"matchLabels": {name: format!("c{number}")}}}]});
             let rules: Vec<Value> = (0..count).map(rule).collect();
             let spec = json!({"podSelector": {"matchLabels": {"app": app}}, "ingress": rules});
-            let policy = json!({"metadata": {"name": name}, "spec": spec});
+            let policy = json!({"metadata": {"namespace": "default", "name": name}, "spec": spec});
             world.create(resources::NETWORK_POLICIES, policy).await.expect("created").warnings
         };
         assert_eq!(create("web", "server", 1).await, [""; 0]);
