@@ -23,6 +23,9 @@ const UDP: usize = 1;
 /// The host port of the first pod. Its neighbours have the following ones.
 const FIRST_HOST_PORT: u16 = 3000;
 
+/// The port that DNS queries. Its node probes another, or a reused source port would join an earlier flow of the other sender.
+const QUERY_PORT: u16 = PORTS[1];
+
 /// The kind of a probe, whether it passed, and whether the model allows it.
 type Probe = (&'static str, bool, bool);
 
@@ -87,13 +90,17 @@ fn probe_egress(lan: &Lan, model: &PolicyModel, number: u8) -> Vec<Probe> {
 
 fn probe_ingress(lan: &Lan, model: &PolicyModel, number: u8) -> Vec<Probe> {
     let (pod, home) = (&lan.pods[usize::from(number)], number / 3);
-    let queries = arrives_from_user(lan, DNS_USER, number.into(), PORTS[0]);
+    let queries = arrives_from_user(lan, DNS_USER, number.into(), QUERY_PORT);
     let mut probes = Vec::new();
     for (family, server) in pod.addresses.into_iter().enumerate() {
         let allows = |client| model.allows(client, server, UDP, PORTS[0]);
         for (index, node) in (0..).zip(&lan.nodes) {
             let dns = dns_pod(index)[family];
-            probes.push(("from DNS", queries.contains(&dns), allows(dns)));
+            probes.push((
+                "from DNS",
+                queries.contains(&dns),
+                model.allows(dns, server, UDP, QUERY_PORT),
+            ));
             // The test network's routes give a node's packets its machine's address.
             let is_allowed = index == home || allows(both(machine(index))[family]);
             probes.push((
