@@ -17,7 +17,8 @@ use crate::{DataplaneError, Family, Protocol, ServiceAddress, ServiceRow};
 /// arrives would break a connection to a draining endpoint.
 const ANSWER_TIME: Duration = Duration::from_secs(2);
 
-/// A queue of conntrack entries to delete. Clones share it. One thread should call [`FlowCleaner::wait`] and [`FlowCleaner::clean`] in turn.
+/// A queue of conntrack entries to delete. Clones share it. One thread should call [`FlowCleaner::wait`] and [`FlowCleaner::clean`] in
+/// turn.
 #[derive(Clone, Debug)]
 pub struct FlowCleaner(Arc<Shared>);
 

@@ -1,15 +1,15 @@
 //! Correction of the source address of UDP replies from this machine to pods.
 //!
-//! A server that binds the wildcard address leaves the reply's source to the kernel, which takes it from the route to the pod: the node's own
-//! pod address. The client asked another address, and would discard the reply (kubernetes/kubernetes#95565).
+//! A server that binds the wildcard address leaves the reply's source to the kernel, which takes it from the route to the pod: the node's
+//! own pod address. The client asked another address, and would discard the reply (kubernetes/kubernetes#95565).
 //!
 //! ```text
 //! request, reply ─► map "udp-servers": client address . client port . server port → the address that the client asked
 //! datagram from the node's pod address, before conntrack ─► in that map? ─► source := that address
 //! ```
 //!
-//! NAT would hide the client's or the server's address from the server and from NetworkPolicies. If the map is full, at 65,535 flows, replies
-//! of new flows stay uncorrected.
+//! NAT would hide the client's or the server's address from the server and from NetworkPolicies. If the map is full, at 65,535 flows,
+//! replies of new flows stay uncorrected.
 
 use std::time::Duration;
 

@@ -165,8 +165,8 @@ impl Rule {
         self.peers.as_ref().is_none_or(|peers| peers.iter().any(is))
     }
 
-    /// Returns whether an `ipBlock` names the cluster DNS address `service`. A block that also spans the server's address in the pod network
-    /// does not, because its exceptions apply to that address, as they would to a CoreDNS pod.
+    /// Returns whether an `ipBlock` names the cluster DNS address `service`. A block that also spans the server's address in the pod
+    /// network does not, because its exceptions apply to that address, as they would to a CoreDNS pod.
     #[must_use]
     pub fn has_dns_address(&self, service: IpAddr, pod: IpAddr) -> bool {
         let names = |peer: &Peer| matches!(peer, Peer::Block(block) if block.has(service) && !block.whole.contains(&pod));

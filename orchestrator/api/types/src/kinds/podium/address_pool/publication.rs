@@ -1,6 +1,7 @@
 //! The record of what the address allocator last wrote to a Service's status, from which it detects another load balancer controller.
 //!
-//! It is an annotation, because another controller may replace the whole status. A missing or invalid record means that there is no conflict.
+//! It is an annotation, because another controller may replace the whole status. A missing or invalid record means that there is no
+//! conflict.
 
 use std::net::IpAddr;
 use std::time::Duration;
