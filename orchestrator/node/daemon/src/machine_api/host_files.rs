@@ -23,7 +23,7 @@ pub(super) enum RemoveError {
 
 pub(super) fn remove(path: &Path) -> Result<(), RemoveError> {
     let path = &resolve_host_link(path);
-    if path.canonicalize()? != path {
+    if path.canonicalize()? != *path {
         return Err(RemoveError::Outside);
     }
     check(path, &fs::read_to_string("/proc/self/mounts")?)?;
