@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use podium_init::hardware::{self, Drive};
 use podium_init::slots::SectorSize;
+use rustix::io::Errno;
 
 use super::gpt::{DiskEnds, ESP_TYPE, Guid, Table};
 use super::media;
@@ -118,7 +119,13 @@ pub(crate) fn bytes_of(device: &Path) -> u64 {
 /// Returns the device and UUID of each GPT partition of a drive. Linux 6.12 does not show the UUIDs in sysfs.
 pub(crate) fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid)>> {
     let Ok(sector_size) = sector_size(drive) else { return Ok(Vec::new()) };
-    let (head, tail) = read_ends(&drive.path, drive.bytes, TABLE_BYTES)?;
+    let (head, tail) = match read_ends(&drive.path, drive.bytes, TABLE_BYTES) {
+        // Default VMs have an empty CD drive.
+        Err(error) if Errno::from_io_error(&error) == Some(Errno::NOMEDIUM) => {
+            return Ok(Vec::new());
+        }
+        read => read?,
+    };
     let table = Table::read(DiskEnds { head: &head, tail: &tail }, sector_size);
     let partitions = table.into_iter().flat_map(|(table, _)| table.partitions);
     Ok(partitions.map(|it| (partition_device(&drive.path, it.number), it.id)).collect())
