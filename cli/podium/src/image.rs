@@ -106,10 +106,10 @@ pub(crate) struct BuildArgs {
     #[arg(long = "enroll", alias = "enrol", requires = "secure_boot")]
     enrol: bool,
     /// Let privileged pods load unsigned kernel modules and change the running kernel.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     no_lockdown: bool,
     /// Isolate the kernel's page tables only on CPUs with Meltdown, which makes system calls cheaper on the others.
-    #[arg(long)]
+    #[arg(long, hide_short_help = true)]
     no_forced_pti: bool,
 }
 
