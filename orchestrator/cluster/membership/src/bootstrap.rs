@@ -145,7 +145,7 @@ impl BootstrapPeers for PeerClient {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Listing {
     Listed,
-    /// It has no leader, and an older list without it is in use. It keeps its history.
+    /// An older list without it is in use. It keeps its history.
     Forgotten,
     /// An administrator has chosen the history of the others.
     Leaving,
@@ -268,7 +268,9 @@ impl NodeBootstrap {
             let now = ground.now();
             let forgotten = self.find_forgotten(cluster, &status, now);
             self.forgotten_peers.send_modify(|times| times.update(forgotten, now));
-            let timeouts = if self.has_leader(&status, now) { SLOW_READ_TIMEOUTS } else { 1 };
+            // A leader that has forgotten this member is reachable, but refuses its reads.
+            let is_led = self.has_leader(&status, now) && *self.listing.borrow() == Listing::Listed;
+            let timeouts = if is_led { SLOW_READ_TIMEOUTS } else { 1 };
             match self.former.reconcile().await {
                 Ok(look) => {
                     let seen = look.hello.sees.clone();

@@ -159,12 +159,13 @@ impl MembershipContext {
 
     /// Records whether a list that is older than this member's own omits it, and returns the result.
     fn compare_listing(&self, received: &MemberList) -> Listing {
-        let is_forgotten = received.id_of(&self.key).is_none() && self.former.silence().is_some();
+        let is_listed = received.id_of(&self.key).is_some();
+        let is_leaderless = self.former.silence().is_some();
         self.former.listing.send_if_modified(|listing| {
             let next = match *listing {
-                _ if !is_forgotten => Listing::Listed,
-                Listing::Listed | Listing::Forgotten => Listing::Forgotten,
-                Listing::Leaving => Listing::Leaving,
+                _ if is_listed => Listing::Listed,
+                Listing::Leaving if is_leaderless => Listing::Leaving,
+                Listing::Listed | Listing::Forgotten | Listing::Leaving => Listing::Forgotten,
             };
             std::mem::replace(listing, next) != next
         });

@@ -92,7 +92,8 @@ impl QuorumRecovery {
             )));
         }
         let survey = self.survey_voters().await;
-        if lost == survey.node && *self.former.listing.borrow() != Listing::Listed {
+        let is_forgotten = *self.former.listing.borrow() != Listing::Listed;
+        if lost == survey.node && is_forgotten && survey.since.is_some() {
             tracing::warn!("an administrator has discarded this voter's history");
             self.former.listing.send_replace(Listing::Leaving);
             return Ok(survey);
