@@ -63,6 +63,7 @@ fn installed_disk_boots_the_same_version_with_either_firmware() -> anyhow::Resul
         Board { offers_config: false, medium: Some((iso, Bus::Sata)), ..Board::default() };
     machine.power_on()?;
     rig.wait_for_line(0, &["rebooting: installed to"])?;
+    rig.wait_ready()?;
     let upgraded = super::the_next_version_keeps_what_the_first_has_written(&mut rig);
     upgraded.and_then(|_| move_disk(&mut rig)).with_context(|| rig.cluster.consoles())
 }

@@ -129,7 +129,7 @@ fn machine_that_was_promoted_after_the_snapshot_becomes_a_worker_on_request() ->
     let rig = &mut Rig::prepare(&options)?;
     let (voters, saved) = ([0, 1, 2], tempfile::tempdir()?);
     voters.iter().try_for_each(|machine| rig.cluster.machine(*machine).power_on())?;
-    rig.wait_for_ready(&voters)?;
+    rig.wait_ready()?;
     rig.cluster.machine(3).power_on()?;
     rig.wait_for_ready(&[0, 1, 2, 3])?;
     copy_disks(rig, &voters, &saved, false)?;
@@ -148,7 +148,7 @@ fn machine_that_joined_after_the_snapshot_can_be_registered_again() -> anyhow::R
     let options = ClusterOptions { expect: Some(1), ..native_options("rollback-join", 2)? };
     let (rig, saved) = (&mut Rig::prepare(&options)?, tempfile::tempdir()?);
     rig.cluster.machine(0).power_on()?;
-    rig.wait_for_ready(&[0])?;
+    rig.wait_ready()?;
     copy_disks(rig, &[0], &saved, false)?;
     rig.wait_for_line(0, &["node n1 is ready"])?;
     rig.cluster.machine(1).power_on()?;
@@ -178,8 +178,11 @@ fn voter_stops_if_its_clone_has_started_first() -> anyhow::Result<()> {
 
 #[test]
 fn clone_with_the_same_static_address_stops() -> anyhow::Result<()> {
-    const STATIC: &str =
-        "machine: {network: {dhcp: null, address: 10.77.0.11/24, gateway: 10.77.0.1}}";
+    const STATIC: &str = "
+machine:
+  hostname: n2
+  network: {dhcp: null, address: 10.77.0.11/24, gateway: 10.77.0.1, nameservers: [10.77.0.1]}
+";
     let options = ClusterOptions { expect: Some(1), ..native_options("static-clone", 3)? };
     let rig = &mut Rig::boot(&options)?;
     let patch = rig.cluster.layout().cluster().join("patch.yaml");
