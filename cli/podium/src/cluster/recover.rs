@@ -2,7 +2,7 @@
 //!
 //! It first reports the missing voters and the possible data loss, and changes nothing until they are named.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -21,6 +21,8 @@ use crate::{output, progress};
 
 /// Timeout for the node's restart, which takes seconds, or longer under emulation.
 const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
+/// The other voters report a conflict a few seconds before the odd one has stopped and restarted.
+const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Poll interval.
 const PAUSE: Duration = Duration::from_millis(500);
 
@@ -90,57 +92,33 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 
 /// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
 fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Result<()> {
-    let ask = |server: &Api, voter: &str| {
-        server.read(&format!("{PATH}?machine={}", escaped(voter))).and_then(survey)
-    };
-    let servers = api.split()?;
-    let mut diverged: BTreeMap<String, (&Api, QuorumReport)> = BTreeMap::new();
-    for server in &servers {
-        let Ok(own) = server.read(PATH).and_then(survey) else { continue };
-        let reports =
-            own.here.iter().chain(&own.missing).filter_map(|voter| ask(server, voter).ok());
-        diverged.extend(
-            reports
-                .filter(|report| report.diverged)
-                .map(|report| (report.node.clone(), (server, report))),
-        );
-    }
-    let has_released = diverged.is_empty() && release_unlisted_voters(api, name, confirmation)?;
-    ensure!(
-        has_released || !diverged.is_empty(),
-        "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it"
-    );
+    let mut servers = api.split()?;
+    // The last route to a voter wins. A healthy server is the best, because a diverged one restarts or stops serving the API.
+    servers.sort_by_cached_key(is_healthy);
+    let found = progress::during("looking for diverged voters", || {
+        progress::until(DIVERGENCE_TIMEOUT, PAUSE, || Ok(find_divergence(&servers)))
+    })?;
+    let Divergence { voters, mut diverged } = found.context(
+        "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it",
+    )?;
+    ensure!(voters.contains(name), "--keep: {name} is not a voter");
     if diverged.contains_key(name) {
         diverged.retain(|node, _| node == name);
     }
     for (node, (server, report)) in &diverged {
-        ensure!(
-            report.here.iter().chain(&report.missing).any(|voter| voter == name),
-            "--keep: {name} is not a voter"
-        );
         let lost = if node == name { report.format_others() } else { node.clone() };
         progress::note(format!(
-            "{node} has stopped at revision {}. The changes that only {lost} received will be lost.",
+            "{node} is at revision {}. The changes that only {lost} received will be lost.",
             report.revision
         ));
         confirmation.require(&format!("Keep the history of {name}?"))?;
-        server.send(
-            "POST",
-            &format!("{PATH}?{LOST_PARAMETER}={lost}&machine={node}"),
-            &Value::Null,
-        )?;
-        let find_leader = || {
-            Ok(ask(server, node)
-                .ok()
-                .filter(|now| !now.diverged && !now.damaged.contains(node))
-                .and_then(|now| now.leader))
-        };
-        let leader = progress::during(&format!("waiting for {node}"), || {
-            progress::until(RECOVERY_TIMEOUT, PAUSE, find_leader)
-        })?;
-        leader.ok_or_else(|| {
-            ExitReason::Late.because(format!("timed out waiting for {node}; check its console"))
-        })?;
+        let path = format!("{PATH}?{LOST_PARAMETER}={lost}&machine={node}");
+        let response = survey(server.send("POST", &path, &Value::Null)?)?;
+        if response.here.contains(node) {
+            wait_until_led(server, node)?;
+        } else {
+            progress::note(format!("{node} is now a worker."));
+        }
     }
     output::print_result(
         &json!({"kept": name}),
@@ -148,44 +126,59 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
     )
 }
 
-/// Makes workers of the machines that became voters after the state to which the cluster was rolled back. Returns whether there were any.
-fn release_unlisted_voters(
-    api: &Api,
-    kept: &str,
-    confirmation: Confirmation,
-) -> anyhow::Result<bool> {
-    let cluster = survey(api.read(PATH)?)?;
-    if cluster.leader.is_none() {
-        return Ok(false);
+struct Divergence<'a> {
+    /// The voters of all histories.
+    voters: BTreeSet<String>,
+    /// The diverged voters by name, each with a server that reaches it.
+    diverged: BTreeMap<String, (&'a Api, QuorumReport)>,
+}
+
+fn find_divergence(servers: &[Api]) -> Option<Divergence<'_>> {
+    let mut found = Divergence { voters: BTreeSet::new(), diverged: BTreeMap::new() };
+    for server in servers {
+        for report in survey_machines(server) {
+            found.voters.extend(report.here.iter().chain(&report.missing).cloned());
+            if report.diverged {
+                found.diverged.insert(report.node.clone(), (server, report));
+            }
+        }
     }
-    let is_voter =
-        |name: &str| cluster.here.iter().chain(&cluster.missing).any(|voter| voter == name);
-    let locate = |name: &str| format!("{PATH}?machine={}", escaped(name));
-    let machines = api.items(MACHINES)?;
-    let workers = machines.iter().map(object::name).filter(|name| !is_voter(name));
-    // A true worker refuses this request with status 400.
-    let reports = workers.filter_map(|name| api.read(&locate(name)).and_then(survey).ok());
-    let unlisted: Vec<QuorumReport> = reports.filter(|report| report.leader.is_none()).collect();
-    for QuorumReport { node, revision, .. } in &unlisted {
-        ensure!(
-            is_voter(kept),
-            "--keep: {kept} is not a voter of the running cluster. To continue from the history of {node}, power off the voters, and \
-             run `podium cluster recover` with its address as --endpoint"
-        );
-        progress::note(format!(
-            "{node} has stopped at revision {revision}. The changes that only it received will be lost."
-        ));
-        confirmation.require(&format!("Keep the history of {kept}?"))?;
-        api.send("POST", &format!("{PATH}?{LOST_PARAMETER}={node}&machine={node}"), &Value::Null)?;
-        let has_left = || Ok(api.get(&locate(node)).ok().filter(|response| response.status == 400));
-        let left = progress::during(&format!("waiting for {node}"), || {
-            progress::until(RECOVERY_TIMEOUT, PAUSE, has_left)
-        })?;
-        left.ok_or_else(|| {
-            ExitReason::Late.because(format!("timed out waiting for {node}; check its console"))
-        })?;
+    if found.diverged.is_empty() { None } else { Some(found) }
+}
+
+/// Collects the reports of the machines that act as voters and that this server can reach.
+fn survey_machines(server: &Api) -> Vec<QuorumReport> {
+    let Ok(own) = server.read(PATH).and_then(survey) else { return Vec::new() };
+    let mut names: BTreeSet<String> = own.here.iter().chain(&own.missing).cloned().collect();
+    // A cluster that was rolled back lists later voters as workers. A true worker refuses the request.
+    if own.leader.is_some()
+        && let Ok(machines) = server.items(MACHINES)
+    {
+        names.extend(machines.iter().map(|machine| object::name(machine).to_owned()));
     }
-    Ok(!unlisted.is_empty())
+    names.iter().filter_map(|name| survey_machine(server, name).ok()).collect()
+}
+
+fn survey_machine(server: &Api, name: &str) -> anyhow::Result<QuorumReport> {
+    server.read(&format!("{PATH}?machine={}", escaped(name))).and_then(survey)
+}
+
+fn is_healthy(server: &Api) -> bool {
+    server.read(PATH).and_then(survey).is_ok_and(|report| !report.diverged)
+}
+
+fn wait_until_led(server: &Api, voter: &str) -> anyhow::Result<()> {
+    let find_leader = || {
+        let Ok(report) = survey_machine(server, voter) else { return Ok(None) };
+        let is_repaired = !report.diverged && !report.damaged.contains(&report.node);
+        Ok(if is_repaired { report.leader } else { None })
+    };
+    let leader = progress::during(&format!("waiting for {voter}"), || {
+        progress::until(RECOVERY_TIMEOUT, PAUSE, find_leader)
+    })?;
+    leader.map(drop).ok_or_else(|| {
+        ExitReason::Late.because(format!("timed out waiting for {voter}; check its console"))
+    })
 }
 
 fn survey(said: Value) -> anyhow::Result<QuorumReport> {

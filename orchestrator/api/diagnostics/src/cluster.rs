@@ -4,7 +4,7 @@
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
 use podium_types::object::list_at;
-use podium_types::problem::UpgradeWait;
+use podium_types::problem::{PeerConflict, UpgradeWait};
 use serde_json::Value;
 
 use crate::namespace::ObjectCache;
@@ -27,7 +27,13 @@ pub(crate) fn cluster_wide(cache: &ObjectCache<'_>, home: &str) -> Vec<Trouble> 
 /// Returns a diagnosis if the cluster has no leader.
 pub(crate) fn no_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let (since, why) = cache.context.leaderless?;
-    let next = "Bring the missing voters back online; if they are permanently lost, `podium recover` continues without them";
+    // Without a leader, a voter reports this conflict only about itself.
+    let is_unlisted = |conflict| matches!(conflict, &PeerConflict::UnlistedVoter { .. });
+    let next = if cache.context.state.list_conflicts().iter().any(is_unlisted) {
+        "Only this machine is affected; connect to another voter with --endpoint"
+    } else {
+        "Bring the missing voters back online; if they are permanently lost, `podium recover` continues without them"
+    };
     let finding = Finding::new(Reason::NoQuorum, quote(why), next)
         .with(Severity::Critical)
         .since(Some(since));

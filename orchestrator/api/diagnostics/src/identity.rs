@@ -10,8 +10,10 @@ use crate::namespace::ObjectCache;
 use crate::trouble::{Finding, ObjectRef, Trouble, quote, shell_safe};
 
 pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
-    let conflicts = cache.context.state.list_conflicts().iter().map(describe_conflict);
+    let conflicts = cache.context.state.list_conflicts();
     conflicts
+        .iter()
+        .map(describe_conflict)
         .chain(cache.objects(&resources::NODES, None).filter_map(|node| find_clone(&node)))
         .collect()
 }
@@ -38,13 +40,17 @@ fn describe_conflict(conflict: &PeerConflict) -> Trouble {
             );
             let cause = "it has no Machine, as after a rollback to a time before it joined. It may run old pods, and hold volumes";
             let finding = Finding::new(Reason::Unregistered, cause, next);
-            report(finding, &name, "runs outside the cluster's control")
+            let trouble = report(finding, &name, "runs outside the cluster's control");
+            // The machine may also be an unlisted voter.
+            Trouble { name: format!("{}-unregistered", trouble.name), ..trouble }
         }
         PeerConflict::UnlistedVoter { odd, other } => {
             let (odd, other) = (shell_safe(odd), shell_safe(other));
-            let cause = "it became a voter after the state to which the cluster was rolled back. Its pods no longer follow the cluster";
+            let cause = format!(
+                "it became a voter after the state to which the cluster of {other} was rolled back, and no longer follows that cluster"
+            );
             let next = format!(
-                "`podium cluster recover --keep {other}` discards its history and makes it a worker"
+                "`podium cluster recover --keep {other}` discards its history and makes it a worker, once it is registered. To keep its history instead, power off the voters of that cluster"
             );
             let finding =
                 Finding::new(Reason::Diverged, cause, next).with(crate::Severity::Critical);

@@ -22,9 +22,11 @@ use podium_store::{Member, MemberId, Message, Role, Status, StoreError, StoreHan
 use podium_types::problem::PeerConflict;
 use podium_uplink::machine_directory;
 use podium_uplink::voters::{self, Voters};
+use podium_uplink::worker::AnyVoter;
 use tokio::sync::watch;
 
 use crate::forgotten::{self, ConflictTimes, Registration};
+use crate::member_poll::{self, Reply};
 
 /// How long a read keeps trying without a known leader, because an election may just have finished.
 const GRACE: Duration = Duration::from_millis(500);
@@ -142,13 +144,16 @@ impl BootstrapPeers for PeerClient {
 }
 
 /// This Raft member's place in the member list of the other voters.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Listing {
+    /// No reachable voter with a quorum omits it.
     Listed,
-    /// An older list without it is in use. It keeps its history.
-    Forgotten,
+    /// The cluster of this voter runs with an older list that omits it. It keeps its history.
+    Forgotten { by: String },
     /// An administrator has chosen the history of the others.
     Leaving,
+    /// It has persisted its state as a worker.
+    Left,
 }
 
 /// Serves bootstrap, join and store requests from peers.
@@ -205,6 +210,41 @@ impl NodeBootstrap {
     /// If the cluster has no leader, returns since when and why.
     pub fn silence(&self) -> Option<Leaderless> {
         self.silence.borrow().clone()
+    }
+
+    /// Resolves when the cluster next loses its leader.
+    pub(crate) async fn await_leader_loss(&self) {
+        let mut silence = self.silence.subscribe();
+        // `self` has the sender, so neither wait can fail.
+        drop(silence.wait_for(Option::is_none).await);
+        drop(silence.wait_for(Option::is_some).await);
+    }
+
+    /// Asks the other voters for their member lists.
+    pub(crate) async fn poll_voters(&self, others: &AnyVoter) -> Vec<Reply> {
+        let position = LogPosition::from(self.store.applied_membership().0);
+        member_poll::poll(others, &self.former.config().me, position).await
+    }
+
+    /// Lists the names of the Raft members that still announce themselves as such, whether or not they accept this member's messages.
+    pub(crate) fn list_running_members(&self) -> BTreeSet<String> {
+        let config = self.former.config();
+        let (now, heard) = (config.host.now(), self.former.heard());
+        let members = self.store.status().membership.members;
+        let trusted = members.values().filter(|member| !self.is_expelled(&member.public_key));
+        trusted
+            .filter_map(|member| heard.get(&Fingerprint::of(&member.public_key)))
+            .filter(|heard| now.saturating_sub(heard.at) <= config.peer_timeout)
+            .filter(|heard| matches!(heard.hello.standing, BootstrapState::Member(_)))
+            .map(|heard| heard.hello.machine.name.clone())
+            .collect()
+    }
+
+    /// Returns the name of the Raft member with this key.
+    pub(crate) fn name_member(&self, key: &[u8]) -> String {
+        let members = self.store.status().membership.members;
+        let names = self.names(members.values().filter(|member| member.public_key == key));
+        names.into_values().next().unwrap_or_else(|| "OTHER".to_owned())
     }
 
     /// Returns the status message (hello) to publish before any peer is known.
@@ -268,8 +308,9 @@ impl NodeBootstrap {
             let now = ground.now();
             let forgotten = self.find_forgotten(cluster, &status, now);
             self.forgotten_peers.send_modify(|times| times.update(forgotten, now));
+            let listing = self.listing.borrow().clone();
             // A leader that has forgotten this member is reachable, but refuses its reads.
-            let is_led = self.has_leader(&status, now) && *self.listing.borrow() == Listing::Listed;
+            let is_led = self.has_leader(&status, now) && listing == Listing::Listed;
             let timeouts = if is_led { SLOW_READ_TIMEOUTS } else { 1 };
             match self.former.reconcile().await {
                 Ok(look) => {
@@ -280,8 +321,13 @@ impl NodeBootstrap {
                         || now.saturating_sub(led) > patience.saturating_mul(timeouts);
                     let voters = status.membership.members.values();
                     let members = voters.filter(|it| status.membership.is_voter(it.id));
-                    let lost = silent.then(|| {
-                        self.missing(cluster, members, &seen) + &describe_own_store(&status)
+                    let lost = silent.then(|| match &listing {
+                        Listing::Forgotten { by } => format!(
+                            "the cluster of {by} was rolled back, and runs without this voter: run `podium cluster recover --keep {by}`"
+                        ),
+                        Listing::Listed | Listing::Leaving | Listing::Left => {
+                            self.missing(cluster, members, &seen) + &describe_own_store(&status)
+                        }
                     });
                     self.record_leaderless(lost.as_ref(), now.saturating_sub(led));
                     others.report_problem(lost.or(look.conflict));
@@ -314,10 +360,10 @@ impl NodeBootstrap {
                 } else {
                     Registration::Unknown
                 };
-            let conflict = forgotten::compare(&heard.hello, registration, cluster, &config.me.name);
+            let found = forgotten::compare(&heard.hello, registration, cluster, &config.me.name);
             let is_recent = now.saturating_sub(heard.at) <= config.peer_timeout;
-            if conflict.is_some() && is_recent && !self.is_expelled(key) {
-                conflicts.extend(conflict);
+            if !found.is_empty() && is_recent && !self.is_expelled(key) {
+                conflicts.extend(found);
             }
         }
         conflicts
@@ -451,6 +497,9 @@ impl LeaderMonitor for NodeBootstrap {
             {
                 conflicts.push(PeerConflict::OtherCluster(heard.hello.machine.name));
             }
+        }
+        if let Listing::Forgotten { by } = &*self.listing.borrow() {
+            conflicts.push(PeerConflict::UnlistedVoter { odd: own.clone(), other: by.clone() });
         }
         conflicts.extend(self.forgotten_peers.borrow().list_lasting(config.host.now()));
         conflicts

@@ -25,21 +25,20 @@ pub(crate) fn compare(
     registration: Registration,
     cluster: ClusterId,
     voter: &str,
-) -> Option<PeerConflict> {
+) -> Vec<PeerConflict> {
+    let mut conflicts = Vec::new();
     if hello.standing.cluster() != Some(cluster) {
-        return None;
+        return conflicts;
     }
-    let name = hello.machine.name.clone();
-    match (registration, &hello.standing) {
-        (Registration::Unknown, _) => Some(PeerConflict::Unregistered {
-            name,
-            key: STANDARD.encode(&hello.machine.public_key),
-        }),
-        (Registration::Worker, BootstrapState::Member(_)) => {
-            Some(PeerConflict::UnlistedVoter { odd: name, other: voter.to_owned() })
-        }
-        (Registration::Worker | Registration::Member, _) => None,
+    let name = &hello.machine.name;
+    if registration == Registration::Unknown {
+        let key = STANDARD.encode(&hello.machine.public_key);
+        conflicts.push(PeerConflict::Unregistered { name: name.clone(), key });
     }
+    if registration != Registration::Member && matches!(hello.standing, BootstrapState::Member(_)) {
+        conflicts.push(PeerConflict::UnlistedVoter { odd: name.clone(), other: voter.to_owned() });
+    }
+    conflicts
 }
 
 /// The current conflicts, each with the time since which it has lasted.
@@ -76,13 +75,16 @@ mod tests {
             compare(&hello, registration, cluster, "n1")
         };
         let (worker, member) = (BootstrapState::Worker(cluster), BootstrapState::Member(cluster));
-        assert_eq!(find(BootstrapState::Blank { accepted: None }, Registration::Unknown), None);
-        assert_eq!(find(worker.clone(), Registration::Member), None);
-        assert_eq!(find(member.clone(), Registration::Member), None);
+        assert_eq!(find(BootstrapState::Blank { accepted: None }, Registration::Unknown), []);
+        assert_eq!(find(worker.clone(), Registration::Member), []);
+        assert_eq!(find(member.clone(), Registration::Member), []);
         let unregistered = PeerConflict::Unregistered { name: "n4".into(), key: "BA==".into() };
-        assert_eq!(find(worker, Registration::Unknown), Some(unregistered));
+        assert_eq!(find(worker, Registration::Unknown), std::slice::from_ref(&unregistered));
+        let unlisted = PeerConflict::UnlistedVoter { odd: "n4".into(), other: "n1".into() };
+        assert_eq!(find(member.clone(), Registration::Unknown), [unregistered, unlisted.clone()]);
 
-        let conflicts = vec![find(member, Registration::Worker).unwrap()];
+        let conflicts = find(member, Registration::Worker);
+        assert_eq!(conflicts, [unlisted]);
         let mut times = ConflictTimes::default();
         times.update(conflicts.clone(), Duration::ZERO);
         times.update(conflicts.clone(), GRACE);

@@ -11,6 +11,7 @@ pub mod fsync_latency;
 mod identity;
 pub mod join_client;
 pub mod join_server;
+mod member_poll;
 pub mod netboot;
 pub mod node_name;
 mod promotion;

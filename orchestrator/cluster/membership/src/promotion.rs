@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!  worker   is listed ──► opens a store and catches up while it keeps working ──► restarts as a member
-//!  member   polls another voter ──► is no longer listed ────────────────────────► restarts as a worker
+//!  member   polls the voters ──► is no longer listed ───────────────────────────► restarts as a worker
 //! ```
 //!
 //! A voter excluded by quorum recovery is also no longer listed. It polls as soon as its store detects the recovery.
@@ -24,16 +24,17 @@ use podium_bootstrap::{
 use podium_control_plane::RaftStore;
 use podium_peer::{Peers, PinnedKeys};
 use podium_store::{MemberId, StoreHandle as _};
-use podium_uplink::worker::{AnyVoter, Dial as _, members};
+use podium_uplink::worker::AnyVoter;
 use tokio::sync::watch;
 use tokio::time::sleep;
 
 use crate::bootstrap::{Listing, NodeBootstrap};
 use crate::identity;
+use crate::member_poll::Reply;
 use crate::startup::{DeferredTransport, Options, open_store};
 
 /// Interval for polling the Raft member list. A removed member no longer receives the log, so it must poll. Each poll costs a 1 ms
-/// handshake.
+/// handshake per voter.
 const POLL_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while waiting for the log or after a disk error.
 const RETRY: Duration = Duration::from_secs(1);
@@ -102,6 +103,7 @@ impl MembershipContext {
             tokio::select! {
                 Ok(()) = listing.changed() => {}
                 () = sleep(POLL_INTERVAL) => {}
+                () = self.former.await_leader_loss() => {}
                 () = store.superseded() => sleep(RETRY).await,
             }
             if has_diverged() && !started_diverged {
@@ -117,19 +119,24 @@ impl MembershipContext {
             if members < 2 || has_diverged() {
                 continue;
             }
-            match fetch_members(others).await {
-                Ok(received) if self.has_left(store, &received, &place).await => {
+            let is_requested = *listing.borrow_and_update() == Listing::Leaving;
+            let replies = self.former.poll_voters(others).await;
+            for reply in &replies {
+                if self.has_left(store, &reply.list, &place).await {
                     return "this machine is no longer a Raft member";
                 }
-                Ok(received) => {
-                    if self.compare_listing(&received) == Listing::Leaving {
-                        self.leave(&place, &MembershipState { member: None, list: received }).await;
-                        return "an administrator has discarded this voter's history";
-                    }
+            }
+            match replies.into_iter().find(|reply| reply.has_forgotten) {
+                Some(Reply { list, .. }) if is_requested => {
+                    self.leave(&place, &MembershipState { member: None, list }).await;
+                    self.former.listing.send_replace(Listing::Left);
+                    return "an administrator has discarded this voter's history";
                 }
-                Err(error) => {
-                    tracing::debug!("cannot fetch the member list from any voter: {error:#}");
+                Some(Reply { voter, .. }) => {
+                    let by = self.former.name_member(&voter);
+                    self.record_listing(Listing::Forgotten { by }, is_requested);
                 }
+                None => self.record_listing(Listing::Listed, is_requested),
             }
         }
     }
@@ -157,19 +164,16 @@ impl MembershipContext {
         true
     }
 
-    /// Records whether a list that is older than this member's own omits it, and returns the result.
-    fn compare_listing(&self, received: &MemberList) -> Listing {
-        let is_listed = received.id_of(&self.key).is_some();
-        let is_leaderless = self.former.silence().is_some();
+    /// Records the result of a poll. A request to leave that arrived during the poll stays for the next one.
+    fn record_listing(&self, result: Listing, was_requested: bool) {
         self.former.listing.send_if_modified(|listing| {
-            let next = match *listing {
-                _ if is_listed => Listing::Listed,
-                Listing::Leaving if is_leaderless => Listing::Leaving,
-                Listing::Listed | Listing::Forgotten | Listing::Leaving => Listing::Forgotten,
-            };
-            std::mem::replace(listing, next) != next
+            let has_new_request = *listing == Listing::Leaving && !was_requested;
+            if has_new_request || *listing == result {
+                return false;
+            }
+            *listing = result;
+            true
         });
-        *self.former.listing.borrow()
     }
 
     async fn leave(&self, place: &JoinResponse, seat: &MembershipState) {
@@ -239,9 +243,4 @@ impl MembershipContext {
         let keys = listed.map(|(id, member)| (MemberId(*id), member.key.clone())).collect();
         self.peers.pin(PinnedKeys { cluster: Some(self.cluster), keys });
     }
-}
-
-async fn fetch_members(others: &AnyVoter) -> anyhow::Result<MemberList> {
-    let mut session = others.dial().await.map_err(anyhow::Error::msg)?;
-    Ok(members(&mut session).await?)
 }

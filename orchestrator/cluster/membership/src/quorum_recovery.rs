@@ -18,16 +18,19 @@ use podium_api::http::Recovery;
 use podium_bootstrap::Fingerprint;
 use podium_control_plane::RaftStore;
 use podium_init::recovery::{LOST_PARAMETER, PATH, QuorumReport};
-use podium_store::{Member, MemberId, StoreHandle as _};
+use podium_store::{Member, MemberId, Role, StoreHandle as _};
 use podium_types::time::print_time;
+use podium_uplink::worker::AnyVoter;
 use serde_json::{Value, json};
-use tokio::time::sleep;
+use tokio::time::{sleep, timeout};
 
 use crate::bootstrap::{Listing, NodeBootstrap};
 use crate::startup::RestartSender;
 
 /// Delay between responding to a recovery request and restarting. A client that misses the response asks the restarted process.
-const RESTART_DELAY: Duration = Duration::from_millis(500);
+pub const RESTART_DELAY: Duration = Duration::from_millis(500);
+/// Time for a forgotten voter to poll the others twice, and to persist its state as a worker.
+const LEAVE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// Handles quorum recovery requests on a voter.
 pub struct QuorumRecovery {
@@ -37,14 +40,20 @@ pub struct QuorumRecovery {
     pub former: Arc<NodeBootstrap>,
     /// This voter's replica.
     pub store: Arc<RaftStore>,
+    /// The transport to the other voters.
+    pub others: AnyVoter,
     /// Triggers a node restart.
     pub restart: RestartSender,
 }
 
 impl QuorumRecovery {
     async fn survey_voters(&self) -> QuorumReport {
-        let (answers, damaged) =
-            tokio::join!(self.store.ask_around(), self.store.find_damaged_voters());
+        let (answers, damaged, replies) = tokio::join!(
+            self.store.ask_around(),
+            self.store.find_damaged_voters(),
+            self.former.poll_voters(&self.others)
+        );
+        let is_forgotten = replies.iter().any(|reply| reply.has_forgotten);
         let (status, silence) = (self.store.status(), self.former.silence());
         let members = status.membership.members.values();
         let voters: Vec<&Member> =
@@ -75,7 +84,7 @@ impl QuorumRecovery {
             missing: named(false),
             ahead: ahead.map(|member| name(member)),
             revision: status.applied.0,
-            diverged: status.role == podium_store::Role::Diverged,
+            diverged: status.role == Role::Diverged || is_forgotten,
             damaged: voters
                 .iter()
                 .filter(|member| damaged.contains(&member.id))
@@ -92,16 +101,15 @@ impl QuorumRecovery {
             )));
         }
         let survey = self.survey_voters().await;
-        let is_forgotten = *self.former.listing.borrow() != Listing::Listed;
-        if lost == survey.node && is_forgotten && survey.since.is_some() {
-            tracing::warn!("an administrator has discarded this voter's history");
-            self.former.listing.send_replace(Listing::Leaving);
-            return Ok(survey);
+        let is_forgotten = survey.diverged && self.store.status().role != Role::Diverged;
+        if is_forgotten {
+            return self.become_worker(survey, lost).await;
         }
         let discards = survey.diverged && lost == survey.node;
         let prevails = survey.diverged && lost == survey.format_others();
         if !discards && !prevails {
             check_lost(&survey, lost)?;
+            check_stopped(&survey.missing, &self.former.list_running_members())?;
         }
         tracing::warn!(lost, "an administrator requested quorum recovery without the lost voters");
         let ordered = if discards {
@@ -118,6 +126,33 @@ impl QuorumRecovery {
             });
         }
         ordered.map_err(|error| Status::from_store(&error))?;
+        Ok(survey)
+    }
+
+    /// Discards the history of a voter that the running cluster has forgotten. The returned report no longer lists it.
+    async fn become_worker(
+        &self,
+        mut survey: QuorumReport,
+        lost: &str,
+    ) -> Result<QuorumReport, Status> {
+        let name = &self.name;
+        // The other voters would never notice a recovery, because they refuse this machine's Raft messages.
+        if lost != name {
+            return Err(Status::bad_request(format!(
+                "the cluster runs without {name}. To continue from the history of {name}, power off the voters that \
+                 `podium cluster voters` lists there, and run `podium cluster recover` with the address of {name} as --endpoint"
+            )));
+        }
+        let mut listing = self.former.listing.subscribe();
+        self.former.listing.send_replace(Listing::Leaving);
+        let decision = listing.wait_for(|listing| *listing != Listing::Leaving);
+        let has_left = matches!(timeout(LEAVE_TIMEOUT, decision).await, Ok(Ok(listing)) if *listing == Listing::Left);
+        if !has_left {
+            return Err(Status::service_unavailable(format!(
+                "{name} has not become a worker yet; try again"
+            )));
+        }
+        survey.here.retain(|voter| voter != name);
         Ok(survey)
     }
 }
@@ -138,6 +173,20 @@ fn check_lost(survey: &QuorumReport, lost: &str) -> Result<(), Status> {
         )));
     }
     Ok(())
+}
+
+/// A voter that runs but does not answer may refuse this one, and would continue as a second cluster.
+fn check_stopped(missing: &[String], running: &BTreeSet<String>) -> Result<(), Status> {
+    let names: Vec<&str> =
+        missing.iter().filter(|name| running.contains(*name)).map(String::as_str).collect();
+    if names.is_empty() {
+        return Ok(());
+    }
+    Err(Status::bad_request(format!(
+        "{LOST_PARAMETER}: these voters are still running, and may have a quorum without this one: {}. Run `podium why` with one of \
+         them as --endpoint. To recover without them, power them off or disconnect them first",
+        names.join(", ")
+    )))
 }
 
 impl Recovery for QuorumRecovery {

@@ -29,7 +29,7 @@ pub use crate::transport::Session;
 pub use certificate::{NoCertificate, certify};
 pub use client::{NO_VOTER, RemoteClient};
 pub use dial::AnyVoter;
-pub use members::{NoMembers, members};
+pub use members::{NoMembers, has_quorum, members};
 pub(crate) use serve::serve_in;
 pub use serve::{AuthenticatedNode, NodeCertifier, NodeService, ServeError, serve};
 pub use watch_client::follow;

@@ -8,7 +8,7 @@ use podium_local_cluster::disk::copy_sparse;
 use podium_local_cluster::links::machine_name;
 use podium_local_cluster::snapshot::Snapshot;
 use podium_qemu_tests::scenario::{
-    Rig, blank, client_on, native_options, refused, snapshot_options,
+    Rig, blank, client_on, native_options, podium, refused, snapshot_options,
 };
 use tempfile::TempDir;
 
@@ -108,12 +108,32 @@ fn copy_disks(
     Ok(())
 }
 
-/// Waits until `why` gives advice that contains this text, and returns the command in it.
-fn wait_for_advice(rig: &mut Rig, text: &str) -> anyhow::Result<String> {
-    rig.until(text, |rig| {
-        let troubles = rig.kubectl.run(&["get", "troubles", "--all-namespaces", "-o", "json"])?;
+/// Waits until `why` on this machine gives advice that contains this text, and returns the command in it.
+fn wait_for_advice(rig: &mut Rig, machine: u16, text: &str) -> anyhow::Result<String> {
+    let kubectl = rig.kubectl_of(machine)?;
+    rig.until(text, |_| {
+        let troubles = kubectl.run(&["get", "troubles", "--all-namespaces", "-o", "json"])?;
         let command = troubles.split('`').find(|part| part.contains(text));
         Ok(command.map(|command| command.replace("\\\"", "\"")))
+    })
+}
+
+/// Runs `podium cluster recover --yes` against this machine alone.
+fn recover_through(rig: &Rig, machine: u16, flags: &[&str]) -> anyhow::Result<String> {
+    let endpoint = rig.cluster.api_address(machine).to_string();
+    let credentials = rig.cluster.layout().cluster().display().to_string();
+    let connection = ["--endpoint", &endpoint, "--credentials", &credentials];
+    podium(&[&["cluster", "recover", "--yes"], flags, &connection].concat())
+}
+
+fn register_as_advised(rig: &mut Rig) -> anyhow::Result<()> {
+    let advice = wait_for_advice(rig, 0, "kubectl create")?;
+    let manifest = rig.cluster.layout().cluster().join("machine.json");
+    fs::write(&manifest, advice.split('\'').nth(1).context("the advice has no manifest")?)?;
+    rig.kubectl_of(0)?.run(&["create", "-f", &manifest.to_string_lossy()])?;
+    rig.until("the registration", |rig| {
+        let troubles = rig.kubectl_of(0)?.run(&["get", "troubles", "-A", "-o", "json"])?;
+        Ok((!troubles.replace("\\\"", "\"").contains(&advice)).then_some(()))
     })
 }
 
@@ -122,25 +142,86 @@ fn expect_pod_to_run_on(rig: &mut Rig, machine: &str) -> anyhow::Result<()> {
     rig.wait_for_pods("default", &["after"])
 }
 
-#[test]
-fn machine_that_was_promoted_after_the_snapshot_becomes_a_worker_on_request() -> anyhow::Result<()>
-{
-    let options = ClusterOptions { expect: Some(3), ..native_options("rollback-promotion", 4)? };
-    let rig = &mut Rig::prepare(&options)?;
+/// Replaces the voter n3 with n4, and then rolls back the first three machines.
+fn roll_back_promotion(name: &str, joins_before_snapshot: bool) -> anyhow::Result<Rig> {
+    let options = ClusterOptions { expect: Some(3), ..native_options(name, 4)? };
+    let mut rig = Rig::prepare(&options)?;
     let (voters, saved) = ([0, 1, 2], tempfile::tempdir()?);
     voters.iter().try_for_each(|machine| rig.cluster.machine(*machine).power_on())?;
     rig.wait_ready()?;
+    rig.wait_for_ready(&voters)?;
+    if !joins_before_snapshot {
+        copy_disks(&mut rig, &voters, &saved, false)?;
+    }
     rig.cluster.machine(3).power_on()?;
     rig.wait_for_ready(&[0, 1, 2, 3])?;
-    copy_disks(rig, &voters, &saved, false)?;
+    if joins_before_snapshot {
+        copy_disks(&mut rig, &voters, &saved, false)?;
+    }
     rig.until("the demotion", |rig| rig.podium(&["machine", "demote", "n3"]).map(Some))?;
     rig.wait_for_voters(&[0, 1, 3])?;
-    copy_disks(rig, &voters, &saved, true)?;
-    let advice = wait_for_advice(rig, "cluster recover --keep")?;
-    refused(rig.podium(&["cluster", "recover", "--yes", "--keep", "n4"]), "power off the voters")?;
-    let arguments: Vec<&str> = advice.split(' ').skip(1).chain(["--yes"]).collect();
-    rig.podium(&arguments)?;
-    expect_pod_to_run_on(rig, "n4")
+    write(&mut rig, 3, "as-a-voter")?;
+    copy_disks(&mut rig, &voters, &saved, true)?;
+    Ok(rig)
+}
+
+#[test]
+fn machine_that_was_promoted_after_the_snapshot_becomes_a_worker_on_request() -> anyhow::Result<()>
+{
+    // A listed voter, and the forgotten one itself.
+    for endpoint in [0, 3] {
+        let rig = &mut roll_back_promotion("rollback-promotion", true)?;
+        let advice = wait_for_advice(rig, endpoint, "cluster recover --keep")?;
+        refused(recover_through(rig, 3, &["--lost", "n1,n2"]), "--keep NAME")?;
+        refused(recover_through(rig, endpoint, &["--keep", "n4"]), "power off the voters")?;
+        let flags: Vec<&str> = advice.split(' ').skip(3).collect();
+        recover_through(rig, endpoint, &flags)?;
+        expect_pod_to_run_on(rig, "n4")?;
+    }
+    Ok(())
+}
+
+#[test]
+fn unregistered_voter_recovers_the_quorum_only_once_the_others_are_off() -> anyhow::Result<()> {
+    let rig = &mut roll_back_promotion("rollback-replacement", false)?;
+    wait_for_advice(rig, 0, "cluster recover --keep")?;
+    let explanation = rig.until("n4 to miss its leader", |rig| {
+        // A recovery that succeeds ends the wait too.
+        match recover_through(rig, 3, &["--lost", "n1,n2"]) {
+            Err(error) if !format!("{error:#}").contains("still running") => Err(error),
+            result => Ok(Some(result)),
+        }
+    })?;
+    refused(explanation, "still running")?;
+    (0..3).try_for_each(|machine| rig.cluster.machine(machine).cut_power())?;
+    rig.until("the recovery", |rig| recover_through(rig, 3, &["--lost", "n1,n2"]).map(Some))?;
+    write(rig, 3, "recovered")
+}
+
+#[test]
+fn later_voters_with_a_quorum_of_their_own_become_workers_on_request() -> anyhow::Result<()> {
+    let options = ClusterOptions { expect: Some(1), ..native_options("rollback-growth", 3)? };
+    let (rig, saved) = (&mut Rig::prepare(&options)?, tempfile::tempdir()?);
+    rig.cluster.machine(0).power_on()?;
+    rig.wait_ready()?;
+    write(rig, 0, "before")?;
+    copy_disks(rig, &[0], &saved, false)?;
+    rig.wait_for_line(0, &["node n1 is ready"])?;
+    (1..3).try_for_each(|machine| rig.cluster.machine(machine).power_on())?;
+    rig.wait_for_voters(&[0, 1, 2])?;
+    write(rig, 1, "after")?;
+    write(rig, 2, "as-a-voter")?;
+    copy_disks(rig, &[0], &saved, true)?;
+    for _ in 1..3 {
+        register_as_advised(rig)?;
+    }
+    wait_for_advice(rig, 1, "cluster recover --keep n1")?;
+    refused(recover_through(rig, 0, &["--keep", "n2"]), "power off the voters")?;
+    recover_through(rig, 0, &["--keep", "n1"])?;
+    rig.podium(&["machine", "promote", "n2"])?;
+    rig.podium(&["machine", "promote", "n3"])?;
+    rig.wait_for_voters(&[0, 1, 2])?;
+    expect_everywhere(rig, "before", "after")
 }
 
 #[test]
@@ -154,8 +235,7 @@ fn machine_that_joined_after_the_snapshot_can_be_registered_again() -> anyhow::R
     rig.cluster.machine(1).power_on()?;
     rig.wait_for_ready(&[0, 1])?;
     copy_disks(rig, &[0], &saved, true)?;
-    let advice = wait_for_advice(rig, "kubectl create")?;
-    rig.apply(advice.split('\'').nth(1).context("the advice has no manifest")?)?;
+    register_as_advised(rig)?;
     rig.wait_for_ready(&[0, 1])?;
     expect_pod_to_run_on(rig, "n2")
 }

@@ -2,6 +2,8 @@
 
 use podium_bootstrap::MemberList;
 use podium_peer::frame::{self, FrameError};
+use podium_types::ObjectKey;
+use podium_types::kind::resources;
 
 use super::Session;
 use super::wire::{FRAME_BYTES, STREAM_TIMEOUT, VoterResponse, WorkerRequest};
@@ -27,4 +29,12 @@ pub async fn members(session: &mut impl Session) -> Result<MemberList, NoMembers
         | VoterResponse::Certified(_)
         | VoterResponse::Names(_) => Err(NoMembers::Unexpected),
     }
+}
+
+/// Whether the voter at the other end of the session has a quorum. It proves that with a linearizable read of the caller's own Node.
+pub async fn has_quorum(session: &mut impl Session, node: &str) -> Result<bool, FrameError> {
+    let key = ObjectKey::new(resources::NODES, "", node);
+    frame::send(session, &WorkerRequest::Get { key: (&key).into() }, STREAM_TIMEOUT).await?;
+    let response = frame::receive(session, FRAME_BYTES, STREAM_TIMEOUT).await?;
+    Ok(matches!(response, VoterResponse::Object(_)))
 }

@@ -44,6 +44,7 @@ impl NodeContext {
             name: self.name.clone(),
             former: Arc::clone(&self.cluster.former),
             store: Arc::clone(&voter.store),
+            others: super::membership::any_voter(&self.cluster),
             restart: voter.restart.clone(),
         })
     }

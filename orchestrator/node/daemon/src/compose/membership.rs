@@ -137,8 +137,9 @@ pub(super) async fn voter(
     let held = restart.clone();
     podium_tasks::spawn(async move {
         let reason = seating.await_demotion(&member, &others, join_response).await;
-        if *seating.former.listing.borrow() == Listing::Leaving {
+        if *seating.former.listing.borrow() == Listing::Left {
             drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
+            tokio::time::sleep(podium_membership::quorum_recovery::RESTART_DELAY).await;
         }
         held.send_replace(Some(reason));
     });
