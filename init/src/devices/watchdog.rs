@@ -64,8 +64,8 @@ impl Watchdog {
     /// Pings the watchdog if due, unless the machine should be reset.
     pub(crate) fn tick(&mut self, now: Duration, should_feed: bool) {
         if now >= self.next {
-            if should_feed {
-                let _ = self.device.write_all(&[0]);
+            if should_feed && let Err(error) = self.device.write_all(&[0]) {
+                warn(&format!("cannot ping the watchdog, which may reset the machine: {error}"));
             }
             self.next = now.saturating_add(self.ping_interval);
         }

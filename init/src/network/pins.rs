@@ -11,6 +11,8 @@ use podium_init::config::{Link, LinkKind, Network, PortMatch};
 use podium_init::hardware::{self, NetworkPort};
 use podium_init::protocol::NetworkStatus;
 
+use crate::console::warn;
+
 pub(super) const FILE: &str = "/var/lib/podium/machine/nics";
 /// Some NICs have another random MAC address after each boot.
 const MACS_PER_LINK_MAX: usize = 4;
@@ -27,7 +29,13 @@ pub(super) fn list_ports() -> Vec<NetworkPort> {
 
 /// Without STATE, or without a file for these links, nothing is pinned.
 pub(super) fn load(file: &Path, network: &Network) -> Pins {
-    let text = fs::read_to_string(file).unwrap_or_default();
+    let text = fs::read_to_string(file).unwrap_or_else(|error| {
+        // A machine that may be on the wrong NIC is more useful than one without a network.
+        if error.kind() != io::ErrorKind::NotFound {
+            warn(&format!("cannot read {}, so links may change NICs: {error}", file.display()));
+        }
+        String::new()
+    });
     let lines: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
     if !lines.iter().map(|(_, selector)| *selector).eq(network.links.iter().map(describe)) {
         return vec![Vec::new(); network.links.len()];
@@ -183,6 +191,8 @@ mod tests {
         assert_eq!(load(&file, &network), build_pins(&[&[], &[]]));
         let pins = build_pins(&[&[1, 2], &[]]);
         save(&file, &network, &pins)?;
+        let stored = "02:00:00:00:00:01,02:00:00:00:00:02 eth0 * * *\n * * * *\n";
+        assert_eq!(fs::read_to_string(&file)?, stored);
         network.links[0].addressing.dhcp = true;
         assert_eq!(load(&file, &network), pins);
         assert_eq!(load(&file, &build_network(&[Some("eth1"), None])), build_pins(&[&[], &[]]));
