@@ -3,11 +3,12 @@
 //! | When | Deleted entries | Why |
 //! |---|---|---|
 //! | A UDP endpoint leaves its Service | Those that lead to it, as in kube-proxy | A client that keeps its port would never move. |
+//! | A UDP or SCTP Service appears | Those of its address that were not translated | Retries from a fixed port would renew them. |
 //! | Another endpoint leaves | Those that it never answered | The same, while established connections drain. |
 //! | A local pod is detached | All of its address | The address's next pod would inherit them. |
 //! | Another node's pod ends | Those of its address that are not TCP | The same. TCP's sequence numbers end with the pod. |
 //!
-//! The first is part of a Service update, which must be complete before the endpoint terminates. [`FlowCleaner`] does the others in the
+//! The first two are part of a Service update, which must be complete before the endpoint terminates. [`FlowCleaner`] does the others in the
 //! background, because each needs a scan of the whole table.
 //!
 //! Constants are from the kernel's `include/uapi/linux/netfilter/nfnetlink_conntrack.h`.
@@ -40,15 +41,19 @@ const SEEN_REPLY: u32 = 1 << 1;
 /// A Service frontend, and the endpoint that a connection to it was sent to.
 pub(crate) type Translation = (ServiceAddress, Endpoint);
 
-/// Returns whether a change may leave stale conntrack entries: it removes an endpoint from a UDP Service, or adds the Service. Flows to a
-/// node port that predate the Service would keep terminating at the node.
+/// Returns whether a change may leave stale conntrack entries: it removes an endpoint from a UDP Service, or adds a UDP or SCTP Service.
+/// Flows to a node port that predate the Service would keep terminating at the node.
 pub(crate) fn may_be_stale(
     service: &ServiceAddress,
     before: Option<&ServiceRow>,
     after: Option<&ServiceRow>,
 ) -> bool {
     let stays = |endpoint| after.is_some_and(|row| row.leads_to(endpoint));
-    service.protocol == Protocol::Udp && before.is_none_or(|row| !row.all_endpoints().all(stays))
+    match service.protocol {
+        Protocol::Udp => before.is_none_or(|row| !row.all_endpoints().all(stays)),
+        Protocol::Sctp => before.is_none(),
+        Protocol::Tcp => false,
+    }
 }
 
 /// A conntrack entry.
@@ -91,12 +96,22 @@ impl<'a> Flow<'a> {
         self.translation.is_some_and(|(service, _)| service.protocol == protocol)
     }
 
+    fn is_rewritten(&self) -> bool {
+        self.translation.is_some_and(|(service, endpoint)| {
+            (service.address, service.port) != (endpoint.address, endpoint.port)
+        })
+    }
+
     /// Returns whether a new flow would be translated differently, assuming that only Services use DNAT.
     fn is_stale(&self, services: &ServiceTable) -> bool {
         self.translation.is_some_and(|(service, endpoint)| {
-            let is_rewritten = (service.address, service.port) != (endpoint.address, endpoint.port);
-            services.get(&service).map_or(is_rewritten, |row| !row.leads_to(&endpoint))
+            services.get(&service).map_or(self.is_rewritten(), |row| !row.leads_to(&endpoint))
         })
+    }
+
+    /// Returns whether the entry must go at once if it is stale. Translated SCTP associations drain like TCP connections.
+    fn is_disposable(&self) -> bool {
+        self.is(Protocol::Udp) || (self.is(Protocol::Sctp) && !self.is_rewritten())
     }
 }
 
@@ -130,8 +145,8 @@ enum Scan {
     Unanswered,
 }
 
-/// Deletes the UDP entries whose endpoint no longer belongs to their Service. That is harmless even if it is needless, because the next
-/// datagram recreates the entry. Returns such endpoints of the other protocols' unanswered entries.
+/// Deletes the disposable entries whose endpoint does not belong to their Service. That is harmless even if it is needless, because the next
+/// packet recreates the entry. Returns such endpoints of the other protocols' unanswered entries.
 pub(crate) fn delete_stale(
     socket: &NftSocket,
     family: Family,
@@ -139,7 +154,7 @@ pub(crate) fn delete_stale(
 ) -> Result<Vec<Translation>, NftError> {
     let mut unanswered = Vec::new();
     delete_matching(socket, family, Scan::All, |flow| {
-        if flow.is(Protocol::Udp) {
+        if flow.is_disposable() {
             return flow.is_stale(services);
         }
         if !flow.is_answered && flow.is_stale(services) {
@@ -239,6 +254,18 @@ mod tests {
             let message = encode_entry(protocol, to, answers);
             let flow = Flow::parse(Family::V4, &message).expect("a flow");
             assert_eq!(flow.is_stale(&services), stale, "{flow:?}");
+        }
+    }
+
+    #[test]
+    fn sctp_entry_that_predates_its_service_is_deleted() {
+        let sctp = Protocol::Sctp;
+        let services = ServiceTable::from([(service(sctp), endpoints(&[3]))]);
+        assert!(may_be_stale(&service(sctp), None, Some(&endpoints(&[3]))));
+        for (answers, is_deleted) in [(SERVICE, true), (pod(3), false), (pod(4), false)] {
+            let message = encode_entry(sctp, SERVICE, answers);
+            let flow = Flow::parse(Family::V4, &message).expect("a flow");
+            assert_eq!(flow.is_disposable() && flow.is_stale(&services), is_deleted, "{flow:?}");
         }
     }
 

@@ -15,7 +15,7 @@ mod base_chains;
 mod elements;
 mod endpoint_chains;
 mod packet;
-mod udp_replies;
+mod reply_sources;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

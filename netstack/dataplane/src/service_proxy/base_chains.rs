@@ -9,6 +9,7 @@
 //! underlay                     pod's packet that will get another source → mark it to bypass the tunnel to other machines
 //! forward, output-filter       unassigned Service address → reject
 //!                              local pod address not in set "hairpin" (no such pod) → reset or reject
+//! dns-filter                   to the DNS address, but not to port 53 → reject
 //! raw-prerouting, raw-output   the DNS address bypasses conntrack
 //! raw-loopback                 127.0.0.0/8 is accepted from loopback only
 //! ```
@@ -23,13 +24,15 @@ use super::endpoint_chains::{EndpointChain, SHAPES};
 use super::packet::AddressField::{Destination, Source};
 use super::packet::Packet;
 use super::{HAIRPIN, NODES};
-use crate::DNS_LISTEN_PORT;
 use crate::ip_family::{Family, FamilyConfig, octets};
 use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
 use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
 use crate::overlay::{UNDERLAY_MARK, VXLAN_LINK, WIREGUARD_LINK};
+use crate::{DNS_LISTEN_PORT, Protocol};
 
 const GUARD: &str = "guard";
+const META_IIF: u32 = 4;
+const LOOPBACK_LINK: u32 = 1;
 const FIRST: Register = Packet::FIRST;
 const LOOPBACK: Cidr = Cidr { address: IpAddr::V4(Ipv4Addr::LOCALHOST), prefix_length: 8 };
 
@@ -50,8 +53,9 @@ pub(super) fn write(config: &FamilyConfig, more_services: &BTreeSet<Cidr>) -> Tr
     destinations(&mut transaction, config);
     sources(&mut transaction, config);
     mark_underlay(&mut transaction, config);
-    super::udp_replies::write(&mut transaction, config);
+    super::reply_sources::write(&mut transaction, config);
     refusals(&mut transaction, config, more_services);
+    refuse_other_dns_ports(&mut transaction, config);
     untracked(&mut transaction, config);
     translate_dns_port(&mut transaction, config);
     if family == Family::V4 {
@@ -200,6 +204,34 @@ fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services:
     }
 }
 
+/// The DNS address is local, so it would otherwise lead to every server of the machine, past policies that exclude the machines.
+fn refuse_other_dns_ports(transaction: &mut Transaction, config: &FamilyConfig) {
+    const CHAIN: &str = "dns-filter";
+    let Some(dns) = config.dns else { return };
+    let (family, packet) = (config.family(), Packet(config.family()));
+    transaction.base_chain(CHAIN, "filter", Hook::Input, 0);
+    transaction.rule(CHAIN, |rule| {
+        packet.is(rule, Destination, dns, false);
+        rule.verdict(Verdict::Accept);
+    });
+    // The machine's own queries come from the DNS address, and their answers return to it.
+    transaction.rule(CHAIN, |rule| {
+        rule.meta(FIRST, META_IIF).compare(FIRST, true, &LOOPBACK_LINK.to_ne_bytes());
+        rule.verdict(Verdict::Accept);
+    });
+    for protocol in [Protocol::Udp, Protocol::Tcp] {
+        transaction.rule(CHAIN, |rule| {
+            rule.protocol(FIRST).compare(FIRST, true, &[protocol.number()]);
+            rule.payload(FIRST, Header::Transport, 2, 2).compare(FIRST, true, &53u16.to_be_bytes());
+            rule.verdict(Verdict::Accept);
+        });
+    }
+    transaction.rule(CHAIN, Packet::reset);
+    transaction.rule(CHAIN, |rule| {
+        rule.reject(family.number());
+    });
+}
+
 fn untracked(transaction: &mut Transaction, config: &FamilyConfig) {
     let Some(dns) = config.dns else { return };
     for (chain, hook) in [("raw-prerouting", Hook::Prerouting), ("raw-output", Hook::Output)] {
@@ -254,8 +286,6 @@ fn translate_dns_port(transaction: &mut Transaction, config: &FamilyConfig) {
 /// addresses may appear on them only through NAT.
 fn protect_loopback(transaction: &mut Transaction) {
     const CHAIN: &str = "raw-loopback";
-    const META_IIF: u32 = 4;
-    const LOOPBACK_LINK: u32 = 1;
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -300);
     for end in [Source, Destination] {
         transaction.rule(CHAIN, |it| {

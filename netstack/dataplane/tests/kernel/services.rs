@@ -101,6 +101,19 @@ fn pods_and_node_reach_each_other_with_their_own_addresses() {
 }
 
 #[test]
+fn dns_address_leads_to_no_other_server_of_the_node() {
+    const DNS: Ipv4Addr = Ipv4Addr::new(10, 96, 0, 10);
+    let node = Node::new(1);
+    node.namespace.serve(podium_dataplane::DNS_LISTEN_PORT, "dns");
+    node.namespace.serve(6443, "api");
+    for client in [&node.pods[0], &node.namespace] {
+        assert_eq!(client.ask(DNS, 53).expect("DNS").0, "dns");
+    }
+    let refusal = node.pods[0].ask(DNS, 6443).expect_err("the API");
+    assert_eq!(refusal.kind(), std::io::ErrorKind::ConnectionRefused);
+}
+
+#[test]
 fn a_service_is_reached_from_pods_from_the_node_and_from_its_own_pod() {
     let node = Node::new(2);
     node.pods[1].serve(8080, "second");

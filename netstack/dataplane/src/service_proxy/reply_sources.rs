@@ -1,10 +1,10 @@
-//! Correction of the source address of UDP replies from this machine to pods.
+//! Correction of the source address of UDP and SCTP replies from this machine to pods.
 //!
 //! A server that binds the wildcard address leaves the reply's source to the kernel, which takes it from the route to the pod: the node's
 //! own pod address. The client asked another address, and would discard the reply (kubernetes/kubernetes#95565).
 //!
 //! ```text
-//! request, reply ─► map "udp-servers": client address . client port . server port → the address that the client asked
+//! request, reply ─► map "udp-servers" or "sctp-servers": client address . client port . server port → the address that the client asked
 //! datagram from the node's pod address, before conntrack ─► in that map? ─► source := that address
 //! ```
 //!
@@ -21,8 +21,6 @@ use crate::ip_family::{Family, FamilyConfig};
 use crate::nft::expression::{Expressions, Header, Register, Verdict, ct};
 use crate::nft::transaction::{Hook, SetType, Transaction, data_type};
 
-const SERVERS: &str = "udp-servers";
-const REMEMBER: &str = "udp-remember";
 const FIRST: Register = Packet::FIRST;
 /// The timeouts of conntrack for a single exchange and for a stream of datagrams.
 const EXCHANGE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -32,29 +30,41 @@ const AFTER_FILTERS: i32 = 50;
 /// The hook priority before conntrack, which must see the corrected source.
 const BEFORE_CONNTRACK: i32 = -350;
 
-/// Creates the map if it is missing, and rewrites its chains.
+/// Creates the maps if they are missing, and rewrites their chains.
 pub(super) fn write(transaction: &mut Transaction, config: &FamilyConfig) {
+    write_protocol(transaction, config, Protocol::Udp, "udp");
+    write_protocol(transaction, config, Protocol::Sctp, "sctp");
+}
+
+fn write_protocol(
+    transaction: &mut Transaction,
+    config: &FamilyConfig,
+    protocol: Protocol,
+    prefix: &str,
+) {
     const TIMEOUT_AND_FILLED_BY_PACKETS: u32 = 0x30;
+    let [servers, remember, input, output, source] =
+        ["servers", "remember", "input", "output", "source"].map(|name| format!("{prefix}-{name}"));
     let family = config.family();
     let (packet, address) = (Packet(family), address_type(family));
     let key = joined(family, &[&[address, data_type::PORT, data_type::PORT]]);
     let value = Some(joined(family, &[&[address]]));
-    transaction.set(SERVERS, SetType { key, value, flags: TIMEOUT_AND_FILLED_BY_PACKETS });
-    write_remember(transaction, config);
+    transaction.set(&servers, SetType { key, value, flags: TIMEOUT_AND_FILLED_BY_PACKETS });
+    write_remember(transaction, config, &remember, &servers);
     for (chain, hook, client, direction) in [
-        ("udp-input", Hook::Input, Source, ct::ORIGINAL),
-        ("udp-output", Hook::Output, Destination, ct::REPLY),
+        (&input, Hook::Input, Source, ct::ORIGINAL),
+        (&output, Hook::Output, Destination, ct::REPLY),
     ] {
         transaction.base_chain(chain, "filter", hook, AFTER_FILTERS);
         transaction.rule(chain, |rule| {
-            packet.within(match_udp(rule), client, config.cluster_pods, true);
-            rule.in_direction(FIRST, direction).verdict(Verdict::Goto(REMEMBER));
+            packet.within(match_protocol(rule, protocol), client, config.cluster_pods, true);
+            rule.in_direction(FIRST, direction).verdict(Verdict::Goto(&remember));
         });
     }
     let [client_port, server_port, server] = registers(packet);
-    transaction.base_chain("udp-source", "filter", Hook::Output, BEFORE_CONNTRACK);
-    transaction.rule("udp-source", |rule| {
-        packet.is(match_udp(rule), Source, config.node_address(), true);
+    transaction.base_chain(&source, "filter", Hook::Output, BEFORE_CONNTRACK);
+    transaction.rule(&source, |rule| {
+        packet.is(match_protocol(rule, protocol), Source, config.node_address(), true);
         packet.address(rule, Destination, FIRST);
         rule.payload(client_port, Header::Transport, 2, 2).payload(
             server_port,
@@ -62,12 +72,17 @@ pub(super) fn write(transaction: &mut Transaction, config: &FamilyConfig) {
             0,
             2,
         );
-        rule.value_by_map(SERVERS, FIRST, server).set_source(family.number(), server);
+        rule.value_by_map(&servers, FIRST, server).set_source(family.number(), server);
     });
 }
 
 /// Writes the chain that stores the reply tuple of a packet's connection.
-fn write_remember(transaction: &mut Transaction, config: &FamilyConfig) {
+fn write_remember(
+    transaction: &mut Transaction,
+    config: &FamilyConfig,
+    chain: &str,
+    servers: &str,
+) {
     let packet = Packet(config.family());
     let [client_port, server_port, server] = registers(packet);
     let (source, destination) = match config.family() {
@@ -84,17 +99,17 @@ fn write_remember(transaction: &mut Transaction, config: &FamilyConfig) {
             rule.connection(register, key, Some(ct::REPLY));
         }
     };
-    transaction.chain(REMEMBER);
-    transaction.empty_chain(REMEMBER);
+    transaction.chain(chain);
+    transaction.empty_chain(chain);
     // An update keeps an element's value, so a new flow to another address of this machine first deletes it.
-    transaction.rule(REMEMBER, |rule| {
+    transaction.rule(chain, |rule| {
         load_entry(rule.has_status(FIRST, ct::CONFIRMED, false));
-        rule.value_by_map(SERVERS, FIRST, server).delete_from_map(SERVERS, (FIRST, server));
+        rule.value_by_map(servers, FIRST, server).delete_from_map(servers, (FIRST, server));
     });
     for (is_stream, timeout) in [(false, EXCHANGE_TIMEOUT), (true, STREAM_TIMEOUT)] {
-        transaction.rule(REMEMBER, |rule| {
+        transaction.rule(chain, |rule| {
             load_entry(rule.has_status(FIRST, ct::ASSURED, is_stream));
-            rule.update_map(SERVERS, (FIRST, server), timeout);
+            rule.update_map(servers, (FIRST, server), timeout);
         });
     }
 }
@@ -104,6 +119,9 @@ fn registers(packet: Packet) -> [Register; 3] {
     [0, 1, 2].map(|offset| Register(packet.words() + offset))
 }
 
-fn match_udp<'a, 'b>(rule: &'a mut Expressions<'b>) -> &'a mut Expressions<'b> {
-    rule.protocol(FIRST).compare(FIRST, true, &[Protocol::Udp.number()])
+fn match_protocol<'a, 'b>(
+    rule: &'a mut Expressions<'b>,
+    protocol: Protocol,
+) -> &'a mut Expressions<'b> {
+    rule.protocol(FIRST).compare(FIRST, true, &[protocol.number()])
 }
