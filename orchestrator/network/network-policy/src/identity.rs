@@ -8,6 +8,9 @@ use podium_types::{LabelSelector, namespace};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+/// No label has this key; see [`Identity::other_labels`].
+pub(crate) const ANY_KEY: &str = "*";
+
 /// The labels of a pod or a namespace.
 pub type Labels = BTreeMap<String, String>;
 
@@ -62,7 +65,8 @@ pub struct Identity {
     /// The labels whose values are known.
     #[serde(skip_serializing_if = "BTreeMap::is_empty")]
     pub labels: Labels,
-    /// The keys of labels whose values are unknown. A selector that depends on such a value never matches.
+    /// The keys of labels whose values are unknown. A selector that depends on such a value never matches. The key `*` stands
+    /// for a list that is too long, so no key is known to be absent.
     #[serde(skip_serializing_if = "BTreeSet::is_empty")]
     pub other_labels: BTreeSet<String>,
     /// The named ports of the pod's containers and sidecars.
@@ -125,8 +129,11 @@ impl Identity {
     /// Returns whether the pod's labels are known to match a selector.
     pub(crate) fn matches_selector(&self, selector: &LabelSelector) -> bool {
         let known = |key: &str| self.labels.get(key).map(String::as_str);
-        let is_open = |it: &Requirement| {
-            self.other_labels.contains(&it.key) && it.operator != Operator::Exists
+        let may_have_any = self.other_labels.contains(ANY_KEY);
+        let is_open = |Requirement { key, operator, .. }: &Requirement| {
+            let has_unknown_value =
+                self.other_labels.contains(key) && *operator != Operator::Exists;
+            has_unknown_value || (may_have_any && known(key).is_none())
         };
         !selector.requirements().iter().any(is_open)
             && selector

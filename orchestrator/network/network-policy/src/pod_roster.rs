@@ -14,6 +14,7 @@ use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use podium_types::kinds::networking::network_policy::block;
 use serde::{Deserialize, Serialize};
 
+use crate::identity::ANY_KEY;
 use crate::{Identity, Labels, NamedPort};
 
 /// Maximum JSON size of a pod identity; pods with a larger one are omitted from the PodRoster. This ensures that a node's 253 pods fit in
@@ -106,12 +107,18 @@ impl<'a> ReferencedFields<'a> {
         let is_referenced = |(key, _): &(String, String)| self.labels.contains(key.as_str());
         let (labels, others): (Labels, Labels) =
             labels.clone().into_iter().partition(is_referenced);
-        Identity {
+        let mut identity = Identity {
             namespace: namespace.to_owned(),
             labels,
             other_labels: others.into_keys().collect(),
             ports: ports.filter(|port| self.ports.contains(port.name.as_str())).collect(),
+        };
+        let key_bytes: usize = identity.other_labels.iter().map(String::len).sum();
+        // Ordinary pods are not serialized for this check.
+        if key_bytes > IDENTITY_BYTES_MAX / 8 && !fits(&identity) {
+            identity.other_labels = BTreeSet::from([ANY_KEY.to_owned()]);
         }
+        identity
     }
 }
 
@@ -141,15 +148,33 @@ pub fn identities(
             groups.entry(identity).or_default().push(pod);
         }
     }
-    let fits =
-        |it: &Identity| serde_json::to_vec(it).is_ok_and(|it| it.len() <= IDENTITY_BYTES_MAX);
     let groups = groups.into_iter().filter(|(identity, _)| fits(identity));
     groups.map(|(identity, pods)| IdentityGroup { identity, pods }).collect()
 }
 
+fn fits(identity: &Identity) -> bool {
+    serde_json::to_vec(identity).is_ok_and(|json| json.len() <= IDENTITY_BYTES_MAX)
+}
+
 #[cfg(test)]
 mod tests {
+    use podium_types::selector::LabelSelector;
+
     use super::*;
+
+    #[test]
+    fn pod_with_many_label_keys_still_matches_by_the_labels_that_policies_use() {
+        let mut labels: Labels = (0..70).map(|key| (format!("{key:060}"), String::new())).collect();
+        labels.insert("app".to_owned(), "web".to_owned());
+        let referenced = ReferencedFields { labels: ["app"].into(), ..ReferencedFields::default() };
+        let identity = referenced.identity("shop", &labels, std::iter::empty());
+        assert!(fits(&identity));
+        let unreferenced = format!("!{:060}", 0);
+        for (selector, matches) in [("app=web", true), ("app=db", false), (&unreferenced, false)] {
+            let parsed = LabelSelector::parse(selector).expect(selector);
+            assert_eq!(identity.matches_selector(&parsed), matches, "{selector}");
+        }
+    }
 
     #[test]
     fn address_is_released_when_its_pod_ends_but_not_when_it_is_relabelled() {
