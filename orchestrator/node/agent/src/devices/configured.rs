@@ -1,6 +1,6 @@
 //! Devices of the machine config: extended resources without a plugin (compare generic-device-plugin).
 //!
-//! Each share of a device is one entry of a [`Resource`](super::plugins::Resource), and is assigned and recorded like the device of a plugin.
+//! Each share of a device is one entry of a [`Resource`], and is assigned and recorded like the device of a plugin.
 //! The record has no nodes, because they change when a device is plugged in again. Instead, one task per pod passes the current nodes to
 //! its containers.
 
@@ -12,6 +12,7 @@ use podium_plugin_api::device_plugin as api;
 use podium_shim_protocol::{CharDevice, ContainerState, FailureKind};
 use tokio::time::Instant;
 
+use super::plugins::Resource;
 use super::{DeviceManager, State};
 use crate::sandbox::describe;
 use crate::shim::{Shim, ShimError};
@@ -47,9 +48,10 @@ impl DeviceManager {
         for resource in resources {
             has_changed |= self.state().configure(resource);
         }
+        // A shim revokes a removed device by itself, so it needs the list even if the device has returned between two scans.
+        self.pod_devices_changed.send_replace(());
         if has_changed {
             self.capacity_changed.notify_one();
-            self.pod_devices_changed.send_replace(());
             self.retry_waiting_pods();
         }
     }
@@ -198,8 +200,7 @@ impl State {
     /// A container keeps its device if the config has reduced the number of shares.
     fn find_device(&self, share: &Share<'_>) -> Option<(&DeviceResource, &[CharDevice])> {
         let resource = self.resources.get(share.resource)?.configured.as_ref()?;
-        let (_, key) = share.id.strip_prefix(PREFIX)?.split_once(':')?;
-        Some((resource, resource.devices.get(key)?))
+        Some((resource, resource.devices.get(parse_key(share.id)?)?))
     }
 
     /// Lists a container's nodes with their paths in the container. A path that is taken gets the suffix `-1`, `-2` and so on.
@@ -259,8 +260,31 @@ impl State {
         let shares = self.pods.keys().flat_map(|uid| self.list_shares(uid));
         let taken: BTreeSet<&str> =
             shares.filter(|share| share.resource == name).map(|share| share.id).collect();
-        resource.healthy().find(|id| !taken.contains(id.as_str())).cloned()
+        resource.list_free(&taken).into_iter().next()
     }
+}
+
+impl Resource {
+    /// Lists the healthy devices that are not taken. A share from before the config reduced their number counts as one of its device's.
+    pub(super) fn list_free(&self, taken: &BTreeSet<&str>) -> Vec<String> {
+        let obsolete = taken.iter().filter(|id| !self.devices.contains_key(**id));
+        let mut occupied: Vec<&str> = obsolete.filter_map(|id| parse_key(id)).collect();
+        let mut free = Vec::new();
+        for id in self.healthy().filter(|id| !taken.contains(id.as_str())) {
+            if let Some(position) = occupied.iter().position(|key| parse_key(id) == Some(key)) {
+                occupied.swap_remove(position);
+            } else {
+                free.push(id.clone());
+            }
+        }
+        free
+    }
+}
+
+/// Returns the key of the device that a share belongs to.
+fn parse_key(id: &str) -> Option<&str> {
+    let (_number, key) = id.strip_prefix(PREFIX)?.split_once(':')?;
+    Some(key)
 }
 
 /// One share of a configured device that a container holds.
@@ -318,6 +342,16 @@ mod tests {
         assert!(state.list_nodes("a", "other").is_empty());
         configure(&mut state, "a.b/stick", Some("/dev/ttyUSB0"), &[("1-2", "bus/usb/001/004")]);
         assert_eq!(list_paths(&state, "a"), ["/dev/ttyUSB0", "/dev/bus/usb/001/004"]);
+    }
+
+    #[test]
+    fn share_beyond_the_reduced_number_still_occupies_its_device() {
+        let mut state = State::default();
+        configure(&mut state, "a.b/tpu", None, &[("1", "one"), ("2", "two")]);
+        hold(&mut state, "a", "a.b/tpu", &["001:1"]);
+        assert_eq!(state.find_free("a.b/tpu"), Some(format!("{PREFIX}000:2")));
+        hold(&mut state, "b", "a.b/tpu", &["000:2"]);
+        assert_eq!(state.find_free("a.b/tpu"), None);
     }
 
     #[test]

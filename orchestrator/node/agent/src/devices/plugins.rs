@@ -288,13 +288,12 @@ impl State {
                 match uid == request.pod_uid {
                     true if name == request.container => own.extend(&assignment.ids),
                     true if is_idle => reusable.extend(&assignment.ids),
-                    _ => taken.extend(&assignment.ids),
+                    _ => taken.extend(assignment.ids.iter().map(String::as_str)),
                 }
             }
         }
-        let healthy = self.resources.get(request.resource).into_iter().flat_map(Resource::healthy);
-        let mut available: Vec<String> =
-            healthy.filter(|it| !taken.contains(it)).cloned().collect();
+        let resource = self.resources.get(request.resource);
+        let mut available = resource.map(|resource| resource.list_free(&taken)).unwrap_or_default();
         if available.len() < request.count {
             return Err(format!(
                 "not enough healthy devices: requested {}, available {}",
