@@ -8,7 +8,7 @@ use std::os::unix::net::UnixListener;
 use anyhow::{Context as _, ensure};
 use podium_local_cluster::ClusterOptions;
 use podium_local_cluster::vm::{Board, Bus};
-use podium_qemu_tests::scenario::{Rig, WAIT_TIMEOUT, blank, podium, project, refused};
+use podium_qemu_tests::scenario::{FIND_NODE, Rig, WAIT_TIMEOUT, blank, podium, project, refused};
 use serde_json::{Value, json};
 
 /// It enforces the `restricted` profile.
@@ -150,6 +150,37 @@ fn check_replugging(rig: &mut Rig) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// While `node` is stopped, another adapter takes the minor number of the pod's. Afterwards, the adapters are as before.
+fn check_revocation(rig: &mut Rig) -> anyhow::Result<()> {
+    let script = format!(
+        "node=$({FIND_NODE}) && ls /proc/[0-9]*/root/dev/stick && kill -STOP $node || exit 1
+         until grep -qsx C3 /sys/class/tty/ttyUSB1/device/../../serial; do usleep 10000; done
+         ls /proc/[0-9]*/root/dev/stick || echo revoked
+         kill -CONT $node"
+    );
+    let container = json!({
+        "name": "main", "image": "busybox", "command": ["sh", "-c", script], "securityContext": {"privileged": true},
+    });
+    let spec = json!({"hostPID": true, "restartPolicy": "Never", "containers": [container]});
+    rig.apply(
+        &json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "stop"}, "spec": spec})
+            .to_string(),
+    )?;
+    rig.until("node to stop", |rig| {
+        Ok(rig.kubectl.run(&["get", "--raw=/livez", "--request-timeout=10s"]).err())
+    })?;
+    rig.cluster.machine(0).order("device_del", json!({"id": "A1"}))?;
+    plug_serial(rig, "C3", 3)?;
+    rig.until("the revocation", |rig| {
+        let log = rig.kubectl.run(&["logs", "stop"])?;
+        ensure!(log.contains("revoked"), "{log}");
+        Ok(Some(()))
+    })?;
+    rig.cluster.machine(0).order("device_del", json!({"id": "C3"}))?;
+    plug_serial(rig, "A1", 3)?;
+    exchange_bytes(rig)
+}
+
 fn check_sharing(rig: &mut Rig) -> anyhow::Result<()> {
     start_pod(rig, "first", json!({"example.com/gpu": 1}))?;
     start_pod(rig, "second", json!({"example.com/gpu": 1}))?;
@@ -233,6 +264,7 @@ fn added_hardware_reaches_only_the_pods_that_request_it() -> anyhow::Result<()> 
         ("configured devices become resources", configure),
         ("a restricted pod exchanges bytes with a serial adapter", check_serial),
         ("the running pod follows replugging", check_replugging),
+        ("a pod loses an unplugged device without the help of node", check_revocation),
         ("two pods share a render node", check_sharing),
         ("other pods cannot open the devices", check_isolation),
         ("disks have udev's links and are not offered to pods", check_disks),

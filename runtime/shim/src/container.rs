@@ -21,8 +21,9 @@ use crate::attach::{Attachment, Input};
 use crate::cgroup::ManagedCgroup;
 use crate::external_runtime::SandboxedContainer;
 use crate::failure;
-use crate::hotplug::{Hotplug, HotplugError};
+use crate::hotplug::{self, Hotplug, HotplugError};
 use crate::log::{Log, Stream};
+use crate::uevents::DeviceNumber;
 
 /// The highest signal number (SIGRTMAX). The kernel has 64 signals on every supported architecture.
 const SIGNAL_LAST: i32 = 64;
@@ -165,6 +166,22 @@ impl Container {
             State::Ending { .. } | State::Exited(_) => return Ok(()),
         }
         hotplug.set(self.group.path(), devices)
+    }
+
+    /// Takes a removed device from the container, if it has it. If the next device already has its number, the container may have opened
+    /// that one. The filter does not apply to open files, so the container is then killed.
+    pub(crate) fn revoke_device(&mut self, removed: DeviceNumber) {
+        let Some(remaining) =
+            self.hotplug.as_ref().and_then(|hotplug| hotplug.list_without(removed))
+        else {
+            return;
+        };
+        // `node` repeats the change after its own scan, and reports a failure.
+        let _ = self.set_devices(&remaining);
+        if removed.is_in_use() && hotplug::is_open_in(self.group.path(), removed) {
+            // It fails only for a container that has exited.
+            let _ = self.kill();
+        }
     }
 
     /// Signals the init process, if it may be alive.

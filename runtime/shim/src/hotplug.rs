@@ -4,9 +4,10 @@
 //! and may have volumes there. Nodes are therefore created relative to a descriptor that was opened before it started, through no symlink
 //! and in no other mount.
 
-use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};
 use std::path::{Component, Path};
+use std::{fs, io};
 
 use podium_shim_protocol::CharDevice;
 use rustix::fs::{
@@ -17,6 +18,7 @@ use rustix::io::Errno;
 use thiserror::Error;
 
 use crate::devices::{DeviceError, Filter};
+use crate::uevents::DeviceNumber;
 
 const DIRECTORY: OFlags = OFlags::PATH.union(OFlags::DIRECTORY).union(OFlags::CLOEXEC);
 const CONFINED: ResolveFlags = ResolveFlags::BENEATH.union(ResolveFlags::NO_SYMLINKS);
@@ -62,6 +64,16 @@ impl Hotplug {
         Ok(())
     }
 
+    /// Lists the devices that remain without `removed`. Returns `None` if all do.
+    pub(crate) fn list_without(&self, removed: DeviceNumber) -> Option<Vec<CharDevice>> {
+        let is_removed =
+            |device: &CharDevice| device.major == removed.major && device.minor == removed.minor;
+        if !self.allowed.iter().any(is_removed) {
+            return None;
+        }
+        Some(self.allowed.iter().filter(|device| !is_removed(device)).cloned().collect())
+    }
+
     /// Replaces the devices. A node that fails does not affect the others, and is tried again by the next call.
     pub(crate) fn set(
         &mut self,
@@ -101,6 +113,16 @@ impl Hotplug {
     }
 }
 
+/// Whether a process of the cgroup has this character device open.
+pub(crate) fn is_open_in(cgroup: &Path, device: DeviceNumber) -> bool {
+    // A cgroup, process or descriptor that cannot be read has ended.
+    let pids = fs::read_to_string(cgroup.join("cgroup.procs")).unwrap_or_default();
+    let directories = pids.lines().filter_map(|pid| fs::read_dir(format!("/proc/{pid}/fd")).ok());
+    let mut files = directories.flatten().filter_map(|entry| fs::metadata(entry.ok()?.path()).ok());
+    let number = makedev(device.major, device.minor);
+    files.any(|file| file.file_type().is_char_device() && file.rdev() == number)
+}
+
 /// Every user of the container has access, because entrypoints often start as root and then switch to another user.
 fn create_node(directory: &OwnedFd, device: &CharDevice) -> Result<(), Errno> {
     let (parent, name) = open_parent(directory, &device.path)?;
@@ -134,4 +156,19 @@ fn open_parent<'a>(directory: &OwnedFd, path: &'a str) -> Result<(OwnedFd, &'a P
         parent = openat2(parent, name, DIRECTORY, Mode::empty(), CONFINED | ResolveFlags::NO_XDEV)?;
     }
     Ok((parent, Path::new(file_name)))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn open_device_is_found_among_the_descriptors_of_a_cgroup() {
+        let cgroup = tempfile::tempdir().unwrap();
+        fs::write(cgroup.path().join("cgroup.procs"), format!("{}\n", std::process::id())).unwrap();
+        let full = DeviceNumber { major: 1, minor: 7 };
+        assert!(!is_open_in(cgroup.path(), full));
+        let _file = fs::File::open("/dev/full").unwrap();
+        assert!(is_open_in(cgroup.path(), full));
+    }
 }

@@ -51,6 +51,7 @@ mod staging;
 mod sysctl;
 mod terminal;
 mod time;
+mod uevents;
 mod user_namespace;
 mod workload;
 

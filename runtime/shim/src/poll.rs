@@ -18,6 +18,8 @@ pub(crate) enum Source {
     Listener,
     /// A signal arrived.
     Signals,
+    /// The kernel has sent a uevent.
+    Uevents,
     /// A client socket is readable or writable.
     Client,
     /// The container with this number has output.

@@ -23,6 +23,7 @@ use crate::container::{Container, ProcessExit, State, end_of};
 use crate::log::Stream;
 use crate::pod::Pod;
 use crate::poll::{Poll, Source};
+use crate::uevents::Removals;
 use crate::{failure, time};
 
 /// The poll interval while a container is exiting or a cgroup is draining. SIGCHLD normally wakes the loop earlier.
@@ -39,6 +40,8 @@ pub(crate) struct Server {
     poll: Poll,
     listener: UnixListener,
     signals: SignalFd,
+    /// Open once a container has changeable devices.
+    removals: Option<Removals>,
     clients: BTreeMap<u64, Client>,
     containers: Vec<Container>,
     /// Cgroups of removed containers that could not be deleted yet.
@@ -68,6 +71,7 @@ impl Server {
             poll,
             listener,
             signals,
+            removals: None,
             clients: BTreeMap::new(),
             containers: Vec::new(),
             leftovers: Vec::new(),
@@ -83,6 +87,7 @@ impl Server {
                 match self.poll.source(number) {
                     Some(Source::Listener) => self.accept(),
                     Some(Source::Signals) => self.reap(),
+                    Some(Source::Uevents) => self.revoke_removed_devices(),
                     Some(Source::Client) => self.serve(number, flags),
                     Some(Source::Output(container, stream)) => self.pump(container, stream),
                     Some(Source::Input(container)) => self.feed(container),
@@ -104,6 +109,22 @@ impl Server {
         let input_ended = attachments.any(|attachment| attachment.input_ended_at.is_some());
         let late = (late || input_ended).then_some(ATTACH_POLL_INTERVAL);
         if ending || !self.leftovers.is_empty() { Some(EXIT_POLL_INTERVAL) } else { late }
+    }
+
+    fn watch_removals(&mut self) -> io::Result<()> {
+        if self.removals.is_none() {
+            let removals = Removals::open()?;
+            self.poll.add(&removals, Source::Uevents, EventFlags::IN)?;
+            self.removals = Some(removals);
+        }
+        Ok(())
+    }
+
+    fn revoke_removed_devices(&mut self) {
+        let removed = self.removals.as_ref().map(Removals::receive).unwrap_or_default();
+        for device in removed {
+            self.containers.iter_mut().for_each(|container| container.revoke_device(device));
+        }
     }
 
     fn accept(&mut self) {

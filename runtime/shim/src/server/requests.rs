@@ -110,6 +110,9 @@ impl Server {
     }
 
     fn set_devices(&mut self, id: &str, devices: &[CharDevice]) -> Result<Reply, Failure> {
+        self.watch_removals().map_err(|error| failure::of(FailureKind::System, &error))?;
+        // An earlier removal must not revoke the device that has returned since.
+        self.revoke_removed_devices();
         let result = self.container(id)?.set_devices(devices);
         result.map_err(|error| failure::of(FailureKind::System, &error))?;
         Ok(Reply::Done)
