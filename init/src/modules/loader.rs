@@ -112,6 +112,14 @@ pub(crate) struct ModuleLoader {
     folder: PathBuf,
     index: Index,
     pub(super) done: BTreeSet<String>,
+    declined: BTreeSet<String>,
+}
+
+#[derive(Clone, Copy, PartialEq, Eq)]
+enum Insertion {
+    Loaded,
+    /// The driver found no device or does not support this CPU, which is not an error.
+    Declined,
 }
 
 /// Error loading a kernel module.
@@ -127,7 +135,12 @@ impl ModuleLoader {
     /// Reads the index of `folder`; without one there is nothing to load.
     pub(crate) fn open(folder: &Path) -> Self {
         let text = fs::read_to_string(folder.join("index")).unwrap_or_default();
-        Self { folder: folder.to_owned(), index: Index::parse(&text), done: BTreeSet::new() }
+        Self {
+            folder: folder.to_owned(),
+            index: Index::parse(&text),
+            done: BTreeSet::new(),
+            declined: BTreeSet::new(),
+        }
     }
 
     /// How many modules were loaded.
@@ -180,20 +193,30 @@ impl ModuleLoader {
         }
         let needed = self.index.dependencies.get(name).cloned().unwrap_or_default();
         for module in needed.iter().map(String::as_str).chain([name]) {
+            if self.declined.contains(module) {
+                return Ok(());
+            }
             if self.done.contains(module) {
                 continue;
             }
-            self.insert(module).map_err(|source| LoadError { name: module.to_owned(), source })?;
+            let outcome = self
+                .insert(module)
+                .map_err(|source| LoadError { name: module.to_owned(), source })?;
+            if outcome == Insertion::Declined {
+                // A module that needs it would only fail for its missing symbols.
+                self.declined.insert(module.to_owned());
+                return Ok(());
+            }
             self.done.insert(module.to_owned());
         }
         Ok(())
     }
 
-    fn insert(&self, module: &str) -> io::Result<()> {
+    fn insert(&self, module: &str) -> io::Result<Insertion> {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
         let state = fs::read(format!("/sys/module/{module}/initstate"));
         if state.is_ok_and(|state| state == b"live\n") {
-            return Ok(());
+            return Ok(Insertion::Loaded);
         }
         let path = self.folder.join(format!("{module}.ko"));
         let (file, flags) = match self.index.packed.get(module) {
@@ -212,17 +235,16 @@ impl ModuleLoader {
                 if error.kind() == io::ErrorKind::NotFound
                     && Path::new("/sys/module").join(module).exists() =>
             {
-                return Ok(());
+                return Ok(Insertion::Loaded);
             }
             opened => opened?,
         };
         match rustix::system::finit_module(file.as_fd(), parameters, flags) {
             Ok(()) | Err(rustix::io::Errno::EXIST) => {
                 let _ = fs::remove_file(&path);
-                Ok(())
+                Ok(Insertion::Loaded)
             }
-            // The driver found no device or does not support this CPU, which is not an error.
-            Err(rustix::io::Errno::NODEV | rustix::io::Errno::OPNOTSUPP) => Ok(()),
+            Err(rustix::io::Errno::NODEV | rustix::io::Errno::OPNOTSUPP) => Ok(Insertion::Declined),
             Err(error) => Err(error.into()),
         }
     }
