@@ -91,7 +91,7 @@ fn unmet_requirement(init: &Init, machine: &Machine) -> Option<String> {
             return Some(error.to_string());
         }
     }
-    machine.network.unmatched_link(&hardware::ports())
+    network::find_unmatched_link(&machine.network)
 }
 
 /// Describes what an unconfigured machine would do with this config.

@@ -69,6 +69,11 @@ impl NetworkConfig {
     }
 }
 
+/// Returns an error message for the first link that would get no NIC on this machine.
+pub(crate) fn find_unmatched_link(network: &Network) -> Option<String> {
+    network.unmatched_link(&pins::list_ports(), &pins::load(Path::new(pins::FILE), network))
+}
+
 /// Returns the kernel modules that these links need.
 pub(crate) fn modules_for(network: &Network) -> impl Iterator<Item = &'static str> {
     network.links.iter().filter_map(|link| match link.kind {

@@ -118,9 +118,9 @@ impl Network {
         assigned
     }
 
-    /// Returns an error message for the first link that matches no NIC, listing the available NICs.
-    pub fn unmatched_link(&self, ports: &[NetworkPort]) -> Option<String> {
-        let mut links = self.links.iter().zip(self.assign(ports, &[]));
+    /// Returns an error message for the first link that matches no NIC, listing the available NICs. `pins` is as for [`Self::assign`].
+    pub fn unmatched_link(&self, ports: &[NetworkPort], pins: &[Vec<String>]) -> Option<String> {
+        let mut links = self.links.iter().zip(self.assign(ports, pins));
         let at = links.position(|(link, its)| {
             its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })
         })?;

@@ -1,7 +1,7 @@
 //! The NICs that each configured link has used, stored on STATE (compare udev's former `70-persistent-net.rules`).
 //!
 //! The kernel names NICs in the order in which it finds them, so a new one can take the name and position of another. The file has one line
-//! per link: its MAC addresses, and the link's selector. It applies only while all selectors are the same.
+//! per link: its MAC addresses, and the link's selector. A line applies for as long as a link has that selector.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -27,7 +27,7 @@ pub(super) fn list_ports() -> Vec<NetworkPort> {
     ports
 }
 
-/// Without STATE, or without a file for these links, nothing is pinned.
+/// Without STATE, nothing is pinned. Links with equal selectors get their lines in order.
 pub(super) fn load(file: &Path, network: &Network) -> Pins {
     let text = fs::read_to_string(file).unwrap_or_else(|error| {
         // A machine that may be on the wrong NIC is more useful than one without a network.
@@ -36,14 +36,28 @@ pub(super) fn load(file: &Path, network: &Network) -> Pins {
         }
         String::new()
     });
-    let lines: Vec<(&str, &str)> = text.lines().filter_map(|line| line.split_once(' ')).collect();
-    if !lines.iter().map(|(_, selector)| *selector).eq(network.links.iter().map(describe)) {
-        return vec![Vec::new(); network.links.len()];
+    let mut lines: Vec<(&str, &str)> =
+        text.lines().filter_map(|line| line.split_once(' ')).collect();
+    let mut pins = Pins::new();
+    for link in &network.links {
+        let own = describe(link);
+        let position = lines.iter().position(|(_, selector)| *selector == own);
+        let macs = position.map_or("", |position| lines.remove(position).0);
+        // A link that names a NIC's MAC address takes it from the link that has used it.
+        let is_kept = |mac: &&str| own.contains(mac) || !is_named(network, mac);
+        let kept = macs.split_terminator(',').filter(is_kept);
+        pins.push(kept.map(str::to_owned).collect());
     }
-    lines
-        .into_iter()
-        .map(|(macs, _)| macs.split_terminator(',').map(str::to_owned).collect())
-        .collect()
+    pins
+}
+
+fn is_named(network: &Network, mac: &str) -> bool {
+    let mut selectors = network.links.iter().flat_map(|link| match &link.kind {
+        LinkKind::Port(selector) => std::slice::from_ref(selector),
+        LinkKind::Bond { ports, .. } => ports.as_slice(),
+        LinkKind::Vlan { .. } => &[],
+    });
+    selectors.any(|selector| selector.mac.as_deref() == Some(mac))
 }
 
 pub(super) fn save(file: &Path, network: &Network, pins: &Pins) -> io::Result<()> {
@@ -184,7 +198,7 @@ mod tests {
     }
 
     #[test]
-    fn stored_pins_apply_only_to_the_same_selectors() -> io::Result<()> {
+    fn stored_pins_follow_their_selectors() -> io::Result<()> {
         let directory = tempfile::tempdir()?;
         let (file, mut network) =
             (directory.path().join("nics"), build_network(&[Some("eth0"), None]));
@@ -196,7 +210,12 @@ mod tests {
         network.links[0].addressing.dhcp = true;
         assert_eq!(load(&file, &network), pins);
         assert_eq!(load(&file, &build_network(&[Some("eth1"), None])), build_pins(&[&[], &[]]));
-        assert_eq!(load(&file, &build_network(&[Some("eth0")])), build_pins(&[&[]]));
+        assert_eq!(load(&file, &build_network(&[Some("eth0")])), build_pins(&[&[1, 2]]));
+        let mut grown = build_network(&[None, Some("eth0"), Some("eth0")]);
+        assert_eq!(load(&file, &grown), build_pins(&[&[], &[1, 2], &[]]));
+        grown.links[0].kind =
+            LinkKind::Port(PortMatch { mac: Some(format_mac(1)), ..PortMatch::default() });
+        assert_eq!(load(&file, &grown), build_pins(&[&[], &[2], &[]]));
         Ok(())
     }
 }

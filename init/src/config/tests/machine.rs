@@ -33,8 +33,8 @@ fn nic_is_assigned_to_first_matching_link() {
     let names = |ports: Vec<&NetworkPort>| ports.iter().map(|it| &*it.name).collect::<String>();
     let assigned: Vec<_> = network.assign(&ports, &[]).into_iter().map(names).collect();
     assert_eq!(assigned, ["eth1", "eth0eth2", ""]);
-    assert_eq!(network.unmatched_link(&ports), None);
-    let lack = network.unmatched_link(&ports[1..2]).expect("the bond has none");
+    assert_eq!(network.unmatched_link(&ports, &[]), None);
+    let lack = network.unmatched_link(&ports[1..2], &[]).expect("the bond has none");
     assert!(lack.starts_with("machine.network.links[1]: matches no NIC; available: eth1 (mac"));
 }
 
