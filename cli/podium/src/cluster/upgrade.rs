@@ -31,6 +31,8 @@ const UPGRADES: &str = "/apis/podium.dev/v1/clusterupgrades";
 const UPGRADE: &str = "/apis/podium.dev/v1/clusterupgrades/cluster";
 /// Annotation that is changed to retry the same version.
 const ASKED: &str = "podium.dev/asked";
+/// Annotation with the digests that the last `--rollback` has requested.
+const ROLLBACK_TO: &str = "podium.dev/rollback-to";
 /// Read buffer size.
 const PIECE_BYTES: usize = 256 * 1024;
 /// An emulated machine writes an image, and reads it back, in a minute or two.
@@ -104,7 +106,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if !options.url.is_empty() || !options.image.is_empty() {
         Some(target::remote(options, &target::fleet(machines))?)
     } else if options.back {
-        Some(target::before(present.as_ref(), &target::fleet(machines))?)
+        target::choose_rollback(present.as_ref(), &target::fleet(machines))?
     } else if options.apply {
         None
     } else {
@@ -136,7 +138,7 @@ fn read(api: &Api) -> anyhow::Result<Option<Value>> {
     if answer.status == 404 { Ok(None) } else { api::json(&answer).map(Some) }
 }
 
-/// Builds the desired ClusterUpgrade. Without `wanted`, it applies the staged version.
+/// Builds the desired ClusterUpgrade. Without `wanted`, it applies or retries the requested version.
 fn ask(
     present: Option<Value>,
     wanted: Option<ByArchitecture<Release>>,
@@ -151,6 +153,9 @@ fn ask(
     });
     if let Some(releases) = wanted {
         target::set(&mut object["spec"], &releases);
+        let digests = target::list_digests(&object["spec"]).join(",");
+        object["metadata"]["annotations"][ROLLBACK_TO] =
+            json!(if options.back { &digests } else { "" });
     }
     object["spec"]["apply"] = json!(!options.stage);
     if let Some(most) = options.max_unavailable {

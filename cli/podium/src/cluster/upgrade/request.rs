@@ -3,7 +3,7 @@
 use anyhow::{Context as _, bail, ensure};
 use serde_json::Value;
 
-use super::{ASKED, UPGRADE, UPGRADES, read};
+use super::{ASKED, ROLLBACK_TO, UPGRADE, UPGRADES, read};
 use crate::connect::{Api, api};
 
 /// Updates to try before giving up.
@@ -39,7 +39,11 @@ fn rebase(desired: &Value, mut current: Value) -> anyhow::Result<Value> {
         "another client changed the ClusterUpgrade's spec; check `podium upgrade status`, and repeat the command"
     );
     current["spec"] = desired["spec"].clone();
-    current["metadata"]["annotations"][ASKED] = desired["metadata"]["annotations"][ASKED].clone();
+    for key in [ASKED, ROLLBACK_TO] {
+        if let Some(value) = desired["metadata"]["annotations"].get(key) {
+            current["metadata"]["annotations"][key] = value.clone();
+        }
+    }
     Ok(current)
 }
 

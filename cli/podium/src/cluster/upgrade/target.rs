@@ -8,10 +8,11 @@ use std::path::{Path, PathBuf};
 use anyhow::{Context as _, bail, ensure};
 use podium_client::exit::ExitReason;
 use podium_init::os_image::{HEAD_BYTES, Manifest};
+use podium_types::object;
 use serde_json::{Value, json};
 
 use super::super::objects::text;
-use super::Options;
+use super::{Options, ROLLBACK_TO};
 
 /// A version and its `OsImage`.
 #[derive(Clone, Debug, PartialEq)]
@@ -139,8 +140,36 @@ fn holds(machine: &Value, digest: &str) -> bool {
     ["running", "other"].iter().any(|slot| machine["status"]["os"][slot]["digest"] == digest)
 }
 
+/// Lists the digests that a ClusterUpgrade's spec requests.
+pub(super) fn list_digests(spec: &Value) -> Vec<&str> {
+    let releases = spec["architectures"].as_object().into_iter().flat_map(|all| all.values());
+    releases.chain([spec]).filter_map(|release| release["image"]["digest"].as_str()).collect()
+}
+
+/// Returns the releases for `--rollback`, or `None` to repeat a rollback that has failed or is under way. The previous releases of that one
+/// are those that the administrator wants to leave.
+pub(super) fn choose_rollback(
+    upgrade: Option<&Value>,
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> anyhow::Result<Option<ByArchitecture<Release>>> {
+    if upgrade.is_some_and(|upgrade| is_unfinished_rollback(upgrade, fleet)) {
+        return Ok(None);
+    }
+    before(upgrade, fleet).map(Some)
+}
+
+fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Value>>) -> bool {
+    let digests = list_digests(&upgrade["spec"]);
+    let is_rollback = object::annotation(upgrade, ROLLBACK_TO) == Some(digests.join(",").as_str());
+    let lags = |machine: &Value| {
+        let running = &machine["status"]["os"]["running"];
+        !digests.contains(&text(running, "/digest")) || running["blessed"] == false
+    };
+    !digests.is_empty() && is_rollback && fleet.values().flatten().any(lags)
+}
+
 /// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the image that it runs.
-pub(super) fn before(
+fn before(
     upgrade: Option<&Value>,
     fleet: &ByArchitecture<Vec<Value>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
@@ -260,6 +289,23 @@ mod tests {
             let error = requested(arguments, &["amd64", "arm64", "arm64"]).expect_err(start);
             assert!(error.starts_with(start), "{error}");
         }
+    }
+
+    #[test]
+    fn rollback_that_has_not_finished_is_repeated_and_not_reversed() {
+        let release = |digest| json!({"version": "0.3.0", "image": {"digest": digest}});
+        let choose = |requested, rollback_to, before| {
+            let upgrade = json!({
+                "metadata": {"annotations": {ROLLBACK_TO: rollback_to}},
+                "spec": release(requested), "status": {"before": release(before)},
+            });
+            let releases = choose_rollback(Some(&upgrade), &cluster(&["amd64"])).expect("a target");
+            releases.map(|releases| releases["amd64"].image["digest"].clone())
+        };
+        assert_eq!(choose("old-amd64", "old-amd64", "new-amd64"), None);
+        // A finished rollback, and a failed upgrade that kubectl has requested since.
+        assert_eq!(choose("new-amd64", "new-amd64", "old-amd64"), Some(json!("old-amd64")));
+        assert_eq!(choose("broken", "new-amd64", "new-amd64"), Some(json!("new-amd64")));
     }
 
     #[test]
