@@ -1,6 +1,7 @@
 //! LoadBalancer tests: address assignment and failover time, BGP announcements, and external cloud controllers.
 
 mod bird;
+mod webhook_outage;
 
 use std::io::{Read as _, Write as _};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream};
@@ -17,6 +18,7 @@ use self::bird::{Bird, INNER_ASN, OUTER_ASN};
 
 pub(crate) const STORIES: &[ExtendedScenario] = &[
     ("balancer: an address outlives its node", an_address_outlives_its_node),
+    ("balancer: failover during a webhook outage", webhook_outage::addresses_and_volumes_fail_over),
     ("balancer: BIRD takes routes of both families", bird::takes_routes_of_both_families),
     ("balancer: a node in a cloud, with a router", a_node_in_a_cloud_with_a_router),
 ];
