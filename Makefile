@@ -64,6 +64,8 @@ METAL_PACKAGES = openssl qemu-utils sbsigntool swtpm xorriso
 BROWSER_PACKAGES = chromium fonts-inter $(if $(shell command -v npm),,npm)
 # A third-party BGP router and NFS server, for interoperability tests.
 PEER_PACKAGES = bird2 nfs-ganesha nfs-ganesha-vfs
+# The libvirt guide.
+LIBVIRT_PACKAGES = dnsmasq-base iptables libvirt-clients libvirt-daemon-system sudo virtinst
 RELEASE_PACKAGES = qemu-utils xorriso
 TEST_PACKAGES = $(RELEASE_PACKAGES) bzip2 curl unzip shellcheck openssl busybox-static cpio fdisk iproute2 nftables nginx perl python3 python3-pip swtpm systemd-boot-efi umoci zstd
 
@@ -190,7 +192,7 @@ bench: test-deps image
 
 # Runs the extended suites for MINUTES: docs/internals/extended-suites.md. ONLY=seeds,cuts selects suites.
 campaign: test-build image simulator
-	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES))
+	$(call install,$(METAL_PACKAGES) $(PEER_PACKAGES) $(LIBVIRT_PACKAGES))
 	$(call install,$(BROWSER_PACKAGES))
 	$(TEST_BUILD) --message-format json-render-diagnostics > .podium/artifacts.json
 	PODIUM=$(PODIUM) $(TESTING)/podium-e2e campaign --image $(abspath $(IMAGE)) --simulator $(RELEASE)/podium-sim \

@@ -193,7 +193,8 @@ pub fn labelled(cache: &Path, name: &'static str, label: &str) -> anyhow::Result
     Ok(image)
 }
 
-fn redis(cache: &Path) -> anyhow::Result<Image> {
+/// Redis from Debian's packages.
+pub fn redis(cache: &Path) -> anyhow::Result<Image> {
     let tree = debian::unpack(cache, "redis", &REDIS_PACKAGES)?;
     let mut nodes = skeleton();
     add_all_libraries(&tree, &mut nodes)?;

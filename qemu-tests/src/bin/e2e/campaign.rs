@@ -31,7 +31,7 @@ struct Suite {
     program: Program,
 }
 
-const CAMPAIGNS: [Suite; 38] = [
+const CAMPAIGNS: [Suite; 39] = [
     Suite {
         name: "long",
         case: "all scenarios and planted bugs for which the gate has no time",
@@ -276,6 +276,13 @@ const CAMPAIGNS: [Suite; 38] = [
         round: 1,
         share: 1,
         program: Program::Suite("bare-metal"),
+    },
+    Suite {
+        name: "libvirt",
+        case: "the commands of the libvirt guide, which create three VMs and run Redis",
+        round: 1,
+        share: 1,
+        program: Program::Suite("libvirt"),
     },
     Suite {
         name: "shapes",

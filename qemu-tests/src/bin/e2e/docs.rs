@@ -16,7 +16,7 @@ use podium_local_cluster::registry::content;
 use podium_qemu_tests::docs::runner::DocRunner;
 use podium_qemu_tests::scenario::{image, project};
 use podium_qemu_tests::tools::Tool;
-use podium_tidy::markdown::{self, DocPage, TASKS};
+use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE, TASKS};
 
 /// Runs on the untouched cluster, so that its timings are those of a new user.
 const FIRST: &str = "first-application";
@@ -71,7 +71,7 @@ pub(crate) fn run(arguments: Arguments) -> anyhow::Result<()> {
 
 fn chosen(only: &[String]) -> anyhow::Result<Vec<DocPage>> {
     let mut pages = markdown::all()?;
-    pages.retain(|page| page.path.starts_with(TASKS));
+    pages.retain(|page| page.path.starts_with(TASKS) && page.path != Path::new(LIBVIRT_GUIDE));
     for wanted in only {
         ensure!(pages.iter().any(|page| name(page) == wanted), "{TASKS} has no {wanted}.md");
     }

@@ -13,6 +13,7 @@ mod extensions;
 mod failed_upgrades;
 mod image_recipe;
 mod isolation;
+mod libvirt;
 mod native_bench;
 mod node_replacement;
 mod operations;
@@ -61,6 +62,8 @@ enum Command {
     FailedUpgrades(failed_upgrades::Arguments),
     /// Hostile pods and malformed traffic beside normal workloads.
     Isolation,
+    /// The libvirt guide, on a private libvirt host.
+    Libvirt(libvirt::Arguments),
     /// Startup, pod start and failover times of a native cluster.
     NativeBench(native_bench::Arguments),
     /// Replacement of machines under API load.
@@ -116,6 +119,7 @@ fn main() -> anyhow::Result<()> {
         Command::Extensions => extensions::run(),
         Command::FailedUpgrades(arguments) => failed_upgrades::run(arguments),
         Command::Isolation => isolation::run(),
+        Command::Libvirt(arguments) => libvirt::run(&arguments),
         Command::NativeBench(arguments) => native_bench::run(arguments),
         Command::NodeReplacement => node_replacement::run(),
         Command::Operations(filter) => operations::run(&filter.tests),

@@ -2,12 +2,14 @@
 
 use std::path::{Path, PathBuf};
 
-use podium_tidy::markdown::{self, DocPage, TASKS};
+use podium_tidy::markdown::{self, DocPage, LIBVIRT_GUIDE, TASKS};
 use podium_tidy::project;
 use podium_tidy::steps::{self, Step};
 
 /// Commands that runnable blocks may use, because every test host has them.
 const PROGRAMS: [&str; 8] = ["cat", "curl", "export", "kubectl", "ls", "podium", "sed", "tar"];
+/// Additional commands of the libvirt guide.
+const LIBVIRT_PROGRAMS: [&str; 2] = ["for", "sudo"];
 
 /// Resolves a link to an existing file, if any, and its anchor.
 fn target<'a>(page: &DocPage, link: &'a str) -> (Option<PathBuf>, Option<&'a str>) {
@@ -73,7 +75,10 @@ fn code_blocks_in_guides_are_runnable_or_marked_as_not_run() {
             let steps = steps::of(&block.text).unwrap_or_else(|error| panic!("{name}: {error}"));
             for step in steps.iter().filter(|_| steps::why_not_run(&block.text).is_none()) {
                 run += 1;
-                if !PROGRAMS.contains(&step.command.split(' ').next().unwrap_or_default()) {
+                let program = step.command.split(' ').next().unwrap_or_default();
+                let is_libvirt =
+                    page.path == Path::new(LIBVIRT_GUIDE) && LIBVIRT_PROGRAMS.contains(&program);
+                if !PROGRAMS.contains(&program) && !is_libvirt {
                     wrong.push(format!("{name}: nobody can run {:?}", step.command));
                 }
             }
