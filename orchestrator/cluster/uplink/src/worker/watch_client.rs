@@ -97,8 +97,8 @@ async fn run_session(
             WatchMessage::Part(records) => earlier.extend(records.into_iter().map(Change::Put)),
             WatchMessage::Whole { revision } => {
                 taken = apply_list(&mut intake, std::mem::take(&mut earlier), Revision(revision));
-                // A voter lists after a linearizable read.
-                if taken == Err(NewsError::Behind) {
+                // A voter lists after a linearizable read. A list of the same revision may differ only in how objects are trimmed.
+                if Revision(revision) < mirror.local().revision() {
                     return SessionEnd::RolledBack;
                 }
             }
@@ -129,4 +129,33 @@ fn apply_list(
     records.dedup_by(|one, other| one.key == other.key);
     intake.take(CacheUpdate::Part(records))?;
     intake.take(CacheUpdate::Whole(revision))
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{HistoryLimits, MemberId};
+
+    use super::*;
+
+    fn build_record(revision: u64) -> Record {
+        let (create_revision, mod_revision) = (Revision(1), Revision(revision));
+        Record { key: "node".into(), value: "{}".into(), create_revision, mod_revision, version: 1 }
+    }
+
+    #[tokio::test]
+    async fn only_a_list_of_an_earlier_revision_is_a_rollback() {
+        for (revision, is_rollback) in [(4, true), (5, false), (6, false)] {
+            let cache = WatchCache::new(MemberId(1), HistoryLimits::default());
+            assert!(cache.reset(Revision(5), vec![build_record(2)]));
+            let (worker, mut voter) = tokio::io::duplex(4096);
+            let list =
+                [CacheUpdate::Part(vec![build_record(3)]), CacheUpdate::Whole(Revision(revision))];
+            for message in list.map(WatchMessage::from) {
+                frame::send(&mut voter, &message, STREAM_TIMEOUT).await.expect("send");
+            }
+            tokio::io::AsyncWriteExt::shutdown(&mut voter).await.expect("shut down");
+            let end = run_session(worker, &WorkerRequest::Follow, &cache, &mut |_| {}).await;
+            assert_eq!(matches!(end, SessionEnd::RolledBack), is_rollback, "{revision}");
+        }
+    }
 }
