@@ -162,15 +162,19 @@ fn mark_underlay(transaction: &mut Transaction, config: &FamilyConfig) {
     const CHAIN: &str = "underlay";
     // NF_IP_PRI_MANGLE: after conntrack.
     transaction.base_chain(CHAIN, "filter", Hook::Prerouting, -150);
-    for (direction, translation) in
-        [(ct::REPLY, ct::DESTINATION_NAT), (ct::ORIGINAL, ct::SOURCE_NAT)]
-    {
-        transaction.rule(CHAIN, |rule| {
-            Packet(config.family()).within(rule, Source, config.node_pods, true);
-            rule.in_direction(FIRST, direction).has_status(FIRST, translation, true);
-            rule.set_mark_bits(FIRST, UNDERLAY_MARK);
-        });
-    }
+    let packet = Packet(config.family());
+    transaction.rule(CHAIN, |rule| {
+        packet.within(rule, Source, config.node_pods, true);
+        rule.in_direction(FIRST, ct::REPLY).has_status(FIRST, ct::DESTINATION_NAT, true);
+        rule.set_mark_bits(FIRST, UNDERLAY_MARK);
+    });
+    transaction.rule(CHAIN, |rule| {
+        packet.within(rule, Source, config.node_pods, true);
+        rule.in_direction(FIRST, ct::ORIGINAL).has_status(FIRST, ct::SOURCE_NAT, true);
+        // Conntrack also changes only the source port, if two connections would clash.
+        packet.is_masqueraded_outside(rule, config.node_pods);
+        rule.set_mark_bits(FIRST, UNDERLAY_MARK);
+    });
 }
 
 fn refusals(transaction: &mut Transaction, config: &FamilyConfig, more_services: &BTreeSet<Cidr>) {

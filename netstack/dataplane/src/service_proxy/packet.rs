@@ -13,7 +13,7 @@ use podium_link::Cidr;
 
 use super::elements::ClientScope;
 use crate::ip_family::{Family, octets};
-use crate::nft::expression::{Expressions, Header, Register};
+use crate::nft::expression::{Expressions, Header, Register, ct};
 use crate::services::Protocol;
 
 #[derive(Clone, Copy, Debug)]
@@ -62,9 +62,21 @@ impl Packet {
         prefix_length: u8,
         to: Register,
     ) {
-        let mask = u128::MAX.checked_shl(128 - u32::from(prefix_length)).unwrap_or(0);
         self.address(it, end, to);
-        it.mask(to, &mask.to_be_bytes()[..usize::from(self.0.bits() / 8)]);
+        self.keep_prefix(it, prefix_length, to);
+    }
+
+    fn keep_prefix(self, rule: &mut Expressions<'_>, prefix_length: u8, register: Register) {
+        let mask = u128::MAX.checked_shl(128 - u32::from(prefix_length)).unwrap_or(0);
+        rule.mask(register, &mask.to_be_bytes()[..usize::from(self.0.bits() / 8)]);
+    }
+
+    /// Matches connections whose source address after SNAT is not in this range.
+    pub(super) fn is_masqueraded_outside(self, rule: &mut Expressions<'_>, range: Cidr) {
+        let key = if self.0 == Family::V4 { ct::DST_IP } else { ct::DST_IP6 };
+        rule.connection(Self::FIRST, key, Some(ct::REPLY));
+        self.keep_prefix(rule, range.prefix_length, Self::FIRST);
+        rule.compare(Self::FIRST, false, &octets(range.network().address));
     }
 
     /// Loads the key of the packet's destination Service.

@@ -333,6 +333,26 @@ fn udp_reply_of_a_host_comes_from_the_address_that_was_asked() {
 }
 
 #[test]
+fn flow_to_a_machine_continues_if_conntrack_changes_its_source_port() {
+    for mode in modes() {
+        let lan = Lan::new();
+        let mut nodes = cluster(&lan, 2, mode);
+        echo(&nodes[1].namespace);
+        let service =
+            ServiceAddress { address: SERVICE.into(), protocol: Protocol::Udp, port: ECHO };
+        let endpoint = Endpoint { address: underlay(2).into(), port: ECHO };
+        let table = ServiceTable::from([(service, [endpoint].into_iter().collect())]);
+        nodes[0].dataplane.apply_services(&table).expect("the service");
+        // Both flows have the same source port and lead to the same server.
+        let socket = unfragmented_socket(&nodes[0].pod, underlay(2));
+        for address in [underlay(2), SERVICE, SERVICE] {
+            socket.connect((address, ECHO)).expect("connect");
+            assert!(is_echoed(&socket, 100).expect("an answer"), "{mode:?} {address}");
+        }
+    }
+}
+
+#[test]
 fn pods_reach_machines_of_the_other_version_during_an_upgrade() {
     for mode in modes() {
         let lan = Lan::new();
