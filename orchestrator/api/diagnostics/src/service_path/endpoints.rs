@@ -30,6 +30,10 @@ struct Server<'a> {
 }
 
 impl Server<'_> {
+    fn is_on_host_network(&self) -> bool {
+        self.pod.is_some_and(|pod| pod["spec"]["hostNetwork"] == true)
+    }
+
     fn name(&self) -> String {
         self.pod.map_or_else(
             || self.at.to_string(),
@@ -334,6 +338,18 @@ impl<'a> PathTrace<'a> {
         };
         let (hidden, healthy): (Vec<&str>, Vec<&str>) =
             healthy.into_iter().partition(|node| is_behind_nat(home) && is_behind_nat(node));
+        let has_host_server = |node: &str| {
+            servers.iter().any(|server| server.node == node && server.is_on_host_network())
+        };
+        let (private, healthy): (Vec<&str>, Vec<&str>) =
+            healthy.into_iter().partition(|node| is_behind_nat(node) && has_host_server(node));
+        if !private.is_empty() {
+            let said = format!(
+                "hostNetwork pods behind NAT, on {}, are reachable only if the Machine's annotation podium.dev/proven-addresses has their address",
+                listed(&private)
+            );
+            self.record(Stage::Node, Unknown, said, String::new());
+        }
         if !hidden.is_empty() {
             let said = format!(
                 "{home} and {} are behind NAT, and can reach each other only if they share the NAT gateway",

@@ -96,6 +96,18 @@ fn trace_reports_unreachable_source_and_destination_nodes() {
 }
 
 #[test]
+fn trace_does_not_vouch_for_a_host_network_pod_behind_nat() {
+    for (has_host_network, expected) in [(false, vec![]), (true, vec![(Stage::Node, Unknown)])] {
+        let hide = |inputs: &mut PathInputs| {
+            inputs.pods[0]["spec"]["hostNetwork"] = json!(has_host_network);
+            inputs.nodes.as_mut().expect("nodes")[1]["metadata"]["labels"] =
+                json!({"podium.dev/behind-nat": "true"});
+        };
+        assert_eq!(remarks(hide), expected);
+    }
+}
+
+#[test]
 fn trace_outcome_is_unknown_when_policies_and_nodes_are_unreadable() {
     let blind = remarks(|it| (it.policies, it.nodes) = (None, None));
     assert_eq!(
