@@ -22,7 +22,7 @@ use crate::adopt::{self, RecoveredPod};
 use crate::certificates;
 use crate::cgroup;
 use crate::config::AgentConfig;
-use crate::dial::dial_error;
+use crate::dial::DialError;
 use crate::evictions;
 use crate::host::{AgentEnv, Host};
 use crate::interface::{Change, PodRef};
@@ -380,7 +380,9 @@ impl Agent {
         let address = address.ok_or_else(|| StreamError::NoAddress(pod.to_owned()))?;
         let address = SocketAddr::new(address, port);
         let connected = port_forward::connect_at(&network, address).await;
-        connected.map_err(|error| StreamError::Address(dial_error(address, &error)))
+        connected.map_err(|source| {
+            StreamError::Address(DialError::Connect { address, source }.to_string())
+        })
     }
 
     fn running(

@@ -22,7 +22,8 @@ use tokio::time::sleep;
 
 use crate::deadline::Deadline;
 use crate::interface::{
-    CertificateSource, EventSink, PodCertificateParams, PodRef, SignerResponse, SubmittedRequest,
+    CertificateError, CertificateSource, EventSink, PodCertificateParams, PodRef, SignerResponse,
+    SubmittedRequest,
 };
 use crate::pods::Pods;
 
@@ -41,8 +42,30 @@ pub(crate) struct Credential {
     pub(crate) chain: String,
 }
 
+/// The reason why no certificate has been issued.
+#[derive(Debug, Clone, thiserror::Error)]
+pub(crate) enum IssueError {
+    #[error("the signer has not responded yet")]
+    Pending,
+    #[error("cannot submit the request: {0}")]
+    Submit(#[source] Arc<CertificateError>),
+    #[error("the request was deleted before the signer responded")]
+    RequestDeleted,
+    #[error("{message}")]
+    Refused { verdict: String, message: String },
+}
+
+impl IssueError {
+    fn event_reason(&self) -> &str {
+        match self {
+            Self::Refused { verdict, .. } => verdict,
+            Self::Pending | Self::Submit(_) | Self::RequestDeleted => "CertificateNotIssued",
+        }
+    }
+}
+
 /// The latest credential of a projected certificate source, or the reason why none has been issued yet.
-type LatestCredential = Result<Credential, String>;
+type LatestCredential = Result<Credential, IssueError>;
 
 /// Identifies a projected source within a pod: volume name and source index.
 type SourceKey = (String, usize);
@@ -76,8 +99,7 @@ impl Certificates {
         params: PodCertificateParams,
     ) -> LatestCredential {
         let begin = || {
-            let (latest, receiver) =
-                watch::channel(Err("the signer has not responded yet".to_owned()));
+            let (latest, receiver) = watch::channel(Err(IssueError::Pending));
             let (source, events) = (Arc::clone(&self.source), Arc::clone(&self.events));
             let (pod, refreshes) = (pod.clone(), self.refreshes.clone());
             let renewal = Renewal { pod, params, source, events, refreshes, latest };
@@ -124,12 +146,6 @@ struct Renewal {
     latest: watch::Sender<LatestCredential>,
 }
 
-/// The reason why a request produced no certificate.
-enum RequestFailure {
-    Refused { verdict: String, message: String },
-    Unanswered(String),
-}
-
 impl Renewal {
     async fn run(&self) {
         let mut pause = RETRY_BACKOFF.0;
@@ -140,12 +156,12 @@ impl Renewal {
                     pause = RETRY_BACKOFF.0;
                     due.wait().await;
                 }
-                Err(RequestFailure::Refused { verdict, message }) => {
-                    self.report_failure(verdict, message);
+                Err(error @ IssueError::Refused { .. }) => {
+                    self.report_failure(error);
                     sleep(DENIED_RETRY_DELAY).await;
                 }
-                Err(RequestFailure::Unanswered(message)) => {
-                    self.report_failure("CertificateNotIssued".to_owned(), message);
+                Err(error) => {
+                    self.report_failure(error);
                     sleep(pause).await;
                     pause = RETRY_BACKOFF.1.min(pause.saturating_mul(2));
                 }
@@ -154,11 +170,10 @@ impl Renewal {
     }
 
     /// Obtains a new credential and its renewal deadline.
-    async fn obtain(&self) -> Result<(Credential, Deadline), RequestFailure> {
+    async fn obtain(&self) -> Result<(Credential, Deadline), IssueError> {
         let filed = self.source.request(&self.pod, &self.params).await;
-        let SubmittedRequest { name, key } = filed.map_err(|error| {
-            RequestFailure::Unanswered(format!("cannot submit the request: {error}"))
-        })?;
+        let SubmittedRequest { name, key } =
+            filed.map_err(|error| IssueError::Submit(Arc::new(error)))?;
         let (filed_at, mut pause) = (Deadline::now(), POLL_INTERVALS.0);
         loop {
             sleep(pause).await;
@@ -169,13 +184,9 @@ impl Renewal {
                     return Ok((Credential { key, chain }, filed_at.after(refresh_after)));
                 }
                 Ok(SignerResponse::Refused { verdict, message }) => {
-                    return Err(RequestFailure::Refused { verdict, message });
+                    return Err(IssueError::Refused { verdict, message });
                 }
-                Ok(SignerResponse::Gone) => {
-                    return Err(RequestFailure::Unanswered(
-                        "the request was deleted before the signer responded".to_owned(),
-                    ));
-                }
+                Ok(SignerResponse::Gone) => return Err(IssueError::RequestDeleted),
                 Err(error) => {
                     tracing::debug!(pod = %self.pod, %error, "cannot read the PodCertificateRequest status");
                 }
@@ -189,14 +200,15 @@ impl Renewal {
         let _ = self.refreshes.send(self.pod.uid.clone());
     }
 
-    fn report_failure(&self, reason: String, why: String) {
+    fn report_failure(&self, error: IssueError) {
+        let reason = error.event_reason().to_owned();
         let signer = &self.params.source.signer_name;
-        let message = format!("No certificate from the signer {signer:?}: {why}");
+        let message = format!("No certificate from the signer {signer:?}: {error}");
         let occurrence =
             LifecycleEvent { severity: Severity::Warning, reason, message, field_path: None };
         self.events.record(&self.pod, &occurrence);
         if self.latest.borrow().is_err() {
-            self.publish(Err(why));
+            self.publish(Err(error));
         }
     }
 }

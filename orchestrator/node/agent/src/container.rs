@@ -18,10 +18,31 @@ use podium_types::quantity::Quantity;
 use podium_types::requirements::RequirementKind;
 
 use crate::config::AgentConfig;
-use crate::env::Environment;
+use crate::env::{Environment, VariableError};
 use crate::interface::{PodRef, PulledImage};
 use crate::pod::spec;
 use crate::{dns, env, volumes};
+
+/// The reason why a spec and an image do not yield a valid container.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ContainerConfigError {
+    #[error(transparent)]
+    Variable(#[from] VariableError),
+    #[error("no command specified")]
+    NoCommand,
+    #[error("cannot find volume \"{0}\" to mount")]
+    VolumeNotFound(String),
+    #[error("volume {0} has volumeMode Block, but is specified in volumeMounts")]
+    BlockVolumeAsMount(String),
+    #[error("volume {0} does not have volumeMode Block, but is specified in volumeDevices")]
+    NotABlockVolume(String),
+    #[error("{field} {id} is not a valid ID")]
+    InvalidId { field: &'static str, id: i64 },
+    #[error("group {0} is not a valid group ID")]
+    InvalidGroup(i64),
+    #[error("seccomp profile of type {0} is not supported")]
+    UnsupportedSeccompProfile(String),
+}
 
 /// Inputs for building a container's configuration.
 pub(crate) struct ContainerInputs<'a> {
@@ -109,10 +130,9 @@ pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>)
 }
 
 /// Builds the shim's container configuration.
-///
-/// # Errors
-/// Returns the status message if the spec and image do not yield a valid container.
-pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerConfig, String> {
+pub(crate) fn container_config(
+    from: ContainerInputs<'_>,
+) -> Result<ContainerConfig, ContainerConfigError> {
     let ContainerInputs {
         config,
         pod,
@@ -127,7 +147,7 @@ pub(crate) fn container_config(from: ContainerInputs<'_>) -> Result<ContainerCon
     let paths = InstancePaths::of(config, uid, instance);
     let args = env::command_line(container, &image.entrypoint, &image.cmd, &environment)?;
     if args.is_empty() {
-        return Err("no command specified".to_owned());
+        return Err(ContainerConfigError::NoCommand);
     }
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     let context = container.security_context.as_ref();
@@ -172,7 +192,7 @@ fn mounts(
     paths: &InstancePaths,
     environment: &Environment,
     volumes: &volumes::PublishedVolumes,
-) -> Result<Vec<Mount>, String> {
+) -> Result<Vec<Mount>, ContainerConfigError> {
     let uid = pod.metadata.uid.as_deref().unwrap_or_default();
     let mut mounts = Vec::new();
     for mount in container.volume_mounts.iter().flatten() {
@@ -206,15 +226,12 @@ fn volume_mount(
     mount: &VolumeMount,
     environment: &Environment,
     volumes: &volumes::PublishedVolumes,
-) -> Result<Mount, String> {
+) -> Result<Mount, ContainerConfigError> {
     let volume = volumes
         .get(&mount.name)
-        .ok_or_else(|| format!("cannot find volume \"{}\" to mount", mount.name))?;
+        .ok_or_else(|| ContainerConfigError::VolumeNotFound(mount.name.clone()))?;
     if volume.block {
-        let name = &mount.name;
-        return Err(format!(
-            "volume {name} has volumeMode Block, but is specified in volumeMounts"
-        ));
+        return Err(ContainerConfigError::BlockVolumeAsMount(mount.name.clone()));
     }
     let sub_path = match (&mount.sub_path, &mount.sub_path_expr) {
         (Some(path), _) if !path.is_empty() => Some(path.clone()),
@@ -246,13 +263,12 @@ fn volume_mount(
 fn devices(
     container: &Container,
     volumes: &volumes::PublishedVolumes,
-) -> Result<Vec<Device>, String> {
+) -> Result<Vec<Device>, ContainerConfigError> {
     let device = |VolumeDevice { name, device_path }: &VolumeDevice| {
-        let volume = volumes.get(name).filter(|volume| volume.block).ok_or_else(|| {
-            format!(
-                "volume {name} does not have volumeMode Block, but is specified in volumeDevices"
-            )
-        })?;
+        let volume = volumes
+            .get(name)
+            .filter(|volume| volume.block)
+            .ok_or_else(|| ContainerConfigError::NotABlockVolume(name.clone()))?;
         let source = volume.path.to_string_lossy().into_owned();
         Ok(Device { source, destination: absolute(device_path), read_only: volume.read_only })
     };
@@ -281,19 +297,18 @@ fn run_as(
     context: Option<&SecurityContext>,
     pod: Option<&PodSecurityContext>,
     image_user: &str,
-) -> Result<RunAs, String> {
-    let id = |what: &str, own: Option<i64>, pods: Option<i64>| match own.or(pods) {
+) -> Result<RunAs, ContainerConfigError> {
+    let id = |field: &'static str, own: Option<i64>, pods: Option<i64>| match own.or(pods) {
         None => Ok(None),
         Some(id) => {
-            u32::try_from(id).map(Some).map_err(|_| format!("{what} {id} is not a valid ID"))
+            u32::try_from(id).map(Some).map_err(|_| ContainerConfigError::InvalidId { field, id })
         }
     };
     let mut supplemental_groups = Vec::new();
     let groups = pod.and_then(|pod| pod.supplemental_groups.as_deref()).unwrap_or_default();
     for group in groups.iter().copied().chain(pod.and_then(|pod| pod.fs_group)) {
-        supplemental_groups.push(
-            u32::try_from(group).map_err(|_| format!("group {group} is not a valid group ID"))?,
-        );
+        supplemental_groups
+            .push(u32::try_from(group).map_err(|_| ContainerConfigError::InvalidGroup(group))?);
     }
     let own = |field: fn(&SecurityContext) -> Option<i64>| context.and_then(field);
     let pods = |field: fn(&PodSecurityContext) -> Option<i64>| pod.and_then(field);
@@ -315,7 +330,7 @@ fn run_as(
 fn security(
     context: Option<&SecurityContext>,
     pod: Option<&PodSecurityContext>,
-) -> Result<Security, String> {
+) -> Result<Security, ContainerConfigError> {
     let capabilities = context.and_then(|context| context.capabilities.as_ref());
     let flag = |field: fn(&SecurityContext) -> Option<bool>| context.and_then(field);
     let profile = context
@@ -338,11 +353,11 @@ fn security(
 }
 
 /// Resolves the seccomp profile. The default is `RuntimeDefault`: nodes have no shell, so a weaker default would have no benefit.
-fn seccomp(profile: Option<&SeccompProfile>) -> Result<Seccomp, String> {
+fn seccomp(profile: Option<&SeccompProfile>) -> Result<Seccomp, ContainerConfigError> {
     match profile.map(|profile| profile.type_.as_str()) {
         None | Some("RuntimeDefault") => Ok(Seccomp::RuntimeDefault),
         Some("Unconfined") => Ok(Seccomp::Unconfined),
-        Some(other) => Err(format!("seccomp profile of type {other} is not supported")),
+        Some(other) => Err(ContainerConfigError::UnsupportedSeccompProfile(other.to_owned())),
     }
 }
 
@@ -483,6 +498,7 @@ mod tests {
             volumes: &BTreeMap::from([("v".to_owned(), volume)]),
             memory_bytes: 1 << 30,
         })
+        .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -37,13 +37,31 @@ use crate::pod::spec;
 use crate::pods::Pods;
 use crate::volume_manager::StorageApi;
 
+pub(crate) use cdi::CdiError;
 pub use configured::DeviceResource;
-use record::{PodDevices, Records};
+pub(crate) use dra::DraError;
+pub(crate) use plugins::PluginError;
+use record::{DeviceRecordError, PodDevices, Records};
 
-/// The reason and message of the Event for a pod whose devices are not ready.
-pub(crate) struct DeviceError {
-    pub(crate) reason: &'static str,
-    pub(crate) message: String,
+/// A failure to prepare or release a pod's devices.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DeviceError {
+    #[error(transparent)]
+    Dra(#[from] DraError),
+    #[error(transparent)]
+    Plugin(#[from] PluginError),
+    #[error(transparent)]
+    Record(#[from] DeviceRecordError),
+}
+
+impl DeviceError {
+    /// The reason of the Event for a pod whose devices are not ready.
+    pub(crate) fn event_reason(&self) -> &'static str {
+        match self {
+            Self::Dra(_) => "FailedPrepareDynamicResources",
+            Self::Plugin(_) | Self::Record(_) => "FailedAllocateDevices",
+        }
+    }
 }
 
 pub(crate) struct DeviceManager {
@@ -93,7 +111,11 @@ impl DeviceManager {
             if !state.resources.contains_key(&resource.name)
                 && let Err(error) = records.add_resource(&resource.name)
             {
-                tracing::error!(resource = resource.name, error, "cannot record a device resource");
+                tracing::error!(
+                    resource = resource.name,
+                    error = error.to_string(),
+                    "cannot record a device resource"
+                );
             }
             state.configure(resource.clone());
         }
@@ -132,18 +154,17 @@ impl DeviceManager {
             return Ok(());
         }
         let _guard = self.find_lock(&uid).lock_owned().await;
-        let failed = |reason| move |message| DeviceError { reason, message };
         self.state().waiting.insert(uid.clone());
-        self.prepare_claims(pod).await.map_err(failed("FailedPrepareDynamicResources"))?;
-        self.allocate(pod).await.map_err(failed("FailedAllocateDevices"))?;
-        self.save(&uid, true).await.map_err(failed("FailedAllocateDevices"))?;
+        self.prepare_claims(pod).await?;
+        self.allocate(pod).await?;
+        self.write_record(&uid, true).await?;
         self.state().waiting.remove(&uid);
         self.start_follower(&uid);
         Ok(())
     }
 
     /// Releases the devices of a pod whose processes have exited. The caller retries on error.
-    pub(crate) async fn release(&self, uid: &str) -> Result<(), String> {
+    pub(crate) async fn release(&self, uid: &str) -> Result<(), DeviceError> {
         self.state().waiting.remove(uid);
         if !self.state().pods.contains_key(uid) {
             return Ok(());
@@ -164,7 +185,7 @@ impl DeviceManager {
         uid: &str,
         container: &Container,
         config: &mut ContainerConfig,
-    ) -> Result<(), String> {
+    ) -> Result<(), CdiError> {
         let devices = self.devices_of(uid);
         let mut cdi_names = Vec::new();
         for assignment in devices.assignments.iter().filter(|it| it.container == container.name) {
@@ -174,7 +195,7 @@ impl DeviceManager {
             edits
                 .env
                 .retain(|entry| !is_set(entry.split('=').next().unwrap_or_default().to_owned()));
-            edits.apply(config)?;
+            edits.apply(config).map_err(CdiError::PluginEdits)?;
             cdi_names.extend(&assignment.cdi_names);
         }
         let claimed = devices.claims.iter().flat_map(|claim| claim.devices_of(container));
@@ -190,11 +211,16 @@ impl DeviceManager {
         change(self.state().pods.entry(uid.to_owned()).or_default())
     }
 
+    /// Writes a pod's record for [`configured`], which only logs the error.
     async fn save(&self, uid: &str, is_ready: bool) -> Result<(), String> {
+        self.write_record(uid, is_ready).await.map_err(|error| error.to_string())
+    }
+
+    async fn write_record(&self, uid: &str, is_ready: bool) -> Result<(), DeviceRecordError> {
         let (records, devices, uid) =
             (self.records.clone(), self.update(uid, |it| it.clone()), uid.to_owned());
         let written = podium_tasks::spawn_blocking(move || records.write(&uid, devices, is_ready));
-        written.await.map_err(|error| error.to_string())?
+        written.await?
     }
 
     /// Returns the lock of a pod or a claim. That of a claim keeps one pod from preparing it while another unprepares it.

@@ -10,6 +10,19 @@ use tokio::sync::Semaphore;
 /// A lookup keeps its thread after the probe has timed out, so slow names must not take all blocking threads.
 static LOOKUPS: Semaphore = Semaphore::const_new(4);
 
+/// A failure to open a connection, in Go's wording.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DialError {
+    #[error("the pod has no IP address")]
+    NoPodAddress,
+    #[error("dial tcp: lookup {host}: {source}")]
+    Lookup { host: String, source: io::Error },
+    #[error("dial tcp: lookup {host}: no such host")]
+    NoSuchHost { host: String },
+    #[error("dial tcp {address}: connect: {}", describe_as_go(source))]
+    Connect { address: SocketAddr, source: io::Error },
+}
+
 /// A port of a host, which is a name or an IP address.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Endpoint {
@@ -23,27 +36,29 @@ impl Endpoint {
         host: Option<&str>,
         pod_address: Option<IpAddr>,
         port: u16,
-    ) -> Result<Self, String> {
+    ) -> Result<Self, DialError> {
         let host = match host.filter(|host| !host.is_empty()) {
             Some(host) => host.to_owned(),
-            None => pod_address.ok_or("the pod has no IP address")?.to_string(),
+            None => pod_address.ok_or(DialError::NoPodAddress)?.to_string(),
         };
         Ok(Self { host, port })
     }
 
     /// Tries the host's addresses in order. If none accepts, returns the first error, as Go does.
-    pub(crate) async fn connect(&self) -> Result<TcpStream, String> {
-        let unresolved = |cause: &str| format!("dial tcp: lookup {}: {cause}", self.host);
-        let addresses = self.resolve().await.map_err(|error| unresolved(&error.to_string()))?;
+    pub(crate) async fn connect(&self) -> Result<TcpStream, DialError> {
+        let addresses = self
+            .resolve()
+            .await
+            .map_err(|source| DialError::Lookup { host: self.host.clone(), source })?;
         let mut first_error = None;
         for address in addresses {
             let address = SocketAddr::new(address, self.port);
             match TcpStream::connect(address).await {
                 Ok(stream) => return Ok(stream),
-                Err(error) => first_error.get_or_insert_with(|| dial_error(address, &error)),
+                Err(source) => first_error.get_or_insert(DialError::Connect { address, source }),
             };
         }
-        Err(first_error.unwrap_or_else(|| unresolved("no such host")))
+        Err(first_error.unwrap_or_else(|| DialError::NoSuchHost { host: self.host.clone() }))
     }
 
     async fn resolve(&self) -> io::Result<Vec<IpAddr>> {
@@ -74,14 +89,13 @@ impl fmt::Display for Endpoint {
     }
 }
 
-/// Formats a connection error as Go does.
-pub(crate) fn dial_error(address: SocketAddr, error: &io::Error) -> String {
-    let cause = match error.kind() {
+/// Formats the cause of a connection error as Go does.
+fn describe_as_go(error: &io::Error) -> String {
+    match error.kind() {
         io::ErrorKind::ConnectionRefused => "connection refused".to_owned(),
         io::ErrorKind::ConnectionReset => "connection reset by peer".to_owned(),
         io::ErrorKind::HostUnreachable => "no route to host".to_owned(),
         io::ErrorKind::NetworkUnreachable => "network is unreachable".to_owned(),
         _ => error.to_string(),
-    };
-    format!("dial tcp {address}: connect: {cause}")
+    }
 }

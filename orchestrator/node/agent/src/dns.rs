@@ -15,6 +15,17 @@ const NAMESERVERS_MAX: usize = 3;
 const SEARCHES_MAX: usize = 32;
 const SEARCHES_BYTES_MAX: usize = 2048;
 
+/// A hostname that the kernel would reject.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "spec.setHostnameAsFQDN: {name} has {} characters, but a hostname may have at most {}",
+    name.len(),
+    FULL_NAME_BYTES_MAX
+)]
+pub(crate) struct HostnameTooLong {
+    name: String,
+}
+
 /// The contents of a `resolv.conf`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 struct Resolver {
@@ -145,16 +156,13 @@ pub(crate) fn hostname(pod: &Pod, cluster_domain: &str) -> String {
     }
 }
 
-/// Checks that the kernel accepts the pod's hostname. The error is a user-facing message.
-pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), String> {
+/// Checks that the kernel accepts the pod's hostname.
+pub(crate) fn check_hostname(pod: &Pod, cluster_domain: &str) -> Result<(), HostnameTooLong> {
     let name = hostname(pod, cluster_domain);
     if name.len() <= FULL_NAME_BYTES_MAX {
         return Ok(());
     }
-    Err(format!(
-        "spec.setHostnameAsFQDN: {name} has {} characters, but a hostname may have at most {FULL_NAME_BYTES_MAX}",
-        name.len()
-    ))
+    Err(HostnameTooLong { name })
 }
 
 /// Generates a pod's `/etc/hosts`. The first line matches the kubelet's, because applications and tests recognize the file by it.
@@ -269,7 +277,7 @@ mod tests {
     fn overlong_fqdn_hostname_is_rejected() {
         let check = |letters: usize| {
             let spec = json!({"subdomain": "a".repeat(letters), "setHostnameAsFQDN": true});
-            check_hostname(&pod(&spec), "cluster.local")
+            check_hostname(&pod(&spec), "cluster.local").map_err(|error| error.to_string())
         };
         assert_eq!(check(35), Ok(()));
         assert!(check(36).is_err_and(|why| why.contains("has 65 characters")));

@@ -8,6 +8,19 @@ use podium_types::k8s::api::core::v1::{
 };
 use podium_types::quantity::Quantity;
 
+/// A downward API reference that cannot be resolved.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DownwardApiError {
+    #[error("unsupported fieldPath: {0}")]
+    UnsupportedField(String),
+    #[error("unsupported container resource: {0}")]
+    UnsupportedResource(String),
+    #[error("container {0} not found")]
+    ContainerNotFound(String),
+    #[error("downwardAPI item {path} has neither fieldRef nor resourceFieldRef")]
+    NoSelector { path: String },
+}
+
 /// Downward API inputs that are not in the Pod object.
 #[derive(Debug, Clone, Default)]
 pub(crate) struct FieldInputs {
@@ -23,7 +36,7 @@ pub(crate) fn field(
     pod: &Pod,
     selector: &ObjectFieldSelector,
     facts: &FieldInputs,
-) -> Result<String, String> {
+) -> Result<String, DownwardApiError> {
     let path = selector.field_path.as_str();
     let metadata = &pod.metadata;
     let text = |value: &Option<String>| value.clone().unwrap_or_default();
@@ -36,7 +49,7 @@ pub(crate) fn field(
         let entries = match map {
             "metadata.labels" => metadata.labels.as_ref(),
             "metadata.annotations" => metadata.annotations.as_ref(),
-            _ => return Err(format!("unsupported fieldPath: {path}")),
+            _ => return Err(DownwardApiError::UnsupportedField(path.to_owned())),
         };
         return Ok(entries.and_then(|entries| entries.get(key)).cloned().unwrap_or_default());
     }
@@ -54,7 +67,7 @@ pub(crate) fn field(
         "status.hostIPs" => list(&facts.host_addresses),
         "status.podIP" => first(&facts.pod_addresses),
         "status.podIPs" => list(&facts.pod_addresses),
-        _ => return Err(format!("unsupported fieldPath: {path}")),
+        _ => return Err(DownwardApiError::UnsupportedField(path.to_owned())),
     })
 }
 
@@ -64,7 +77,7 @@ pub(crate) fn resource(
     container: &Container,
     selector: &ResourceFieldSelector,
     facts: &FieldInputs,
-) -> Result<String, String> {
+) -> Result<String, DownwardApiError> {
     let resources = container.resources.as_ref();
     let limits = resources.and_then(|resources| resources.limits.as_ref());
     let requests = resources.and_then(|resources| resources.requests.as_ref());
@@ -72,7 +85,7 @@ pub(crate) fn resource(
         Some(("limits", name)) => (limits, name),
         Some(("requests", name)) => (requests.or(limits), name),
         Some(_) | None => {
-            return Err(format!("unsupported container resource: {}", selector.resource));
+            return Err(DownwardApiError::UnsupportedResource(selector.resource.clone()));
         }
     };
     let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
@@ -157,7 +170,7 @@ mod tests {
             ..ObjectFieldSelector::default()
         };
         assert_eq!(
-            field(&pod, &selector, &facts()),
+            field(&pod, &selector, &facts()).map_err(|error| error.to_string()),
             Err("unsupported fieldPath: spec.x".to_owned())
         );
     }

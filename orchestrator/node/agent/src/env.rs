@@ -9,23 +9,40 @@ mod variables;
 use podium_types::k8s::api::core::v1::{Container, EnvFromSource, EnvVar, EnvVarSource, Pod};
 use podium_types::problem::MissingConfig;
 
-use crate::downward_api::{self, FieldInputs};
+use crate::downward_api::{self, DownwardApiError, FieldInputs};
 use crate::interface::{ObjectReader, ServiceAddress};
 use crate::pod::spec;
 use sources::Sources;
 pub(crate) use variables::{Environment, VariableError};
 
+/// A failure to build a container's environment. `podium why` parses the [`MissingConfig`] messages.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EnvError {
+    #[error(transparent)]
+    Variable(#[from] VariableError),
+    #[error(transparent)]
+    DownwardApi(#[from] DownwardApiError),
+    #[error("{}", MissingConfig::ConfigMap { name })]
+    ConfigMapNotFound { name: String },
+    #[error("{}", MissingConfig::Secret { name })]
+    SecretNotFound { name: String },
+    #[error("{}", MissingConfig::VariableKey { key, kind, namespace, name })]
+    KeyNotFound { key: String, kind: &'static str, namespace: String, name: String },
+    #[error("env {variable}: this valueFrom source is not supported")]
+    UnsupportedSource { variable: String },
+}
+
 /// Builds a container's environment.
 ///
 /// # Errors
-/// Returns the status message if a non-optional reference is missing, or the result is too large.
+/// Fails if a non-optional reference is missing, or the result is too large.
 pub(crate) fn environment(
     pod: &Pod,
     container: &Container,
     image: &[String],
     objects: &dyn ObjectReader,
     facts: &FieldInputs,
-) -> Result<Environment, String> {
+) -> Result<Environment, EnvError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     let mut environment = Environment::default();
     // As in containerd, an entry without `=` sets nothing.
@@ -81,7 +98,7 @@ fn set_from(
     environment: &mut Environment,
     source: &EnvFromSource,
     sources: &mut Sources<'_>,
-) -> Result<(), String> {
+) -> Result<(), EnvError> {
     let prefix = source.prefix.as_deref().unwrap_or_default();
     if let Some(wanted) = &source.config_map_ref {
         match sources.config_map(&wanted.name) {
@@ -91,7 +108,7 @@ fn set_from(
                 }
             }
             None if wanted.optional == Some(true) => {}
-            None => return Err(MissingConfig::ConfigMap { name: &wanted.name }.to_string()),
+            None => return Err(EnvError::ConfigMapNotFound { name: wanted.name.clone() }),
         }
     }
     if let Some(wanted) = &source.secret_ref {
@@ -105,7 +122,7 @@ fn set_from(
                 }
             }
             None if wanted.optional == Some(true) => {}
-            None => return Err(MissingConfig::Secret { name: &wanted.name }.to_string()),
+            None => return Err(EnvError::SecretNotFound { name: wanted.name.clone() }),
         }
     }
     Ok(())
@@ -119,36 +136,35 @@ fn value_from(
     source: &EnvVarSource,
     sources: &mut Sources<'_>,
     facts: &FieldInputs,
-) -> Result<Option<String>, String> {
+) -> Result<Option<String>, EnvError> {
     let namespace = pod.metadata.namespace.as_deref().unwrap_or_default();
     if let Some(selector) = &source.field_ref {
-        return downward_api::field(pod, selector, facts).map(Some);
+        return Ok(Some(downward_api::field(pod, selector, facts)?));
     }
     if let Some(selector) = &source.resource_field_ref {
         let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
         let of = match named {
             Some(name) => spec::containers(pod)
                 .find(|it| it.name == name)
-                .ok_or_else(|| format!("container {name} not found"))?,
+                .ok_or_else(|| DownwardApiError::ContainerNotFound(name.to_owned()))?,
             None => container,
         };
-        return downward_api::resource(pod, of, selector, facts).map(Some);
+        return Ok(Some(downward_api::resource(pod, of, selector, facts)?));
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);
         return match sources.config_map(&selector.name) {
             None if optional => Ok(None),
-            None => Err(MissingConfig::ConfigMap { name: &selector.name }.to_string()),
+            None => Err(EnvError::ConfigMapNotFound { name: selector.name.clone() }),
             Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
                 Some(value) => Ok(Some(value.clone())),
                 None if optional => Ok(None),
-                None => Err(MissingConfig::VariableKey {
-                    key: &selector.key,
+                None => Err(EnvError::KeyNotFound {
+                    key: selector.key.clone(),
                     kind: "ConfigMap",
-                    namespace,
-                    name: &selector.name,
-                }
-                .to_string()),
+                    namespace: namespace.to_owned(),
+                    name: selector.name.clone(),
+                }),
             },
         };
     }
@@ -156,21 +172,20 @@ fn value_from(
         let optional = selector.optional == Some(true);
         return match sources.secret(&selector.name) {
             None if optional => Ok(None),
-            None => Err(MissingConfig::Secret { name: &selector.name }.to_string()),
+            None => Err(EnvError::SecretNotFound { name: selector.name.clone() }),
             Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
                 Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
                 None if optional => Ok(None),
-                None => Err(MissingConfig::VariableKey {
-                    key: &selector.key,
+                None => Err(EnvError::KeyNotFound {
+                    key: selector.key.clone(),
                     kind: "Secret",
-                    namespace,
-                    name: &selector.name,
-                }
-                .to_string()),
+                    namespace: namespace.to_owned(),
+                    name: selector.name.clone(),
+                }),
             },
         };
     }
-    Err(format!("env {}: this valueFrom source is not supported", variable.name))
+    Err(EnvError::UnsupportedSource { variable: variable.name.clone() })
 }
 
 /// Sets the legacy service link variables, which predate cluster DNS.
@@ -245,6 +260,7 @@ mod tests {
         let image: Vec<_> = image.iter().map(|&text| text.to_owned()).collect();
         let container = pod.spec.as_ref().expect("a spec").containers.first().expect("a container");
         environment(&pod, container, &image, &FakeObjects, &FieldInputs::default())
+            .map_err(|error| error.to_string())
     }
 
     #[test]

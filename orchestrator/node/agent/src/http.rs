@@ -1,5 +1,6 @@
 //! HTTP GET client for probes and lifecycle hooks. Like the kubelet's prober, it follows redirects only to the same host.
 
+use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,16 +13,46 @@ use podium_types::k8s::api::core::v1::{Container, HTTPGetAction};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio_rustls::TlsConnector;
-use tokio_rustls::rustls::pki_types::ServerName;
+use tokio_rustls::rustls::pki_types::{InvalidDnsNameError, ServerName};
 use url::{Position, Url};
 
-use crate::dial::Endpoint;
+use crate::dial::{DialError, Endpoint};
 
 /// A chain of redirects fails after this many requests, as in the kubelet.
 const REQUESTS_MAX: usize = 10;
 
 /// Maximum size of a redirect's body that is reported in an Event.
 const BODY_BYTES_MAX: usize = 900;
+
+/// A failure to build or send a request, in the kubelet's wording.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum HttpError {
+    #[error("cannot resolve the httpGet port")]
+    UnknownPort,
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error("tls: {0}")]
+    ServerName(#[from] InvalidDnsNameError),
+    #[error("tls: {0}")]
+    Handshake(#[source] io::Error),
+    /// The path or a header is not valid in HTTP.
+    #[error(transparent)]
+    InvalidRequest(#[from] hyper::http::Error),
+    #[error(transparent)]
+    Protocol(#[from] hyper::Error),
+    #[error("stopped after {} redirects", REQUESTS_MAX)]
+    TooManyRedirects,
+    #[error("context deadline exceeded (Client.Timeout exceeded while awaiting headers)")]
+    Timeout,
+}
+
+/// A request that got no final response.
+#[derive(Debug, thiserror::Error)]
+#[error("Get \"{url}\": {source}")]
+pub(crate) struct GetError {
+    url: String,
+    source: HttpError,
+}
 
 /// The parts of a response that probes and hooks use.
 pub(crate) struct Response {
@@ -47,8 +78,8 @@ impl Request {
         action: &HTTPGetAction,
         container: &Container,
         pod_address: Option<IpAddr>,
-    ) -> Result<Self, String> {
-        let port = port_number(&action.port, container).ok_or("cannot resolve the httpGet port")?;
+    ) -> Result<Self, HttpError> {
+        let port = port_number(&action.port, container).ok_or(HttpError::UnknownPort)?;
         let endpoint = Endpoint::select(action.host.as_deref(), pod_address, port)?;
         let path = action.path.as_deref().filter(|path| !path.is_empty()).unwrap_or("/");
         let headers: Vec<_> = action
@@ -89,16 +120,11 @@ impl Request {
     }
 }
 
-/// Sends the request and returns the final response. Errors use the kubelet's wording.
-pub(crate) async fn get(request: &Request, limit: Duration) -> Result<Response, String> {
-    let answer = tokio::time::timeout(limit, follow_redirects(request.clone())).await;
-    let wrap = |cause: String| format!("Get \"{}\": {cause}", request.url());
-    match answer {
-        Ok(result) => result.map_err(wrap),
-        Err(_) => Err(wrap(
-            "context deadline exceeded (Client.Timeout exceeded while awaiting headers)".to_owned(),
-        )),
-    }
+/// Sends the request and returns the final response.
+pub(crate) async fn get(request: &Request, limit: Duration) -> Result<Response, GetError> {
+    let response = tokio::time::timeout(limit, follow_redirects(request.clone())).await;
+    let response = response.unwrap_or(Err(HttpError::Timeout));
+    response.map_err(|source| GetError { url: request.url(), source })
 }
 
 /// Resolves a port given by number or by container port name.
@@ -115,7 +141,7 @@ pub(crate) fn port_number(port: &IntOrString, container: &Container) -> Option<u
     }
 }
 
-async fn follow_redirects(mut request: Request) -> Result<Response, String> {
+async fn follow_redirects(mut request: Request) -> Result<Response, HttpError> {
     for _ in 0..REQUESTS_MAX {
         let response = send(&request).await?;
         match response.location.as_deref().and_then(|location| request.redirected(location)) {
@@ -123,18 +149,16 @@ async fn follow_redirects(mut request: Request) -> Result<Response, String> {
             None => return Ok(response),
         }
     }
-    Err(format!("stopped after {REQUESTS_MAX} redirects"))
+    Err(HttpError::TooManyRedirects)
 }
 
-async fn send(request: &Request) -> Result<Response, String> {
+async fn send(request: &Request) -> Result<Response, HttpError> {
     let stream = request.endpoint.connect().await?;
     if request.tls {
-        let name = ServerName::try_from(request.endpoint.host.clone())
-            .map_err(|error| format!("tls: {error}"))?;
+        let name = ServerName::try_from(request.endpoint.host.clone())?;
         // As with the kubelet, probes do not verify the certificate.
         let connector = TlsConnector::from(Arc::new(TrustStore::skip_verify().client_config()));
-        let stream =
-            connector.connect(name, stream).await.map_err(|error| format!("tls: {error}"))?;
+        let stream = connector.connect(name, stream).await.map_err(HttpError::Handshake)?;
         exchange(request, stream).await
     } else {
         exchange(request, stream).await
@@ -144,9 +168,9 @@ async fn send(request: &Request) -> Result<Response, String> {
 async fn exchange(
     request: &Request,
     stream: impl AsyncRead + AsyncWrite + Send + Unpin + 'static,
-) -> Result<Response, String> {
+) -> Result<Response, HttpError> {
     let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream));
-    let (mut sender, connection) = handshake.await.map_err(|error| error.to_string())?;
+    let (mut sender, connection) = handshake.await?;
     // Dropping the set closes the connection, also on a timeout.
     let mut driver = tokio::task::JoinSet::new();
     driver.spawn(connection);
@@ -160,8 +184,8 @@ async fn exchange(
     for (name, value) in &request.headers {
         builder = builder.header(name, value);
     }
-    let message = builder.body(Empty::<Bytes>::new()).map_err(|error| error.to_string())?;
-    let response = sender.send_request(message).await.map_err(|error| error.to_string())?;
+    let message = builder.body(Empty::<Bytes>::new())?;
+    let response = sender.send_request(message).await?;
     let status = response.status().as_u16();
     let location = (response.headers().get("location"))
         .filter(|_| matches!(status, 301..=303 | 307 | 308))

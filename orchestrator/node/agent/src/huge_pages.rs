@@ -16,6 +16,17 @@ const SIZES: [(&str, &str, u64); 4] = [
     ("hugepages-32Mi", "32MB", 32 << 10),
 ];
 
+/// An `emptyDir` medium that does not select exactly one of the page sizes that the pod requests.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum PageSizeError {
+    #[error("emptyDir medium {medium}: the pod requests no such huge pages")]
+    NotRequested { medium: String },
+    #[error(
+        "emptyDir medium {medium}: the pod requests several page sizes; name one, as in HugePages-2Mi"
+    )]
+    Ambiguous { medium: String },
+}
+
 /// The bytes that the kernel has reserved for each of [`SIZES`].
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
 pub(crate) struct HugePages([u64; SIZES.len()]);
@@ -84,17 +95,15 @@ impl HugePages {
 }
 
 /// Returns the page size in bytes for an `emptyDir` with the medium `HugePages` or `HugePages-<size>`.
-pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, String> {
+pub(crate) fn page_size(pod: &Pod, medium: &str) -> Result<i64, PageSizeError> {
     let requests = podium_pod_lifecycle::resources::pod_requests(pod);
     let named = huge_page_bytes(&medium.replacen("HugePages", "hugepages", 1));
     let sizes = requests.iter().filter_map(|(name, _)| huge_page_bytes(name));
     match sizes.filter(|size| medium == "HugePages" || named == Some(*size)).collect::<Vec<_>>()[..]
     {
         [size] => Ok(size),
-        [] => Err(format!("emptyDir medium {medium}: the pod requests no such huge pages")),
-        _ => Err(format!(
-            "emptyDir medium {medium}: the pod requests several page sizes; name one, as in HugePages-2Mi"
-        )),
+        [] => Err(PageSizeError::NotRequested { medium: medium.to_owned() }),
+        _ => Err(PageSizeError::Ambiguous { medium: medium.to_owned() }),
     }
 }
 

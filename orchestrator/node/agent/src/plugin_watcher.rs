@@ -23,8 +23,10 @@ use tokio::io::AsyncReadExt as _;
 use tokio::net::unix::pipe::Receiver;
 use tokio::task::JoinHandle;
 
+use crate::devices::{DraError, PluginError};
 use crate::disk_usage;
 use crate::host::Host;
+use crate::volume_manager::CsiRegistrationError;
 
 /// The registration directory, relative to the kubelet root.
 const SOCKETS: &str = "plugins_registry";
@@ -35,6 +37,22 @@ pub(crate) const BACKOFF_INITIAL: Duration = Duration::from_millis(100);
 pub(crate) const BACKOFF_MAX: Duration = Duration::from_secs(60);
 /// Timeout for plugin registration calls. They do no work, so only an overloaded node comes near it.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A failure to register a plugin.
+#[derive(Debug, thiserror::Error)]
+enum RegistrationError {
+    /// A gRPC call failed, with this message from [`Service`].
+    #[error("{0}")]
+    Call(String),
+    #[error(transparent)]
+    Csi(CsiRegistrationError),
+    #[error(transparent)]
+    Dra(DraError),
+    #[error(transparent)]
+    DevicePlugin(PluginError),
+    #[error("plugins of the type {0:.64} are not supported")]
+    UnsupportedType(String),
+}
 
 /// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
 pub(crate) type Socket = (PathBuf, u64, i64, i64);
@@ -95,36 +113,46 @@ fn scan(directory: &Path, changes: &Receiver) -> Vec<Socket> {
 async fn register(host: Arc<Host>, socket: Socket) {
     let mut wait = BACKOFF_INITIAL;
     while let Err(error) = attempt(&host, &socket).await {
+        let error = error.to_string();
         tracing::debug!(socket = %socket.0.display(), error, "plugin registration failed; will retry");
         tokio::time::sleep(wait).await;
         wait = BACKOFF_MAX.min(wait.saturating_mul(2));
     }
 }
 
-async fn attempt(host: &Host, socket: &Socket) -> Result<(), String> {
+async fn attempt(host: &Host, socket: &Socket) -> Result<(), RegistrationError> {
     let service = Service {
         socket: socket.0.clone(),
         name: "pluginregistration.Registration",
         timeout: CALL_TIMEOUT,
     };
-    let info: PluginInfo = service.call("GetInfo", InfoRequest::new()).await?;
+    let info: PluginInfo =
+        service.call("GetInfo", InfoRequest::new()).await.map_err(RegistrationError::Call)?;
     let endpoint = match info.endpoint.trim_start_matches("unix://") {
         "" => socket.0.clone(),
         path => PathBuf::from(path),
     };
     let result = match info.type_.as_str() {
-        "CSIPlugin" => host.claims.register_driver(socket, &info, endpoint).await,
-        "DRAPlugin" => host.devices.register_driver(socket, &info, endpoint),
-        "DevicePlugin" => {
-            host.devices.register_plugin(&info.name, &info.supported_versions, endpoint)
+        "CSIPlugin" => host
+            .claims
+            .register_driver(socket, &info, endpoint)
+            .await
+            .map_err(RegistrationError::Csi),
+        "DRAPlugin" => {
+            host.devices.register_driver(socket, &info, endpoint).map_err(RegistrationError::Dra)
         }
-        other => Err(format!("plugins of the type {other:.64} are not supported")),
+        "DevicePlugin" => host
+            .devices
+            .register_plugin(&info.name, &info.supported_versions, endpoint)
+            .map_err(RegistrationError::DevicePlugin),
+        other => Err(RegistrationError::UnsupportedType(other.to_owned())),
     };
     let mut status = RegistrationStatus { plugin_registered: result.is_ok(), ..Default::default() };
     if let Err(error) = &result {
-        tracing::warn!(socket = %socket.0.display(), error, "cannot register a plugin");
-        status.error.clone_from(error);
+        status.error = error.to_string();
+        tracing::warn!(socket = %socket.0.display(), error = status.error, "cannot register a plugin");
     }
-    let _: RegistrationStatusResponse = service.call("NotifyRegistrationStatus", status).await?;
+    let _: RegistrationStatusResponse =
+        service.call("NotifyRegistrationStatus", status).await.map_err(RegistrationError::Call)?;
     result
 }

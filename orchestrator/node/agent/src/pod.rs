@@ -131,7 +131,7 @@ impl PodEffects {
                 PodEvent::SandboxStarted
             }
             Ok(None) => PodEvent::SandboxStarted,
-            Err(message) => PodEvent::SandboxFailed { message },
+            Err(error) => PodEvent::SandboxFailed { message: error.to_string() },
         }
     }
 
@@ -142,7 +142,7 @@ impl PodEffects {
                 drain(listener).await;
                 PodEvent::SandboxStopped
             }
-            Err(message) => PodEvent::TeardownFailed { message },
+            Err(error) => PodEvent::TeardownFailed { message: error.to_string() },
         }
     }
 

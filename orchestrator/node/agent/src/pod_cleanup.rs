@@ -6,29 +6,48 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
+use tokio::task::JoinError;
+
+use crate::devices::DeviceError;
 use crate::host::Host;
 use crate::interface::PodRef;
 use crate::logs::deleted_pods;
-use crate::remove_dir;
-use crate::volumes::VolumeDirs;
+use crate::remove_dir::{self, RemovalError};
+use crate::volume_manager::BlockReason;
+use crate::volumes::{VolumeDirs, VolumeError};
 
 /// Initial and maximum retry backoff. Most failures clear quickly, and persistent ones need an operator.
 const BACKOFF_INITIAL: Duration = Duration::from_secs(1);
 const BACKOFF_MAX: Duration = Duration::from_secs(300);
+
+/// A failed step of a pod's cleanup.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CleanupError {
+    #[error(transparent)]
+    ManagedVolume(#[from] BlockReason),
+    #[error(transparent)]
+    Device(#[from] DeviceError),
+    #[error(transparent)]
+    LocalVolume(#[from] VolumeError),
+    #[error(transparent)]
+    Removal(#[from] RemovalError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// Cleans up a deleted pod in the background, retrying until it succeeds.
 pub(crate) fn clear(host: Arc<Host>, pod: PodRef) {
     podium_tasks::spawn(async move {
         let mut wait = BACKOFF_INITIAL;
         while let Err(error) = clear_once(&host, &pod).await {
-            tracing::warn!(%pod, error, "cannot clean up a deleted pod; will retry");
+            tracing::warn!(%pod, error = error.to_string(), "cannot clean up a deleted pod; will retry");
             tokio::time::sleep(wait).await;
             wait = BACKOFF_MAX.min(wait.saturating_mul(2));
         }
     });
 }
 
-async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
+async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), CleanupError> {
     host.claims.release(&pod.uid).await?;
     host.devices.release(&pod.uid).await?;
     let (host, pod) = (Arc::clone(host), pod.clone());
@@ -36,15 +55,15 @@ async fn clear_once(host: &Arc<Host>, pod: &PodRef) -> Result<(), String> {
         remove_data(&host, &pod.uid)?;
         remove_logs_and_record(&host, &pod)
     });
-    removed.await.unwrap_or_else(|error| Err(error.to_string()))
+    removed.await?
 }
 
 /// Removes a pod's local volumes, writable container layers and runtime directory. Blocks.
-pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
+pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), CleanupError> {
     let folders = VolumeDirs::of(&host.config, uid);
     host.tokens.forget(uid);
     host.certificates.forget(uid);
-    host.volumes.tear_down(&folders).map_err(|error| error.to_string())?;
+    host.volumes.tear_down(&folders)?;
     for folder in ["containers", "etc"] {
         remove(&folders.pod.join(folder))?;
     }
@@ -52,7 +71,7 @@ pub(crate) fn remove_data(host: &Host, uid: &str) -> Result<(), String> {
 }
 
 /// Archives a pod's logs and removes its record. Blocks.
-pub(crate) fn remove_logs_and_record(host: &Host, pod: &PodRef) -> Result<(), String> {
+pub(crate) fn remove_logs_and_record(host: &Host, pod: &PodRef) -> Result<(), CleanupError> {
     let logs = host.config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid);
     if let Err(error) = deleted_pods::keep(&logs, &host.config.kept_log_dir(), SystemTime::now()) {
         tracing::warn!(%pod, %error, "cannot archive the logs of a deleted pod");
@@ -61,6 +80,6 @@ pub(crate) fn remove_logs_and_record(host: &Host, pod: &PodRef) -> Result<(), St
     remove(&host.config.pod_dir(&pod.uid))
 }
 
-fn remove(folder: &Path) -> Result<(), String> {
-    remove_dir::remove(folder, &[]).map_err(|error| error.to_string())
+fn remove(folder: &Path) -> Result<(), CleanupError> {
+    Ok(remove_dir::remove(folder, &[])?)
 }

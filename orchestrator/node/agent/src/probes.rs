@@ -63,7 +63,7 @@ async fn by_command(command: &[String], target: &Target<'_>, limit: Duration) ->
 async fn by_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -> ProbeOutcome {
     let request = match http::Request::from_action(action, target.container, target.address) {
         Ok(request) => request,
-        Err(message) => return ProbeOutcome::Unknown(message),
+        Err(error) => return ProbeOutcome::Unknown(error.to_string()),
     };
     match http::get(&request, limit).await {
         Ok(http::Response { status, body, .. }) => match status {
@@ -73,7 +73,7 @@ async fn by_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -
             }
             _ => ProbeOutcome::Failure(format!("HTTP probe failed with statuscode: {status}")),
         },
-        Err(message) => ProbeOutcome::Failure(message),
+        Err(error) => ProbeOutcome::Failure(error.to_string()),
     }
 }
 
@@ -88,11 +88,11 @@ async fn by_tcp(
     };
     let endpoint = match Endpoint::select(host, target.address, port) {
         Ok(endpoint) => endpoint,
-        Err(message) => return ProbeOutcome::Unknown(message),
+        Err(error) => return ProbeOutcome::Unknown(error.to_string()),
     };
     match tokio::time::timeout(limit, endpoint.connect()).await {
         Ok(Ok(_)) => ProbeOutcome::Success,
-        Ok(Err(message)) => ProbeOutcome::Failure(message),
+        Ok(Err(error)) => ProbeOutcome::Failure(error.to_string()),
         Err(_) => ProbeOutcome::Failure(format!("dial tcp {endpoint}: i/o timeout")),
     }
 }

@@ -9,6 +9,19 @@ use serde_json::{Value, json};
 
 use crate::interface::ObjectReader;
 
+/// A failure to select a pod's runtime.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RuntimeClassError {
+    #[error("RuntimeClass {class:?} not found")]
+    NotFound { class: String },
+    #[error(
+        "no runtime for the handler {handler:?} of RuntimeClass {class:?} is configured; add one with `podium image build --extension`"
+    )]
+    UnknownHandler { handler: String, class: String },
+    #[error("cannot select the handler {handler:?}: {source}")]
+    Link { handler: String, source: io::Error },
+}
+
 /// Returns the RuntimeClass handlers that the OS image's extensions add.
 fn external_handlers() -> Vec<String> {
     let entries = fs::read_dir(runtimes::DIRECTORY).into_iter().flatten().flatten();
@@ -27,19 +40,21 @@ pub fn runtime_handlers() -> Value {
 
 /// Records the pod's runtime handler in the directory of a shim that is about to start. A missing handler is an error, and never falls back
 /// to another runtime.
-pub(crate) fn select(objects: &dyn ObjectReader, pod: &Pod, dir: &Path) -> Result<(), String> {
+pub(crate) fn select(
+    objects: &dyn ObjectReader,
+    pod: &Pod,
+    dir: &Path,
+) -> Result<(), RuntimeClassError> {
     let class = pod.spec.as_ref().and_then(|spec| spec.runtime_class_name.as_deref());
     let Some(class) = class.filter(|name| !name.is_empty()) else { return Ok(()) };
     let handler = objects
         .runtime_handler(class)
-        .ok_or_else(|| format!("RuntimeClass {class:?} not found"))?;
+        .ok_or_else(|| RuntimeClassError::NotFound { class: class.to_owned() })?;
     if runtimes::BUILT_IN.contains(&handler.as_str()) {
         return Ok(());
     }
     if !external_handlers().contains(&handler) {
-        return Err(format!(
-            "no runtime for the handler {handler:?} of RuntimeClass {class:?} is configured; add one with `podium image build --extension`"
-        ));
+        return Err(RuntimeClassError::UnknownHandler { handler, class: class.to_owned() });
     }
     match std::os::unix::fs::symlink(
         Path::new(runtimes::DIRECTORY).join(&handler),
@@ -47,6 +62,6 @@ pub(crate) fn select(objects: &dyn ObjectReader, pod: &Pod, dir: &Path) -> Resul
     ) {
         // A new sandbox keeps the runtime of the previous one.
         Err(error) if error.kind() == io::ErrorKind::AlreadyExists => Ok(()),
-        linked => linked.map_err(|error| format!("cannot select the handler {handler:?}: {error}")),
+        linked => linked.map_err(|source| RuntimeClassError::Link { handler, source }),
     }
 }

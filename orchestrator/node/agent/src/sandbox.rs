@@ -10,11 +10,12 @@ use std::time::Duration;
 use jiff::Timestamp;
 use podium_pod_lifecycle::Exit;
 use podium_shim_protocol::{ExitRecord, PodConfig, WallTime, paths, record};
+use tokio::task::JoinError;
 
-use crate::cgroup;
+use crate::cgroup::{self, CgroupError};
 use crate::interface::{BoxFuture, LaunchError, ShimLauncher};
 use crate::mounts::{self, Mount};
-use crate::remove_dir;
+use crate::remove_dir::{self, RemovalError};
 use crate::shim::Shim;
 
 /// Timeout for starting a shim. Executing it and creating its mounts take seconds under emulation.
@@ -25,6 +26,21 @@ const KILL_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// Polling interval for conditions that have no notification.
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A failure to tear down a sandbox.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum SandboxError {
+    #[error("{}", describe(.0))]
+    Cgroup(#[from] CgroupError),
+    #[error("timed out waiting for the pod's processes to exit after SIGKILL")]
+    KillTimeout,
+    #[error(transparent)]
+    ListMounts(io::Error),
+    #[error(transparent)]
+    Removal(#[from] RemovalError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// The production launcher, which starts shims as processes.
 #[derive(Debug, Clone)]
@@ -67,7 +83,7 @@ impl ShimLauncher for ProcessLauncher {
 }
 
 /// Terminates a pod's shim and all of its processes, in any state.
-pub(crate) async fn terminate(dir: &Path, group: &Path) -> Result<(), String> {
+pub(crate) async fn terminate(dir: &Path, group: &Path) -> Result<(), SandboxError> {
     let shim = Shim::at(dir);
     if shim.stop_pod().await.is_ok() {
         wait_for(KILL_TIMEOUT, || async {
@@ -81,25 +97,27 @@ pub(crate) async fn terminate(dir: &Path, group: &Path) -> Result<(), String> {
 }
 
 /// Kills a pod's remaining processes and removes the shim's files and mounts.
-pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), String> {
-    cgroup::kill(group).map_err(|error| describe(&error))?;
+pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), SandboxError> {
+    cgroup::kill(group)?;
     if !wait_for(KILL_TIMEOUT, || async { !cgroup::is_populated(group) }).await {
-        return Err("timed out waiting for the pod's processes to exit after SIGKILL".to_owned());
+        return Err(SandboxError::KillTimeout);
     }
-    cgroup::remove(group).map_err(|error| describe(&error))?;
+    cgroup::remove(group)?;
     let dir = dir.to_owned();
-    let cleared = podium_tasks::spawn_blocking(move || {
-        let ours = shims_mounts(&dir).map_err(|error| error.to_string())?;
-        for folder in ["containers", "shm"] {
-            remove_dir::remove(&dir.join(folder), &ours).map_err(|error| error.to_string())?;
-        }
-        // Remove the configuration last, because it proves ownership of the mounts.
-        for file in [paths::socket(&dir), paths::pid_file(&dir), paths::pod_config(&dir)] {
-            let _absent = fs::remove_file(file);
-        }
-        Ok(())
-    });
-    cleared.await.unwrap_or_else(|error| Err(error.to_string()))
+    podium_tasks::spawn_blocking(move || remove_shim_files(&dir)).await?
+}
+
+/// Removes a shim's files and mounts. Blocks.
+fn remove_shim_files(dir: &Path) -> Result<(), SandboxError> {
+    let shim_mounts = shims_mounts(dir).map_err(SandboxError::ListMounts)?;
+    for folder in ["containers", "shm"] {
+        remove_dir::remove(&dir.join(folder), &shim_mounts)?;
+    }
+    // Remove the configuration last, because it proves ownership of the mounts.
+    for file in [paths::socket(dir), paths::pid_file(dir), paths::pod_config(dir)] {
+        let _absent = fs::remove_file(file);
+    }
+    Ok(())
 }
 
 /// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there, including host

@@ -6,6 +6,7 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::io;
 use std::path::Path;
 use std::sync::{Mutex, PoisonError};
 
@@ -17,20 +18,32 @@ use crate::sandbox::describe;
 /// (up to just over one billion), and below those that programs read as negative.
 const IDS: std::ops::Range<u32> = 0x7000_0000..0x8000_0000;
 
+/// A failure to allocate an ID range.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum IdRangeError {
+    #[error(transparent)]
+    ListPods(io::Error),
+    /// A shim configuration cannot be read or written.
+    #[error("{}", describe(.0))]
+    Record(#[from] record::RecordError),
+    #[error("the node has no free ID range for a user namespace")]
+    Exhausted,
+}
+
 /// Writes a shim configuration with an ID range that no other pod in `run_dir` uses. Blocks.
-pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), String> {
+pub(crate) fn write_with_ids(run_dir: &Path, config: PodConfig) -> Result<(), IdRangeError> {
     static ALLOCATION_LOCK: Mutex<()> = Mutex::new(());
     let _alone = ALLOCATION_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     let mut taken = BTreeSet::new();
-    for entry in fs::read_dir(run_dir).map_err(|error| describe(&error))? {
-        let path = paths::pod_config(&entry.map_err(|error| describe(&error))?.path());
-        let other: Option<PodConfig> = record::read(&path).map_err(|error| describe(&error))?;
+    for entry in fs::read_dir(run_dir).map_err(IdRangeError::ListPods)? {
+        let path = paths::pod_config(&entry.map_err(IdRangeError::ListPods)?.path());
+        let other: Option<PodConfig> = record::read(&path)?;
         taken.extend(other.and_then(|other| other.first_host_id));
     }
     let free = IDS.step_by(POD_IDS as usize).find(|first| !taken.contains(first));
-    let first_host_id = Some(free.ok_or("the node has no free ID range for a user namespace")?);
+    let first_host_id = Some(free.ok_or(IdRangeError::Exhausted)?);
     let path = paths::pod_config(&run_dir.join(&config.uid));
-    record::write(&path, &PodConfig { first_host_id, ..config }).map_err(|error| describe(&error))
+    Ok(record::write(&path, &PodConfig { first_host_id, ..config })?)
 }
 
 #[cfg(test)]

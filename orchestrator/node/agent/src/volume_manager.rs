@@ -49,6 +49,7 @@ use crate::config::AgentConfig;
 use crate::host::AgentEnv;
 use crate::volumes::{PublishedVolume, PublishedVolumes};
 
+pub(crate) use csi::CsiRegistrationError;
 use driver::VolumeDriver;
 use reconciler::VolumeReconciler;
 use record::{MountProgress, Record, Records, VolumeId};
@@ -161,7 +162,7 @@ impl VolumeManager {
     }
 
     /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries on error.
-    pub(crate) async fn release(&self, uid: &str) -> Result<(), String> {
+    pub(crate) async fn release(&self, uid: &str) -> Result<(), BlockReason> {
         {
             let mut table = self.table();
             table.pending_lookups.remove(uid);
@@ -170,7 +171,7 @@ impl VolumeManager {
                 entry.wake.notify_one();
             }
         }
-        self.wait(&Step::Unpublish(uid.to_owned())).await.map_err(BlockReason::into_message)
+        self.wait(&Step::Unpublish(uid.to_owned())).await
     }
 
     /// Handles an object change by waking the reconcilers and pods that have read the object.
@@ -207,8 +208,8 @@ impl VolumeManager {
             self.env.storage.view(key)
         };
         let found = source::find(&requester.pod, volume, &get);
-        let found =
-            found.map_err(|why| BlockReason::from(why).during("MountVolume.SetUp", name))?;
+        let found = found
+            .map_err(|error| BlockReason::from_error(error).during("MountVolume.SetUp", name))?;
         Ok(found.record(&self.root))
     }
 

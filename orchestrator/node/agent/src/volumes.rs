@@ -32,7 +32,8 @@ use thiserror::Error;
 
 use crate::certificates::Certificates;
 use crate::config::AgentConfig;
-use crate::downward_api::FieldInputs;
+use crate::downward_api::{DownwardApiError, FieldInputs};
+use crate::huge_pages::PageSizeError;
 use crate::interface::ObjectReader;
 use crate::remove_dir::{self, RemovalError};
 use crate::tokens::Tokens;
@@ -56,6 +57,10 @@ pub(crate) enum VolumeError {
     /// The volume spec is invalid.
     #[error("{0}")]
     Invalid(String),
+    #[error(transparent)]
+    DownwardApi(#[from] DownwardApiError),
+    #[error(transparent)]
+    PageSize(#[from] PageSizeError),
     #[error(
         "the pod's Secret and projected volumes exceed its memory limit of {limit_bytes} bytes"
     )]
@@ -73,6 +78,16 @@ pub(crate) enum VolumeError {
     /// The volume could not be removed completely.
     #[error(transparent)]
     Removal(#[from] RemovalError),
+}
+
+/// A failure to set up a pod's local volumes, in the format of the kubelet's Event.
+#[derive(Debug, Error)]
+pub(crate) enum SetUpError {
+    #[error("MountVolume.SetUp failed for volume \"{volume}\" : {source}")]
+    Volume { volume: String, source: VolumeError },
+    /// The record of the pod's volumes cannot be written.
+    #[error(transparent)]
+    Record(VolumeError),
 }
 
 fn failed(action: &'static str, path: &Path) -> impl FnOnce(io::Error) -> VolumeError {
@@ -129,23 +144,22 @@ impl Volumes {
         Self { drivers }
     }
 
-    /// Prepares and publishes a pod's local volumes. Errors use the format of the kubelet's Event.
+    /// Prepares and publishes a pod's local volumes.
     pub(crate) fn set_up(
         &self,
         pod: &Pod,
         dirs: &VolumeDirs,
         facts: &FieldInputs,
-    ) -> Result<PublishedVolumes, String> {
-        let of = |volume: &Volume, error: &VolumeError| {
-            format!("MountVolume.SetUp failed for volume \"{}\" : {error}", volume.name)
-        };
+    ) -> Result<PublishedVolumes, SetUpError> {
+        let failed =
+            |volume: &Volume, source| SetUpError::Volume { volume: volume.name.clone(), source };
         let mut wanted = Vec::new();
         for volume in volumes_of(pod) {
-            wanted.push((volume, self.driver_of(volume).map_err(|error| of(volume, &error))?));
+            wanted.push((volume, self.driver_of(volume).map_err(|error| failed(volume, error))?));
         }
         let mut records = VolumeRecords::open(&dirs.pod);
         let names = wanted.iter().map(|(volume, driver)| (volume.name.as_str(), driver.name()));
-        records.add(names).map_err(|error| error.to_string())?;
+        records.add(names).map_err(SetUpError::Record)?;
         let mut published = PublishedVolumes::new();
         let budget = FileBudget::new(pod);
         for (volume, driver) in wanted {
@@ -155,7 +169,7 @@ impl Volumes {
             let shown = driver
                 .prepare(&request, &mut local)
                 .and_then(|()| driver.publish(&request, &mut local))
-                .map_err(|error| of(volume, &error))?;
+                .map_err(|error| failed(volume, error))?;
             published.insert(volume.name.clone(), shown);
         }
         Ok(published)

@@ -78,7 +78,7 @@ impl Fixture {
         self.signer.state().answer = answer;
         drop(get());
         sleep(Duration::from_secs(seconds)).await;
-        get().map(|credential| credential.key)
+        get().map(|credential| credential.key).map_err(|error| error.to_string())
     }
 }
 

@@ -3,6 +3,7 @@
 //! Drivers write spec files while they prepare a device, so the files are read for each container that names a device.
 
 use std::collections::BTreeSet;
+use std::ffi::OsStr;
 use std::fs;
 use std::io;
 use std::os::unix::fs::{DirBuilderExt as _, PermissionsExt as _};
@@ -18,6 +19,56 @@ use crate::disk_usage;
 
 /// The directory for device nodes that CDI specs define only by major and minor number. Other file systems are mounted with `nodev`.
 const CREATED_NODES: &str = "/dev/cdi";
+
+/// A failure to add devices to a container's configuration.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CdiError {
+    /// `unreadable_specs` describes the skipped files, because one of them may define the device.
+    #[error("cannot resolve CDI device {name}: {source}{unreadable_specs}")]
+    Resolve { name: String, source: ResolveError, unreadable_specs: String },
+    #[error("cannot apply the containerEdits of {}: {source}", path.display())]
+    SpecEdits { path: PathBuf, source: EditError },
+    /// The edits came from a device plugin and not from a spec file.
+    #[error(transparent)]
+    PluginEdits(EditError),
+}
+
+/// The reason why a name does not identify one CDI device.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ResolveError {
+    #[error("the name does not have the form vendor/class=device")]
+    InvalidName,
+    #[error("no spec file defines it")]
+    Undefined,
+    #[error("both {} and {} define it", first.display(), second.display())]
+    Ambiguous { first: PathBuf, second: PathBuf },
+}
+
+/// A container edit that cannot be applied.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum EditError {
+    #[error(transparent)]
+    Decode(#[from] serde_json::Error),
+    #[error("env: {0:?} does not have the form NAME=value")]
+    InvalidVariable(String),
+    #[error("cannot create the device node {path}: {source}")]
+    CreateNode { path: String, source: io::Error },
+    #[error(
+        "cannot mount {host_path:?} on {container_path:?}: only bind mounts between absolute paths are supported"
+    )]
+    RelativeMount { host_path: String, container_path: String },
+}
+
+/// An unreadable spec file.
+#[derive(Debug, thiserror::Error)]
+enum SpecError {
+    #[error(transparent)]
+    Read(#[from] io::Error),
+    #[error(transparent)]
+    Json(#[from] serde_json::Error),
+    #[error(transparent)]
+    Yaml(#[from] Box<serde_saphyr::Error>),
+}
 
 /// The changes that give a container a device. This type and its parts are stored in device records.
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
@@ -74,28 +125,31 @@ pub(super) fn inject(
     directories: &[PathBuf],
     names: &[&String],
     config: &mut ContainerConfig,
-) -> Result<(), String> {
+) -> Result<(), CdiError> {
     if names.is_empty() {
         return Ok(());
     }
-    let (files, errors) = read_specs(directories);
+    let (files, unreadable_specs) = read_specs(directories);
     let mut applied = BTreeSet::new();
-    for name in names {
-        let (file, device) = resolve(&files, name)
-            .map_err(|why| format!("cannot resolve CDI device {name}: {why}{errors}"))?;
+    for &name in names {
+        let (file, device) = resolve(&files, name).map_err(|source| CdiError::Resolve {
+            name: name.clone(),
+            source,
+            unreadable_specs: unreadable_specs.clone(),
+        })?;
         for (part, owner) in [(None, &file.spec), (Some(name), device)] {
             if applied.insert((&file.path, part)) {
-                let edits = Option::<ContainerEdits>::deserialize(&owner["containerEdits"]);
-                let result = edits
-                    .map_err(|error| error.to_string())
-                    .and_then(|it| it.unwrap_or_default().apply(config));
-                result.map_err(|why| {
-                    format!("cannot apply the containerEdits of {}: {why}", file.path.display())
-                })?;
+                apply_edits(&owner["containerEdits"], config)
+                    .map_err(|source| CdiError::SpecEdits { path: file.path.clone(), source })?;
             }
         }
     }
     Ok(())
+}
+
+/// Applies the `containerEdits` of a spec or a device, which are null if it has none.
+fn apply_edits(edits: &Value, config: &mut ContainerConfig) -> Result<(), EditError> {
+    Option::<ContainerEdits>::deserialize(edits)?.unwrap_or_default().apply(config)
 }
 
 /// Returns the readable CDI specs, and a description of the unreadable ones. One vendor's broken file does not affect other devices.
@@ -103,34 +157,45 @@ fn read_specs(directories: &[PathBuf]) -> (Vec<SpecFile>, String) {
     let (mut files, mut errors) = (Vec::new(), Vec::new());
     for (priority, directory) in directories.iter().enumerate() {
         for (_, path) in disk_usage::entries(directory).filter(|(_, path)| path.is_file()) {
-            let parse: fn(&str) -> Result<Value, String> = match path
-                .extension()
-                .and_then(|it| it.to_str())
-            {
-                Some("json") => |text| serde_json::from_str(text).map_err(|it| it.to_string()),
-                Some("yaml") => |text| serde_saphyr::from_str(text).map_err(|it| it.to_string()),
+            let spec = match path.extension().and_then(OsStr::to_str) {
+                Some("json") => read_json(&path),
+                Some("yaml") => read_yaml(&path),
                 _ => continue,
             };
-            match fs::read_to_string(&path).map_err(|it| it.to_string()).and_then(|it| parse(&it)) {
+            match spec {
                 Ok(spec) => files.push(SpecFile { priority, path, spec }),
-                Err(why) => errors.push(format!("; cannot read {}: {why:.200}", path.display())),
+                Err(error) => {
+                    // The precision truncates only a string.
+                    let cause = error.to_string();
+                    errors.push(format!("; cannot read {}: {cause:.200}", path.display()));
+                }
             }
         }
     }
     (files, errors.concat())
 }
 
-fn resolve<'a>(files: &'a [SpecFile], name: &str) -> Result<(&'a SpecFile, &'a Value), String> {
-    let (kind, name) =
-        name.split_once('=').ok_or("the name does not have the form vendor/class=device")?;
+fn read_json(path: &Path) -> Result<Value, SpecError> {
+    Ok(serde_json::from_str(&fs::read_to_string(path)?)?)
+}
+
+fn read_yaml(path: &Path) -> Result<Value, SpecError> {
+    Ok(serde_saphyr::from_str(&fs::read_to_string(path)?).map_err(Box::new)?)
+}
+
+fn resolve<'a>(
+    files: &'a [SpecFile],
+    name: &str,
+) -> Result<(&'a SpecFile, &'a Value), ResolveError> {
+    let (kind, name) = name.split_once('=').ok_or(ResolveError::InvalidName)?;
     let mut definitions =
         files.iter().rev().filter(|it| it.spec["kind"] == kind).filter_map(|file| {
             Some((file, file.spec["devices"].as_array()?.iter().find(|it| it["name"] == name)?))
         });
-    let (file, device) = definitions.next().ok_or("no spec file defines it")?;
+    let (file, device) = definitions.next().ok_or(ResolveError::Undefined)?;
     match definitions.find(|(other, _)| other.priority == file.priority) {
         Some((other, _)) => {
-            Err(format!("both {} and {} define it", file.path.display(), other.path.display()))
+            Err(ResolveError::Ambiguous { first: file.path.clone(), second: other.path.clone() })
         }
         None => Ok((file, device)),
     }
@@ -138,18 +203,17 @@ fn resolve<'a>(files: &'a [SpecFile], name: &str) -> Result<(&'a SpecFile, &'a V
 
 impl ContainerEdits {
     /// Applies the edits. Each replaces an earlier variable of the same name, or an earlier device or mount at the same path.
-    pub(super) fn apply(self, config: &mut ContainerConfig) -> Result<(), String> {
+    pub(super) fn apply(self, config: &mut ContainerConfig) -> Result<(), EditError> {
         for entry in &self.env {
-            let (name, value) = entry
-                .split_once('=')
-                .ok_or_else(|| format!("env: {entry:?} does not have the form NAME=value"))?;
+            let (name, value) =
+                entry.split_once('=').ok_or_else(|| EditError::InvalidVariable(entry.clone()))?;
             config.env.retain(|(existing, _)| existing != name);
             config.env.push((name.to_owned(), value.to_owned()));
         }
         for node in self.device_nodes {
             let source = node
                 .source()
-                .map_err(|error| format!("cannot create the device node {}: {error}", node.path))?;
+                .map_err(|source| EditError::CreateNode { path: node.path.clone(), source })?;
             let DeviceNode { path, permissions, .. } = node;
             // The shim creates nodes only below /dev.
             if !Path::new(&path).starts_with("/dev") {
@@ -209,12 +273,13 @@ impl DeviceNode {
 }
 
 impl Mount {
-    fn apply(self, config: &mut ContainerConfig) -> Result<(), String> {
+    fn apply(self, config: &mut ContainerConfig) -> Result<(), EditError> {
         let Self { host_path: source, container_path: destination, options } = self;
         if !source.starts_with('/') || !destination.starts_with('/') {
-            return Err(format!(
-                "cannot mount {source:?} on {destination:?}: only bind mounts between absolute paths are supported"
-            ));
+            return Err(EditError::RelativeMount {
+                host_path: source,
+                container_path: destination,
+            });
         }
         let has = |names: [&str; 2]| options.iter().any(|it| names.contains(&it.as_str()));
         let propagation = if has(["slave", "rslave"]) {
@@ -267,7 +332,9 @@ devices:
         }
         let names: Vec<_> = devices.iter().map(|it| format!("example.com/gpu={it}")).collect();
         let mut config = ContainerConfig::default();
-        inject(&directories, &names.iter().collect::<Vec<_>>(), &mut config).map(|()| config)
+        inject(&directories, &names.iter().collect::<Vec<_>>(), &mut config)
+            .map(|()| config)
+            .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -14,9 +14,10 @@ use podium_types::kind::resources;
 use podium_types::object::{self, list_at};
 
 use super::DeviceManager;
-use super::record::{PreparedClaim, PreparedDevice};
+use super::record::{DeviceRecordError, PreparedClaim, PreparedDevice};
 use crate::interface::PodRef;
 use crate::plugin_watcher::Socket;
+use crate::volume_manager::StorageError;
 
 /// The supported versions of the DRA gRPC service, the preferred one first. They use the same messages.
 const SERVICES: [(&str, &str); 2] = [
@@ -25,6 +26,41 @@ const SERVICES: [(&str, &str); 2] = [
 ];
 /// Timeout for calls to a DRA driver. Matches the kubelet's, which drivers are designed for.
 const CALL_TIMEOUT: Duration = Duration::from_secs(45);
+
+/// A failure to register a driver, or to prepare or unprepare a pod's claims.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DraError {
+    #[error("supported_versions: {0:?} does not include v1.DRAPlugin")]
+    UnsupportedVersions(Vec<String>),
+    #[error("the ResourceClaim for {entry} is not created yet")]
+    ClaimNotCreated { entry: String },
+    #[error("cannot prepare ResourceClaim {claim}: {source}")]
+    Prepare { claim: String, source: ClaimError },
+    #[error("cannot unprepare ResourceClaim {claim}: {source}")]
+    Unprepare { claim: String, source: ClaimError },
+}
+
+/// The reason why one ResourceClaim cannot be prepared or unprepared.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ClaimError {
+    #[error(transparent)]
+    Read(#[from] StorageError),
+    #[error("it does not exist")]
+    NotFound,
+    #[error("it is not allocated and reserved for this pod")]
+    NotReserved,
+    #[error("DRA driver {driver} is not registered")]
+    DriverNotRegistered { driver: String },
+    #[error(transparent)]
+    Record(#[from] DeviceRecordError),
+    /// A gRPC call failed, with this message from [`Service`].
+    #[error("{0}")]
+    Call(String),
+    #[error("driver {driver}: {message:.700}")]
+    Refused { driver: String, message: String },
+    #[error("driver {driver} returned no result for it")]
+    NoResult { driver: String },
+}
 
 pub(super) struct Driver {
     name: String,
@@ -38,13 +74,11 @@ impl DeviceManager {
         registration: &Socket,
         info: &PluginInfo,
         socket: PathBuf,
-    ) -> Result<(), String> {
+    ) -> Result<(), DraError> {
         let versions = &info.supported_versions;
         let supported =
             SERVICES.into_iter().find(|(version, _)| versions.iter().any(|it| it == version));
-        let (_, name) = supported.ok_or_else(|| {
-            format!("supported_versions: {versions:?} does not include v1.DRAPlugin")
-        })?;
+        let (_, name) = supported.ok_or_else(|| DraError::UnsupportedVersions(versions.clone()))?;
         let service = Service { socket, name, timeout: CALL_TIMEOUT };
         self.deregister_driver(registration);
         self.state().drivers.push(Driver {
@@ -61,12 +95,12 @@ impl DeviceManager {
         self.state().drivers.retain(|it| it.registration != *registration);
     }
 
-    pub(super) async fn prepare_claims(&self, pod: &Pod) -> Result<(), String> {
+    pub(super) async fn prepare_claims(&self, pod: &Pod) -> Result<(), DraError> {
         let owner = PodRef::of(pod);
         let entries = pod.spec.as_ref().and_then(|it| it.resource_claims.as_deref());
         for entry in entries.unwrap_or_default() {
             let Some(name) = claim_name(pod, entry)? else { continue };
-            let failed = |why| format!("cannot prepare ResourceClaim {name}: {why}");
+            let failed = |source| DraError::Prepare { claim: name.to_owned(), source };
             for claim in self.read_claim(&owner, &entry.name, name).await.map_err(failed)? {
                 self.prepare_claim(&owner.uid, claim).await.map_err(failed)?;
             }
@@ -81,12 +115,11 @@ impl DeviceManager {
         pod: &PodRef,
         entry: &str,
         name: &str,
-    ) -> Result<Vec<PreparedClaim>, String> {
+    ) -> Result<Vec<PreparedClaim>, ClaimError> {
         let key = ObjectKey::new(resources::RESOURCE_CLAIMS, &pod.namespace, name);
-        let claim =
-            self.api.read(&key).await.map_err(|it| it.to_string())?.ok_or("it does not exist")?;
+        let claim = self.api.read(&key).await?.ok_or(ClaimError::NotFound)?;
         if !list_at(&claim, &["status", "reservedFor"]).iter().any(|it| it["uid"] == *pod.uid) {
-            return Err("it is not allocated and reserved for this pod".to_owned());
+            return Err(ClaimError::NotReserved);
         }
         let results = list_at(&claim, &["status", "allocation", "devices", "results"]);
         let drivers: BTreeSet<&str> =
@@ -103,20 +136,20 @@ impl DeviceManager {
     }
 
     /// Asks the driver to prepare a ResourceClaim. The call is idempotent, so each pod that shares the claim makes it.
-    async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), String> {
+    async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), ClaimError> {
         let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
         let service = self.driver(&claim.driver)?;
         self.update(uid, |pod| {
             pod.claims.retain(|it| !is_same(it, &claim) || it.entry != claim.entry);
             pod.claims.push(claim.clone());
         });
-        self.save(uid, false).await?;
+        self.write_record(uid, false).await?;
         let request = api::NodePrepareResourcesRequest {
             claims: vec![reference(&claim)],
             ..Default::default()
         };
         let mut response: api::NodePrepareResourcesResponse =
-            service.call("NodePrepareResources", request).await?;
+            service.call("NodePrepareResources", request).await.map_err(ClaimError::Call)?;
         let result = response.claims.remove(&claim.uid);
         check(&claim, result.as_ref().map(|it| &*it.error))?;
         let devices = result.unwrap_or_default().devices.into_iter().map(|it| PreparedDevice {
@@ -133,7 +166,7 @@ impl DeviceManager {
         Ok(())
     }
 
-    pub(super) async fn unprepare_claims(&self, uid: &str) -> Result<(), String> {
+    pub(super) async fn unprepare_claims(&self, uid: &str) -> Result<(), DraError> {
         while let Some(claim) = self.devices_of(uid).claims.pop() {
             let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
             let users = self
@@ -145,41 +178,41 @@ impl DeviceManager {
                 .count();
             if users == 1 {
                 let result = self.unprepare_claim(&claim).await;
-                result.map_err(|why| {
-                    format!("cannot unprepare ResourceClaim {}: {why}", claim.name)
-                })?;
+                result.map_err(|source| DraError::Unprepare { claim: claim.name, source })?;
             }
             self.update(uid, |pod| pod.claims.pop());
         }
         Ok(())
     }
 
-    async fn unprepare_claim(&self, claim: &PreparedClaim) -> Result<(), String> {
+    async fn unprepare_claim(&self, claim: &PreparedClaim) -> Result<(), ClaimError> {
         let request = api::NodeUnprepareResourcesRequest {
             claims: vec![reference(claim)],
             ..Default::default()
         };
-        let response: api::NodeUnprepareResourcesResponse =
-            self.driver(&claim.driver)?.call("NodeUnprepareResources", request).await?;
+        let response: api::NodeUnprepareResourcesResponse = self
+            .driver(&claim.driver)?
+            .call("NodeUnprepareResources", request)
+            .await
+            .map_err(ClaimError::Call)?;
         check(claim, response.claims.get(&claim.uid).map(|it| &*it.error))
     }
 
-    fn driver(&self, name: &str) -> Result<Service, String> {
+    fn driver(&self, name: &str) -> Result<Service, ClaimError> {
         let service =
             self.state().drivers.iter().rfind(|it| it.name == name).map(|it| it.service.clone());
-        service.ok_or_else(|| format!("DRA driver {name} is not registered"))
+        service.ok_or_else(|| ClaimError::DriverNotRegistered { driver: name.to_owned() })
     }
 }
 
 /// Returns the name of the ResourceClaim for an entry of `spec.resourceClaims`, or `None` if the pod's status says that it needs none.
-fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, String> {
+fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'a str>, DraError> {
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
     }
     let mut statuses = pod.status.iter().flat_map(|it| it.resource_claim_statuses.iter().flatten());
     let status = statuses.find(|it| it.name == entry.name);
-    let status =
-        status.ok_or_else(|| format!("the ResourceClaim for {} is not created yet", entry.name))?;
+    let status = status.ok_or_else(|| DraError::ClaimNotCreated { entry: entry.name.clone() })?;
     Ok(status.resource_claim_name.as_deref())
 }
 
@@ -193,10 +226,12 @@ fn reference(claim: &PreparedClaim) -> api::Claim {
 }
 
 /// Checks the `error` field of a driver's result for a claim.
-fn check(claim: &PreparedClaim, error: Option<&str>) -> Result<(), String> {
+fn check(claim: &PreparedClaim, error: Option<&str>) -> Result<(), ClaimError> {
     match error {
         Some("") => Ok(()),
-        Some(error) => Err(format!("driver {}: {error:.700}", claim.driver)),
-        None => Err(format!("driver {} returned no result for it", claim.driver)),
+        Some(message) => {
+            Err(ClaimError::Refused { driver: claim.driver.clone(), message: message.to_owned() })
+        }
+        None => Err(ClaimError::NoResult { driver: claim.driver.clone() }),
     }
 }

@@ -17,7 +17,7 @@ use podium_types::requirements::is_extended;
 use tokio::task::AbortHandle;
 
 use super::cdi::{ContainerEdits, DeviceNode, Mount};
-use super::record::Assignment;
+use super::record::{Assignment, DeviceRecordError};
 use super::{DeviceManager, DeviceResource, State};
 use crate::interface::PodRef;
 use crate::node::NodeFacts;
@@ -26,6 +26,44 @@ use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX};
 const VERSION: &str = "v1beta1";
 /// Timeout for calls to a device plugin. Matches the kubelet's for PreStartContainer, the slowest call.
 const CALL_TIMEOUT: Duration = Duration::from_secs(30);
+
+/// A failure to register or watch a device plugin, or to give a container its devices.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PluginError {
+    #[error("version: {0:?} is not supported; use {version}", version = VERSION)]
+    UnsupportedVersions(Vec<String>),
+    #[error("resource_name: {0:?} is not an extended resource name, such as example.com/gpu")]
+    InvalidResourceName(String),
+    #[error("resource_name: {0} is defined by machine.devices in the machine config")]
+    ResourceInMachineConfig(String),
+    /// A gRPC call failed, with this message from [`Service`].
+    #[error("{0}")]
+    Call(String),
+    #[error(transparent)]
+    Watch(#[from] GrpcError),
+    #[error(transparent)]
+    Record(#[from] DeviceRecordError),
+    #[error("cannot allocate {resource} for container {container}: {source}")]
+    Allocate { resource: String, container: String, source: AssignError },
+    #[error("the device for {resource} is unplugged, or machine.devices no longer selects it")]
+    Unplugged { resource: String },
+    #[error("the device plugin for {resource} is not running")]
+    NotRunning { resource: String },
+}
+
+/// The reason why a container gets no devices of a resource.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum AssignError {
+    #[error("its device plugin is not running, and machine.devices does not define it")]
+    NoProvider,
+    #[error("not enough healthy devices: requested {requested}, available {available}")]
+    NotEnoughDevices { requested: usize, available: usize },
+    /// A gRPC call failed, with this message from [`Service`].
+    #[error("{0}")]
+    Call(String),
+    #[error("the device plugin's Allocate response has no container_responses")]
+    EmptyResponse,
+}
 
 /// An extended resource that belongs to a device plugin or to the machine config.
 #[derive(Default)]
@@ -77,7 +115,10 @@ pub(super) fn handler(manager: Arc<DeviceManager>, directory: PathBuf) -> Handle
         let request: api::RegisterRequest = decode(request)?;
         let socket = directory.join(request.endpoint.trim_start_matches('/'));
         let result = manager.register_plugin(&request.resource_name, &[request.version], socket);
-        result.map_err(|message| GrpcError::Status { code: INVALID_ARGUMENT, message })?;
+        result.map_err(|error| GrpcError::Status {
+            code: INVALID_ARGUMENT,
+            message: error.to_string(),
+        })?;
         Ok(encode(&Empty::new()))
     })
 }
@@ -89,19 +130,15 @@ impl DeviceManager {
         name: &str,
         versions: &[String],
         socket: PathBuf,
-    ) -> Result<(), String> {
+    ) -> Result<(), PluginError> {
         if !versions.iter().any(|it| it == VERSION) {
-            return Err(format!("version: {versions:?} is not supported; use {VERSION}"));
+            return Err(PluginError::UnsupportedVersions(versions.to_vec()));
         }
         if !is_extended(name) || !names::qualified_name(name).is_empty() {
-            return Err(format!(
-                "resource_name: {name:?} is not an extended resource name, such as example.com/gpu"
-            ));
+            return Err(PluginError::InvalidResourceName(name.to_owned()));
         }
         if self.is_configured(name) {
-            return Err(format!(
-                "resource_name: {name} is defined by machine.devices in the machine config"
-            ));
+            return Err(PluginError::ResourceInMachineConfig(name.to_owned()));
         }
         let service = Service { socket, name: "v1beta1.DevicePlugin", timeout: CALL_TIMEOUT };
         let mut state = self.state();
@@ -123,6 +160,7 @@ impl DeviceManager {
         while wait < BACKOFF_MAX || service.socket.exists() {
             let error = self.list_and_watch(&name, &service).await.err();
             if wait == BACKOFF_INITIAL {
+                let error = error.as_ref().map(PluginError::to_string);
                 tracing::warn!(resource = name, error, "device plugin disconnected");
             }
             self.update_resource(&name, |resource| resource.plugin = None);
@@ -132,16 +170,20 @@ impl DeviceManager {
         self.update_resource(&name, |resource| resource.devices.clear());
     }
 
-    async fn list_and_watch(&self, name: &str, service: &Service) -> Result<(), String> {
-        let options = service.call("GetDevicePluginOptions", Empty::new()).await?;
+    async fn list_and_watch(&self, name: &str, service: &Service) -> Result<(), PluginError> {
+        let options = service
+            .call("GetDevicePluginOptions", Empty::new())
+            .await
+            .map_err(PluginError::Call)?;
         let plugin = Plugin { service: service.clone(), options };
         let (records, resource) = (self.records.clone(), name.to_owned());
         podium_tasks::spawn_blocking(move || records.add_resource(&resource))
             .await
-            .map_err(|it| it.to_string())??;
-        let mut lists = service.open("ListAndWatch", encode(&Empty::new())).await?;
-        while let Some(list) = lists.message().await.map_err(|it| it.to_string())? {
-            let list: api::ListAndWatchResponse = decode(&list).map_err(|it| it.to_string())?;
+            .map_err(DeviceRecordError::Task)??;
+        let mut lists =
+            service.open("ListAndWatch", encode(&Empty::new())).await.map_err(PluginError::Call)?;
+        while let Some(list) = lists.message().await? {
+            let list: api::ListAndWatchResponse = decode(&list)?;
             self.update_resource(name, |resource| {
                 resource.plugin = Some(plugin.clone());
                 resource.devices = list.devices.into_iter().map(|it| (it.ID.clone(), it)).collect();
@@ -177,7 +219,7 @@ impl DeviceManager {
     }
 
     /// Assigns devices to each container, in start order. Extended resources that never had a plugin need no devices.
-    pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), String> {
+    pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), PluginError> {
         let (uid, mut exited) = (PodRef::of(pod).uid, Vec::new());
         let containers: Vec<&Container> = crate::pod::spec::containers(pod).collect();
         let init =
@@ -199,8 +241,10 @@ impl DeviceManager {
                         later,
                     };
                     let result = self.assign(&request).await;
-                    result.map_err(|why| {
-                        format!("cannot allocate {resource} for container {container}: {why}")
+                    result.map_err(|source| PluginError::Allocate {
+                        resource: resource.clone(),
+                        container: container.to_owned(),
+                        source,
                     })?;
                 }
             }
@@ -214,12 +258,11 @@ impl DeviceManager {
         Ok(())
     }
 
-    async fn assign(&self, request: &Request<'_>) -> Result<(), String> {
+    async fn assign(&self, request: &Request<'_>) -> Result<(), AssignError> {
         if self.is_configured(request.resource) {
             return self.state().reserve(request, &[]).map(drop);
         }
-        let missing = "its device plugin is not running, and machine.devices does not define it";
-        let plugin = self.plugin(request.resource).ok_or(missing)?;
+        let plugin = self.plugin(request.resource).ok_or(AssignError::NoProvider)?;
         let (held, free) = self.state().candidates(request)?;
         let mut preferred = Vec::new();
         if plugin.options.get_preferred_allocation_available && held.len() < request.count {
@@ -229,11 +272,9 @@ impl DeviceManager {
         let container_requests =
             vec![api::ContainerAllocateRequest { devices_ids, ..Default::default() }];
         let call = api::AllocateRequest { container_requests, ..Default::default() };
-        let mut response: api::AllocateResponse = plugin.service.call("Allocate", call).await?;
-        let response = response
-            .container_responses
-            .pop()
-            .ok_or("the device plugin's Allocate response has no container_responses")?;
+        let mut response: api::AllocateResponse =
+            plugin.service.call("Allocate", call).await.map_err(AssignError::Call)?;
+        let response = response.container_responses.pop().ok_or(AssignError::EmptyResponse)?;
         self.update(request.pod_uid, |pod| {
             if let Some(reserved) = pod.assignments.last_mut() {
                 (reserved.cdi_names, reserved.edits) = (cdi_names(&response), edits(response));
@@ -243,23 +284,23 @@ impl DeviceManager {
     }
 
     /// Checks that the container's configured devices are present, and calls PreStartContainer on the plugins that require it.
-    pub(crate) async fn pre_start(&self, uid: &str, container: &str) -> Result<(), String> {
+    pub(crate) async fn pre_start(&self, uid: &str, container: &str) -> Result<(), PluginError> {
         if let Some(resource) = self.state().find_missing(uid, container) {
-            return Err(format!(
-                "the device for {resource} is unplugged, or machine.devices no longer selects it"
-            ));
+            return Err(PluginError::Unplugged { resource });
         }
         for assignment in self.devices_of(uid).assignments {
             if assignment.container == container && assignment.needs_pre_start {
-                let missing =
-                    || format!("the device plugin for {} is not running", assignment.resource);
+                let missing = || PluginError::NotRunning { resource: assignment.resource.clone() };
                 let plugin = self.plugin(&assignment.resource).ok_or_else(missing)?;
                 let request = api::PreStartContainerRequest {
                     devices_ids: assignment.ids,
                     ..Default::default()
                 };
-                let _: api::PreStartContainerResponse =
-                    plugin.service.call("PreStartContainer", request).await?;
+                let _: api::PreStartContainerResponse = plugin
+                    .service
+                    .call("PreStartContainer", request)
+                    .await
+                    .map_err(PluginError::Call)?;
             }
         }
         Ok(())
@@ -277,7 +318,7 @@ impl DeviceManager {
 impl State {
     /// Returns the healthy devices that a container may use, as two lists: those that its pod already holds (the container's own first),
     /// and the free ones.
-    fn candidates(&self, request: &Request<'_>) -> Result<(Vec<String>, Vec<String>), String> {
+    fn candidates(&self, request: &Request<'_>) -> Result<(Vec<String>, Vec<String>), AssignError> {
         let (mut taken, mut own, mut reusable) =
             (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
         for (uid, pod) in &self.pods {
@@ -295,11 +336,10 @@ impl State {
         let resource = self.resources.get(request.resource);
         let mut available = resource.map(|resource| resource.list_free(&taken)).unwrap_or_default();
         if available.len() < request.count {
-            return Err(format!(
-                "not enough healthy devices: requested {}, available {}",
-                request.count,
-                available.len()
-            ));
+            return Err(AssignError::NotEnoughDevices {
+                requested: request.count,
+                available: available.len(),
+            });
         }
         available.sort_by_key(|it| !own.contains(it));
         Ok(available.into_iter().partition(|it| own.contains(it) || reusable.contains(it)))
@@ -311,7 +351,7 @@ impl State {
         &mut self,
         request: &Request<'_>,
         preferred: &[String],
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, AssignError> {
         let (held, mut free) = self.candidates(request)?;
         let preferred: BTreeSet<&String> = preferred.iter().collect();
         free.sort_by_key(|it| !preferred.contains(it));
@@ -337,7 +377,7 @@ impl Plugin {
         held: Vec<String>,
         free: Vec<String>,
         count: usize,
-    ) -> Result<Vec<String>, String> {
+    ) -> Result<Vec<String>, AssignError> {
         let container_requests = vec![api::ContainerPreferredAllocationRequest {
             available_deviceIDs: [held.clone(), free].concat(),
             must_include_deviceIDs: held,
@@ -345,8 +385,11 @@ impl Plugin {
             ..Default::default()
         }];
         let request = api::PreferredAllocationRequest { container_requests, ..Default::default() };
-        let mut response: api::PreferredAllocationResponse =
-            self.service.call("GetPreferredAllocation", request).await?;
+        let mut response: api::PreferredAllocationResponse = self
+            .service
+            .call("GetPreferredAllocation", request)
+            .await
+            .map_err(AssignError::Call)?;
         Ok(response.container_responses.pop().unwrap_or_default().deviceIDs)
     }
 }

@@ -8,12 +8,13 @@
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
-use std::io::ErrorKind;
+use std::io::{self, ErrorKind};
 use std::path::{Path, PathBuf};
 
 use podium_shim_protocol::record;
 use podium_types::k8s::api::core::v1::Container;
 use serde::{Deserialize, Serialize};
+use tokio::task::JoinError;
 
 use super::cdi::ContainerEdits;
 use crate::config::AgentConfig;
@@ -21,6 +22,19 @@ use crate::disk_usage;
 use crate::sandbox::describe;
 
 const FILE: &str = "devices";
+
+/// A failure to write or remove a record or a marker file.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DeviceRecordError {
+    #[error("cannot create {}: {source}", path.display())]
+    Create { path: PathBuf, source: io::Error },
+    #[error("{}", describe(.0))]
+    Write(#[from] record::RecordError),
+    #[error("cannot remove {}: {source}", path.display())]
+    Remove { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 #[derive(Serialize, Deserialize)]
 enum VersionedRecord {
@@ -120,12 +134,11 @@ impl Records {
         uid: &str,
         devices: PodDevices,
         is_ready: bool,
-    ) -> Result<(), String> {
+    ) -> Result<(), DeviceRecordError> {
         let directory = self.pods.join(uid);
         fs::create_dir_all(&directory)
-            .map_err(|error| format!("cannot create {}: {error}", directory.display()))?;
-        record::write(&directory.join(FILE), &VersionedRecord::V1(devices))
-            .map_err(|error| describe(&error))?;
+            .map_err(|source| DeviceRecordError::Create { path: directory.clone(), source })?;
+        record::write(&directory.join(FILE), &VersionedRecord::V1(devices))?;
         if is_ready { touch(&self.ready, uid) } else { Ok(()) }
     }
 
@@ -133,11 +146,11 @@ impl Records {
         self.ready.join(uid).exists()
     }
 
-    pub(super) fn clear_ready(&self, uid: &str) -> Result<(), String> {
+    pub(super) fn clear_ready(&self, uid: &str) -> Result<(), DeviceRecordError> {
         remove(&self.ready.join(uid))
     }
 
-    pub(super) fn remove(&self, uid: &str) -> Result<(), String> {
+    pub(super) fn remove(&self, uid: &str) -> Result<(), DeviceRecordError> {
         remove(&self.pods.join(uid).join(FILE))
     }
 
@@ -145,21 +158,21 @@ impl Records {
         disk_usage::entries(&self.resources).map(|(name, _)| name.replace('~', "/"))
     }
 
-    pub(super) fn add_resource(&self, name: &str) -> Result<(), String> {
+    pub(super) fn add_resource(&self, name: &str) -> Result<(), DeviceRecordError> {
         touch(&self.resources, &name.replace('/', "~"))
     }
 }
 
-fn touch(directory: &Path, name: &str) -> Result<(), String> {
+fn touch(directory: &Path, name: &str) -> Result<(), DeviceRecordError> {
     let path = directory.join(name);
     let created = fs::create_dir_all(directory).and_then(|()| File::create(&path)?.sync_all());
-    created.map_err(|error| format!("cannot create {}: {error}", path.display()))
+    created.map_err(|source| DeviceRecordError::Create { path, source })
 }
 
-fn remove(path: &Path) -> Result<(), String> {
+fn remove(path: &Path) -> Result<(), DeviceRecordError> {
     match fs::remove_file(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => {
-            Err(format!("cannot remove {}: {error}", path.display()))
+        Err(source) if source.kind() != ErrorKind::NotFound => {
+            Err(DeviceRecordError::Remove { path: path.to_owned(), source })
         }
         _ => Ok(()),
     }

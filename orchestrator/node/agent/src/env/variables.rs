@@ -16,13 +16,6 @@ pub(crate) enum VariableError {
     Missing(Vec<String>),
 }
 
-/// The message for the container's status.
-impl From<VariableError> for String {
-    fn from(error: VariableError) -> Self {
-        error.to_string()
-    }
-}
-
 /// Ordered environment variables with unique names.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(crate) struct Environment {

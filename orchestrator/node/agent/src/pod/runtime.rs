@@ -8,6 +8,7 @@ mod resize;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io;
 use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -15,17 +16,58 @@ use std::sync::{Arc, Mutex, PoisonError};
 use podium_pod_lifecycle::{Instance, PodCommand, PodEvent};
 use podium_shim_protocol::{self as protocol, paths};
 use podium_types::k8s::api::core::v1::Pod;
-use tokio::sync::Notify;
+use tokio::sync::{AcquireError, Notify};
+use tokio::task::JoinError;
 
-use crate::devices::DeviceError;
+use crate::container;
+use crate::dns::{self, HostnameTooLong};
 use crate::host::Host;
-use crate::interface::{PodRef, PulledImage};
-use crate::sandbox::{self, describe};
-use crate::shim::{Shim, Subscription};
+use crate::interface::{LaunchError, NetworkError, PodRef, PulledImage};
+use crate::pod_cleanup::{self, CleanupError};
+use crate::runtime_class::{self, RuntimeClassError};
+use crate::sandbox::{self, SandboxError, describe};
+use crate::shim::{Shim, ShimError, Subscription};
 use crate::streams::StreamError;
+use crate::user_namespaces::{self, IdRangeError};
 use crate::volume_manager::BlockReason;
-use crate::volumes::{PublishedVolumes, VolumeDirs};
-use crate::{container, dns, pod_cleanup, runtime_class, user_namespaces};
+use crate::volumes::{PublishedVolumes, SetUpError, VolumeDirs, VolumeError};
+use etc_files::EtcFileError;
+
+/// A failed command for a pod's sandbox, network or local volumes.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CommandError {
+    #[error(transparent)]
+    SetUpVolumes(SetUpError),
+    #[error(transparent)]
+    RefreshVolumes(VolumeError),
+    #[error(transparent)]
+    Hostname(#[from] HostnameTooLong),
+    /// The node is stopping and starts no more sandboxes.
+    #[error(transparent)]
+    Stopping(#[from] AcquireError),
+    #[error(transparent)]
+    ClearSandbox(#[from] SandboxError),
+    #[error(transparent)]
+    CreateDir(io::Error),
+    #[error(transparent)]
+    RuntimeClass(#[from] RuntimeClassError),
+    #[error(transparent)]
+    EtcFile(#[from] EtcFileError),
+    #[error(transparent)]
+    IdRange(#[from] IdRangeError),
+    #[error("{}", describe(.0))]
+    WriteShimConfig(#[from] protocol::record::RecordError),
+    #[error(transparent)]
+    Launch(#[from] LaunchError),
+    #[error("{}", describe(.0))]
+    Shim(#[from] ShimError),
+    #[error("the pod has no sandbox")]
+    NoSandbox,
+    #[error(transparent)]
+    Network(#[from] NetworkError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// A pod's runtime state on this node.
 pub(crate) struct PodRuntime {
@@ -115,9 +157,10 @@ impl PodRuntime {
             PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
                 Ok(()) => match self.host.devices.prepare(&self.pod()).await {
                     Ok(()) => PodEvent::VolumesReady,
-                    Err(DeviceError { reason, message }) => {
-                        PodEvent::DevicesFailed { reason, message }
-                    }
+                    Err(error) => PodEvent::DevicesFailed {
+                        reason: error.event_reason(),
+                        message: error.to_string(),
+                    },
                 },
                 Err(BlockReason::Failed(message) | BlockReason::InProgress(message)) => {
                     PodEvent::VolumesFailed { message }
@@ -128,15 +171,15 @@ impl PodRuntime {
             }),
             PodCommand::AttachNetwork => Some(match self.attach_network().await {
                 Ok(addresses) => PodEvent::NetworkAttached { addresses },
-                Err(message) => PodEvent::NetworkFailed { message },
+                Err(error) => PodEvent::NetworkFailed { message: error.to_string() },
             }),
             PodCommand::DetachNetwork => Some(match self.detach_network().await {
                 Ok(()) => PodEvent::NetworkDetached,
-                Err(message) => PodEvent::TeardownFailed { message },
+                Err(error) => PodEvent::TeardownFailed { message: error.to_string() },
             }),
             PodCommand::RemoveVolumes => Some(match self.remove_volumes().await {
                 Ok(()) => PodEvent::VolumesRemoved,
-                Err(message) => PodEvent::TeardownFailed { message },
+                Err(error) => PodEvent::TeardownFailed { message: error.to_string() },
             }),
             PodCommand::InspectImage { container, image } => {
                 Some(self.inspect_image(container, &image).await)
@@ -185,7 +228,7 @@ impl PodRuntime {
     }
 
     async fn prepare_volumes(self: &Arc<Self>) -> Result<(), BlockReason> {
-        self.pin_volume_images().await?;
+        self.pin_volume_images().await.map_err(BlockReason::from_error)?;
         let runtime = Arc::clone(self);
         let volumes = self
             .blocking(move || {
@@ -193,16 +236,20 @@ impl PodRuntime {
                 let facts = runtime
                     .host
                     .field_inputs(runtime.known(|known| known.running.addresses.clone()));
-                runtime.host.volumes.set_up(&pod, &runtime.volume_dirs(), &facts)
+                let volumes = runtime.host.volumes.set_up(&pod, &runtime.volume_dirs(), &facts);
+                volumes.map_err(CommandError::SetUpVolumes)
             })
-            .await?;
+            .await
+            .map_err(BlockReason::from_error)?;
         // Store these volumes now, so that they are refreshed even if the PVC volumes fail.
         self.known(|known| known.volumes = volumes);
         let pod = self.pod();
         let claimed = tokio::select! {
             biased;
             claimed = self.host.claims.provide(&pod) => claimed?,
-            () = self.deleted.notified() => return Err("the pod is being deleted".to_owned().into()),
+            () = self.deleted.notified() => {
+                return Err(BlockReason::Failed("the pod is being deleted".to_owned()));
+            }
         };
         self.known(|known| known.volumes.extend(claimed));
         Ok(())
@@ -221,11 +268,11 @@ impl PodRuntime {
                     .field_inputs(runtime.known(|known| known.running.addresses.clone()));
                 let refreshed =
                     runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_dirs(), &facts);
-                refreshed.map_err(|error| error.to_string())
+                refreshed.map_err(CommandError::RefreshVolumes)
             })
             .await;
         if let Err(error) = refreshed {
-            tracing::warn!(pod = %self.name, error, "cannot refresh the pod's volumes");
+            tracing::warn!(pod = %self.name, error = error.to_string(), "cannot refresh the pod's volumes");
         }
     }
 
@@ -233,7 +280,7 @@ impl PodRuntime {
     pub(crate) async fn start_sandbox(
         self: &Arc<Self>,
         listening: bool,
-    ) -> Result<Option<(protocol::PodStatus, Subscription)>, String> {
+    ) -> Result<Option<(protocol::PodStatus, Subscription)>, CommandError> {
         let shim = self.shim();
         if let Ok(status) = shim.status().await
             && status.uid == self.name.uid
@@ -242,68 +289,64 @@ impl PodRuntime {
             if listening {
                 return Ok(None);
             }
-            return shim.subscribe().await.map(Some).map_err(|error| describe(&error));
+            return Ok(Some(shim.subscribe().await?));
         }
         dns::check_hostname(&self.pod(), &self.host.config.cluster_domain)?;
-        let _permit = self.host.starts.acquire().await.map_err(|error| error.to_string())?;
+        let _permit = self.host.starts.acquire().await?;
         sandbox::clear(&self.dir(), &self.group()).await?;
         let runtime = Arc::clone(self);
-        self.blocking(move || {
-            let pids_max = runtime.host.capacity.pod_pids(&runtime.host.config);
-            let config = container::pod_config(&runtime.host.config, &runtime.pod(), pids_max);
-            fs::create_dir_all(runtime.dir()).map_err(|error| error.to_string())?;
-            runtime_class::select(&*runtime.host.env.objects, &runtime.pod(), &runtime.dir())?;
-            fs::create_dir_all(runtime.log_dir()).map_err(|error| error.to_string())?;
-            runtime.write_etc_files().map_err(|error| error.to_string())?;
-            if runtime.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
-                return user_namespaces::write_with_ids(&runtime.host.config.run_dir, config);
-            }
-            let path = paths::pod_config(&runtime.dir());
-            protocol::record::write(&path, &config).map_err(|error| describe(&error))
-        })
-        .await?;
-        self.host.env.launcher.launch(&self.dir()).await.map_err(|error| error.to_string())?;
-        let (status, subscription) = shim.subscribe().await.map_err(|error| describe(&error))?;
+        self.blocking(move || runtime.write_sandbox_files()).await?;
+        self.host.env.launcher.launch(&self.dir()).await?;
+        let (status, subscription) = shim.subscribe().await?;
         self.known(|known| known.running.shim_pid = Some(status.pid));
         Ok(Some((status, subscription)))
     }
 
-    async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, String> {
+    /// Creates the directories, `/etc` files and shim configuration of a new sandbox. Blocks.
+    fn write_sandbox_files(&self) -> Result<(), CommandError> {
+        let pids_max = self.host.capacity.pod_pids(&self.host.config);
+        let config = container::pod_config(&self.host.config, &self.pod(), pids_max);
+        fs::create_dir_all(self.dir()).map_err(CommandError::CreateDir)?;
+        runtime_class::select(&*self.host.env.objects, &self.pod(), &self.dir())?;
+        fs::create_dir_all(self.log_dir()).map_err(CommandError::CreateDir)?;
+        self.write_etc_files()?;
+        if self.pod().spec.as_ref().and_then(|spec| spec.host_users) == Some(false) {
+            user_namespaces::write_with_ids(&self.host.config.run_dir, config)?;
+        } else {
+            protocol::record::write(&paths::pod_config(&self.dir()), &config)?;
+        }
+        Ok(())
+    }
+
+    async fn attach_network(self: &Arc<Self>) -> Result<Vec<IpAddr>, CommandError> {
         let addresses = if self.is_host_network() {
             self.host.addresses.borrow().clone()
         } else {
-            let pid = self.known(|known| known.running.shim_pid).ok_or("the pod has no sandbox")?;
+            let pid = self.known(|known| known.running.shim_pid).ok_or(CommandError::NoSandbox)?;
             let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
-            self.host
-                .env
-                .network
-                .attach(&self.name, &namespace)
-                .await
-                .map_err(|error| error.to_string())?
+            self.host.env.network.attach(&self.name, &namespace).await?
         };
         if self.known(|known| known.running.addresses != addresses) {
             let (runtime, addresses) = (Arc::clone(self), addresses.clone());
-            self.blocking(move || {
-                runtime.write_hosts(&addresses).map_err(|error| error.to_string())
-            })
-            .await?;
+            self.blocking(move || runtime.write_hosts(&addresses).map_err(CommandError::EtcFile))
+                .await?;
         }
         self.known(|known| known.running.addresses.clone_from(&addresses));
         self.refresh_volumes().await;
         Ok(addresses)
     }
 
-    pub(crate) async fn stop_sandbox(&self) -> Result<(), String> {
+    pub(crate) async fn stop_sandbox(&self) -> Result<(), SandboxError> {
         sandbox::terminate(&self.dir(), &self.group()).await?;
         self.known(|known| known.running.shim_pid = None);
         Ok(())
     }
 
-    async fn detach_network(&self) -> Result<(), String> {
-        self.host.env.network.detach(&self.name).await.map_err(|error| error.to_string())
+    async fn detach_network(&self) -> Result<(), NetworkError> {
+        self.host.env.network.detach(&self.name).await
     }
 
-    async fn remove_volumes(self: &Arc<Self>) -> Result<(), String> {
+    async fn remove_volumes(self: &Arc<Self>) -> Result<(), CleanupError> {
         self.host.claims.release(&self.name.uid).await?;
         self.host.devices.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
@@ -317,7 +360,7 @@ impl PodRuntime {
             .blocking(move || pod_cleanup::remove_logs_and_record(&runtime.host, &runtime.name))
             .await;
         if let Err(error) = forgotten {
-            tracing::warn!(pod = %self.name, error, "cannot remove the pod's remaining files; will retry");
+            tracing::warn!(pod = %self.name, error = error.to_string(), "cannot remove the pod's remaining files; will retry");
             pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
         }
     }
@@ -343,10 +386,10 @@ impl PodRuntime {
         use_it(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
-    async fn blocking<T: Send + 'static>(
+    async fn blocking<T: Send + 'static, E: From<JoinError> + Send + 'static>(
         &self,
-        work: impl FnOnce() -> Result<T, String> + Send + 'static,
-    ) -> Result<T, String> {
-        super::run_blocking(work).await.unwrap_or_else(|error| Err(error.to_string()))
+        work: impl FnOnce() -> Result<T, E> + Send + 'static,
+    ) -> Result<T, E> {
+        super::run_blocking(work).await?
     }
 }

@@ -1,6 +1,5 @@
 //! The gRPC health check (`grpc.health.v1.Health/Check`): one request over HTTP/2, whose two messages have one field each.
 
-use std::error::Error;
 use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
@@ -11,10 +10,25 @@ use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::GRPCAction;
 use tokio::net::TcpStream;
 
-use crate::dial::dial_error;
+use crate::dial::DialError;
 
 /// Maximum size of a gRPC health check response. A valid one has seven bytes, and the pod is untrusted.
 const RESPONSE_BYTES_MAX: usize = 1024;
+
+/// A failed health check.
+#[derive(Debug, thiserror::Error)]
+enum HealthError {
+    #[error(transparent)]
+    Dial(#[from] DialError),
+    #[error(transparent)]
+    Grpc(#[from] GrpcError),
+    #[error("this server does not implement the grpc health protocol")]
+    Unimplemented,
+    #[error("health rpc failed with status {code}")]
+    Status { code: u8 },
+    #[error("service unhealthy (responded with \"{0:?}\")")]
+    Unhealthy(ServingStatus),
+}
 
 pub(super) async fn check(
     action: &GRPCAction,
@@ -34,26 +48,25 @@ pub(super) async fn check(
     }
 }
 
-async fn call_health(
-    address: SocketAddr,
-    service: &str,
-) -> Result<(), Box<dyn Error + Send + Sync>> {
-    let stream = TcpStream::connect(address).await.map_err(|error| dial_error(address, &error))?;
+async fn call_health(address: SocketAddr, service: &str) -> Result<(), HealthError> {
+    let stream = TcpStream::connect(address)
+        .await
+        .map_err(|source| DialError::Connect { address, source })?;
     let request = encode(&HealthCheckRequest { service: service.to_owned(), ..Default::default() });
     let url = format!("http://{address}/grpc.health.v1.Health/Check");
     let answer = match client::open(stream, &url, request, RESPONSE_BYTES_MAX).await?.single().await
     {
         Err(GrpcError::Status { code: UNIMPLEMENTED, .. }) => {
-            return Err("this server does not implement the grpc health protocol".into());
+            return Err(HealthError::Unimplemented);
         }
         Err(GrpcError::Status { code, .. }) => {
-            return Err(format!("health rpc failed with status {code}").into());
+            return Err(HealthError::Status { code });
         }
         answer => answer?,
     };
     match decode::<HealthCheckResponse>(&answer)?.status.enum_value_or_default() {
         ServingStatus::SERVING => Ok(()),
-        status => Err(format!("service unhealthy (responded with \"{status:?}\")").into()),
+        status => Err(HealthError::Unhealthy(status)),
     }
 }
 

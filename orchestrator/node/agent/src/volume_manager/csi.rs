@@ -22,6 +22,7 @@ use super::driver::{
 };
 use super::storage_api::NodeInfo;
 
+pub(crate) use registry::CsiRegistrationError;
 pub(super) use registry::Registry;
 
 /// Call timeout. Matches the kubelet's, which drivers are designed for.
@@ -37,12 +38,16 @@ pub(super) struct Plugin {
 
 impl Plugin {
     /// Queries a driver's capabilities and node info.
-    async fn probe(name: String, socket: PathBuf) -> Result<Self, String> {
+    async fn probe(name: String, socket: PathBuf) -> Result<Self, CsiRegistrationError> {
         let service = Service { socket, name: "csi.v1.Node", timeout: CALL_TIMEOUT };
-        let info: csi::NodeGetInfoResponse =
-            service.call("NodeGetInfo", csi::NodeGetInfoRequest::new()).await?;
-        let offered: csi::NodeGetCapabilitiesResponse =
-            service.call("NodeGetCapabilities", csi::NodeGetCapabilitiesRequest::new()).await?;
+        let info: csi::NodeGetInfoResponse = service
+            .call("NodeGetInfo", csi::NodeGetInfoRequest::new())
+            .await
+            .map_err(CsiRegistrationError::Call)?;
+        let offered: csi::NodeGetCapabilitiesResponse = service
+            .call("NodeGetCapabilities", csi::NodeGetCapabilitiesRequest::new())
+            .await
+            .map_err(CsiRegistrationError::Call)?;
         let node = NodeInfo {
             id: info.node_id,
             volumes_max: unsigned(info.max_volumes_per_node),

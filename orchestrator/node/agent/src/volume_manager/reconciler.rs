@@ -137,8 +137,11 @@ impl VolumeReconciler {
 
     fn driver(&self) -> Result<Arc<dyn VolumeDriver>, BlockReason> {
         let name = &self.id.driver;
-        let why = || format!("driver name {name} not found in the list of registered CSI drivers");
-        Ok(self.manager.driver(name).ok_or_else(why)?)
+        self.manager.driver(name).ok_or_else(|| {
+            BlockReason::Failed(format!(
+                "driver name {name} not found in the list of registered CSI drivers"
+            ))
+        })
     }
 
     /// Reads an object from the node's cache, and reconciles again when it changes.
@@ -186,7 +189,8 @@ impl VolumeReconciler {
     ) -> Result<(), BlockReason> {
         let (sender, receiver) = oneshot::channel();
         self.manager.on_thread(move || drop(sender.send(work())))?;
-        Ok(receiver.await.map_err(|_| "the volume driver panicked".to_owned())??)
+        let panicked = |_| BlockReason::Failed("the volume driver panicked".to_owned());
+        Ok(receiver.await.map_err(panicked)??)
     }
 
     fn record(&self) -> Record {

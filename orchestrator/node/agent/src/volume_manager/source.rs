@@ -23,6 +23,21 @@ use crate::interface::PodRef;
 /// The directory for CSI files that belong to no pod, relative to the kubelet root.
 const PLUGIN: &str = "plugins/kubernetes.io/csi";
 
+/// The reason why a pod volume has no usable source.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum SourceError {
+    #[error("persistentvolumeclaim \"{0}\" not found")]
+    ClaimNotFound(String),
+    #[error("persistentvolumeclaim \"{0}\" was not created for this pod")]
+    ClaimNotOwned(String),
+    #[error("persistentvolumeclaim \"{0}\" is not bound")]
+    ClaimNotBound(String),
+    #[error("only volumes of csi, nfs, local and hostPath are supported")]
+    UnsupportedType,
+    #[error("the CSIDriver {driver} does not list \"{mode}\" in its volumeLifecycleModes")]
+    UnsupportedLifecycleMode { driver: String, mode: &'static str },
+}
+
 /// The pod fields that volume setup needs.
 #[derive(Clone, Default)]
 pub(super) struct PodContext {
@@ -78,17 +93,16 @@ pub(super) struct Source {
 }
 
 /// Resolves a pod volume to its source.
-pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Source, String> {
+pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Source, SourceError> {
     let Some(name) = storage::claim_name(&pod.name, volume) else {
         return Source::of(inline_volume(pod, volume), None);
     };
     let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, &pod.namespace, &name);
-    let claim = get(&key).ok_or_else(|| format!("persistentvolumeclaim \"{name}\" not found"))?;
+    let Some(claim) = get(&key) else { return Err(SourceError::ClaimNotFound(name)) };
     if volume["ephemeral"].is_object() && !storage::is_owned_by(&claim, &pod.uid) {
-        return Err(format!("persistentvolumeclaim \"{name}\" was not created for this pod"));
+        return Err(SourceError::ClaimNotOwned(name));
     }
-    let bound = pvcs::volume_of(&claim, get);
-    let bound = bound.ok_or_else(|| format!("persistentvolumeclaim \"{name}\" is not bound"))?;
+    let bound = pvcs::volume_of(&claim, get).ok_or(SourceError::ClaimNotBound(name))?;
     Source::of(bound, Some(claim))
 }
 
@@ -107,7 +121,7 @@ fn inline_volume(pod: &PodRef, volume: &Value) -> Value {
 }
 
 impl Source {
-    fn of(volume: Value, claim: Option<Value>) -> Result<Self, String> {
+    fn of(volume: Value, claim: Option<Value>) -> Result<Self, SourceError> {
         let (spec, uid) = (&volume["spec"], object::uid(&volume));
         let csi = |field| str_at(spec, &["csi", field]);
         let (driver, handle) = match csi("driver").zip(csi("volumeHandle")) {
@@ -116,7 +130,7 @@ impl Source {
             None if spec["local"].is_object() || spec["hostPath"].is_object() => {
                 (host_path::DRIVER, uid)
             }
-            None => return Err("only volumes of csi, nfs, local and hostPath are supported".into()),
+            None => return Err(SourceError::UnsupportedType),
         };
         let id = VolumeId { driver: driver.to_owned(), handle: handle.to_owned() };
         Ok(Self { id, volume, claim })
@@ -236,18 +250,17 @@ impl Source {
 
     /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can create a pod controls
     /// their attributes.
-    pub(super) fn check_lifecycle_mode(&self, csi_driver: &Value) -> Result<(), String> {
+    pub(super) fn check_lifecycle_mode(&self, csi_driver: &Value) -> Result<(), SourceError> {
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
         let served = match list_at(csi_driver, &["spec", "volumeLifecycleModes"]) {
             _ if !self.is_csi() => true,
             [] => !self.is_inline(),
             modes => modes.iter().any(|it| it == mode),
         };
-        let driver = &self.id.driver;
-        let why = || {
-            format!("the CSIDriver {driver} does not list \"{mode}\" in its volumeLifecycleModes")
-        };
-        served.then_some(()).ok_or_else(why)
+        if served {
+            return Ok(());
+        }
+        Err(SourceError::UnsupportedLifecycleMode { driver: self.id.driver.clone(), mode })
     }
 
     /// Whether `fsGroup` applies to a writable mount, according to the CSIDriver.
@@ -282,6 +295,7 @@ mod tests {
             "pv" => Some(bound.clone()),
             _ => None,
         })
+        .map_err(|error| error.to_string())
     }
 
     fn claimed(mut spec: Value) -> Source {

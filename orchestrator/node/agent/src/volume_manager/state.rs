@@ -32,7 +32,8 @@ pub(super) enum Step {
 }
 
 /// The reason why a volume operation is incomplete, with a message for pod Events. Later variants take precedence.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, thiserror::Error)]
+#[error("{0}")]
 pub(crate) enum BlockReason {
     /// The step is in progress.
     InProgress(String),
@@ -45,6 +46,11 @@ pub(crate) enum BlockReason {
 }
 
 impl BlockReason {
+    /// Reports an error as a failed step.
+    pub(crate) fn from_error(error: impl std::error::Error) -> Self {
+        Self::Failed(error.to_string())
+    }
+
     /// Whether the step failed, as opposed to being pending.
     pub(super) fn is_failure(&self) -> bool {
         matches!(self, Self::AttachFailed(_) | Self::Failed(_))
@@ -68,12 +74,6 @@ impl BlockReason {
             Self::AttachFailed(message) => Self::AttachFailed(of("AttachVolume.Attach", message)),
             Self::Failed(message) => Self::Failed(of(operation, message)),
         }
-    }
-}
-
-impl From<String> for BlockReason {
-    fn from(message: String) -> Self {
-        Self::Failed(message)
     }
 }
 

@@ -6,7 +6,7 @@ use super::atomic_writer::{File, Files};
 use super::driver::Driver;
 use super::object_files::{self, mode_of};
 use super::{LocalVolume, PublishedVolume, Request, VolumeError};
-use crate::downward_api;
+use crate::downward_api::{self, DownwardApiError};
 use crate::pod::spec;
 
 pub(super) struct DownwardApiDriver;
@@ -44,7 +44,7 @@ pub(super) fn files(
 ) -> Result<Files, VolumeError> {
     let mut files = Files::new();
     for item in items {
-        let content = text_of(request, item).map_err(VolumeError::Invalid)?.into_bytes();
+        let content = text_of(request, item)?.into_bytes();
         request.budget.add(
             &mut files,
             &item.path,
@@ -54,19 +54,19 @@ pub(super) fn files(
     Ok(files)
 }
 
-fn text_of(request: &Request<'_>, item: &DownwardAPIVolumeFile) -> Result<String, String> {
+fn text_of(
+    request: &Request<'_>,
+    item: &DownwardAPIVolumeFile,
+) -> Result<String, DownwardApiError> {
     if let Some(selector) = &item.field_ref {
         return downward_api::field(request.pod, selector, request.facts);
     }
     let Some(selector) = &item.resource_field_ref else {
-        return Err(format!(
-            "downwardAPI item {} has neither fieldRef nor resourceFieldRef",
-            item.path
-        ));
+        return Err(DownwardApiError::NoSelector { path: item.path.clone() });
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
     match spec::containers(request.pod).find(|it| it.name == name) {
         Some(container) => downward_api::resource(request.pod, container, selector, request.facts),
-        None => Err(format!("container {name} not found")),
+        None => Err(DownwardApiError::ContainerNotFound(name.to_owned())),
     }
 }

@@ -44,8 +44,7 @@ impl Driver for EmptyDirDriver {
                 mount_in_memory("tmpfs", size, request, local)
             }
             medium if medium.starts_with("HugePages") => {
-                let size =
-                    huge_pages::page_size(request.pod, medium).map_err(VolumeError::Invalid)?;
+                let size = huge_pages::page_size(request.pod, medium)?;
                 mount_in_memory("hugetlbfs", Some(format!("pagesize={size}")), request, local)
             }
             other => Err(VolumeError::Invalid(format!("emptyDir medium {other} is not supported"))),

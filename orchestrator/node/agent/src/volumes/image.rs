@@ -3,15 +3,24 @@
 //! The image is pulled before volume setup. The volume keeps that exact image until the node reboots, even if the tag moves, or the
 //! containers or the node process restart. The shim mounts the layers, so no teardown is needed.
 
-use std::fs;
+use std::{fs, io};
 
-use podium_shim_protocol::record;
+use podium_shim_protocol::record::{self, RecordError};
 use podium_types::k8s::api::core::v1::{ImageVolumeSource, Pod, Volume};
 use serde::{Deserialize, Serialize};
 
 use super::driver::Driver;
 use super::{LocalVolume, PublishedVolume, Request, VolumeDirs, VolumeError, volumes_of};
 use crate::sandbox::describe;
+
+/// A failure to record a volume's image.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum PinError {
+    #[error(transparent)]
+    CreateDir(io::Error),
+    #[error("{}", describe(.0))]
+    Write(#[from] RecordError),
+}
 
 /// The image that an image volume uses for the life of its pod.
 #[derive(Serialize, Deserialize)]
@@ -27,9 +36,9 @@ impl PinnedImage {
         record::read(&folders.memory.join(volume)).ok().flatten()
     }
 
-    pub(crate) fn write(&self, folders: &VolumeDirs, volume: &str) -> Result<(), String> {
-        fs::create_dir_all(&folders.memory).map_err(|error| describe(&error))?;
-        record::write(&folders.memory.join(volume), self).map_err(|error| describe(&error))
+    pub(crate) fn write(&self, folders: &VolumeDirs, volume: &str) -> Result<(), PinError> {
+        fs::create_dir_all(&folders.memory).map_err(PinError::CreateDir)?;
+        Ok(record::write(&folders.memory.join(volume), self)?)
     }
 }
 

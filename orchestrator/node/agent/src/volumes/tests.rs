@@ -90,7 +90,9 @@ impl Node {
     }
 
     fn set_up(&self, pod: &Pod) -> Result<PublishedVolumes, String> {
-        self.volumes.set_up(pod, &self.folders, &FieldInputs::default())
+        self.volumes
+            .set_up(pod, &self.folders, &FieldInputs::default())
+            .map_err(|error| error.to_string())
     }
 
     /// The path of the pod's volume `v`.

@@ -12,7 +12,7 @@ use super::PodRuntime;
 use crate::{container, dns};
 
 #[derive(Debug, thiserror::Error)]
-pub(super) enum EtcFileError {
+pub(crate) enum EtcFileError {
     #[error("cannot read the node's {path}: {source}")]
     ReadNodeResolver { path: PathBuf, source: io::Error },
     #[error("cannot write the pod's /etc/{name}: {source}")]

@@ -5,11 +5,36 @@ use std::time::Instant;
 
 use podium_pod_lifecycle::{ImageInfo, PodEvent, PullFailure};
 use podium_types::k8s::api::core::v1::ImageVolumeSource;
+use tokio::sync::AcquireError;
 
 use super::PodRuntime;
 use crate::interface::{ImageError, PulledImage};
 use crate::pod::spec;
-use crate::volumes::image::{self as image_volumes, PinnedImage};
+use crate::volumes::image::{self as image_volumes, PinError, PinnedImage};
+
+/// An image volume that has no image.
+#[derive(Debug, thiserror::Error)]
+#[error("cannot get the image of volume \"{volume}\": {source}")]
+pub(super) struct ImageVolumeError {
+    volume: String,
+    source: PullError,
+}
+
+/// A failure to pull or pin the image of a volume.
+#[derive(Debug, thiserror::Error)]
+enum PullError {
+    #[error("the pod is being deleted")]
+    PodDeleted,
+    #[error("image {reference} is not present, and its pull policy is Never")]
+    NotPresent { reference: String },
+    /// The node is stopping and starts no more pulls.
+    #[error(transparent)]
+    Stopping(#[from] AcquireError),
+    #[error(transparent)]
+    Store(#[from] ImageError),
+    #[error(transparent)]
+    Pin(#[from] PinError),
+}
 
 impl PodRuntime {
     /// References of all images that the pod uses or is about to.
@@ -75,7 +100,7 @@ impl PodRuntime {
 
     /// Pulls the image of each image volume that has none yet, and pins the volume to it. Pod deletion cancels the pull, because teardown
     /// would otherwise wait for it.
-    pub(super) async fn pin_volume_images(&self) -> Result<(), String> {
+    pub(super) async fn pin_volume_images(&self) -> Result<(), ImageVolumeError> {
         let (pod, folders) = (self.pod(), self.volume_dirs());
         for (name, source) in image_volumes::of(&pod) {
             if PinnedImage::read(&folders, name).is_some() {
@@ -83,29 +108,25 @@ impl PodRuntime {
             }
             let pinned = tokio::select! {
                 pinned = self.volume_image(source) => pinned,
-                () = self.deleted.notified() => Err("the pod is being deleted".to_owned()),
+                () = self.deleted.notified() => Err(PullError::PodDeleted),
             };
-            let noted = pinned.and_then(|pinned| pinned.write(&folders, name));
-            noted.map_err(|why| format!("cannot get the image of volume \"{name}\": {why}"))?;
+            let written = pinned.and_then(|pinned| Ok(pinned.write(&folders, name)?));
+            written.map_err(|source| ImageVolumeError { volume: name.to_owned(), source })?;
         }
         Ok(())
     }
 
-    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<PinnedImage, String> {
+    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<PinnedImage, PullError> {
         let reference = source.reference.as_deref().unwrap_or_default();
         let images = &self.host.env.images;
-        let here =
-            images.get(reference, &self.credentials()).await.map_err(|error| error.to_string())?;
+        let here = images.get(reference, &self.credentials()).await?;
         let image = match (source.pull_policy.as_deref(), here) {
             (Some("Never"), None) => {
-                return Err(format!(
-                    "image {reference} is not present, and its pull policy is Never"
-                ));
+                return Err(PullError::NotPresent { reference: reference.to_owned() });
             }
             (Some("Always"), _) | (_, None) => {
-                let _permit = self.host.pulls.acquire().await.map_err(|error| error.to_string())?;
-                let pulled = images.pull(reference, &self.credentials()).await;
-                pulled.map_err(|error| error.to_string())?
+                let _permit = self.host.pulls.acquire().await?;
+                images.pull(reference, &self.credentials()).await?
             }
             (_, Some(image)) => image,
         };

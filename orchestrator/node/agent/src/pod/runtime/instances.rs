@@ -1,21 +1,27 @@
 //! Starts, probes, stops and cleans up container instances. An instance is one run of a container; each restart creates a new one.
 
 use std::fs;
+use std::io;
+use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
 
 use podium_pod_lifecycle::{Hook, Instance, PodEvent, ProbeKind, ProbeOutcome, StartStage};
 use podium_shim_protocol::{self as protocol, FailureKind};
 use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerUser, PodStatus};
+use tokio::task::JoinError;
 
 use super::PodRuntime;
-use crate::container::{self, ContainerInputs, InstancePaths};
+use crate::container::{self, ContainerConfigError, ContainerInputs, InstancePaths};
+use crate::devices::CdiError;
+use crate::env::{self, EnvError};
 use crate::logs::{attempts, symlinks};
-use crate::pod::spec;
+use crate::pod::{run_blocking, spec};
 use crate::probes::{self, Target};
+use crate::remove_dir::{self, RemovalError};
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, ShimError};
-use crate::{env, hooks, remove_dir, signals, termination_message};
+use crate::{hooks, signals, termination_message};
 
 /// Timeout for sending a signal through the shim. The pod's state machine retries after a timeout.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -23,6 +29,29 @@ const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout and polling interval for a discarded instance to exit.
 const DISCARD_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_millis(20);
+
+/// A failure to configure a container instance or to remove its files.
+#[derive(Debug, thiserror::Error)]
+enum InstanceError {
+    #[error("the target container {0} is not running")]
+    TargetNotRunning(String),
+    #[error("the container is not in the pod's spec")]
+    NotInSpec,
+    #[error("the container's image is no longer present on the node")]
+    ImageMissing,
+    #[error(transparent)]
+    Env(#[from] EnvError),
+    #[error("cannot create {}: {source}", path.display())]
+    CreateDirs { path: PathBuf, source: io::Error },
+    #[error(transparent)]
+    Config(#[from] ContainerConfigError),
+    #[error(transparent)]
+    InjectDevices(#[from] CdiError),
+    #[error(transparent)]
+    Removal(RemovalError),
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 impl PodRuntime {
     /// Creates and starts a container instance, skipping the steps that the shim has already done. The start is reported by a shim event.
@@ -44,10 +73,10 @@ impl PodRuntime {
             }
             Some(_) => {}
             None => {
-                if let Err(message) =
+                if let Err(error) =
                     self.host.devices.pre_start(&self.name.uid, &instance.container).await
                 {
-                    return failed(StartStage::Config, message);
+                    return failed(StartStage::Config, error.to_string());
                 }
                 self.restore_image(&instance.container).await;
                 let runtime = Arc::clone(self);
@@ -55,14 +84,14 @@ impl PodRuntime {
                 let running = status.containers.clone();
                 let config = self.blocking(move || {
                     let pid_namespace_of = runtime.target_of(&wanted, &running)?;
-                    Ok(protocol::ContainerConfig {
+                    Ok::<_, InstanceError>(protocol::ContainerConfig {
                         pid_namespace_of,
                         ..runtime.container_config(&wanted)?
                     })
                 });
                 let config = match config.await {
                     Ok(config) => config,
-                    Err(message) => return failed(StartStage::Config, message),
+                    Err(error) => return failed(StartStage::Config, error.to_string()),
                 };
                 if let Err(error) = shim.create(config).await {
                     return failed(stage_of(&error, StartStage::Create), describe(&error));
@@ -94,20 +123,22 @@ impl PodRuntime {
         &self,
         instance: &Instance,
         all: &[protocol::ContainerStatus],
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, InstanceError> {
         let pod = self.pod();
         let Some(target) = spec::target(&pod, &instance.container) else { return Ok(None) };
         let found = all.iter().find(|it| {
             it.name == target && matches!(it.state, protocol::ContainerState::Running { .. })
         });
-        let found = found.ok_or_else(|| format!("the target container {target} is not running"))?;
+        let found = found.ok_or_else(|| InstanceError::TargetNotRunning(target.to_owned()))?;
         Ok(Some(found.id.clone()))
     }
 
-    fn container_config(&self, instance: &Instance) -> Result<protocol::ContainerConfig, String> {
+    fn container_config(
+        &self,
+        instance: &Instance,
+    ) -> Result<protocol::ContainerConfig, InstanceError> {
         let pod = self.pod();
-        let spec = &*spec::container(&pod, &instance.container)
-            .ok_or("the container is not in the pod's spec")?;
+        let spec = &*spec::container(&pod, &instance.container).ok_or(InstanceError::NotInSpec)?;
         let (image, volumes, addresses) = self.known(|known| {
             (
                 known.images.get(&instance.container).cloned(),
@@ -115,13 +146,13 @@ impl PodRuntime {
                 known.running.addresses.clone(),
             )
         });
-        let image = image.ok_or("the container's image is no longer present on the node")?;
+        let image = image.ok_or(InstanceError::ImageMissing)?;
         let facts = self.host.field_inputs(addresses);
         let environment =
             env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &facts)?;
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
         create_instance_dirs(&paths)
-            .map_err(|error| format!("cannot create {}: {error}", paths.root.display()))?;
+            .map_err(|source| InstanceError::CreateDirs { path: paths.root, source })?;
         let mut config = container::container_config(ContainerInputs {
             config: &self.host.config,
             pod: &pod,
@@ -148,7 +179,8 @@ impl PodRuntime {
         let result = match (spec, handler) {
             (Some(spec), Some(handler)) => {
                 let shim = self.shim();
-                hooks::run(handler, &self.target(spec, &shim, &instance)).await
+                let result = hooks::run(handler, &self.target(spec, &shim, &instance)).await;
+                result.map_err(|error| error.to_string())
             }
             _ => Ok(()),
         };
@@ -220,8 +252,7 @@ impl PodRuntime {
             }
             protocol::ContainerState::Exited(record) => {
                 let (runtime, record, of) = (Arc::clone(self), *record, instance.clone());
-                let exit =
-                    self.blocking(move || Ok::<_, String>(runtime.exit_of(&of, &record))).await;
+                let exit = run_blocking(move || runtime.exit_of(&of, &record)).await;
                 let exit = exit.unwrap_or_else(|_| sandbox::exit_of(&record, None));
                 PodEvent::InstanceExited { instance, exit }
             }
@@ -276,11 +307,11 @@ impl PodRuntime {
                     instance.attempt.saturating_sub(1),
                     std::time::SystemTime::now(),
                 );
-                remove_dir::remove(&paths.root, &[]).map_err(|error| error.to_string())
+                remove_dir::remove(&paths.root, &[]).map_err(InstanceError::Removal)
             })
             .await;
         if let Err(error) = removed {
-            tracing::warn!(pod = %self.name, error, "cannot clean up an exited container");
+            tracing::warn!(pod = %self.name, error = error.to_string(), "cannot clean up an exited container");
         }
     }
 
@@ -333,8 +364,8 @@ fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
 }
 
 /// Recreates an instance's directories, so that no files survive from an aborted attempt.
-fn create_instance_dirs(paths: &InstancePaths) -> std::io::Result<()> {
-    remove_dir::remove(&paths.root, &[]).map_err(std::io::Error::other)?;
+fn create_instance_dirs(paths: &InstancePaths) -> io::Result<()> {
+    remove_dir::remove(&paths.root, &[]).map_err(io::Error::other)?;
     fs::create_dir_all(paths.upper())?;
     fs::create_dir_all(paths.work())?;
     fs::write(paths.termination_message(), "")?;

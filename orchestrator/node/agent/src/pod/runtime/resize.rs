@@ -2,16 +2,29 @@
 //! only sets the initial values.
 
 use std::fs;
+use std::io;
 use std::path::PathBuf;
 use std::sync::Arc;
 
 use podium_pod_lifecycle::{Instance, PodEvent};
 use podium_shim_protocol::Resources;
+use tokio::task::JoinError;
 
 use super::PodRuntime;
 use crate::container::{container_resources, pod_resources};
 use crate::pod::spec;
 use crate::stats::unreclaimable_bytes;
+
+/// A failed resize.
+#[derive(Debug, thiserror::Error)]
+enum ResizeError {
+    #[error("{owner} uses more memory than its new limit of {limit_bytes} bytes")]
+    UsageAboveLimit { owner: String, limit_bytes: u64 },
+    #[error("cannot write {value:?} to {file} of {owner}: {source}")]
+    Write { value: String, file: &'static str, owner: String, source: io::Error },
+    #[error(transparent)]
+    Task(#[from] JoinError),
+}
 
 /// The resize of one cgroup: its path, a description of its pod or container for messages, and its new resources.
 struct CgroupResize {
@@ -37,24 +50,25 @@ impl PodRuntime {
             })
         });
         let groups: Vec<CgroupResize> = containers.chain([pod_cgroup]).collect();
-        PodEvent::Resized(self.blocking(move || resize(&groups)).await)
+        let result = self.blocking(move || resize(&groups)).await;
+        PodEvent::Resized(result.map_err(|error| error.to_string()))
     }
 }
 
 /// Applies the resize, or changes nothing if a limit would cause an OOM kill. The pod cgroup is last in the list but is written first, so
 /// that a growing container does not hit the old pod limit.
-fn resize(groups: &[CgroupResize]) -> Result<(), String> {
+fn resize(groups: &[CgroupResize]) -> Result<(), ResizeError> {
     for CgroupResize { path, owner, size } in groups {
-        if let Some(limit) =
-            size.memory_max_bytes.filter(|limit| unreclaimable_bytes(path) > *limit)
+        if let Some(limit_bytes) = size.memory_max_bytes
+            && unreclaimable_bytes(path) > limit_bytes
         {
-            return Err(format!("{owner} uses more memory than its new limit of {limit} bytes"));
+            return Err(ResizeError::UsageAboveLimit { owner: owner.clone(), limit_bytes });
         }
     }
     groups.iter().rev().try_for_each(write)
 }
 
-fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), String> {
+fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), ResizeError> {
     let or_max = |limit: Option<String>| Some(limit.unwrap_or_else(|| "max".to_owned()));
     let files = [
         ("cpu.weight", size.cpu_weight.map(|weight| weight.to_string())),
@@ -64,10 +78,10 @@ fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), String
     for (file, value) in files {
         // The cgroup of a container that just exited is gone. A native machine may lack the controller.
         if let Some(value) = value
-            && let Err(error) = fs::write(path.join(file), &value)
+            && let Err(source) = fs::write(path.join(file), &value)
             && path.join(file).exists()
         {
-            return Err(format!("cannot write {value:?} to {file} of {owner}: {error}"));
+            return Err(ResizeError::Write { value, file, owner: owner.clone(), source });
         }
     }
     Ok(())
@@ -88,6 +102,7 @@ mod tests {
             let size = Resources { memory_max_bytes: Some(bytes), ..Resources::default() };
             let group = |path| CgroupResize { path, owner: "it".to_owned(), size: size.clone() };
             resize(&[path.join("ended"), path.to_owned()].map(group))
+                .map_err(|error| error.to_string())
         };
         assert_eq!(limit(400), Ok(()));
         assert_eq!(

@@ -10,6 +10,21 @@ use crate::plugin_watcher::{BACKOFF_INITIAL, BACKOFF_MAX, Socket};
 use crate::volume_manager::VolumeManager;
 use crate::volume_manager::storage_api::{self, StorageError};
 
+/// A failure to register a CSI driver.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum CsiRegistrationError {
+    #[error("only version 1 of CSI is supported")]
+    UnsupportedVersion,
+    #[error("the driver name {0} is reserved for a built-in driver")]
+    ReservedName(String),
+    /// A gRPC call failed, with this message from the client.
+    #[error("{0}")]
+    Call(String),
+    /// The Node or the CSINode cannot be updated.
+    #[error(transparent)]
+    Publish(StorageError),
+}
+
 /// The CSI drivers that have registered on this node.
 #[derive(Default)]
 pub(crate) struct Registry {
@@ -44,13 +59,13 @@ impl VolumeManager {
         socket: &Socket,
         info: &PluginInfo,
         endpoint: PathBuf,
-    ) -> Result<(), String> {
+    ) -> Result<(), CsiRegistrationError> {
         let name = &info.name;
         if !info.supported_versions.iter().any(|it| it.trim_start_matches('v').starts_with("1.")) {
-            return Err("only version 1 of CSI is supported".to_owned());
+            return Err(CsiRegistrationError::UnsupportedVersion);
         }
         if self.built_in(name).is_some() {
-            return Err(format!("the driver name {name} is reserved for a built-in driver"));
+            return Err(CsiRegistrationError::ReservedName(name.clone()));
         }
         let plugin = Plugin::probe(name.clone(), endpoint).await?;
         self.plugins.remove(socket);
@@ -58,7 +73,7 @@ impl VolumeManager {
         self.notice(&storage_api::driver_key(name));
         if let Err(error) = publish_driver(self, name).await {
             self.plugins.remove(socket);
-            return Err(error.to_string());
+            return Err(CsiRegistrationError::Publish(error));
         }
         tracing::info!(driver = name, "CSI driver registered");
         Ok(())

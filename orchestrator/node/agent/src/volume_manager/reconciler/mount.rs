@@ -11,10 +11,10 @@ use podium_types::{restore_hold, storage};
 use serde_json::{Map, Value, json};
 
 use super::VolumeReconciler;
-use crate::interface::PodTokenRequest;
+use crate::interface::{PodTokenRequest, TokenError};
 use crate::volume_manager::driver::{AccessMode, DriverError, NodeVolume, PublishRequest};
 use crate::volume_manager::record::PodMount;
-use crate::volume_manager::source::{self, PodContext, Source};
+use crate::volume_manager::source::{self, PodContext, Source, SourceError};
 use crate::volume_manager::state::BlockReason;
 use crate::volume_manager::{fs_group, storage_api, vol_data};
 
@@ -23,6 +23,35 @@ const CONTEXT: &str = "csi.storage.k8s.io";
 
 /// Token lifetime if the CSIDriver specifies none. Matches the API default.
 const TOKEN_SECONDS: i64 = 3600;
+
+/// The reason why a pod cannot mount a volume, apart from failures of the driver and the API.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MountError {
+    #[error(transparent)]
+    Source(#[from] SourceError),
+    #[error("the PVC was replaced by one that is bound to a different volume")]
+    ClaimReplaced,
+    #[error("driver {driver} does not support inline volumes; use a PersistentVolumeClaim")]
+    InlineUnsupported { driver: String },
+    #[error("the volume {}", restore_hold::EXPLANATION)]
+    RestoreHold,
+    #[error("this node does not match the volume's nodeAffinity")]
+    NodeAffinity,
+    #[error("the volume is already in use on this node with a different volumeMode")]
+    VolumeModeConflict,
+    #[error("volume uses the ReadWriteOncePod access mode and is already in use by another pod")]
+    UsedByOtherPod,
+    #[error("{field}: secret \"{namespace}/{name}\" not found")]
+    SecretNotFound { field: String, namespace: String, name: String },
+    #[error("cannot fetch a ServiceAccount token for the driver: {0}")]
+    Token(#[from] TokenError),
+}
+
+impl From<MountError> for BlockReason {
+    fn from(error: MountError) -> Self {
+        Self::from_error(error)
+    }
+}
 
 impl VolumeReconciler {
     pub(super) async fn publish(&mut self, requester: &PodContext) -> Result<(), BlockReason> {
@@ -76,13 +105,11 @@ impl VolumeReconciler {
     }
 
     /// Looks up the PersistentVolume or inline source that the pod's volume currently refers to.
-    pub(super) fn source(&self, requester: &PodContext) -> Result<Source, BlockReason> {
+    pub(super) fn source(&self, requester: &PodContext) -> Result<Source, MountError> {
         let volume = requester.volumes.first().unwrap_or(&Value::Null);
         let source = source::find(&requester.pod, volume, &|key| self.get(key))?;
         if source.id != self.id {
-            return Err("the PVC was replaced by one that is bound to a different volume"
-                .to_owned()
-                .into());
+            return Err(MountError::ClaimReplaced);
         }
         Ok(source)
     }
@@ -102,33 +129,26 @@ impl VolumeReconciler {
         source: &Source,
         csi_driver: &Value,
         requester: &PodContext,
-    ) -> Result<(), String> {
+    ) -> Result<(), MountError> {
         let (record, driver) = (self.record(), &self.id.driver);
         if source.is_inline() && self.is_built_in() {
-            return Err(format!(
-                "driver {driver} does not support inline volumes; use a PersistentVolumeClaim"
-            ));
+            return Err(MountError::InlineUnsupported { driver: driver.clone() });
         }
         if restore_hold::is_held(&source.volume) {
-            return Err(format!("the volume {}", restore_hold::EXPLANATION));
+            return Err(MountError::RestoreHold);
         }
         source.check_lifecycle_mode(csi_driver)?;
         let node = self.get(&storage_api::node_key(&self.manager.node)).unwrap_or_default();
         if !source.matches_node_affinity(&node) {
-            return Err("this node does not match the volume's nodeAffinity".to_owned());
+            return Err(MountError::NodeAffinity);
         }
         if storage::is_block(&source.volume) != record.block {
-            return Err(
-                "the volume is already in use on this node with a different volumeMode".to_owned()
-            );
+            return Err(MountError::VolumeModeConflict);
         }
         if source.access() == AccessMode::OnePod
             && record.users.keys().any(|it| *it != requester.pod.uid)
         {
-            return Err(
-                "volume uses the ReadWriteOncePod access mode and is already in use by another pod"
-                    .to_owned(),
-            );
+            return Err(MountError::UsedByOtherPod);
         }
         Ok(())
     }
@@ -210,14 +230,17 @@ impl VolumeReconciler {
         &self,
         source: &Source,
         field: &str,
-    ) -> Result<BTreeMap<String, String>, String> {
+    ) -> Result<BTreeMap<String, String>, MountError> {
         let Some(key) = pvcs::secret_of(&source.volume, field) else {
             return Ok(BTreeMap::new());
         };
         self.follow(&key);
         let secret = self.manager.env.objects.secret(&key.namespace, &key.name);
-        let missing = || format!("{field}: secret \"{}/{}\" not found", key.namespace, key.name);
-        let secret = secret.ok_or_else(missing)?;
+        let secret = secret.ok_or_else(|| MountError::SecretNotFound {
+            field: field.to_owned(),
+            namespace: key.namespace.clone(),
+            name: key.name.clone(),
+        })?;
         let entries = secret.data.iter().flatten();
         Ok(entries.map(|(key, it)| (key.clone(), String::from_utf8_lossy(&it.0).into())).collect())
     }
@@ -227,7 +250,7 @@ impl VolumeReconciler {
         &self,
         csi_driver: &Value,
         requester: &PodContext,
-    ) -> Result<Option<String>, String> {
+    ) -> Result<Option<String>, MountError> {
         let mut tokens = Map::new();
         for request in list_at(csi_driver, &["spec", "tokenRequests"]) {
             let token_request = PodTokenRequest {
@@ -235,10 +258,7 @@ impl VolumeReconciler {
                 audience: str_at(request, &["audience"]).unwrap_or_default().to_owned(),
                 seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
             };
-            let token = self.manager.env.tokens.fetch(&requester.pod, &token_request).await;
-            let token = token.map_err(|error| {
-                format!("cannot fetch a ServiceAccount token for the driver: {error}")
-            })?;
+            let token = self.manager.env.tokens.fetch(&requester.pod, &token_request).await?;
             let until = jiff::Timestamp::now().checked_add(token.lifetime).unwrap_or_default();
             let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
             tokens.insert(token_request.audience, token);
