@@ -104,7 +104,7 @@ fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
                     InstanceState::Running { started_at: sandbox::timestamp(*started_at) }
                 }
                 protocol::ContainerState::Exited(record) => {
-                    InstanceState::Exited(runtime.exit_of(&instance, record))
+                    InstanceState::Exited(runtime.read_exit(&instance, record))
                 }
             };
             (instance, state)
@@ -118,7 +118,7 @@ fn sandbox_of(runtime: &PodRuntime, found: &RecoveredPod) -> Option<Sandbox> {
     let recorded = |(container, record): (&String, &ContainerRecord)| {
         let instance = Instance { container: container.clone(), attempt: record.running? };
         let exit = sandbox::recorded_exit(&runtime.dir(), &instance.id())?;
-        let exit = runtime.exit_of(&instance, &exit);
+        let exit = runtime.read_exit(&instance, &exit);
         Some((instance, InstanceState::Exited(exit)))
     };
     Some(Sandbox {

@@ -63,7 +63,7 @@ pub struct Agent {
     pods: Arc<Pods>,
     stats_collector: Arc<StatsCollector>,
     /// The pods found on disk at startup. They are adopted when the first pod list arrives.
-    found: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
+    recovered: Arc<Mutex<Option<BTreeMap<String, RecoveredPod>>>>,
 }
 
 impl Agent {
@@ -83,7 +83,7 @@ impl Agent {
         capacity
             .limit_pods(&config)
             .map_err(|error| AgentError::ControlGroups(describe(&error)))?;
-        let found = adopt::scan(&config).await.map_err(|source| AgentError::Folder {
+        let recovered = adopt::scan(&config).await.map_err(|source| AgentError::Folder {
             action: "scan",
             path: config.state_dir.clone(),
             source,
@@ -103,7 +103,7 @@ impl Agent {
         podium_tasks::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
         let stats_collector = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
-        Ok(Self { host, pods, stats_collector, found: Arc::new(Mutex::new(Some(found))) })
+        Ok(Self { host, pods, stats_collector, recovered: Arc::new(Mutex::new(Some(recovered))) })
     }
 
     /// Handles object changes until the channel closes. The first change must be [`Change::AllPods`].
@@ -122,11 +122,21 @@ impl Agent {
                 self.pods.decide(|node, now, out| node.remove(now, &namespace, &name, out));
             }
             Change::ConfigMap { namespace, name } => self.pods.decide(|node, now, out| {
-                node.refresh(now, &namespace, |known| known.config_maps.contains(&name), out);
+                node.refresh(
+                    now,
+                    &namespace,
+                    |references| references.config_maps.contains(&name),
+                    out,
+                );
             }),
             Change::Secret { namespace, name } => {
                 self.pods.decide(|node, now, out| {
-                    node.refresh(now, &namespace, |known| known.secrets.contains(&name), out);
+                    node.refresh(
+                        now,
+                        &namespace,
+                        |references| references.secrets.contains(&name),
+                        out,
+                    );
                 });
                 self.host.claims.notice(&ObjectKey::new(resources::SECRETS, namespace, name));
             }
@@ -137,19 +147,23 @@ impl Agent {
 
     async fn apply_pod_list(&self, pods: Vec<Arc<Pod>>) {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        let found = self.found.lock().unwrap_or_else(PoisonError::into_inner).take();
-        if let Some(found) = &found {
-            self.reconcile_network(&pods, found).await;
+        let recovered = self.recovered.lock().unwrap_or_else(PoisonError::into_inner).take();
+        if let Some(recovered) = &recovered {
+            self.reconcile_network(&pods, recovered).await;
             // A pod's directory exists from before it requests a volume until it has released all of them.
-            self.host.claims.recover(|uid| found.contains_key(uid));
+            self.host.claims.recover(|uid| recovered.contains_key(uid));
         }
-        self.pods.list(pods, found.unwrap_or_default());
+        self.pods.list(pods, recovered.unwrap_or_default());
     }
 
-    async fn reconcile_network(&self, pods: &[Arc<Pod>], found: &BTreeMap<String, RecoveredPod>) {
-        let known =
-            |name: &PodRef| found.get(&name.uid).is_some_and(|found| found.record.is_some());
-        let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(known).collect();
+    async fn reconcile_network(
+        &self,
+        pods: &[Arc<Pod>],
+        recovered: &BTreeMap<String, RecoveredPod>,
+    ) {
+        let has_record =
+            |name: &PodRef| recovered.get(&name.uid).is_some_and(|pod| pod.record.is_some());
+        let keep: Vec<PodRef> = pods.iter().map(|pod| PodRef::of(pod)).filter(has_record).collect();
         if let Err(error) = self.host.env.network.reconcile(&keep).await {
             tracing::error!(%error, "cannot reconcile the pod network");
         }
@@ -282,12 +296,12 @@ impl Agent {
             return Err(LogError::NotStarted(container.to_owned(), pod.to_owned(), reason));
         };
         let attempt = if options.previous { newest.checked_sub(1) } else { Some(newest) };
-        let gone = || LogError::NoPrevious(container.to_owned(), pod.to_owned());
+        let no_previous = || LogError::NoPrevious(container.to_owned(), pod.to_owned());
         let instance =
-            Instance { container: container.to_owned(), attempt: attempt.ok_or_else(gone)? };
+            Instance { container: container.to_owned(), attempt: attempt.ok_or_else(no_previous)? };
         let log = runtime.log(&instance);
         if options.previous && !log.exists() {
-            return Err(gone());
+            return Err(no_previous());
         }
         Ok(logs::open(log, options, self.exit_check(&runtime.name, instance)))
     }
@@ -303,15 +317,16 @@ impl Agent {
         container: &str,
         options: LogOptions,
     ) -> Result<LogStream, LogError> {
-        let (archive_dir, wanted) = (self.host.config.kept_log_dir(), options.clone());
+        let (archive_dir, find_options) = (self.host.config.kept_log_dir(), options.clone());
         let [namespace, pod, container] = [namespace, pod, container].map(str::to_owned);
-        let find =
-            move || logs::deleted_pods::find(&archive_dir, (&namespace, &pod), &container, &wanted);
-        let found = podium_tasks::spawn_blocking(find).await.map_err(|error| LogError::Io {
+        let find = move || {
+            logs::deleted_pods::find(&archive_dir, (&namespace, &pod), &container, &find_options)
+        };
+        let log = podium_tasks::spawn_blocking(find).await.map_err(|error| LogError::Io {
             path: self.host.config.kept_log_dir(),
             source: error.into(),
         })?;
-        Ok(found?.map_or_else(LogStream::empty, |log| logs::open(log, options, Arc::new(|| true))))
+        Ok(log?.map_or_else(LogStream::empty, |log| logs::open(log, options, Arc::new(|| true))))
     }
 
     /// Runs a command in a container.
@@ -326,7 +341,7 @@ impl Agent {
         command: Vec<String>,
         options: ExecOptions,
     ) -> Result<ExecSession, StreamError> {
-        let (runtime, instance) = self.running(namespace, pod, container)?;
+        let (runtime, instance) = self.find_running(namespace, pod, container)?;
         let session =
             streams::exec(&runtime.shim(), &instance.id(), command.clone(), options).await?;
         Ok(streams::detached::set_lifetime(session, &runtime.pod(), &command))
@@ -343,7 +358,7 @@ impl Agent {
         container: &str,
         options: ExecOptions,
     ) -> Result<ExecSession, StreamError> {
-        let (runtime, instance) = self.running(namespace, pod, container)?;
+        let (runtime, instance) = self.find_running(namespace, pod, container)?;
         streams::attach(&runtime.shim(), &instance.id(), options).await
     }
 
@@ -385,7 +400,7 @@ impl Agent {
         })
     }
 
-    fn running(
+    fn find_running(
         &self,
         namespace: &str,
         pod: &str,

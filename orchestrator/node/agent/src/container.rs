@@ -16,6 +16,7 @@ use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::object::list_at;
 use podium_types::quantity::Quantity;
 use podium_types::requirements::RequirementKind;
+use serde_json::Value;
 
 use crate::config::AgentConfig;
 use crate::env::{Environment, VariableError};
@@ -97,20 +98,21 @@ pub(crate) fn log_path(instance: &Instance) -> String {
 pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>) -> PodConfig {
     let name = PodRef::of(pod);
     let spec = pod.spec.as_ref();
-    let flag = |flag: Option<bool>| flag == Some(true);
+    let is_set = |flag: Option<bool>| flag == Some(true);
     let context = spec.and_then(|spec| spec.security_context.as_ref());
     let sysctls = context.and_then(|context| context.sysctls.as_deref()).unwrap_or_default();
     let bidirectional =
         |mount: &VolumeMount| mount.mount_propagation.as_deref() == Some("Bidirectional");
-    let mut mounts = spec::containers(pod).flat_map(|it| it.volume_mounts.iter().flatten());
+    let mut mounts =
+        spec::containers(pod).flat_map(|container| container.volume_mounts.iter().flatten());
     let host_mounts = mounts.any(bidirectional);
     PodConfig {
         hostname: dns::hostname(pod, &config.cluster_domain),
         cgroup: config.pod_cgroup(&name.uid),
         resources: Resources { pids_max, ..pod_resources(pod) },
-        host_network: flag(spec.and_then(|spec| spec.host_network)),
-        host_pid: flag(spec.and_then(|spec| spec.host_pid)),
-        host_ipc: flag(spec.and_then(|spec| spec.host_ipc)),
+        host_network: is_set(spec.and_then(|spec| spec.host_network)),
+        host_pid: is_set(spec.and_then(|spec| spec.host_pid)),
+        host_ipc: is_set(spec.and_then(|spec| spec.host_ipc)),
         host_mounts,
         sysctls: sysctls.iter().map(|sysctl| (sysctl.name.clone(), sysctl.value.clone())).collect(),
         shm_bytes: 0,
@@ -119,7 +121,7 @@ pub(crate) fn pod_config(config: &AgentConfig, pod: &Pod, pids_max: Option<u64>)
             .to_string_lossy()
             .into_owned(),
         log_limits: LogLimits::default(),
-        shared_pid: flag(spec.and_then(|spec| spec.share_process_namespace)),
+        shared_pid: is_set(spec.and_then(|spec| spec.share_process_namespace)),
         // Assigned when the sandbox is created.
         first_host_id: None,
         filter_dir: config.run_dir.with_file_name("filters").to_string_lossy().into_owned(),
@@ -152,8 +154,8 @@ pub(crate) fn container_config(
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     let context = container.security_context.as_ref();
     let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());
-    let mut mounts = mounts(config, pod, container, &paths, &environment, volumes)?;
-    let devices = devices(container, volumes)?;
+    let mut mounts = build_mounts(config, pod, container, &paths, &environment, volumes)?;
+    let devices = build_devices(container, volumes)?;
     mounts.extend(devices.iter().filter_map(device_mount));
     let working_dir = container.working_dir.as_ref().filter(|dir| !dir.is_empty());
     Ok(ContainerConfig {
@@ -185,7 +187,7 @@ pub(crate) fn container_config(
     })
 }
 
-fn mounts(
+fn build_mounts(
     config: &AgentConfig,
     pod: &Pod,
     container: &Container,
@@ -198,26 +200,27 @@ fn mounts(
     for mount in container.volume_mounts.iter().flatten() {
         mounts.push(volume_mount(mount, environment, volumes)?);
     }
-    let taken = |path: &str| {
+    let has_volume_at = |path: &str| {
         container.volume_mounts.iter().flatten().any(|mount| same_path(&mount.mount_path, path))
     };
     let etc = etc_dir(config, uid);
     let context = container.security_context.as_ref();
-    let read_only_root = context.and_then(|it| it.read_only_root_filesystem) == Some(true);
+    let read_only_root =
+        context.and_then(|context| context.read_only_root_filesystem) == Some(true);
     for name in ["hosts", "hostname", "resolv.conf"] {
         let destination = format!("/etc/{name}");
-        if !taken(&destination) {
+        if !has_volume_at(&destination) {
             // The kubelet's hosts file is always writable; containerd's two files follow the root.
             let read_only = read_only_root && name != "hosts";
             mounts.push(Mount { read_only, ..file_mount(&etc.join(name), destination) });
         }
     }
-    let message = container
+    let message_path = container
         .termination_message_path
         .clone()
         .unwrap_or_else(|| "/dev/termination-log".to_owned());
-    if !message.is_empty() && !taken(&message) {
-        mounts.push(file_mount(&paths.termination_message(), absolute(&message)));
+    if !message_path.is_empty() && !has_volume_at(&message_path) {
+        mounts.push(file_mount(&paths.termination_message(), absolute(&message_path)));
     }
     Ok(mounts)
 }
@@ -260,25 +263,29 @@ fn volume_mount(
     })
 }
 
-fn devices(
+fn build_devices(
     container: &Container,
     volumes: &volumes::PublishedVolumes,
 ) -> Result<Vec<Device>, ContainerConfigError> {
-    let device = |VolumeDevice { name, device_path }: &VolumeDevice| {
-        let volume = volumes
-            .get(name)
-            .filter(|volume| volume.block)
-            .ok_or_else(|| ContainerConfigError::NotABlockVolume(name.clone()))?;
+    let mut devices = Vec::new();
+    for VolumeDevice { name, device_path } in container.volume_devices.iter().flatten() {
+        let Some(volume) = volumes.get(name).filter(|volume| volume.block) else {
+            return Err(ContainerConfigError::NotABlockVolume(name.clone()));
+        };
         let source = volume.path.to_string_lossy().into_owned();
-        Ok(Device { source, destination: absolute(device_path), read_only: volume.read_only })
-    };
-    container.volume_devices.iter().flatten().map(device).collect()
+        devices.push(Device {
+            source,
+            destination: absolute(device_path),
+            read_only: volume.read_only,
+        });
+    }
+    Ok(devices)
 }
 
 /// Returns the bind mount that provides a device outside `/dev`, because the shim creates device nodes only in `/dev`.
 fn device_mount(device: &Device) -> Option<Mount> {
-    let is_made = Path::new(&device.destination).starts_with("/dev");
-    (!is_made).then(|| file_mount(Path::new(&device.source), device.destination.clone()))
+    let is_in_dev = Path::new(&device.destination).starts_with("/dev");
+    (!is_in_dev).then(|| file_mount(Path::new(&device.source), device.destination.clone()))
 }
 
 fn file_mount(source: &Path, destination: String) -> Mount {
@@ -298,33 +305,33 @@ fn run_as(
     pod: Option<&PodSecurityContext>,
     image_user: &str,
 ) -> Result<RunAs, ContainerConfigError> {
-    let id = |field: &'static str, own: Option<i64>, pods: Option<i64>| match own.or(pods) {
-        None => Ok(None),
-        Some(id) => {
-            u32::try_from(id).map(Some).map_err(|_| ContainerConfigError::InvalidId { field, id })
-        }
-    };
     let mut supplemental_groups = Vec::new();
     let groups = pod.and_then(|pod| pod.supplemental_groups.as_deref()).unwrap_or_default();
     for group in groups.iter().copied().chain(pod.and_then(|pod| pod.fs_group)) {
         supplemental_groups
             .push(u32::try_from(group).map_err(|_| ContainerConfigError::InvalidGroup(group))?);
     }
-    let own = |field: fn(&SecurityContext) -> Option<i64>| context.and_then(field);
-    let pods = |field: fn(&PodSecurityContext) -> Option<i64>| pod.and_then(field);
+    let uid =
+        context.and_then(|context| context.run_as_user).or(pod.and_then(|pod| pod.run_as_user));
+    let gid =
+        context.and_then(|context| context.run_as_group).or(pod.and_then(|pod| pod.run_as_group));
     let non_root = context
         .and_then(|context| context.run_as_non_root)
         .or(pod.and_then(|pod| pod.run_as_non_root))
         == Some(true);
     Ok(RunAs {
         image_user: image_user.to_owned(),
-        uid: id("runAsUser", own(|context| context.run_as_user), pods(|pod| pod.run_as_user))?,
-        gid: id("runAsGroup", own(|context| context.run_as_group), pods(|pod| pod.run_as_group))?,
+        uid: uid.map(|id| check_id("runAsUser", id)).transpose()?,
+        gid: gid.map(|id| check_id("runAsGroup", id)).transpose()?,
         supplemental_groups,
         non_root,
         strict_groups: pod.and_then(|pod| pod.supplemental_groups_policy.as_deref())
             == Some("Strict"),
     })
+}
+
+fn check_id(field: &'static str, id: i64) -> Result<u32, ContainerConfigError> {
+    u32::try_from(id).map_err(|_| ContainerConfigError::InvalidId { field, id })
 }
 
 fn security(
@@ -375,9 +382,9 @@ pub(crate) fn container_resources(
     container: &Container,
     memory_bytes: u64,
 ) -> Resources {
-    let given = container.resources.as_ref();
-    let requests = given.and_then(|given| given.requests.as_ref());
-    let limits = given.and_then(|given| given.limits.as_ref());
+    let resources = container.resources.as_ref();
+    let requests = resources.and_then(|resources| resources.requests.as_ref());
+    let limits = resources.and_then(|resources| resources.limits.as_ref());
     let cpu_request = amount(requests, "cpu").or_else(|| amount(limits, "cpu"));
     let memory_request = amount(requests, "memory").or_else(|| amount(limits, "memory"));
     // Language runtimes size themselves by the container's cgroup, so it shows a pod-level limit too.
@@ -386,7 +393,7 @@ pub(crate) fn container_resources(
         [limits, pod_limits]
             .into_iter()
             .filter_map(|list| amount(list, name))
-            .find(|it| !it.is_zero())
+            .find(|limit| !limit.is_zero())
     };
     Resources {
         cpu_weight: Some(cpu_weight(
@@ -413,23 +420,27 @@ pub(crate) fn memory_limit(pod: &Pod) -> Option<u64> {
 pub(crate) fn pod_resources(pod: &Pod) -> Resources {
     let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
     let limits = RequirementKind::Limits.of_pod(&spec);
-    let whole = |name: &str, unit: fn(Quantity) -> i64| -> Option<u64> {
-        let mut all =
-            ["initContainers", "containers"].into_iter().flat_map(|it| list_at(&spec, &[it]));
-        let has_limit =
-            |it| RequirementKind::Limits.of_container(it).get(name).is_some_and(|it| !it.is_zero());
-        let is_limited = has_limit(&spec) || all.all(has_limit);
-        limits.get(name).filter(|_| is_limited).map(|limit| unsigned(unit(*limit)))
-    };
+    let limit = |name| if has_pod_limit(&spec, name) { limits.get(name).copied() } else { None };
     let requests = podium_pod_lifecycle::resources::pod_requests(pod);
     Resources {
         cpu_weight: Some(cpu_weight(unsigned(requests.get("cpu")))),
-        cpu_quota: whole("cpu", Quantity::milli_value).map(cpu_quota),
-        memory_max_bytes: whole("memory", Quantity::value),
+        cpu_quota: limit("cpu").map(|limit| cpu_quota(unsigned(limit.milli_value()))),
+        memory_max_bytes: limit("memory").map(|limit| unsigned(limit.value())),
         pids_max: None,
         // The shim is small and the pod depends on it, so it is OOM-killed after all of the pod's processes.
         oom_score_adj: Some(-998),
     }
+}
+
+/// Whether a pod spec limits a resource, at the pod level or in every container.
+fn has_pod_limit(spec: &Value, resource: &str) -> bool {
+    let has_limit = |owner| {
+        let limits = RequirementKind::Limits.of_container(owner);
+        limits.get(resource).is_some_and(|limit| !limit.is_zero())
+    };
+    let mut containers =
+        ["initContainers", "containers"].into_iter().flat_map(|field| list_at(spec, &[field]));
+    has_limit(spec) || containers.all(has_limit)
 }
 
 /// The OOM score adjustment for a QoS class. For Burstable, it falls as the requested fraction of node memory grows.

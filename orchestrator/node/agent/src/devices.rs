@@ -102,7 +102,7 @@ impl DeviceManager {
         api: Arc<dyn StorageApi>,
         retries: mpsc::UnboundedSender<String>,
     ) -> Arc<Self> {
-        let records = Records::of(config);
+        let records = Records::new(config);
         let resources =
             records.resources().map(|name| (name, plugins::Resource::default())).collect();
         let mut state = State { pods: records.pods(), resources, ..State::default() };
@@ -188,13 +188,15 @@ impl DeviceManager {
     ) -> Result<(), CdiError> {
         let devices = self.devices_of(uid);
         let mut cdi_names = Vec::new();
-        for assignment in devices.assignments.iter().filter(|it| it.container == container.name) {
+        for assignment in &devices.assignments {
+            if assignment.container != container.name {
+                continue;
+            }
             // As in the kubelet, a plugin's variables override those of the image but not those of the pod.
             let mut edits = assignment.edits.clone();
-            let is_set = |name| container.env.iter().flatten().any(|it| it.name == name);
-            edits
-                .env
-                .retain(|entry| !is_set(entry.split('=').next().unwrap_or_default().to_owned()));
+            edits.env.retain(|entry| {
+                !sets_variable(container, entry.split('=').next().unwrap_or_default())
+            });
             edits.apply(config).map_err(CdiError::PluginEdits)?;
             cdi_names.extend(&assignment.cdi_names);
         }
@@ -217,8 +219,9 @@ impl DeviceManager {
     }
 
     async fn write_record(&self, uid: &str, is_ready: bool) -> Result<(), DeviceRecordError> {
-        let (records, devices, uid) =
-            (self.records.clone(), self.update(uid, |it| it.clone()), uid.to_owned());
+        let records = self.records.clone();
+        let devices = self.update(uid, |devices| devices.clone());
+        let uid = uid.to_owned();
         let written = podium_tasks::spawn_blocking(move || records.write(&uid, devices, is_ready));
         written.await?
     }
@@ -245,8 +248,13 @@ impl DeviceManager {
     }
 }
 
+fn sets_variable(container: &Container, name: &str) -> bool {
+    container.env.iter().flatten().any(|variable| variable.name == name)
+}
+
 fn may_use_devices(pod: &Pod) -> bool {
-    let limits = spec::containers(pod).filter_map(|it| it.resources.as_ref()?.limits.as_ref());
+    let limits =
+        spec::containers(pod).filter_map(|container| container.resources.as_ref()?.limits.as_ref());
     pod.spec.as_ref().is_some_and(|spec| spec.resource_claims.is_some())
         || limits.flatten().any(|(name, _)| is_extended(name))
 }
@@ -255,7 +263,7 @@ fn may_use_devices(pod: &Pod) -> bool {
 fn listen(directory: &Path, handler: Handler) -> io::Result<()> {
     fs::create_dir_all(directory)?;
     for (_, path) in disk_usage::entries(directory) {
-        if path.symlink_metadata().is_ok_and(|it| it.file_type().is_socket()) {
+        if path.symlink_metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
             let _removed_by_its_plugin = fs::remove_file(path);
         }
     }

@@ -89,10 +89,10 @@ pub(crate) fn resource(
         }
     };
     let pod_limits = pod.spec.as_ref().and_then(|spec| spec.resources.as_ref()?.limits.as_ref());
-    let lists = [list, pod_limits.filter(|_| selector.resource.starts_with("limits."))];
-    let given = lists.into_iter().find_map(|list| Quantity::parse(&list?.get(name)?.0).ok());
-    let milli = match given {
-        Some(given) => i128::from(given.milli_value()),
+    let lists = [list, if selector.resource.starts_with("limits.") { pod_limits } else { None }];
+    let amount = lists.into_iter().find_map(|list| Quantity::parse(&list?.get(name)?.0).ok());
+    let milli = match amount {
+        Some(amount) => i128::from(amount.milli_value()),
         None if selector.resource.starts_with("requests.") => 0,
         None if name == "cpu" => i128::from(facts.allocatable.0),
         None if name == "memory" => i128::from(facts.allocatable.1).saturating_mul(1000),

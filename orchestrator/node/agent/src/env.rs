@@ -58,11 +58,13 @@ pub(crate) fn environment(
     }
     let mut sources = Sources::new(objects, namespace);
     for source in container.env_from.iter().flatten() {
-        set_from(&mut environment, source, &mut sources)?;
+        set_env_from(&mut environment, source, &mut sources)?;
     }
     for variable in container.env.iter().flatten() {
         let value = match (&variable.value, &variable.value_from) {
-            (_, Some(source)) => value_from(pod, container, variable, source, &mut sources, facts)?,
+            (_, Some(source)) => {
+                resolve_value_from(pod, container, variable, source, &mut sources, facts)?
+            }
             (Some(value), None) => Some(environment.expand(value)?),
             (None, None) => Some(String::new()),
         };
@@ -94,42 +96,42 @@ pub(crate) fn command_line(
     })
 }
 
-fn set_from(
+fn set_env_from(
     environment: &mut Environment,
     source: &EnvFromSource,
     sources: &mut Sources<'_>,
 ) -> Result<(), EnvError> {
     let prefix = source.prefix.as_deref().unwrap_or_default();
-    if let Some(wanted) = &source.config_map_ref {
-        match sources.config_map(&wanted.name) {
-            Some(found) => {
-                for (key, value) in found.data.iter().flatten() {
+    if let Some(reference) = &source.config_map_ref {
+        match sources.config_map(&reference.name) {
+            Some(config_map) => {
+                for (key, value) in config_map.data.iter().flatten() {
                     environment.set(&format!("{prefix}{key}"), value.clone())?;
                 }
             }
-            None if wanted.optional == Some(true) => {}
-            None => return Err(EnvError::ConfigMapNotFound { name: wanted.name.clone() }),
+            None if reference.optional == Some(true) => {}
+            None => return Err(EnvError::ConfigMapNotFound { name: reference.name.clone() }),
         }
     }
-    if let Some(wanted) = &source.secret_ref {
-        match sources.secret(&wanted.name) {
-            Some(found) => {
-                for (key, value) in found.data.iter().flatten() {
+    if let Some(reference) = &source.secret_ref {
+        match sources.secret(&reference.name) {
+            Some(secret) => {
+                for (key, value) in secret.data.iter().flatten() {
                     environment.set(
                         &format!("{prefix}{key}"),
                         String::from_utf8_lossy(&value.0).into_owned(),
                     )?;
                 }
             }
-            None if wanted.optional == Some(true) => {}
-            None => return Err(EnvError::SecretNotFound { name: wanted.name.clone() }),
+            None if reference.optional == Some(true) => {}
+            None => return Err(EnvError::SecretNotFound { name: reference.name.clone() }),
         }
     }
     Ok(())
 }
 
 /// Resolves `valueFrom`. Returns `None` if the source is optional and missing.
-fn value_from(
+fn resolve_value_from(
     pod: &Pod,
     container: &Container,
     variable: &EnvVar,
@@ -142,30 +144,32 @@ fn value_from(
         return Ok(Some(downward_api::field(pod, selector, facts)?));
     }
     if let Some(selector) = &source.resource_field_ref {
-        let named = selector.container_name.as_deref().filter(|name| !name.is_empty());
-        let of = match named {
+        let target_name = selector.container_name.as_deref().filter(|name| !name.is_empty());
+        let target = match target_name {
             Some(name) => spec::containers(pod)
-                .find(|it| it.name == name)
+                .find(|container| container.name == name)
                 .ok_or_else(|| DownwardApiError::ContainerNotFound(name.to_owned()))?,
             None => container,
         };
-        return Ok(Some(downward_api::resource(pod, of, selector, facts)?));
+        return Ok(Some(downward_api::resource(pod, target, selector, facts)?));
     }
     if let Some(selector) = &source.config_map_key_ref {
         let optional = selector.optional == Some(true);
         return match sources.config_map(&selector.name) {
             None if optional => Ok(None),
             None => Err(EnvError::ConfigMapNotFound { name: selector.name.clone() }),
-            Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
-                Some(value) => Ok(Some(value.clone())),
-                None if optional => Ok(None),
-                None => Err(EnvError::KeyNotFound {
-                    key: selector.key.clone(),
-                    kind: "ConfigMap",
-                    namespace: namespace.to_owned(),
-                    name: selector.name.clone(),
-                }),
-            },
+            Some(config_map) => {
+                match config_map.data.as_ref().and_then(|data| data.get(&selector.key)) {
+                    Some(value) => Ok(Some(value.clone())),
+                    None if optional => Ok(None),
+                    None => Err(EnvError::KeyNotFound {
+                        key: selector.key.clone(),
+                        kind: "ConfigMap",
+                        namespace: namespace.to_owned(),
+                        name: selector.name.clone(),
+                    }),
+                }
+            }
         };
     }
     if let Some(selector) = &source.secret_key_ref {
@@ -173,7 +177,7 @@ fn value_from(
         return match sources.secret(&selector.name) {
             None if optional => Ok(None),
             None => Err(EnvError::SecretNotFound { name: selector.name.clone() }),
-            Some(found) => match found.data.as_ref().and_then(|data| data.get(&selector.key)) {
+            Some(secret) => match secret.data.as_ref().and_then(|data| data.get(&selector.key)) {
                 Some(value) => Ok(Some(String::from_utf8_lossy(&value.0).into_owned())),
                 None if optional => Ok(None),
                 None => Err(EnvError::KeyNotFound {

@@ -187,9 +187,12 @@ async fn exchange(
     let message = builder.body(Empty::<Bytes>::new())?;
     let response = sender.send_request(message).await?;
     let status = response.status().as_u16();
-    let location = (response.headers().get("location"))
-        .filter(|_| matches!(status, 301..=303 | 307 | 308))
-        .map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned());
+    let location = match response.headers().get("location") {
+        Some(value) if matches!(status, 301..=303 | 307 | 308) => {
+            Some(String::from_utf8_lossy(value.as_bytes()).into_owned())
+        }
+        Some(_) | None => None,
+    };
     let body = if response.status().is_redirection() {
         let body = Limited::new(response.into_body(), BODY_BYTES_MAX).collect().await;
         String::from_utf8_lossy(&body.unwrap_or_default().to_bytes()).into_owned()

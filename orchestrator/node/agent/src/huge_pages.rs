@@ -35,11 +35,12 @@ impl HugePages {
     /// Reads the pools. A node without the hugetlb controller offers none, because it could not enforce limits.
     pub(crate) fn observe(cgroup_root: &Path) -> Self {
         let controllers = fs::read_to_string(cgroup_root.join("cgroup.controllers"));
-        if !controllers.is_ok_and(|all| all.contains("hugetlb")) {
+        if !controllers.is_ok_and(|controllers| controllers.contains("hugetlb")) {
             return Self::default();
         }
         Self(SIZES.map(|(_, _, kibibytes)| {
             let path = format!("/sys/kernel/mm/hugepages/hugepages-{kibibytes}kB/nr_hugepages");
+            // A kernel without this page size has no such file, and no such pages.
             let pages: u64 =
                 fs::read_to_string(path).unwrap_or_default().trim().parse().unwrap_or(0);
             pages.saturating_mul(kibibytes << 10)
@@ -52,8 +53,8 @@ impl HugePages {
 
     /// Returns the resource name, cgroup name and bytes of each pool that is not empty.
     pub(crate) fn pools(self) -> impl Iterator<Item = (&'static str, &'static str, u64)> {
-        let all = SIZES.into_iter().zip(self.0).filter(|(_, bytes)| *bytes > 0);
-        all.map(|((resource, name, _), bytes)| (resource, name, bytes))
+        let pools = SIZES.into_iter().zip(self.0).filter(|(_, bytes)| *bytes > 0);
+        pools.map(|((resource, name, _), bytes)| (resource, name, bytes))
     }
 
     /// Limits the cgroup of a created container, and its pod's. A container gets no pages unless it or the pod has a limit.
@@ -67,18 +68,23 @@ impl HugePages {
         if self.total_bytes() == 0 {
             return Ok(());
         }
-        let parents: Vec<_> = group.ancestors().skip(1).filter(|it| it.starts_with(root)).collect();
-        parents
-            .iter()
-            .rev()
-            .try_for_each(|it| fs::write(it.join("cgroup.subtree_control"), "+hugetlb"))?;
+        let parents: Vec<_> =
+            group.ancestors().skip(1).filter(|parent| parent.starts_with(root)).collect();
+        for parent in parents.iter().rev() {
+            fs::write(parent.join("cgroup.subtree_control"), "+hugetlb")?;
+        }
         let spec = podium_types::to_value(&pod.spec).unwrap_or_default();
-        let all = ["initContainers", "containers"].into_iter().flat_map(|it| list_at(&spec, &[it]));
-        let mut own = Limits.of_container(&spec);
-        own.extend(all.filter(|it| it["name"] == container).flat_map(|it| Limits.of_container(it)));
+        // The container's limits override the pod-level ones.
+        let mut container_limits = Limits.of_container(&spec);
+        for field in ["initContainers", "containers"] {
+            for entry in list_at(&spec, &[field]).iter().filter(|entry| entry["name"] == container)
+            {
+                container_limits.extend(Limits.of_container(entry));
+            }
+        }
         group
             .ancestors()
-            .zip([own, Limits.of_pod(&spec)])
+            .zip([container_limits, Limits.of_pod(&spec)])
             .try_for_each(|(group, limits)| self.write(group, &limits))
     }
 

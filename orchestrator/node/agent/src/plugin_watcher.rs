@@ -55,7 +55,13 @@ enum RegistrationError {
 }
 
 /// A socket's path, inode and creation time, which distinguish it from an earlier socket at that path.
-pub(crate) type Socket = (PathBuf, u64, i64, i64);
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Socket {
+    path: PathBuf,
+    inode: u64,
+    created_seconds: i64,
+    created_nanoseconds: i64,
+}
 
 /// Creates the directories that plugins expect and starts accepting registrations.
 pub(crate) fn start(host: &Arc<Host>) -> io::Result<()> {
@@ -69,19 +75,21 @@ pub(crate) fn start(host: &Arc<Host>) -> io::Result<()> {
 }
 
 async fn follow(host: Arc<Host>, mut changes: Receiver) {
-    let mut known: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
+    let mut registrations: BTreeMap<Socket, JoinHandle<()>> = BTreeMap::new();
     loop {
         let present = scan(&host.config.kubelet_dir.join(SOCKETS), &changes);
-        let gone: Vec<_> = known.extract_if(.., |socket, _| !present.contains(socket)).collect();
-        for (socket, task) in gone {
+        let removed: Vec<_> =
+            registrations.extract_if(.., |socket, _| !present.contains(socket)).collect();
+        for (socket, task) in removed {
             task.abort();
             let _aborted = task.await;
             host.claims.deregister_driver(&socket);
             host.devices.deregister_driver(&socket);
         }
         for socket in present {
-            let start = |it: &Socket| podium_tasks::spawn(register(Arc::clone(&host), it.clone()));
-            known.entry(socket).or_insert_with_key(start);
+            let start =
+                |socket: &Socket| podium_tasks::spawn(register(Arc::clone(&host), socket.clone()));
+            registrations.entry(socket).or_insert_with_key(start);
         }
         // Events only trigger a rescan. The buffer is large enough for any single event.
         if let Err(error) = changes.read(&mut [0; 512]).await {
@@ -100,9 +108,14 @@ fn scan(directory: &Path, changes: &Receiver) -> Vec<Socket> {
     let mut sockets = Vec::new();
     for (_, path) in disk_usage::entries(directory).filter(|(name, _)| !name.starts_with('.')) {
         match path.symlink_metadata() {
-            Ok(found) if found.is_dir() => sockets.extend(scan(&path, changes)),
-            Ok(found) if found.file_type().is_socket() => {
-                sockets.push((path, found.ino(), found.mtime(), found.mtime_nsec()));
+            Ok(metadata) if metadata.is_dir() => sockets.extend(scan(&path, changes)),
+            Ok(metadata) if metadata.file_type().is_socket() => {
+                sockets.push(Socket {
+                    path,
+                    inode: metadata.ino(),
+                    created_seconds: metadata.mtime(),
+                    created_nanoseconds: metadata.mtime_nsec(),
+                });
             }
             _ => {}
         }
@@ -111,25 +124,25 @@ fn scan(directory: &Path, changes: &Receiver) -> Vec<Socket> {
 }
 
 async fn register(host: Arc<Host>, socket: Socket) {
-    let mut wait = BACKOFF_INITIAL;
-    while let Err(error) = attempt(&host, &socket).await {
+    let mut backoff = BACKOFF_INITIAL;
+    while let Err(error) = try_register(&host, &socket).await {
         let error = error.to_string();
-        tracing::debug!(socket = %socket.0.display(), error, "plugin registration failed; will retry");
-        tokio::time::sleep(wait).await;
-        wait = BACKOFF_MAX.min(wait.saturating_mul(2));
+        tracing::debug!(socket = %socket.path.display(), error, "plugin registration failed; will retry");
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
     }
 }
 
-async fn attempt(host: &Host, socket: &Socket) -> Result<(), RegistrationError> {
+async fn try_register(host: &Host, socket: &Socket) -> Result<(), RegistrationError> {
     let service = Service {
-        socket: socket.0.clone(),
+        socket: socket.path.clone(),
         name: "pluginregistration.Registration",
         timeout: CALL_TIMEOUT,
     };
     let info: PluginInfo =
         service.call("GetInfo", InfoRequest::new()).await.map_err(RegistrationError::Call)?;
     let endpoint = match info.endpoint.trim_start_matches("unix://") {
-        "" => socket.0.clone(),
+        "" => socket.path.clone(),
         path => PathBuf::from(path),
     };
     let result = match info.type_.as_str() {
@@ -150,7 +163,7 @@ async fn attempt(host: &Host, socket: &Socket) -> Result<(), RegistrationError> 
     let mut status = RegistrationStatus { plugin_registered: result.is_ok(), ..Default::default() };
     if let Err(error) = &result {
         status.error = error.to_string();
-        tracing::warn!(socket = %socket.0.display(), error = status.error, "cannot register a plugin");
+        tracing::warn!(socket = %socket.path.display(), error = status.error, "cannot register a plugin");
     }
     let _: RegistrationStatusResponse =
         service.call("NotifyRegistrationStatus", status).await.map_err(RegistrationError::Call)?;

@@ -40,9 +40,9 @@ impl ResultSender {
         Self { uid: pod.uid.clone(), sender }
     }
 
-    fn send(&self, answer: CommandResult) {
+    fn send(&self, result: CommandResult) {
         // The receiver is only dropped when the process exits.
-        let _ended = self.sender.send((self.uid.clone(), answer));
+        let _ended = self.sender.send((self.uid.clone(), result));
     }
 
     fn event(&self, event: PodEvent) {
@@ -65,7 +65,7 @@ impl PodEffects {
         let gone = results.clone();
         let (host, name) = (Arc::clone(&runtime.host), runtime.name.clone());
         let reporter = StatusReporter::start(host, name, move || gone.event(PodEvent::Removed));
-        let start = PendingSince::of(&runtime.pod());
+        let start = PendingSince::new(&runtime.pod());
         Self { runtime, reporter, start, results, listener: Mutex::default() }
     }
 
@@ -85,7 +85,7 @@ impl PodEffects {
             command => {
                 let (effects, dispatch) = (Arc::clone(self), command.dispatch());
                 podium_tasks::spawn(async move {
-                    let work = std::pin::pin!(effects.carry_out(command.clone()));
+                    let work = std::pin::pin!(effects.execute(command.clone()));
                     match contain_future(COMPONENT, work).await {
                         Ok(Some(event)) => effects.results.event(event),
                         Ok(None) => {}
@@ -101,7 +101,7 @@ impl PodEffects {
         }
     }
 
-    async fn carry_out(&self, command: PodCommand) -> Option<PodEvent> {
+    async fn execute(&self, command: PodCommand) -> Option<PodEvent> {
         match command {
             PodCommand::Persist(record) => self.persist(record).await,
             PodCommand::StartSandbox => Some(self.start_sandbox().await),
@@ -126,7 +126,7 @@ impl PodEffects {
         let listening = self.listener().as_ref().is_some_and(|listener| !listener.is_finished());
         match self.runtime.start_sandbox(listening).await {
             Ok(Some((status, subscription))) => {
-                self.announce(&status).await;
+                self.report_containers(&status).await;
                 self.listen(subscription);
                 PodEvent::SandboxStarted
             }
@@ -147,9 +147,9 @@ impl PodEffects {
     }
 
     /// Sends the container states of an already running shim to the pod's state machine.
-    async fn announce(&self, status: &protocol::PodStatus) {
+    async fn report_containers(&self, status: &protocol::PodStatus) {
         for container in &status.containers {
-            self.results.event(self.runtime.event_of(container).await);
+            self.results.event(self.runtime.to_event(container).await);
         }
     }
 
@@ -160,7 +160,7 @@ impl PodEffects {
             loop {
                 match subscription.next_event().await {
                     Ok(protocol::Event::Changed(status)) => {
-                        results.event(runtime.event_of(&status).await);
+                        results.event(runtime.to_event(&status).await);
                     }
                     Ok(protocol::Event::Removed { .. }) => {}
                     Err(error) => {

@@ -32,13 +32,13 @@ pub(crate) async fn run(probe: &Probe, target: &Target<'_>) -> ProbeOutcome {
         .filter(|seconds| *seconds > 0);
     let limit = Duration::from_secs(seconds.unwrap_or(1));
     if let Some(action) = &probe.exec {
-        return by_command(action.command.as_deref().unwrap_or_default(), target, limit).await;
+        return probe_exec(action.command.as_deref().unwrap_or_default(), target, limit).await;
     }
     if let Some(action) = &probe.http_get {
-        return by_http(action, target, limit).await;
+        return probe_http(action, target, limit).await;
     }
     if let Some(action) = &probe.tcp_socket {
-        return by_tcp(&action.port, action.host.as_deref(), target, limit).await;
+        return probe_tcp(&action.port, action.host.as_deref(), target, limit).await;
     }
     if let Some(action) = &probe.grpc {
         return grpc::check(action, target.address, limit).await;
@@ -46,7 +46,7 @@ pub(crate) async fn run(probe: &Probe, target: &Target<'_>) -> ProbeOutcome {
     ProbeOutcome::Unknown("this kind of probe is not supported".to_owned())
 }
 
-async fn by_command(command: &[String], target: &Target<'_>, limit: Duration) -> ProbeOutcome {
+async fn probe_exec(command: &[String], target: &Target<'_>, limit: Duration) -> ProbeOutcome {
     let run = exec::capture(target.shim, &target.id, command.to_vec());
     match tokio::time::timeout(limit, run).await {
         Err(_) => ProbeOutcome::Failure(format!(
@@ -60,7 +60,7 @@ async fn by_command(command: &[String], target: &Target<'_>, limit: Duration) ->
     }
 }
 
-async fn by_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -> ProbeOutcome {
+async fn probe_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -> ProbeOutcome {
     let request = match http::Request::from_action(action, target.container, target.address) {
         Ok(request) => request,
         Err(error) => return ProbeOutcome::Unknown(error.to_string()),
@@ -77,7 +77,7 @@ async fn by_http(action: &HTTPGetAction, target: &Target<'_>, limit: Duration) -
     }
 }
 
-async fn by_tcp(
+async fn probe_tcp(
     port: &IntOrString,
     host: Option<&str>,
     target: &Target<'_>,

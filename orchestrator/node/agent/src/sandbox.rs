@@ -76,8 +76,8 @@ impl ShimLauncher for ProcessLauncher {
             if output.status.success() {
                 return Ok(());
             }
-            let words = String::from_utf8_lossy(&output.stderr);
-            Err(LaunchError(format!("the shim failed with {}: {}", output.status, words.trim())))
+            let stderr = String::from_utf8_lossy(&output.stderr);
+            Err(LaunchError(format!("the shim failed with {}: {}", output.status, stderr.trim())))
         })
     }
 }
@@ -109,7 +109,7 @@ pub(crate) async fn clear(dir: &Path, group: &Path) -> Result<(), SandboxError> 
 
 /// Removes a shim's files and mounts. Blocks.
 fn remove_shim_files(dir: &Path) -> Result<(), SandboxError> {
-    let shim_mounts = shims_mounts(dir).map_err(SandboxError::ListMounts)?;
+    let shim_mounts = list_shim_mounts(dir).map_err(SandboxError::ListMounts)?;
     for folder in ["containers", "shm"] {
         remove_dir::remove(&dir.join(folder), &shim_mounts)?;
     }
@@ -122,14 +122,14 @@ fn remove_shim_files(dir: &Path) -> Result<(), SandboxError> {
 
 /// Lists the mounts left by a killed shim. A shim in the host mount namespace mounts container roots and volumes there, including host
 /// directories. The pod configuration, written before the shim started, shows whether it used that namespace.
-fn shims_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
+fn list_shim_mounts(dir: &Path) -> io::Result<Vec<Mount>> {
     let config: Option<PodConfig> = record::read(&paths::pod_config(dir)).ok().flatten();
     if config.is_none_or(|config| !config.host_mounts) {
         return Ok(Vec::new());
     }
-    let mut ours = mounts::below(&dir.join("containers"))?;
-    ours.extend(mounts::below(&dir.join("shm"))?);
-    Ok(ours)
+    let mut shim_mounts = mounts::below(&dir.join("containers"))?;
+    shim_mounts.extend(mounts::below(&dir.join("shm"))?);
+    Ok(shim_mounts)
 }
 
 /// Reads the exit record of a container instance, if the shim wrote one.
@@ -138,7 +138,7 @@ pub(crate) fn recorded_exit(dir: &Path, id: &str) -> Option<ExitRecord> {
 }
 
 /// Converts an exit record for the pod state machine.
-pub(crate) fn exit_of(record: &ExitRecord, message: Option<String>) -> Exit {
+pub(crate) fn to_exit(record: &ExitRecord, message: Option<String>) -> Exit {
     Exit {
         code: record.code,
         oom_killed: record.oom_killed,
@@ -159,10 +159,10 @@ pub(crate) fn describe(error: &dyn std::error::Error) -> String {
     let mut text = error.to_string();
     let mut cause = error.source();
     while let Some(inner) = cause {
-        let words = inner.to_string();
-        if !text.ends_with(&words) {
+        let message = inner.to_string();
+        if !text.ends_with(&message) {
             text.push_str(": ");
-            text.push_str(&words);
+            text.push_str(&message);
         }
         cause = inner.source();
     }

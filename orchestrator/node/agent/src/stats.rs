@@ -76,7 +76,10 @@ impl StatsCollector {
         let read = move || {
             let _turn = scan_guard;
             let node = self.node();
-            let pods = self.residents().into_iter().filter_map(|it| self.pod(&it, depth, &node.fs));
+            let pods = self
+                .residents()
+                .into_iter()
+                .filter_map(|resident| self.pod(&resident, depth, &node.fs));
             let mut pods: Vec<PodStats> = pods.collect();
             let volumes = if depth == StatsDetail::All {
                 self.host.claims.usage()
@@ -84,8 +87,8 @@ impl StatsCollector {
                 self.host.claims.last_usage()
             };
             for pod in &mut pods {
-                let own = volumes.iter().filter(|volume| volume.pod.uid == pod.pod_ref.uid);
-                pod.volume = own.map(volume_stats).collect();
+                let pod_volumes = volumes.iter().filter(|volume| volume.pod.uid == pod.pod_ref.uid);
+                pod.volume = pod_volumes.map(volume_stats).collect();
             }
             Summary { pods, node }
         };
@@ -100,7 +103,7 @@ impl StatsCollector {
                 resident
                     .instances
                     .iter()
-                    .map(|it| resident.group.join(it.runtime_id(&resident.name.uid))),
+                    .map(|instance| resident.group.join(instance.runtime_id(&resident.name.uid))),
             );
             groups.push(resident.group);
         }
@@ -115,9 +118,11 @@ impl StatsCollector {
     fn residents(&self) -> Vec<RunningPod> {
         let Some(pods) = self.pods.upgrade() else { return Vec::new() };
         let resident = |(name, pod): (PodRef, Arc<Pod>)| {
-            let added = podium_pod_lifecycle::ephemeral_containers(&pod).map(|it| &it.name);
-            let all = spec::containers(&pod).map(|it| &it.name).chain(added);
-            let running = all.filter_map(|it| pods.running_instance(&name, it));
+            let ephemeral_names =
+                podium_pod_lifecycle::ephemeral_containers(&pod).map(|container| &container.name);
+            let names =
+                spec::containers(&pod).map(|container| &container.name).chain(ephemeral_names);
+            let running = names.filter_map(|container| pods.running_instance(&name, container));
             let (instances, group) =
                 (running.collect(), self.host.config.pod_cgroup_path(&name.uid));
             RunningPod { name, pod, group, instances }
@@ -162,7 +167,7 @@ impl StatsCollector {
         let container = |instance: &Instance| {
             Some(ContainerStats {
                 name: instance.container.clone(),
-                start_time: started(&resident.pod, &instance.container).unwrap_or_default(),
+                start_time: find_start_time(&resident.pod, &instance.container).unwrap_or_default(),
                 load: self.load(&resident.group.join(instance.runtime_id(&resident.name.uid)))?,
                 ..ContainerStats::default()
             })
@@ -175,31 +180,31 @@ impl StatsCollector {
             ..PodStats::default()
         };
         if depth == StatsDetail::All {
-            let process = |it: &Instance| {
-                cgroup::any_process(&resident.group.join(it.runtime_id(&resident.name.uid)))
+            let process = |instance: &Instance| {
+                cgroup::any_process(&resident.group.join(instance.runtime_id(&resident.name.uid)))
             };
             stats.network = resident
                 .instances
                 .iter()
-                .find_map(|it| network::main(&process(it)?))
+                .find_map(|instance| network::main(&process(instance)?))
                 .unwrap_or_default();
-            self.count_files(&resident.name, fs, &mut stats);
+            self.add_disk_usage(&resident.name, fs, &mut stats);
         }
         Some(stats)
     }
 
-    fn count_files(&self, pod: &PodRef, fs: &Disk, stats: &mut PodStats) {
+    fn add_disk_usage(&self, pod: &PodRef, fs: &Disk, stats: &mut PodStats) {
         let config = &self.host.config;
-        let (usage, part) =
-            (disk_usage::usage_of(config, pod), |used_bytes| Disk { used_bytes, ..*fs });
+        let usage = disk_usage::usage_of(config, pod);
+        let to_disk = |used_bytes| Disk { used_bytes, ..*fs };
         let logs = config.pod_log_dir(&pod.namespace, &pod.name, &pod.uid);
         for container in &mut stats.containers {
-            let both = usage.containers.get(&container.name).copied().unwrap_or_default();
-            container.logs = part(disk_usage::bytes_of(&logs.join(&container.name)));
-            container.rootfs = part(both.saturating_sub(container.logs.used_bytes));
+            let total_bytes = usage.containers.get(&container.name).copied().unwrap_or_default();
+            container.logs = to_disk(disk_usage::bytes_of(&logs.join(&container.name)));
+            container.rootfs = to_disk(total_bytes.saturating_sub(container.logs.used_bytes));
         }
-        let all = usage.containers.values().chain(usage.volumes.values());
-        stats.ephemeral_storage = part(all.copied().fold(usage.others, u64::saturating_add));
+        let sizes = usage.containers.values().chain(usage.volumes.values());
+        stats.ephemeral_storage = to_disk(sizes.copied().fold(usage.others, u64::saturating_add));
     }
 }
 
@@ -221,13 +226,14 @@ fn volume_stats(PodVolumeUsage { pod, volume, claim, usage }: &PodVolumeUsage) -
     }
 }
 
-fn started(pod: &Pod, container: &str) -> Option<jiff::Timestamp> {
+fn find_start_time(pod: &Pod, container: &str) -> Option<jiff::Timestamp> {
     let status = pod.status.as_ref()?;
-    let all = [
+    let lists = [
         &status.container_statuses,
         &status.init_container_statuses,
         &status.ephemeral_container_statuses,
     ];
-    let own = all.into_iter().flatten().flatten().find(|it| it.name == container)?;
-    Some(own.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0)
+    let container_status =
+        lists.into_iter().flatten().flatten().find(|status| status.name == container)?;
+    Some(container_status.state.as_ref()?.running.as_ref()?.started_at.as_ref()?.0)
 }

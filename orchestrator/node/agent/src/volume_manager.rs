@@ -100,6 +100,13 @@ struct Entry {
     usage_cache: Arc<usage::UsageCache>,
 }
 
+/// A volume that a pod needs.
+struct DesiredVolume {
+    record: Record,
+    /// The entries of the pod's `spec.volumes` that refer to it.
+    volumes: Vec<Value>,
+}
+
 impl VolumeManager {
     pub(crate) fn new(
         config: &AgentConfig,
@@ -119,14 +126,14 @@ impl VolumeManager {
         })
     }
 
-    /// Resumes from the on-disk records, and releases the volumes of pods that are not `known`.
-    pub(crate) fn recover(self: &Arc<Self>, known: impl Fn(&str) -> bool) {
+    /// Resumes from the on-disk records, and releases the volumes of pods that are not known.
+    pub(crate) fn recover(self: &Arc<Self>, is_known: impl Fn(&str) -> bool) {
         // Lock first, so that no volume is fenced between reading its record and creating its entry.
         let mut table = self.table();
-        for (record, done) in self.records.scan() {
+        for (record, progress) in self.records.scan() {
             let orphans: Vec<String> =
-                record.users.keys().filter(|uid| !known(uid)).cloned().collect();
-            let entry = self.entry(&mut table, record, done);
+                record.users.keys().filter(|uid| !is_known(uid)).cloned().collect();
+            let entry = self.entry(&mut table, record, progress);
             orphans.iter().for_each(|uid| entry.volume_state.release(uid));
         }
     }
@@ -136,20 +143,23 @@ impl VolumeManager {
         self: &Arc<Self>,
         pod: &Pod,
     ) -> Result<PublishedVolumes, BlockReason> {
-        let requester = PodContext::of(pod);
+        let requester = PodContext::new(pod);
         if requester.volumes.is_empty() {
             return Ok(PublishedVolumes::new());
         }
         let uid = &requester.pod.uid;
-        let mut wanted: BTreeMap<VolumeId, (Record, Vec<Value>)> = BTreeMap::new();
+        let mut desired: BTreeMap<VolumeId, DesiredVolume> = BTreeMap::new();
         for volume in &requester.volumes {
             let record = self.locate(&requester, volume)?;
-            wanted.entry(record.id.clone()).or_insert((record, Vec::new())).1.push(volume.clone());
+            let entry = desired
+                .entry(record.id.clone())
+                .or_insert(DesiredVolume { record, volumes: Vec::new() });
+            entry.volumes.push(volume.clone());
         }
         {
             let mut table = self.table();
             table.pending_lookups.remove(uid);
-            for (record, volumes) in wanted.into_values() {
+            for DesiredVolume { record, volumes } in desired.into_values() {
                 let entry = self.entry(&mut table, record, MountProgress::default());
                 entry
                     .volume_state
@@ -158,7 +168,12 @@ impl VolumeManager {
             }
         }
         self.wait(&Step::Publish(uid.clone())).await?;
-        Ok(self.table().volumes.values().flat_map(|it| published(&it.volume_state, uid)).collect())
+        Ok(self
+            .table()
+            .volumes
+            .values()
+            .flat_map(|entry| list_published(&entry.volume_state, uid))
+            .collect())
     }
 
     /// Releases all managed volumes of a pod whose processes have exited, and waits with a timeout. The caller retries on error.
@@ -177,7 +192,7 @@ impl VolumeManager {
     /// Handles an object change by waking the reconcilers and pods that have read the object.
     pub(crate) fn notice(&self, key: &ObjectKey) {
         let mut table = self.table();
-        for entry in table.volumes.values_mut().filter(|it| it.dependencies.contains(key)) {
+        for entry in table.volumes.values_mut().filter(|entry| entry.dependencies.contains(key)) {
             entry.volume_state.dependency_changed(Instant::now());
             entry.wake.notify_one();
         }
@@ -194,12 +209,20 @@ impl VolumeManager {
     /// Resolves a volume in a pod spec to its record: the one that the pod already uses, or else a new one built from the API objects.
     fn locate(&self, requester: &PodContext, volume: &Value) -> Result<Record, BlockReason> {
         let (uid, name) = (&requester.pod.uid, source::name_of(volume));
-        let has = |record: &&Record| {
-            record.users.get(uid).is_some_and(|user| user.names.iter().any(|it| it == name))
+        let is_used_by_pod = |record: &&Record| {
+            record
+                .users
+                .get(uid)
+                .is_some_and(|user| user.names.iter().any(|recorded| recorded == name))
         };
-        let held =
-            self.table().volumes.values().map(|it| &it.volume_state.record).find(has).cloned();
-        if let Some(record) = held {
+        let in_use = self
+            .table()
+            .volumes
+            .values()
+            .map(|entry| &entry.volume_state.record)
+            .find(is_used_by_pod)
+            .cloned();
+        if let Some(record) = in_use {
             return Ok(record);
         }
         let get = |key: &ObjectKey| {
@@ -207,10 +230,10 @@ impl VolumeManager {
             self.table().pending_lookups.entry(uid.clone()).or_default().insert(key.clone());
             self.env.storage.view(key)
         };
-        let found = source::find(&requester.pod, volume, &get);
-        let found = found
+        let source = source::find(&requester.pod, volume, &get);
+        let source = source
             .map_err(|error| BlockReason::from_error(error).during("MountVolume.SetUp", name))?;
-        Ok(found.record(&self.root))
+        Ok(source.record(&self.root))
     }
 
     /// Returns a volume's entry. Creates the entry and its reconciler if needed.
@@ -237,18 +260,18 @@ impl VolumeManager {
 
     /// Waits until this operation is complete for all volumes, fails, or times out.
     async fn wait(&self, step: &Step) -> Result<(), BlockReason> {
-        let obstacles = || -> Vec<BlockReason> {
+        let block_reasons = || -> Vec<BlockReason> {
             self.table()
                 .volumes
                 .values()
-                .filter_map(|it| it.volume_state.block_reason(step))
+                .filter_map(|entry| entry.volume_state.block_reason(step))
                 .collect()
         };
         let mut progress = self.progress.subscribe();
         let deadline = Instant::now().saturating_add(WAIT_TIMEOUT);
         loop {
             let is_over = *progress.borrow_and_update() || Instant::now() >= deadline;
-            match obstacles().into_iter().max() {
+            match block_reasons().into_iter().max() {
                 None => return Ok(()),
                 Some(worst) if is_over || worst.is_failure() => return Err(worst),
                 Some(_) => drop(tokio::time::timeout_at(deadline, progress.changed()).await),
@@ -258,7 +281,7 @@ impl VolumeManager {
 
     /// Looks up a built-in or registered driver by name.
     fn driver(&self, name: &str) -> Option<Arc<dyn VolumeDriver>> {
-        let registered = || self.plugins.find(name).map(|it| it as Arc<dyn VolumeDriver>);
+        let registered = || self.plugins.find(name).map(|plugin| plugin as Arc<dyn VolumeDriver>);
         self.built_in(name).or_else(registered)
     }
 
@@ -281,13 +304,13 @@ impl VolumeManager {
 }
 
 /// Returns a pod's published volume, once for each name under which the pod spec refers to it.
-fn published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
+fn list_published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVolume)> {
     let (Some(requester), Some(user)) =
         (volume_state.wanted.get(uid), volume_state.record.users.get(uid))
     else {
         return Vec::new();
     };
-    let one = |volume: &Value| {
+    let to_published = |volume: &Value| {
         let read_only = user.read_only || source::is_read_only(volume);
         let (path, block) = (user.target.clone(), volume_state.record.block);
         (
@@ -295,5 +318,5 @@ fn published(volume_state: &VolumeState, uid: &str) -> Vec<(String, PublishedVol
             PublishedVolume { path, read_only, block, ..PublishedVolume::default() },
         )
     };
-    requester.volumes.iter().map(one).collect()
+    requester.volumes.iter().map(to_published).collect()
 }

@@ -153,24 +153,26 @@ impl Volumes {
     ) -> Result<PublishedVolumes, SetUpError> {
         let failed =
             |volume: &Volume, source| SetUpError::Volume { volume: volume.name.clone(), source };
-        let mut wanted = Vec::new();
+        let mut volume_drivers = Vec::new();
         for volume in volumes_of(pod) {
-            wanted.push((volume, self.driver_of(volume).map_err(|error| failed(volume, error))?));
+            volume_drivers
+                .push((volume, self.find_driver(volume).map_err(|error| failed(volume, error))?));
         }
         let mut records = VolumeRecords::open(&dirs.pod);
-        let names = wanted.iter().map(|(volume, driver)| (volume.name.as_str(), driver.name()));
+        let names =
+            volume_drivers.iter().map(|(volume, driver)| (volume.name.as_str(), driver.name()));
         records.add(names).map_err(SetUpError::Record)?;
         let mut published = PublishedVolumes::new();
         let budget = FileBudget::new(pod);
-        for (volume, driver) in wanted {
+        for (volume, driver) in volume_drivers {
             let request = Request { pod, volume, facts, budget: budget.begin(volume) };
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
-            let shown = driver
+            let published_volume = driver
                 .prepare(&request, &mut local)
                 .and_then(|()| driver.publish(&request, &mut local))
                 .map_err(|error| failed(volume, error))?;
-            published.insert(volume.name.clone(), shown);
+            published.insert(volume.name.clone(), published_volume);
         }
         Ok(published)
     }
@@ -190,7 +192,7 @@ impl Volumes {
             let mut local =
                 LocalVolume { name: &volume.name, folders: dirs, records: &mut records };
             let refreshed = self
-                .driver_of(volume)
+                .find_driver(volume)
                 .and_then(|driver| driver.publish(&request, &mut local).map(drop));
             result = result.and(refreshed);
         }
@@ -203,11 +205,11 @@ impl Volumes {
         let mut result = Ok(());
         for (name, driver) in records.drivers() {
             let mut local = LocalVolume { name: &name, folders: dirs, records: &mut records };
-            let taken_down = self.driver_named(&driver).and_then(|driver| {
+            let torn_down = self.driver_named(&driver).and_then(|driver| {
                 driver.unpublish(&mut local)?;
                 driver.clean_up(&mut local)
             });
-            result = result.and(taken_down);
+            result = result.and(torn_down);
         }
         result?;
         remove_dir::remove(&dirs.memory, &[])?;
@@ -215,7 +217,7 @@ impl Volumes {
         records.delete()
     }
 
-    fn driver_of(&self, volume: &Volume) -> Result<&dyn Driver, VolumeError> {
+    fn find_driver(&self, volume: &Volume) -> Result<&dyn Driver, VolumeError> {
         let driver = self.drivers.iter().find(|driver| driver.serves(volume));
         driver
             .map(AsRef::as_ref)
@@ -230,8 +232,8 @@ impl Volumes {
 }
 
 fn volumes_of(pod: &Pod) -> impl Iterator<Item = &Volume> {
-    let all = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
-    all.filter(|volume| !crate::volume_manager::serves(volume))
+    let volumes = pod.spec.iter().flat_map(|spec| spec.volumes.iter().flatten());
+    volumes.filter(|volume| !crate::volume_manager::serves(volume))
 }
 
 /// The name of an unsupported volume type, for the error message.

@@ -189,8 +189,11 @@ fn resolve<'a>(
 ) -> Result<(&'a SpecFile, &'a Value), ResolveError> {
     let (kind, name) = name.split_once('=').ok_or(ResolveError::InvalidName)?;
     let mut definitions =
-        files.iter().rev().filter(|it| it.spec["kind"] == kind).filter_map(|file| {
-            Some((file, file.spec["devices"].as_array()?.iter().find(|it| it["name"] == name)?))
+        files.iter().rev().filter(|file| file.spec["kind"] == kind).filter_map(|file| {
+            Some((
+                file,
+                file.spec["devices"].as_array()?.iter().find(|device| device["name"] == name)?,
+            ))
         });
     let (file, device) = definitions.next().ok_or(ResolveError::Undefined)?;
     match definitions.find(|(other, _)| other.priority == file.priority) {
@@ -212,7 +215,7 @@ impl ContainerEdits {
         }
         for node in self.device_nodes {
             let source = node
-                .source()
+                .find_or_create()
                 .map_err(|source| EditError::CreateNode { path: node.path.clone(), source })?;
             let DeviceNode { path, permissions, .. } = node;
             // The shim creates nodes only below /dev.
@@ -225,7 +228,7 @@ impl ContainerEdits {
                 .apply(config)?;
             }
             let read_only = !permissions.is_empty() && !permissions.contains('w');
-            config.devices.retain(|it| it.destination != path);
+            config.devices.retain(|device| device.destination != path);
             config.devices.push(protocol::Device { source, destination: path, read_only });
         }
         for mount in self.mounts {
@@ -244,14 +247,14 @@ impl ContainerEdits {
         config
             .run_as
             .supplemental_groups
-            .extend(self.additional_gids.iter().filter(|it| **it != 0));
+            .extend(self.additional_gids.iter().filter(|gid| **gid != 0));
         Ok(())
     }
 }
 
 impl DeviceNode {
     /// Returns the host path of the device node, and creates the node if necessary.
-    fn source(&self) -> io::Result<String> {
+    fn find_or_create(&self) -> io::Result<String> {
         let path = if self.host_path.is_empty() { &self.path } else { &self.host_path };
         if self.major == 0 || Path::new(path).exists() {
             return Ok(path.clone());
@@ -281,19 +284,20 @@ impl Mount {
                 container_path: destination,
             });
         }
-        let has = |names: [&str; 2]| options.iter().any(|it| names.contains(&it.as_str()));
-        let propagation = if has(["slave", "rslave"]) {
+        let has_option =
+            |names: [&str; 2]| options.iter().any(|option| names.contains(&option.as_str()));
+        let propagation = if has_option(["slave", "rslave"]) {
             Propagation::HostToContainer
         } else {
             Propagation::Private
         };
-        let read_only = has(["ro", "rro"]);
-        config.mounts.retain(|it| it.destination != destination);
+        let read_only = has_option(["ro", "rro"]);
+        config.mounts.retain(|mount| mount.destination != destination);
         // A mount must precede those below it.
-        let below = config
+        let first_below = config
             .mounts
             .iter()
-            .position(|it| Path::new(&it.destination).starts_with(&destination));
+            .position(|mount| Path::new(&mount.destination).starts_with(&destination));
         let mount = protocol::Mount {
             source,
             destination,
@@ -301,7 +305,7 @@ impl Mount {
             propagation,
             ..protocol::Mount::default()
         };
-        config.mounts.insert(below.unwrap_or(config.mounts.len()), mount);
+        config.mounts.insert(first_below.unwrap_or(config.mounts.len()), mount);
         Ok(())
     }
 }

@@ -76,8 +76,9 @@ impl DeviceManager {
         socket: PathBuf,
     ) -> Result<(), DraError> {
         let versions = &info.supported_versions;
-        let supported =
-            SERVICES.into_iter().find(|(version, _)| versions.iter().any(|it| it == version));
+        let supported = SERVICES
+            .into_iter()
+            .find(|(version, _)| versions.iter().any(|offered| offered == version));
         let (_, name) = supported.ok_or_else(|| DraError::UnsupportedVersions(versions.clone()))?;
         let service = Service { socket, name, timeout: CALL_TIMEOUT };
         self.deregister_driver(registration);
@@ -92,12 +93,12 @@ impl DeviceManager {
     }
 
     pub(crate) fn deregister_driver(&self, registration: &Socket) {
-        self.state().drivers.retain(|it| it.registration != *registration);
+        self.state().drivers.retain(|driver| driver.registration != *registration);
     }
 
     pub(super) async fn prepare_claims(&self, pod: &Pod) -> Result<(), DraError> {
         let owner = PodRef::of(pod);
-        let entries = pod.spec.as_ref().and_then(|it| it.resource_claims.as_deref());
+        let entries = pod.spec.as_ref().and_then(|spec| spec.resource_claims.as_deref());
         for entry in entries.unwrap_or_default() {
             let Some(name) = claim_name(pod, entry)? else { continue };
             let failed = |source| DraError::Prepare { claim: name.to_owned(), source };
@@ -118,12 +119,15 @@ impl DeviceManager {
     ) -> Result<Vec<PreparedClaim>, ClaimError> {
         let key = ObjectKey::new(resources::RESOURCE_CLAIMS, &pod.namespace, name);
         let claim = self.api.read(&key).await?.ok_or(ClaimError::NotFound)?;
-        if !list_at(&claim, &["status", "reservedFor"]).iter().any(|it| it["uid"] == *pod.uid) {
+        if !list_at(&claim, &["status", "reservedFor"])
+            .iter()
+            .any(|consumer| consumer["uid"] == *pod.uid)
+        {
             return Err(ClaimError::NotReserved);
         }
         let results = list_at(&claim, &["status", "allocation", "devices", "results"]);
         let drivers: BTreeSet<&str> =
-            results.iter().filter_map(|it| it["driver"].as_str()).collect();
+            results.iter().filter_map(|result| result["driver"].as_str()).collect();
         let record = |driver: &str| PreparedClaim {
             entry: entry.to_owned(),
             namespace: pod.namespace.clone(),
@@ -138,26 +142,28 @@ impl DeviceManager {
     /// Asks the driver to prepare a ResourceClaim. The call is idempotent, so each pod that shares the claim makes it.
     async fn prepare_claim(&self, uid: &str, claim: PreparedClaim) -> Result<(), ClaimError> {
         let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
-        let service = self.driver(&claim.driver)?;
+        let service = self.find_driver(&claim.driver)?;
         self.update(uid, |pod| {
-            pod.claims.retain(|it| !is_same(it, &claim) || it.entry != claim.entry);
+            pod.claims.retain(|recorded| {
+                !is_same_claim_and_driver(recorded, &claim) || recorded.entry != claim.entry
+            });
             pod.claims.push(claim.clone());
         });
         self.write_record(uid, false).await?;
         let request = api::NodePrepareResourcesRequest {
-            claims: vec![reference(&claim)],
+            claims: vec![to_api_claim(&claim)],
             ..Default::default()
         };
         let mut response: api::NodePrepareResourcesResponse =
             service.call("NodePrepareResources", request).await.map_err(ClaimError::Call)?;
         let result = response.claims.remove(&claim.uid);
-        check(&claim, result.as_ref().map(|it| &*it.error))?;
-        let devices = result.unwrap_or_default().devices.into_iter().map(|it| PreparedDevice {
-            requests: it.request_names,
-            pool: it.pool_name,
-            name: it.device_name,
-            share_id: it.share_id,
-            cdi_names: it.cdi_device_ids,
+        check_result(&claim, result.as_ref().map(|result| &*result.error))?;
+        let devices = result.unwrap_or_default().devices.into_iter().map(|device| PreparedDevice {
+            requests: device.request_names,
+            pool: device.pool_name,
+            name: device.device_name,
+            share_id: device.share_id,
+            cdi_names: device.cdi_device_ids,
         });
         self.update(uid, |pod| {
             pod.claims.pop();
@@ -169,14 +175,14 @@ impl DeviceManager {
     pub(super) async fn unprepare_claims(&self, uid: &str) -> Result<(), DraError> {
         while let Some(claim) = self.devices_of(uid).claims.pop() {
             let _exclusive = self.find_lock(&claim.uid).lock_owned().await;
-            let users = self
+            let user_count = self
                 .state()
                 .pods
                 .values()
-                .flat_map(|it| &it.claims)
-                .filter(|it| is_same(it, &claim))
+                .flat_map(|pod| &pod.claims)
+                .filter(|recorded| is_same_claim_and_driver(recorded, &claim))
                 .count();
-            if users == 1 {
+            if user_count == 1 {
                 let result = self.unprepare_claim(&claim).await;
                 result.map_err(|source| DraError::Unprepare { claim: claim.name, source })?;
             }
@@ -187,21 +193,22 @@ impl DeviceManager {
 
     async fn unprepare_claim(&self, claim: &PreparedClaim) -> Result<(), ClaimError> {
         let request = api::NodeUnprepareResourcesRequest {
-            claims: vec![reference(claim)],
+            claims: vec![to_api_claim(claim)],
             ..Default::default()
         };
         let response: api::NodeUnprepareResourcesResponse = self
-            .driver(&claim.driver)?
+            .find_driver(&claim.driver)?
             .call("NodeUnprepareResources", request)
             .await
             .map_err(ClaimError::Call)?;
-        check(claim, response.claims.get(&claim.uid).map(|it| &*it.error))
+        check_result(claim, response.claims.get(&claim.uid).map(|result| &*result.error))
     }
 
-    fn driver(&self, name: &str) -> Result<Service, ClaimError> {
-        let service =
-            self.state().drivers.iter().rfind(|it| it.name == name).map(|it| it.service.clone());
-        service.ok_or_else(|| ClaimError::DriverNotRegistered { driver: name.to_owned() })
+    fn find_driver(&self, name: &str) -> Result<Service, ClaimError> {
+        match self.state().drivers.iter().rfind(|driver| driver.name == name) {
+            Some(driver) => Ok(driver.service.clone()),
+            None => Err(ClaimError::DriverNotRegistered { driver: name.to_owned() }),
+        }
     }
 }
 
@@ -210,23 +217,24 @@ fn claim_name<'a>(pod: &'a Pod, entry: &'a PodResourceClaim) -> Result<Option<&'
     if let Some(name) = &entry.resource_claim_name {
         return Ok(Some(name));
     }
-    let mut statuses = pod.status.iter().flat_map(|it| it.resource_claim_statuses.iter().flatten());
-    let status = statuses.find(|it| it.name == entry.name);
+    let mut statuses =
+        pod.status.iter().flat_map(|status| status.resource_claim_statuses.iter().flatten());
+    let status = statuses.find(|status| status.name == entry.name);
     let status = status.ok_or_else(|| DraError::ClaimNotCreated { entry: entry.name.clone() })?;
     Ok(status.resource_claim_name.as_deref())
 }
 
-fn is_same(first: &PreparedClaim, second: &PreparedClaim) -> bool {
+fn is_same_claim_and_driver(first: &PreparedClaim, second: &PreparedClaim) -> bool {
     first.uid == second.uid && first.driver == second.driver
 }
 
-fn reference(claim: &PreparedClaim) -> api::Claim {
+fn to_api_claim(claim: &PreparedClaim) -> api::Claim {
     let PreparedClaim { namespace, name, uid, .. } = claim.clone();
     api::Claim { namespace, uid, name, ..Default::default() }
 }
 
 /// Checks the `error` field of a driver's result for a claim.
-fn check(claim: &PreparedClaim, error: Option<&str>) -> Result<(), ClaimError> {
+fn check_result(claim: &PreparedClaim, error: Option<&str>) -> Result<(), ClaimError> {
     match error {
         Some("") => Ok(()),
         Some(message) => {

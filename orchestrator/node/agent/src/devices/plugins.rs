@@ -106,6 +106,13 @@ struct Request<'a> {
     later: &'a [&'a Container],
 }
 
+/// The IDs of the healthy devices that a container may use.
+struct Candidates {
+    /// The devices that its pod already holds, the container's own first.
+    held: Vec<String>,
+    free: Vec<String>,
+}
+
 /// Builds the Registration service for the plugins whose sockets are in `directory`.
 pub(super) fn handler(manager: Arc<DeviceManager>, directory: PathBuf) -> Handler {
     Arc::new(move |method, request| {
@@ -131,7 +138,7 @@ impl DeviceManager {
         versions: &[String],
         socket: PathBuf,
     ) -> Result<(), PluginError> {
-        if !versions.iter().any(|it| it == VERSION) {
+        if !versions.iter().any(|version| version == VERSION) {
             return Err(PluginError::UnsupportedVersions(versions.to_vec()));
         }
         if !is_extended(name) || !names::qualified_name(name).is_empty() {
@@ -156,16 +163,16 @@ impl DeviceManager {
     /// Watches a plugin's device list. Reconnects for as long as the socket exists, and for at least a minute, because a plugin may
     /// register before it listens.
     async fn follow(self: Arc<Self>, name: String, service: Service) {
-        let mut wait = BACKOFF_INITIAL;
-        while wait < BACKOFF_MAX || service.socket.exists() {
+        let mut backoff = BACKOFF_INITIAL;
+        while backoff < BACKOFF_MAX || service.socket.exists() {
             let error = self.list_and_watch(&name, &service).await.err();
-            if wait == BACKOFF_INITIAL {
+            if backoff == BACKOFF_INITIAL {
                 let error = error.as_ref().map(PluginError::to_string);
                 tracing::warn!(resource = name, error, "device plugin disconnected");
             }
             self.update_resource(&name, |resource| resource.plugin = None);
-            tokio::time::sleep(wait).await;
-            wait = BACKOFF_MAX.min(wait.saturating_mul(2));
+            tokio::time::sleep(backoff).await;
+            backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
         }
         self.update_resource(&name, |resource| resource.devices.clear());
     }
@@ -186,7 +193,8 @@ impl DeviceManager {
             let list: api::ListAndWatchResponse = decode(&list)?;
             self.update_resource(name, |resource| {
                 resource.plugin = Some(plugin.clone());
-                resource.devices = list.devices.into_iter().map(|it| (it.ID.clone(), it)).collect();
+                resource.devices =
+                    list.devices.into_iter().map(|device| (device.ID.clone(), device)).collect();
             });
         }
         Ok(())
@@ -194,10 +202,11 @@ impl DeviceManager {
 
     fn update_resource(&self, name: &str, change: impl FnOnce(&mut Resource)) {
         let mut state = self.state();
-        let is_current =
-            |it: &&mut Resource| it.task.as_ref().map(AbortHandle::id) == tokio::task::try_id();
+        let is_current = |resource: &&mut Resource| {
+            resource.task.as_ref().map(AbortHandle::id) == tokio::task::try_id()
+        };
         let Some(resource) = state.resources.get_mut(name).filter(is_current) else { return };
-        let counts = |it: &Resource| (it.devices.len(), it.healthy().count());
+        let counts = |resource: &Resource| (resource.devices.len(), resource.healthy().count());
         let before = counts(resource);
         change(resource);
         if counts(resource) != before {
@@ -220,13 +229,15 @@ impl DeviceManager {
 
     /// Assigns devices to each container, in start order. Extended resources that never had a plugin need no devices.
     pub(super) async fn allocate(&self, pod: &Pod) -> Result<(), PluginError> {
-        let (uid, mut exited) = (PodRef::of(pod).uid, Vec::new());
+        let uid = PodRef::of(pod).uid;
+        let mut exited = Vec::new();
         let containers: Vec<&Container> = crate::pod::spec::containers(pod).collect();
-        let init =
-            pod.spec.as_ref().and_then(|it| it.init_containers.as_deref()).unwrap_or_default();
+        let init_containers =
+            pod.spec.as_ref().and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default();
         let mut remaining = &containers[..];
         while let Some((container, later)) = remaining.split_first() {
-            let limits = container.resources.as_ref().and_then(|it| it.limits.as_ref());
+            let limits =
+                container.resources.as_ref().and_then(|resources| resources.limits.as_ref());
             let limits = limits.map(Resources::from).unwrap_or_default();
             let resources: Vec<String> = self.state().resources.keys().cloned().collect();
             for resource in &resources {
@@ -249,7 +260,9 @@ impl DeviceManager {
                 }
             }
             if container.restart_policy.as_deref() != Some("Always")
-                && init.iter().any(|it| it.name == container.name)
+                && init_containers
+                    .iter()
+                    .any(|init_container| init_container.name == container.name)
             {
                 exited.push(container.name.as_str());
             }
@@ -263,10 +276,12 @@ impl DeviceManager {
             return self.state().reserve(request, &[]).map(drop);
         }
         let plugin = self.plugin(request.resource).ok_or(AssignError::NoProvider)?;
-        let (held, free) = self.state().candidates(request)?;
+        let candidates = self.state().find_candidates(request)?;
         let mut preferred = Vec::new();
-        if plugin.options.get_preferred_allocation_available && held.len() < request.count {
-            preferred = plugin.preferred(held, free, request.count).await?;
+        if plugin.options.get_preferred_allocation_available
+            && candidates.held.len() < request.count
+        {
+            preferred = plugin.get_preferred_allocation(candidates, request.count).await?;
         }
         let devices_ids = self.state().reserve(request, &preferred)?;
         let container_requests =
@@ -277,7 +292,8 @@ impl DeviceManager {
         let response = response.container_responses.pop().ok_or(AssignError::EmptyResponse)?;
         self.update(request.pod_uid, |pod| {
             if let Some(reserved) = pod.assignments.last_mut() {
-                (reserved.cdi_names, reserved.edits) = (cdi_names(&response), edits(response));
+                reserved.cdi_names = list_cdi_names(&response);
+                reserved.edits = to_container_edits(response);
             }
         });
         Ok(())
@@ -316,33 +332,43 @@ impl DeviceManager {
 }
 
 impl State {
-    /// Returns the healthy devices that a container may use, as two lists: those that its pod already holds (the container's own first),
-    /// and the free ones.
-    fn candidates(&self, request: &Request<'_>) -> Result<(Vec<String>, Vec<String>), AssignError> {
-        let (mut taken, mut own, mut reusable) =
-            (BTreeSet::new(), BTreeSet::new(), BTreeSet::new());
+    /// Returns the devices that a container may use. Fails if there are fewer than it requests.
+    fn find_candidates(&self, request: &Request<'_>) -> Result<Candidates, AssignError> {
+        let mut container_ids = BTreeSet::new();
+        let mut reusable_ids = BTreeSet::new();
+        let mut taken_ids = BTreeSet::new();
         for (uid, pod) in &self.pods {
-            for assignment in pod.assignments.iter().filter(|it| it.resource == request.resource) {
-                let name = assignment.container.as_str();
-                let is_idle = request.exited.contains(&name)
-                    || request.later.iter().any(|it| it.name == name);
-                match uid == request.pod_uid {
-                    true if name == request.container => own.extend(&assignment.ids),
-                    true if is_idle => reusable.extend(&assignment.ids),
-                    _ => taken.extend(assignment.ids.iter().map(String::as_str)),
+            let is_same_pod = uid == request.pod_uid;
+            for assignment in &pod.assignments {
+                if assignment.resource != request.resource {
+                    continue;
+                }
+                let holder = assignment.container.as_str();
+                let is_idle = request.exited.contains(&holder)
+                    || request.later.iter().any(|container| container.name == holder);
+                if is_same_pod && holder == request.container {
+                    container_ids.extend(&assignment.ids);
+                } else if is_same_pod && is_idle {
+                    reusable_ids.extend(&assignment.ids);
+                } else {
+                    taken_ids.extend(assignment.ids.iter().map(String::as_str));
                 }
             }
         }
         let resource = self.resources.get(request.resource);
-        let mut available = resource.map(|resource| resource.list_free(&taken)).unwrap_or_default();
+        let mut available =
+            resource.map(|resource| resource.list_free(&taken_ids)).unwrap_or_default();
         if available.len() < request.count {
             return Err(AssignError::NotEnoughDevices {
                 requested: request.count,
                 available: available.len(),
             });
         }
-        available.sort_by_key(|it| !own.contains(it));
-        Ok(available.into_iter().partition(|it| own.contains(it) || reusable.contains(it)))
+        available.sort_by_key(|id| !container_ids.contains(id));
+        let (held, free) = available
+            .into_iter()
+            .partition(|id| container_ids.contains(id) || reusable_ids.contains(id));
+        Ok(Candidates { held, free })
     }
 
     /// Selects the devices for a container and records the assignment. A preferred device is skipped if another pod has taken it in the
@@ -352,19 +378,21 @@ impl State {
         request: &Request<'_>,
         preferred: &[String],
     ) -> Result<Vec<String>, AssignError> {
-        let (held, mut free) = self.candidates(request)?;
+        let Candidates { held, mut free } = self.find_candidates(request)?;
         let preferred: BTreeSet<&String> = preferred.iter().collect();
-        free.sort_by_key(|it| !preferred.contains(it));
+        free.sort_by_key(|id| !preferred.contains(id));
         let ids: Vec<String> = held.into_iter().chain(free).take(request.count).collect();
-        let plugin = self.resources.get(request.resource).and_then(|it| it.plugin.as_ref());
+        let plugin =
+            self.resources.get(request.resource).and_then(|resource| resource.plugin.as_ref());
         let assignments = &mut self.pods.entry(request.pod_uid.to_owned()).or_default().assignments;
-        assignments
-            .retain(|it| it.container != request.container || it.resource != request.resource);
+        assignments.retain(|earlier| {
+            earlier.container != request.container || earlier.resource != request.resource
+        });
         assignments.push(Assignment {
             container: request.container.to_owned(),
             resource: request.resource.to_owned(),
             ids: ids.clone(),
-            needs_pre_start: plugin.is_some_and(|it| it.options.pre_start_required),
+            needs_pre_start: plugin.is_some_and(|plugin| plugin.options.pre_start_required),
             ..Assignment::default()
         });
         Ok(ids)
@@ -372,10 +400,9 @@ impl State {
 }
 
 impl Plugin {
-    async fn preferred(
+    async fn get_preferred_allocation(
         &self,
-        held: Vec<String>,
-        free: Vec<String>,
+        Candidates { held, free }: Candidates,
         count: usize,
     ) -> Result<Vec<String>, AssignError> {
         let container_requests = vec![api::ContainerPreferredAllocationRequest {
@@ -395,28 +422,28 @@ impl Plugin {
 }
 
 /// Returns the CDI devices of a response. Older plugins list them in annotations.
-fn cdi_names(response: &api::ContainerAllocateResponse) -> Vec<String> {
+fn list_cdi_names(response: &api::ContainerAllocateResponse) -> Vec<String> {
     let annotated = response.annotations.iter().filter(|(key, _)| key.starts_with("cdi.k8s.io/"));
     let annotated = annotated.flat_map(|(_, names)| names.split(',')).map(str::to_owned);
-    response.cdi_devices.iter().map(|it| it.name.clone()).chain(annotated).collect()
+    response.cdi_devices.iter().map(|device| device.name.clone()).chain(annotated).collect()
 }
 
-fn edits(response: api::ContainerAllocateResponse) -> ContainerEdits {
-    let node = |it: api::DeviceSpec| DeviceNode {
-        path: it.container_path,
-        host_path: it.host_path,
-        permissions: it.permissions,
+fn to_container_edits(response: api::ContainerAllocateResponse) -> ContainerEdits {
+    let to_node = |device: api::DeviceSpec| DeviceNode {
+        path: device.container_path,
+        host_path: device.host_path,
+        permissions: device.permissions,
         ..DeviceNode::default()
     };
-    let mount = |it: api::Mount| Mount {
-        host_path: it.host_path,
-        container_path: it.container_path,
-        options: it.read_only.then(|| "ro".to_owned()).into_iter().collect(),
+    let to_mount = |mount: api::Mount| Mount {
+        host_path: mount.host_path,
+        container_path: mount.container_path,
+        options: mount.read_only.then(|| "ro".to_owned()).into_iter().collect(),
     };
     ContainerEdits {
         env: response.envs.iter().map(|(name, value)| format!("{name}={value}")).collect(),
-        device_nodes: response.devices.into_iter().map(node).collect(),
-        mounts: response.mounts.into_iter().map(mount).collect(),
+        device_nodes: response.devices.into_iter().map(to_node).collect(),
+        mounts: response.mounts.into_iter().map(to_mount).collect(),
         ..ContainerEdits::default()
     }
 }

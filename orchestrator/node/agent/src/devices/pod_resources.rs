@@ -16,31 +16,31 @@ use crate::pods::Pods;
 /// Builds the PodResourcesLister service.
 pub(super) fn handler(manager: Arc<DeviceManager>, pods: Weak<Pods>) -> Handler {
     Arc::new(move |method, request| {
-        let pods = pods.upgrade().map(|it| it.residents()).unwrap_or_default();
+        let pods = pods.upgrade().map(|pods| pods.residents()).unwrap_or_default();
         let state = manager.state();
-        let mut all = pods.iter().map(|(name, pod)| of_pod(&state, name, pod));
+        let mut pod_resources = pods.iter().map(|(name, pod)| describe_pod(&state, name, pod));
         match method.strip_prefix("/v1.PodResourcesLister/") {
             Some("List") => Ok(encode(&api::ListPodResourcesResponse {
-                pod_resources: all.collect(),
+                pod_resources: pod_resources.collect(),
                 ..Default::default()
             })),
             Some("Get") => {
                 let api::GetPodResourcesRequest { pod_name, pod_namespace, .. } = decode(request)?;
-                let found = all.find(|it| it.name == pod_name && it.namespace == pod_namespace);
-                if found.is_none() {
+                let pod = pod_resources
+                    .find(|pod| pod.name == pod_name && pod.namespace == pod_namespace);
+                if pod.is_none() {
                     let message = format!("pod {pod_name} in namespace {pod_namespace} not found");
                     return Err(GrpcError::Status { code: NOT_FOUND, message });
                 }
                 Ok(encode(&api::GetPodResourcesResponse {
-                    pod_resources: found.into(),
+                    pod_resources: pod.into(),
                     ..Default::default()
                 }))
             }
             Some("GetAllocatableResources") => {
-                let devices = state
-                    .resources
-                    .iter()
-                    .flat_map(|(name, it)| it.healthy().map(|id| device(&state, name, id)));
+                let devices = state.resources.iter().flat_map(|(name, resource)| {
+                    resource.healthy().map(|id| describe_device(&state, name, id))
+                });
                 Ok(encode(&api::AllocatableResourcesResponse {
                     devices: devices.collect(),
                     ..Default::default()
@@ -51,23 +51,27 @@ pub(super) fn handler(manager: Arc<DeviceManager>, pods: Weak<Pods>) -> Handler 
     })
 }
 
-fn of_pod(state: &State, name: &PodRef, pod: &Pod) -> api::PodResources {
+fn describe_pod(state: &State, name: &PodRef, pod: &Pod) -> api::PodResources {
     let record = state.pods.get(&name.uid).cloned().unwrap_or_default();
     let long_running = pod.spec.iter().flat_map(|spec| {
         let init = spec.init_containers.iter().flatten();
-        init.filter(|it| it.restart_policy.as_deref() == Some("Always")).chain(&spec.containers)
+        init.filter(|container| container.restart_policy.as_deref() == Some("Always"))
+            .chain(&spec.containers)
     });
     let containers = long_running.map(|container| {
-        let assignments = record.assignments.iter().filter(|it| it.container == container.name);
+        let assignments =
+            record.assignments.iter().filter(|assignment| assignment.container == container.name);
         api::ContainerResources {
             name: container.name.clone(),
             devices: assignments
-                .flat_map(|it| it.ids.iter().map(|id| device(state, &it.resource, id)))
+                .flat_map(|assignment| {
+                    assignment.ids.iter().map(|id| describe_device(state, &assignment.resource, id))
+                })
                 .collect(),
             dynamic_resources: record
                 .claims
                 .iter()
-                .filter_map(|it| of_claim(it, container))
+                .filter_map(|claim| describe_claim(claim, container))
                 .collect(),
             ..Default::default()
         }
@@ -80,11 +84,13 @@ fn of_pod(state: &State, name: &PodRef, pod: &Pod) -> api::PodResources {
     }
 }
 
-fn device(state: &State, resource: &str, id: &str) -> api::ContainerDevices {
-    let topology =
-        state.resources.get(resource).and_then(|it| it.devices.get(id)?.topology.as_ref());
-    let topology = topology.map(|it| api::TopologyInfo {
-        nodes: it
+fn describe_device(state: &State, resource: &str, id: &str) -> api::ContainerDevices {
+    let topology = state
+        .resources
+        .get(resource)
+        .and_then(|resource| resource.devices.get(id)?.topology.as_ref());
+    let topology = topology.map(|topology| api::TopologyInfo {
+        nodes: topology
             .nodes
             .iter()
             .map(|node| api::NUMANode { ID: node.ID, ..Default::default() })
@@ -99,7 +105,7 @@ fn device(state: &State, resource: &str, id: &str) -> api::ContainerDevices {
     }
 }
 
-fn of_claim(claim: &PreparedClaim, container: &Container) -> Option<api::DynamicResource> {
+fn describe_claim(claim: &PreparedClaim, container: &Container) -> Option<api::DynamicResource> {
     let devices = claim.devices_of(container).cloned().map(|device| api::ClaimResource {
         cdi_devices: device
             .cdi_names

@@ -87,15 +87,22 @@ impl PreparedClaim {
         container: &'a Container,
     ) -> impl Iterator<Item = &'a PreparedDevice> {
         self.devices.iter().filter(move |device| {
-            let uses = container.resources.iter().flat_map(|it| it.claims.iter().flatten());
-            uses.filter(|it| it.name == self.entry).any(|it| {
-                let request = it.request.as_deref().unwrap_or_default();
-                // A subrequest is named `request/subrequest`.
-                let is_served =
-                    device.requests.iter().any(|it| it.split('/').next() == Some(request));
-                request.is_empty() || device.requests.is_empty() || is_served
+            let resources = container.resources.iter();
+            let mut claims = resources.flat_map(|resources| resources.claims.iter().flatten());
+            claims.any(|claim| {
+                claim.name == self.entry
+                    && device.satisfies(claim.request.as_deref().unwrap_or_default())
             })
         })
+    }
+}
+
+impl PreparedDevice {
+    /// Whether the device was allocated for a request of its claim. An empty name selects all of the claim's devices.
+    fn satisfies(&self, request: &str) -> bool {
+        // A subrequest is named `request/subrequest`.
+        let is_listed = self.requests.iter().any(|name| name.split('/').next() == Some(request));
+        request.is_empty() || self.requests.is_empty() || is_listed
     }
 }
 
@@ -108,7 +115,7 @@ pub(super) struct Records {
 }
 
 impl Records {
-    pub(super) fn of(config: &AgentConfig) -> Self {
+    pub(super) fn new(config: &AgentConfig) -> Self {
         Self {
             pods: config.state_dir.clone(),
             ready: config.run_dir.with_file_name("ready-devices"),

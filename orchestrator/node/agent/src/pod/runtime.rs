@@ -21,6 +21,7 @@ use tokio::task::JoinError;
 
 use crate::container;
 use crate::dns::{self, HostnameTooLong};
+use crate::downward_api::FieldInputs;
 use crate::host::Host;
 use crate::interface::{LaunchError, NetworkError, PodRef, PulledImage};
 use crate::pod_cleanup::{self, CleanupError};
@@ -73,7 +74,7 @@ pub(crate) enum CommandError {
 pub(crate) struct PodRuntime {
     pub(crate) name: PodRef,
     pub(crate) host: Arc<Host>,
-    known: Mutex<RuntimeState>,
+    state: Mutex<RuntimeState>,
     /// Notified when the Pod has a deletion timestamp.
     deleted: Notify,
 }
@@ -99,25 +100,30 @@ pub(crate) struct RunningSandbox {
 
 impl PodRuntime {
     pub(crate) fn new(host: Arc<Host>, pod: Arc<Pod>, running: RunningSandbox) -> Self {
-        let (volumes, images) = (PublishedVolumes::new(), BTreeMap::new());
-        let known = RuntimeState { pod, volumes, images, users: BTreeMap::new(), running };
+        let state = RuntimeState {
+            pod,
+            volumes: PublishedVolumes::new(),
+            images: BTreeMap::new(),
+            users: BTreeMap::new(),
+            running,
+        };
         Self {
-            name: PodRef::of(&known.pod),
+            name: PodRef::of(&state.pod),
             host,
-            known: Mutex::new(known),
+            state: Mutex::new(state),
             deleted: Notify::new(),
         }
     }
 
     pub(crate) fn pod(&self) -> Arc<Pod> {
-        Arc::clone(&self.known(|known| Arc::clone(&known.pod)))
+        self.with_state(|state| Arc::clone(&state.pod))
     }
 
     pub(crate) fn set_pod(&self, pod: Arc<Pod>) {
         if pod.metadata.deletion_timestamp.is_some() {
             self.deleted.notify_one();
         }
-        self.known(|known| known.pod = pod);
+        self.with_state(|state| state.pod = pod);
     }
 
     pub(crate) fn shim(&self) -> Shim {
@@ -134,11 +140,11 @@ impl PodRuntime {
 
     /// The primary pod IP.
     pub(crate) fn address(&self) -> Option<IpAddr> {
-        let given = self.known(|known| known.running.addresses.first().copied())?;
+        let assigned = self.with_state(|state| state.running.addresses.first().copied())?;
         if self.is_host_network() {
             self.host.addresses.borrow().first().copied()
         } else {
-            Some(given)
+            Some(assigned)
         }
     }
 
@@ -154,21 +160,7 @@ impl PodRuntime {
     /// Executes a lifecycle command that needs only the pod's runtime state, and returns the resulting event, if any.
     pub(super) async fn execute(self: &Arc<Self>, command: PodCommand) -> Option<PodEvent> {
         match command {
-            PodCommand::PrepareVolumes => Some(match self.prepare_volumes().await {
-                Ok(()) => match self.host.devices.prepare(&self.pod()).await {
-                    Ok(()) => PodEvent::VolumesReady,
-                    Err(error) => PodEvent::DevicesFailed {
-                        reason: error.event_reason(),
-                        message: error.to_string(),
-                    },
-                },
-                Err(BlockReason::Failed(message) | BlockReason::InProgress(message)) => {
-                    PodEvent::VolumesFailed { message }
-                }
-                Err(BlockReason::Unattached(message) | BlockReason::AttachFailed(message)) => {
-                    PodEvent::VolumesNotAttached { message }
-                }
-            }),
+            PodCommand::PrepareVolumes => Some(self.prepare_volumes_and_devices().await),
             PodCommand::AttachNetwork => Some(match self.attach_network().await {
                 Ok(addresses) => PodEvent::NetworkAttached { addresses },
                 Err(error) => PodEvent::NetworkFailed { message: error.to_string() },
@@ -227,22 +219,38 @@ impl PodRuntime {
         }
     }
 
+    async fn prepare_volumes_and_devices(self: &Arc<Self>) -> PodEvent {
+        match self.prepare_volumes().await {
+            Ok(()) => {}
+            Err(BlockReason::Failed(message) | BlockReason::InProgress(message)) => {
+                return PodEvent::VolumesFailed { message };
+            }
+            Err(BlockReason::Unattached(message) | BlockReason::AttachFailed(message)) => {
+                return PodEvent::VolumesNotAttached { message };
+            }
+        }
+        match self.host.devices.prepare(&self.pod()).await {
+            Ok(()) => PodEvent::VolumesReady,
+            Err(error) => {
+                PodEvent::DevicesFailed { reason: error.event_reason(), message: error.to_string() }
+            }
+        }
+    }
+
     async fn prepare_volumes(self: &Arc<Self>) -> Result<(), BlockReason> {
         self.pin_volume_images().await.map_err(BlockReason::from_error)?;
         let runtime = Arc::clone(self);
         let volumes = self
             .blocking(move || {
                 let pod = runtime.pod();
-                let facts = runtime
-                    .host
-                    .field_inputs(runtime.known(|known| known.running.addresses.clone()));
-                let volumes = runtime.host.volumes.set_up(&pod, &runtime.volume_dirs(), &facts);
+                let inputs = runtime.field_inputs();
+                let volumes = runtime.host.volumes.set_up(&pod, &runtime.volume_dirs(), &inputs);
                 volumes.map_err(CommandError::SetUpVolumes)
             })
             .await
             .map_err(BlockReason::from_error)?;
         // Store these volumes now, so that they are refreshed even if the PVC volumes fail.
-        self.known(|known| known.volumes = volumes);
+        self.with_state(|state| state.volumes = volumes);
         let pod = self.pod();
         let claimed = tokio::select! {
             biased;
@@ -251,7 +259,7 @@ impl PodRuntime {
                 return Err(BlockReason::Failed("the pod is being deleted".to_owned()));
             }
         };
-        self.known(|known| known.volumes.extend(claimed));
+        self.with_state(|state| state.volumes.extend(claimed));
         Ok(())
     }
 
@@ -260,14 +268,12 @@ impl PodRuntime {
         let runtime = Arc::clone(self);
         let refreshed = self
             .blocking(move || {
-                if runtime.known(|known| known.volumes.is_empty()) {
+                if runtime.with_state(|state| state.volumes.is_empty()) {
                     return Ok(());
                 }
-                let facts = runtime
-                    .host
-                    .field_inputs(runtime.known(|known| known.running.addresses.clone()));
+                let inputs = runtime.field_inputs();
                 let refreshed =
-                    runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_dirs(), &facts);
+                    runtime.host.volumes.refresh(&runtime.pod(), &runtime.volume_dirs(), &inputs);
                 refreshed.map_err(CommandError::RefreshVolumes)
             })
             .await;
@@ -285,7 +291,7 @@ impl PodRuntime {
         if let Ok(status) = shim.status().await
             && status.uid == self.name.uid
         {
-            self.known(|known| known.running.shim_pid = Some(status.pid));
+            self.with_state(|state| state.running.shim_pid = Some(status.pid));
             if listening {
                 return Ok(None);
             }
@@ -293,12 +299,12 @@ impl PodRuntime {
         }
         dns::check_hostname(&self.pod(), &self.host.config.cluster_domain)?;
         let _permit = self.host.starts.acquire().await?;
-        sandbox::clear(&self.dir(), &self.group()).await?;
+        sandbox::clear(&self.dir(), &self.cgroup()).await?;
         let runtime = Arc::clone(self);
         self.blocking(move || runtime.write_sandbox_files()).await?;
         self.host.env.launcher.launch(&self.dir()).await?;
         let (status, subscription) = shim.subscribe().await?;
-        self.known(|known| known.running.shim_pid = Some(status.pid));
+        self.with_state(|state| state.running.shim_pid = Some(status.pid));
         Ok(Some((status, subscription)))
     }
 
@@ -322,23 +328,24 @@ impl PodRuntime {
         let addresses = if self.is_host_network() {
             self.host.addresses.borrow().clone()
         } else {
-            let pid = self.known(|known| known.running.shim_pid).ok_or(CommandError::NoSandbox)?;
+            let pid =
+                self.with_state(|state| state.running.shim_pid).ok_or(CommandError::NoSandbox)?;
             let namespace = PathBuf::from(format!("/proc/{pid}/ns/net"));
             self.host.env.network.attach(&self.name, &namespace).await?
         };
-        if self.known(|known| known.running.addresses != addresses) {
+        if self.with_state(|state| state.running.addresses != addresses) {
             let (runtime, addresses) = (Arc::clone(self), addresses.clone());
             self.blocking(move || runtime.write_hosts(&addresses).map_err(CommandError::EtcFile))
                 .await?;
         }
-        self.known(|known| known.running.addresses.clone_from(&addresses));
+        self.with_state(|state| state.running.addresses.clone_from(&addresses));
         self.refresh_volumes().await;
         Ok(addresses)
     }
 
     pub(crate) async fn stop_sandbox(&self) -> Result<(), SandboxError> {
-        sandbox::terminate(&self.dir(), &self.group()).await?;
-        self.known(|known| known.running.shim_pid = None);
+        sandbox::terminate(&self.dir(), &self.cgroup()).await?;
+        self.with_state(|state| state.running.shim_pid = None);
         Ok(())
     }
 
@@ -365,6 +372,10 @@ impl PodRuntime {
         }
     }
 
+    fn field_inputs(&self) -> FieldInputs {
+        self.host.field_inputs(self.with_state(|state| state.running.addresses.clone()))
+    }
+
     fn volume_dirs(&self) -> VolumeDirs {
         VolumeDirs::of(&self.host.config, &self.name.uid)
     }
@@ -373,7 +384,7 @@ impl PodRuntime {
         self.host.config.shim_dir(&self.name.uid)
     }
 
-    pub(crate) fn group(&self) -> PathBuf {
+    pub(crate) fn cgroup(&self) -> PathBuf {
         self.host.config.pod_cgroup_path(&self.name.uid)
     }
 
@@ -381,9 +392,9 @@ impl PodRuntime {
         self.host.config.pod_log_dir(&self.name.namespace, &self.name.name, &self.name.uid)
     }
 
-    fn known<T>(&self, use_it: impl FnOnce(&mut RuntimeState) -> T) -> T {
+    fn with_state<T>(&self, access: impl FnOnce(&mut RuntimeState) -> T) -> T {
         // Poisoning is harmless: no lock holder leaves partial updates.
-        use_it(&mut self.known.lock().unwrap_or_else(PoisonError::into_inner))
+        access(&mut self.state.lock().unwrap_or_else(PoisonError::into_inner))
     }
 
     async fn blocking<T: Send + 'static, E: From<JoinError> + Send + 'static>(

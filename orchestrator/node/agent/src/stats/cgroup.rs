@@ -15,17 +15,17 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
     let usage_core_nano_seconds = cpu_nanos(group)?;
     let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
     let [cpu, memory, io] =
-        ["cpu.pressure", "memory.pressure", "io.pressure"].map(|it| pressure(&read(it)));
-    let (usage_bytes, of) = memory_of(group);
+        ["cpu.pressure", "memory.pressure", "io.pressure"].map(|file| pressure(&read(file)));
+    let counters = MemoryCounters::read(group);
     Some(Load {
         cpu: Cpu { time, usage_core_nano_seconds, psi: cpu, ..Cpu::default() },
         memory: Memory {
             time,
-            usage_bytes,
-            working_set_bytes: usage_bytes.saturating_sub(of("inactive_file")),
-            rss_bytes: of("anon"),
-            page_faults: of("pgfault"),
-            major_page_faults: of("pgmajfault"),
+            usage_bytes: counters.usage_bytes,
+            working_set_bytes: counters.working_set_bytes(),
+            rss_bytes: counters.get("anon"),
+            page_faults: counters.get("pgfault"),
+            major_page_faults: counters.get("pgmajfault"),
             psi: memory,
         },
         io: Io { time, psi: io },
@@ -33,46 +33,58 @@ pub(super) fn load(group: &Path, time: Timestamp) -> Option<Load> {
 }
 
 pub(crate) fn working_set_bytes(group: &Path) -> u64 {
-    let (usage_bytes, of) = memory_of(group);
-    usage_bytes.saturating_sub(of("inactive_file"))
+    MemoryCounters::read(group).working_set_bytes()
 }
 
 /// A cgroup's unreclaimable memory: usage minus caches.
 pub(crate) fn unreclaimable_bytes(group: &Path) -> u64 {
-    let (all, of) = memory_of(group);
-    all.saturating_sub(
-        of("active_file")
-            .saturating_add(of("inactive_file"))
-            .saturating_add(of("slab_reclaimable")),
-    )
+    let counters = MemoryCounters::read(group);
+    let caches =
+        ["active_file", "inactive_file", "slab_reclaimable"].map(|name| counters.get(name));
+    caches.into_iter().fold(counters.usage_bytes, u64::saturating_sub)
 }
 
-/// Returns a cgroup's memory usage in bytes and a lookup function for its `memory.stat`.
-fn memory_of(group: &Path) -> (u64, impl Fn(&str) -> u64) {
-    let read = |file: &str| read_to_string(group.join(file)).unwrap_or_default();
-    let stat = read_to_string(group.join("memory.stat"))
-        .unwrap_or_else(|_| format!("anon {}", anonymous_bytes(group)));
-    let of = move |name: &str| counter(&stat, name).unwrap_or_default();
-    // The root cgroup has no `memory.current`.
-    let all = read("memory.current")
-        .trim()
-        .parse()
-        .unwrap_or_else(|_| of("anon").saturating_add(of("file")));
-    (all, of)
+/// A cgroup's memory usage and the text of its `memory.stat`.
+struct MemoryCounters {
+    usage_bytes: u64,
+    stat: String,
+}
+
+impl MemoryCounters {
+    fn read(group: &Path) -> Self {
+        let stat = read_to_string(group.join("memory.stat"))
+            .unwrap_or_else(|_| format!("anon {}", anonymous_bytes(group)));
+        let get = |name| counter(&stat, name).unwrap_or_default();
+        // The root cgroup has no `memory.current`.
+        let current = read_to_string(group.join("memory.current")).unwrap_or_default();
+        let usage_bytes =
+            current.trim().parse().unwrap_or_else(|_| get("anon").saturating_add(get("file")));
+        Self { usage_bytes, stat }
+    }
+
+    fn get(&self, name: &str) -> u64 {
+        counter(&self.stat, name).unwrap_or_default()
+    }
+
+    fn working_set_bytes(&self) -> u64 {
+        self.usage_bytes.saturating_sub(self.get("inactive_file"))
+    }
 }
 
 /// Estimates memory usage on hosts without the memory controller, as the anonymous memory of the processes in a cgroup and its descendants.
 fn anonymous_bytes(group: &Path) -> u64 {
-    let of_process = |pid: &str| {
+    let read_rss_bytes = |pid: &str| {
         let status = read_to_string(format!("/proc/{pid}/status")).ok()?;
         let value = status.lines().find_map(|line| line.strip_prefix("RssAnon:"))?;
         value.split_whitespace().next()?.parse::<u64>().ok()?.checked_mul(1024)
     };
     let entries = std::fs::read_dir(group).into_iter().flatten().flatten();
-    let children = entries.filter(|entry| entry.file_type().is_ok_and(|it| it.is_dir()));
+    let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
     let processes = read_to_string(group.join("cgroup.procs")).unwrap_or_default();
-    let own = processes.lines().filter_map(of_process);
-    own.chain(children.map(|it| anonymous_bytes(&it.path()))).fold(0, u64::saturating_add)
+    let process_bytes = processes.lines().filter_map(read_rss_bytes);
+    process_bytes
+        .chain(children.map(|child| anonymous_bytes(&child.path())))
+        .fold(0, u64::saturating_add)
 }
 
 /// The PID of any process in the cgroup.
@@ -89,7 +101,7 @@ fn pressure(text: &str) -> Option<Pressure> {
         let line = text.lines().find_map(|line| line.strip_prefix(who))?;
         let field = |name: &str| line.split(' ').find_map(|word| word.strip_prefix(name));
         let [avg10, avg60, avg300] =
-            ["avg10=", "avg60=", "avg300="].map(|it| field(it)?.parse().ok());
+            ["avg10=", "avg60=", "avg300="].map(|name| field(name)?.parse().ok());
         Some(Stall {
             avg10: avg10?,
             avg60: avg60?,

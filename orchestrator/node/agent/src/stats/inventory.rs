@@ -31,7 +31,7 @@ pub struct PodInventory {
 pub(crate) struct PendingSince(Mutex<Option<Instant>>);
 
 impl PendingSince {
-    pub(crate) fn of(pod: &Pod) -> Self {
+    pub(crate) fn new(pod: &Pod) -> Self {
         Self(Mutex::new(pod.status.as_ref().is_none_or(is_pending).then(Instant::now)))
     }
 
@@ -39,7 +39,9 @@ impl PendingSince {
     pub(crate) fn observe(&self, status: &PodStatus, host: &Host) {
         let mut since = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let since = since.take_if(|_| !is_pending(status));
-        if let Some(since) = since.filter(|_| status.phase.as_deref() != Some("Failed")) {
+        if let Some(since) = since
+            && status.phase.as_deref() != Some("Failed")
+        {
             host.pod_starts
                 .lock()
                 .unwrap_or_else(PoisonError::into_inner)
@@ -54,26 +56,31 @@ fn is_pending(status: &PodStatus) -> bool {
 
 impl StatsCollector {
     pub(crate) fn inventory(&self) -> PodInventory {
-        let running = self.residents().into_iter().filter(|it| !it.instances.is_empty());
-        let groups = running.flat_map(|resident| groups(&resident)).collect();
+        let running =
+            self.residents().into_iter().filter(|resident| !resident.instances.is_empty());
+        let groups = running.flat_map(|resident| list_cgroups(&resident)).collect();
         let pod_starts = *self.host.pod_starts.lock().unwrap_or_else(PoisonError::into_inner);
         let volumes = self.host.claims.usage();
         PodInventory { root: self.host.config.cgroup_root.clone(), groups, pod_starts, volumes }
     }
 }
 
-fn groups(RunningPod { name, pod, group: path, instances }: &RunningPod) -> Vec<Cgroup> {
+fn list_cgroups(RunningPod { name, pod, group: path, instances }: &RunningPod) -> Vec<Cgroup> {
     let (namespace, pod_name) = (name.namespace.clone(), name.name.clone());
-    let own = Cgroup { path: path.clone(), namespace, pod: pod_name, ..Cgroup::default() };
+    let pod_group = Cgroup { path: path.clone(), namespace, pod: pod_name, ..Cgroup::default() };
     let container = |instance: &Instance| {
-        let image = spec::container(pod, &instance.container).and_then(|it| it.image.clone());
+        let image = spec::container(pod, &instance.container).and_then(|spec| spec.image.clone());
         let (path, container) =
             (path.join(instance.runtime_id(&name.uid)), instance.container.clone());
-        Cgroup { path, container, image: image.unwrap_or_default(), ..own.clone() }
+        Cgroup { path, container, image: image.unwrap_or_default(), ..pod_group.clone() }
     };
-    let mut all: Vec<Cgroup> = instances.iter().map(container).collect();
-    let has_links = pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true));
-    let process = all.iter().filter(|_| has_links).find_map(|it| cgroup::any_process(&it.path));
-    all.push(Cgroup { process: process.map(|id| Path::new("/proc").join(id)), ..own });
-    all
+    let mut groups: Vec<Cgroup> = instances.iter().map(container).collect();
+    let has_pod_network = pod.spec.as_ref().is_some_and(|spec| spec.host_network != Some(true));
+    let process = if has_pod_network {
+        groups.iter().find_map(|group| cgroup::any_process(&group.path))
+    } else {
+        None
+    };
+    groups.push(Cgroup { process: process.map(|id| Path::new("/proc").join(id)), ..pod_group });
+    groups
 }

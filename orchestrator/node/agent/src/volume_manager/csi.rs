@@ -53,8 +53,11 @@ impl Plugin {
             volumes_max: unsigned(info.max_volumes_per_node),
             topology: info.accessible_topology.unwrap_or_default().segments.into_iter().collect(),
         };
-        let capabilities =
-            offered.capabilities.iter().map(|it| it.rpc().type_.enum_value_or_default()).collect();
+        let capabilities = offered
+            .capabilities
+            .iter()
+            .map(|capability| capability.rpc().type_.enum_value_or_default())
+            .collect();
         Ok(Self { name, service, capabilities, node })
     }
 
@@ -81,11 +84,14 @@ impl Plugin {
         if volume.block {
             capability.set_block(volume_capability::BlockVolume::new());
         } else {
-            let group = volume.group.filter(|_| self.applies_group()).map(|it| it.to_string());
+            let group = match volume.group {
+                Some(group) if self.applies_group() => group.to_string(),
+                Some(_) | None => String::new(),
+            };
             capability.set_mount(volume_capability::MountVolume {
                 fs_type: volume.file_system.clone(),
                 mount_flags: volume.mount_options.clone(),
-                volume_mount_group: group.unwrap_or_default(),
+                volume_mount_group: group,
                 ..Default::default()
             });
         }
@@ -180,7 +186,7 @@ impl VolumeDriver for Plugin {
         let response: csi::NodeGetVolumeStatsResponse =
             self.invoke("NodeGetVolumeStats", request)?;
         let in_unit = |unit| {
-            let usage = response.usage.iter().find(|it| it.unit.enum_value() == Ok(unit))?;
+            let usage = response.usage.iter().find(|usage| usage.unit.enum_value() == Ok(unit))?;
             let [total, used, available] = [usage.total, usage.used, usage.available].map(unsigned);
             Some(UsageAmounts { total, used, available })
         };

@@ -45,7 +45,7 @@ impl VolumeReconciler {
 
     pub(super) async fn run(mut self, wake: Arc<Notify>) {
         loop {
-            let step = match self.with_state(|it| it.next(Instant::now())) {
+            let step = match self.with_state(|state| state.next(Instant::now())) {
                 NextAction::Do(step) => step,
                 NextAction::Sleep(Some(until)) => {
                     let _due = tokio::time::timeout_at(until, wake.notified()).await;
@@ -68,13 +68,13 @@ impl VolumeReconciler {
             if step == Step::Close && outcome.is_ok() && self.retire() {
                 return;
             }
-            self.with_state(|it| it.finish(step, outcome, Instant::now()));
+            self.with_state(|state| state.finish(step, outcome, Instant::now()));
             self.manager.progress.send_modify(|_| {});
         }
     }
 
     async fn execute(&mut self, step: &Step) -> Outcome {
-        let requester = |uid| self.with_state(|it| it.wanted.get(uid).cloned());
+        let requester = |uid| self.with_state(|state| state.wanted.get(uid).cloned());
         match step {
             Step::Unpublish(uid) => self.unpublish(uid).await.map(|()| None),
             Step::Close => self.close().await.map(|()| None),
@@ -95,10 +95,11 @@ impl VolumeReconciler {
             return Ok(());
         };
         let (driver, root) = (self.driver()?, self.manager.root.clone());
-        self.update_progress(|done| done.published.retain(|it| it != uid)).await?;
+        self.update_progress(|progress| progress.published.retain(|published| published != uid))
+            .await?;
         self.run_on_thread(move || {
             driver.unpublish(&record.place(), &target)?;
-            clear(&target, &root)
+            remove_mount_point(&target, &root)
         })
         .await?;
         self.update_record(|record| drop(record.users.remove(uid))).await
@@ -107,14 +108,16 @@ impl VolumeReconciler {
     async fn close(&mut self) -> Result<(), BlockReason> {
         let record = self.record();
         if record.staged {
-            let (driver, place, root) = (self.driver()?, record.place(), self.manager.root.clone());
-            self.update_progress(|done| done.staged = false).await?;
+            let driver = self.driver()?;
+            let location = record.place();
+            let root = self.manager.root.clone();
+            self.update_progress(|progress| progress.staged = false).await?;
             self.run_on_thread(move || {
-                driver.unstage(&place)?;
-                clear(&place.staging, &root)
+                driver.unstage(&location)?;
+                remove_mount_point(&location.staging, &root)
             })
             .await?;
-            self.with_state(|it| it.record.staged = false);
+            self.with_state(|state| state.record.staged = false);
         }
         if let Some(name) = &record.listed_as {
             storage_api::set_in_use(&*self.manager.env.storage, &self.manager.node, name, false)
@@ -128,7 +131,8 @@ impl VolumeReconciler {
     /// Removes the volume from the volume manager, unless a pod requested it during teardown.
     fn retire(&self) -> bool {
         let mut table = self.manager.table();
-        let is_unused = table.volumes.get(&self.id).is_none_or(|it| it.volume_state.is_unused());
+        let is_unused =
+            table.volumes.get(&self.id).is_none_or(|entry| entry.volume_state.is_unused());
         if is_unused {
             table.volumes.remove(&self.id);
         }
@@ -157,7 +161,7 @@ impl VolumeReconciler {
 
     /// Updates the record and waits until it is on disk.
     async fn update_record(&mut self, change: impl FnOnce(&mut Record)) -> Result<(), BlockReason> {
-        self.with_state(|it| change(&mut it.record));
+        self.with_state(|state| change(&mut state.record));
         let record = self.record();
         if self.written.as_ref() != Some(&record) {
             let (records, copy) = (self.manager.records.clone(), record.clone());
@@ -174,11 +178,11 @@ impl VolumeReconciler {
         &self,
         change: impl FnOnce(&mut MountProgress),
     ) -> Result<(), BlockReason> {
-        let mut done = self.with_state(|it| it.done.clone());
-        change(&mut done);
-        let (records, id, copy) = (self.manager.records.clone(), self.id.clone(), done.clone());
+        let mut progress = self.with_state(|state| state.done.clone());
+        change(&mut progress);
+        let (records, id, copy) = (self.manager.records.clone(), self.id.clone(), progress.clone());
         self.run_on_thread(move || records.write_progress(&id, &copy)).await?;
-        self.with_state(|it| it.done = done);
+        self.with_state(|state| state.done = progress);
         Ok(())
     }
 
@@ -194,15 +198,15 @@ impl VolumeReconciler {
     }
 
     fn record(&self) -> Record {
-        self.with_state(|it| it.record.clone())
+        self.with_state(|state| state.record.clone())
     }
 
-    fn with_state<T>(&self, use_it: impl FnOnce(&mut VolumeState) -> T) -> T {
-        self.entry(|entry| use_it(&mut entry.volume_state))
+    fn with_state<T>(&self, access: impl FnOnce(&mut VolumeState) -> T) -> T {
+        self.entry(|entry| access(&mut entry.volume_state))
     }
 
-    fn entry<T>(&self, use_it: impl FnOnce(&mut Entry) -> T) -> T {
-        use_it(self.manager.table().volumes.get_mut(&self.id).expect("only its keeper removes it"))
+    fn entry<T>(&self, access: impl FnOnce(&mut Entry) -> T) -> T {
+        access(self.manager.table().volumes.get_mut(&self.id).expect("only its keeper removes it"))
     }
 }
 
@@ -223,27 +227,27 @@ impl VolumeManager {
 }
 
 /// Removes a staging or target path and the directories created for it. A remaining mount or remaining data is an error.
-fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
-    match remove_if_empty(place) {
+fn remove_mount_point(path: &Path, root: &Path) -> Result<(), DriverError> {
+    match remove_if_empty(path) {
         Err(error) if error.kind() == ErrorKind::NotFound => {}
         Err(error) if error.kind() == ErrorKind::DirectoryNotEmpty => {
             return Err(DriverError(format!(
                 "cannot remove {}: it holds data that was written to the node and not to the volume; \
                  move or delete the data, and check the driver's mountPropagation",
-                place.display()
+                path.display()
             )));
         }
-        removed => removed.map_err(DriverError::of("remove", place))?,
+        removed => removed.map_err(DriverError::of("remove", path))?,
     }
-    vol_data::remove(place);
-    if vol_data::is_block_staging(place) {
+    vol_data::remove(path);
+    if vol_data::is_block_staging(path) {
         // All block volumes share the parent.
         return Ok(());
     }
     let plugins = root.join("plugins");
     // Outside pod directories, remove only the parent: higher levels are shared with volumes being set up.
-    let levels = if place.starts_with(plugins) { 1 } else { 4 };
-    for folder in place.ancestors().skip(1).take(levels) {
+    let levels = if path.starts_with(plugins) { 1 } else { 4 };
+    for folder in path.ancestors().skip(1).take(levels) {
         let _holds_more = fs::remove_dir(folder);
     }
     Ok(())
@@ -253,8 +257,10 @@ fn clear(place: &Path, root: &Path) -> Result<(), DriverError> {
 /// in the underlying directory.
 fn remove_if_empty(path: &Path) -> io::Result<()> {
     match fs::symlink_metadata(path)? {
-        found if found.is_dir() => fs::remove_dir(path),
-        found if found.is_file() && found.len() > 0 => Err(ErrorKind::DirectoryNotEmpty.into()),
+        metadata if metadata.is_dir() => fs::remove_dir(path),
+        metadata if metadata.is_file() && metadata.len() > 0 => {
+            Err(ErrorKind::DirectoryNotEmpty.into())
+        }
         _ => fs::remove_file(path),
     }
 }

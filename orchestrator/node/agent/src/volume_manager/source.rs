@@ -53,15 +53,15 @@ pub(super) struct PodContext {
 
 impl PodContext {
     /// Builds the context with all of the pod's volumes that the volume manager handles.
-    pub(super) fn of(pod: &Pod) -> Self {
+    pub(super) fn new(pod: &Pod) -> Self {
         let Some(spec) = &pod.spec else { return Self::default() };
         let context = spec.security_context.as_ref();
         let volumes = spec.volumes.iter().flatten().filter(|volume| super::serves(volume));
-        let policy = context.and_then(|it| it.fs_group_change_policy.as_deref());
+        let policy = context.and_then(|context| context.fs_group_change_policy.as_deref());
         Self {
             pod: PodRef::of(pod),
             account: spec.service_account_name.clone().unwrap_or_default(),
-            group: context.and_then(|it| u32::try_from(it.fs_group?).ok()),
+            group: context.and_then(|context| u32::try_from(context.fs_group?).ok()),
             on_root_mismatch: policy == Some("OnRootMismatch"),
             volumes: volumes.filter_map(|volume| object::to_value(volume).ok()).collect(),
         }
@@ -95,7 +95,7 @@ pub(super) struct Source {
 /// Resolves a pod volume to its source.
 pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Source, SourceError> {
     let Some(name) = storage::claim_name(&pod.name, volume) else {
-        return Source::of(inline_volume(pod, volume), None);
+        return Source::new(inline_volume(pod, volume), None);
     };
     let key = ObjectKey::new(resources::PERSISTENT_VOLUME_CLAIMS, &pod.namespace, &name);
     let Some(claim) = get(&key) else { return Err(SourceError::ClaimNotFound(name)) };
@@ -103,7 +103,7 @@ pub(super) fn find(pod: &PodRef, volume: &Value, get: Lookup<'_>) -> Result<Sour
         return Err(SourceError::ClaimNotOwned(name));
     }
     let bound = pvcs::volume_of(&claim, get).ok_or(SourceError::ClaimNotBound(name))?;
-    Source::of(bound, Some(claim))
+    Source::new(bound, Some(claim))
 }
 
 /// Converts an inline volume to a PersistentVolume that is private to the pod.
@@ -113,7 +113,9 @@ fn inline_volume(pod: &PodRef, volume: &Value) -> Value {
     let mut spec = volume.clone();
     if let Some(source) = spec.get_mut("csi").filter(|source| source.is_object()) {
         source["volumeHandle"] = json!(handle);
-        if let Some(secret) = source.get_mut(pvcs::PUBLISH_SECRET).filter(|it| it.is_object()) {
+        if let Some(secret) =
+            source.get_mut(pvcs::PUBLISH_SECRET).filter(|secret| secret.is_object())
+        {
             secret["namespace"] = json!(pod.namespace);
         }
     }
@@ -121,7 +123,7 @@ fn inline_volume(pod: &PodRef, volume: &Value) -> Value {
 }
 
 impl Source {
-    fn of(volume: Value, claim: Option<Value>) -> Result<Self, SourceError> {
+    fn new(volume: Value, claim: Option<Value>) -> Result<Self, SourceError> {
         let (spec, uid) = (&volume["spec"], object::uid(&volume));
         let csi = |field| str_at(spec, &["csi", field]);
         let (driver, handle) = match csi("driver").zip(csi("volumeHandle")) {
@@ -167,7 +169,7 @@ impl Source {
     }
 
     /// Builds a pod's mount of the volume.
-    pub(super) fn user(&self, requester: &PodContext, root: &Path) -> PodMount {
+    pub(super) fn to_pod_mount(&self, requester: &PodContext, root: &Path) -> PodMount {
         let (name, uid) = (object::name(&self.volume), &requester.pod.uid);
         let target: PathBuf = match storage::is_block(&self.volume) {
             true => [PLUGIN, "volumeDevices/publish", name, uid].iter().collect(),
@@ -183,17 +185,19 @@ impl Source {
     /// Describes the volume for its driver, without attachment metadata and Secrets.
     pub(super) fn describe(&self, record: &Record, requester: &PodContext) -> NodeVolume {
         let spec = &self.volume["spec"];
-        let (nfs, text) = (&spec["nfs"], |it: &Value| it.as_str().map(str::to_owned));
-        let attributes = match (self.is_csi(), nfs.is_object()) {
-            (true, _) => string_map(at(spec, &["csi", "volumeAttributes"])),
-            (_, true) => string_map(&json!({"server": nfs["server"], "share": nfs["path"]})),
-            _ if spec["local"].is_object() => string_map(&spec["local"]),
-            _ => {
-                let (path, kind) = (&spec["hostPath"]["path"], text(&spec["hostPath"]["type"]));
-                string_map(&json!({"path": path, "type": kind.unwrap_or_default()}))
-            }
+        let nfs = &spec["nfs"];
+        let text = |value: &Value| value.as_str().map(str::to_owned);
+        let attributes = if self.is_csi() {
+            string_map(at(spec, &["csi", "volumeAttributes"]))
+        } else if nfs.is_object() {
+            string_map(&json!({"server": nfs["server"], "share": nfs["path"]}))
+        } else if spec["local"].is_object() {
+            string_map(&spec["local"])
+        } else {
+            let kind = text(&spec["hostPath"]["type"]).unwrap_or_default();
+            string_map(&json!({"path": spec["hostPath"]["path"], "type": kind}))
         };
-        let file_system = ["csi", "local"].iter().find_map(|it| text(&spec[it]["fsType"]));
+        let file_system = ["csi", "local"].iter().find_map(|source| text(&spec[source]["fsType"]));
         NodeVolume {
             location: record.place(),
             block: record.block,
@@ -237,27 +241,28 @@ impl Source {
     pub(super) fn matches_node_affinity(&self, node: &Value) -> bool {
         let terms =
             list_at(&self.volume, &["spec", "nodeAffinity", "required", "nodeSelectorTerms"]);
-        let names = |field: &Value| {
-            let is_named = list_at(field, &["values"]).iter().any(|it| it == object::name(node));
+        let matches_field = |field: &Value| {
+            let is_named =
+                list_at(field, &["values"]).iter().any(|name| name == object::name(node));
             is_named == (field["operator"] == "In")
         };
-        let fits = |term: &Value| {
+        let matches_term = |term: &Value| {
             LabelSelector::from_object(term).ok().is_none_or(|labels| labels.matches(node))
-                && list_at(term, &["matchFields"]).iter().all(names)
+                && list_at(term, &["matchFields"]).iter().all(matches_field)
         };
-        terms.is_empty() || terms.iter().any(fits)
+        terms.is_empty() || terms.iter().any(matches_term)
     }
 
     /// Checks the CSIDriver's `volumeLifecycleModes`. Drivers must opt in to inline volumes, because any user who can create a pod controls
     /// their attributes.
     pub(super) fn check_lifecycle_mode(&self, csi_driver: &Value) -> Result<(), SourceError> {
         let mode = if self.is_inline() { "Ephemeral" } else { "Persistent" };
-        let served = match list_at(csi_driver, &["spec", "volumeLifecycleModes"]) {
+        let is_supported = match list_at(csi_driver, &["spec", "volumeLifecycleModes"]) {
             _ if !self.is_csi() => true,
             [] => !self.is_inline(),
-            modes => modes.iter().any(|it| it == mode),
+            modes => modes.iter().any(|listed| listed == mode),
         };
-        if served {
+        if is_supported {
             return Ok(());
         }
         Err(SourceError::UnsupportedLifecycleMode { driver: self.id.driver.clone(), mode })
@@ -266,7 +271,7 @@ impl Source {
     /// Whether `fsGroup` applies to a writable mount, according to the CSIDriver.
     pub(super) fn supports_fs_group(&self, csi_driver: &Value) -> bool {
         let spec = &self.volume["spec"];
-        let has_type = str_at(spec, &["csi", "fsType"]).is_some_and(|it| !it.is_empty());
+        let has_type = str_at(spec, &["csi", "fsType"]).is_some_and(|fs_type| !fs_type.is_empty());
         match str_at(csi_driver, &["spec", "fsGroupPolicy"]) {
             _ if storage::is_block(&self.volume) => false,
             _ if !self.is_csi() => spec["local"].is_object(),

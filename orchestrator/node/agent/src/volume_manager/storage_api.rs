@@ -66,12 +66,12 @@ pub(super) fn driver_key(driver: &str) -> ObjectKey {
 
 /// Whether a Node lists a volume as in use.
 pub(super) fn is_in_use(node: &Value, volume: &str) -> bool {
-    list_at(node, &["status", "volumesInUse"]).iter().any(|it| it == volume)
+    list_at(node, &["status", "volumesInUse"]).iter().any(|name| name == volume)
 }
 
 /// Whether a Node lists a volume as attached.
 pub(super) fn is_attached(node: &Value, volume: &str) -> bool {
-    list_at(node, &["status", "volumesAttached"]).iter().any(|it| it["name"] == volume)
+    list_at(node, &["status", "volumesAttached"]).iter().any(|attached| attached["name"] == volume)
 }
 
 /// Adds a volume to `volumesInUse` or removes it. Returns the updated Node.
@@ -83,10 +83,12 @@ pub(super) async fn set_in_use(
 ) -> Result<Value, StorageError> {
     let change = |node: &mut Value| {
         if is_in_use(node, volume) != in_use {
-            let mut all = list_at(node, &["status", "volumesInUse"]).to_vec();
-            all.retain(|it| it != volume);
-            all.extend(in_use.then(|| json!(volume)));
-            child_mut(map_of(node), "status").insert("volumesInUse".to_owned(), all.into());
+            let mut names = list_at(node, &["status", "volumesInUse"]).to_vec();
+            names.retain(|name| name != volume);
+            if in_use {
+                names.push(json!(volume));
+            }
+            child_mut(map_of(node), "status").insert("volumesInUse".to_owned(), names.into());
         }
         Ok(())
     };
@@ -97,12 +99,12 @@ pub(super) async fn set_in_use(
 /// are compared.
 pub(super) fn needs_expansion(claim: &Value, volume: &Value, built_in: bool) -> bool {
     let mut conditions = list_at(claim, &["status", "conditions"]).iter();
-    let step = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
+    let resize_status = at(claim, &["status", "allocatedResourceStatuses", "storage"]);
     let size = quantity::of(at(claim, &["status", "capacity", "storage"]));
-    conditions.any(|it| it["type"] == "FileSystemResizePending")
-        || step == "NodeResizePending"
-        || step == "NodeResizeInProgress"
-        || (built_in && size.is_some_and(|it| it.value() < storage::capacity(volume).value()))
+    conditions.any(|condition| condition["type"] == "FileSystemResizePending")
+        || resize_status == "NodeResizePending"
+        || resize_status == "NodeResizeInProgress"
+        || (built_in && size.is_some_and(|size| size.value() < storage::capacity(volume).value()))
 }
 
 /// Sets a PVC's status capacity to the size of its volume, provided that the PVC has not changed since it was read.
@@ -117,7 +119,8 @@ pub(super) async fn mark_expanded(
     child_mut(status, "capacity").insert("storage".to_owned(), size);
     status.remove("allocatedResourceStatuses");
     if let Some(Value::Array(conditions)) = status.get_mut("conditions") {
-        conditions.retain(|it| !RESIZE_CONDITIONS.iter().any(|kind| it["type"] == *kind));
+        conditions
+            .retain(|condition| !RESIZE_CONDITIONS.iter().any(|kind| condition["type"] == *kind));
     }
     api.write(Step::Update { key, subresource: Some("status"), object: claim }).await
 }
@@ -132,22 +135,23 @@ pub(super) async fn set_driver(
     let owner =
         edit(api, &node_key(node), None, &|node| update_node_metadata(node, driver, info)).await?;
     let key = ObjectKey::new(resources::CSI_NODES, "", node);
-    let wanted = info.map(|info| entry(driver, info));
+    let desired = info.map(|info| entry(driver, info));
     if api.read(&key).await?.is_none() {
         let owner =
             json!({"apiVersion": "v1", "kind": "Node", "name": node, "uid": object::uid(&owner)});
         let object = json!({"apiVersion": "storage.k8s.io/v1", "kind": "CSINode",
-            "metadata": {"name": node, "ownerReferences": [owner]}, "spec": {"drivers": wanted.as_slice()}});
+            "metadata": {"name": node, "ownerReferences": [owner]}, "spec": {"drivers": desired.as_slice()}});
         return api.write(Step::Create { resource: key.resource, object }).await;
     }
     // CSINode entries are immutable, so remove the old entry before adding the new one.
-    for is_last in [false, true] {
-        let change = |listing: &mut Value| {
-            let mut all = list_at(listing, &["spec", "drivers"]).to_vec();
-            all.retain(|it| it["name"] != driver || Some(it) == wanted.as_ref());
-            let is_missing = is_last && all.iter().all(|it| it["name"] != driver);
-            all.extend(wanted.clone().filter(|_| is_missing));
-            child_mut(map_of(listing), "spec").insert("drivers".to_owned(), all.into());
+    for may_add in [false, true] {
+        let change = |csi_node: &mut Value| {
+            let mut drivers = list_at(csi_node, &["spec", "drivers"]).to_vec();
+            drivers.retain(|listed| listed["name"] != driver || Some(listed) == desired.as_ref());
+            if may_add && drivers.iter().all(|listed| listed["name"] != driver) {
+                drivers.extend(desired.clone());
+            }
+            child_mut(map_of(csi_node), "spec").insert("drivers".to_owned(), drivers.into());
             Ok(())
         };
         edit(api, &key, None, &change).await?;
@@ -174,16 +178,18 @@ fn update_node_metadata(
     info: Option<&NodeInfo>,
 ) -> Result<(), StorageError> {
     for (label, value) in info.iter().flat_map(|info| &info.topology) {
-        if let Some(other) = object::label(node, label).filter(|it| it != value) {
-            let why = format!(
+        if let Some(other) = object::label(node, label).filter(|existing| existing != value) {
+            let message = format!(
                 "topology label {label} is {other:?} on the node, but the driver reports {value:?}"
             );
-            return Err(StorageError::Refused(why));
+            return Err(StorageError::Refused(message));
         }
         child_mut(object::metadata_mut(node), "labels").insert(label.clone(), json!(value));
     }
-    let known = object::annotation(node, NODE_IDS).and_then(|it| serde_json::from_str(it).ok());
-    let mut ids: BTreeMap<String, String> = known.unwrap_or_default();
+    // An unreadable annotation is replaced. Each driver adds its ID again when it next registers.
+    let annotated =
+        object::annotation(node, NODE_IDS).and_then(|text| serde_json::from_str(text).ok());
+    let mut ids: BTreeMap<String, String> = annotated.unwrap_or_default();
     let id = info.map(|info| info.id.clone());
     if ids.remove(driver) != id {
         ids.extend(id.map(|id| (driver.to_owned(), id)));

@@ -44,7 +44,7 @@ pub(super) fn files(
 ) -> Result<Files, VolumeError> {
     let mut files = Files::new();
     for item in items {
-        let content = text_of(request, item)?.into_bytes();
+        let content = resolve_item(request, item)?.into_bytes();
         request.budget.add(
             &mut files,
             &item.path,
@@ -54,7 +54,7 @@ pub(super) fn files(
     Ok(files)
 }
 
-fn text_of(
+fn resolve_item(
     request: &Request<'_>,
     item: &DownwardAPIVolumeFile,
 ) -> Result<String, DownwardApiError> {
@@ -65,7 +65,7 @@ fn text_of(
         return Err(DownwardApiError::NoSelector { path: item.path.clone() });
     };
     let name = selector.container_name.as_deref().unwrap_or_default();
-    match spec::containers(request.pod).find(|it| it.name == name) {
+    match spec::containers(request.pod).find(|container| container.name == name) {
         Some(container) => downward_api::resource(request.pod, container, selector, request.facts),
         None => Err(DownwardApiError::ContainerNotFound(name.to_owned())),
     }

@@ -43,8 +43,10 @@ impl PinnedImage {
 }
 
 /// A pod's image volumes and their names.
-pub(crate) fn of(pod: &Pod) -> Vec<(&str, &ImageVolumeSource)> {
-    volumes_of(pod).filter_map(|it| Some((it.name.as_str(), it.image.as_ref()?))).collect()
+pub(crate) fn list(pod: &Pod) -> Vec<(&str, &ImageVolumeSource)> {
+    volumes_of(pod)
+        .filter_map(|volume| Some((volume.name.as_str(), volume.image.as_ref()?)))
+        .collect()
 }
 
 pub(super) struct ImageDriver;

@@ -36,7 +36,7 @@ impl PodRuntime {
         self.write_etc_file("resolv.conf", &resolver)?;
         let hostname = dns::hostname(&pod, &config.cluster_domain);
         self.write_etc_file("hostname", &format!("{hostname}\n"))?;
-        let addresses = self.known(|known| known.running.addresses.clone());
+        let addresses = self.with_state(|state| state.running.addresses.clone());
         self.write_hosts(&addresses)
     }
 

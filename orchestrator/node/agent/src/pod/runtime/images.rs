@@ -39,20 +39,21 @@ enum PullError {
 impl PodRuntime {
     /// References of all images that the pod uses or is about to.
     pub(crate) fn images_in_use(&self) -> Vec<String> {
-        let mut of_volumes = Vec::new();
-        for (name, source) in image_volumes::of(&self.pod()) {
-            of_volumes.extend(source.reference.clone());
-            of_volumes.extend(PinnedImage::read(&self.volume_dirs(), name).map(|pinned| pinned.id));
+        let mut volume_images = Vec::new();
+        for (name, source) in image_volumes::list(&self.pod()) {
+            volume_images.extend(source.reference.clone());
+            volume_images
+                .extend(PinnedImage::read(&self.volume_dirs(), name).map(|pinned| pinned.id));
         }
-        self.known(|known| {
-            let asked =
-                spec::containers(&known.pod).filter_map(|container| container.image.clone());
-            let added = podium_pod_lifecycle::ephemeral_containers(&known.pod)
-                .filter_map(|it| it.image.clone());
-            asked
-                .chain(added)
-                .chain(known.running.image_ids.values().cloned())
-                .chain(of_volumes)
+        self.with_state(|state| {
+            let container_images =
+                spec::containers(&state.pod).filter_map(|container| container.image.clone());
+            let ephemeral_images = podium_pod_lifecycle::ephemeral_containers(&state.pod)
+                .filter_map(|container| container.image.clone());
+            container_images
+                .chain(ephemeral_images)
+                .chain(state.running.image_ids.values().cloned())
+                .chain(volume_images)
                 .collect()
         })
     }
@@ -71,7 +72,7 @@ impl PodRuntime {
 
     /// Looks up the image of a container whose start an earlier process of the node began.
     pub(super) async fn restore_image(&self, container: &str) {
-        if self.known(|known| known.images.contains_key(container)) {
+        if self.with_state(|state| state.images.contains_key(container)) {
             return;
         }
         let image = spec::container(&self.pod(), container).and_then(|spec| spec.image.clone());
@@ -102,12 +103,12 @@ impl PodRuntime {
     /// would otherwise wait for it.
     pub(super) async fn pin_volume_images(&self) -> Result<(), ImageVolumeError> {
         let (pod, folders) = (self.pod(), self.volume_dirs());
-        for (name, source) in image_volumes::of(&pod) {
+        for (name, source) in image_volumes::list(&pod) {
             if PinnedImage::read(&folders, name).is_some() {
                 continue;
             }
             let pinned = tokio::select! {
-                pinned = self.volume_image(source) => pinned,
+                pinned = self.pull_volume_image(source) => pinned,
                 () = self.deleted.notified() => Err(PullError::PodDeleted),
             };
             let written = pinned.and_then(|pinned| Ok(pinned.write(&folders, name)?));
@@ -116,11 +117,14 @@ impl PodRuntime {
         Ok(())
     }
 
-    async fn volume_image(&self, source: &ImageVolumeSource) -> Result<PinnedImage, PullError> {
+    async fn pull_volume_image(
+        &self,
+        source: &ImageVolumeSource,
+    ) -> Result<PinnedImage, PullError> {
         let reference = source.reference.as_deref().unwrap_or_default();
         let images = &self.host.env.images;
-        let here = images.get(reference, &self.credentials()).await?;
-        let image = match (source.pull_policy.as_deref(), here) {
+        let present = images.get(reference, &self.credentials()).await?;
+        let image = match (source.pull_policy.as_deref(), present) {
             (Some("Never"), None) => {
                 return Err(PullError::NotPresent { reference: reference.to_owned() });
             }
@@ -136,12 +140,12 @@ impl PodRuntime {
 
     /// Records the image for a container's next instance.
     fn record_image(&self, container: &str, requested: &str, image: PulledImage) -> ImageInfo {
-        let facts = image_info(requested, &image);
-        self.known(|known| {
-            known.running.image_ids.insert(container.to_owned(), facts.id.clone());
-            known.images.insert(container.to_owned(), image);
+        let info = image_info(requested, &image);
+        self.with_state(|state| {
+            state.running.image_ids.insert(container.to_owned(), info.id.clone());
+            state.images.insert(container.to_owned(), image);
         });
-        facts
+        info
     }
 
     /// Returns the registry credentials from the pod's `imagePullSecrets`, skipping missing Secrets.
@@ -156,8 +160,8 @@ impl PodRuntime {
         let mut names = BTreeSet::new();
         let documents =
             secrets.iter().filter(|secret| names.insert(&secret.name)).filter_map(|secret| {
-                let found = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
-                let data = found.data.as_ref()?;
+                let secret = self.host.env.objects.secret(&self.name.namespace, &secret.name)?;
+                let data = secret.data.as_ref()?;
                 let document = data.get(".dockerconfigjson").or_else(|| data.get(".dockercfg"))?;
                 String::from_utf8(document.0.clone()).ok()
             });

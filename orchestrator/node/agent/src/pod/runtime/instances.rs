@@ -66,10 +66,11 @@ impl PodRuntime {
             Err(error) => return failed(StartStage::Create, describe(&error)),
         };
         let id = instance.id();
-        let known = status.containers.iter().find(|container| container.id == id);
-        match known {
-            Some(known) if !matches!(known.state, protocol::ContainerState::Created { .. }) => {
-                return Some(self.event_of(known).await);
+        match status.containers.iter().find(|container| container.id == id) {
+            Some(existing)
+                if !matches!(existing.state, protocol::ContainerState::Created { .. }) =>
+            {
+                return Some(self.to_event(existing).await);
             }
             Some(_) => {}
             None => {
@@ -79,22 +80,12 @@ impl PodRuntime {
                     return failed(StartStage::Config, error.to_string());
                 }
                 self.restore_image(&instance.container).await;
-                let runtime = Arc::clone(self);
-                let wanted = instance.clone();
-                let running = status.containers.clone();
-                let config = self.blocking(move || {
-                    let pid_namespace_of = runtime.target_of(&wanted, &running)?;
-                    Ok::<_, InstanceError>(protocol::ContainerConfig {
-                        pid_namespace_of,
-                        ..runtime.container_config(&wanted)?
-                    })
-                });
-                let config = match config.await {
+                let config = match self.configure_instance(&instance, &status.containers).await {
                     Ok(config) => config,
                     Err(error) => return failed(StartStage::Config, error.to_string()),
                 };
                 if let Err(error) = shim.create(config).await {
-                    return failed(stage_of(&error, StartStage::Create), describe(&error));
+                    return failed(to_start_stage(&error, StartStage::Create), describe(&error));
                 }
             }
         }
@@ -103,8 +94,9 @@ impl PodRuntime {
         {
             tracing::warn!(pod = %self.name, %error, "cannot create the container log symlink; log shippers may miss the log");
         }
-        let (root, huge_pages) = (&self.host.config.cgroup_root, self.host.capacity.huge_pages);
-        let group = self.group().join(instance.runtime_id(&self.name.uid));
+        let root = &self.host.config.cgroup_root;
+        let huge_pages = self.host.capacity.huge_pages;
+        let group = self.cgroup().join(instance.runtime_id(&self.name.uid));
         if let Err(error) = huge_pages.limit(root, &group, &self.pod(), &instance.container) {
             return failed(StartStage::Start, format!("cannot limit huge pages: {error}"));
         }
@@ -118,19 +110,39 @@ impl PodRuntime {
         }
     }
 
+    /// Builds the configuration of an instance and creates its directories. `containers` are those that the shim already has.
+    async fn configure_instance(
+        self: &Arc<Self>,
+        instance: &Instance,
+        containers: &[protocol::ContainerStatus],
+    ) -> Result<protocol::ContainerConfig, InstanceError> {
+        let runtime = Arc::clone(self);
+        let instance = instance.clone();
+        let containers = containers.to_vec();
+        self.blocking(move || {
+            let pid_namespace_of = runtime.find_target_id(&instance, &containers)?;
+            Ok(protocol::ContainerConfig {
+                pid_namespace_of,
+                ..runtime.container_config(&instance)?
+            })
+        })
+        .await
+    }
+
     /// Returns the ID by which the shim knows an ephemeral container's target container.
-    fn target_of(
+    fn find_target_id(
         &self,
         instance: &Instance,
-        all: &[protocol::ContainerStatus],
+        containers: &[protocol::ContainerStatus],
     ) -> Result<Option<String>, InstanceError> {
         let pod = self.pod();
         let Some(target) = spec::target(&pod, &instance.container) else { return Ok(None) };
-        let found = all.iter().find(|it| {
-            it.name == target && matches!(it.state, protocol::ContainerState::Running { .. })
+        let running = containers.iter().find(|container| {
+            container.name == target
+                && matches!(container.state, protocol::ContainerState::Running { .. })
         });
-        let found = found.ok_or_else(|| InstanceError::TargetNotRunning(target.to_owned()))?;
-        Ok(Some(found.id.clone()))
+        let running = running.ok_or_else(|| InstanceError::TargetNotRunning(target.to_owned()))?;
+        Ok(Some(running.id.clone()))
     }
 
     fn container_config(
@@ -139,17 +151,17 @@ impl PodRuntime {
     ) -> Result<protocol::ContainerConfig, InstanceError> {
         let pod = self.pod();
         let spec = &*spec::container(&pod, &instance.container).ok_or(InstanceError::NotInSpec)?;
-        let (image, volumes, addresses) = self.known(|known| {
+        let (image, volumes, addresses) = self.with_state(|state| {
             (
-                known.images.get(&instance.container).cloned(),
-                known.volumes.clone(),
-                known.running.addresses.clone(),
+                state.images.get(&instance.container).cloned(),
+                state.volumes.clone(),
+                state.running.addresses.clone(),
             )
         });
         let image = image.ok_or(InstanceError::ImageMissing)?;
-        let facts = self.host.field_inputs(addresses);
+        let inputs = self.host.field_inputs(addresses);
         let environment =
-            env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &facts)?;
+            env::environment(&pod, spec, &image.env, self.host.env.objects.as_ref(), &inputs)?;
         let paths = InstancePaths::of(&self.host.config, &self.name.uid, instance);
         create_instance_dirs(&paths)
             .map_err(|source| InstanceError::CreateDirs { path: paths.root, source })?;
@@ -194,15 +206,15 @@ impl PodRuntime {
         let pod = self.pod();
         let spec = spec::container(&pod, &instance.container);
         let spec = spec.as_deref();
-        let wanted = spec.and_then(|spec| match probe {
+        let definition = spec.and_then(|spec| match probe {
             ProbeKind::Startup => spec.startup_probe.as_ref(),
             ProbeKind::Liveness => spec.liveness_probe.as_ref(),
             ProbeKind::Readiness => spec.readiness_probe.as_ref(),
         });
-        let outcome = match (spec, wanted) {
-            (Some(spec), Some(wanted)) => {
+        let outcome = match (spec, definition) {
+            (Some(spec), Some(definition)) => {
                 let shim = self.shim();
-                probes::run(wanted, &self.target(spec, &shim, &instance)).await
+                probes::run(definition, &self.target(spec, &shim, &instance)).await
             }
             _ => {
                 ProbeOutcome::Unknown("the container's spec does not define this probe".to_owned())
@@ -234,7 +246,7 @@ impl PodRuntime {
         if let Some(name) = lifecycle.and_then(|lifecycle| lifecycle.stop_signal.as_deref()) {
             return signals::number(name).unwrap_or(signals::TERM);
         }
-        let name = match self.known(|known| known.images.get(container).cloned()) {
+        let name = match self.with_state(|state| state.images.get(container).cloned()) {
             Some(image) => image.stop_signal,
             None => spec.and_then(|spec| self.host.env.images.stop_signal(spec.image.as_deref()?)),
         };
@@ -242,18 +254,20 @@ impl PodRuntime {
     }
 
     /// Converts a shim's container status to a state machine event.
-    pub(crate) async fn event_of(self: &Arc<Self>, status: &protocol::ContainerStatus) -> PodEvent {
+    pub(crate) async fn to_event(self: &Arc<Self>, status: &protocol::ContainerStatus) -> PodEvent {
         let instance = Instance { container: status.name.clone(), attempt: status.attempt };
-        self.known(|known| known.users.insert(status.name.clone(), status.user.clone()));
+        self.with_state(|state| state.users.insert(status.name.clone(), status.user.clone()));
         match &status.state {
             protocol::ContainerState::Created { .. } => PodEvent::InstanceCreated(instance),
             protocol::ContainerState::Running { started_at, .. } => {
                 PodEvent::InstanceStarted { instance, started_at: sandbox::timestamp(*started_at) }
             }
             protocol::ContainerState::Exited(record) => {
-                let (runtime, record, of) = (Arc::clone(self), *record, instance.clone());
-                let exit = run_blocking(move || runtime.exit_of(&of, &record)).await;
-                let exit = exit.unwrap_or_else(|_| sandbox::exit_of(&record, None));
+                let runtime = Arc::clone(self);
+                let record = *record;
+                let exited = instance.clone();
+                let exit = run_blocking(move || runtime.read_exit(&exited, &record)).await;
+                let exit = exit.unwrap_or_else(|_| sandbox::to_exit(&record, None));
                 PodEvent::InstanceExited { instance, exit }
             }
         }
@@ -267,17 +281,21 @@ impl PodRuntime {
             &mut status.container_statuses,
             &mut status.ephemeral_container_statuses,
         ];
-        for container in
-            lists.into_iter().flatten().flatten().filter(|it| it.container_id.is_some())
+        for container in lists
+            .into_iter()
+            .flatten()
+            .flatten()
+            .filter(|container| container.container_id.is_some())
         {
-            let resolved = self.known(|known| known.users.get(&container.name).map(container_user));
+            let resolved =
+                self.with_state(|state| state.users.get(&container.name).map(container_user));
             container.user = resolved.or_else(|| spec::status(&pod, &container.name)?.user.clone());
         }
         status
     }
 
     /// The exit status of an instance, with its termination message.
-    pub(crate) fn exit_of(
+    pub(crate) fn read_exit(
         &self,
         instance: &Instance,
         record: &protocol::ExitRecord,
@@ -292,7 +310,7 @@ impl PodRuntime {
                 record.code != 0,
             )
         });
-        sandbox::exit_of(record, message)
+        sandbox::to_exit(record, message)
     }
 
     /// Frees the resources of an exited instance. Keeps its log, the previous log and a few older ones.
@@ -318,13 +336,14 @@ impl PodRuntime {
     /// Removes an instance from the shim. An instance that was created but failed to start is killed first.
     async fn discard(&self, id: &str) {
         let shim = self.shim();
-        let ended = async {
+        let exited = async {
             loop {
                 let Ok(status) = shim.status().await else { return };
-                let Some(known) = status.containers.iter().find(|known| known.id == id) else {
+                let Some(container) = status.containers.iter().find(|container| container.id == id)
+                else {
                     return;
                 };
-                match known.state {
+                match container.state {
                     protocol::ContainerState::Exited(_) => return,
                     protocol::ContainerState::Created { .. }
                     | protocol::ContainerState::Running { .. } => {
@@ -336,7 +355,7 @@ impl PodRuntime {
             }
         };
         // Any leftovers are removed with the sandbox, as when the shim has died.
-        let _late = tokio::time::timeout(DISCARD_TIMEOUT, ended).await;
+        let _late = tokio::time::timeout(DISCARD_TIMEOUT, exited).await;
         let _gone = shim.remove(id).await;
     }
 }
@@ -349,7 +368,7 @@ fn container_user(user: &protocol::User) -> ContainerUser {
 }
 
 /// Maps a shim error to the stage at which the container start failed, as reported in the pod status.
-fn stage_of(error: &ShimError, otherwise: StartStage) -> StartStage {
+fn to_start_stage(error: &ShimError, otherwise: StartStage) -> StartStage {
     match error.kind() {
         Some(FailureKind::InvalidConfig | FailureKind::WouldRunAsRoot) => StartStage::Config,
         Some(FailureKind::CannotExecute | FailureKind::ExecuteDenied) => StartStage::Start,
@@ -370,6 +389,6 @@ fn create_instance_dirs(paths: &InstancePaths) -> io::Result<()> {
     fs::create_dir_all(paths.work())?;
     fs::write(paths.termination_message(), "")?;
     // Any user in the container may write the termination message.
-    let open = std::os::unix::fs::PermissionsExt::from_mode(0o666);
-    fs::set_permissions(paths.termination_message(), open)
+    let writable = std::os::unix::fs::PermissionsExt::from_mode(0o666);
+    fs::set_permissions(paths.termination_message(), writable)
 }

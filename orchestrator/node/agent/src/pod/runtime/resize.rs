@@ -37,14 +37,14 @@ impl PodRuntime {
     pub(super) async fn resize(self: &Arc<Self>, instances: Vec<Instance>) -> PodEvent {
         let pod = self.pod();
         let pod_cgroup = CgroupResize {
-            path: self.group(),
+            path: self.cgroup(),
             owner: "the pod".to_owned(),
             size: pod_resources(&pod),
         };
         let containers = instances.iter().filter_map(|instance| {
             let spec = spec::container(&pod, &instance.container)?;
             Some(CgroupResize {
-                path: self.group().join(instance.runtime_id(&self.name.uid)),
+                path: self.cgroup().join(instance.runtime_id(&self.name.uid)),
                 owner: format!("container {}", instance.container),
                 size: container_resources(&pod, &spec, self.host.capacity.memory_bytes),
             })
@@ -72,7 +72,10 @@ fn write(CgroupResize { path, owner, size }: &CgroupResize) -> Result<(), Resize
     let or_max = |limit: Option<String>| Some(limit.unwrap_or_else(|| "max".to_owned()));
     let files = [
         ("cpu.weight", size.cpu_weight.map(|weight| weight.to_string())),
-        ("cpu.max", or_max(size.cpu_quota.map(|it| format!("{} {}", it.quota_us, it.period_us)))),
+        (
+            "cpu.max",
+            or_max(size.cpu_quota.map(|quota| format!("{} {}", quota.quota_us, quota.period_us))),
+        ),
         ("memory.max", or_max(size.memory_max_bytes.map(|bytes| bytes.to_string()))),
     ];
     for (file, value) in files {

@@ -36,13 +36,16 @@ pub(crate) struct Registry {
 
 impl Registry {
     pub(in crate::volume_manager) fn find(&self, name: &str) -> Option<Arc<Plugin>> {
-        self.plugins().iter().rfind(|(_, it)| it.name == name).map(|(_, it)| Arc::clone(it))
+        self.plugins()
+            .iter()
+            .rfind(|(_, plugin)| plugin.name == name)
+            .map(|(_, plugin)| Arc::clone(plugin))
     }
 
     /// Removes the driver that had this socket, and returns its name.
     fn remove(&self, socket: &Socket) -> Option<String> {
         let mut plugins = self.plugins();
-        let index = plugins.iter().position(|(known, _)| known == socket)?;
+        let index = plugins.iter().position(|(registered, _)| registered == socket)?;
         Some(plugins.remove(index).1.name.clone())
     }
 
@@ -61,7 +64,11 @@ impl VolumeManager {
         endpoint: PathBuf,
     ) -> Result<(), CsiRegistrationError> {
         let name = &info.name;
-        if !info.supported_versions.iter().any(|it| it.trim_start_matches('v').starts_with("1.")) {
+        if !info
+            .supported_versions
+            .iter()
+            .any(|version| version.trim_start_matches('v').starts_with("1."))
+        {
             return Err(CsiRegistrationError::UnsupportedVersion);
         }
         if self.built_in(name).is_some() {
@@ -92,7 +99,7 @@ impl VolumeManager {
 /// Publishes in the Node and CSINode whether this node has the driver, retrying until the API is available.
 async fn publish_driver(manager: &VolumeManager, name: &str) -> Result<(), StorageError> {
     let _alone = manager.plugins.publish_lock.lock().await;
-    let mut wait = BACKOFF_INITIAL;
+    let mut backoff = BACKOFF_INITIAL;
     loop {
         let plugin = manager.plugins.find(name);
         let info = plugin.as_ref().map(|plugin| &plugin.node);
@@ -100,7 +107,7 @@ async fn publish_driver(manager: &VolumeManager, name: &str) -> Result<(), Stora
             Err(StorageError::Conflict | StorageError::Unavailable(_)) => {}
             result => return result,
         }
-        tokio::time::sleep(wait).await;
-        wait = BACKOFF_MAX.min(wait.saturating_mul(2));
+        tokio::time::sleep(backoff).await;
+        backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
     }
 }

@@ -24,26 +24,26 @@ impl VolumeReconciler {
         let (api, node) = (&*self.manager.env.storage, &self.manager.node);
         if let Some(name) = &record.listed_as {
             // A recreated Node has lost its `volumesInUse`.
-            let seen = self.get(&storage_api::node_key(node));
-            if seen.is_some_and(|node| !storage_api::is_in_use(&node, name)) {
+            let cached_node = self.get(&storage_api::node_key(node));
+            if cached_node.is_some_and(|node| !storage_api::is_in_use(&node, name)) {
                 storage_api::set_in_use(api, node, name, true).await?;
             }
         }
-        let grown = self.grow(&source, requester, user).await;
-        let rules = self.csi_driver();
-        if rules["spec"]["requiresRepublish"] != true {
-            return grown.map(|()| None);
+        let expanded = self.expand(&source, requester, user).await;
+        let csi_driver = self.csi_driver();
+        if csi_driver["spec"]["requiresRepublish"] != true {
+            return expanded.map(|()| None);
         }
         let mut volume = source.describe(&record, requester);
-        volume.attachment = self.attachment(&source, &rules).await?;
+        volume.attachment = self.attachment(&source, &csi_driver).await?;
         let republished = self.node_publish(&source, volume, requester, user).await;
-        if let Err(obstacle) = &republished {
-            self.warn(requester, "FailedMount", "MountVolume.SetUp", obstacle);
+        if let Err(reason) = &republished {
+            self.warn(requester, "FailedMount", "MountVolume.SetUp", reason);
         }
-        grown.and(republished).map(|()| Some(REPUBLISH_INTERVAL))
+        expanded.and(republished).map(|()| Some(REPUBLISH_INTERVAL))
     }
 
-    async fn grow(
+    async fn expand(
         &self,
         source: &Source,
         requester: &PodContext,
@@ -51,22 +51,29 @@ impl VolumeReconciler {
     ) -> Result<(), BlockReason> {
         let is_due =
             |claim: &_| storage_api::needs_expansion(claim, &source.volume, self.is_built_in());
-        let Some(seen) = source.claim.as_ref().filter(|claim| is_due(claim)) else { return Ok(()) };
+        let Some(cached_claim) = source.claim.as_ref().filter(|claim| is_due(claim)) else {
+            return Ok(());
+        };
         // The later write conflicts if the PVC changes after this read, so a newer resize is never marked complete.
         let api = &*self.manager.env.storage;
-        let claim = api.read(&object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, seen)).await?;
+        let claim =
+            api.read(&object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, cached_claim)).await?;
         let Some(claim) = claim.filter(is_due) else { return Ok(()) };
-        let now = api.read(&object::key_of(resources::PERSISTENT_VOLUMES, &source.volume)).await?;
-        if now.is_none_or(|now| now["spec"]["capacity"] != source.volume["spec"]["capacity"]) {
+        let current_volume =
+            api.read(&object::key_of(resources::PERSISTENT_VOLUMES, &source.volume)).await?;
+        if current_volume.is_none_or(|current_volume| {
+            current_volume["spec"]["capacity"] != source.volume["spec"]["capacity"]
+        }) {
             // The node's cache is stale. Its update triggers another reconcile.
             return Ok(());
         }
         let mut volume = source.describe(&self.record(), requester);
         volume.secrets = self.secrets(source, EXPAND_SECRET)?;
         let (driver, target) = (self.driver()?, user.target.clone());
-        let grown = self.run_on_thread(move || driver.expand(&volume, &target)).await;
+        let expanded = self.run_on_thread(move || driver.expand(&volume, &target)).await;
         let operation = "MountVolume.NodeExpandVolume";
-        grown.inspect_err(|it| self.warn(requester, "VolumeResizeFailed", operation, it))?;
+        expanded
+            .inspect_err(|reason| self.warn(requester, "VolumeResizeFailed", operation, reason))?;
         storage_api::mark_expanded(api, claim, &source.volume).await?;
         let message = format!("{operation} succeeded for volume \"{}\"", self.record().name);
         self.record_event(requester, Severity::Normal, "FileSystemResizeSuccessful", message);

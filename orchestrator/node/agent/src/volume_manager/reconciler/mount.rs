@@ -55,8 +55,9 @@ impl From<MountError> for BlockReason {
 
 impl VolumeReconciler {
     pub(super) async fn publish(&mut self, requester: &PodContext) -> Result<(), BlockReason> {
-        let (source, csi_driver) = (self.source(requester)?, self.csi_driver());
-        self.check(&source, &csi_driver, requester)?;
+        let source = self.source(requester)?;
+        let csi_driver = self.csi_driver();
+        self.check_usable(&source, &csi_driver, requester)?;
         let driver = self.driver()?;
         self.update_record(|_| {}).await?;
         let mut volume = source.describe(&self.record(), requester);
@@ -64,18 +65,21 @@ impl VolumeReconciler {
         self.stage(&source, volume.clone()).await?;
         let uid = &requester.pod.uid;
         // From here on, pod termination waits for the remaining steps.
-        let Some(user) = self.add_user(uid, source.user(requester, &self.manager.root)) else {
+        let Some(user) = self.add_user(uid, source.to_pod_mount(requester, &self.manager.root))
+        else {
             return Ok(());
         };
         self.update_record(|_| {}).await?;
         self.node_publish(&source, volume, requester, &user).await?;
-        let gives =
+        let needs_fs_group =
             !user.read_only && source.supports_fs_group(&csi_driver) && !driver.applies_group();
-        if let Some(group) = requester.group.filter(|_| gives) {
+        if let Some(group) = requester.group
+            && needs_fs_group
+        {
             let trusts_root = requester.on_root_mismatch;
             self.run_on_thread(move || fs_group::apply(&user.target, group, trusts_root)).await?;
         }
-        self.update_progress(|done| done.published.extend([uid.clone()])).await?;
+        self.update_progress(|progress| progress.published.extend([uid.clone()])).await?;
         self.manager.request_retry(uid);
         Ok(())
     }
@@ -84,8 +88,8 @@ impl VolumeReconciler {
     fn add_user(&self, uid: &str, mut user: PodMount) -> Option<PodMount> {
         let mut table = self.manager.table();
         let mut mounts =
-            table.volumes.values().filter_map(|it| it.volume_state.record.users.get(uid));
-        let is_taken = mounts.any(|it| it.target == user.target);
+            table.volumes.values().filter_map(|entry| entry.volume_state.record.users.get(uid));
+        let is_taken = mounts.any(|mount| mount.target == user.target);
         let state = &mut table.volumes.get_mut(&self.id)?.volume_state;
         state.wanted.get(uid)?;
         if let Some(recorded) = state.record.users.get(uid) {
@@ -124,7 +128,7 @@ impl VolumeReconciler {
     }
 
     /// Checks that the pod may use the volume on this node. Setting `nodeName` bypasses the scheduler's checks.
-    fn check(
+    fn check_usable(
         &self,
         source: &Source,
         csi_driver: &Value,
@@ -146,7 +150,7 @@ impl VolumeReconciler {
             return Err(MountError::VolumeModeConflict);
         }
         if source.access() == AccessMode::OnePod
-            && record.users.keys().any(|it| *it != requester.pod.uid)
+            && record.users.keys().any(|uid| *uid != requester.pod.uid)
         {
             return Err(MountError::UsedByOtherPod);
         }
@@ -162,26 +166,27 @@ impl VolumeReconciler {
         let Some(name) = self.record().listed_as else { return Ok(BTreeMap::new()) };
         let (api, node) = (&*self.manager.env.storage, &self.manager.node);
         self.follow(&storage_api::node_key(node));
-        let may_open = storage_api::is_attached(
+        let is_listed = storage_api::is_attached(
             &storage_api::set_in_use(api, node, &name, true).await?,
             &name,
         );
-        let is_attached_first = !self.is_built_in() && storage::needs_attachment(Some(csi_driver));
-        let Some(key) = pvcs::attachment_of(&source.volume, node).filter(|_| is_attached_first)
-        else {
-            return may_open.then(BTreeMap::new).ok_or_else(|| unattached(&Value::Null));
+        let needs_attachment = !self.is_built_in() && storage::needs_attachment(Some(csi_driver));
+        let key = match pvcs::attachment_of(&source.volume, node) {
+            Some(key) if needs_attachment => key,
+            _ if is_listed => return Ok(BTreeMap::new()),
+            _ => return Err(explain_unattached(&Value::Null)),
         };
         self.follow(&key);
         let attachment = api.read(&key).await?.unwrap_or_default();
-        let stays = object::deletion_timestamp(&attachment).is_none();
-        if may_open && stays && attachment["status"]["attached"] == true {
+        let is_deleting = object::deletion_timestamp(&attachment).is_some();
+        if is_listed && !is_deleting && attachment["status"]["attached"] == true {
             return Ok(source::string_map(at(&attachment, &["status", "attachmentMetadata"])));
         }
-        Err(unattached(&attachment))
+        Err(explain_unattached(&attachment))
     }
 
     async fn stage(&mut self, source: &Source, mut volume: NodeVolume) -> Result<(), BlockReason> {
-        if self.with_state(|it| it.done.staged || it.record.staging.is_none()) {
+        if self.with_state(|state| state.done.staged || state.record.staging.is_none()) {
             return Ok(());
         }
         volume.secrets = self.secrets(source, STAGE_SECRET)?;
@@ -189,11 +194,11 @@ impl VolumeReconciler {
         let (driver, data) = (self.driver()?, self.vol_data(source));
         self.run_on_thread(move || {
             create_dir(&volume.location.staging)?;
-            data.map_or(Ok(()), |it| vol_data::write(&volume.location.staging, &it))?;
+            data.map_or(Ok(()), |data| vol_data::write(&volume.location.staging, &data))?;
             driver.stage(&volume)
         })
         .await?;
-        self.update_progress(|done| done.staged = true).await
+        self.update_progress(|progress| progress.staged = true).await
     }
 
     /// Calls the driver to publish or republish the volume.
@@ -210,17 +215,18 @@ impl VolumeReconciler {
         if csi_driver["spec"]["podInfoOnMount"] == true {
             context = pod_info(requester, source.is_inline());
         }
-        if let Some(tokens) = self.tokens(&csi_driver, requester).await? {
+        if let Some(tokens) = self.fetch_tokens(&csi_driver, requester).await? {
             let is_secret = csi_driver["spec"]["serviceAccountTokenInSecrets"] == true;
-            let place = if is_secret { &mut volume.secrets } else { &mut context };
-            place.insert(format!("{CONTEXT}/serviceAccount.tokens"), tokens);
+            let fields = if is_secret { &mut volume.secrets } else { &mut context };
+            fields.insert(format!("{CONTEXT}/serviceAccount.tokens"), tokens);
         }
-        let to = PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
+        let request =
+            PublishRequest { target: user.target.clone(), read_only: user.read_only, context };
         let (driver, data) = (self.driver()?, self.vol_data(source));
         self.run_on_thread(move || {
-            to.target.parent().map_or(Ok(()), create_dir)?;
-            data.map_or(Ok(()), |it| vol_data::write(&to.target, &it))?;
-            driver.publish(&volume, &to)
+            request.target.parent().map_or(Ok(()), create_dir)?;
+            data.map_or(Ok(()), |data| vol_data::write(&request.target, &data))?;
+            driver.publish(&volume, &request)
         })
         .await
     }
@@ -242,11 +248,13 @@ impl VolumeReconciler {
             name: key.name.clone(),
         })?;
         let entries = secret.data.iter().flatten();
-        Ok(entries.map(|(key, it)| (key.clone(), String::from_utf8_lossy(&it.0).into())).collect())
+        Ok(entries
+            .map(|(key, value)| (key.clone(), String::from_utf8_lossy(&value.0).into()))
+            .collect())
     }
 
     /// The ServiceAccount tokens that the driver requests, as JSON keyed by audience.
-    async fn tokens(
+    async fn fetch_tokens(
         &self,
         csi_driver: &Value,
         requester: &PodContext,
@@ -259,8 +267,8 @@ impl VolumeReconciler {
                 seconds: request["expirationSeconds"].as_i64().unwrap_or(TOKEN_SECONDS),
             };
             let token = self.manager.env.tokens.fetch(&requester.pod, &token_request).await?;
-            let until = jiff::Timestamp::now().checked_add(token.lifetime).unwrap_or_default();
-            let token = json!({"token": token.text, "expirationTimestamp": print_time(until)});
+            let expiry = jiff::Timestamp::now().checked_add(token.lifetime).unwrap_or_default();
+            let token = json!({"token": token.text, "expirationTimestamp": print_time(expiry)});
             tokens.insert(token_request.audience, token);
         }
         Ok((!tokens.is_empty()).then(|| Value::Object(tokens).to_string()))
@@ -268,7 +276,7 @@ impl VolumeReconciler {
 }
 
 /// Explains why a volume is not attached, given its VolumeAttachment, which is null if there is none.
-fn unattached(attachment: &Value) -> BlockReason {
+fn explain_unattached(attachment: &Value) -> BlockReason {
     if let Some(error) = str_at(attachment, &["status", "attachError", "message"]) {
         return BlockReason::AttachFailed(error.to_owned());
     }
@@ -280,14 +288,14 @@ fn unattached(attachment: &Value) -> BlockReason {
 }
 
 fn pod_info(requester: &PodContext, is_inline: bool) -> BTreeMap<String, String> {
-    let facts = [
+    let fields = [
         ("pod.name", requester.pod.name.as_str()),
         ("pod.namespace", &requester.pod.namespace),
         ("pod.uid", &requester.pod.uid),
         ("serviceAccount.name", &requester.account),
         ("ephemeral", if is_inline { "true" } else { "false" }),
     ];
-    facts.map(|(key, value)| (format!("{CONTEXT}/{key}"), value.to_owned())).into()
+    fields.map(|(key, value)| (format!("{CONTEXT}/{key}"), value.to_owned())).into()
 }
 
 fn create_dir(folder: &Path) -> Result<(), DriverError> {
