@@ -18,26 +18,26 @@ use thiserror::Error;
 use tokio::net::TcpStream;
 use tokio::sync::mpsc;
 
-use crate::adopt::{self, RecoveredPod};
-use crate::certificates;
-use crate::cgroup;
 use crate::config::AgentConfig;
-use crate::dial::DialError;
-use crate::evictions;
+use crate::credentials::certificates;
+use crate::credentials::tokens;
 use crate::host::{AgentEnv, Host};
 use crate::interface::{Change, PodRef};
 use crate::logs::{self, LogError, LogOptions, LogStream};
+use crate::node::cgroup;
+use crate::node::evictions;
 use crate::node::{self, Capacity, NodeFacts};
 use crate::plugin_watcher;
 use crate::pod::runtime::PodRuntime;
 use crate::pod::spec;
 use crate::pods::Pods;
-use crate::port_forward;
+use crate::pods::adopt::{self, RecoveredPod};
+use crate::probes::dial::DialError;
 use crate::sandbox::describe;
 use crate::stats::StatsCollector;
 use crate::stats::inventory::PodInventory;
+use crate::streams::port_forward;
 use crate::streams::{self, ExecOptions, ExecSession, StreamError};
-use crate::tokens;
 use crate::volume_manager::driver::DriverError;
 
 /// An error that prevents the agent from starting.
@@ -99,7 +99,7 @@ impl Agent {
         host.devices.serve(&host.config.kubelet_dir, Arc::downgrade(&pods));
         podium_tasks::spawn(evictions::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::ThreadPool::Health
-            .spawn(crate::memory_eviction::watch(Arc::clone(&host), Arc::downgrade(&pods)));
+            .spawn(crate::node::memory_eviction::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::spawn(tokens::watch(Arc::clone(&host), Arc::downgrade(&pods)));
         podium_tasks::spawn(certificates::watch(refresh_rx, Arc::downgrade(&pods)));
         let stats_collector = StatsCollector::start(Arc::clone(&host), Arc::downgrade(&pods));
@@ -228,7 +228,7 @@ impl Agent {
 
     /// How much of STATE is used.
     pub fn disk_used_percent(&self) -> io::Result<u64> {
-        let disk = crate::disk_usage::observe(&self.host.config.state_dir)?;
+        let disk = crate::filesystem::disk_usage::observe(&self.host.config.state_dir)?;
         Ok(disk
             .bytes
             .saturating_sub(disk.free_bytes)

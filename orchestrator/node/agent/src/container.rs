@@ -1,6 +1,8 @@
 //! Sandbox and container configuration for the shim, the process that runs a pod's containers (compare the kubelet's CRI configs). Merges
 //! the pod spec, the image config and node defaults.
 
+pub(crate) mod signals;
+
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 

@@ -31,7 +31,7 @@ use podium_types::requirements::is_extended;
 use tokio::sync::{Notify, mpsc, watch};
 
 use crate::config::AgentConfig;
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::interface::PodRef;
 use crate::pod::spec;
 use crate::pods::Pods;

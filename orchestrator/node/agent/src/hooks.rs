@@ -4,9 +4,9 @@ use std::time::Duration;
 
 use podium_types::k8s::api::core::v1::LifecycleHandler;
 
-use crate::exec::{self, CaptureError, CapturedOutput};
 use crate::http::{self, GetError, HttpError};
 use crate::probes::Target;
+use crate::probes::exec::{self, CaptureError, CapturedOutput};
 
 /// Timeout for HTTP lifecycle hooks, for which the API defines none. A response after this time is no longer useful.
 const HTTP_TIMEOUT: Duration = Duration::from_secs(60);

@@ -11,8 +11,9 @@ use podium_types::Now;
 use podium_types::time::InstantExt as _;
 use tokio::sync::{Semaphore, mpsc, watch};
 
-use crate::certificates::Certificates;
 use crate::config::AgentConfig;
+use crate::credentials::certificates::Certificates;
+use crate::credentials::tokens::Tokens;
 use crate::devices::DeviceManager;
 use crate::downward_api::FieldInputs;
 use crate::interface::{
@@ -20,7 +21,6 @@ use crate::interface::{
     TokenSource,
 };
 use crate::node::Capacity;
-use crate::tokens::Tokens;
 use crate::volume_manager::driver::BuiltInDrivers;
 use crate::volume_manager::{StorageApi, VolumeManager};
 use crate::volumes::Volumes;

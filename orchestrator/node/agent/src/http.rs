@@ -16,7 +16,7 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::{InvalidDnsNameError, ServerName};
 use url::{Position, Url};
 
-use crate::dial::{DialError, Endpoint};
+use crate::probes::dial::{DialError, Endpoint};
 
 /// A chain of redirects fails after this many requests, as in the kubelet.
 const REQUESTS_MAX: usize = 10;

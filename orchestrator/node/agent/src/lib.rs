@@ -13,52 +13,34 @@
 //!   handling the first change.
 //! - Setup and teardown commands of one pod run sequentially. Different pods run concurrently, within the limits of [`AgentConfig`].
 //! - If a shim dies, all processes of its pod are killed before any container restarts.
-//! - Removal never crosses a mount point (`remove_dir`), and every mount is recorded first (`volumes`, `volume_manager`).
+//! - Removal never crosses a mount point (`filesystem::remove_dir`), and every mount is recorded first (`volumes`, `volume_manager`).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
-mod adopt;
 mod agent;
-mod certificates;
-mod cgroup;
 mod config;
 mod container;
-mod deadline;
+mod credentials;
 mod devices;
-mod dial;
-mod disk_usage;
 mod dns;
 mod downward_api;
 mod env;
-mod evictions;
-mod exec;
+mod filesystem;
 mod hooks;
 mod host;
 mod http;
-mod huge_pages;
 mod interface;
 mod logs;
-mod memory_eviction;
-mod mounts;
 mod node;
 mod plugin_watcher;
 mod pod;
-mod pod_cleanup;
 mod pods;
-mod port_forward;
 mod probes;
-mod records;
-mod remove_dir;
-mod runtime_class;
 mod sandbox;
 mod shim;
-mod signals;
 mod stats;
-mod status_reporter;
 mod streams;
 mod termination_message;
-mod tokens;
-mod user_namespaces;
 mod volume_manager;
 mod volumes;
 
@@ -76,8 +58,8 @@ pub use logs::entry::Entry as LogEntry;
 pub use logs::{LogError, LogOptions, LogOrigin, LogStream};
 pub use node::{NodeFacts, NodePressure};
 pub use podium_shim_protocol::CharDevice;
-pub use runtime_class::runtime_handlers;
 pub use sandbox::ProcessLauncher;
+pub use sandbox::runtime_class::runtime_handlers;
 pub use stats::inventory::PodInventory;
 pub use streams::{
     ExecExit, ExecOptions, ExecSession, Input, Output, Resizer, StreamError, TerminalSize,

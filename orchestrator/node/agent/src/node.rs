@@ -1,5 +1,10 @@
 //! Node capacity, allocatable resources and pressure conditions (the kubelet's node status inputs).
 
+pub(crate) mod cgroup;
+pub(crate) mod evictions;
+pub(crate) mod huge_pages;
+pub(crate) mod memory_eviction;
+
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
@@ -10,9 +15,9 @@ use podium_pod_lifecycle::resources::Resources;
 use podium_types::k8s::apimachinery::pkg::api::resource::Quantity as Text;
 use podium_types::quantity::Quantity;
 
-use crate::cgroup::{self, CgroupError, PodCgroupLimits};
 use crate::config::AgentConfig;
-use crate::huge_pages::HugePages;
+use cgroup::{CgroupError, PodCgroupLimits};
+use huge_pages::HugePages;
 
 /// The machine's resource capacity.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

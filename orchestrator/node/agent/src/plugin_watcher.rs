@@ -24,7 +24,7 @@ use tokio::net::unix::pipe::Receiver;
 use tokio::task::JoinHandle;
 
 use crate::devices::{DraError, PluginError};
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::host::Host;
 use crate::volume_manager::CsiRegistrationError;
 

@@ -3,8 +3,10 @@
 //!
 //! Commands are ordered before they reach this module ([`podium_pod_lifecycle::Dispatch`]).
 
+mod cleanup;
 pub(crate) mod runtime;
 pub(crate) mod spec;
+mod status_reporter;
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -16,12 +18,12 @@ use tokio::sync::mpsc;
 use tokio::task::{JoinError, JoinHandle};
 
 use crate::interface::PodRef;
-use crate::records;
+use crate::pods::records;
 use crate::sandbox::describe;
 use crate::shim::Subscription;
 use crate::stats::inventory::PendingSince;
-use crate::status_reporter::StatusReporter;
 use runtime::PodRuntime;
+use status_reporter::StatusReporter;
 
 const COMPONENT: &str = "kubelet";
 

@@ -4,6 +4,9 @@
 //! All inputs go through one lock, and the resulting commands start under that lock. A pod's commands therefore start in the order in which
 //! they were issued.
 
+pub(crate) mod adopt;
+pub(crate) mod records;
+
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -15,11 +18,11 @@ use podium_types::Now;
 use podium_types::k8s::api::core::v1::Pod;
 use tokio::sync::{mpsc, watch};
 
-use crate::adopt::{self, RecoveredPod};
 use crate::host::Host;
 use crate::interface::PodRef;
 use crate::pod::runtime::{PodRuntime, RunningSandbox};
 use crate::pod::{PodEffects, ResultSender};
+use adopt::RecoveredPod;
 
 /// This node's pods and their command executors.
 pub(crate) struct Pods {

@@ -1,5 +1,7 @@
 //! Liveness, readiness and startup probe execution (the kubelet's prober): HTTP, TCP, gRPC and exec.
 
+pub(crate) mod dial;
+pub(crate) mod exec;
 mod grpc;
 
 use std::net::IpAddr;
@@ -9,10 +11,10 @@ use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::{Container, HTTPGetAction, Probe};
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
 
-use crate::dial::Endpoint;
-use crate::exec::{self, CapturedOutput};
 use crate::http;
 use crate::shim::Shim;
+use dial::Endpoint;
+use exec::CapturedOutput;
 
 /// The container to probe.
 pub(crate) struct Target<'a> {

@@ -1,6 +1,9 @@
 //! Pod sandbox management: starts and stops the shim (the process that owns a pod's namespaces and supervises its containers), and cleans
 //! up after it.
 
+pub(crate) mod runtime_class;
+pub(crate) mod user_namespaces;
+
 use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
@@ -12,10 +15,10 @@ use podium_pod_lifecycle::Exit;
 use podium_shim_protocol::{ExitRecord, PodConfig, WallTime, paths, record};
 use tokio::task::JoinError;
 
-use crate::cgroup::{self, CgroupError};
+use crate::filesystem::mounts::{self, Mount};
+use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::interface::{BoxFuture, LaunchError, ShimLauncher};
-use crate::mounts::{self, Mount};
-use crate::remove_dir::{self, RemovalError};
+use crate::node::cgroup::{self, CgroupError};
 use crate::shim::Shim;
 
 /// Timeout for starting a shim. Executing it and creating its mounts take seconds under emulation.

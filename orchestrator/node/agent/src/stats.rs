@@ -20,7 +20,7 @@ use podium_types::kinds::metrics::summary::{
 };
 use tokio::task::JoinError;
 
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::host::Host;
 use crate::interface::PodRef;
 use crate::pod::spec;

@@ -1,6 +1,7 @@
 //! Container streams for `kubectl exec` and `kubectl attach`.
 
 pub(crate) mod detached;
+pub(crate) mod port_forward;
 
 use std::fs::File;
 use std::io;

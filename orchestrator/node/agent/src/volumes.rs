@@ -2,7 +2,7 @@
 //! per volume type. See [`crate::volume_manager`] for PVC, CSI and NFS volumes.
 //!
 //! A volume's resources are recorded on disk ([`record`]) before they are created. Teardown uses only that record, so neither a deleted Pod
-//! nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in place ([`crate::remove_dir`]).
+//! nor a process restart leaks anything. Unrecorded mounts under a pod's directories are left in place ([`crate::filesystem::remove_dir`]).
 //!
 //! emptyDir is on the node's disk or a tmpfs. ConfigMap and downward API files are on disk. Secret and projected volumes, which may hold
 //! secrets, are under the tmpfs runtime directory. Unsupported types are rejected with an error that names the type.
@@ -30,13 +30,13 @@ use std::sync::Arc;
 use podium_types::k8s::api::core::v1::{Pod, Volume};
 use thiserror::Error;
 
-use crate::certificates::Certificates;
 use crate::config::AgentConfig;
+use crate::credentials::certificates::Certificates;
+use crate::credentials::tokens::Tokens;
 use crate::downward_api::{DownwardApiError, FieldInputs};
-use crate::huge_pages::PageSizeError;
+use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::interface::ObjectReader;
-use crate::remove_dir::{self, RemovalError};
-use crate::tokens::Tokens;
+use crate::node::huge_pages::PageSizeError;
 
 use budget::FileBudget;
 use driver::{Driver, Request};

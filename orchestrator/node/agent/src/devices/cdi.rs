@@ -15,7 +15,7 @@ use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 
 /// The directory for device nodes that CDI specs define only by major and minor number. Other file systems are mounted with `nodev`.
 const CREATED_NODES: &str = "/dev/cdi";

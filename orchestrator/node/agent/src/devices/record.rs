@@ -18,7 +18,7 @@ use tokio::task::JoinError;
 
 use super::cdi::ContainerEdits;
 use crate::config::AgentConfig;
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::sandbox::describe;
 
 const FILE: &str = "devices";

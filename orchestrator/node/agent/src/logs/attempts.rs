@@ -8,7 +8,7 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use super::deleted_pods::RETENTION;
-use crate::disk_usage::entries;
+use crate::filesystem::disk_usage::entries;
 
 /// Size budget for the logs of a container's earlier attempts. It is small, because they count towards the pod's ephemeral storage limit.
 const BUDGET_BYTES: u64 = 1 << 20;

@@ -11,8 +11,8 @@ use std::path::{Path, PathBuf};
 use std::time::{Duration, SystemTime};
 
 use super::{LogError, LogOptions};
-use crate::disk_usage::{bytes_of, entries};
-use crate::remove_dir;
+use crate::filesystem::disk_usage::{bytes_of, entries};
+use crate::filesystem::remove_dir;
 
 /// How long the logs of a deleted pod are kept: long enough to investigate an overnight failure.
 pub(super) const RETENTION: Duration = Duration::from_secs(24 * 60 * 60);

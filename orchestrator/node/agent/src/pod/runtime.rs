@@ -24,12 +24,12 @@ use crate::dns::{self, HostnameTooLong};
 use crate::downward_api::FieldInputs;
 use crate::host::Host;
 use crate::interface::{LaunchError, NetworkError, PodRef, PulledImage};
-use crate::pod_cleanup::{self, CleanupError};
-use crate::runtime_class::{self, RuntimeClassError};
+use crate::pod::cleanup::{self, CleanupError};
+use crate::sandbox::runtime_class::{self, RuntimeClassError};
+use crate::sandbox::user_namespaces::{self, IdRangeError};
 use crate::sandbox::{self, SandboxError, describe};
 use crate::shim::{Shim, ShimError, Subscription};
 use crate::streams::StreamError;
-use crate::user_namespaces::{self, IdRangeError};
 use crate::volume_manager::BlockReason;
 use crate::volumes::{PublishedVolumes, SetUpError, VolumeDirs, VolumeError};
 use etc_files::EtcFileError;
@@ -357,18 +357,18 @@ impl PodRuntime {
         self.host.claims.release(&self.name.uid).await?;
         self.host.devices.release(&self.name.uid).await?;
         let runtime = Arc::clone(self);
-        self.blocking(move || pod_cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
+        self.blocking(move || cleanup::remove_data(&runtime.host, &runtime.name.uid)).await
     }
 
     /// Removes the pod's remaining files, and retries in the background on failure.
     pub(crate) async fn forget(self: &Arc<Self>) {
         let runtime = Arc::clone(self);
         let forgotten = self
-            .blocking(move || pod_cleanup::remove_logs_and_record(&runtime.host, &runtime.name))
+            .blocking(move || cleanup::remove_logs_and_record(&runtime.host, &runtime.name))
             .await;
         if let Err(error) = forgotten {
             tracing::warn!(pod = %self.name, error = error.to_string(), "cannot remove the pod's remaining files; will retry");
-            pod_cleanup::clear(Arc::clone(&self.host), self.name.clone());
+            cleanup::clear(Arc::clone(&self.host), self.name.clone());
         }
     }
 

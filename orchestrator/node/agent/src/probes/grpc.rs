@@ -10,7 +10,7 @@ use podium_pod_lifecycle::ProbeOutcome;
 use podium_types::k8s::api::core::v1::GRPCAction;
 use tokio::net::TcpStream;
 
-use crate::dial::DialError;
+use crate::probes::dial::DialError;
 
 /// Maximum size of a gRPC health check response. A valid one has seven bytes, and the pod is untrusted.
 const RESPONSE_BYTES_MAX: usize = 1024;

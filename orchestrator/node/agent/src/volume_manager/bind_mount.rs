@@ -12,7 +12,7 @@ use rustix::mount::{
 };
 
 use super::driver::{DriverError, UsageAmounts, VolumeUsage};
-use crate::mounts;
+use crate::filesystem::mounts;
 
 /// Mount options that become mount(2) flags instead of file system data, each with its negation.
 const FLAGS: [(&str, &str, MountFlags); 11] = [
@@ -128,7 +128,7 @@ pub(super) fn usage(target: &Path) -> Result<Option<VolumeUsage>, DriverError> {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::mounts::testing::in_mount_namespace;
+    use crate::filesystem::mounts::testing::in_mount_namespace;
 
     #[test]
     fn mount_options_split_into_flags_and_data_and_last_wins() {

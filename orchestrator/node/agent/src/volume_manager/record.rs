@@ -17,7 +17,7 @@ use sha2::{Digest as _, Sha256};
 
 use super::driver::{DriverError, VolumeLocation};
 use crate::config::AgentConfig;
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::sandbox::describe;
 
 /// The identity of a volume. Several PersistentVolumes may refer to the same volume.

@@ -13,7 +13,7 @@ use std::os::unix::fs::{OpenOptionsExt as _, PermissionsExt as _, symlink};
 use std::path::{Component, Path, PathBuf};
 
 use super::{Request, VolumeError, failed};
-use crate::remove_dir;
+use crate::filesystem::remove_dir;
 
 const DATA: &str = "..data";
 const NEW_DATA: &str = "..data_tmp";

@@ -11,7 +11,8 @@ use rustix::mount::MountFlags;
 use super::driver::Driver;
 use super::local::FileSystem;
 use super::{LocalVolume, PublishedVolume, Request, VolumeError, failed};
-use crate::{container, huge_pages};
+use crate::container;
+use crate::node::huge_pages;
 
 /// The mode of an emptyDir: any user in any of the pod's containers may write.
 const MODE: u32 = 0o777;

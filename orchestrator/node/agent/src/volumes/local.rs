@@ -8,8 +8,8 @@ use rustix::mount::MountFlags;
 
 use super::record::VolumeRecords;
 use super::{VolumeDirs, VolumeError, failed};
-use crate::mounts::{self, Mount};
-use crate::remove_dir;
+use crate::filesystem::mounts::{self, Mount};
+use crate::filesystem::remove_dir;
 
 /// The directories of one pod-local volume. Drivers must mount through this type, which records the mounts.
 pub(crate) struct LocalVolume<'a> {

@@ -14,10 +14,10 @@ use super::{
     LocalVolume, PublishedVolume, Request, VolumeError, config_map, downward_api, secret,
     trust_bundle,
 };
-use crate::certificates::{Certificates, Credential};
+use crate::credentials::certificates::{Certificates, Credential};
+use crate::credentials::tokens::Tokens;
 use crate::interface::{ObjectReader, PodCertificateParams, PodRef, PodTokenRequest};
 use crate::pod::spec;
-use crate::tokens::Tokens;
 
 /// Default token lifetime. The API server sets this field in every pod.
 const DEFAULT_SECONDS: i64 = 3600;

@@ -13,7 +13,7 @@ use podium_shim_protocol::record::{self, RecordError};
 use serde::{Deserialize, Serialize};
 
 use super::{VolumeError, failed};
-use crate::mounts::Mount;
+use crate::filesystem::mounts::Mount;
 
 const NAME: &str = "volumes.record";
 

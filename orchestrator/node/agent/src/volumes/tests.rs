@@ -11,13 +11,13 @@ use podium_types::kinds::certificates::pem;
 use serde_json::{Value, json};
 
 use super::{PublishedVolume, PublishedVolumes, VolumeDirs, VolumeError, Volumes};
+use crate::credentials::tokens::Tokens;
 use crate::downward_api::FieldInputs;
+use crate::filesystem::mounts::{self, testing::in_mount_namespace};
 use crate::interface::{
     BoxFuture, ObjectReader, PodRef, PodToken, PodTokenRequest, ServiceAddress, TokenError,
     TokenSource,
 };
-use crate::mounts::{self, testing::in_mount_namespace};
-use crate::tokens::Tokens;
 
 #[derive(Default)]
 struct Objects {
@@ -85,7 +85,8 @@ impl Node {
         let objects = Arc::new(Objects { map: Mutex::new(Some(map)) });
         let reader: Arc<dyn ObjectReader> = objects.clone();
         let tokens = Arc::new(Tokens::new(Arc::new(NoTokens)));
-        let volumes = Volumes::new(&reader, &tokens, &crate::certificates::tests::none());
+        let volumes =
+            Volumes::new(&reader, &tokens, &crate::credentials::certificates::tests::none());
         Self { dir, folders, objects, volumes }
     }
 

@@ -12,16 +12,16 @@ use podium_types::k8s::api::core::v1::{Container, ContainerUser, LinuxContainerU
 use tokio::task::JoinError;
 
 use super::PodRuntime;
-use crate::container::{self, ContainerConfigError, ContainerInputs, InstancePaths};
+use crate::container::{self, ContainerConfigError, ContainerInputs, InstancePaths, signals};
 use crate::devices::CdiError;
 use crate::env::{self, EnvError};
+use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::logs::{attempts, symlinks};
 use crate::pod::{run_blocking, spec};
 use crate::probes::{self, Target};
-use crate::remove_dir::{self, RemovalError};
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, ShimError};
-use crate::{hooks, signals, termination_message};
+use crate::{hooks, termination_message};
 
 /// Timeout for sending a signal through the shim. The pod's state machine retries after a timeout.
 const SIGNAL_TIMEOUT: Duration = Duration::from_secs(5);

@@ -20,7 +20,7 @@ use podium_types::Severity;
 use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
-use crate::deadline::Deadline;
+use crate::credentials::deadline::Deadline;
 use crate::interface::{
     CertificateError, CertificateSource, EventSink, PodCertificateParams, PodRef, SignerResponse,
     SubmittedRequest,

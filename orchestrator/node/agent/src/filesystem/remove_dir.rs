@@ -26,7 +26,7 @@ use rustix::fs::{
 use rustix::io::Errno;
 use thiserror::Error;
 
-use crate::mounts::{self, Mount};
+use crate::filesystem::mounts::{self, Mount};
 
 /// Maximum subdirectories buffered per directory. A container may have created millions.
 const DIR_BATCH_SIZE: usize = 1024;

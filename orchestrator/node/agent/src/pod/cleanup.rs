@@ -9,10 +9,10 @@ use std::time::{Duration, SystemTime};
 use tokio::task::JoinError;
 
 use crate::devices::DeviceError;
+use crate::filesystem::remove_dir::{self, RemovalError};
 use crate::host::Host;
 use crate::interface::PodRef;
 use crate::logs::deleted_pods;
-use crate::remove_dir::{self, RemovalError};
 use crate::volume_manager::BlockReason;
 use crate::volumes::{VolumeDirs, VolumeError};
 

@@ -7,7 +7,7 @@ use std::time::{Duration, SystemTime};
 use podium_pod_lifecycle::eviction::{DiskUsage, Eviction, Evictions, PodDiskUsage, is_limited};
 use podium_types::k8s::api::core::v1::Pod;
 
-use crate::disk_usage;
+use crate::filesystem::disk_usage;
 use crate::host::Host;
 use crate::interface::PodRef;
 use crate::logs::deleted_pods::{self, Inventory};

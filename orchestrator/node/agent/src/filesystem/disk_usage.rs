@@ -142,8 +142,8 @@ mod tests {
 
     use super::{DEPTH_MAX, usage_of};
     use crate::config::AgentConfig;
+    use crate::filesystem::mounts::testing::in_mount_namespace;
     use crate::interface::PodRef;
-    use crate::mounts::testing::in_mount_namespace;
 
     const MIB: usize = 1 << 20;
 

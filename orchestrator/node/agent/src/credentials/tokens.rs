@@ -20,7 +20,7 @@ use tokio::runtime::Handle;
 use tokio::sync::Notify;
 use tokio::time::{Instant, timeout};
 
-use crate::deadline::{CLOCK_CHECK_INTERVAL, Deadline};
+use crate::credentials::deadline::{CLOCK_CHECK_INTERVAL, Deadline};
 use crate::host::Host;
 use crate::interface::{PodRef, PodToken, PodTokenRequest, TokenError, TokenSource};
 use crate::pods::Pods;

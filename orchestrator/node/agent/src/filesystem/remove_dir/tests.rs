@@ -11,7 +11,7 @@ use rustix::mount::{
 };
 
 use super::{RemovalError, remove};
-use crate::mounts::{self, testing::in_mount_namespace};
+use crate::filesystem::mounts::{self, testing::in_mount_namespace};
 
 /// Creates a directory to remove and a sibling that must survive.
 fn folders() -> (tempfile::TempDir, std::path::PathBuf, std::path::PathBuf) {

@@ -15,12 +15,12 @@ use podium_pod_lifecycle::{
 use podium_shim_protocol::{self as protocol};
 use podium_types::k8s::api::core::v1::Pod;
 
-use crate::cgroup;
 use crate::config::AgentConfig;
 use crate::host::Host;
 use crate::interface::PodRef;
+use crate::node::cgroup;
 use crate::pod::runtime::{PodRuntime, RunningSandbox};
-use crate::records;
+use crate::pods::records;
 use crate::sandbox::{self, describe};
 use crate::shim::{Shim, Subscription};
 
