@@ -213,11 +213,6 @@ impl DeviceManager {
         change(self.state().pods.entry(uid.to_owned()).or_default())
     }
 
-    /// Writes a pod's record for [`configured`], which only logs the error.
-    async fn save(&self, uid: &str, is_ready: bool) -> Result<(), String> {
-        self.write_record(uid, is_ready).await.map_err(|error| error.to_string())
-    }
-
     async fn write_record(&self, uid: &str, is_ready: bool) -> Result<(), DeviceRecordError> {
         let records = self.records.clone();
         let devices = self.update(uid, |devices| devices.clone());

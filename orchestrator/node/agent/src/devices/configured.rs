@@ -107,10 +107,10 @@ impl DeviceManager {
     async fn replace_missing(&self, uid: &str, absences: &mut Absences) {
         let previous = self.devices_of(uid);
         let is_replaced = self.state().replace_missing(uid, absences, Instant::now());
-        if is_replaced && let Err(error) = self.save(uid, false).await {
+        if is_replaced && let Err(error) = self.write_record(uid, false).await {
             tracing::warn!(
                 pod = uid,
-                error,
+                %error,
                 "cannot record the replacement of a missing device; will retry"
             );
             self.update(uid, |devices| *devices = previous);
