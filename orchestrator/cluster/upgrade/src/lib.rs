@@ -341,6 +341,7 @@ impl OsUpgrader {
             running: self.running,
             slots: self.parts.slots.borrow().clone(),
             keys: self.parts.keys.clone(),
+            previous_digest: inventory.other.filter(|slot| slot.blessed).map(|slot| slot.digest),
             config: self.parts.config,
             store: self.store_level().0,
             drivers,

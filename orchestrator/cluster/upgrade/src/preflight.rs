@@ -23,6 +23,8 @@ pub(crate) struct PreflightInputs {
     pub(crate) slots: SlotsStatus,
     /// Trusted Ed25519 signing keys from the machine config, if any.
     pub(crate) keys: Vec<[u8; 32]>,
+    /// The digest of the inactive slot's image, if it has run here and passed boot assessment.
+    pub(crate) previous_digest: Option<String>,
     /// The format version (level) of the machine config.
     pub(crate) config: u32,
     /// The feature level (store format version) of the cluster state.
@@ -61,7 +63,10 @@ pub(crate) fn check_request(
     let quorum = can_spare(&machine.name, &machine.voters).map_err(|found| {
         refusal("quorum", found, "wait for the unavailable voter, or bring it back")
     });
-    [firmware(&machine.slots), signature(image, &machine.keys), version]
+    // The boot loader falls back to that image anyway, and the cluster knows no signature of the one that was first installed.
+    let is_previous = machine.previous_digest.as_ref() == Some(&image.digest);
+    let keys = if is_previous { &[] } else { machine.keys.as_slice() };
+    [firmware(&machine.slots), signature(image, keys), version]
         .into_iter()
         .chain([fallback.err(), quorum.err()])
         .flatten()

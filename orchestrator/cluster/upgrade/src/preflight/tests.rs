@@ -29,6 +29,7 @@ fn machine() -> PreflightInputs {
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus { partition: Some("/dev/vda1".into()), ..SlotsStatus::default() },
         keys: Vec::new(),
+        previous_digest: None,
         config: 1,
         store: 2,
         drivers: BTreeMap::from([("virtio_blk".to_owned(), "vda".to_owned())]),
@@ -164,4 +165,14 @@ fn running_version_is_accepted_only_with_another_build_id() {
         upgrade.manifest.build = build.map(BuildId);
         assert_eq!(refusals(&upgrade).is_empty(), is_accepted, "{build:?}");
     }
+}
+
+#[test]
+fn rollback_to_the_image_that_ran_before_needs_no_signature() {
+    let mut upgrade = good();
+    upgrade.machine.keys = vec![[7; 32]];
+    upgrade.machine.previous_digest = Some(format!("sha256:{}", "cd".repeat(32)));
+    assert_eq!(refusals(&upgrade)[0].0, "signature");
+    upgrade.machine.previous_digest = Some(upgrade.image.digest.clone());
+    assert_eq!(refusals(&upgrade), []);
 }

@@ -14,6 +14,7 @@ fn machine() -> PreflightInputs {
         running: OsImageId { version: "0.1.0".parse().expect("a version"), build: None },
         slots: SlotsStatus::default(),
         keys: Vec::new(),
+        previous_digest: None,
         config: 0,
         store: 0,
         drivers: [].into(),
