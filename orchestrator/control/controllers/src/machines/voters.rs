@@ -167,11 +167,11 @@ impl VoterSelector {
         }
         let away = self.timeouts.away.max(self.eviction_delay);
         Selection {
-            people: &participants,
-            most: self.max_voters,
-            patience: VoterTimeouts { away, ..self.timeouts },
+            participants: &participants,
+            max_voters: self.max_voters,
+            timeouts: VoterTimeouts { away, ..self.timeouts },
         }
-        .next()
+        .plan_next_change()
     }
 
     /// Joins the Raft members with the machines, and notes how long each has been in its current availability state.
@@ -181,7 +181,8 @@ impl VoterSelector {
         machines: &[VoterCandidate],
         now: Duration,
     ) -> Vec<Participant> {
-        let mut participants: Vec<Participant> = machines.iter().map(Participant::of).collect();
+        let mut participants: Vec<Participant> =
+            machines.iter().map(Participant::from_machine).collect();
         for (id, member) in &members.all {
             let known = participants.iter_mut().find(|it| it.key == member.key);
             let participant = match known {
@@ -203,7 +204,7 @@ impl VoterSelector {
                 if participant.member.is_some() { participant.follows } else { participant.fit };
             let known = before.get(&participant.key).copied().filter(|known| known.here == here);
             let availability = known.unwrap_or(Presence { here, since: now });
-            participant.span = now.saturating_sub(availability.since);
+            participant.time_in_state = now.saturating_sub(availability.since);
             self.availability.insert(participant.key.clone(), availability);
         }
         if planted_bugs::active(Bug::LetAnybodyVote) {

@@ -33,11 +33,11 @@ pub(super) struct Participant {
     pub(super) follows: bool,
     pub(super) leads: bool,
     /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last changed.
-    pub(super) span: Duration,
+    pub(super) time_in_state: Duration,
 }
 
 impl Participant {
-    pub(super) fn of(machine: &VoterCandidate) -> Self {
+    pub(super) fn from_machine(machine: &VoterCandidate) -> Self {
         Self {
             name: machine.name.clone(),
             key: machine.key.clone(),
@@ -56,13 +56,13 @@ impl Participant {
             votes: false,
             follows: false,
             leads: false,
-            span: Duration::ZERO,
+            time_in_state: Duration::ZERO,
         }
     }
 
     /// Creates the participant for a Raft member whose Machine does not exist yet or was deleted.
     pub(super) fn without_machine(member: &Member) -> Self {
-        let participant = Self::of(&VoterCandidate {
+        let participant = Self::from_machine(&VoterCandidate {
             name: format!("key {}", member.key),
             key: member.key.clone(),
             voting: None,
@@ -78,6 +78,14 @@ impl Participant {
     fn is_voter(&self) -> bool {
         self.votes && self.member.is_some()
     }
+
+    fn is_expelled(&self) -> bool {
+        self.voting == Some(VoterEligibility::Expelled)
+    }
+
+    fn is_denied_or_expelled(&self) -> bool {
+        matches!(self.voting, Some(VoterEligibility::Denied | VoterEligibility::Expelled))
+    }
 }
 
 /// A machine's rank in voter selection, best first.
@@ -86,249 +94,309 @@ enum Preference {
     /// Preferred by an administrator.
     Preferred,
     /// A current voter.
-    Seated,
+    Voter,
     /// An eligible non-voter.
-    Able,
+    Eligible,
     /// Eligible only as a last resort.
     Reserve,
     /// A current voter that has been demoted.
-    Unwanted,
+    Demoted,
+}
+
+/// The order in which machines become desired voters. The fields are in order of significance, and the smallest rank is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Rank<'a> {
+    preference: Preference,
+    is_not_leader: bool,
+    /// With a surplus of preferred machines, a rebooting voter must not be displaced by another.
+    is_preferred_non_voter: bool,
+    is_unavailable_voter: bool,
+    /// The number of voters already chosen in the machine's zone.
+    chosen_in_zone: usize,
+    is_not_member: bool,
+    memory_bytes: Reverse<i64>,
+    name: &'a str,
+}
+
+impl<'a> Rank<'a> {
+    fn new(preference: Preference, machine: &'a Participant, chosen_in_zone: usize) -> Self {
+        Self {
+            preference,
+            is_not_leader: !machine.leads,
+            is_preferred_non_voter: preference == Preference::Preferred && !machine.is_voter(),
+            is_unavailable_voter: machine.is_voter() && !machine.follows,
+            chosen_in_zone,
+            is_not_member: machine.member.is_none(),
+            memory_bytes: Reverse(machine.memory_bytes),
+            name: &machine.name,
+        }
+    }
 }
 
 /// A snapshot of all members and machines.
 pub(super) struct Selection<'a> {
-    pub(super) people: &'a [Participant],
-    pub(super) most: usize,
-    pub(super) patience: VoterTimeouts,
+    pub(super) participants: &'a [Participant],
+    pub(super) max_voters: usize,
+    pub(super) timeouts: VoterTimeouts,
 }
 
 type Voters<'a> = Vec<&'a Participant>;
 
 impl<'a> Selection<'a> {
     /// The next change towards the desired voters.
-    pub(super) fn next(&self) -> Option<Change> {
-        let now: Voters = self.people.iter().filter(|it| it.is_voter()).collect();
+    pub(super) fn plan_next_change(&self) -> Option<Change> {
+        let current: Voters =
+            self.participants.iter().filter(|machine| machine.is_voter()).collect();
         // No change is possible without a quorum, which a new leader may not have heard from yet.
-        if fault_tolerance(&now) < 0 {
+        if fault_tolerance(&current) < 0 {
             return None;
         }
-        if let Some(change) = self.remove_expelled(&now) {
+        if let Some(change) = self.remove_expelled(&current) {
             return Some(change);
         }
-        if let Some(to) = failing_leader_successor(&now) {
+        if let Some(to) = failing_leader_successor(&current) {
             return Some(Change::TransferLeadership { to });
         }
-        let best = self.choose();
-        let goal = if self.is_better(&now, &best) { Some(best) } else { self.spread(&now) };
-        match goal {
-            Some(goal) => self.towards(&now, &goal),
-            None => self.unneeded_learner(&now).map(|member| Change::RemoveLearner { member }),
+        let best = self.choose_voters();
+        let desired = if self.is_improvement(&current, &best) {
+            Some(best)
+        } else {
+            self.improve_zone_spread(&current)
+        };
+        match desired {
+            Some(desired) => self.step_towards(&current, &desired),
+            None => {
+                self.find_unneeded_learner(&current).map(|member| Change::RemoveLearner { member })
+            }
         }
     }
 
     /// An expelled member receives every write, so it leaves before any replacement, if the others have a quorum.
     fn remove_expelled(&self, voters: &Voters<'_>) -> Option<Change> {
-        let is_expelled =
-            |machine: &Participant| machine.voting == Some(VoterEligibility::Expelled);
         if let Some(member) = self
-            .people
+            .participants
             .iter()
-            .filter(|machine| is_expelled(machine) && !machine.votes)
+            .filter(|machine| machine.is_expelled() && !machine.votes)
             .find_map(|machine| machine.member)
         {
             return Some(Change::RemoveLearner { member });
         }
         let remaining: Voters =
-            voters.iter().copied().filter(|voter| !is_expelled(voter)).collect();
+            voters.iter().copied().filter(|voter| !voter.is_expelled()).collect();
         if remaining.len() == voters.len() || fault_tolerance(&remaining) < 0 {
             return None;
         }
-        self.towards(voters, &remaining)
+        self.step_towards(voters, &remaining)
     }
 
-    /// A machine's rank; `None` if it is ineligible or unavailable.
-    fn claim(&self, person: &Participant) -> Option<Preference> {
-        let usual = if person.is_voter() {
-            if self.has_left(person) {
+    /// Returns how much a machine is preferred as a voter; `None` if it is ineligible or unavailable.
+    fn assess(&self, machine: &Participant) -> Option<Preference> {
+        let default = if machine.is_voter() {
+            if self.has_timed_out(machine) {
                 return None;
             }
-            Preference::Seated
+            Preference::Voter
         } else {
-            person.voting?;
-            if !self.is_able(person) {
+            if machine.voting.is_none() || !self.can_promote(machine) {
                 return None;
             }
-            Preference::Able
+            Preference::Eligible
         };
-        match person.voting {
-            None | Some(VoterEligibility::Allowed) => Some(usual),
+        match machine.voting {
+            None | Some(VoterEligibility::Allowed) => Some(default),
             Some(VoterEligibility::Preferred) => Some(Preference::Preferred),
             Some(VoterEligibility::Reserve) => Some(Preference::Reserve),
-            Some(VoterEligibility::Denied) => person.is_voter().then_some(Preference::Unwanted),
+            Some(VoterEligibility::Denied) => machine.is_voter().then_some(Preference::Demoted),
             Some(VoterEligibility::Expelled) => None,
         }
     }
 
     /// Whether a voter has been down for too long.
-    fn has_left(&self, voter: &Participant) -> bool {
-        let patience = match voter.cordoned {
-            _ if planted_bugs::active(Bug::ReplaceWhoReboots) => Duration::from_secs(5),
-            _ if !voter.has_machine => DELETED_TIMEOUT,
-            true => self.patience.maintenance,
-            false => self.patience.away,
+    fn has_timed_out(&self, voter: &Participant) -> bool {
+        let timeout = if planted_bugs::active(Bug::ReplaceWhoReboots) {
+            Duration::from_secs(5)
+        } else if !voter.has_machine {
+            DELETED_TIMEOUT
+        } else if voter.cordoned {
+            self.timeouts.maintenance
+        } else {
+            self.timeouts.away
         };
-        !voter.follows && voter.span >= patience
+        !voter.follows && voter.time_in_state >= timeout
     }
 
     /// Whether a non-voter could be promoted. A learner gets time to catch up.
-    fn is_able(&self, person: &Participant) -> bool {
-        match person.member {
-            None => person.fit,
-            Some(_) if person.follows => true,
-            Some(_) if person.fit => person.span < self.patience.away,
-            Some(_) => person.span < self.patience.entering,
+    fn can_promote(&self, machine: &Participant) -> bool {
+        match machine.member {
+            None => machine.fit,
+            Some(_) if machine.follows => true,
+            Some(_) if machine.fit => machine.time_in_state < self.timeouts.away,
+            Some(_) => machine.time_in_state < self.timeouts.entering,
         }
     }
 
-    /// Selects the desired voters.
-    fn choose(&self) -> Voters<'a> {
-        let claims = self.people.iter().filter_map(|it| Some((self.claim(it)?, it)));
-        let mut left: Vec<(Preference, &Participant)> = claims.collect();
-        let size = self.size(&left);
+    /// Selects the desired voters one at a time, because each choice makes its zone less attractive.
+    fn choose_voters(&self) -> Voters<'a> {
+        let mut candidates: Vec<(Preference, &Participant)> = self
+            .participants
+            .iter()
+            .filter_map(|machine| Some((self.assess(machine)?, machine)))
+            .collect();
+        let count = self.choose_voter_count(&candidates);
         let mut chosen = Voters::new();
-        let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-        while chosen.len() < size {
-            let rank = |(claim, it): &(Preference, &'a Participant)| {
-                let beside = zones.get(it.zone.as_str()).copied().unwrap_or_default();
-                // With a surplus of preferred machines, a rebooting voter must not be displaced by another.
-                let waits = *claim == Preference::Preferred && !it.is_voter();
-                let away = it.is_voter() && !it.follows;
-                let rest = (it.member.is_none(), Reverse(it.memory_bytes), &it.name);
-                (*claim, !it.leads, waits, away, beside, rest)
-            };
-            let best =
-                (0..left.len()).min_by(|one, other| rank(&left[*one]).cmp(&rank(&left[*other])));
-            let Some(best) = best else { break };
-            let (_, person) = left.swap_remove(best);
-            *zones.entry(&person.zone).or_default() += 1;
-            chosen.push(person);
+        let mut chosen_by_zone: BTreeMap<&str, usize> = BTreeMap::new();
+        while chosen.len() < count {
+            let best = candidates.iter().enumerate().min_by_key(|&(_, &(preference, machine))| {
+                let chosen_in_zone =
+                    chosen_by_zone.get(machine.zone.as_str()).copied().unwrap_or_default();
+                Rank::new(preference, machine, chosen_in_zone)
+            });
+            let Some((index, _)) = best else { break };
+            let (_, machine) = candidates.swap_remove(index);
+            *chosen_by_zone.entry(&machine.zone).or_default() += 1;
+            chosen.push(machine);
         }
         chosen
     }
 
     /// The desired number of voters. Unavailable voters maintain the current number but do not increase it.
-    fn size(&self, claims: &[(Preference, &Participant)]) -> usize {
-        let welcome = || claims.iter().filter(|(claim, _)| *claim < Preference::Reserve);
-        let here = welcome().filter(|(_, it)| !it.is_voter() || it.follows).count();
-        let now = self.people.iter().filter(|it| it.is_voter()).count();
-        let kept = odd(welcome().count(), self.most).min(now);
-        odd(here, self.most).max(kept).max(claims.len().min(MIN_FAULT_TOLERANT).min(self.most))
+    fn choose_voter_count(&self, candidates: &[(Preference, &Participant)]) -> usize {
+        let regular =
+            || candidates.iter().filter(|(preference, _)| *preference < Preference::Reserve);
+        let available =
+            regular().filter(|(_, machine)| !machine.is_voter() || machine.follows).count();
+        let current = self.participants.iter().filter(|machine| machine.is_voter()).count();
+        let maintained = round_down_to_odd(regular().count(), self.max_voters).min(current);
+        // Reserve and demoted machines count only towards this minimum.
+        let minimum = candidates.len().min(MIN_FAULT_TOLERANT).min(self.max_voters);
+        round_down_to_odd(available, self.max_voters).max(maintained).max(minimum)
     }
 
-    /// Whether to replace the voters `now` with the voters `then`: the new set tolerates more failures, or fixes another problem and
+    /// Whether to replace the current voters with the proposed ones: the new set tolerates more failures, or fixes another problem and
     /// tolerates at least one.
-    fn is_better(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
-        let leaves = |it: &&&Participant| !has(then, it);
-        let (before, after) = (fault_tolerance(now), fault_tolerance(then));
-        let expels =
-            now.iter().filter(leaves).any(|it| it.voting == Some(VoterEligibility::Expelled));
-        after > before || (after >= 1 && self.is_wrong(now, then)) || (after >= 0 && expels)
+    fn is_improvement(&self, current: &Voters<'_>, proposed: &Voters<'_>) -> bool {
+        let tolerance = fault_tolerance(proposed);
+        let removes_expelled =
+            current.iter().any(|voter| voter.is_expelled() && !contains(proposed, voter));
+        tolerance > fault_tolerance(current)
+            || (tolerance >= 1 && self.fixes_violation(current, proposed))
+            || (tolerance >= 0 && removes_expelled)
     }
 
-    /// Whether the current voters violate a size or preference rule that the proposed voters `then` would satisfy.
-    fn is_wrong(&self, now: &Voters<'_>, then: &Voters<'_>) -> bool {
-        let too_many = now.len() > self.most || (now.len() > 2 && now.len().is_multiple_of(2));
-        let mut leave = now.iter().filter(|it| !has(then, it));
-        let prefers =
-            then.iter().any(|it| it.voting == Some(VoterEligibility::Preferred) && !it.is_voter());
-        let gives_way = |it: &&Participant| match it.voting {
+    /// Whether the current voters violate a size or preference rule that the proposed voters would satisfy.
+    fn fixes_violation(&self, current: &Voters<'_>, proposed: &Voters<'_>) -> bool {
+        let too_many = current.len() > self.max_voters
+            || (current.len() > 2 && current.len().is_multiple_of(2));
+        let mut leaving = current.iter().filter(|voter| !contains(proposed, voter));
+        let adds_preferred = proposed.iter().any(|machine| {
+            machine.voting == Some(VoterEligibility::Preferred) && !machine.is_voter()
+        });
+        let should_leave = |voter: &&Participant| match voter.voting {
             Some(
                 VoterEligibility::Reserve | VoterEligibility::Denied | VoterEligibility::Expelled,
             ) => true,
-            Some(VoterEligibility::Allowed) | None => prefers,
+            Some(VoterEligibility::Allowed) | None => adds_preferred,
             Some(VoterEligibility::Preferred) => false,
         };
-        too_many || leave.any(gives_way)
+        too_many || leaving.any(should_leave)
     }
 
     /// The voters after one swap that improves zone spread. Only applies to a stable cluster.
-    fn spread(&self, now: &Voters<'a>) -> Option<Voters<'a>> {
-        if now.len() < MIN_FAULT_TOLERANT || !self.is_stable(now) {
+    fn improve_zone_spread(&self, current: &Voters<'a>) -> Option<Voters<'a>> {
+        if current.len() < MIN_FAULT_TOLERANT || !self.is_stable(current) {
             return None;
         }
-        let is_able =
-            |it: &&Participant| !it.is_voter() && self.claim(it) == Some(Preference::Able);
-        let mut able: Voters = self.people.iter().filter(is_able).collect();
-        able.retain(|it| it.member.is_some() || it.span >= self.patience.steady);
-        // One candidate per zone is enough.
-        able.sort_by_key(|it| (&it.zone, it.member.is_none(), Reverse(it.memory_bytes), &it.name));
-        able.dedup_by_key(|it| &it.zone);
-        let seated = || now.iter().filter(|it| self.claim(it) == Some(Preference::Seated));
-        let exchanges = able.iter().flat_map(|enters| {
-            seated().map(|leaves| {
-                let stay = now.iter().copied().filter(|it| it.key != leaves.key);
-                let then: Voters = stay.chain([*enters]).collect();
-                let rank = (zone_concentration(&then), leaves.leads, enters.member.is_none());
-                ((rank, &enters.name, &leaves.name), then)
+        let candidates = self.list_swap_candidates();
+        let replaceable =
+            || current.iter().filter(|voter| self.assess(voter) == Some(Preference::Voter));
+        let swaps = candidates.iter().flat_map(|joining| {
+            replaceable().map(|leaving| {
+                let staying = current.iter().copied().filter(|voter| voter.key != leaving.key);
+                let proposed: Voters = staying.chain([*joining]).collect();
+                let cost = (zone_concentration(&proposed), leaving.leads, joining.member.is_none());
+                ((cost, &joining.name, &leaving.name), proposed)
             })
         });
-        let best = exchanges.min_by(|(one, _), (other, _)| one.cmp(other));
-        best.map(|(_, then)| then).filter(|then| zone_concentration(then) < zone_concentration(now))
+        let (_, best) = swaps.min_by_key(|(rank, _)| *rank)?;
+        (zone_concentration(&best) < zone_concentration(current)).then_some(best)
     }
 
-    fn is_stable(&self, now: &Voters<'_>) -> bool {
-        now.iter().all(|it| it.follows && (it.leads || it.span >= self.patience.steady))
+    /// Returns the best eligible non-voter of each zone, among the learners and the machines that have been healthy for a while.
+    fn list_swap_candidates(&self) -> Voters<'a> {
+        let mut candidates: Voters = self
+            .participants
+            .iter()
+            .filter(|machine| {
+                !machine.is_voter() && self.assess(machine) == Some(Preference::Eligible)
+            })
+            .filter(|machine| machine.member.is_some() || self.is_steady(machine))
+            .collect();
+        candidates.sort_by_key(|machine| {
+            (&machine.zone, machine.member.is_none(), Reverse(machine.memory_bytes), &machine.name)
+        });
+        candidates.dedup_by_key(|machine| &machine.zone);
+        candidates
+    }
+
+    fn is_stable(&self, voters: &Voters<'_>) -> bool {
+        voters.iter().all(|voter| voter.follows && (voter.leads || self.is_steady(voter)))
+    }
+
+    fn is_steady(&self, machine: &Participant) -> bool {
+        machine.time_in_state >= self.timeouts.steady
     }
 
     /// One step from the current voters to the desired ones.
-    fn towards(&self, now: &Voters<'_>, goal: &Voters<'_>) -> Option<Change> {
-        if let Some(next) = goal.iter().find(|it| it.member.is_none()) {
+    fn step_towards(&self, current: &Voters<'_>, desired: &Voters<'_>) -> Option<Change> {
+        if let Some(next) = desired.iter().find(|machine| machine.member.is_none()) {
             return Some(Change::AddLearner { name: next.name.clone(), key: next.key.clone() });
         }
-        let waits = |it: &&&Participant| !it.votes && !it.follows;
-        if goal.iter().any(|it| waits(&it)) && !planted_bugs::active(Bug::ElectWhoLags) {
+        let has_lagging_learner = desired.iter().any(|member| !member.votes && !member.follows);
+        if has_lagging_learner && !planted_bugs::active(Bug::ElectWhoLags) {
             return None;
         }
-        let stays = |it: &&&Participant| it.is_voter() && it.follows && !it.leads;
-        let successor = goal.iter().filter(stays).min_by_key(|it| it.failing);
-        let successor = successor.and_then(|it| it.member);
-        match successor.filter(|_| !goal.iter().any(|it| it.leads)) {
-            Some(to) => Some(Change::TransferLeadership { to }),
-            None => Some(Change::SetVoters {
-                voters: goal.iter().filter_map(|it| it.member).collect(),
-                enter: names(goal, now),
-                leave: names(now, goal),
-            }),
+        let keeps_leader = desired.iter().any(|member| member.leads);
+        let followers =
+            desired.iter().filter(|member| member.is_voter() && member.follows && !member.leads);
+        if !keeps_leader
+            && let Some(successor) = followers.min_by_key(|voter| voter.failing)
+            && let Some(to) = successor.member
+        {
+            return Some(Change::TransferLeadership { to });
         }
+        Some(Change::SetVoters {
+            voters: desired.iter().filter_map(|voter| voter.member).collect(),
+            enter: list_difference(desired, current),
+            leave: list_difference(current, desired),
+        })
     }
 
     /// The member ID of a learner to remove. A learner that is eligible to vote is kept until the cluster is stable.
-    fn unneeded_learner(&self, now: &Voters<'_>) -> Option<u64> {
-        let calm = self.is_stable(now);
-        let is_idle = |it: &&Participant| {
-            let may = !matches!(
-                it.voting,
-                None | Some(VoterEligibility::Denied | VoterEligibility::Expelled)
-            );
-            !may || !self.is_able(it) || (calm && it.follows && it.span >= self.patience.steady)
+    fn find_unneeded_learner(&self, voters: &Voters<'_>) -> Option<u64> {
+        let is_stable = self.is_stable(voters);
+        let is_unneeded = |learner: &&Participant| {
+            let may_vote = learner.voting.is_some() && !learner.is_denied_or_expelled();
+            !may_vote
+                || !self.can_promote(learner)
+                || (is_stable && learner.follows && self.is_steady(learner))
         };
-        let mut learners = self.people.iter().filter(|it| it.member.is_some() && !it.votes);
-        learners.find(is_idle).and_then(|it| it.member)
+        let mut learners =
+            self.participants.iter().filter(|machine| machine.member.is_some() && !machine.votes);
+        learners.find(is_unneeded)?.member
     }
 }
 
 /// The successor of a leader whose disk is failing. A leadership transfer needs no replacement voter.
 fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
-    voters.iter().find(|it| it.leads && it.failing)?;
-    let is_welcome = |it: &Participant| {
-        !matches!(it.voting, Some(VoterEligibility::Denied | VoterEligibility::Expelled))
-    };
-    voters.iter().find(|it| it.follows && is_welcome(it))?.member
+    if !voters.iter().any(|voter| voter.leads && voter.failing) {
+        return None;
+    }
+    voters.iter().find(|voter| voter.follows && !voter.is_denied_or_expelled())?.member
 }
 
 /// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only copy of the store.
-fn odd(machines: usize, most: usize) -> usize {
-    match machines.min(most) {
+fn round_down_to_odd(machines: usize, max_voters: usize) -> usize {
+    match machines.min(max_voters) {
         few @ 0..=2 => few,
         many if many.is_multiple_of(2) => many - 1,
         many => many,
@@ -337,25 +405,27 @@ fn odd(machines: usize, most: usize) -> usize {
 
 /// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted only once caught up.
 fn fault_tolerance(voters: &Voters<'_>) -> i64 {
-    let here = voters.iter().filter(|it| it.follows || !it.votes).count();
+    let available = voters.iter().filter(|voter| voter.follows || !voter.votes).count();
     let majority = voters.len() / 2 + 1;
-    i64::try_from(here).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
+    i64::try_from(available).unwrap_or(i64::MAX).saturating_sub_unsigned(majority as u64)
 }
 
 /// The zone concentration of the voters; lower is better.
 fn zone_concentration(voters: &Voters<'_>) -> usize {
     let mut zones: BTreeMap<&str, usize> = BTreeMap::new();
-    voters.iter().for_each(|it| *zones.entry(&it.zone).or_default() += 1);
+    for voter in voters {
+        *zones.entry(&voter.zone).or_default() += 1;
+    }
     zones.values().map(|count| count * count).sum()
 }
 
-fn has(voters: &Voters<'_>, person: &Participant) -> bool {
-    voters.iter().any(|it| it.key == person.key)
+fn contains(voters: &Voters<'_>, machine: &Participant) -> bool {
+    voters.iter().any(|voter| voter.key == machine.key)
 }
 
-/// The sorted names of the voters that are in `of` but not in `without`.
-fn names(of: &Voters<'_>, without: &Voters<'_>) -> Vec<String> {
+/// The sorted names of the voters that are in `voters` but not in `excluded`.
+fn list_difference(voters: &Voters<'_>, excluded: &Voters<'_>) -> Vec<String> {
     let names: BTreeSet<&String> =
-        of.iter().filter(|it| !has(without, it)).map(|it| &it.name).collect();
+        voters.iter().filter(|voter| !contains(excluded, voter)).map(|voter| &voter.name).collect();
     names.into_iter().cloned().collect()
 }
