@@ -139,7 +139,7 @@ fn plan_upgrade(
 ) -> (Plan, Vec<String>) {
     let Some((object, upgrade)) = cache.get_with_object::<ClusterUpgrade>(key) else {
         // Deleting the ClusterUpgrade cancels the upgrade, and must leave no machine cordoned.
-        let uncordon = planner::left_behind(members);
+        let uncordon = planner::list_left_cordoned(members);
         return (
             Plan::of(uncordon.iter().filter_map(|name| set_cordon(cache, name, false)).collect()),
             Vec::new(),

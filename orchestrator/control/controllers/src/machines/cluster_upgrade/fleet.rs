@@ -145,7 +145,7 @@ impl Member<'_> {
     }
 
     /// The machine's progress towards its release, as requested by this ClusterUpgrade generation.
-    pub(super) fn place(&self, targets: &Targets, generation: i64) -> MachinePhase {
+    pub(super) fn compute_phase(&self, targets: &Targets, generation: i64) -> MachinePhase {
         let order = self.order.filter(|order| order.generation == generation);
         if order.is_some() && self.boots() {
             return MachinePhase::Booting;

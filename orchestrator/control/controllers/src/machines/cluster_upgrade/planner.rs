@@ -3,7 +3,7 @@
 //!
 //! ```text
 //!            order            cordon, evict           order: boot                 uncordon
-//!   Idle ───────────► Fetching ──► Staged ─────────────────────────► Booting ──► There
+//!   Idle ───────────► Fetching ──► Staged ─────────────────────────► Booting ──► UpToDate
 //!                        │                                              │
 //!                        └──► Refused: nothing goes on                  └──► FellBack: all return to what they ran before
 //! ```
@@ -39,7 +39,7 @@ use crate::pod::elapsed;
 const DRAIN_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lazily computes the drain state of one machine.
-pub(super) type Lookup<'a> = dyn Fn(&str) -> DrainState + 'a;
+pub(super) type DrainLookup<'a> = dyn Fn(&str) -> DrainState + 'a;
 
 /// The actions of one reconcile pass.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -60,150 +60,184 @@ pub(super) fn next(
     members: &[Member<'_>],
     upgrade: &ClusterUpgrade,
     now: Now,
-    leaving: &Lookup<'_>,
+    read_drain_state: &DrainLookup<'_>,
 ) -> Decision {
     let generation = upgrade.metadata.generation.unwrap_or_default();
-    let known = upgrade.status.clone().unwrap_or_default();
-    let Some(wanted) = Targets::wanted(&upgrade.spec, members) else {
-        let conditions = known.conditions;
-        let status = ClusterUpgradeStatus {
-            observed_generation: generation,
-            conditions,
-            ..ClusterUpgradeStatus::default()
-        };
-        return Decision { uncordon: left_behind(members), status, ..Decision::default() };
+    let observed = upgrade.status.clone().unwrap_or_default();
+    let Some(requested) = Targets::wanted(&upgrade.spec, members) else {
+        let status = reset_status(observed, generation);
+        return Decision { uncordon: list_left_cordoned(members), status, ..Decision::default() };
     };
-    if known.observed_generation != generation {
-        let status = ClusterUpgradeStatus {
-            observed_generation: generation,
-            conditions: known.conditions,
-            ..ClusterUpgradeStatus::default()
-        };
-        let status = add_rollback_targets(status, members, &wanted);
-        return Decision { status: progress::begun(status, now), ..Decision::default() };
+    if observed.observed_generation != generation {
+        let status = add_rollback_targets(reset_status(observed, generation), members, &requested);
+        return Decision { status: progress::mark_requested(status, now), ..Decision::default() };
     }
+    let has_completed = progress::is_true(&observed, progress::DONE);
     // A machine that had not reported its version when the upgrade was requested does so before it stages an image.
-    if !progress::is_true(&known, progress::DONE) {
-        let status = add_rollback_targets(known.clone(), members, &wanted);
-        if status != known {
+    if !has_completed {
+        let status = add_rollback_targets(observed.clone(), members, &requested);
+        if status != observed {
             return Decision { status, ..Decision::default() };
         }
     }
-    let fell = |member: &&Member<'_>| member.place(&wanted, generation) == MachinePhase::FellBack;
+    let fell_back = |member: &&Member<'_>| {
+        member.compute_phase(&requested, generation) == MachinePhase::FellBack
+    };
     // A failure after the upgrade has completed affects only that machine: the version is known to work.
-    if known.failed.is_none()
-        && !progress::is_true(&known, progress::DONE)
-        && let Some(member) = members.iter().find(fell)
+    if observed.failed.is_none()
+        && !has_completed
+        && let Some(member) = members.iter().find(fell_back)
     {
         let reason = member.status.map(|status| status.message.clone()).unwrap_or_default();
         let failed = Some(OsFailure { machine: member.name.to_owned(), reason });
-        let status = ClusterUpgradeStatus { failed, ..known };
-        return Decision { status: progress::failed(status, now), ..Decision::default() };
+        let status = ClusterUpgradeStatus { failed, ..observed };
+        return Decision { status: progress::mark_failed(status, now), ..Decision::default() };
     }
-    let is_rollback = known.failed.is_some() && !planted_bugs::active(Bug::GoOnAfterFallback);
-    let goal = match is_rollback {
-        false => Some(wanted.clone()),
+    let is_rollback = observed.failed.is_some() && !planted_bugs::active(Bug::GoOnAfterFallback);
+    let targets = match is_rollback {
+        false => Some(requested.clone()),
         true if planted_bugs::active(Bug::ForgetWhatWasBefore) => {
             most_common_release(members, |_| true).map(Targets::All)
         }
-        true => Targets::before(&known, members),
+        true => Targets::before(&observed, members),
     };
-    let Some(goal) = goal else {
-        let mut status = known;
+    let Some(targets) = targets else {
+        let mut status = observed;
         status.waits_for = vec!["cannot roll back: the previous version is unknown".to_owned()];
-        return Decision { uncordon: left_behind(members), status, ..Decision::default() };
+        return Decision { uncordon: list_left_cordoned(members), status, ..Decision::default() };
     };
-    let line = line(members, &goal, &wanted, (generation, is_rollback));
-    let missing = if is_rollback { Vec::new() } else { wanted.missing(members) };
+    let machines = sort_for_upgrade(members, &targets, &requested, generation, is_rollback);
+    let missing_images = if is_rollback { Vec::new() } else { requested.missing(members) };
     // A machine of another architecture that joins after the upgrade has completed keeps its image and holds up no other.
-    let lacks_image = !missing.is_empty() && !progress::is_true(&known, progress::DONE);
-    let course = Rollout {
+    let lacks_image = !missing_images.is_empty() && !has_completed;
+    let rollout = Rollout {
         upgrade,
         generation,
-        wanted: &wanted,
-        missing,
+        requested: &requested,
+        missing_images,
         lacks_image,
         is_rollback,
-        line,
+        machines,
         now,
-        leaving,
+        read_drain_state,
     };
-    course.decide(known)
+    rollout.decide(observed)
+}
+
+/// Returns an empty status for a generation, keeping only the conditions.
+fn reset_status(previous: ClusterUpgradeStatus, generation: i64) -> ClusterUpgradeStatus {
+    ClusterUpgradeStatus {
+        observed_generation: generation,
+        conditions: previous.conditions,
+        ..ClusterUpgradeStatus::default()
+    }
 }
 
 /// Machines still cordoned for an upgrade that has stopped.
-pub(super) fn left_behind(members: &[Member<'_>]) -> Vec<String> {
-    let left = |member: &&Member<'_>| member.cordon == Cordon::Ours && member.is_steady();
-    members.iter().filter(left).map(|member| member.name.to_owned()).collect()
+pub(super) fn list_left_cordoned(members: &[Member<'_>]) -> Vec<String> {
+    let is_left_cordoned =
+        |member: &&Member<'_>| member.cordon == Cordon::Ours && member.is_steady();
+    members.iter().filter(is_left_cordoned).map(|member| member.name.to_owned()).collect()
 }
 
 /// A machine and its progress towards the target release.
 pub(super) struct UpgradingMachine<'a> {
     pub(super) member: &'a Member<'a>,
     /// The target release, unless there is none for the machine's architecture.
-    pub(super) goal: Option<&'a OsRelease>,
-    pub(super) place: MachinePhase,
+    pub(super) target: Option<&'a OsRelease>,
+    pub(super) phase: MachinePhase,
     /// Whether the machine still has to move to the target release.
     pub(super) is_due: bool,
 }
 
 impl UpgradingMachine<'_> {
     fn digest(&self) -> Option<&str> {
-        self.goal.map(|goal| goal.image.digest.as_str())
+        self.target.map(|target| target.image.digest.as_str())
     }
 
-    fn has_goal(&self) -> bool {
-        self.goal.is_some_and(|goal| self.member.has(goal))
+    /// Whether the machine has the target release in either slot.
+    fn has_image(&self) -> bool {
+        self.target.is_some_and(|target| self.member.has(target))
+    }
+
+    /// Whether the machine is healthy and cordoned for the upgrade.
+    fn is_serving_cordoned(&self) -> bool {
+        self.member.cordon == Cordon::Ours && self.member.serves
+    }
+
+    /// Whether the machine has staged the target release and still has to boot it.
+    fn awaits_reboot(&self) -> bool {
+        self.is_due && self.phase == MachinePhase::Staged
+    }
+
+    fn has_started(&self) -> bool {
+        match self.phase {
+            MachinePhase::Fetching | MachinePhase::Refused | MachinePhase::Staged => {
+                self.member.serves
+            }
+            MachinePhase::Booting => true,
+            MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::UpToDate => false,
+        }
+    }
+
+    fn may_start(&self) -> bool {
+        self.member.serves && self.phase == MachinePhase::Idle
     }
 }
 
-/// Returns all machines in upgrade order.
-fn line<'a>(
+/// Returns all machines in upgrade order. `targets` differs from `requested` only during a rollback.
+fn sort_for_upgrade<'a>(
     members: &'a [Member<'a>],
-    goals: &'a Targets,
-    wanted: &Targets,
-    (generation, is_rollback): (i64, bool),
+    targets: &'a Targets,
+    requested: &Targets,
+    generation: i64,
+    is_rollback: bool,
 ) -> Vec<UpgradingMachine<'a>> {
-    let traveller = |member: &'a Member<'a>| {
-        let (goal, place) = (goals.of(member), member.place(goals, generation));
+    let machines = members.iter().map(|member| {
+        let target = targets.of(member);
+        let phase = member.compute_phase(targets, generation);
         // Only machines that have upgraded roll back.
-        let is_due =
-            if is_rollback { wanted.is_run_by(member) } else { place != MachinePhase::UpToDate };
-        let is_due = goal.is_some() && (is_due || place == MachinePhase::Booting);
-        UpgradingMachine { member, goal, place, is_due }
-    };
-    let mut line: Vec<_> = members.iter().map(traveller).collect();
-    line.sort_by_key(|it| (it.member.leads, !it.has_goal(), it.member.votes, it.member.name));
-    line
+        let needs_change =
+            if is_rollback { requested.is_run_by(member) } else { phase != MachinePhase::UpToDate };
+        let is_due = target.is_some() && (needs_change || phase == MachinePhase::Booting);
+        UpgradingMachine { member, target, phase, is_due }
+    });
+    let mut machines: Vec<_> = machines.collect();
+    machines.sort_by_key(|machine| {
+        let member = machine.member;
+        (member.leads, !machine.has_image(), member.votes, member.name)
+    });
+    machines
 }
 
 /// An upgrade or rollback in progress.
 pub(super) struct Rollout<'a> {
     pub(super) upgrade: &'a ClusterUpgrade,
     pub(super) generation: i64,
-    pub(super) wanted: &'a Targets,
+    /// The releases that the spec requests, even during a rollback.
+    pub(super) requested: &'a Targets,
     /// Messages about architectures without an image.
-    missing: Vec<String>,
+    missing_images: Vec<String>,
     /// Whether a missing image blocks the upgrade.
     pub(super) lacks_image: bool,
     pub(super) is_rollback: bool,
-    pub(super) line: Vec<UpgradingMachine<'a>>,
+    /// All machines, in upgrade order.
+    pub(super) machines: Vec<UpgradingMachine<'a>>,
     pub(super) now: Now,
-    leaving: &'a Lookup<'a>,
+    read_drain_state: &'a DrainLookup<'a>,
 }
 
 /// The machines that may start upgrading.
 #[derive(Clone, Copy, PartialEq, Eq)]
 enum NextMachines<'a> {
-    Everybody,
-    /// Only the canary.
-    Of(&'a str),
-    Nobody,
+    All,
+    Canary(&'a str),
+    None,
 }
 
 impl NextMachines<'_> {
-    fn is_of(self, member: &Member<'_>) -> bool {
-        self == NextMachines::Everybody || self == NextMachines::Of(member.name)
+    fn includes(self, member: &Member<'_>) -> bool {
+        self == NextMachines::All || self == NextMachines::Canary(member.name)
     }
 }
 
@@ -221,60 +255,84 @@ impl WaitReasons {
     }
 }
 
+/// The numbers of healthy machines that have an image, and that are fetching it.
+#[derive(Default)]
+struct Transfers {
+    sources: usize,
+    fetching: usize,
+}
+
 impl Rollout<'_> {
     fn decide(&self, mut status: ClusterUpgradeStatus) -> Decision {
-        let (mut decision, mut waits) = (Decision::default(), WaitReasons::default());
-        let is_there = self.line.iter().any(|it| it.place == MachinePhase::UpToDate);
-        if !self.is_rollback && is_there && self.canary().is_none() && status.first_at.is_none() {
+        let mut decision = Decision::default();
+        let mut waits = WaitReasons::default();
+        let any_upgraded =
+            self.machines.iter().any(|machine| machine.phase == MachinePhase::UpToDate);
+        if !self.is_rollback
+            && any_upgraded
+            && self.find_canary().is_none()
+            && status.first_at.is_none()
+        {
             status.first_at = Some(Time(self.now.wall));
         }
-        for refused in self.line.iter().filter(|it| it.place == MachinePhase::Refused) {
-            waits.add(progress::refusal(refused.member), None);
+        for refused in self.machines.iter().filter(|machine| machine.phase == MachinePhase::Refused)
+        {
+            waits.add(progress::describe_refusal(refused.member), None);
         }
-        let is_refused = !waits.reasons.is_empty() || self.lacks_image;
-        waits.reasons.extend_from_slice(&self.missing);
-        let turn = self.turn(&status, &mut waits);
-        self.order(turn, is_refused, &mut decision);
-        let mut keep = Vec::new();
+        let is_blocked = !waits.reasons.is_empty() || self.lacks_image;
+        waits.reasons.extend_from_slice(&self.missing_images);
+        let next = self.choose_next_machines(&status, &mut waits);
+        self.order_fetches(next, is_blocked, &mut decision);
+        let mut draining = Vec::new();
         if self.is_rollback || self.upgrade.spec.applies() {
-            let budget = self.continue_drains(turn, &mut decision, &mut waits, &mut keep);
-            if !is_refused {
-                self.take_down(turn, budget, &mut decision, &mut waits);
+            let budget = self.continue_drains(next, &mut decision, &mut waits, &mut draining);
+            if !is_blocked {
+                self.start_drains(next, budget, &mut decision, &mut waits);
             }
         }
         if !planted_bugs::active(Bug::LeaveCordoned) {
-            let back = self.line.iter().map(|it| (it.member, it.place));
-            let back = back.filter(|(member, place)| {
-                let is_ours = member.cordon == Cordon::Ours && member.serves;
-                is_ours && *place != MachinePhase::Booting && !keep.contains(&member.name)
-            });
-            decision.uncordon = back.map(|(member, _)| member.name.to_owned()).collect();
+            let cordoned = self.list_cordoned_not_booting().map(|machine| machine.member.name);
+            decision.uncordon =
+                cordoned.filter(|name| !draining.contains(name)).map(str::to_owned).collect();
         }
         decision.wake = waits.wake;
         decision.status = progress::report(self, status, waits.reasons);
         decision
     }
 
+    /// Returns the healthy machines that are cordoned for the upgrade and not rebooting. Each is either drained or uncordoned.
+    fn list_cordoned_not_booting(&self) -> impl Iterator<Item = &UpgradingMachine<'_>> {
+        self.machines.iter().filter(|machine| {
+            machine.is_serving_cordoned() && machine.phase != MachinePhase::Booting
+        })
+    }
+
     /// Determines which machines may start upgrading.
-    fn turn(&self, status: &ClusterUpgradeStatus, waits: &mut WaitReasons) -> NextMachines<'_> {
-        if let Some(canary) = self.canary().filter(|_| !self.is_rollback) {
-            return NextMachines::Of(canary);
+    fn choose_next_machines(
+        &self,
+        status: &ClusterUpgradeStatus,
+        waits: &mut WaitReasons,
+    ) -> NextMachines<'_> {
+        if !self.is_rollback {
+            if let Some(canary) = self.find_canary() {
+                return NextMachines::Canary(canary);
+            }
+            if !self.machines.iter().any(|machine| self.proves_image(machine)) {
+                return NextMachines::None;
+            }
         }
-        if !self.is_rollback && !self.line.iter().any(|it| self.is_proof(it)) {
-            return NextMachines::Nobody;
+        let remaining = self.remaining_soak(status);
+        if remaining.is_zero() {
+            return NextMachines::All;
         }
-        let left = self.remaining_soak(status);
-        if left.is_zero() {
-            return NextMachines::Everybody;
-        }
-        let since = "waiting until the first machine has run the new version for long enough";
-        waits.add(since.to_owned(), Some(left));
-        NextMachines::Nobody
+        let reason = "waiting until the first machine has run the new version for long enough";
+        waits.add(reason.to_owned(), Some(remaining));
+        NextMachines::None
     }
 
     /// Whether a machine shows that its image works.
-    fn is_proof(&self, it: &UpgradingMachine<'_>) -> bool {
-        match it.place {
+    fn proves_image(&self, machine: &UpgradingMachine<'_>) -> bool {
+        match machine.phase {
             MachinePhase::UpToDate => true,
             MachinePhase::Staged => !self.upgrade.spec.applies(),
             MachinePhase::Idle
@@ -286,187 +344,194 @@ impl Rollout<'_> {
     }
 
     /// The machine that is next to try an image that has not worked anywhere yet.
-    fn canary(&self) -> Option<&str> {
-        let proofs = self.line.iter().filter(|it| self.is_proof(it));
+    fn find_canary(&self) -> Option<&str> {
+        let proofs = self.machines.iter().filter(|machine| self.proves_image(machine));
         let proven: BTreeSet<&str> = proofs.filter_map(UpgradingMachine::digest).collect();
         let unproven = || {
-            self.line.iter().filter(|it| it.digest().is_some_and(|digest| !proven.contains(digest)))
+            self.machines
+                .iter()
+                .filter(|machine| machine.digest().is_some_and(|digest| !proven.contains(digest)))
         };
-        let has_begun = |it: &&UpgradingMachine<'_>| match it.place {
-            MachinePhase::Fetching | MachinePhase::Refused | MachinePhase::Staged => {
-                it.member.serves
-            }
-            MachinePhase::Booting => true,
-            MachinePhase::Idle | MachinePhase::FellBack | MachinePhase::UpToDate => false,
-        };
-        let may_begin =
-            |it: &&UpgradingMachine<'_>| it.member.serves && it.place == MachinePhase::Idle;
         // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps the turn.
-        let begun = unproven().filter(has_begun);
-        let first = begun
-            .min_by_key(|it| (it.place != MachinePhase::Booting, it.member.cordon != Cordon::Ours));
-        first.or_else(|| unproven().find(may_begin)).map(|first| first.member.name)
+        let started = unproven().filter(|machine| machine.has_started());
+        let furthest = started.min_by_key(|machine| {
+            (machine.phase != MachinePhase::Booting, machine.member.cordon != Cordon::Ours)
+        });
+        let canary = furthest.or_else(|| unproven().find(|machine| machine.may_start()))?;
+        Some(canary.member.name)
     }
 
     /// The canary's remaining soak time. Applies only to newer versions from a release channel.
     fn remaining_soak(&self, status: &ClusterUpgradeStatus) -> Duration {
         let spec = &self.upgrade.spec;
-        let Some(channel) = spec.channel.as_ref().filter(|_| spec.applies() && !self.is_rollback)
-        else {
-            return Duration::ZERO;
-        };
-        let goal = OsRelease { version: spec.version.clone(), ..OsRelease::default() };
-        if status.before.as_ref().is_some_and(|before| !goal.is_later_than(before)) {
+        let Some(channel) = &spec.channel else { return Duration::ZERO };
+        if !spec.applies() || self.is_rollback {
             return Duration::ZERO;
         }
-        let since = status.first_at.as_ref().map(|at| elapsed(at.0, self.now));
-        let span = Duration::from_secs(3600 * u64::from(channel.hours()));
-        span.saturating_sub(since.unwrap_or_default())
+        let target = OsRelease { version: spec.version.clone(), ..OsRelease::default() };
+        if status.before.as_ref().is_some_and(|before| !target.is_later_than(before)) {
+            return Duration::ZERO;
+        }
+        let soaked = status.first_at.as_ref().map(|at| elapsed(at.0, self.now));
+        let soak_period = Duration::from_secs(3600 * u64::from(channel.hours()));
+        soak_period.saturating_sub(soaked.unwrap_or_default())
     }
 
     /// Instructs machines to fetch the image. Each machine that has it serves one peer at a time.
-    fn order(&self, turn: NextMachines<'_>, is_refused: bool, decision: &mut Decision) {
-        let serving = || self.line.iter().filter(|it| it.member.serves);
-        // The number of machines that have each image, and that fetch it.
-        let mut transfers = BTreeMap::<_, (usize, usize)>::new();
-        for it in serving() {
-            let (have, fetch) = transfers.entry(it.digest()).or_default();
-            *have += usize::from(it.has_goal());
-            *fetch += usize::from(it.place == MachinePhase::Fetching);
+    fn order_fetches(&self, next: NextMachines<'_>, is_blocked: bool, decision: &mut Decision) {
+        let serving = || self.machines.iter().filter(|machine| machine.member.serves);
+        let mut transfers_by_digest = BTreeMap::<_, Transfers>::new();
+        for machine in serving() {
+            let transfers = transfers_by_digest.entry(machine.digest()).or_default();
+            transfers.sources += usize::from(machine.has_image());
+            transfers.fetching += usize::from(machine.phase == MachinePhase::Fetching);
         }
-        for it in serving().filter(|it| it.is_due) {
-            let (have, fetch) = transfers.entry(it.digest()).or_default();
-            let begins = it.place == MachinePhase::Idle && turn.is_of(it.member) && !is_refused;
+        for machine in serving().filter(|machine| machine.is_due) {
+            let transfers = transfers_by_digest.entry(machine.digest()).or_default();
+            let starts =
+                machine.phase == MachinePhase::Idle && next.includes(machine.member) && !is_blocked;
+            let has_free_source = transfers.fetching < transfers.sources.max(1);
             // A machine that declined to reboot keeps the release staged until it can.
-            let stays =
-                it.place == MachinePhase::Refused && it.member.order.is_some_and(|it| it.boot);
-            if begins && (it.has_goal() || *fetch < (*have).max(1)) {
-                *fetch += usize::from(!it.has_goal());
-                decision.orders.extend(self.order_of(it, false));
-            } else if stays {
-                decision.orders.extend(self.order_of(it, false));
+            let declined_reboot = machine.phase == MachinePhase::Refused
+                && machine.member.order.is_some_and(|order| order.boot);
+            if starts && (machine.has_image() || has_free_source) {
+                transfers.fetching += usize::from(!machine.has_image());
+                decision.orders.extend(self.build_order(machine, false));
+            } else if declined_reboot {
+                decision.orders.extend(self.build_order(machine, false));
             }
         }
     }
 
-    fn order_of(&self, it: &UpgradingMachine<'_>, boot: bool) -> Option<(String, OsOrder)> {
-        let OsRelease { version, image } = it.goal?.clone();
+    fn build_order(&self, machine: &UpgradingMachine<'_>, boot: bool) -> Option<(String, OsOrder)> {
+        let OsRelease { version, image } = machine.target?.clone();
         let order = OsOrder { version, image, boot, generation: self.generation };
-        Some((it.member.name.to_owned(), order))
+        Some((machine.member.name.to_owned(), order))
     }
 
-    /// Continues draining cordoned machines within `maxUnavailable`. Returns how many more may become unavailable.
+    /// Continues draining cordoned machines within `maxUnavailable`, and adds their names to `draining`. Returns how many more may become
+    /// unavailable.
     fn continue_drains<'a>(
         &'a self,
-        turn: NextMachines<'_>,
+        next: NextMachines<'_>,
         decision: &mut Decision,
         waits: &mut WaitReasons,
-        keep: &mut Vec<&'a str>,
+        draining: &mut Vec<&'a str>,
     ) -> usize {
-        let boots = self.line.iter().filter(|it| it.place == MachinePhase::Booting).count();
-        let more = usize::from(planted_bugs::active(Bug::TakeTwoVoters));
-        let mut budget = (self.upgrade.spec.unavailable_limit() + more).saturating_sub(boots);
-        let ours =
-            |it: &&UpgradingMachine<'_>| it.member.cordon == Cordon::Ours && it.member.serves;
-        let drains = |it: &&UpgradingMachine<'_>| it.is_due && it.place == MachinePhase::Staged;
-        for it in self.line.iter().filter(ours).filter(drains) {
+        let booting =
+            self.machines.iter().filter(|machine| machine.phase == MachinePhase::Booting).count();
+        let planted_excess = usize::from(planted_bugs::active(Bug::TakeTwoVoters));
+        let mut budget =
+            (self.upgrade.spec.unavailable_limit() + planted_excess).saturating_sub(booting);
+        for machine in self.list_cordoned_not_booting().filter(|machine| machine.awaits_reboot()) {
             // Another machine may have taken the slot of one that was down for a while.
-            if budget > 0 && turn.is_of(it.member) {
+            if budget > 0 && next.includes(machine.member) {
                 budget -= 1;
-                keep.push(it.member.name);
-                self.drain(it, decision, waits);
+                draining.push(machine.member.name);
+                self.drain(machine, decision, waits);
             }
         }
-        let back =
-            self.line.iter().filter(ours).filter(|it| it.place != MachinePhase::Booting).count();
-        budget.saturating_sub(back - keep.len())
+        let awaiting_uncordon = self.list_cordoned_not_booting().count() - draining.len();
+        budget.saturating_sub(awaiting_uncordon)
     }
 
-    /// Cordons further machines.
-    fn take_down(
+    /// Cordons up to `budget` further machines.
+    fn start_drains(
         &self,
-        turn: NextMachines<'_>,
+        next: NextMachines<'_>,
         budget: usize,
         decision: &mut Decision,
         waits: &mut WaitReasons,
     ) {
-        let is_next = |it: &&UpgradingMachine<'_>| {
-            let waits = it.is_due && it.place == MachinePhase::Staged && it.member.serves;
-            waits && it.member.cordon != Cordon::Ours && turn.is_of(it.member)
-        };
-        let mut next = self.line.iter().filter(is_next).peekable();
-        if budget == 0 || next.peek().is_none() {
+        let mut candidates = self
+            .machines
+            .iter()
+            .filter(|machine| machine.awaits_reboot() && machine.member.serves)
+            .filter(|machine| {
+                machine.member.cordon != Cordon::Ours && next.includes(machine.member)
+            })
+            .peekable();
+        if budget == 0 || candidates.peek().is_none() {
             return;
         }
-        let windows = self.upgrade.spec.channel.as_ref().map(|channel| &channel.windows);
-        let opens =
-            windows.map(|all| maintenance_window::opens_in(all, self.now.wall)).unwrap_or_default();
-        if !opens.is_zero() {
-            return waits.add("waiting for the next reboot window".to_owned(), Some(opens));
-        }
-        let mut taken: Vec<&str> = Vec::new();
-        for it in next {
-            if taken.len() == budget {
+        if let Some(channel) = &self.upgrade.spec.channel {
+            let opens_in = maintenance_window::opens_in(&channel.windows, self.now.wall);
+            if !opens_in.is_zero() {
+                waits.add("waiting for the next reboot window".to_owned(), Some(opens_in));
                 return;
             }
-            let name = it.member.name;
+        }
+        let mut started: Vec<&str> = Vec::new();
+        for machine in candidates {
+            if started.len() == budget {
+                return;
+            }
+            let name = machine.member.name;
             // A canary that has since become the leader continues, because all others wait for it.
-            if it.member.leads && turn == NextMachines::Everybody && self.others_are_due() {
+            if machine.member.leads && next == NextMachines::All && self.others_are_due() {
                 continue;
             }
-            if let Err(why) = self.check_quorum(it.member, &taken) {
-                waits.add(format!("{name}: {why}"), None);
+            if let Err(reason) = self.check_quorum(machine.member, &started) {
+                waits.add(format!("{name}: {reason}"), None);
                 continue;
             }
-            if it.member.cordon == Cordon::Theirs {
-                self.drain(it, decision, waits);
+            if machine.member.cordon == Cordon::Theirs {
+                self.drain(machine, decision, waits);
             } else {
-                let DrainState { blocked, .. } = (self.leaving)(name);
+                let DrainState { blocked, .. } = (self.read_drain_state)(name);
                 if !blocked.is_empty() && !planted_bugs::active(Bug::CordonWhileBlocked) {
-                    blocked.iter().for_each(|why| {
-                        waits.add(format!("{name}: {why}"), Some(DRAIN_RECHECK_INTERVAL));
-                    });
+                    for reason in blocked {
+                        waits.add(format!("{name}: {reason}"), Some(DRAIN_RECHECK_INTERVAL));
+                    }
                     continue;
                 }
                 decision.cordon.push(name.to_owned());
             }
-            taken.push(name);
+            started.push(name);
         }
     }
 
     /// Evicts a machine's pods, then instructs it to boot the release.
-    fn drain(&self, it: &UpgradingMachine<'_>, decision: &mut Decision, waits: &mut WaitReasons) {
-        let member = it.member;
-        let DrainState { left, free, blocked } = (self.leaving)(member.name);
+    fn drain(
+        &self,
+        machine: &UpgradingMachine<'_>,
+        decision: &mut Decision,
+        waits: &mut WaitReasons,
+    ) {
+        let member = machine.member;
+        let DrainState { left, free, blocked } = (self.read_drain_state)(member.name);
         if left > 0 {
             decision.evict.extend(free);
-            for why in blocked {
-                waits.add(format!("{}: {why}", member.name), Some(DRAIN_RECHECK_INTERVAL));
+            for reason in blocked {
+                waits.add(format!("{}: {reason}", member.name), Some(DRAIN_RECHECK_INTERVAL));
             }
             return;
         }
         match self.check_quorum(member, &[]) {
-            Ok(()) => decision.orders.extend(self.order_of(it, true)),
-            Err(why) => waits.add(format!("{}: {why}", member.name), None),
+            Ok(()) => decision.orders.extend(self.build_order(machine, true)),
+            Err(reason) => waits.add(format!("{}: {reason}", member.name), None),
         }
     }
 
     /// Whether any healthy machine other than the leader still has to upgrade.
     fn others_are_due(&self) -> bool {
-        let is_due = |it: &UpgradingMachine<'_>| it.is_due && it.place != MachinePhase::FellBack;
-        self.line.iter().any(|it| is_due(it) && it.member.serves && !it.member.leads)
+        let mut others =
+            self.machines.iter().filter(|machine| machine.member.serves && !machine.member.leads);
+        others.any(|machine| machine.is_due && machine.phase != MachinePhase::FellBack)
     }
 
-    /// Checks that quorum tolerates a machine's reboot. Machines in `taken` or cordoned count as unavailable.
-    fn check_quorum(&self, member: &Member<'_>, taken: &[&str]) -> Result<(), String> {
+    /// Checks that quorum tolerates a machine's reboot. Machines in `going_down` or cordoned count as unavailable.
+    fn check_quorum(&self, member: &Member<'_>, going_down: &[&str]) -> Result<(), String> {
         if planted_bugs::active(Bug::TakeTwoVoters) {
             return Ok(());
         }
-        let serves = |it: &Member<'_>| {
-            it.is_steady() && it.cordon != Cordon::Ours && !taken.contains(&it.name)
+        let is_available = |voter: &Member<'_>| {
+            voter.is_steady() && voter.cordon != Cordon::Ours && !going_down.contains(&voter.name)
         };
-        let voters = self.line.iter().map(|it| it.member).filter(|it| it.votes);
-        let voters: Vec<_> = voters.map(|it| (it.name.to_owned(), serves(it))).collect();
+        let voters =
+            self.machines.iter().map(|machine| machine.member).filter(|member| member.votes);
+        let voters: Vec<_> =
+            voters.map(|voter| (voter.name.to_owned(), is_available(voter))).collect();
         can_spare(member.name, &voters)
     }
 }

@@ -17,91 +17,118 @@ const FAILED: &str = "Failed";
 /// The maximum number of wait reasons in the status, for readability.
 const MAX_REASONS: usize = 10;
 
+/// The `reason` and `message` of a condition.
+#[derive(Clone, Copy)]
+struct Reason<'a> {
+    code: &'static str,
+    message: &'a str,
+}
+
+impl Reason<'_> {
+    fn without_message(code: &'static str) -> Self {
+        Self { code, message: "" }
+    }
+}
+
 /// Describes why a machine rejected an image.
-pub(super) fn refusal(member: &Member<'_>) -> String {
+pub(super) fn describe_refusal(member: &Member<'_>) -> String {
     let refusals = member.status.map(|status| &status.refusals).into_iter().flatten();
-    let refusals: Vec<String> =
-        refusals.map(|it| format!("{}: {}; {}", it.check, it.found, it.advice)).collect();
+    let refusals: Vec<String> = refusals
+        .map(|refusal| format!("{}: {}; {}", refusal.check, refusal.found, refusal.advice))
+        .collect();
     UpgradeWait::Refused { machine: member.name, reasons: &refusals.join("; ") }.to_string()
 }
 
 /// Resets the conditions for a newly requested upgrade.
-pub(super) fn begun(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
-    let reason = ("Asked", "");
-    set(&mut status, PROGRESSING, true, reason, now);
-    set(&mut status, DONE, false, reason, now);
-    set(&mut status, FAILED, false, reason, now);
+pub(super) fn mark_requested(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
+    let reason = Reason::without_message("Asked");
+    set_condition(&mut status, PROGRESSING, true, reason, now);
+    set_condition(&mut status, DONE, false, reason, now);
+    set_condition(&mut status, FAILED, false, reason, now);
     status
 }
 
 /// The status of an upgrade that has just failed on a machine.
-pub(super) fn failed(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
-    let failure = failure(&status);
-    set(&mut status, DONE, false, ("FellBack", ""), now);
-    set(&mut status, FAILED, true, ("FellBack", &failure), now);
+pub(super) fn mark_failed(mut status: ClusterUpgradeStatus, now: Now) -> ClusterUpgradeStatus {
+    let failure = describe_failure(&status);
+    let reason = Reason::without_message("FellBack");
+    set_condition(&mut status, DONE, false, reason, now);
+    set_condition(&mut status, FAILED, true, Reason { message: &failure, ..reason }, now);
     status
 }
 
-fn failure(status: &ClusterUpgradeStatus) -> String {
+fn describe_failure(status: &ClusterUpgradeStatus) -> String {
     let failed = status.failed.as_ref();
-    failed.map(|it| format!("{}: {}", it.machine, it.reason)).unwrap_or_default()
+    failed.map(|failure| format!("{}: {}", failure.machine, failure.reason)).unwrap_or_default()
 }
 
 /// Computes the current status. `reasons` describes what blocks progress.
 pub(super) fn report(
-    course: &Rollout<'_>,
+    rollout: &Rollout<'_>,
     mut status: ClusterUpgradeStatus,
     mut reasons: Vec<String>,
 ) -> ClusterUpgradeStatus {
-    let generation = course.generation;
-    let all = || course.line.iter().map(|it| it.member);
-    let updated =
-        all().filter(|it| it.place(course.wanted, generation) == MachinePhase::UpToDate).count();
-    status.machines = i32::try_from(course.line.len()).unwrap_or(i32::MAX);
+    // During a rollback, `updated` still counts the machines that run the requested version.
+    let phases = rollout
+        .machines
+        .iter()
+        .map(|machine| machine.member.compute_phase(rollout.requested, rollout.generation));
+    let updated = phases.filter(|phase| *phase == MachinePhase::UpToDate).count();
+    status.machines = i32::try_from(rollout.machines.len()).unwrap_or(i32::MAX);
     status.updated = i32::try_from(updated).unwrap_or(i32::MAX);
 
-    let only_staged = !course.is_rollback && !course.upgrade.spec.applies();
-    let is_open = |it: &UpgradingMachine<'_>| {
-        let is_ready = only_staged && it.place == MachinePhase::Staged;
-        let moves = it.place == MachinePhase::Booting || it.member.cordon == Cordon::Ours;
-        moves || (it.is_due && it.member.serves && !is_ready)
-    };
-    let mut open: Vec<&UpgradingMachine<'_>> =
-        course.line.iter().filter(|it| is_open(it)).collect();
-    open.sort_by_key(|it| it.member.name);
-    reasons.extend(open.iter().filter_map(|it| describe_step(it)));
+    let mut unfinished: Vec<&UpgradingMachine<'_>> =
+        rollout.machines.iter().filter(|machine| is_unfinished(rollout, machine)).collect();
+    unfinished.sort_by_key(|machine| machine.member.name);
+    reasons.extend(unfinished.iter().filter_map(|machine| describe_step(machine)));
     reasons.truncate(MAX_REASONS);
     status.waits_for = reasons;
 
-    let is_over = open.is_empty() && !course.lacks_image;
-    let (has_failed, failure) = (status.failed.is_some(), failure(&status));
-    let reason = match (has_failed, is_over) {
-        (false, false) if course.lacks_image => "ImageMissing",
+    let is_over = unfinished.is_empty() && !rollout.lacks_image;
+    let has_failed = status.failed.is_some();
+    let failure = describe_failure(&status);
+    let reason = Reason::without_message(match (has_failed, is_over) {
+        (false, false) if rollout.lacks_image => "ImageMissing",
         (false, false) => "Upgrading",
         (false, true) => "Complete",
         (true, false) => "Returning",
         (true, true) => "Returned",
-    };
-    set(&mut status, PROGRESSING, !is_over, (reason, ""), course.now);
+    });
+    set_condition(&mut status, PROGRESSING, !is_over, reason, rollout.now);
     let is_done = is_true(&status, DONE) || (is_over && !has_failed);
-    set(&mut status, DONE, is_done, (reason, ""), course.now);
-    set(&mut status, FAILED, has_failed, (reason, &failure), course.now);
+    set_condition(&mut status, DONE, is_done, reason, rollout.now);
+    set_condition(
+        &mut status,
+        FAILED,
+        has_failed,
+        Reason { message: &failure, ..reason },
+        rollout.now,
+    );
     status
 }
 
+/// Whether the rollout has to wait for a machine.
+fn is_unfinished(rollout: &Rollout<'_>, machine: &UpgradingMachine<'_>) -> bool {
+    let only_stages = !rollout.is_rollback && !rollout.upgrade.spec.applies();
+    let stays_staged = only_stages && machine.phase == MachinePhase::Staged;
+    let is_disrupted =
+        machine.phase == MachinePhase::Booting || machine.member.cordon == Cordon::Ours;
+    is_disrupted || (machine.is_due && machine.member.serves && !stays_staged)
+}
+
 /// Describes a machine's current upgrade step.
-fn describe_step(it: &UpgradingMachine<'_>) -> Option<String> {
-    let version = &it.goal?.version;
-    let (name, message) = (it.member.name, it.member.status.map(|status| &status.message));
-    Some(match it.place {
+fn describe_step(machine: &UpgradingMachine<'_>) -> Option<String> {
+    let version = &machine.target?.version;
+    let name = machine.member.name;
+    Some(match machine.phase {
         MachinePhase::Fetching => format!("{name} gets {version}"),
         MachinePhase::Booting => format!("{name} boots {version}"),
-        MachinePhase::Staged if it.member.cordon == Cordon::Ours => format!("pods leave {name}"),
+        MachinePhase::Staged if machine.member.cordon == Cordon::Ours => {
+            format!("pods leave {name}")
+        }
         MachinePhase::FellBack => {
-            let detail = &format!(
-                "{version} ({}): update the ClusterUpgrade to retry",
-                message.map_or("", String::as_str)
-            );
+            let message = machine.member.status.map_or("", |status| &status.message);
+            let detail = &format!("{version} ({message}): update the ClusterUpgrade to retry");
             UpgradeWait::FellBack { machine: name, detail }.to_string()
         }
         MachinePhase::Idle
@@ -115,26 +142,29 @@ fn describe_step(it: &UpgradingMachine<'_>) -> Option<String> {
 
 /// Whether the condition of type `kind` is true.
 pub(super) fn is_true(status: &ClusterUpgradeStatus, kind: &str) -> bool {
-    status.conditions.iter().any(|it| it.type_ == kind && it.status == "True")
+    status.conditions.iter().any(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-fn set(
+fn set_condition(
     status: &mut ClusterUpgradeStatus,
     kind: &str,
     holds: bool,
-    (reason, message): (&str, &str),
+    reason: Reason<'_>,
     now: Now,
 ) {
     let value = if holds { "True" } else { "False" };
-    let known = status.conditions.iter().position(|it| it.type_ == kind);
-    let known = known.map(|place| status.conditions.remove(place));
-    let since = known.filter(|it| it.status == value).map(|it| it.last_transition_time.0);
+    let index = status.conditions.iter().position(|condition| condition.type_ == kind);
+    let previous = index.map(|index| status.conditions.remove(index));
+    let since = match previous {
+        Some(previous) if previous.status == value => previous.last_transition_time,
+        Some(_) | None => Time(now.wall),
+    };
     status.conditions.push(Condition {
         type_: kind.to_owned(),
         status: value.to_owned(),
-        reason: reason.to_owned(),
-        message: message.to_owned(),
-        last_transition_time: Time(since.unwrap_or(now.wall)),
+        reason: reason.code.to_owned(),
+        message: reason.message.to_owned(),
+        last_transition_time: since,
         observed_generation: Some(status.observed_generation),
     });
 }
