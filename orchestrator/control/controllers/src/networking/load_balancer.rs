@@ -56,9 +56,10 @@ fn allocated_to<'a>(
     cache: &'a Cache,
     service: Option<&'a ObjectKey>,
 ) -> impl Iterator<Item = (&'a Arc<ObjectKey>, &'a Arc<Announcement>)> {
-    let wanted = service.map(|key| (&key.namespace, &key.name));
-    cache.all::<Announcement>().filter(move |(_, given)| {
-        given.spec.service.as_ref().map(|it| (&it.namespace, &it.name)) == wanted
+    let service_name = service.map(|key| (&key.namespace, &key.name));
+    cache.all::<Announcement>().filter(move |(_, announcement)| {
+        announcement.spec.service.as_ref().map(|holder| (&holder.namespace, &holder.name))
+            == service_name
     })
 }
 
@@ -68,8 +69,8 @@ fn keys<T: Typed + 'static>(cache: &Cache) -> Vec<ObjectKey> {
 
 /// Whether a pool was created or deleted, or changed its spec or its hold (a block on announcements after a backup restore).
 fn pool_changed(change: &Change) -> bool {
-    change.before::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
-        != change.after::<AddressPool>().map(|it| (&it.spec, is_on_hold(it)))
+    change.before::<AddressPool>().map(|pool| (&pool.spec, is_on_hold(pool)))
+        != change.after::<AddressPool>().map(|pool| (&pool.spec, is_on_hold(pool)))
 }
 
 /// Whether the pool is on hold after a backup restore, which keeps all nodes from announcing its addresses.

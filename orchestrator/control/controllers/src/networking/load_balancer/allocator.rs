@@ -36,134 +36,159 @@ impl Controller for AddressAllocator {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let services = |which: &dyn Fn(&ObjectKey, &Service) -> bool| {
-            let all =
-                cache.all::<Service>().filter(|(key, it)| is_load_balancer(it) && which(key, it));
-            all.map(|(key, _)| (**key).clone()).chain([api()]).collect::<Vec<_>>()
-        };
         let mut keys = Vec::new();
-        let may_hold_address = |service: &Service| {
-            is_load_balancer(service)
-                || status_addresses(service).next().is_some()
-                || annotation(&service.metadata, PUBLISHED).is_some()
-        };
         if change.sides_of::<Service>().any(|service| may_hold_address(service)) {
             keys.push((*change.key).clone());
         }
-        let holder = |given: &Announcement| given.spec.service.as_ref().map_or_else(api, key_of);
-        keys.extend(change.sides_of::<Announcement>().map(|given| holder(given)));
-        let of_slices = change
+        let holders =
+            change.sides_of::<Announcement>().map(|announcement| &announcement.spec.service);
+        keys.extend(holders.map(|holder| holder.as_ref().map_or_else(api_key, key_of)));
+        let slice_owners = change
             .sides()
             .filter_map(|side| side.metadata.labels.get(SERVICE_NAME))
             .map(|name| ObjectKey::new(Service::RESOURCE, &change.key.namespace, name));
-        keys.extend(of_slices.filter(|key| {
+        keys.extend(slice_owners.filter(|key| {
             cache.get::<Service>(key).is_some_and(|service| super::announcers::is_local(service))
         }));
         if pool_changed(change) {
-            keys.extend(services(&|_, _| true));
-        } else if frees(change) || affects_sharing(change) {
-            keys.extend(services(&|_, service| {
-                condition(service).is_some() || is_sharing(service)
+            keys.extend(select_keys(cache, &|_, _| true));
+        } else if may_free_address(change) || affects_sharing(change) {
+            keys.extend(select_keys(cache, &|_, service| {
+                find_failure_condition(service).is_some() || is_sharing(service)
             }));
         } else if let (Some(before), Some(after)) = (change.before::<Namespace>(), &change.after)
             && before.metadata.labels.as_ref() != Some(&*after.metadata.labels)
         {
-            keys.extend(services(&|key, _| key.namespace == change.key.name));
+            keys.extend(select_keys(cache, &|key, _| key.namespace == change.key.name));
         }
         keys
     }
 
     /// Serializes all keys, because they allocate from the same pools.
     fn family(&self, _: &Cache, _: &ObjectKey) -> ObjectKey {
-        api()
+        api_key()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        if *key == api() {
-            return Plan::of(for_api(cache));
+        if *key == api_key() {
+            return Plan::of(plan_api_addresses(cache));
         }
         let service = cache.get_with_object::<Service>(key);
         let uid = service.map(|(object, _)| object.uid());
-        let is_own = |it: &Announcement| it.spec.service.as_ref().map(|it| &*it.uid) == uid;
-        let own = allocated_to(cache, Some(key)).filter(|(_, given)| is_own(given));
-        let held: Vec<IpAddr> = own.filter_map(|(_, given)| given.address()).collect();
-        let mut kept = Vec::new();
-        if let Some((object, service)) = service {
-            let want = want(cache, object, service, &held);
-            if !want.new.is_empty() {
-                let (namespace, name) = (key.namespace.clone(), key.name.clone());
-                let holder = AnnouncedService { namespace, name, uid: object.uid().to_owned() };
-                let give = |address: &IpAddr| allocate(cache, *address, Some(holder.clone()));
-                return Plan::of(want.new.iter().filter_map(give).collect());
-            }
-            if let Some(plan) = publish_status(object, service, (&held, &want), now) {
-                return plan;
-            }
-            kept = want.kept;
+        // An Announcement with another UID belongs to a deleted Service of the same name.
+        let held: Vec<IpAddr> = allocated_to(cache, Some(key))
+            .filter(|(_, announcement)| {
+                announcement.spec.service.as_ref().map(|holder| &*holder.uid) == uid
+            })
+            .filter_map(|(_, announcement)| announcement.address())
+            .collect();
+        let Some((object, service)) = service else {
+            return Plan::of(release(cache, Some(key), &[]));
+        };
+        let desired = choose_addresses(cache, object, service, &held);
+        if !desired.new.is_empty() {
+            let holder = AnnouncedService {
+                namespace: key.namespace.clone(),
+                name: key.name.clone(),
+                uid: object.uid().to_owned(),
+            };
+            let steps = desired
+                .new
+                .iter()
+                .filter_map(|address| allocate(cache, *address, Some(holder.clone())));
+            return Plan::of(steps.collect());
         }
-        Plan::of(release(cache, Some(key), &kept))
+        if let Some(plan) = publish_status(object, service, &held, &desired, now) {
+            return plan;
+        }
+        Plan::of(release(cache, Some(key), &desired.kept))
     }
+}
+
+/// Returns the keys of the LoadBalancer Services that `is_selected` accepts, and the API server's key.
+fn select_keys(
+    cache: &Cache,
+    is_selected: &dyn Fn(&ObjectKey, &Service) -> bool,
+) -> Vec<ObjectKey> {
+    let services = cache
+        .all::<Service>()
+        .filter(|(key, service)| is_load_balancer(service) && is_selected(key, service));
+    services.map(|(key, _)| (**key).clone()).chain([api_key()]).collect()
+}
+
+fn may_hold_address(service: &Service) -> bool {
+    is_load_balancer(service)
+        || status_addresses(service).next().is_some()
+        || annotation(&service.metadata, PUBLISHED).is_some()
 }
 
 /// The desired addresses of a Service.
 #[derive(Default)]
 struct DesiredAddresses {
     /// Whether this controller manages the Service's status addresses.
-    is_ours: bool,
+    is_managed: bool,
+    /// The addresses to publish, which need no new Announcement.
     kept: Vec<IpAddr>,
+    /// The addresses to allocate.
     new: Vec<IpAddr>,
-    lack: Option<AllocationFailure>,
+    failure: Option<AllocationFailure>,
 }
 
-fn want(cache: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> DesiredAddresses {
-    let Some(wish) = AddressRequest::of(cache, object, service) else {
+/// Chooses a Service's addresses, given those for which it already holds an Announcement.
+fn choose_addresses(
+    cache: &Cache,
+    object: &Object,
+    service: &Service,
+    held: &[IpAddr],
+) -> DesiredAddresses {
+    let Some(request) = AddressRequest::of(cache, object, service) else {
         return DesiredAddresses::default();
     };
-    let is_of_pools =
-        |address: IpAddr| held.contains(&address) || pool_of(cache, address).is_some();
-    let is_served_by_others = !is_sharing(service)
-        && status_addresses(service).any(|address| !address.is_some_and(is_of_pools));
-    if !wish.is_explicit && (is_served_by_others || (held.is_empty() && !wish.is_for_pools(cache)))
+    let is_pooled = |address: IpAddr| held.contains(&address) || pool_of(cache, address).is_some();
+    let has_foreign_address = !is_sharing(service)
+        && status_addresses(service).any(|address| !address.is_some_and(is_pooled));
+    if !request.is_explicit
+        && (has_foreign_address || (held.is_empty() && !request.is_for_pools(cache)))
     {
         return DesiredAddresses::default();
     }
-    if let Some(pool) = wish
-        .find_node_pool(cache)
-        .filter(|_| !held.iter().any(|address| wish.keeps(cache, *address)))
+    let mut desired = DesiredAddresses { is_managed: true, ..DesiredAddresses::default() };
+    if let Some(pool) = request.find_node_pool(cache)
+        && !held.iter().any(|address| request.keeps(cache, *address))
     {
-        let chosen =
-            sharing::choose_node_addresses(cache, (&object.key, service), pool, &wish.families);
-        return DesiredAddresses {
-            is_ours: true,
-            lack: chosen.clone().err(),
-            kept: chosen.unwrap_or_default(),
-            new: Vec::new(),
-        };
+        match sharing::choose_node_addresses(cache, (&object.key, service), pool, &request.families)
+        {
+            Ok(addresses) => desired.kept = addresses,
+            Err(failure) => desired.failure = Some(failure),
+        }
+        return desired;
     }
-    let senseless = wish.invalid_entry().map(|text| AllocationFailure {
+    let invalid_request = request.invalid_entry().map(|text| AllocationFailure {
         reason: NOT_AVAILABLE,
         message: format!("requested address {text:.64} is invalid: specify at most one IP address for each of the Service's ipFamilies"),
     });
-    let (mut want, mut lacks) =
-        (DesiredAddresses { is_ours: true, ..DesiredAddresses::default() }, Vec::new());
-    for family in &wish.families {
-        let is_kept = |it: &&IpAddr| Family::of(**it) == *family && wish.keeps(cache, **it);
+    let mut failures = Vec::new();
+    for family in &request.families {
+        let is_kept =
+            |address: &&IpAddr| Family::of(**address) == *family && request.keeps(cache, **address);
         match held.iter().find(is_kept) {
-            Some(address) => want.kept.push(*address),
-            None if senseless.is_some() => {}
-            None => match pools::choose(cache, &object.key, &wish, *family) {
+            Some(address) => desired.kept.push(*address),
+            None if invalid_request.is_some() => {}
+            None => match pools::choose(cache, &object.key, &request, *family) {
                 Ok(address) if cache.object(&Announcement::key(address)).is_some() => {
-                    want.kept.push(address);
+                    desired.kept.push(address);
                 }
-                Ok(address) => want.new.push(address),
-                Err(lack) => lacks.push(lack),
+                Ok(address) => desired.new.push(address),
+                Err(failure) => failures.push(failure),
             },
         }
     }
-    let matters =
-        |it: &AllocationFailure| it.reason != NO_POOL || wish.needs_all || want.kept.is_empty();
-    want.lack = senseless.or(lacks.into_iter().find(matters));
-    want
+    // An optional IP family may lack a pool, if the Service has an address of the other.
+    let is_reported = |failure: &AllocationFailure| {
+        failure.reason != NO_POOL || request.needs_all || desired.kept.is_empty()
+    };
+    desired.failure = invalid_request.or(failures.into_iter().find(is_reported));
+    desired
 }
 
 /// Returns a plan that publishes the allocation in the Service's status, if the status is out of date. While another controller keeps
@@ -171,62 +196,44 @@ fn want(cache: &Cache, object: &Object, service: &Service, held: &[IpAddr]) -> D
 fn publish_status(
     object: &Object,
     service: &Service,
-    (held, want): (&[IpAddr], &DesiredAddresses),
+    held: &[IpAddr],
+    desired: &DesiredAddresses,
     now: Now,
 ) -> Option<Plan> {
     let before = service.status.clone().unwrap_or_default();
-    let mut ingress = before.load_balancer.clone().and_then(|it| it.ingress).unwrap_or_default();
-    let old = ingress.clone();
-    let is_held = |ip: &String| ip.parse::<IpAddr>().is_ok_and(|it| held.contains(&it));
-    ingress.retain(|entry| {
-        !want.is_ours && !is_sharing(service) && !entry.ip.as_ref().is_some_and(is_held)
-    });
-    ingress.extend(want.kept.iter().map(|address| LoadBalancerIngress {
-        ip: Some(address.to_string()),
-        ip_mode: Some("VIP".to_owned()),
-        ..LoadBalancerIngress::default()
-    }));
-    let told = condition(service).map(|it| (&*it.reason, &*it.message));
-    let shares = want.kept.iter().any(|address| !held.contains(address));
+    let old_ingress =
+        before.load_balancer.clone().and_then(|status| status.ingress).unwrap_or_default();
+    let ingress = update_ingress(old_ingress.clone(), service, held, desired);
+    let is_ingress_changed = ingress != old_ingress;
+    let reported_failure =
+        find_failure_condition(service).map(|condition| (&*condition.reason, &*condition.message));
+    let shares_address = desired.kept.iter().any(|address| !held.contains(address));
     let recorded = annotation(&service.metadata, PUBLISHED);
-    if ingress == old
-        && (want.is_ours || recorded.is_none())
-        && shares == is_sharing(service)
-        && told == want.lack.as_ref().map(|it| (it.reason, &*it.message))
+    if !is_ingress_changed
+        && (desired.is_managed || recorded.is_none())
+        && shares_address == is_sharing(service)
+        && reported_failure
+            == desired.failure.as_ref().map(|failure| (failure.reason, &*failure.message))
     {
         return None;
     }
+
     let last = recorded.and_then(|text| Publication::parse(text, now.wall));
-    let publication = want.is_ours.then(|| {
-        // A change of the conditions alone is no rewrite.
-        Publication::after(last.as_ref().filter(|_| ingress != old), &want.kept, now.wall)
-    });
+    // A change of the conditions alone is no rewrite.
+    let rewritten = if is_ingress_changed { last.as_ref() } else { None };
+    let publication =
+        desired.is_managed.then(|| Publication::after(rewritten, &desired.kept, now.wall));
     let is_contested = publication.as_ref().is_some_and(Publication::is_contested);
-    if let Some(delay) = last.filter(|_| is_contested).and_then(|last| last.backoff(now.wall)) {
+    if is_contested && let Some(delay) = last.and_then(|last| last.backoff(now.wall)) {
         return Some(Plan::wait(delay));
     }
+
     let mut conditions = before.conditions.clone().unwrap_or_default();
-    conditions.retain(|it| it.type_ != ADDRESS_ASSIGNED && it.type_ != SHARED);
-    conditions.extend(shares.then(|| Condition {
-        type_: SHARED.to_owned(),
-        status: "True".to_owned(),
-        reason: "Shared".to_owned(),
-        message: "other Services may use other ports of the address".to_owned(),
-        last_transition_time: Time(now.wall),
-        observed_generation: None,
-    }));
-    conditions.extend(want.lack.iter().map(|lack| Condition {
-        type_: ADDRESS_ASSIGNED.to_owned(),
-        status: "False".to_owned(),
-        reason: lack.reason.to_owned(),
-        message: lack.message.clone(),
-        last_transition_time: Time(now.wall),
-        observed_generation: None,
-    }));
+    update_conditions(&mut conditions, shares_address, desired.failure.as_ref(), now);
     let after = ServiceStatus {
-        conditions: Some(conditions).filter(|it| !it.is_empty()),
+        conditions: (!conditions.is_empty()).then_some(conditions),
         load_balancer: Some(LoadBalancerStatus {
-            ingress: Some(ingress).filter(|it| !it.is_empty()),
+            ingress: (!ingress.is_empty()).then_some(ingress),
         }),
     };
     let record = publication.and_then(|publication| serde_json::to_string(&publication).ok());
@@ -237,18 +244,67 @@ fn publish_status(
         Some(json!({PUBLISHED: record})),
     );
     let mut plan = Plan::nothing();
-    plan.push_with_event(step, describe_allocation(object, want, is_contested));
+    plan.push_with_event(step, describe_allocation(object, desired, is_contested));
     Some(plan)
+}
+
+/// Returns the new `status.loadBalancer.ingress`. A Service that another controller manages keeps that controller's entries.
+fn update_ingress(
+    mut ingress: Vec<LoadBalancerIngress>,
+    service: &Service,
+    held: &[IpAddr],
+    desired: &DesiredAddresses,
+) -> Vec<LoadBalancerIngress> {
+    let is_held = |ip: &String| ip.parse::<IpAddr>().is_ok_and(|address| held.contains(&address));
+    ingress.retain(|entry| {
+        !desired.is_managed && !is_sharing(service) && !entry.ip.as_ref().is_some_and(is_held)
+    });
+    ingress.extend(desired.kept.iter().map(|address| LoadBalancerIngress {
+        ip: Some(address.to_string()),
+        ip_mode: Some("VIP".to_owned()),
+        ..LoadBalancerIngress::default()
+    }));
+    ingress
+}
+
+/// Replaces the Service conditions that this controller owns.
+fn update_conditions(
+    conditions: &mut Vec<Condition>,
+    shares_address: bool,
+    failure: Option<&AllocationFailure>,
+    now: Now,
+) {
+    conditions.retain(|condition| condition.type_ != ADDRESS_ASSIGNED && condition.type_ != SHARED);
+    if shares_address {
+        conditions.push(Condition {
+            type_: SHARED.to_owned(),
+            status: "True".to_owned(),
+            reason: "Shared".to_owned(),
+            message: "other Services may use other ports of the address".to_owned(),
+            last_transition_time: Time(now.wall),
+            observed_generation: None,
+        });
+    }
+    if let Some(failure) = failure {
+        conditions.push(Condition {
+            type_: ADDRESS_ASSIGNED.to_owned(),
+            status: "False".to_owned(),
+            reason: failure.reason.to_owned(),
+            message: failure.message.clone(),
+            last_transition_time: Time(now.wall),
+            observed_generation: None,
+        });
+    }
 }
 
 /// Returns the Event for a write of the Service's status.
 fn describe_allocation(
     object: &Object,
-    want: &DesiredAddresses,
+    desired: &DesiredAddresses,
     is_contested: bool,
 ) -> EventRecord {
-    let addresses = want.kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
-    let (severity, reason, message) = match &want.lack {
+    let addresses = desired.kept.iter().map(ToString::to_string).collect::<Vec<_>>().join(" and ");
+    let (severity, reason, message) = match &desired.failure {
         _ if is_contested => (
             Severity::Warning,
             "AddressConflict",
@@ -256,10 +312,10 @@ fn describe_allocation(
              one controller, or set onRequest on the AddressPools"
                 .to_owned(),
         ),
-        Some(lack) => (
+        Some(failure) => (
             Severity::Warning,
-            lack.reason,
-            format!("Failed to allocate an address: {}", lack.message),
+            failure.reason,
+            format!("Failed to allocate an address: {}", failure.message),
         ),
         None if addresses.is_empty() => (
             Severity::Normal,
@@ -271,15 +327,16 @@ fn describe_allocation(
     object.notice(COMPONENT, severity, reason, message)
 }
 
-fn for_api(cache: &Cache) -> Vec<Step> {
-    let wanted = cache.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
-    let wanted: Vec<IpAddr> = wanted.collect();
+/// Allocates the pools' `apiAddress` entries that are free, and releases the API server's other addresses.
+fn plan_api_addresses(cache: &Cache) -> Vec<Step> {
+    let desired = cache.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
+    let desired: Vec<IpAddr> = desired.collect();
     let is_free = |address: &&IpAddr| {
         cache.object(&Announcement::key(**address)).is_none()
-            && pools::of_nodes(cache).all(|it| it != **address)
+            && pools::list_node_addresses(cache).all(|node_address| node_address != **address)
     };
-    let new = wanted.iter().filter(is_free).filter_map(|address| allocate(cache, *address, None));
-    new.chain(release(cache, None, &wanted)).collect()
+    let new = desired.iter().filter(is_free).filter_map(|address| allocate(cache, *address, None));
+    new.chain(release(cache, None, &desired)).collect()
 }
 
 fn allocate(cache: &Cache, address: IpAddr, service: Option<AnnouncedService>) -> Option<Step> {
@@ -300,20 +357,25 @@ fn allocate(cache: &Cache, address: IpAddr, service: Option<AnnouncedService>) -
 
 /// Releases the addresses of a Service or the API server, except `kept`.
 fn release(cache: &Cache, service: Option<&ObjectKey>, kept: &[IpAddr]) -> Vec<Step> {
-    let is_kept = |given: &Announcement| given.address().is_some_and(|it| kept.contains(&it));
-    let surplus = allocated_to(cache, service).filter(|(_, given)| !is_kept(given));
-    let objects = surplus.filter_map(|(key, _)| cache.object(key)).filter(|it| !it.terminating());
+    let is_kept = |announcement: &Announcement| {
+        announcement.address().is_some_and(|address| kept.contains(&address))
+    };
+    let surplus = allocated_to(cache, service).filter(|(_, announcement)| !is_kept(announcement));
+    let objects =
+        surplus.filter_map(|(key, _)| cache.object(key)).filter(|object| !object.terminating());
     objects.map(|object| object.delete(Propagation::Background)).collect()
 }
 
 /// Whether a change may have freed an address.
-fn frees(change: &Change) -> bool {
-    let of_node = |node: &Node| node.status.as_ref().and_then(|it| it.addresses.clone());
-    let of_service = |service: &Service| status_addresses(service).collect::<Vec<_>>();
+fn may_free_address(change: &Change) -> bool {
+    let node_addresses =
+        |node: &Node| node.status.as_ref().and_then(|status| status.addresses.clone());
+    let service_addresses = |service: &Service| status_addresses(service).collect::<Vec<_>>();
     if let Some(node) = change.before::<Node>() {
-        of_node(node) != change.after::<Node>().and_then(|it| of_node(it))
+        node_addresses(node) != change.after::<Node>().and_then(|after| node_addresses(after))
     } else if let Some(service) = change.before::<Service>() {
-        let after = change.after::<Service>().map(|it| of_service(it)).unwrap_or_default();
+        let after =
+            change.after::<Service>().map(|after| service_addresses(after)).unwrap_or_default();
         status_addresses(service).any(|address| !after.contains(&address))
     } else {
         change.before::<Announcement>().is_some() && change.after.is_none()
@@ -322,8 +384,9 @@ fn frees(change: &Change) -> bool {
 
 /// Whether a change may alter the usable node addresses, or which Services can share an address.
 fn affects_sharing(change: &Change) -> bool {
-    let of_node = |node: &Arc<Node>| sharing::list_usable_addresses(node).collect::<Vec<_>>();
-    change.before().map(of_node) != change.after().map(of_node)
+    let usable_addresses =
+        |node: &Arc<Node>| sharing::list_usable_addresses(node).collect::<Vec<_>>();
+    change.before().map(usable_addresses) != change.after().map(usable_addresses)
         || change.before::<Node>().map(|node| &node.metadata.labels)
             != change.after::<Node>().map(|node| &node.metadata.labels)
         || change
@@ -331,11 +394,19 @@ fn affects_sharing(change: &Change) -> bool {
             .any(|service| is_sharing(service) || sharing::find_sharing_key(service).is_some())
 }
 
-fn condition(service: &Service) -> Option<&Condition> {
-    service.status.as_ref()?.conditions.iter().flatten().find(|it| it.type_ == ADDRESS_ASSIGNED)
+/// Returns the condition that is present only while an allocation fails.
+fn find_failure_condition(service: &Service) -> Option<&Condition> {
+    service
+        .status
+        .as_ref()?
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == ADDRESS_ASSIGNED)
 }
 
-fn api() -> ObjectKey {
+/// The key under which the API server's addresses are reconciled.
+fn api_key() -> ObjectKey {
     ObjectKey::new(AddressPool::RESOURCE, "", "")
 }
 

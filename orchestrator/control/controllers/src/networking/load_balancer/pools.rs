@@ -29,64 +29,86 @@ pub(super) const NO_POOL: &str = "NoPool";
 pub(super) const NOT_AVAILABLE: &str = "AddressNotAvailable";
 
 /// The addresses of all nodes.
-pub(super) fn of_nodes(cache: &Cache) -> impl Iterator<Item = IpAddr> {
+pub(super) fn list_node_addresses(cache: &Cache) -> impl Iterator<Item = IpAddr> {
     let statuses = cache.all::<Node>().flat_map(|(_, node)| &node.status);
     let addresses = statuses.flat_map(|status| status.addresses.iter().flatten());
-    addresses.filter_map(|it| it.address.parse().ok())
+    addresses.filter_map(|entry| entry.address.parse().ok())
 }
 
 /// Chooses an address of this IP family for the Service at `key`.
 pub(super) fn choose(
     cache: &Cache,
     key: &ObjectKey,
-    wish: &AddressRequest<'_>,
+    request: &AddressRequest<'_>,
     family: Family,
 ) -> Result<IpAddr, AllocationFailure> {
-    let lack = |reason, message| AllocationFailure { reason, message };
-    if let Some(address) = wish.address(family) {
-        let why = match pool_of(cache, address) {
-            None => "is not in any AddressPool".to_owned(),
-            Some((name, _)) if wish.pool.is_some_and(|it| it != name) => {
-                "is not in the requested AddressPool".to_owned()
-            }
-            Some((name, pool)) if !wish.is_selected_by(pool) => {
-                format!("is in the AddressPool {name}, which does not select this Service")
-            }
-            Some(_) if taken(cache, key).contains(&address) => "is in use".to_owned(),
-            Some(_) => return Ok(address),
-        };
-        return Err(lack(NOT_AVAILABLE, format!("{address} {why}")));
+    if let Some(address) = request.address(family) {
+        return check_requested_address(cache, key, request, address);
     }
-    let (pools, kind) = (wish.pools(cache, family), family.name());
-    let which = wish.pool.map(|name| format!(" named {name}")).unwrap_or_default();
+    let pools = request.pools(cache, family);
+    let family_name = family.name();
     if pools.is_empty() {
-        return Err(lack(
-            NO_POOL,
-            format!("no AddressPool{which} has {kind} addresses for this Service"),
-        ));
+        let named = request.pool.map(|name| format!(" named {name}")).unwrap_or_default();
+        return Err(AllocationFailure {
+            reason: NO_POOL,
+            message: format!("no AddressPool{named} has {family_name} addresses for this Service"),
+        });
     }
-    let spans = pools.iter().flat_map(|pool| pool.spec.spans());
-    let spans: Vec<AddressRange> =
-        spans.filter(|span| Family::of(span.first()) == family).collect();
+    let ranges = pools.iter().flat_map(|pool| pool.spec.spans());
+    let ranges: Vec<AddressRange> =
+        ranges.filter(|range| Family::of(range.first()) == family).collect();
+    find_free_address(cache, key, &ranges).ok_or_else(|| AllocationFailure {
+        reason: "PoolExhausted",
+        message: format!("all {family_name} addresses in this Service's pools are in use"),
+    })
+}
+
+/// Returns the address that the Service at `key` requests, if the Service may have it.
+fn check_requested_address(
+    cache: &Cache,
+    key: &ObjectKey,
+    request: &AddressRequest<'_>,
+    address: IpAddr,
+) -> Result<IpAddr, AllocationFailure> {
+    let message = match pool_of(cache, address) {
+        None => format!("{address} is not in any AddressPool"),
+        Some((name, _)) if request.pool.is_some_and(|requested| requested != name) => {
+            format!("{address} is not in the requested AddressPool")
+        }
+        Some((name, pool)) if !request.is_selected_by(pool) => {
+            format!("{address} is in the AddressPool {name}, which does not select this Service")
+        }
+        Some(_) if collect_taken_addresses(cache, key).contains(&address) => {
+            format!("{address} is in use")
+        }
+        Some(_) => return Ok(address),
+    };
+    Err(AllocationFailure { reason: NOT_AVAILABLE, message })
+}
+
+/// Finds the best address in `ranges` that is free for the Service at `key`. Addresses that other restored Services had are used last.
+fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) -> Option<IpAddr> {
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
-    let own = cache.get::<Service>(key);
+    let service = cache.get::<Service>(key);
     let partners = cache
         .all::<Service>()
         .map(|(_, other)| other)
-        .filter(|other| own.is_some_and(|own| can_share(own, other)));
-    let known = own.into_iter().chain(partners).flat_map(|it| status_addresses(it)).flatten();
-    let known = known.chain(own.into_iter().flat_map(|service| list_previous_addresses(service)));
-    let known = known.filter(|address| spans.iter().any(|span| span.contains(*address)));
-    let taken = taken(cache, key);
-    let wanted_back: BTreeSet<IpAddr> =
+        .filter(|other| service.is_some_and(|service| can_share(service, other)));
+    let published =
+        service.into_iter().chain(partners).flat_map(|service| status_addresses(service)).flatten();
+    let previous = service.into_iter().flat_map(|service| list_previous_addresses(service));
+    let preferred = published
+        .chain(previous)
+        .filter(|address| ranges.iter().any(|range| range.contains(*address)));
+
+    let taken = collect_taken_addresses(cache, key);
+    let held_before_restore: BTreeSet<IpAddr> =
         cache.all::<Service>().flat_map(|(_, service)| list_previous_addresses(service)).collect();
-    let list_pooled = || spans.iter().flat_map(|span| span.addresses());
-    let mut all = known
-        .chain(list_pooled().filter(|address| !wanted_back.contains(address)))
+    let list_pooled = || ranges.iter().flat_map(|range| range.addresses());
+    let mut candidates = preferred
+        .chain(list_pooled().filter(|address| !held_before_restore.contains(address)))
         .chain(list_pooled());
-    all.find(|address| !taken.contains(address)).ok_or_else(|| {
-        lack("PoolExhausted", format!("all {kind} addresses in this Service's pools are in use"))
-    })
+    candidates.find(|address| !taken.contains(address))
 }
 
 /// Returns the addresses that a restored Service had, at most one for each IP family.
@@ -104,25 +126,26 @@ fn list_previous_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
 }
 
 /// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service that `key` cannot share with.
-fn taken(cache: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
-    let own = cache.get::<Service>(key);
-    let is_partner = |other: &Service| own.is_some_and(|own| can_share(own, other));
+fn collect_taken_addresses(cache: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
+    let requester = cache.get::<Service>(key);
+    let is_partner = |other: &Service| requester.is_some_and(|service| can_share(service, other));
     // The holder's status decides, so that a Service keeps a shared address while the Announcement of a holder that has left is replaced.
-    let is_shared = |given: &Announcement| {
-        let holder =
-            given.spec.service.as_ref().and_then(|holder| cache.get::<Service>(&key_of(holder)));
+    let is_shared = |announcement: &Announcement| {
+        let holder = announcement.spec.service.as_ref();
+        let holder = holder.and_then(|holder| cache.get::<Service>(&key_of(holder)));
         holder.is_some_and(|holder| is_partner(holder))
-            || own.is_some_and(|own| {
-                is_sharing(own) && status_addresses(own).any(|address| address == given.address())
+            || requester.is_some_and(|service| {
+                is_sharing(service)
+                    && status_addresses(service).any(|address| address == announcement.address())
             })
     };
-    let given = cache
+    let allocated = cache
         .all::<Announcement>()
-        .filter(|(_, given)| !is_shared(given))
-        .filter_map(|(_, given)| given.address());
-    let kept = cache.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
+        .filter(|(_, announcement)| !is_shared(announcement))
+        .filter_map(|(_, announcement)| announcement.address());
+    let api_addresses = cache.all::<AddressPool>().filter_map(|(_, pool)| pool.spec.api_address);
     let others =
         cache.all::<Service>().filter(|(other, service)| ***other != *key && !is_partner(service));
-    let others = others.flat_map(|(_, service)| status_addresses(service)).flatten();
-    given.chain(kept).chain(of_nodes(cache)).chain(others).collect()
+    let published = others.flat_map(|(_, service)| status_addresses(service)).flatten();
+    allocated.chain(api_addresses).chain(list_node_addresses(cache)).chain(published).collect()
 }
