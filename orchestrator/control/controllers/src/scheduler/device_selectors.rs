@@ -50,13 +50,19 @@ pub(crate) struct SelectorCache(BTreeMap<Selectors, Results>);
 #[derive(Debug, Clone, Default)]
 pub(super) struct Results {
     is_in_flight: bool,
-    /// The cause of an aborted evaluation, and the time of the next attempt.
-    pub(super) aborted: Option<(String, Duration)>,
+    pub(super) aborted: Option<Abort>,
     slices: BTreeMap<SliceVersion, Matches>,
 }
 
+/// An evaluation that ended without results.
+#[derive(Debug, Clone)]
+pub(super) struct Abort {
+    pub(super) cause: String,
+    retry_at: Duration,
+}
+
 impl Results {
-    pub(super) fn of(&self, slice: &Object) -> Option<&Matches> {
+    pub(super) fn find_matches(&self, slice: &Object) -> Option<&Matches> {
         self.slices.get(&version(slice))
     }
 }
@@ -68,10 +74,13 @@ impl SelectorCache {
 
     pub(crate) fn record(&mut self, response: SelectorResponse, now: Duration) {
         let results = self.0.entry(response.selectors).or_default();
-        (results.is_in_flight, results.aborted) = (false, None);
+        results.is_in_flight = false;
+        results.aborted = None;
         match response.slices {
             Ok(slices) => results.slices.extend(slices),
-            Err(why) => results.aborted = Some((why, now.saturating_add(RETRY_DELAY))),
+            Err(cause) => {
+                results.aborted = Some(Abort { cause, retry_at: now.saturating_add(RETRY_DELAY) });
+            }
         }
     }
 }
@@ -92,27 +101,37 @@ pub(crate) fn requests(
             _ => None,
         })
         .collect();
-    let all = &mut cache.selectors.0;
-    if all.len() > CACHED_MAX {
-        all.retain(|selectors, it| it.is_in_flight || used.contains(selectors));
+    let cached = &mut cache.selectors.0;
+    if cached.len() > CACHED_MAX {
+        cached.retain(|selectors, results| results.is_in_flight || used.contains(selectors));
     }
-    let free = IN_FLIGHT_MAX.saturating_sub(all.values().filter(|it| it.is_in_flight).count());
+    let in_flight = cached.values().filter(|results| results.is_in_flight).count();
     // Selectors that were aborted go last, so that they cannot starve the others.
     let mut used: Vec<_> = used.iter().collect();
-    used.sort_by_key(|it| all.get(*it).and_then(|it| Some(it.aborted.as_ref()?.1)));
-    let request = |selectors: &Selectors| {
-        let results = all.entry(selectors.clone()).or_default();
-        if results.is_in_flight || results.aborted.as_ref().is_some_and(|(_, retry)| now < *retry) {
-            return None;
-        }
-        results.slices.retain(|version, _| slices.contains_key(version));
-        let missing = slices.iter().filter(|(version, _)| !results.slices.contains_key(*version));
-        let slices: Vec<_> =
-            missing.map(|(version, json)| (version.clone(), Arc::clone(json))).collect();
-        results.is_in_flight = !slices.is_empty();
-        results.is_in_flight.then(|| SelectorRequest { selectors: selectors.clone(), slices })
-    };
-    used.into_iter().filter_map(request).take(free).collect()
+    used.sort_by_key(|selectors| Some(cached.get(*selectors)?.aborted.as_ref()?.retry_at));
+    let requests = used.into_iter().filter_map(|selectors| {
+        let results = cached.entry(selectors.clone()).or_default();
+        start_evaluation(selectors, results, &slices, now)
+    });
+    requests.take(IN_FLIGHT_MAX.saturating_sub(in_flight)).collect()
+}
+
+/// Returns a request for the slices that have no result yet, unless an evaluation is in flight or was aborted recently.
+fn start_evaluation(
+    selectors: &Selectors,
+    results: &mut Results,
+    slices: &BTreeMap<SliceVersion, Arc<Value>>,
+    now: Duration,
+) -> Option<SelectorRequest> {
+    if results.is_in_flight || results.aborted.as_ref().is_some_and(|abort| now < abort.retry_at) {
+        return None;
+    }
+    results.slices.retain(|version, _| slices.contains_key(version));
+    let missing = slices.iter().filter(|(version, _)| !results.slices.contains_key(*version));
+    let slices: Vec<_> =
+        missing.map(|(version, json)| (version.clone(), Arc::clone(json))).collect();
+    results.is_in_flight = !slices.is_empty();
+    results.is_in_flight.then(|| SelectorRequest { selectors: selectors.clone(), slices })
 }
 
 fn version(slice: &Object) -> SliceVersion {

@@ -24,7 +24,7 @@ use crate::object::Object;
 use crate::plan::Plan;
 use crate::pod::{Pod, ResourceClaimUse, Spec};
 use crate::workloads::resource_claim::{
-    FINALIZER, RESERVATIONS_MAX, includes, json_of, reservation, reservations,
+    FINALIZER, RESERVATIONS_MAX, includes, json_of, references, reservation, reservations,
 };
 
 use allocator::{Alternative, Failure, Request};
@@ -64,23 +64,18 @@ impl<'a> AssumedClaims<'a> {
             });
         }
         plan.device_selectors = self.selectors.into_inner();
-        if plan
-            .device_selectors
-            .iter()
-            .filter_map(|it| cache.selectors.get(it))
-            .any(|it| it.aborted.is_some())
-        {
+        let mut results =
+            plan.device_selectors.iter().filter_map(|selectors| cache.selectors.get(selectors));
+        if results.any(|results| results.aborted.is_some()) {
             plan.wake(RETRY_DELAY);
         }
     }
 
     /// Removes an unschedulable pod from the `reservedFor` lists of its ResourceClaims.
     pub(super) fn unreserve(&mut self, cache: &'a Cache, pod: &Pod) {
-        for claim in
-            crate::workloads::resource_claim::references(pod).filter_map(|key| cache.object(&key))
-        {
+        for claim in references(pod).filter_map(|key| cache.object(&key)) {
             if includes(reservations(claim), pod) {
-                self.update(claim).reserved.retain(|it| it["uid"] != *pod.metadata.uid);
+                self.update(claim).reserved.retain(|consumer| consumer["uid"] != *pod.metadata.uid);
             }
         }
     }
@@ -88,7 +83,7 @@ impl<'a> AssumedClaims<'a> {
     fn allocation<'s>(&'s self, claim: &'s Object) -> &'s Value {
         self.updates
             .get(&*claim.key)
-            .map_or(&json_of(claim)["status"]["allocation"], |it| &it.allocation)
+            .map_or(&json_of(claim)["status"]["allocation"], |update| &update.allocation)
     }
 
     fn update(&mut self, claim: &'a Object) -> &mut ClaimUpdate<'a> {
@@ -97,6 +92,19 @@ impl<'a> AssumedClaims<'a> {
             ClaimUpdate { claim, allocation, reserved: reservations(claim).to_vec() }
         })
     }
+}
+
+/// A problem with a pod's ResourceClaims that rules out every node.
+#[derive(Debug, thiserror::Error)]
+enum ClaimError<'a> {
+    #[error("resourceclaimtemplate {0:?} not found")]
+    TemplateNotFound(&'a str),
+    #[error("resourceclaim {0:?} not found")]
+    NotFound(&'a str),
+    #[error("resourceclaim {0:?} is being deleted")]
+    Terminating(&'a str),
+    #[error("request {request}: device class {class} does not exist")]
+    DeviceClassNotFound { request: String, class: &'a str },
 }
 
 /// The ResourceClaims of a group of equivalent pods.
@@ -114,38 +122,43 @@ pub(super) struct Claims<'a> {
 impl<'a> Claims<'a> {
     pub(super) fn new(candidates: &Candidates<'a>, namespace: &str, spec: &Spec) -> Self {
         let mut claims = Self::default();
-        claims.obstacle =
-            spec.resource_claims.iter().find_map(|it| claims.add(candidates, namespace, it).err());
+        let added = spec
+            .resource_claims
+            .iter()
+            .try_for_each(|entry| claims.add(candidates, namespace, entry));
+        claims.obstacle = added.err().map(|error| error.to_string());
         claims
     }
 
-    fn add(
+    fn add<'e>(
         &mut self,
         candidates: &Candidates<'a>,
         namespace: &str,
-        entry: &ResourceClaimUse,
-    ) -> Result<(), String> {
+        entry: &'e ResourceClaimUse,
+    ) -> Result<(), ClaimError<'e>>
+    where
+        'a: 'e,
+    {
         let get = |resource, name: &str| {
             candidates.cache.object(&ObjectKey::new(resource, namespace, name))
         };
         let Some(name) = &entry.claim else {
             let template = entry.template.as_deref().unwrap_or_default();
             self.is_undecided.set(get(RESOURCE_CLAIM_TEMPLATES, template).is_some());
-            return Err(format!("resourceclaimtemplate {template:?} not found"));
+            return Err(ClaimError::TemplateNotFound(template));
         };
-        let claim = get(RESOURCE_CLAIMS, name)
-            .ok_or_else(|| format!("resourceclaim {name:?} not found"))?;
+        let claim = get(RESOURCE_CLAIMS, name).ok_or(ClaimError::NotFound(name))?;
         if claim.terminating() {
-            return Err(format!("resourceclaim {name:?} is being deleted"));
+            return Err(ClaimError::Terminating(name));
         }
-        if self.claims.iter().any(|it| it.key == claim.key) {
+        if self.claims.iter().any(|added| added.key == claim.key) {
             return Ok(());
         }
         self.claims.push(claim);
         if candidates.devices.allocation(claim).is_null() {
             for request in list_at(json_of(claim), &["spec", "devices", "requests"]) {
-                self.requests
-                    .push(Request { claim, alternatives: alternatives(candidates, request)? });
+                let alternatives = resolve_alternatives(candidates, request)?;
+                self.requests.push(Request { claim, alternatives });
             }
         }
         Ok(())
@@ -173,12 +186,12 @@ impl<'a> Claims<'a> {
 
     /// Allocates the claims for a node and reserves them for the pod. Returns false if a claim has no room for another pod.
     pub(super) fn reserve(&self, candidates: &mut Candidates<'a>, pod: &Pod, node: usize) -> bool {
-        let missing = self.claims.iter().filter(|claim| !includes(reservations(claim), pod));
+        let unreserved = self.claims.iter().filter(|claim| !includes(reservations(claim), pod));
         let is_full = |claim: &&Object| {
             let update = candidates.devices.updates.get(&*claim.key);
-            update.map_or(reservations(claim), |it| &it.reserved).len() >= RESERVATIONS_MAX
+            update.map_or(reservations(claim), |update| &update.reserved).len() >= RESERVATIONS_MAX
         };
-        if missing.clone().any(is_full) {
+        if unreserved.clone().any(is_full) {
             return false;
         }
         let Ok(allocations) = self.allocate(candidates, node) else { return false };
@@ -188,7 +201,9 @@ impl<'a> Claims<'a> {
             }
             candidates.devices.update(claim).allocation = allocation;
         }
-        missing.for_each(|claim| candidates.devices.update(claim).reserved.push(reservation(pod)));
+        for claim in unreserved {
+            candidates.devices.update(claim).reserved.push(reservation(pod));
+        }
         true
     }
 
@@ -199,55 +214,65 @@ impl<'a> Claims<'a> {
         node: usize,
     ) -> Result<Vec<(&'a Object, Value)>, Failure> {
         let unavailable = || Failure::Rejected("resourceclaim not available on the node".into());
-        let node = candidates.nodes[node]
-            .node_info
-            .node
-            .as_ref()
-            .filter(|_| self.obstacle.is_none())
-            .ok_or_else(unavailable)?;
+        if self.obstacle.is_some() {
+            return Err(unavailable());
+        }
+        let node = candidates.nodes[node].node_info.node.as_ref().ok_or_else(unavailable)?;
         let assumed = &candidates.devices;
         let mut selectors =
-            self.claims.iter().filter_map(|it| assumed.allocation(it).get("nodeSelector"));
-        if !selectors.all(|it| inventory::selects(it, node)) {
+            self.claims.iter().filter_map(|claim| assumed.allocation(claim).get("nodeSelector"));
+        if !selectors.all(|selector| inventory::selects(selector, node)) {
             return Err(unavailable());
         }
         let is_pending = |claim: &Object| assumed.allocation(claim).is_null();
-        let requests: Vec<_> = self.requests.iter().filter(|it| is_pending(it.claim)).collect();
+        let requests: Vec<_> =
+            self.requests.iter().filter(|request| is_pending(request.claim)).collect();
         let inventory = assumed.inventory.get_or_init(|| Inventory::new(candidates.cache));
         let picks = allocator::search(inventory, &requests, node, &|work| candidates.count(work))?;
-        let pending = self.claims.iter().filter(|it| is_pending(it));
-        Ok(pending.map(|claim| (*claim, allocator::allocation(claim, &picks, node))).collect())
+        let pending = self.claims.iter().filter(|claim| is_pending(claim));
+        Ok(pending
+            .map(|claim| (*claim, allocator::build_allocation(claim, &picks, node)))
+            .collect())
     }
 }
 
 /// Resolves a request's `exactly` or `firstAvailable`.
-fn alternatives<'a>(
+fn resolve_alternatives<'a>(
     candidates: &Candidates<'a>,
     request: &'a Value,
-) -> Result<Vec<Alternative<'a>>, String> {
-    let (cache, parent) = (candidates.cache, text(&request["name"]));
-    let subrequests = list_at(request, &["firstAvailable"]).iter();
-    let subrequests = subrequests.map(|it| (format!("{parent}/{}", text(&it["name"])), it));
-    let resolve = |(name, spec): (String, &'a Value)| {
-        let class = text(&spec["deviceClassName"]);
-        let missing = || format!("request {name}: device class {class} does not exist");
-        let class =
-            &json_of(cache.object(&ObjectKey::new(DEVICE_CLASSES, "", class)).ok_or_else(missing)?)
-                ["spec"];
-        let selectors = [class, spec].into_iter().flat_map(|it| list_at(it, &["selectors"]));
-        let selectors: Selectors =
-            selectors.map(|it| text(&it["cel"]["expression"]).to_owned()).collect();
-        let (selects_all, results) = (selectors.is_empty(), cache.selectors.get(&selectors));
-        candidates.devices.selectors.borrow_mut().extend((!selects_all).then_some(selectors));
-        Ok(Alternative { name, spec, class, selects_all, results })
+) -> Result<Vec<Alternative<'a>>, ClaimError<'a>> {
+    let request_name = text(&request["name"]);
+    let exact = request.get("exactly").map(|spec| (request_name.to_owned(), spec));
+    let subrequests = list_at(request, &["firstAvailable"])
+        .iter()
+        .map(|spec| (format!("{request_name}/{}", text(&spec["name"])), spec));
+    let alternatives = exact.into_iter().chain(subrequests);
+    alternatives.map(|(name, spec)| resolve_alternative(candidates, name, spec)).collect()
+}
+
+/// Looks up the DeviceClass and the selector results of an exact request or a subrequest, and records that its selectors are in use.
+fn resolve_alternative<'a>(
+    candidates: &Candidates<'a>,
+    name: String,
+    spec: &'a Value,
+) -> Result<Alternative<'a>, ClaimError<'a>> {
+    let cache = candidates.cache;
+    let class_name = text(&spec["deviceClassName"]);
+    let Some(class) = cache.object(&ObjectKey::new(DEVICE_CLASSES, "", class_name)) else {
+        return Err(ClaimError::DeviceClassNotFound { request: name, class: class_name });
     };
-    request
-        .get("exactly")
-        .map(|it| (parent.to_owned(), it))
+    let class = &json_of(class)["spec"];
+    let selectors: Selectors = [class, spec]
         .into_iter()
-        .chain(subrequests)
-        .map(resolve)
-        .collect()
+        .flat_map(|owner| list_at(owner, &["selectors"]))
+        .map(|selector| text(&selector["cel"]["expression"]).to_owned())
+        .collect();
+    let selects_all = selectors.is_empty();
+    let results = cache.selectors.get(&selectors);
+    if !selects_all {
+        candidates.devices.selectors.borrow_mut().insert(selectors);
+    }
+    Ok(Alternative { name, spec, class, selects_all, results })
 }
 
 fn text(value: &Value) -> &str {

@@ -7,7 +7,7 @@ use serde_json::{Value, json};
 use super::inventory::{Device, Inventory};
 use super::{capacity, text};
 use crate::object::Object;
-use crate::scheduler::device_selectors::Results;
+use crate::scheduler::device_selectors::{Abort, Results};
 use crate::scheduler::filter::Reason;
 use crate::workloads::resource_claim::json_of;
 
@@ -65,23 +65,29 @@ struct Search<'a> {
     attempts: usize,
 }
 
-/// Finds the first combination of devices that satisfies the requests, and reports the work done to `count`.
+/// Finds the first combination of devices that satisfies the requests, and reports the work done to `count_work`.
 pub(super) fn search<'a>(
     inventory: &'a Inventory<'a>,
     requests: &[&'a Request<'a>],
     node: &Node,
-    count: &dyn Fn(usize),
+    count_work: &dyn Fn(usize),
 ) -> Result<Vec<Pick<'a>>, Failure> {
     let mut search = Search { inventory, picks: Vec::new(), attempts: 0 };
-    let (devices, mut choices) = (inventory.devices_on(node), Vec::new());
+    let devices = inventory.devices_on(node);
+    let mut choices = Vec::new();
     for request in requests {
-        count(devices.len());
-        let all = request.alternatives.iter().map(|it| search.choice(request.claim, it, &devices));
-        choices.push(all.collect::<Result<Vec<_>, _>>()?);
+        count_work(devices.len());
+        let alternatives = request
+            .alternatives
+            .iter()
+            .map(|alternative| search.find_candidates(request.claim, alternative, &devices));
+        choices.push(alternatives.collect::<Result<Vec<_>, _>>()?);
     }
-    let is_possible = choices.iter().all(|all| all.iter().any(|it| it.devices.len() >= it.count));
+    let is_possible = choices
+        .iter()
+        .all(|alternatives| alternatives.iter().any(|choice| choice.devices.len() >= choice.count));
     let is_found = is_possible && search.satisfy(&choices);
-    count(search.attempts);
+    count_work(search.attempts);
     match (is_found, search.attempts < ATTEMPTS_MAX) {
         (true, _) => Ok(search.picks),
         (false, true) => Err(Failure::Rejected("cannot allocate all claims".into())),
@@ -92,16 +98,17 @@ pub(super) fn search<'a>(
 }
 
 impl<'a> Search<'a> {
-    fn choice(
+    /// Finds the devices of a node that could serve a request, regardless of the other requests.
+    fn find_candidates(
         &self,
         claim: &'a Object,
         request: &'a Alternative<'a>,
-        all: &[Device<'a>],
+        node_devices: &[Device<'a>],
     ) -> Result<Choice<'a>, Failure> {
         let mut devices = Vec::new();
-        for device in all {
+        for device in node_devices {
             if request.selects(device)?
-                && let Some(consumed) = capacity::consumption(device, request.spec)
+                && let Some(consumed) = capacity::compute_consumption(device, request.spec)
             {
                 let share = (device.json["allowMultipleAllocations"] == true).then_some(consumed);
                 devices.push(Pick { claim, request, device: *device, share });
@@ -109,17 +116,19 @@ impl<'a> Search<'a> {
         }
         let count = match text(&request.spec["allocationMode"]) {
             "All" => devices.len().max(1),
-            _ => request.spec["count"].as_u64().map_or(1, |it| it as usize),
+            _ => request.spec["count"].as_u64().map_or(1, |count| count as usize),
         };
-        devices.retain(|it| {
-            it.device.is_allocatable() && request.tolerates(&it.device) && self.is_available(it)
+        devices.retain(|pick| {
+            pick.device.is_allocatable()
+                && request.tolerates(&pick.device)
+                && self.is_available(pick)
         });
         Ok(Choice { devices, count })
     }
 
     fn satisfy(&mut self, requests: &[Vec<Choice<'a>>]) -> bool {
         let Some((alternatives, later)) = requests.split_first() else { return true };
-        alternatives.iter().any(|it| self.take(&it.devices, it.count, later))
+        alternatives.iter().any(|choice| self.take(&choice.devices, choice.count, later))
     }
 
     /// Takes `count` of the devices such that the later requests can be satisfied too. On failure the picks are unchanged.
@@ -142,43 +151,57 @@ impl<'a> Search<'a> {
         false
     }
 
+    /// Returns true if the device has room for the pick, given the existing allocations and the earlier picks.
     fn is_available(&self, pick: &Pick<'_>) -> bool {
+        let is_same_device = |other: &&Pick<'_>| other.device.id == pick.device.id;
+        // Admin access consumes nothing, but a claim cannot list a device twice.
         if pick.request.is_admin() {
             return !self
                 .picks
                 .iter()
-                .any(|it| it.device.id == pick.device.id && it.claim.key == pick.claim.key);
+                .filter(is_same_device)
+                .any(|other| other.claim.key == pick.claim.key);
         }
-        let picked = self.picks.iter().filter(|it| !it.request.is_admin());
-        let own = picked.clone().filter(|it| it.device.id == pick.device.id).map(|it| &it.share);
-        let uses: Vec<_> =
-            self.inventory.uses(&pick.device).iter().chain(own).chain([&pick.share]).collect();
-        let has_room = match uses.iter().map(|it| it.as_ref()).collect::<Option<Vec<_>>>() {
+        let consuming_picks = self.picks.iter().filter(|other| !other.request.is_admin());
+        let picked_uses = consuming_picks.clone().filter(is_same_device).map(|other| &other.share);
+        let uses: Vec<_> = self
+            .inventory
+            .uses(&pick.device)
+            .iter()
+            .chain(picked_uses)
+            .chain([&pick.share])
+            .collect();
+        let shares: Option<Vec<_>> = uses.iter().map(|share| share.as_ref()).collect();
+        let has_room = match shares {
             Some(shares) => capacity::shares_fit(&pick.device, &shares),
+            // An exclusive use must be the only one.
             None => uses.len() == 1,
         };
         has_room
             && capacity::counters_fit(&pick.device, |device| {
                 !self.inventory.uses(device).is_empty()
-                    || picked.clone().any(|it| it.device.id == device.id)
+                    || consuming_picks.clone().any(|other| other.device.id == device.id)
             })
     }
 
     fn meets_constraints(&self, pick: &Pick<'a>) -> bool {
-        let of_claim = self.picks.iter().filter(|it| it.claim.key == pick.claim.key);
-        if of_claim.clone().count() >= DEVICES_PER_CLAIM_MAX
+        let claim_picks = self.picks.iter().filter(|other| other.claim.key == pick.claim.key);
+        if claim_picks.clone().count() >= DEVICES_PER_CLAIM_MAX
             || self.picks.len() >= DEVICES_PER_POD_MAX
         {
             return false;
         }
         let constraints = list_at(json_of(pick.claim), &["spec", "devices", "constraints"]);
-        constraints.iter().filter(|it| pick.request.is_named_by(it)).all(|constraint| {
-            let matching = constraint.get("matchAttribute");
-            let name = text(matching.unwrap_or(&constraint["distinctAttribute"]));
-            let value = |it: &Pick<'a>| it.device.lookup(&it.device.json["attributes"], name);
-            let mut others = of_claim.clone().filter(|it| it.request.is_named_by(constraint));
-            value(pick).is_some()
-                && others.all(|it| (value(it) == value(pick)) == matching.is_some())
+        let mut applicable =
+            constraints.iter().filter(|constraint| pick.request.is_named_by(constraint));
+        applicable.all(|constraint| {
+            let match_attribute = constraint.get("matchAttribute");
+            let must_be_equal = match_attribute.is_some();
+            let name = text(match_attribute.unwrap_or(&constraint["distinctAttribute"]));
+            let Some(value) = pick.device.find_attribute(name) else { return false };
+            let mut others =
+                claim_picks.clone().filter(|other| other.request.is_named_by(constraint));
+            others.all(|other| (other.device.find_attribute(name) == Some(value)) == must_be_equal)
         })
     }
 }
@@ -193,10 +216,10 @@ impl Alternative<'_> {
             return Ok(true);
         }
         let results = self.results.ok_or(Failure::SelectorsPending)?;
-        match (results.of(device.slice), &results.aborted) {
+        match (results.find_matches(device.slice), &results.aborted) {
             (Some(Ok(indexes)), _) => Ok(indexes.contains(&device.index)),
-            (Some(Err(why)), _) | (None, Some((why, _))) => Err(Failure::Rejected(
-                format!("cannot evaluate the CEL selectors of request {}: {why:.200}", self.name)
+            (Some(Err(cause)), _) | (None, Some(Abort { cause, .. })) => Err(Failure::Rejected(
+                format!("cannot evaluate the CEL selectors of request {}: {cause:.200}", self.name)
                     .into(),
             )),
             (None, None) => Err(Failure::SelectorsPending),
@@ -204,15 +227,11 @@ impl Alternative<'_> {
     }
 
     fn tolerates(&self, device: &Device<'_>) -> bool {
-        let taints = list_at(device.json, &["taints"]).iter();
-        taints.filter(|it| matches!(text(&it["effect"]), "NoSchedule" | "NoExecute")).all(|taint| {
-            list_at(self.spec, &["tolerations"]).iter().any(|it| {
-                let covers = |field: &str| text(&it[field]).is_empty() || it[field] == taint[field];
-                covers("key")
-                    && covers("effect")
-                    && (it["operator"] == "Exists" || text(&it["value"]) == text(&taint["value"]))
-            })
-        })
+        let tolerations = list_at(self.spec, &["tolerations"]);
+        list_at(device.json, &["taints"])
+            .iter()
+            .filter(|taint| matches!(text(&taint["effect"]), "NoSchedule" | "NoExecute"))
+            .all(|taint| tolerations.iter().any(|toleration| matches_taint(toleration, taint)))
     }
 
     /// Returns true if a constraint or a configuration applies to this request.
@@ -221,37 +240,47 @@ impl Alternative<'_> {
         names.is_empty()
             || names
                 .iter()
-                .any(|it| *it == *self.name || it.as_str() == self.name.split('/').next())
+                .any(|name| *name == *self.name || name.as_str() == self.name.split('/').next())
     }
 }
 
+fn matches_taint(toleration: &Value, taint: &Value) -> bool {
+    let covers =
+        |field: &str| text(&toleration[field]).is_empty() || toleration[field] == taint[field];
+    covers("key")
+        && covers("effect")
+        && (toleration["operator"] == "Exists"
+            || text(&toleration["value"]) == text(&taint["value"]))
+}
+
 /// Builds a claim's `status.allocation`.
-pub(super) fn allocation(claim: &Object, picks: &[Pick<'_>], node: &Node) -> Value {
-    let picks: Vec<_> = picks.iter().filter(|it| it.claim.key == claim.key).collect();
-    let mut requests: Vec<_> = picks.iter().map(|it| it.request).collect();
+pub(super) fn build_allocation(claim: &Object, picks: &[Pick<'_>], node: &Node) -> Value {
+    let picks: Vec<_> = picks.iter().filter(|pick| pick.claim.key == claim.key).collect();
+    let mut requests: Vec<_> = picks.iter().map(|pick| pick.request).collect();
     requests.dedup_by(|first, second| first.name == second.name);
     let mut config = Vec::new();
     for request in &requests {
         let entries = list_at(request.class, &["config"]).iter();
         config.extend(entries.map(
-            |it| json!({"source": "FromClass", "requests": [request.name], "opaque": it["opaque"]}),
+            |entry| json!({"source": "FromClass", "requests": [request.name], "opaque": entry["opaque"]}),
         ));
     }
     for entry in list_at(json_of(claim), &["spec", "devices", "config"]) {
-        if requests.iter().any(|it| it.is_named_by(entry)) {
+        if requests.iter().any(|request| request.is_named_by(entry)) {
             config.push(json!({"source": "FromClaim", "requests": list_at(entry, &["requests"]), "opaque": entry["opaque"]}));
         }
     }
     let results: Vec<_> =
-        picks.iter().enumerate().map(|(index, pick)| result(index, pick)).collect();
+        picks.iter().enumerate().map(|(index, pick)| build_result(index, pick)).collect();
     let mut allocation = json!({"devices": {"results": results, "config": config}});
-    if let Some(term) = node_selector_term(&picks, node) {
+    if let Some(term) = build_node_selector_term(&picks, node) {
         allocation["nodeSelector"] = json!({"nodeSelectorTerms": [term]});
     }
     allocation
 }
 
-fn result(index: usize, pick: &Pick<'_>) -> Value {
+/// Builds one entry of `status.allocation.devices.results`.
+fn build_result(index: usize, pick: &Pick<'_>) -> Value {
     let [driver, pool, device] = pick.device.id;
     let mut result =
         json!({"request": pick.request.name, "driver": driver, "pool": pool, "device": device});
@@ -270,23 +299,24 @@ fn result(index: usize, pick: &Pick<'_>) -> Value {
 }
 
 /// Returns the node selector term for the nodes that can reach all devices, or `None` if every node can.
-fn node_selector_term(picks: &[&Pick<'_>], node: &Node) -> Option<Value> {
-    if picks.iter().any(|it| {
-        it.device.json["bindsToNode"] == true
-            || !text(&it.device.node_scope()["nodeName"]).is_empty()
-    }) {
+fn build_node_selector_term(picks: &[&Pick<'_>], node: &Node) -> Option<Value> {
+    if picks.iter().any(|pick| pick.device.is_node_local()) {
         return Some(
             json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [node.metadata.name]}]}),
         );
     }
     // The API allows only one term in the selector of a device.
-    let terms = picks
+    let mut terms: Vec<_> = picks
         .iter()
-        .flat_map(|it| list_at(it.device.node_scope(), &["nodeSelector", "nodeSelectorTerms"]));
-    let mut terms: Vec<_> = terms.collect();
+        .flat_map(|pick| list_at(pick.device.node_scope(), &["nodeSelector", "nodeSelectorTerms"]))
+        .collect();
     terms.dedup();
-    let all = |field: &str| terms.iter().flat_map(|it| list_at(it, &[field])).collect::<Vec<_>>();
-    (!terms.is_empty()).then(
-        || json!({"matchExpressions": all("matchExpressions"), "matchFields": all("matchFields")}),
+    if terms.is_empty() {
+        return None;
+    }
+    let merge =
+        |field: &str| terms.iter().flat_map(|term| list_at(term, &[field])).collect::<Vec<_>>();
+    Some(
+        json!({"matchExpressions": merge("matchExpressions"), "matchFields": merge("matchFields")}),
     )
 }

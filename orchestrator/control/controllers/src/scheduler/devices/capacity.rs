@@ -9,15 +9,19 @@ use super::entries;
 use super::inventory::{self, Device};
 
 /// Returns the capacity that a request would consume of a shareable device, or `None` if the device cannot satisfy it even when unused.
-pub(super) fn consumption(device: &Device<'_>, request: &Value) -> Option<Value> {
-    let (offered, wanted) = (&device.json["capacity"], &request["capacity"]["requests"]);
-    for (name, wanted) in entries(wanted) {
-        device.lookup(offered, name).filter(|it| amount(&it["value"]) >= amount(wanted))?;
+pub(super) fn compute_consumption(device: &Device<'_>, request: &Value) -> Option<Value> {
+    let capacities = &device.json["capacity"];
+    let requests = &request["capacity"]["requests"];
+    for (name, requested) in entries(requests) {
+        let capacity = device.lookup(capacities, name)?;
+        if amount(&capacity["value"]) < amount(requested) {
+            return None;
+        }
     }
-    let consumed = entries(offered).map(|(name, capacity)| {
+    let consumed = entries(capacities).map(|(name, capacity)| {
         let policy = &capacity["requestPolicy"];
-        let consumed = match device.lookup(wanted, name) {
-            Some(wanted) => round_up(amount(wanted), policy)?,
+        let consumed = match device.lookup(requests, name) {
+            Some(requested) => round_up(amount(requested), policy)?,
             None => amount(policy.get("default").unwrap_or(&capacity["value"])),
         };
         Some((name.clone(), consumed.to_string()))
@@ -26,17 +30,18 @@ pub(super) fn consumption(device: &Device<'_>, request: &Value) -> Option<Value>
 }
 
 /// Returns the smallest amount that a request policy allows and that covers the request.
-fn round_up(wanted: Quantity, policy: &Value) -> Option<Quantity> {
+fn round_up(requested: Quantity, policy: &Value) -> Option<Quantity> {
     if let values @ [_, ..] = list_at(policy, &["validValues"]) {
-        return values.iter().map(amount).filter(|it| *it >= wanted).min();
+        return values.iter().map(amount).filter(|valid| *valid >= requested).min();
     }
-    let [min, max, step] = ["min", "max", "step"].map(|it| quantity::of(&policy["validRange"][it]));
+    let [min, max, step] =
+        ["min", "max", "step"].map(|field| quantity::of(&policy["validRange"][field]));
     let min = min.unwrap_or_default();
-    let mut rounded = wanted.max(min);
+    let mut rounded = requested.max(min);
     if let Some(step) = step {
         let below = min.milli_value().checked_sub(rounded.milli_value())?;
-        let missing = Quantity::from_milli(below.checked_rem_euclid(step.milli_value())?);
-        rounded = [rounded, missing].into_iter().sum();
+        let to_next_step = Quantity::from_milli(below.checked_rem_euclid(step.milli_value())?);
+        rounded = [rounded, to_next_step].into_iter().sum();
     }
     max.is_none_or(|max| rounded <= max).then_some(rounded)
 }
@@ -44,25 +49,40 @@ fn round_up(wanted: Quantity, policy: &Value) -> Option<Quantity> {
 /// Returns true if a device has enough capacity for all these shares.
 pub(super) fn shares_fit(device: &Device<'_>, shares: &[&Value]) -> bool {
     entries(&device.json["capacity"]).all(|(name, capacity)| {
-        shares.iter().map(|it| amount(&it[name])).sum::<Quantity>() <= amount(&capacity["value"])
+        shares.iter().map(|share| amount(&share[name])).sum::<Quantity>()
+            <= amount(&capacity["value"])
     })
 }
 
 /// Returns true if the pool's `sharedCounters` cover what this device and the devices already in use consume.
 pub(super) fn counters_fit(device: &Device<'_>, is_used: impl Fn(&Device<'_>) -> bool) -> bool {
-    list_at(device.json, &["consumesCounters"]).iter().all(|wanted| {
-        let mut sets =
-            device.pool.iter().flat_map(|it| list_at(inventory::spec(it), &["sharedCounters"]));
-        let Some(set) = sets.find(|it| it["name"] == wanted["counterSet"]) else { return false };
-        let users =
-            inventory::devices_of(device.pool).filter(|it| it.id == device.id || is_used(it));
-        let uses = users.flat_map(|it| list_at(it.json, &["consumesCounters"]));
-        let uses: Vec<_> = uses.filter(|it| it["counterSet"] == set["name"]).collect();
-        entries(&wanted["counters"]).all(|(name, _)| {
-            let counter = |owner: &Value| amount(&owner["counters"][name]["value"]);
-            uses.iter().map(|it| counter(it)).sum::<Quantity>() <= counter(set)
+    list_at(device.json, &["consumesCounters"]).iter().all(|consumption| {
+        let Some(counter_set) = find_counter_set(device, &consumption["counterSet"]) else {
+            return false;
+        };
+        let pool_consumptions: Vec<_> = inventory::devices_of(device.pool)
+            .filter(|other| other.id == device.id || is_used(other))
+            .flat_map(|consumer| list_at(consumer.json, &["consumesCounters"]))
+            .filter(|other| other["counterSet"] == counter_set["name"])
+            .collect();
+        entries(&consumption["counters"]).all(|(name, _)| {
+            let total: Quantity =
+                pool_consumptions.iter().map(|other| read_counter(other, name)).sum();
+            total <= read_counter(counter_set, name)
         })
     })
+}
+
+/// Finds an entry of `sharedCounters` in any slice of the device's pool.
+fn find_counter_set<'a>(device: &Device<'a>, name: &Value) -> Option<&'a Value> {
+    let mut counter_sets =
+        device.pool.iter().flat_map(|slice| list_at(inventory::spec(slice), &["sharedCounters"]));
+    counter_sets.find(|counter_set| counter_set["name"] == *name)
+}
+
+/// Reads a counter of a `sharedCounters` or `consumesCounters` entry.
+fn read_counter(entry: &Value, name: &str) -> Quantity {
+    amount(&entry["counters"][name]["value"])
 }
 
 fn amount(value: &Value) -> Quantity {

@@ -51,24 +51,21 @@ impl<'a> Inventory<'a> {
         let generation = |slice: &&Object| spec(slice)["pool"]["generation"].as_i64().unwrap_or(0);
         for slices in inventory.pools.values_mut() {
             let newest = slices.iter().map(generation).max();
-            slices.retain(|it| Some(generation(it)) == newest);
+            slices.retain(|slice| Some(generation(slice)) == newest);
         }
-        cache
-            .of(&RESOURCE_CLAIMS)
-            .for_each(|it| inventory.add_allocation(&json_of(it)["status"]["allocation"]));
+        for claim in cache.of(&RESOURCE_CLAIMS) {
+            inventory.add_allocation(&json_of(claim)["status"]["allocation"]);
+        }
         inventory
     }
 
     pub(super) fn add_allocation(&mut self, allocation: &Value) {
-        for result in list_at(allocation, &["devices", "results"])
-            .iter()
-            .filter(|it| it["adminAccess"] != true)
-        {
+        let results = list_at(allocation, &["devices", "results"]);
+        for result in results.iter().filter(|result| result["adminAccess"] != true) {
             let id = ["driver", "pool", "device"].map(|field| text(&result[field]).to_owned());
-            self.used
-                .entry(id)
-                .or_default()
-                .push(result.get("shareID").map(|_| result["consumedCapacity"].clone()));
+            let is_shared = result.get("shareID").is_some();
+            let share = is_shared.then(|| result["consumedCapacity"].clone());
+            self.used.entry(id).or_default().push(share);
         }
     }
 
@@ -80,15 +77,17 @@ impl<'a> Inventory<'a> {
     pub(super) fn devices_on(&self, node: &Node) -> Vec<Device<'_>> {
         let name = node.metadata.name.as_deref().unwrap_or_default();
         let pools: BTreeSet<_> =
-            [name, ""].into_iter().filter_map(|it| self.by_node.get(it)).flatten().collect();
-        let devices =
-            pools.into_iter().filter_map(|it| self.pools.get(it)).flat_map(|it| devices_of(it));
+            [name, ""].into_iter().filter_map(|key| self.by_node.get(key)).flatten().collect();
+        let devices = pools
+            .into_iter()
+            .filter_map(|id| self.pools.get(id))
+            .flat_map(|slices| devices_of(slices));
         devices
             .filter(|device| {
                 let scope = device.node_scope();
                 scope["allNodes"] == true
                     || scope["nodeName"] == name
-                    || scope.get("nodeSelector").is_some_and(|it| selects(it, node))
+                    || scope.get("nodeSelector").is_some_and(|selector| selects(selector, node))
             })
             .collect()
     }
@@ -104,19 +103,31 @@ impl<'a> Device<'a> {
         }
     }
 
+    /// Returns true if an allocation of the device is usable only on the node for which it was made.
+    pub(super) fn is_node_local(&self) -> bool {
+        self.json["bindsToNode"] == true || !text(&self.node_scope()["nodeName"]).is_empty()
+    }
+
     /// Returns false while the driver is publishing the pool, and for a device that needs a feature that the scheduler lacks.
     pub(super) fn is_allocatable(&self) -> bool {
-        let mut counters = list_at(self.json, &["consumesCounters"]).iter();
+        let mut consumptions = list_at(self.json, &["consumesCounters"]).iter();
         spec(self.slice)["pool"]["resourceSliceCount"] == self.pool.len()
             && list_at(self.json, &["bindingConditions"]).is_empty()
-            && counters.all(|it| list_at(it, &["compatibilityGroups"]).is_empty())
+            && consumptions
+                .all(|consumption| list_at(consumption, &["compatibilityGroups"]).is_empty())
+    }
+
+    pub(super) fn find_attribute(&self, name: &str) -> Option<&'a Value> {
+        self.lookup(&self.json["attributes"], name)
     }
 
     /// Looks up an attribute or capacity in a map. A name without a domain is in the driver's domain.
     pub(super) fn lookup<'m>(&self, map: &'m Value, name: &str) -> Option<&'m Value> {
+        let [driver, ..] = self.id;
         map.get(name).or_else(|| match name.split_once('/') {
-            Some((domain, short)) => map.get(short).filter(|_| domain == self.id[0]),
-            None => map.get(format!("{}/{name}", self.id[0])),
+            Some((domain, unqualified)) if domain == driver => map.get(unqualified),
+            Some(_) => None,
+            None => map.get(format!("{driver}/{name}")),
         })
     }
 }
@@ -136,7 +147,7 @@ pub(super) fn spec(slice: &Object) -> &Value {
 }
 
 pub(super) fn selects(selector: &Value, node: &Node) -> bool {
-    object::from_value::<NodeSelector>(selector).is_ok_and(|it| {
-        it.node_selector_terms.iter().any(|term| node_affinity::matches(term, node))
+    object::from_value::<NodeSelector>(selector).is_ok_and(|selector| {
+        selector.node_selector_terms.iter().any(|term| node_affinity::matches(term, node))
     })
 }
