@@ -87,8 +87,8 @@ impl Controller for Scheduler {
             .contains(&change.key.resource)
                 || crate::workloads::resource_claim::is_kind(&change.key.resource)
         };
-        let pending =
-            (matters && cache.waiting().next().is_some()) || volume_binding::matters(cache, change);
+        let pending = (matters && cache.waiting().next().is_some())
+            || volume_binding::may_unblock_pods(cache, change);
         // A pod with extender state may have been deleted.
         let is_case = !cache.cases.0.is_empty()
             && change.sides().any(|it| cache.cases.0.contains_key(it.uid()));

@@ -61,7 +61,7 @@ pub(super) struct Candidates<'a> {
     /// Each pod placed in this cycle, with its node index.
     pub(super) arrivals: Vec<(&'a Pod, usize)>,
     pub(super) shares: FairShares<'a>,
-    pub(super) promises: AssumedBindings<'a>,
+    pub(super) bindings: AssumedBindings<'a>,
     pub(super) devices: AssumedClaims<'a>,
     /// The number of nodes and pods examined, as a measure of the cycle's work.
     examined: Cell<usize>,
@@ -88,7 +88,7 @@ impl<'a> Candidates<'a> {
             placed: BTreeMap::new(),
             arrivals: Vec::new(),
             shares: FairShares::new(cache),
-            promises: AssumedBindings::default(),
+            bindings: AssumedBindings::default(),
             devices: AssumedClaims::default(),
             examined: Cell::new(0),
         }
@@ -98,7 +98,7 @@ impl<'a> Candidates<'a> {
     pub(super) fn place(&mut self, pod: &'a Pod, node: usize) {
         self.nodes[node].usage_mut().take(&pod.spec.needs);
         self.shares.give(pod);
-        self.promises.enter(self.cache, pod, node);
+        self.bindings.record_placement(self.cache, pod, node);
         self.arrivals.push((pod, node));
         let placed = self.placed.entry(Arc::clone(&pod.pod_class)).or_default();
         *placed.entry(node).or_default() += 1;

@@ -237,8 +237,8 @@ impl<'a> SchedulingCycle<'a> {
     fn prepare(&mut self, pod: &Pod, volumes: &Volumes<'a>, node: usize) {
         let preparation = volumes.prepare(&mut self.candidates, node, self.now);
         self.plan.steps.extend(preparation.steps);
-        if let Some(rest) = preparation.rest {
-            self.plan.wake(rest);
+        if let Some(backoff) = preparation.backoff {
+            self.plan.wake(backoff);
         }
         if preparation.needs_provisioning {
             let node = &self.candidates.nodes[node].node_info.name;

@@ -34,16 +34,16 @@ pub(super) struct AssumedBindings<'a> {
     /// The PVCs of placed or reserved pods, with their node indexes.
     used: BTreeMap<&'a ObjectKey, BTreeSet<usize>>,
     /// The available PVs assigned in this cycle.
-    given: BTreeSet<&'a ObjectKey>,
+    assigned_volumes: BTreeSet<&'a ObjectKey>,
     /// The PVCs that got a PV or a node in this cycle.
-    served: BTreeSet<&'a ObjectKey>,
+    decided_claims: BTreeSet<&'a ObjectKey>,
     /// The PVCs submitted for provisioning in this cycle, with their nodes.
-    asked: Vec<(&'a Claim, &'a Node)>,
+    provisioning: Vec<(&'a Claim, &'a Node)>,
 }
 
 impl<'a> AssumedBindings<'a> {
     /// Records a pod's placement or reservation.
-    pub(super) fn enter(&mut self, cache: &'a Cache, pod: &'a Pod, node: usize) {
+    pub(super) fn record_placement(&mut self, cache: &'a Cache, pod: &'a Pod, node: usize) {
         for claim in storage::claims_of(cache, pod) {
             self.used.entry(&claim.head.key).or_default().insert(node);
         }
@@ -54,7 +54,7 @@ impl<'a> AssumedBindings<'a> {
 pub(super) struct Volumes<'a> {
     /// A reason why the pod is unschedulable on every node.
     pub(super) obstacle: Option<String>,
-    needs: Vec<ClaimRequirement<'a>>,
+    requirements: Vec<ClaimRequirement<'a>>,
     /// Whether the space of volumes in the trash counts as used.
     pub(super) spares_trash: bool,
 }
@@ -62,23 +62,73 @@ pub(super) struct Volumes<'a> {
 struct ClaimRequirement<'a> {
     claim: &'a Claim,
     /// The nodes of other pods that use the PVC; empty if it is shareable.
-    holders: BTreeSet<&'a str>,
+    user_nodes: BTreeSet<&'a str>,
     state: State<'a>,
     /// The ReplicatedVolume behind the PVC, if the volume is replicated.
-    copies: Option<&'a ReplicatedVolume>,
+    replicated_volume: Option<&'a ReplicatedVolume>,
 }
 
 enum State<'a> {
     /// The PVC is bound, or about to be bound, to this PV.
-    Has(&'a Volume),
+    Bound(&'a Volume),
     /// Provisioning has been requested on this node.
-    Asked(&'a str),
+    Provisioning(&'a str),
     /// The PVC is waiting for a node to be chosen.
-    Open(Box<AvailableStorage<'a>>),
+    Unbound(Box<AvailableStorage<'a>>),
 }
 
-/// The decision for an unbound PVC: an existing PV, or `None` to provision one.
-type BindingChoice<'a> = (&'a Claim, Option<&'a Volume>);
+/// The decision for an unbound PVC.
+struct BindingChoice<'a> {
+    claim: &'a Claim,
+    /// An existing PV, or `None` to provision one.
+    volume: Option<&'a Volume>,
+}
+
+/// A problem with one of a pod's PVCs that rules out every node.
+#[derive(Debug, thiserror::Error)]
+enum ClaimError<'a> {
+    #[error("persistentvolumeclaim {0:?} not found")]
+    NotFound(&'a str),
+    #[error("persistentvolumeclaim {0:?} was not created for this pod")]
+    NotOwned(&'a str),
+    #[error("persistentvolumeclaim {0:?} is being deleted")]
+    Terminating(&'a str),
+    #[error("persistentvolumeclaim {0:?} {hold}", hold = restore_hold::EXPLANATION)]
+    OnHold(&'a str),
+    #[error("persistentvolumeclaim {0:?} has lost its volume")]
+    VolumeLost(&'a str),
+    #[error("pod has unbound immediate PersistentVolumeClaims")]
+    UnboundImmediate,
+}
+
+/// The reason why a pod's volumes rule out one node.
+#[derive(Debug, Clone, Copy, thiserror::Error)]
+#[error("{}", self.as_str())]
+enum VolumeConflict {
+    /// A reason that `podium why` recognizes. It has no fields.
+    Standard(NodeRejection<'static>),
+    NoReplicaInSync,
+    RejectedByDriver,
+}
+
+impl VolumeConflict {
+    /// Returns the message without allocating, because a cycle checks thousands of nodes.
+    fn as_str(self) -> &'static str {
+        match self {
+            Self::Standard(rejection) => rejection.template(),
+            Self::NoReplicaInSync => "node(s) had no copy of a replicated volume that is in sync",
+            Self::RejectedByDriver => {
+                "node(s) could not provision a claim that its StorageClass's driver rejects"
+            }
+        }
+    }
+}
+
+impl From<NodeRejection<'static>> for VolumeConflict {
+    fn from(rejection: NodeRejection<'static>) -> Self {
+        Self::Standard(rejection)
+    }
+}
 
 /// The volume work required before a pod is bound.
 #[derive(Default)]
@@ -86,36 +136,51 @@ pub(super) struct PreBind {
     pub(super) steps: Vec<Step>,
     /// Whether a volume has to be provisioned.
     pub(super) needs_provisioning: bool,
-    pub(super) rest: Option<Duration>,
+    /// The time until a node may be selected again after a provisioner failed.
+    pub(super) backoff: Option<Duration>,
 }
 
 impl<'a> Volumes<'a> {
     pub(super) fn new(cache: &'a Cache, namespace: &str, spec: &Spec) -> Self {
-        match spec.claims.iter().map(|wanted| need(cache, namespace, wanted)).collect() {
-            Ok(needs) => Self { obstacle: None, needs, spares_trash: false },
-            Err(obstacle) => {
-                Self { obstacle: Some(obstacle), needs: Vec::new(), spares_trash: false }
-            }
+        match spec
+            .claims
+            .iter()
+            .map(|claim_use| resolve_claim(cache, namespace, claim_use))
+            .collect()
+        {
+            Ok(requirements) => Self { obstacle: None, requirements, spares_trash: false },
+            Err(error) => Self {
+                obstacle: Some(error.to_string()),
+                requirements: Vec::new(),
+                spares_trash: false,
+            },
         }
     }
 
     /// Ignores the replica locations of replicated volumes from now on.
     pub(super) fn ignore_replicas(&mut self) {
-        self.needs.iter_mut().for_each(|need| need.copies = None);
+        for requirement in &mut self.requirements {
+            requirement.replicated_volume = None;
+        }
     }
 
     /// Whether all claims are bound.
     pub(super) fn are_ready(&self) -> bool {
-        let is_ready = |it: &ClaimRequirement<'_>| {
-            matches!(it.state, State::Has(_)) && it.claim.phase == "Bound"
+        let is_ready = |requirement: &ClaimRequirement<'_>| {
+            matches!(requirement.state, State::Bound(_)) && requirement.claim.phase == "Bound"
         };
-        self.obstacle.is_none() && self.needs.iter().all(is_ready)
+        self.obstacle.is_none() && self.requirements.iter().all(is_ready)
     }
 
     /// The node that a provisioner last rejected.
     pub(super) fn rejected_node(&self) -> Option<&'a str> {
-        let mut open = self.needs.iter().filter(|need| matches!(need.state, State::Open(_)));
-        open.find_map(|need| need.claim.provisioning.tried.as_ref()).map(|(node, _)| node.as_str())
+        let mut unbound = self
+            .requirements
+            .iter()
+            .filter(|requirement| matches!(requirement.state, State::Unbound(_)));
+        let (node, _) =
+            unbound.find_map(|requirement| requirement.claim.provisioning.tried.as_ref())?;
+        Some(node)
     }
 
     /// The reason why the pod's volumes make a node infeasible, if they do.
@@ -124,103 +189,118 @@ impl<'a> Volumes<'a> {
         candidates: &Candidates<'_>,
         node: usize,
     ) -> Option<&'static str> {
-        if self.needs.is_empty() {
+        if self.requirements.is_empty() {
             return self
                 .obstacle
-                .as_ref()
-                .map(|_| "node(s) could not use the pod's PersistentVolumeClaims");
+                .is_some()
+                .then_some("node(s) could not use the pod's PersistentVolumeClaims");
         }
-        self.choose(candidates, node).err()
+        self.choose_bindings(candidates, node).err().map(VolumeConflict::as_str)
     }
 
-    fn choose(
+    /// Checks all PVCs against a node, and decides how to bind those that are unbound.
+    fn choose_bindings(
         &self,
         candidates: &Candidates<'_>,
-        place: usize,
-    ) -> Result<Vec<BindingChoice<'a>>, &'static str> {
-        let (node_info, promises) = (candidates.nodes[place].node_info, &candidates.promises);
-        let node: &Node = node_info.node.as_ref().ok_or(NodeRejection::NotReady.template())?;
+        node_index: usize,
+    ) -> Result<Vec<BindingChoice<'a>>, VolumeConflict> {
+        let node_info = candidates.nodes[node_index].node_info;
+        let assumed = &candidates.bindings;
+        let node: &Node = node_info.node.as_ref().ok_or(NodeRejection::NotReady)?;
         let mut chosen: Vec<BindingChoice<'a>> = Vec::new();
-        for ClaimRequirement { claim, holders, state, copies } in &self.needs {
+        for ClaimRequirement { claim, user_nodes, state, replicated_volume } in &self.requirements {
+            let is_used_here = user_nodes.contains(&*node_info.name);
+            let lacks_replica = replicated_volume.is_some_and(|volume| {
+                volume.in_sync().all(|copy| copy.node_name != *node_info.name)
+            });
             // A node that has the volume open continues from the other replicas if its own fails.
-            if copies.is_some_and(|it| it.in_sync().all(|copy| copy.node_name != *node_info.name))
-                && !holders.contains(&*node_info.name)
-            {
-                return Err("node(s) had no copy of a replicated volume that is in sync");
+            if lacks_replica && !is_used_here {
+                return Err(VolumeConflict::NoReplicaInSync);
             }
-            let placed = promises.used.get(&*claim.head.key);
-            if claim.is_for_one_pod() && (placed.is_some() || !holders.is_empty()) {
-                return Err(NodeRejection::ReadWriteOncePod.template());
+            let assumed_nodes = assumed.used.get(&*claim.head.key);
+            if claim.is_for_one_pod() && (assumed_nodes.is_some() || !user_nodes.is_empty()) {
+                return Err(NodeRejection::ReadWriteOncePod.into());
             }
-            let is_elsewhere = placed.is_some_and(|nodes| !nodes.contains(&place))
-                || !(holders.is_empty() || holders.contains(&*node_info.name));
+            let is_used_elsewhere = assumed_nodes.is_some_and(|nodes| !nodes.contains(&node_index))
+                || (!user_nodes.is_empty() && !is_used_here);
+            let is_decided = || assumed.decided_claims.contains(&*claim.head.key);
             match state {
-                State::Has(volume) if !volume.reaches(node) => {
-                    return Err(NodeRejection::VolumeAffinity.template());
+                State::Bound(volume) if !volume.reaches(node) => {
+                    return Err(NodeRejection::VolumeAffinity.into());
                 }
-                State::Has(it)
-                    if is_elsewhere && it.unique_name.is_some() && !it.is_shared_by(claim) =>
+                State::Bound(volume)
+                    if is_used_elsewhere
+                        && volume.unique_name.is_some()
+                        && !volume.is_shared_by(claim) =>
                 {
-                    return Err(NodeRejection::ReadWriteOnce.template());
+                    return Err(NodeRejection::ReadWriteOnce.into());
                 }
-                State::Has(_) => {}
-                State::Asked(selected) if *selected == &*node_info.name => {}
-                State::Open(_) if promises.served.contains(&*claim.head.key) && !is_elsewhere => {}
-                State::Open(offers) if !promises.served.contains(&*claim.head.key) => {
+                State::Bound(_) => {}
+                State::Provisioning(selected) if *selected == &*node_info.name => {}
+                State::Unbound(_) if is_decided() && !is_used_elsewhere => {}
+                State::Unbound(storage) if !is_decided() => {
                     let withheld = if self.spares_trash {
-                        measure_trash(candidates.cache, &node_info.name, offers.class)
+                        measure_trash(candidates.cache, &node_info.name, storage.class)
                     } else {
                         Quantity::from_value(0)
                     };
-                    let choice = offers.choose(claim, node, promises, &chosen, withheld)?;
-                    chosen.push((claim, choice));
+                    let volume = storage.choose(claim, node, assumed, &chosen, withheld)?;
+                    chosen.push(BindingChoice { claim, volume });
                 }
-                State::Asked(_) | State::Open(_) => {
-                    return Err(NodeRejection::ProvisionedElsewhere.template());
+                State::Provisioning(_) | State::Unbound(_) => {
+                    return Err(NodeRejection::ProvisionedElsewhere.into());
                 }
             }
         }
-        self.by_drivers(candidates, place, node_info)?;
+        self.check_drivers(candidates, node_index, node_info)?;
         Ok(chosen)
     }
 
     /// Checks that the node has the CSI drivers and is within their volume limits.
-    fn by_drivers(
+    fn check_drivers(
         &self,
         candidates: &Candidates<'_>,
-        place: usize,
+        node_index: usize,
         node_info: &NodeInfo,
-    ) -> Result<(), &'static str> {
+    ) -> Result<(), VolumeConflict> {
         let cache = candidates.cache;
-        let there = cache
+        let installed = cache
             .named::<NodeDrivers>("", &node_info.name)
-            .map(|it| it.0.as_slice())
+            .map(|drivers| drivers.0.as_slice())
             .unwrap_or_default();
-        for (driver, _) in self.needs.iter().filter_map(|need| driver_and_id(cache, need.claim)) {
-            let most = match there.iter().find(|(name, _)| name == driver) {
-                None if cache.named::<Driver>("", driver).is_some_and(|it| it.required_on_node) => {
-                    return Err(NodeRejection::NoDriver.template());
+        let pod_claims = self.requirements.iter().map(|requirement| requirement.claim);
+        for (driver, _) in pod_claims.clone().filter_map(|claim| driver_and_id(cache, claim)) {
+            let limit = match installed.iter().find(|(name, _)| name == driver) {
+                None if cache
+                    .named::<Driver>("", driver)
+                    .is_some_and(|driver| driver.required_on_node) =>
+                {
+                    return Err(NodeRejection::NoDriver.into());
                 }
                 None | Some((_, None)) => continue,
-                Some((_, Some(most))) => *most,
+                Some((_, Some(limit))) => *limit,
             };
-            let is_its = |(of, volume)| (of == driver).then_some(volume);
-            let arrivals = candidates.arrivals.iter().filter(|it| it.1 == place).map(|it| it.0);
+            let find_volume_id = |claim| {
+                let (claim_driver, id) = driver_and_id(cache, claim)?;
+                (claim_driver == driver).then_some(id)
+            };
+            let arrivals = candidates
+                .arrivals
+                .iter()
+                .filter(|(_, index)| *index == node_index)
+                .map(|(pod, _)| *pod);
             let pods =
                 node_info.pods().map(|pod| &**pod).filter(|pod| !pod.finished()).chain(arrivals);
-            let claims = pods.flat_map(|pod| storage::claims_of(cache, pod));
-            let mut volumes: BTreeSet<&str> =
-                claims.filter_map(|it| is_its(driver_and_id(cache, it)?)).collect();
+            let node_claims = pods.flat_map(|pod| storage::claims_of(cache, pod));
+            let mut volumes: BTreeSet<&str> = node_claims.filter_map(find_volume_id).collect();
             // Volumes of departed pods count until they are detached.
             let prefix = format!("kubernetes.io/csi/{driver}^");
             let listed = node_info.node.iter().flat_map(|node| storage::listed(node));
             volumes.extend(listed.filter(|name| name.starts_with(&prefix)));
-            let before = volumes.len();
-            volumes.extend(
-                self.needs.iter().filter_map(|need| is_its(driver_and_id(cache, need.claim)?)),
-            );
-            if volumes.len() > most.max(before) {
-                return Err(NodeRejection::VolumeCount.template());
+            let count_without_pod = volumes.len();
+            volumes.extend(pod_claims.clone().filter_map(find_volume_id));
+            if volumes.len() > limit.max(count_without_pod) {
+                return Err(NodeRejection::VolumeCount.into());
             }
         }
         Ok(())
@@ -230,28 +310,29 @@ impl<'a> Volumes<'a> {
     pub(super) fn prepare(
         &self,
         candidates: &mut Candidates<'a>,
-        place: usize,
+        node_index: usize,
         now: Now,
     ) -> PreBind {
-        let needs_provisioning =
-            self.needs.iter().any(|need| matches!(need.state, State::Asked(_)));
+        let needs_provisioning = self
+            .requirements
+            .iter()
+            .any(|requirement| matches!(requirement.state, State::Provisioning(_)));
         let mut preparation = PreBind { needs_provisioning, ..PreBind::default() };
-        let node_info = candidates.nodes[place].node_info;
-        let (Ok(chosen), Some(node)) = (self.choose(candidates, place), &node_info.node) else {
-            return preparation;
-        };
-        preparation.rest = chosen.iter().filter_map(|(claim, _)| claim.pause(now)).max();
-        if preparation.rest.is_some() {
+        let node_info = candidates.nodes[node_index].node_info;
+        let Ok(chosen) = self.choose_bindings(candidates, node_index) else { return preparation };
+        let Some(node) = &node_info.node else { return preparation };
+        preparation.backoff = chosen.iter().filter_map(|choice| choice.claim.pause(now)).max();
+        if preparation.backoff.is_some() {
             return preparation;
         }
-        let promises = &mut candidates.promises;
-        for (claim, volume) in chosen {
-            promises.served.insert(&claim.head.key);
+        let assumed = &mut candidates.bindings;
+        for BindingChoice { claim, volume } in chosen {
+            assumed.decided_claims.insert(&claim.head.key);
             if let Some(volume) = volume {
-                promises.given.insert(&volume.head.key);
+                assumed.assigned_volumes.insert(&volume.head.key);
                 preparation.steps.push(volume.bind_to(claim));
             } else {
-                promises.asked.push((claim, node));
+                assumed.provisioning.push((claim, node));
                 preparation.needs_provisioning = true;
                 preparation.steps.push(claim.select(&node_info.name, now));
             }
@@ -260,48 +341,52 @@ impl<'a> Volumes<'a> {
     }
 }
 
-fn need<'a>(
+/// Looks up a pod's PVC and determines how it restricts the pod's node.
+fn resolve_claim<'a, 'u>(
     cache: &'a Cache,
     namespace: &str,
-    wanted: &ClaimUse,
-) -> Result<ClaimRequirement<'a>, String> {
-    let describe = |what: &str| format!("persistentvolumeclaim {:?} {what}", wanted.name);
-    let claim: &Claim =
-        cache.named::<Claim>(namespace, &wanted.name).ok_or_else(|| describe("not found"))?;
-    if !claim.serves(wanted) {
-        return Err(describe("was not created for this pod"));
+    claim_use: &'u ClaimUse,
+) -> Result<ClaimRequirement<'a>, ClaimError<'u>> {
+    let name = claim_use.name.as_str();
+    let claim: &Claim = cache.named::<Claim>(namespace, name).ok_or(ClaimError::NotFound(name))?;
+    if !claim.serves(claim_use) {
+        return Err(ClaimError::NotOwned(name));
     }
     if claim.head.terminating {
-        return Err(describe("is being deleted"));
+        return Err(ClaimError::Terminating(name));
     }
     let volume = if claim.volume.is_some() { claim.bound(cache) } else { claim.reserved(cache) };
-    if volume.is_some_and(|it| it.is_on_hold) {
-        return Err(describe(restore_hold::EXPLANATION));
+    if volume.is_some_and(|volume| volume.is_on_hold) {
+        return Err(ClaimError::OnHold(name));
     }
-    let waiting = claim.class(cache).filter(|class| class.waits && claim.volume.is_none());
-    let state = match (volume, waiting, &claim.provisioning.node) {
-        (Some(volume), ..) => State::Has(volume),
-        (None, Some(_), Some(node)) => State::Asked(node),
+    let delayed_class = claim.class(cache).filter(|class| class.waits && claim.volume.is_none());
+    let state = match (volume, delayed_class, &claim.provisioning.node) {
+        (Some(volume), ..) => State::Bound(volume),
+        (None, Some(_), Some(node)) => State::Provisioning(node),
         (None, Some(class), None) => {
-            State::Open(Box::new(AvailableStorage::new(cache, claim, class)))
+            State::Unbound(Box::new(AvailableStorage::new(cache, claim, class)))
         }
-        (None, None, _) if claim.completed => return Err(describe("has lost its volume")),
-        (None, None, _) => {
-            return Err("pod has unbound immediate PersistentVolumeClaims".to_owned());
+        (None, None, _) if claim.completed => return Err(ClaimError::VolumeLost(name)),
+        (None, None, _) => return Err(ClaimError::UnboundImmediate),
+    };
+    let replicated_volume = match volume {
+        Some(volume) if replicated::is_replicated(volume) => {
+            Some(replicated::record_of(cache, volume).ok_or(ClaimError::VolumeLost(name))?)
         }
+        Some(_) | None => None,
     };
-    let copies = volume.filter(|it| replicated::is_replicated(it));
-    let copies = copies
-        .map(|it| replicated::record_of(cache, it).ok_or_else(|| describe("has lost its volume")));
-    let copies = copies.transpose()?;
-    if volume.is_some_and(|it| it.is_shared_by(claim)) {
-        return Ok(ClaimRequirement { claim, holders: BTreeSet::new(), state, copies });
-    }
-    let is_on = |pod: &&Pod| {
-        !pod.finished() && !storage::is_out_of_service(cache.node(&pod.node).map(|it| &**it))
-    };
-    let holders = storage::users(cache, claim).filter(is_on).map(|pod| &*pod.node).collect();
-    Ok(ClaimRequirement { claim, holders, state, copies })
+    let is_shared = volume.is_some_and(|volume| volume.is_shared_by(claim));
+    let user_nodes = if is_shared { BTreeSet::new() } else { find_user_nodes(cache, claim) };
+    Ok(ClaimRequirement { claim, user_nodes, state, replicated_volume })
+}
+
+/// Returns the nodes on which a pod may still be using the PVC.
+fn find_user_nodes<'a>(cache: &'a Cache, claim: &'a Claim) -> BTreeSet<&'a str> {
+    storage::users(cache, claim)
+        .filter(|pod| !pod.finished())
+        .filter(|pod| !storage::is_out_of_service(cache.node(&pod.node).map(|node| &**node)))
+        .map(|pod| &*pod.node)
+        .collect()
 }
 
 /// The driver and unique ID of a PVC's volume, even before it is provisioned.
@@ -313,8 +398,8 @@ fn driver_and_id<'a>(cache: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a
 }
 
 /// Whether a change may make a pending pod with PVCs schedulable.
-pub(super) fn matters(cache: &Cache, change: &Change) -> bool {
-    let is_of_storage = change.sides().next().is_some_and(|object| match &object.view {
+pub(super) fn may_unblock_pods(cache: &Cache, change: &Change) -> bool {
+    let affects_storage = change.sides().next().is_some_and(|object| match &object.view {
         TypedView::Claim(_) | TypedView::Volume(_) | TypedView::Class(_) => true,
         TypedView::Driver(_) | TypedView::NodeDrivers(_) | TypedView::Capacity(_) => true,
         TypedView::ReplicatedVolume(_) => replicated::sync_changed(change),
@@ -322,5 +407,5 @@ pub(super) fn matters(cache: &Cache, change: &Change) -> bool {
         TypedView::Pod(pod) => !pod.spec.claims.is_empty() && pod.terminating(),
         _ => false,
     });
-    is_of_storage && cache.waiting().any(|(_, spec, _)| !spec.claims.is_empty())
+    affects_storage && cache.waiting().any(|(_, spec, _)| !spec.claims.is_empty())
 }

@@ -50,7 +50,7 @@ pub use capacity::CapacityController;
 pub use deleter::Deleter;
 pub use lifecycle::VolumeLifecycle;
 pub use provisioner::Provisioner;
-pub(crate) use provisioner::refusal;
+pub(crate) use provisioner::check_supported;
 pub use replicated::{FailoverController, ReplicaController, ReplicaRebalancer, SnapshotRequests};
 pub use resizer::Resizer;
 pub use snapshotter::Snapshotter;

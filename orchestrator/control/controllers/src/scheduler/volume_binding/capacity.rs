@@ -7,7 +7,7 @@ use podium_types::Quantity;
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::problem::NodeRejection;
 
-use super::{AssumedBindings, BindingChoice};
+use super::{AssumedBindings, BindingChoice, VolumeConflict};
 use crate::cache::Cache;
 use crate::volumes::storage::{Capacity, Claim, Class, Driver, IndexKey, Volume};
 use crate::volumes::volume_drivers;
@@ -15,7 +15,7 @@ use crate::volumes::volume_drivers;
 /// The available PVs and storage capacity for one PVC.
 pub(super) struct AvailableStorage<'a> {
     pub(super) class: &'a Class,
-    free: ByLabel<'a, Volume>,
+    volumes: ByLabel<'a, Volume>,
     /// The CSIStorageCapacities of the PVC's class; `None` if the driver does not publish capacity.
     capacities: Option<ByLabel<'a, Capacity>>,
     /// PVCs of the class that are being provisioned. Their space is still reported as free.
@@ -26,23 +26,17 @@ impl<'a> AvailableStorage<'a> {
     pub(super) fn new(cache: &'a Cache, claim: &Claim, class: &'a Class) -> Self {
         let driver = class.provisioner.as_ref().and_then(|name| cache.named::<Driver>("", name));
         let capacities = driver.is_some_and(|driver| driver.publishes_capacity).then(|| {
-            let all = cache.linked::<Capacity>(&IndexKey::CapacityFor(class.name.clone()));
-            ByLabel::new(all, |capacity| {
-                let (key, value) =
-                    capacity.nodes.as_ref()?.match_labels.as_ref()?.first_key_value()?;
-                Some((key, value))
-            })
+            let capacities = cache.linked::<Capacity>(&IndexKey::CapacityFor(class.name.clone()));
+            ByLabel::new(capacities, find_capacity_label)
         });
         let unbound = cache.linked::<Claim>(&IndexKey::Unbound(class.name.clone()));
-        let in_flight =
-            unbound.filter_map(|it| Some((it, &**cache.node(it.provisioning.node.as_ref()?)?)));
+        let in_flight = unbound.filter_map(|claim| {
+            let selected_node = cache.node(claim.provisioning.node.as_ref()?)?;
+            Some((claim, &**selected_node))
+        });
         let in_flight = if capacities.is_some() { in_flight.collect() } else { Vec::new() };
-        Self {
-            class,
-            free: ByLabel::new(claim.offers(cache).into_iter(), label_of),
-            capacities,
-            in_flight,
-        }
+        let volumes = ByLabel::new(claim.offers(cache).into_iter(), find_volume_label);
+        Self { class, volumes, capacities, in_flight }
     }
 
     /// Returns the smallest available PV that the node can access, or `None` if a new volume can be provisioned there instead. `chosen`
@@ -51,44 +45,62 @@ impl<'a> AvailableStorage<'a> {
         &self,
         claim: &Claim,
         node: &Node,
-        promises: &AssumedBindings<'_>,
+        assumed: &AssumedBindings<'_>,
         chosen: &[BindingChoice<'_>],
         withheld: Quantity,
-    ) -> Result<Option<&'a Volume>, &'static str> {
+    ) -> Result<Option<&'a Volume>, VolumeConflict> {
         let is_taken = |volume: &Volume| {
-            promises.given.contains(&*volume.head.key)
-                || chosen.iter().filter_map(|it| it.1).any(|it| it.head.key == volume.head.key)
+            assumed.assigned_volumes.contains(&*volume.head.key)
+                || chosen
+                    .iter()
+                    .filter_map(|choice| choice.volume)
+                    .any(|other| other.head.key == volume.head.key)
         };
-        let free = self.free.near(node).filter(|volume| volume.reaches(node) && !is_taken(volume));
+        let free = self
+            .volumes
+            .list_candidates(node)
+            .filter(|volume| volume.reaches(node) && !is_taken(volume));
         if let Some(volume) = free.min_by_key(|volume| volume.shape.size) {
             return Ok(Some(volume));
         }
         if self.class.provisioner.is_none() {
-            return Err(NodeRejection::NoVolume.template());
+            return Err(NodeRejection::NoVolume.into());
         }
-        if volume_drivers::refusal(claim, self.class).is_some() {
-            return Err(
-                "node(s) could not provision a claim that its StorageClass's driver rejects",
-            );
+        if volume_drivers::check_supported(claim, self.class).is_err() {
+            return Err(VolumeConflict::RejectedByDriver);
         }
         if !self.class.allows(node) {
-            return Err(NodeRejection::AllowedTopologies.template());
+            return Err(NodeRejection::AllowedTopologies.into());
         }
         let Some(capacities) = &self.capacities else { return Ok(None) };
-        let holds = |capacity: &Capacity| {
-            let others =
-                self.in_flight.iter().chain(&promises.asked).filter(|it| capacity.is_for(it.1));
-            let own = chosen.iter().filter(|it| it.1.is_none()).map(|it| it.0);
-            let all =
-                others.map(|it| it.0).chain(own).filter(|it| it.shape.class == self.class.name);
-            let size = claim.shape.size + withheld;
-            let total = all.map(|it| it.shape.size).sum::<Quantity>() + size;
+        let size = claim.shape.size + withheld;
+        let mut node_capacities =
+            capacities.list_candidates(node).filter(|capacity| capacity.is_for(node));
+        let has_room = node_capacities.any(|capacity| {
+            let total = self.sum_pending(capacity, assumed, chosen) + size;
             capacity.largest.or(capacity.free).is_some_and(|largest| size <= largest)
                 && capacity.free.is_none_or(|free| total <= free)
-        };
-        let has_room =
-            capacities.near(node).any(|capacity| capacity.is_for(node) && holds(capacity));
-        if has_room { Ok(None) } else { Err(NodeRejection::NoStorage.template()) }
+        });
+        if has_room { Ok(None) } else { Err(NodeRejection::NoStorage.into()) }
+    }
+
+    /// Returns the total size of the volumes that will be provisioned from a capacity, which still reports their space as free.
+    fn sum_pending(
+        &self,
+        capacity: &Capacity,
+        assumed: &AssumedBindings<'_>,
+        chosen: &[BindingChoice<'_>],
+    ) -> Quantity {
+        let requested = self.in_flight.iter().chain(&assumed.provisioning);
+        let other_claims =
+            requested.filter(|(_, node)| capacity.is_for(node)).map(|(claim, _)| *claim);
+        let pod_claims =
+            chosen.iter().filter(|choice| choice.volume.is_none()).map(|choice| choice.claim);
+        other_claims
+            .chain(pod_claims)
+            .filter(|claim| claim.shape.class == self.class.name)
+            .map(|claim| claim.shape.size)
+            .sum()
     }
 }
 
@@ -96,12 +108,19 @@ impl<'a> AvailableStorage<'a> {
 type Label<'a> = (&'a String, &'a String);
 
 /// A label shared by all nodes that can access a PV.
-fn label_of(volume: &Volume) -> Option<Label<'_>> {
+fn find_volume_label(volume: &Volume) -> Option<Label<'_>> {
     let [term] = volume.places.as_slice() else { return None };
-    term.match_expressions.iter().flatten().find_map(|it| match it.values.as_deref() {
-        Some([value]) if it.operator == "In" => Some((&it.key, value)),
-        _ => None,
+    term.match_expressions.iter().flatten().find_map(|expression| {
+        match expression.values.as_deref() {
+            Some([value]) if expression.operator == "In" => Some((&expression.key, value)),
+            _ => None,
+        }
     })
+}
+
+/// A label shared by all nodes that a CSIStorageCapacity applies to.
+fn find_capacity_label(capacity: &Capacity) -> Option<Label<'_>> {
+    capacity.nodes.as_ref()?.match_labels.as_ref()?.first_key_value()
 }
 
 /// Indexes items by the node label that they require, so that thousands of nodes do not each scan every node's items.
@@ -111,21 +130,24 @@ struct ByLabel<'a, T> {
 }
 
 impl<'a, T> ByLabel<'a, T> {
-    fn new(all: impl Iterator<Item = &'a T>, label: impl Fn(&'a T) -> Option<Label<'a>>) -> Self {
-        let mut sorted = Self { labelled: BTreeMap::new(), others: Vec::new() };
-        for it in all {
-            match label(it) {
+    fn new(
+        items: impl Iterator<Item = &'a T>,
+        find_label: impl Fn(&'a T) -> Option<Label<'a>>,
+    ) -> Self {
+        let mut index = Self { labelled: BTreeMap::new(), others: Vec::new() };
+        for item in items {
+            match find_label(item) {
                 Some((key, value)) => {
-                    sorted.labelled.entry(key).or_default().entry(value).or_default().push(it);
+                    index.labelled.entry(key).or_default().entry(value).or_default().push(item);
                 }
-                None => sorted.others.push(it),
+                None => index.others.push(item),
             }
         }
-        sorted
+        index
     }
 
     /// A superset of the items that apply to a node.
-    fn near(&self, node: &Node) -> impl Iterator<Item = &'a T> {
+    fn list_candidates(&self, node: &Node) -> impl Iterator<Item = &'a T> {
         let labels = node.metadata.labels.as_ref();
         let labelled =
             self.labelled.iter().filter_map(move |(key, values)| values.get(labels?.get(*key)?));

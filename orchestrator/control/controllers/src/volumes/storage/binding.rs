@@ -162,7 +162,7 @@ fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
             return annotate(json!({SELECTED_NODE: null}));
         }
         // The driver reports the error.
-        None if class.waits && volume_drivers::refusal(claim, class).is_some() => {
+        None if class.waits && volume_drivers::check_supported(claim, class).is_err() => {
             return BindAction::Idle;
         }
         None if class.waits => {

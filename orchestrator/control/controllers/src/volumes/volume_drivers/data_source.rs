@@ -3,12 +3,13 @@
 //! A replicated volume is never cloned directly, because all its replicas may be receiving writes. A temporary snapshot of it serves as the
 //! source.
 
-use podium_types::Step;
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::object::str_at;
+use podium_types::{Quantity, Step};
 use serde_json::Value;
 
-use super::{BackingVolume, allotment, bytes, handle_of, is_on_disks, order, quantity, replicated};
+use super::replicated::{self, NoReplicaAvailable};
+use super::{BackingVolume, allotment, bytes, handle_of, is_on_disks, order, quantity};
 use crate::cache::Cache;
 use crate::volumes::storage::Claim;
 use crate::volumes::volume_snapshot::{self, Content, Snapshot};
@@ -20,9 +21,45 @@ const SMALLEST_BYTES: u64 = 16 * MIB;
 /// The state of a data source.
 pub(super) enum DataSource {
     /// The name of the Allotment (allocated storage) to copy, and its node.
-    At(String, String),
+    Ready { allotment: String, node: String },
     /// The source is not ready yet. The step, if there is one, creates it; otherwise the nodes are preparing it.
-    Coming(Option<Step>),
+    Pending(Option<Step>),
+}
+
+/// The reason why a PVC cannot be populated from its data source.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum DataSourceError<'a> {
+    #[error("the built-in drivers do not support spec.dataSourceRef.namespace")]
+    CrossNamespace,
+    #[error("the {kind} {name:?} {problem}")]
+    Unusable { kind: &'a str, name: &'a str, problem: SourceProblem<'a> },
+}
+
+/// A problem with the object that a data source names. Each message follows the object's kind and name.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum SourceProblem<'a> {
+    #[error("is neither a PVC nor a VolumeSnapshot, so it requires a volume populator")]
+    UnsupportedKind,
+    #[error("does not exist")]
+    NotFound,
+    #[error("has no volume yet")]
+    Unbound,
+    #[error("is not ready")]
+    NotReady,
+    #[error("belongs to another driver")]
+    OtherDriver,
+    #[error("is not stored on a local disk")]
+    NotOnDisk,
+    #[error("has lost its data")]
+    DataLost,
+    #[error("has a different volumeMode")]
+    VolumeModeMismatch,
+    #[error("has a size of {0}, but this PVC requests less")]
+    TooLarge(Quantity),
+    #[error(transparent)]
+    NoReplica(NoReplicaAvailable),
+    #[error("cannot be copied on {node}: {message}")]
+    SnapshotFailed { node: &'a str, message: &'a str },
 }
 
 /// The name of the temporary snapshot of a replicated source. It is deleted once the PVC has its volume.
@@ -31,76 +68,104 @@ pub(super) fn temporary_snapshot_name(claim: &Claim) -> String {
 }
 
 /// Resolves the data source, or explains why it is not available.
-pub(super) fn find(cache: &Cache, claim: &Claim, named: &Value) -> Result<DataSource, String> {
-    let field = |name| str_at(named, &[name]).unwrap_or_default();
-    let (namespace, kind, name) = (&claim.head.key.namespace, field("kind"), field("name"));
+pub(super) fn find<'a>(
+    cache: &'a Cache,
+    claim: &Claim,
+    reference: &'a Value,
+) -> Result<DataSource, DataSourceError<'a>> {
+    let field = |name| str_at(reference, &[name]).unwrap_or_default();
+    let namespace = &claim.head.key.namespace;
     if !["", namespace].contains(&field("namespace")) {
-        return Err("the built-in drivers do not support spec.dataSourceRef.namespace".to_owned());
+        return Err(DataSourceError::CrossNamespace);
     }
+    let kind = field("kind");
+    let name = field("name");
     let handle = match (field("apiGroup"), kind) {
-        ("", "PersistentVolumeClaim") => of_claim(cache, namespace, name),
-        (volume_snapshot::GROUP, "VolumeSnapshot") => of_snapshot(cache, namespace, name),
-        _ => Err("is neither a PVC nor a VolumeSnapshot, so it requires a volume populator"),
+        ("", "PersistentVolumeClaim") => find_claim_handle(cache, namespace, name),
+        (volume_snapshot::GROUP, "VolumeSnapshot") => find_snapshot_handle(cache, namespace, name),
+        _ => Err(SourceProblem::UnsupportedKind),
     };
-    let found =
-        handle.map_err(str::to_owned).and_then(|handle| resolve_handle(cache, claim, handle));
-    found.map_err(|why| format!("the {kind} {name:?} {why}"))
+    let source = handle.and_then(|handle| resolve_handle(cache, claim, handle));
+    source.map_err(|problem| DataSourceError::Unusable { kind, name, problem })
 }
 
-fn resolve_handle(cache: &Cache, claim: &Claim, handle: &str) -> Result<DataSource, String> {
+fn resolve_handle<'a>(
+    cache: &'a Cache,
+    claim: &Claim,
+    handle: &str,
+) -> Result<DataSource, SourceProblem<'a>> {
     match BackingVolume::named(cache, handle) {
         Some((object, BackingVolume::Single(Allotment { spec, status, .. })))
             if spec.nfs.is_none() =>
         {
-            let is_there = cache.node(&spec.node_name).is_some() && !object.terminating();
-            if !is_there || status.phase != Some(AllotmentPhase::Ready) {
-                return Err("has lost its data".to_owned());
+            let exists = cache.node(&spec.node_name).is_some() && !object.terminating();
+            if !exists || status.phase != Some(AllotmentPhase::Ready) {
+                return Err(SourceProblem::DataLost);
             }
-            fits(claim, spec.block, status.bytes)?;
-            Ok(DataSource::At(handle.to_owned(), spec.node_name.clone()))
+            check_fits(claim, spec.block, status.bytes)?;
+            Ok(DataSource::Ready { allotment: handle.to_owned(), node: spec.node_name.clone() })
         }
         Some((_, BackingVolume::Replicated(volume))) => {
-            fits(claim, volume.spec.block, volume.status.bytes)?;
+            check_fits(claim, volume.spec.block, volume.status.bytes)?;
             let name = temporary_snapshot_name(claim);
             match allotment(cache, &name) {
-                Some((_, it)) if it.status.was_created() => resolve_handle(cache, claim, &name),
-                Some((_, Allotment { spec, status, .. })) if status.failed => {
-                    Err(format!("cannot be copied on {}: {}", spec.node_name, status.message))
+                Some((_, snapshot)) if snapshot.status.was_created() => {
+                    resolve_handle(cache, claim, &name)
                 }
-                Some(_) => Ok(DataSource::Coming(None)),
+                Some((_, Allotment { spec, status, .. })) if status.failed => {
+                    Err(SourceProblem::SnapshotFailed {
+                        node: &spec.node_name,
+                        message: &status.message,
+                    })
+                }
+                Some(_) => Ok(DataSource::Pending(None)),
                 None => {
-                    let spec = replicated::order_of_snapshot(cache, volume, &claim.head.uid)?;
+                    let spec = replicated::build_snapshot_spec(cache, volume, &claim.head.uid)
+                        .map_err(SourceProblem::NoReplica)?;
                     let key = &claim.head.key;
                     let claim = format!("{}/{}", key.namespace, key.name);
                     let spec = AllotmentSpec { claim, ..spec };
-                    Ok(DataSource::Coming(Some(order::<Allotment>(&name, &spec))))
+                    Ok(DataSource::Pending(Some(order::<Allotment>(&name, &spec))))
                 }
             }
         }
-        Some(_) | None => Err("is not stored on a local disk".to_owned()),
+        Some(_) | None => Err(SourceProblem::NotOnDisk),
     }
 }
 
-fn fits(claim: &Claim, is_block: bool, size: u64) -> Result<(), String> {
+/// Checks that a PVC can hold a copy of a source with this volume mode and size.
+fn check_fits(claim: &Claim, is_block: bool, size: u64) -> Result<(), SourceProblem<'static>> {
     if is_block != claim.shape.is_block {
-        return Err("has a different volumeMode".to_owned());
+        return Err(SourceProblem::VolumeModeMismatch);
     }
     // ResourceQuota counts the requested size.
     if bytes(claim.shape.size).next_multiple_of(MIB).max(SMALLEST_BYTES) < size {
-        return Err(format!("has a size of {}, but this PVC requests less", quantity(size)));
+        return Err(SourceProblem::TooLarge(quantity(size)));
     }
     Ok(())
 }
 
-fn of_claim<'a>(cache: &'a Cache, namespace: &str, name: &str) -> Result<&'a str, &'static str> {
+fn find_claim_handle<'a>(
+    cache: &'a Cache,
+    namespace: &str,
+    name: &str,
+) -> Result<&'a str, SourceProblem<'a>> {
     let claim = cache.named::<Claim>(namespace, name).filter(|claim| !claim.head.terminating);
-    let volume = claim.ok_or("does not exist")?.bound(cache).ok_or("has no volume yet")?;
-    handle_of(volume).ok_or("belongs to another driver")
+    let claim = claim.ok_or(SourceProblem::NotFound)?;
+    let volume = claim.bound(cache).ok_or(SourceProblem::Unbound)?;
+    handle_of(volume).ok_or(SourceProblem::OtherDriver)
 }
 
-fn of_snapshot<'a>(cache: &'a Cache, namespace: &str, name: &str) -> Result<&'a str, &'static str> {
-    let snapshot = Snapshot::named(cache, namespace, name).ok_or("does not exist")?;
+fn find_snapshot_handle<'a>(
+    cache: &'a Cache,
+    namespace: &str,
+    name: &str,
+) -> Result<&'a str, SourceProblem<'a>> {
+    let snapshot = Snapshot::named(cache, namespace, name).ok_or(SourceProblem::NotFound)?;
     let content: Content<'a> =
-        snapshot.bound(cache).filter(Content::is_ready).ok_or("is not ready")?;
-    content.handle().filter(|_| is_on_disks(content.driver())).ok_or("belongs to another driver")
+        snapshot.bound(cache).filter(Content::is_ready).ok_or(SourceProblem::NotReady)?;
+    match content.handle() {
+        Some(handle) if is_on_disks(content.driver()) => Ok(handle),
+        Some(_) | None => Err(SourceProblem::OtherDriver),
+    }
 }

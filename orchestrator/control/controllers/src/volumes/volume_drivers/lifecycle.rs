@@ -108,7 +108,7 @@ fn is_held(cache: &Cache, name: &str, holding: BackingVolume<'_>) -> bool {
     let is_snapshot = matches!(holding, BackingVolume::Single(it) if it.spec.snapshot);
     let mut contents = Content::all(cache).take_while(|_| is_snapshot);
     volumes_of(cache, name).any(|volume| !deleter::is_due(cache, volume))
-        || contents.any(|content| snapshotter::holds(&content, name))
+        || contents.any(|content| snapshotter::needs_allotment(&content, name))
 }
 
 /// Whether a node may have the volume mounted. A pod and its claim can be gone before the node has unstaged the volume, but the volume

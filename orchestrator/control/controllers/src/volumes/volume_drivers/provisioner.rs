@@ -6,6 +6,8 @@
 //!
 //! For a replicated volume, these rules place the first replica. The PV is created once all replicas are in sync.
 
+use std::sync::Arc;
+
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::allotment::{
     Allotment, AllotmentPhase, AllotmentServer, AllotmentSpec, LOCAL_DRIVER, NFS_DRIVER,
@@ -14,11 +16,11 @@ use podium_types::kinds::podium::replicated_volume::{
     CopyOrder, FIRST_COPY, MIN_IN_SYNC, REPLICATED_DRIVER, ReplicatedVolume, ReplicatedVolumeSpec,
 };
 use podium_types::storage::{PROVISIONED_BY, SELECTED_NODE};
-use podium_types::{Machine, Now, ObjectKey, Propagation, Severity, Step};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Quantity, Severity, Step};
 use serde_json::{Value, json};
 
-use super::data_source::{self, DataSource};
-use super::replicated::{self, Policy};
+use super::data_source::{self, DataSource, DataSourceError};
+use super::replicated::{self, ParameterError, Policy, TooFewMachines};
 use super::{
     BackingVolume, POLICY_PROTECTION, affected, bytes, capacity, handle_for, is_built_in,
     is_on_disks, nfs_provisioning_node, order, quantity, trash,
@@ -37,19 +39,62 @@ const FAILED: &str = "ProvisioningFailed";
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Provisioner;
 
+/// The reason why a built-in driver cannot provision a PVC on any node.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum Unsupported<'a> {
+    #[error("{driver} has no parameter {name:?}, only {supported:?}")]
+    UnknownParameter { driver: &'a str, name: &'a str, supported: &'static [&'static str] },
+    #[error(transparent)]
+    InvalidParameter(ParameterError<'a>),
+    #[error("{driver} does not support {feature}")]
+    Feature { driver: &'a str, feature: &'static str },
+}
+
+/// The reason why a PVC is still pending, for its ProvisioningFailed Event.
+#[derive(Debug, thiserror::Error)]
+enum ProvisionError<'a> {
+    #[error(transparent)]
+    Unsupported(Unsupported<'a>),
+    #[error(transparent)]
+    InvalidParameter(ParameterError<'a>),
+    #[error("the StorageClass lacks parameters.{0}")]
+    MissingParameter(&'static str),
+    #[error("cannot provision the NFS volume: no node is Ready")]
+    NoReadyNode,
+    #[error(transparent)]
+    DataSource(DataSourceError<'a>),
+    #[error(transparent)]
+    Placement(TooFewMachines),
+    #[error("no machine has {0} of free space")]
+    NoSpace(Quantity),
+    #[error("on {node}: {message}")]
+    Refused { node: &'a str, message: &'a str },
+    /// The explanation of a ReplicatedVolume's suspension.
+    #[error("{0}")]
+    Suspended(String),
+    /// The error that the node of a replica reports, with the node's name.
+    #[error("{0}")]
+    ReplicaFailed(String),
+}
+
 impl Controller for Provisioner {
     fn name(&self) -> &'static str {
         COMPONENT
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let named =
-            affected(cache, change).into_iter().filter_map(|(_, it)| it.claim().split_once('/'));
-        let mut keys: Vec<_> = named.map(|(namespace, name)| claim_key(namespace, name)).collect();
-        keys.extend(change.after::<Claim>().map(|_| (*change.key).clone()));
-        keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.claim_ref.clone()?.0)));
+        let claims = affected(cache, change)
+            .into_iter()
+            .filter_map(|(_, storage)| storage.claim().split_once('/'));
+        let mut keys: Vec<_> = claims.map(|(namespace, name)| claim_key(namespace, name)).collect();
+        if change.after::<Claim>().is_some() {
+            keys.push((*change.key).clone());
+        }
+        keys.extend(
+            change.sides_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
+        );
         let resource = &change.key.resource;
-        let phase = |claim: Option<&std::sync::Arc<Claim>>| claim.map(|it| it.phase.clone());
+        let phase = |claim: Option<&Arc<Claim>>| claim.map(|claim| claim.phase.clone());
         let may_help_others =
             [Class::RESOURCE, volume_snapshot::SNAPSHOTS, volume_snapshot::CONTENTS]
                 .contains(resource)
@@ -60,7 +105,7 @@ impl Controller for Provisioner {
             || replicated::sync_changed(change)
             || phase(change.before()) != phase(change.after());
         if may_help_others || may_be_source {
-            let classes = cache.all::<Class>().filter(|(_, it)| driver_of(it).is_some());
+            let classes = cache.all::<Class>().filter(|(_, class)| driver_of(class).is_some());
             let waiting = classes
                 .flat_map(|(key, _)| cache.linked::<Claim>(&IndexKey::Unbound(key.name.clone())));
             let helped = waiting.filter(|claim| may_help_others || claim.source.is_some());
@@ -70,27 +115,9 @@ impl Controller for Provisioner {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let Some(wish) = ProvisionRequest::of(cache, key) else { return Plan::nothing() };
-        let planned =
-            match (BackingVolume::named(cache, &wish.name), refusal(wish.claim, wish.class)) {
-                (None, Some(_)) if wish.claim.provisioning.node.is_some() => {
-                    Ok(Plan::of(vec![wish.clear_selected_node()]))
-                }
-                (None, Some(why)) => Err(why),
-                (None, None) => wish.order().map(|step| Plan::of(step.into_iter().collect())),
-                (Some((object, _)), _) if object.terminating() => Ok(Plan::nothing()),
-                (Some((_, storage)), _)
-                    if trash::list_waiting_files(cache, storage).next().is_some() =>
-                {
-                    Ok(Plan::nothing())
-                }
-                (Some((object, BackingVolume::Single(it))), _) => wish.follow(object, it),
-                (Some((object, BackingVolume::Replicated(it))), _) => {
-                    wish.follow_copies(object, it)
-                }
-            };
-        planned.unwrap_or_else(|why| {
-            emit_once(cache, key, COMPONENT, (Severity::Warning, FAILED, why))
+        let Some(request) = ProvisionRequest::find(cache, key) else { return Plan::nothing() };
+        request.plan().unwrap_or_else(|error| {
+            emit_once(cache, key, COMPONENT, (Severity::Warning, FAILED, error.to_string()))
         })
     }
 
@@ -104,32 +131,32 @@ impl Controller for Provisioner {
     }
 }
 
-/// The reason why the class's built-in driver cannot provision a PVC on any node. Always `None` for other drivers.
-pub(crate) fn refusal(claim: &Claim, class: &Class) -> Option<String> {
-    let driver = driver_of(class)?;
+/// Checks that the class's built-in driver supports the class's parameters and the PVC's spec. Always succeeds for other drivers.
+pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(), Unsupported<'a>> {
+    let Some(driver) = driver_of(class) else { return Ok(()) };
     let is_local = is_on_disks(driver);
-    let known: &[&str] = match driver {
+    let supported: &[&str] = match driver {
         LOCAL_DRIVER => &["disk"],
         REPLICATED_DRIVER => &replicated::PARAMETERS,
         _ => &["server", "share"],
     };
     let mut parameters = class.terms.parameters.keys();
-    if let Some(other) = parameters.find(|name| !known.contains(&name.as_str())) {
-        return Some(format!("{driver} has no parameter {other:?}, only {known:?}"));
+    if let Some(name) = parameters.find(|name| !supported.contains(&name.as_str())) {
+        return Err(Unsupported::UnknownParameter { driver, name, supported });
     }
-    if let Err(why) = Policy::of(class) {
-        return Some(why);
-    }
+    Policy::parse(class).map_err(Unsupported::InvalidParameter)?;
     let is_shared = claim.shape.modes.iter().any(|mode| mode.ends_with("Many"));
-    let lacking = [
+    let unsupported_features = [
         (is_local && is_shared, "spec.accessModes for several nodes; use NFS instead"),
         (!is_local && claim.shape.is_block, "spec.volumeMode Block"),
         (!is_local && claim.source.is_some(), "spec.dataSource"),
         (claim.selector.is_some(), "spec.selector"),
         (claim.shape.attributes_class.is_some(), "spec.volumeAttributesClassName"),
     ];
-    let what = lacking.into_iter().find_map(|(is_asked, what)| is_asked.then_some(what))?;
-    Some(format!("{driver} does not support {what}"))
+    match unsupported_features.into_iter().find(|(is_requested, _)| *is_requested) {
+        Some((_, feature)) => Err(Unsupported::Feature { driver, feature }),
+        None => Ok(()),
+    }
 }
 
 fn driver_of(class: &Class) -> Option<&str> {
@@ -148,27 +175,51 @@ struct ProvisionRequest<'a> {
 }
 
 impl<'a> ProvisionRequest<'a> {
-    fn of(cache: &'a Cache, key: &ObjectKey) -> Option<Self> {
+    /// Returns `None` unless the PVC at `key` is waiting for a built-in driver.
+    fn find(cache: &'a Cache, key: &ObjectKey) -> Option<Self> {
         let (object, claim) = cache.get_with_object::<Claim>(key)?;
         let class = claim.class(cache)?;
-        let (driver, name) = (driver_of(class)?, handle_for(claim));
-        let asked = &claim.provisioning;
-        let is_asked =
-            asked.provisioner.as_deref() == Some(driver) && (asked.node.is_some() || !class.waits);
+        let driver = driver_of(class)?;
+        let name = handle_for(claim);
+        let provisioning = &claim.provisioning;
+        let is_requested = provisioning.provisioner.as_deref() == Some(driver)
+            && (provisioning.node.is_some() || !class.waits);
         // No node is ever selected for an unsupported PVC, so report the error without waiting for one.
-        let is_unsupported = class.waits && refusal(claim, class).is_some();
-        let is_served = claim.volume.is_some()
+        let is_unsupported = class.waits && check_supported(claim, class).is_err();
+        let is_due = is_requested || is_unsupported || claim.source.is_some();
+        let has_volume = claim.volume.is_some()
             || claim.reserved(cache).is_some()
             || cache.named::<Volume>("", &name).is_some();
-        ((is_asked || is_unsupported || claim.source.is_some())
-            && !is_served
-            && !object.terminating())
-        .then_some(Self { cache, object, claim, class, driver, name })
+        if !is_due || has_volume || object.terminating() {
+            return None;
+        }
+        Some(Self { cache, object, claim, class, driver, name })
     }
 
-    /// Returns the step that requests the storage or its prerequisite, or the reason why provisioning is impossible.
-    fn order(&self) -> Result<Option<Step>, String> {
-        let (claim, key) = (self.claim, &self.object.key);
+    /// Requests the storage if that has not happened yet, and otherwise acts on its status.
+    fn plan(&self) -> Result<Plan, ProvisionError<'a>> {
+        let Some((object, storage)) = BackingVolume::named(self.cache, &self.name) else {
+            return match check_supported(self.claim, self.class) {
+                Ok(()) => Ok(Plan::of(self.request_storage()?.into_iter().collect())),
+                Err(_) if self.claim.provisioning.node.is_some() => {
+                    Ok(Plan::of(vec![self.clear_selected_node()]))
+                }
+                Err(error) => Err(ProvisionError::Unsupported(error)),
+            };
+        };
+        if object.terminating() || trash::list_waiting_files(self.cache, storage).next().is_some() {
+            return Ok(Plan::nothing());
+        }
+        match storage {
+            BackingVolume::Single(allotment) => self.sync_allotment(object, allotment),
+            BackingVolume::Replicated(volume) => self.sync_replicated_volume(object, volume),
+        }
+    }
+
+    /// Returns the step that requests the storage or its prerequisite, or `None` while the data source is being prepared.
+    fn request_storage(&self) -> Result<Option<Step>, ProvisionError<'a>> {
+        let claim = self.claim;
+        let key = &self.object.key;
         let mut spec = AllotmentSpec {
             bytes: bytes(claim.shape.size),
             block: claim.shape.is_block,
@@ -177,53 +228,55 @@ impl<'a> ProvisionRequest<'a> {
             ..AllotmentSpec::default()
         };
         if self.driver == NFS_DRIVER {
-            let needed = |name| {
-                self.parameter(name).ok_or(format!("the StorageClass lacks parameters.{name}"))
-            };
-            let options = self.class.terms.mount_options.join(",");
             spec.nfs = Some(AllotmentServer {
-                server: needed("server")?,
-                share: needed("share")?,
-                options,
+                server: self.require_parameter("server")?,
+                share: self.require_parameter("share")?,
+                options: self.class.terms.mount_options.join(","),
             });
-            spec.node_name = nfs_provisioning_node(self.cache)
-                .ok_or("cannot provision the NFS volume: no node is Ready")?
-                .to_owned();
+            spec.node_name =
+                nfs_provisioning_node(self.cache).ok_or(ProvisionError::NoReadyNode)?.to_owned();
             return Ok(Some(order::<Allotment>(&self.name, &spec)));
         }
         let mut node = claim.provisioning.node.clone();
-        match claim
-            .source
-            .as_ref()
-            .map(|it| data_source::find(self.cache, claim, it))
-            .transpose()?
-        {
-            Some(DataSource::Coming(step)) => return Ok(step),
-            Some(DataSource::At(source, there)) => (spec.source, node) = (source, Some(there)),
-            None => {}
+        if let Some(reference) = &claim.source {
+            match data_source::find(self.cache, claim, reference)
+                .map_err(ProvisionError::DataSource)?
+            {
+                DataSource::Pending(step) => return Ok(step),
+                DataSource::Ready { allotment, node: source_node } => {
+                    spec.source = allotment;
+                    node = Some(source_node);
+                }
+            }
         }
         if self.driver == REPLICATED_DRIVER {
-            return self.order_copies(spec, node.as_deref()).map(Some);
+            return self.request_replicated_volume(spec, node.as_deref()).map(Some);
         }
         capacity::disk_of(self.class).clone_into(&mut spec.disk);
-        spec.node_name = node.map_or_else(|| self.node_with_most_space(&spec), Ok)?;
+        spec.node_name = match node {
+            Some(node) => node,
+            None => self.choose_node(&spec)?,
+        };
         Ok(Some(order::<Allotment>(&self.name, &spec)))
     }
 
-    /// The step that creates a ReplicatedVolume with the size and source of `like`, and its first replica on the node `first`.
-    fn order_copies(&self, like: AllotmentSpec, first: Option<&str>) -> Result<Step, String> {
-        let AllotmentSpec { bytes, block, source, claim, made_for, .. } = like;
-        let Policy { copies: replicas, min_in_sync, .. } = Policy::of(self.class)?;
+    /// The step that creates a ReplicatedVolume with the size and source of `template`, and its first replica on `first_node`.
+    fn request_replicated_volume(
+        &self,
+        template: AllotmentSpec,
+        first_node: Option<&str>,
+    ) -> Result<Step, ProvisionError<'a>> {
+        let AllotmentSpec { bytes, block, source, claim, made_for, .. } = template;
+        let Policy { copies: replicas, min_in_sync, .. } =
+            Policy::parse(self.class).map_err(ProvisionError::InvalidParameter)?;
+        let copies =
+            replicated::place_new_volume(self.cache, self.claim, self.class, first_node, replicas)
+                .map_err(ProvisionError::Placement)?;
         let spec = ReplicatedVolumeSpec {
             bytes,
             block,
             replicas,
-            copies: replicated::first_copies(
-                self.cache,
-                (self.claim, self.class),
-                first,
-                replicas,
-            )?,
+            copies,
             last_copy: replicas,
             source,
             claim,
@@ -244,97 +297,111 @@ impl<'a> ProvisionRequest<'a> {
         self.object.patch(None, json!({"metadata": {"annotations": {SELECTED_NODE: null}}}))
     }
 
-    fn parameter(&self, name: &str) -> Option<String> {
-        self.class.terms.parameters.get(name).filter(|value| !value.is_empty()).cloned()
+    fn require_parameter(&self, name: &'static str) -> Result<String, ProvisionError<'a>> {
+        let value = self.class.terms.parameters.get(name).filter(|value| !value.is_empty());
+        value.cloned().ok_or(ProvisionError::MissingParameter(name))
     }
 
     /// Chooses the node with the most free space, for a class with Immediate binding.
-    fn node_with_most_space(&self, spec: &AllotmentSpec) -> Result<String, String> {
-        let open = |node: &Node| {
-            let cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
+    fn choose_node(&self, spec: &AllotmentSpec) -> Result<String, ProvisionError<'a>> {
+        let disk = capacity::disk_of(self.class);
+        let is_eligible = |node: &Node| {
+            let cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
             filter::ready(node) && !cordoned && self.class.allows(node)
         };
-        let nodes = self.cache.all::<Node>().filter(|(_, node)| open(node));
-        let rooms = nodes.filter_map(|(key, _)| {
+        let nodes = self.cache.all::<Node>().filter(|(_, node)| is_eligible(node));
+        let free_space = nodes.filter_map(|(key, _)| {
             let machine = self.cache.named::<Machine>("", &key.name)?;
-            Some((capacity::free_bytes(machine, capacity::disk_of(self.class)).max()?, &key.name))
+            Some((capacity::free_bytes(machine, disk).max()?, &key.name))
         });
-        let in_trash = |node| trash::measure(self.cache, node, capacity::disk_of(self.class));
-        let best =
-            rooms.filter(|(room, node)| room.saturating_add(in_trash(*node)) >= spec.bytes).max();
-        best.map(|(_, node)| node.clone())
-            .ok_or(format!("no machine has {} of free space", self.claim.shape.size))
+        let fitting = free_space.filter(|(free, node)| {
+            free.saturating_add(trash::measure(self.cache, node, disk)) >= spec.bytes
+        });
+        let (_, node) = fitting.max().ok_or(ProvisionError::NoSpace(self.claim.shape.size))?;
+        Ok(node.clone())
     }
 
-    /// Acts on the status of the Allotment (the storage request to a node). The error explains why the PVC is still pending.
-    fn follow(&self, object: &Object, allotment: &Allotment) -> Result<Plan, String> {
+    /// Acts on the status of the Allotment (the storage request to a node).
+    fn sync_allotment(
+        &self,
+        object: &Object,
+        allotment: &'a Allotment,
+    ) -> Result<Plan, ProvisionError<'a>> {
         let Allotment { spec, status, .. } = allotment;
-        let (node, selected) = (&spec.node_name, self.claim.provisioning.node.as_ref());
-        let is_placed = spec.nfs.is_none() && spec.source.is_empty();
+        let node = &spec.node_name;
+        let selected = self.claim.provisioning.node.as_ref();
+        // An NFS volume is on no node, and a clone must be on the node of its source.
+        let is_movable = spec.nfs.is_none() && spec.source.is_empty();
         let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
-        if spec.nfs.is_none() && self.cache.node(node).is_none()
-            || is_placed && selected.is_some_and(|it| it != node)
-        {
+        let is_node_gone = spec.nfs.is_none() && self.cache.node(node).is_none();
+        if is_node_gone || (is_movable && selected.is_some_and(|selected| selected != node)) {
             return Ok(recreate);
         }
-        let why = format!("on {node}: {}", status.message);
+        let refusal = ProvisionError::Refused { node, message: &status.message };
         match status.phase {
             None | Some(AllotmentPhase::Erased) => Ok(Plan::nothing()),
             Some(AllotmentPhase::Ready) => Ok(self.create_pv(BackingVolume::Single(allotment))),
             // Safe to recreate: the volume has never been written to.
             Some(AllotmentPhase::Lost) => Ok(recreate),
-            Some(AllotmentPhase::Refused) if is_placed && selected.is_some() => {
-                Ok(self.reschedule(recreate, why))
+            Some(AllotmentPhase::Refused) if is_movable && selected.is_some() => {
+                Ok(self.reschedule(recreate, refusal.to_string()))
             }
             Some(AllotmentPhase::Refused)
-                if is_placed && self.node_with_most_space(spec).is_ok_and(|it| it != *node) =>
+                if is_movable && self.choose_node(spec).is_ok_and(|best| best != *node) =>
             {
                 Ok(recreate)
             }
-            Some(AllotmentPhase::Refused) => Err(why),
+            Some(AllotmentPhase::Refused) => Err(refusal),
         }
     }
 
     /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the others.
-    fn follow_copies(&self, object: &Object, volume: &ReplicatedVolume) -> Result<Plan, String> {
-        if let Some(reason) = volume.describe_suspension() {
-            return Err(reason);
+    fn sync_replicated_volume(
+        &self,
+        object: &Object,
+        volume: &ReplicatedVolume,
+    ) -> Result<Plan, ProvisionError<'a>> {
+        if let Some(explanation) = volume.describe_suspension() {
+            return Err(ProvisionError::Suspended(explanation));
         }
-        let (ReplicatedVolume { spec, status, .. }, holding) =
-            (volume, BackingVolume::Replicated(volume));
+        let ReplicatedVolume { spec, status, .. } = volume;
         let recreate = Plan::of(vec![object.delete(Propagation::Background)]);
-        let selected = self.claim.provisioning.node.as_ref().filter(|_| spec.source.is_empty());
-        let is_left = |node: &String| self.cache.node(node).is_none();
-        let first = spec.members().find(|it| it.id == FIRST_COPY);
-        let phase = first.and_then(|it| status.copy(it.id).phase);
-        let is_moved = |it: &CopyOrder| selected.is_some_and(|node| *node != it.node_name);
-        let is_lost = phase == Some(AllotmentPhase::Lost);
+        // A clone starts on the node of its source, whichever node is selected.
+        let selected =
+            if spec.source.is_empty() { self.claim.provisioning.node.as_ref() } else { None };
+        let first = spec.members().find(|copy| copy.id == FIRST_COPY);
+        let first_phase = first.and_then(|copy| status.copy(copy.id).phase);
+        let is_node_gone = |copy: &CopyOrder| self.cache.node(&copy.node_name).is_none();
+        let is_misplaced = |copy: &CopyOrder| selected.is_some_and(|node| *node != copy.node_name);
+        let is_lost = first_phase == Some(AllotmentPhase::Lost);
         // Safe to recreate: the volume has never been written to.
-        if volume.in_sync().all(|it| is_left(&it.node_name))
-            && first.is_none_or(|it| is_left(&it.node_name) || is_moved(it) || is_lost)
+        if volume.in_sync().all(is_node_gone)
+            && first.is_none_or(|copy| is_node_gone(copy) || is_misplaced(copy) || is_lost)
         {
             return Ok(recreate);
         }
-        let is_whole = volume.in_sync().count() >= spec.replicas as usize;
-        match holding.node_error() {
-            _ if is_whole => Ok(self.create_pv(holding)),
-            Some(why) if selected.is_some() && phase == Some(AllotmentPhase::Refused) => {
-                Ok(self.reschedule(recreate, why))
+        let storage = BackingVolume::Replicated(volume);
+        if volume.in_sync().count() >= spec.replicas as usize {
+            return Ok(self.create_pv(storage));
+        }
+        match storage.node_error() {
+            Some(message) if selected.is_some() && first_phase == Some(AllotmentPhase::Refused) => {
+                Ok(self.reschedule(recreate, message))
             }
-            Some(why) => Err(why),
+            Some(message) => Err(ProvisionError::ReplicaFailed(message)),
             None => Ok(Plan::nothing()),
         }
     }
 
     /// Extends the plan so that the scheduler chooses another node.
-    fn reschedule(&self, mut recreate: Plan, why: String) -> Plan {
-        let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, why);
+    fn reschedule(&self, mut recreate: Plan, message: String) -> Plan {
+        let notice = self.object.notice(COMPONENT, Severity::Warning, FAILED, message);
         recreate.push_with_event(self.clear_selected_node(), notice);
         recreate
     }
 
-    fn create_pv(&self, holding: BackingVolume<'_>) -> Plan {
-        let step = Step::Create { resource: Volume::RESOURCE, object: self.volume(holding) };
+    fn create_pv(&self, storage: BackingVolume<'_>) -> Plan {
+        let step = Step::Create { resource: Volume::RESOURCE, object: self.build_pv(storage) };
         let message = format!("Successfully provisioned volume {}", self.name);
         let mut plan = Plan::nothing();
         plan.push_with_event(
@@ -344,14 +411,16 @@ impl<'a> ProvisionRequest<'a> {
         plan
     }
 
-    fn volume(&self, holding: BackingVolume<'_>) -> Value {
-        let ((ordered, has), is_block) = (holding.bytes(), self.claim.shape.is_block);
-        let (key, terms) = (&self.object.key, &self.class.terms);
+    fn build_pv(&self, storage: BackingVolume<'_>) -> Value {
+        let (requested_bytes, actual_bytes) = storage.bytes();
+        let is_block = self.claim.shape.is_block;
+        let key = &self.object.key;
+        let terms = &self.class.terms;
         let mut volume = json!({
             "apiVersion": "v1", "kind": Volume::KIND,
             "metadata": {"name": self.name, "annotations": {PROVISIONED_BY: self.driver}, "finalizers": [POLICY_PROTECTION]},
             "spec": {
-                "capacity": {"storage": quantity(has.max(ordered)).max(self.claim.shape.size).to_string()},
+                "capacity": {"storage": quantity(actual_bytes.max(requested_bytes)).max(self.claim.shape.size).to_string()},
                 "accessModes": self.claim.shape.modes,
                 "volumeMode": if is_block { "Block" } else { "Filesystem" },
                 "storageClassName": self.class.name,
@@ -360,19 +429,19 @@ impl<'a> ProvisionRequest<'a> {
                 "csi": {"driver": self.driver, "volumeHandle": self.name},
             },
         });
-        let own = &mut volume["spec"];
+        let pv_spec = &mut volume["spec"];
         if !terms.mount_options.is_empty() && !is_block {
-            own["mountOptions"] = json!(terms.mount_options);
+            pv_spec["mountOptions"] = json!(terms.mount_options);
         }
         // No node affinity for a replicated volume: replicas move, so the scheduler reads the ReplicatedVolume.
-        let BackingVolume::Single(Allotment { spec, .. }) = holding else { return volume };
+        let BackingVolume::Single(Allotment { spec, .. }) = storage else { return volume };
         if let Some(AllotmentServer { server, share, .. }) = &spec.nfs {
-            own["csi"]["volumeAttributes"] =
+            pv_spec["csi"]["volumeAttributes"] =
                 json!({"server": server, "share": share, "subDir": self.name});
         } else {
-            let here = json!({"key": HOSTNAME, "operator": "In", "values": [spec.node_name]});
-            own["nodeAffinity"] =
-                json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [here]}]}});
+            let on_node = json!({"key": HOSTNAME, "operator": "In", "values": [spec.node_name]});
+            pv_spec["nodeAffinity"] =
+                json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [on_node]}]}});
         }
         volume
     }

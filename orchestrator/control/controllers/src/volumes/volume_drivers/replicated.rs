@@ -23,6 +23,7 @@ mod rebalancer;
 mod replicas;
 mod snapshots;
 
+use std::num::ParseIntError;
 use std::time::Duration;
 
 use podium_types::ObjectKey;
@@ -42,12 +43,12 @@ use crate::volumes::storage::{Claim, Class, IndexKey, Volume, claim_key, claims_
 pub(super) use condition::{CLOSED, DEGRADED, closed, degraded, space_shortage};
 pub use failover::FailoverController;
 pub(crate) use failover::{has_hung_disk, is_given_up, list_hung_nodes};
-pub(super) use placement::first_copies;
+pub(super) use placement::{TooFewMachines, place_new_volume};
 pub use rebalancer::ReplicaRebalancer;
 pub use replicas::ReplicaController;
 pub(super) use replicas::family;
 pub use snapshots::SnapshotRequests;
-pub(super) use snapshots::order_of_snapshot;
+pub(super) use snapshots::{NoReplicaAvailable, build_snapshot_spec};
 
 /// The supported StorageClass parameters.
 pub(super) const PARAMETERS: [&str; 4] =
@@ -70,37 +71,47 @@ impl Default for Policy {
     }
 }
 
+/// An invalid StorageClass parameter.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ParameterError<'a> {
+    #[error("parameters.copies must be 2 or 3, not {value:?}")]
+    Copies { value: &'a str },
+    #[error(
+        "parameters.minInSyncCopies must be between 1 and parameters.copies ({copies}), not {value:?}"
+    )]
+    MinInSyncCopies { value: &'a str, copies: u32 },
+    #[error("parameters.rebuildAfterSeconds must be a number, not {value:?}")]
+    RebuildAfterSeconds { value: &'a str, source: ParseIntError },
+}
+
 impl Policy {
-    /// Parses the StorageClass parameters. The error is user-facing.
-    pub(super) fn of(class: &Class) -> Result<Self, String> {
-        let (parameter, defaults) =
-            (|name: &str| class.terms.parameters.get(name), Self::default());
-        let copies = match parameter("copies").map(String::as_str) {
-            None => defaults.copies,
-            Some("2") => 2,
-            Some("3") => 3,
-            Some(other) => return Err(format!("parameters.copies must be 2 or 3, not {other:?}")),
-        };
-        let min_in_sync = match parameter("minInSyncCopies").map(|it| (it, it.parse::<u32>())) {
-            None => defaults.min_in_sync,
-            Some((_, Ok(minimum))) if (1..=copies).contains(&minimum) => minimum,
-            Some((other, _)) => {
-                return Err(format!(
-                    "parameters.minInSyncCopies must be between 1 and parameters.copies ({copies}), not {other:?}"
-                ));
+    /// Parses the StorageClass parameters.
+    pub(super) fn parse(class: &Class) -> Result<Self, ParameterError<'_>> {
+        let parameter = |name: &str| class.terms.parameters.get(name).map(String::as_str);
+        let mut policy = Self::default();
+        match parameter("copies") {
+            None => {}
+            Some("2") => policy.copies = 2,
+            Some("3") => policy.copies = 3,
+            Some(value) => return Err(ParameterError::Copies { value }),
+        }
+        if let Some(value) = parameter("minInSyncCopies") {
+            match value.parse::<u32>() {
+                Ok(minimum) if (1..=policy.copies).contains(&minimum) => {
+                    policy.min_in_sync = minimum;
+                }
+                Ok(_) | Err(_) => {
+                    return Err(ParameterError::MinInSyncCopies { value, copies: policy.copies });
+                }
             }
-        };
-        let rebuild_after = match parameter("rebuildAfterSeconds").map(|it| (it, it.parse::<u32>()))
-        {
-            None => defaults.rebuild_after,
-            Some((_, Ok(seconds))) => Duration::from_secs(seconds.into()),
-            Some((other, Err(_))) => {
-                return Err(format!(
-                    "parameters.rebuildAfterSeconds must be a number, not {other:?}"
-                ));
-            }
-        };
-        Ok(Self { copies, min_in_sync, rebuild_after })
+        }
+        if let Some(value) = parameter("rebuildAfterSeconds") {
+            let seconds: u32 = value
+                .parse()
+                .map_err(|source| ParameterError::RebuildAfterSeconds { value, source })?;
+            policy.rebuild_after = Duration::from_secs(seconds.into());
+        }
+        Ok(policy)
     }
 }
 
@@ -110,35 +121,46 @@ pub(crate) fn is_replicated(volume: &Volume) -> bool {
 
 /// The ReplicatedVolume that backs a PersistentVolume.
 pub(crate) fn record_of<'a>(cache: &'a Cache, volume: &Volume) -> Option<&'a ReplicatedVolume> {
-    let (_, handle) = volume.csi.as_ref().filter(|_| is_replicated(volume))?;
-    cache.named::<ReplicatedVolume>("", handle).map(|it| &**it)
+    if !is_replicated(volume) {
+        return None;
+    }
+    let (_, handle) = volume.csi.as_ref()?;
+    cache.named::<ReplicatedVolume>("", handle).map(|record| &**record)
 }
 
 /// Whether a change alters which replicas of a volume are in sync, which may let a pod run on another node.
 pub(crate) fn sync_changed(change: &Change) -> bool {
-    let ids = |volume: &ReplicatedVolume| volume.in_sync().map(|it| it.id).collect::<Vec<_>>();
-    change.before::<ReplicatedVolume>().map(|it| ids(it))
-        != change.after::<ReplicatedVolume>().map(|it| ids(it))
+    let in_sync_ids =
+        |volume: &ReplicatedVolume| volume.in_sync().map(|copy| copy.id).collect::<Vec<_>>();
+    change.before::<ReplicatedVolume>().map(|volume| in_sync_ids(volume))
+        != change.after::<ReplicatedVolume>().map(|volume| in_sync_ids(volume))
 }
 
 /// The PVCs whose volumes need this node's replica to accept writes, until another replica has caught up.
 pub(crate) fn waiting_for<'a>(cache: &'a Cache, node: &'a str) -> impl Iterator<Item = &'a str> {
-    let is_alone = move |volume: &&ReplicatedVolume| {
-        let others = || volume.spec.members().filter(|it| it.node_name != node);
-        let catches_up = |copy: &CopyOrder| {
-            use CopyStanding::{New, Stale, Syncing};
-            matches!(CopyStanding::of(volume, copy), New | Stale | Syncing)
-                && volume.status.copy(copy.id).message.is_empty()
-                && cache.node(&copy.node_name).is_some_and(|it| filter::ready(it))
-        };
-        // A node that opens the volume for a resync has the only in-sync replica for a moment.
-        let may_open = volume.writer().is_none_or(|primary| primary.node_name == node);
-        let spare = available_replicas(cache, volume).filter(|it| it.node_name != node).count();
-        volume.in_sync().any(|it| it.node_name == node)
-            && (may_open || spare < volume.min_in_sync())
-            && others().any(catches_up)
-    };
-    volumes_on_node(cache, node).filter(is_alone).map(|volume| volume.spec.claim.as_str())
+    let volumes =
+        volumes_on_node(cache, node).filter(move |volume| is_waiting_on_node(cache, volume, node));
+    volumes.map(|volume| volume.spec.claim.as_str())
+}
+
+/// Whether a volume depends on this node's replica while a replica elsewhere catches up.
+fn is_waiting_on_node(cache: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
+    // A node that opens the volume for a resync has the only in-sync replica for a moment.
+    let may_open = volume.writer().is_none_or(|primary| primary.node_name == node);
+    let available_elsewhere =
+        available_replicas(cache, volume).filter(|copy| copy.node_name != node).count();
+    let mut others = volume.spec.members().filter(|copy| copy.node_name != node);
+    volume.in_sync().any(|copy| copy.node_name == node)
+        && (may_open || available_elsewhere < volume.min_in_sync())
+        && others.any(|copy| is_catching_up(cache, volume, copy))
+}
+
+/// Whether a replica is out of sync and nothing keeps it from syncing.
+fn is_catching_up(cache: &Cache, volume: &ReplicatedVolume, copy: &CopyOrder) -> bool {
+    use CopyStanding::{New, Stale, Syncing};
+    matches!(CopyStanding::of(volume, copy), New | Stale | Syncing)
+        && volume.status.copy(copy.id).message.is_empty()
+        && cache.node(&copy.node_name).is_some_and(|node| filter::ready(node))
 }
 
 fn name_of(volume: &ReplicatedVolume) -> &str {
@@ -172,18 +194,19 @@ fn available_replicas<'a>(
 
 /// Whether a Node change affects replica placement.
 pub(super) fn placement_changed(change: &Change) -> bool {
-    fn place(node: &Node) -> impl PartialEq {
-        let label = |key| node.metadata.labels.as_ref().and_then(|all| all.get(key));
-        let spec = node.spec.as_ref().map(|it| (it.unschedulable, &it.taints));
+    fn placement_inputs(node: &Node) -> impl PartialEq {
+        let label = |key| node.metadata.labels.as_ref().and_then(|labels| labels.get(key));
+        let spec = node.spec.as_ref().map(|spec| (spec.unschedulable, &spec.taints));
         (filter::ready(node), spec, label(ZONE), label(HOSTNAME))
     }
-    change.before::<Node>().map(|it| place(it)) != change.after::<Node>().map(|it| place(it))
+    change.before::<Node>().map(|node| placement_inputs(node))
+        != change.after::<Node>().map(|node| placement_inputs(node))
 }
 
 /// The PVC that a volume is bound to or being provisioned for.
 fn claim_of<'a>(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Claim> {
-    let held = super::volumes_of(cache, name_of(volume)).find_map(|it| it.claim(cache));
-    held.or_else(|| {
+    let bound = super::volumes_of(cache, name_of(volume)).find_map(|pv| pv.claim(cache));
+    bound.or_else(|| {
         let (namespace, name) = volume.spec.claim.split_once('/')?;
         let claim: &Claim = cache.get::<Claim>(&claim_key(namespace, name))?;
         (claim.head.uid == volume.spec.made_for).then_some(claim)
@@ -194,7 +217,9 @@ fn claim_of<'a>(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Option<&'a Cl
 fn volume_of<'a>(cache: &'a Cache, claim: &Claim) -> Option<&'a ReplicatedVolume> {
     match claim.bound(cache) {
         Some(volume) => record_of(cache, volume),
-        None => cache.named::<ReplicatedVolume>("", &super::handle_for(claim)).map(|it| &**it),
+        None => {
+            cache.named::<ReplicatedVolume>("", &super::handle_for(claim)).map(|volume| &**volume)
+        }
     }
 }
 
@@ -208,6 +233,6 @@ fn volumes_of_pod<'a>(
 
 /// The active pods that use or wait for a PVC.
 fn pods_of<'a>(cache: &'a Cache, claim: Option<&Claim>) -> Vec<&'a Pod> {
-    let naming = claim.map(|it| cache.linked::<Pod>(&IndexKey::Uses((*it.head.key).clone())));
-    naming.into_iter().flatten().filter(|pod| pod.active()).collect()
+    let users = claim.map(|claim| cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone())));
+    users.into_iter().flatten().filter(|pod| pod.active()).collect()
 }

@@ -8,16 +8,37 @@ use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, Allotmen
 use podium_types::{Now, ObjectKey, Propagation, Step, time};
 use serde_json::json;
 
-use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, order, replicated};
+use super::replicated::{self, NoReplicaAvailable};
+use super::{BackingVolume, affected, allotment, is_built_in, is_on_disks, order};
 use crate::cache::{Cache, Change};
 use crate::cleanup::garbage_collector::remove_finalizer;
 use crate::controller::Controller;
+use crate::object::Object;
 use crate::plan::Plan;
 use crate::scheduler::filter;
 use crate::volumes::volume_snapshot::{CONTENT_PROTECTION, Content};
 
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Snapshotter;
+
+/// The reason why a VolumeSnapshotContent is not ready, for its `status.error`.
+#[derive(Debug, thiserror::Error)]
+enum SnapshotError<'a> {
+    #[error("{driver} does not support snapshots")]
+    UnsupportedDriver { driver: &'a str },
+    #[error("the snapshot's storage (Allotment {allotment}) does not exist or is not a snapshot")]
+    SnapshotNotFound { allotment: String },
+    #[error("the source volume's storage (Allotment {handle}) does not exist")]
+    VolumeNotFound { handle: &'a str },
+    #[error("the volume {handle} {problem}")]
+    NoReplica { handle: &'a str, problem: NoReplicaAvailable },
+    #[error("the machine {node} has left the cluster")]
+    NodeGone { node: &'a str },
+    #[error("the machine {node} is not Ready; the snapshot is taken when it returns")]
+    NodeNotReady { node: &'a str },
+    #[error("on {node}: {message}")]
+    Failed { node: &'a str, message: &'a str },
+}
 
 impl Controller for Snapshotter {
     fn name(&self) -> &'static str {
@@ -29,21 +50,30 @@ impl Controller for Snapshotter {
             change.after.iter().filter_map(Content::of).map(|_| (*change.key).clone()).collect();
         let names: Vec<&str> = affected(cache, change).into_iter().map(|(name, _)| name).collect();
         if !names.is_empty() {
-            let concerned = |it: &Content<'_>| {
-                names.contains(&allotment_of(it).as_str())
-                    || it.volume_handle().is_some_and(|it| names.contains(&it))
+            let is_affected = |content: &Content<'_>| {
+                names.contains(&allotment_of(content).as_str())
+                    || content.volume_handle().is_some_and(|handle| names.contains(&handle))
             };
-            keys.extend(Content::all(cache).filter(concerned).map(|it| (*it.object.key).clone()));
+            keys.extend(
+                Content::all(cache)
+                    .filter(is_affected)
+                    .map(|content| (*content.object.key).clone()),
+            );
         }
         keys
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let content = cache.object(key).and_then(Content::of).filter(|it| is_built_in(it.driver()));
-        let step = content.and_then(|content| match content.object.terminating() {
-            true => finalize(cache, &content),
-            false => take(cache, &content, now).unwrap_or_else(|why| content.fail(&why, now)),
-        });
+        let Some(content) = cache.object(key).and_then(Content::of) else { return Plan::nothing() };
+        if !is_built_in(content.driver()) {
+            return Plan::nothing();
+        }
+        let step = if content.object.terminating() {
+            finalize(cache, &content)
+        } else {
+            take_snapshot(cache, &content, now)
+                .unwrap_or_else(|error| content.fail(&error.to_string(), now))
+        };
         Plan::of(step.into_iter().collect())
     }
 }
@@ -54,54 +84,71 @@ pub(super) fn allotment_of(content: &Content<'_>) -> String {
 }
 
 /// Whether a VolumeSnapshotContent still needs the data of the Allotment (allocated storage) with this name.
-pub(super) fn holds(content: &Content<'_>, name: &str) -> bool {
+pub(super) fn needs_allotment(content: &Content<'_>, name: &str) -> bool {
     is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
 }
 
-fn take(cache: &Cache, content: &Content<'_>, now: Now) -> Result<Option<Step>, String> {
+/// Finds the Allotment with this name. A VolumeSnapshotContent's author could name a volume's Allotment, so only a snapshot's is accepted.
+fn find_snapshot<'a>(cache: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotment)> {
+    allotment(cache, name).filter(|(_, allotment)| allotment.spec.snapshot)
+}
+
+/// Returns the next step towards a ready snapshot: requesting its Allotment, or reporting that the copy is complete.
+fn take_snapshot<'a>(
+    cache: &'a Cache,
+    content: &Content<'a>,
+    now: Now,
+) -> Result<Option<Step>, SnapshotError<'a>> {
     if !is_on_disks(content.driver()) {
-        return Err(format!("{} does not support snapshots", content.driver()));
+        return Err(SnapshotError::UnsupportedDriver { driver: content.driver() });
     }
     let name = allotment_of(content);
-    let Some((_, copy)) = allotment(cache, &name).filter(|(_, it)| it.spec.snapshot) else {
-        let volume = content.volume_handle().filter(|_| content.handle().is_none());
-        let volume = volume.ok_or_else(|| {
-            format!("the snapshot's storage (Allotment {name}) does not exist or is not a snapshot")
-        })?;
-        let spec = copy_of(cache, volume, content.object.uid())?;
+    let Some((_, snapshot)) = find_snapshot(cache, &name) else {
+        let (Some(volume), None) = (content.volume_handle(), content.handle()) else {
+            return Err(SnapshotError::SnapshotNotFound { allotment: name });
+        };
+        let spec = build_snapshot_spec(cache, volume, content.object.uid())?;
         return Ok(Some(order::<Allotment>(&name, &spec)));
     };
-    let Allotment { spec, status, .. } = copy;
+    let Allotment { spec, status, .. } = snapshot;
+    let node = spec.node_name.as_str();
+    if cache.node(node).is_none() {
+        return Err(SnapshotError::NodeGone { node });
+    }
     match status.phase {
-        _ if cache.node(&spec.node_name).is_none() => {
-            Err(format!("the machine {} has left the cluster", spec.node_name))
-        }
         Some(AllotmentPhase::Ready) if !content.is_ready() => {
-            let taken = content.json["status"]["creationTime"].as_i64();
-            let captured_at =
-                status.captured_at.as_deref().and_then(time::parse_time).unwrap_or(now.wall);
-            let taken =
-                taken.unwrap_or(i64::try_from(captured_at.as_nanosecond()).unwrap_or_default());
-            Ok(Some(content.object.patch(Some("status"), json!({"status": {
-                "snapshotHandle": name, "readyToUse": true, "restoreSize": status.bytes, "creationTime": taken, "error": null,
-            }}))))
+            Ok(Some(mark_ready(content, &name, snapshot, now)))
         }
-        None if is_down(cache, &spec.node_name) => Err(format!(
-            "the machine {} is not Ready; the snapshot is taken when it returns",
-            spec.node_name
-        )),
+        None if is_down(cache, node) => Err(SnapshotError::NodeNotReady { node }),
         None | Some(AllotmentPhase::Ready | AllotmentPhase::Erased) => Ok(None),
         Some(AllotmentPhase::Refused | AllotmentPhase::Lost) => {
-            Err(format!("on {}: {}", spec.node_name, status.message))
+            Err(SnapshotError::Failed { node, message: &status.message })
         }
     }
 }
 
+/// Returns the status update for a complete snapshot. An existing `creationTime` is kept.
+fn mark_ready(content: &Content<'_>, handle: &str, snapshot: &Allotment, now: Now) -> Step {
+    let status = &snapshot.status;
+    let recorded = content.json["status"]["creationTime"].as_i64();
+    let captured_at = status.captured_at.as_deref().and_then(time::parse_time).unwrap_or(now.wall);
+    let creation_time =
+        recorded.unwrap_or(i64::try_from(captured_at.as_nanosecond()).unwrap_or_default());
+    let patch = json!({"status": {
+        "snapshotHandle": handle, "readyToUse": true, "restoreSize": status.bytes, "creationTime": creation_time, "error": null,
+    }});
+    content.object.patch(Some("status"), patch)
+}
+
 /// Builds the storage request (Allotment spec) for a snapshot of volume `handle`, on behalf of the VolumeSnapshotContent with this UID.
-fn copy_of(cache: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, String> {
+fn build_snapshot_spec<'a>(
+    cache: &Cache,
+    handle: &'a str,
+    uid: &str,
+) -> Result<AllotmentSpec, SnapshotError<'a>> {
     match BackingVolume::named(cache, handle).filter(|(object, _)| !object.terminating()) {
-        Some((_, BackingVolume::Single(it)))
-            if it.status.was_created() && it.spec.nfs.is_none() =>
+        Some((_, BackingVolume::Single(volume)))
+            if volume.status.was_created() && volume.spec.nfs.is_none() =>
         {
             Ok(AllotmentSpec {
                 snapshot: true,
@@ -109,16 +156,14 @@ fn copy_of(cache: &Cache, handle: &str, uid: &str) -> Result<AllotmentSpec, Stri
                 made_for: uid.to_owned(),
                 bytes: 0,
                 erase: false,
-                ..it.spec.clone()
+                ..volume.spec.clone()
             })
         }
         Some((_, BackingVolume::Replicated(volume))) => {
-            replicated::order_of_snapshot(cache, volume, uid)
-                .map_err(|why| format!("the volume {handle} {why}"))
+            replicated::build_snapshot_spec(cache, volume, uid)
+                .map_err(|problem| SnapshotError::NoReplica { handle, problem })
         }
-        Some(_) | None => {
-            Err(format!("the source volume's storage (Allotment {handle}) does not exist"))
-        }
+        Some(_) | None => Err(SnapshotError::VolumeNotFound { handle }),
     }
 }
 
@@ -126,9 +171,7 @@ fn finalize(cache: &Cache, content: &Content<'_>) -> Option<Step> {
     if !content.is_released() || !content.object.metadata.has_finalizer(CONTENT_PROTECTION) {
         return None;
     }
-    // A content's author could name a volume's Allotment, so accept only snapshots.
-    let copy = allotment(cache, &allotment_of(content)).filter(|(_, it)| it.spec.snapshot);
-    match copy {
+    match find_snapshot(cache, &allotment_of(content)) {
         // The Allotment remains until its machine returns and erases it.
         Some((object, Allotment { spec, .. }))
             if object.terminating() && is_down(cache, &spec.node_name) =>
@@ -139,7 +182,7 @@ fn finalize(cache: &Cache, content: &Content<'_>) -> Option<Step> {
             (!object.terminating()).then(|| object.delete(Propagation::Background))
         }
         // The Allotment is about to be marked as retained, or deleted as incomplete.
-        Some((_, it)) if !it.spec.made_for.is_empty() => None,
+        Some((_, snapshot)) if !snapshot.spec.made_for.is_empty() => None,
         Some(_) | None => Some(remove_finalizer(content.object, CONTENT_PROTECTION)),
     }
 }

@@ -6,8 +6,8 @@
 
 use std::cmp::Reverse;
 
-use podium_types::Machine;
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, FIRST_COPY, ReplicatedVolume};
+use podium_types::{Machine, Quantity};
 
 use super::{
     available_replicas, claim_of, is_node_available, name_of, pods_of, volumes_of_pod,
@@ -34,22 +34,41 @@ pub(super) struct PlacementConstraints<'a> {
     pub(super) siblings: Vec<&'a ReplicatedVolume>,
 }
 
-/// A node's score for a replica, higher being better: it is in a separate zone, suits the pod, holds the pod's other volumes, and has few
-/// replicas.
-type PlacementScore = (bool, bool, usize, Reverse<usize>);
+/// A node's score for a replica. The fields are in order of significance, and a greater score is better.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct PlacementScore {
+    is_in_separate_zone: bool,
+    pub(super) admits_pod: bool,
+    /// The number of the pod's other volumes that have a replica on the node.
+    siblings: usize,
+    replicas: Reverse<usize>,
+}
+
+/// Too few machines are eligible for the replicas of a new volume.
+#[derive(Debug, thiserror::Error)]
+#[error(
+    "{required} copies need as many machines that are Ready, not cordoned and have room for {size}; there are {found}"
+)]
+pub(in crate::volumes::volume_drivers) struct TooFewMachines {
+    required: u32,
+    found: usize,
+    size: Quantity,
+}
 
 impl<'a> PlacementConstraints<'a> {
-    pub(super) fn of(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Self {
+    pub(super) fn for_volume(cache: &'a Cache, volume: &'a ReplicatedVolume) -> Self {
         let claim = claim_of(cache, volume);
-        let held = volumes_of(cache, name_of(volume)).next().map(|it| &it.shape);
-        let shape = held.or(claim.map(|it| &it.shape));
+        let pv_shape = volumes_of(cache, name_of(volume)).next().map(|pv| &pv.shape);
+        let shape = pv_shape.or(claim.map(|claim| &claim.shape));
         let pods = pods_of(cache, claim);
         Self {
             cache,
-            class: shape.and_then(|it| cache.named::<Class>("", &it.class)).map(|it| &**it),
-            disk: volume.spec.copies.first().map_or("", |it| it.disk.as_str()),
+            class: shape
+                .and_then(|shape| cache.named::<Class>("", &shape.class))
+                .map(|class| &**class),
+            disk: volume.spec.copies.first().map_or("", |copy| copy.disk.as_str()),
             bytes: volume.spec.bytes.max(volume.status.bytes),
-            siblings: siblings(cache, &pods, name_of(volume)),
+            siblings: list_siblings(cache, &pods, name_of(volume)),
             pods,
         }
     }
@@ -57,7 +76,7 @@ impl<'a> PlacementConstraints<'a> {
     /// Whether a machine is eligible for a new replica and has space for it.
     pub(super) fn allows(&self, node_info: &NodeInfo) -> bool {
         let Some(node) = &node_info.node else { return false };
-        let is_cordoned = node.spec.as_ref().is_some_and(|it| it.unschedulable == Some(true));
+        let is_cordoned = node.spec.as_ref().is_some_and(|spec| spec.unschedulable == Some(true));
         is_node_available(self.cache, &node_info.name)
             && !is_cordoned
             && self.class.is_none_or(|class| class.allows(node))
@@ -74,65 +93,83 @@ impl<'a> PlacementConstraints<'a> {
     pub(super) fn score(&self, node: &str, others: &[&str]) -> PlacementScore {
         let cache = self.cache;
         let node_info = cache.nodes().named(node);
-        let is_apart = zone(cache, node)
-            .is_none_or(|own| others.iter().all(|it| *it == node || zone(cache, it) != Some(own)));
-        let suits = node_info.is_some_and(|node_info| match self.pods.first() {
+        let is_in_separate_zone = zone(cache, node).is_none_or(|node_zone| {
+            others.iter().all(|other| *other == node || zone(cache, other) != Some(node_zone))
+        });
+        let admits_pod = node_info.is_some_and(|node_info| match self.pods.first() {
             Some(pod) => filter::admits(&pod.spec, node_info),
             None => node_info.open,
         });
-        let has =
-            |volume: &&&ReplicatedVolume| volume.spec.members().any(|it| it.node_name == node);
-        (is_apart, suits, self.siblings.iter().filter(has).count(), Reverse(load(cache, node)))
+        let siblings = self
+            .siblings
+            .iter()
+            .filter(|volume| volume.spec.members().any(|copy| copy.node_name == node));
+        PlacementScore {
+            is_in_separate_zone,
+            admits_pod,
+            siblings: siblings.count(),
+            replicas: Reverse(count_replicas(cache, node)),
+        }
     }
 
-    /// The best machine for an additional replica among those that `free` accepts, given replicas on `others`.
-    pub(super) fn best(&self, others: &[&str], free: impl Fn(&str) -> bool) -> Option<&'a str> {
-        let books = self.cache.nodes().all().map(|(_, node_info)| node_info);
-        let open = books.filter(|node_info| free(&node_info.name) && self.allows(node_info));
-        let names = open.map(|node_info| &*node_info.name);
+    /// The best machine for an additional replica among those that `is_free` accepts, given replicas on `others`.
+    pub(super) fn choose_node(
+        &self,
+        others: &[&str],
+        is_free: impl Fn(&str) -> bool,
+    ) -> Option<&'a str> {
+        let nodes = self.cache.nodes().all().map(|(_, node_info)| node_info);
+        let eligible = nodes.filter(|node_info| is_free(&node_info.name) && self.allows(node_info));
+        let names = eligible.map(|node_info| &*node_info.name);
         names.max_by_key(|name| (self.spares_trash(name), self.score(name, others), Reverse(*name)))
     }
 }
 
-/// Places a new volume's replicas, starting with `first` if given. The error is user-facing.
-pub(in crate::volumes::volume_drivers) fn first_copies(
+/// Places a new volume's replicas, starting with `first_node` if given.
+pub(in crate::volumes::volume_drivers) fn place_new_volume(
     cache: &Cache,
-    (claim, class): (&Claim, &Class),
-    first: Option<&str>,
+    claim: &Claim,
+    class: &Class,
+    first_node: Option<&str>,
     count: u32,
-) -> Result<Vec<CopyOrder>, String> {
+) -> Result<Vec<CopyOrder>, TooFewMachines> {
     let pods = pods_of(cache, Some(claim));
-    let wants = PlacementConstraints {
+    let constraints = PlacementConstraints {
         cache,
         class: Some(class),
         disk: capacity::disk_of(class),
         bytes: bytes(claim.shape.size),
-        siblings: siblings(cache, &pods, ""),
+        siblings: list_siblings(cache, &pods, ""),
         pods,
     };
-    let mut nodes: Vec<&str> = first.into_iter().collect();
+    let mut nodes: Vec<&str> = first_node.into_iter().collect();
     while nodes.len() < count as usize {
-        let lacking = || {
-            let (size, found) = (claim.shape.size, nodes.len());
-            format!(
-                "{count} copies need as many machines that are Ready, not cordoned and have room for {size}; there are {found}"
-            )
+        let Some(next) = constraints.choose_node(&nodes, |node| !nodes.contains(&node)) else {
+            return Err(TooFewMachines {
+                required: count,
+                found: nodes.len(),
+                size: claim.shape.size,
+            });
         };
-        let next = wants.best(&nodes, |node| !nodes.contains(&node)).ok_or_else(lacking)?;
         nodes.push(next);
     }
     let order = |(id, node): (_, &str)| CopyOrder {
         id,
         node_name: node.to_owned(),
-        disk: wants.disk.to_owned(),
+        disk: constraints.disk.to_owned(),
         erase: false,
     };
     Ok((FIRST_COPY..).zip(nodes).map(order).collect())
 }
 
-fn siblings<'a>(cache: &'a Cache, pods: &[&'a Pod], own: &str) -> Vec<&'a ReplicatedVolume> {
-    let all = pods.first().into_iter().flat_map(|pod| volumes_of_pod(cache, pod));
-    all.filter(|it| name_of(it) != own).collect()
+/// Returns the replicated volumes of the first pod, except the one named `excluded`.
+fn list_siblings<'a>(
+    cache: &'a Cache,
+    pods: &[&'a Pod],
+    excluded: &str,
+) -> Vec<&'a ReplicatedVolume> {
+    let volumes = pods.first().into_iter().flat_map(|pod| volumes_of_pod(cache, pod));
+    volumes.filter(|volume| name_of(volume) != excluded).collect()
 }
 
 pub(super) fn zone<'a>(cache: &'a Cache, node: &str) -> Option<&'a str> {
@@ -140,20 +177,20 @@ pub(super) fn zone<'a>(cache: &'a Cache, node: &str) -> Option<&'a str> {
 }
 
 /// The number of replicas on a node.
-pub(super) fn load(cache: &Cache, node: &str) -> usize {
+pub(super) fn count_replicas(cache: &Cache, node: &str) -> usize {
     volumes_on_node(cache, node).count()
 }
 
 /// The reported free space of a machine's disk (by default its emptiest) and its trash, minus allocations requested since.
 pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
-    let reported =
-        cache.named::<Machine>("", node).and_then(|it| capacity::free_bytes(it, disk).max());
+    let reported = cache
+        .named::<Machine>("", node)
+        .and_then(|machine| capacity::free_bytes(machine, disk).max());
     let pending = volumes_on_node(cache, node).filter_map(|volume| {
-        let copy = volume.spec.members().find(|it| it.node_name == node)?;
+        let copy = volume.spec.members().find(|copy| copy.node_name == node)?;
         let status = volume.status.copy(copy.id);
-        Some(
-            volume.spec.bytes.saturating_sub(status.bytes.max(status.reserved.unwrap_or_default())),
-        )
+        let allocated = status.bytes.max(status.reserved.unwrap_or_default());
+        Some(volume.spec.bytes.saturating_sub(allocated))
     });
     let available =
         reported.map_or(0, |free| free.saturating_add(trash::measure(cache, node, disk)));
@@ -161,7 +198,7 @@ pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
 }
 
 /// The replicas whose initial sync is in progress or about to start.
-pub(super) fn rebuilding<'a>(
+pub(super) fn list_rebuilds<'a>(
     cache: &'a Cache,
     volume: &'a ReplicatedVolume,
 ) -> impl Iterator<Item = &'a CopyOrder> {
@@ -177,18 +214,21 @@ pub(super) fn rebuilding<'a>(
 }
 
 /// The node that a volume's replicas sync from.
-fn source<'a>(cache: &Cache, volume: &'a ReplicatedVolume) -> Option<&'a str> {
+fn find_sync_source<'a>(cache: &Cache, volume: &'a ReplicatedVolume) -> Option<&'a str> {
     volume
         .writer()
         .or_else(|| available_replicas(cache, volume).next())
-        .map(|it| it.node_name.as_str())
+        .map(|copy| copy.node_name.as_str())
 }
 
 /// Whether the concurrency limits allow another rebuild of this volume on a node.
 pub(super) fn may_rebuild(cache: &Cache, volume: &ReplicatedVolume, node: &str) -> bool {
-    let into = volumes_on_node(cache, node).flat_map(|it| rebuilding(cache, it));
-    let from = source(cache, volume).unwrap_or_default();
-    let read = volumes_on_node(cache, from).filter(|it| source(cache, it) == Some(from));
-    into.filter(|copy| copy.node_name == node).count() < MAX_CONCURRENT_REBUILDS
-        && read.flat_map(|it| rebuilding(cache, it)).count() < MAX_CONCURRENT_REBUILDS
+    let incoming = volumes_on_node(cache, node)
+        .flat_map(|other| list_rebuilds(cache, other))
+        .filter(|copy| copy.node_name == node);
+    let source = find_sync_source(cache, volume).unwrap_or_default();
+    let outgoing = volumes_on_node(cache, source)
+        .filter(|other| find_sync_source(cache, other) == Some(source))
+        .flat_map(|other| list_rebuilds(cache, other));
+    incoming.count() < MAX_CONCURRENT_REBUILDS && outgoing.count() < MAX_CONCURRENT_REBUILDS
 }

@@ -12,7 +12,7 @@ use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::replicated_volume::{CopyOrder, ReplicatedVolume};
 use podium_types::{Now, ObjectKey};
 
-use super::placement::{load, rebuilding, zone};
+use super::placement::{count_replicas, list_rebuilds, zone};
 use super::replicas::{VolumeSync, family};
 use super::{available_replicas, placement_changed};
 use crate::cache::{Cache, Change, NodeInfo, ZONE};
@@ -50,7 +50,8 @@ impl Controller for ReplicaRebalancer {
             objects.filter_map(|it| Some((it, &**ReplicatedVolume::of(&it.view)?)))
         };
         let mut plan = Plan::nothing();
-        if all().any(|(_, it)| rebuilding(cache, it).next().is_some() || has_surplus(cache, it)) {
+        if all().any(|(_, it)| list_rebuilds(cache, it).next().is_some() || has_surplus(cache, it))
+        {
             return plan;
         }
         let targets = targets(cache, now, &mut plan);
@@ -85,7 +86,7 @@ fn targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a N
                 zones
                     .entry(node_info.label(ZONE))
                     .or_default()
-                    .push((load(cache, &node_info.name), node_info));
+                    .push((count_replicas(cache, &node_info.name), node_info));
             }
         }
     }
@@ -116,10 +117,11 @@ fn find_move<'a>(
         let nodes = others.map(|it| it.node_name.as_str()).chain([to]);
         nodes.map(|node| zone(cache, node).ok_or(node)).collect::<BTreeSet<_>>().len()
     };
-    let suits = |node: &str| case.wants.score(node, &[]).1;
+    let suits = |node: &str| case.wants.score(node, &[]).admits_pod;
     let movable = volume.spec.members().filter(|it| !case.pinned.contains(&it.node_name.as_str()));
     for from in movable {
-        let (before, source_load) = (zones(from, &from.node_name), load(cache, &from.node_name));
+        let (before, source_load) =
+            (zones(from, &from.node_name), count_replicas(cache, &from.node_name));
         for (copies, to) in targets.iter().filter(|(_, to)| volume.spec.copy_on(&to.name).is_none())
         {
             let after = zones(from, &to.name);

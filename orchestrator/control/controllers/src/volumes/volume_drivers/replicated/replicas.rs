@@ -70,7 +70,7 @@ impl Controller for ReplicaController {
         }
         let of_pods = change.sides_of::<Pod>().flat_map(|pod| volumes_of_pod(cache, pod));
         let of_claims = change.sides_of::<Claim>().filter_map(|claim| volume_of(cache, claim));
-        let copied = super::snapshots::copied(cache, change);
+        let copied = super::snapshots::list_snapshot_sources(cache, change);
         of_pods.chain(of_claims).chain(copied).map(key_of).collect()
     }
 
@@ -116,7 +116,7 @@ impl<'a> VolumeSync<'a> {
         volume: &'a ReplicatedVolume,
         now: Now,
     ) -> Self {
-        let wants = PlacementConstraints::of(cache, volume);
+        let wants = PlacementConstraints::for_volume(cache, volume);
         let bound = wants.pods.iter().filter(|pod| pod.bound()).map(|pod| &*pod.node);
         let mut pinned: Vec<&str> = bound.filter(|node| is_node_available(cache, node)).collect();
         let needed = pinned.first().copied().or_else(|| candidate_node(cache, wants.pods.first()?));
@@ -201,7 +201,7 @@ impl<'a> VolumeSync<'a> {
     fn counts(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
         let Some(node) = self.cache.node(&copy.node_name) else { return false };
         let status = self.volume.status.copy(copy.id);
-        let policy = self.wants.class.and_then(|it| Policy::of(it).ok()).unwrap_or_default();
+        let policy = self.wants.class.and_then(|it| Policy::parse(it).ok()).unwrap_or_default();
         let mut lasts = |limit: Duration, since: Option<Timestamp>| {
             let rest = since.and_then(|since| remaining_delay(limit, since, self.now));
             rest.into_iter().for_each(|rest| plan.wake(rest));
@@ -238,7 +238,8 @@ impl<'a> VolumeSync<'a> {
 
     fn replace(&self, counting: &[&CopyOrder]) -> Option<Plan> {
         let others: Vec<&str> = counting.iter().map(|it| it.node_name.as_str()).collect();
-        let node = self.wants.best(&others, |node| self.volume.spec.copy_on(node).is_none())?;
+        let node =
+            self.wants.choose_node(&others, |node| self.volume.spec.copy_on(node).is_none())?;
         self.add(node, None, "the volume has too few healthy copies")
     }
 
@@ -323,8 +324,9 @@ fn candidate_node<'a>(cache: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
     if !is_unschedulable(pod) {
         return None;
     }
-    let volumes: Vec<_> =
-        volumes_of_pod(cache, pod).map(|it| (it, PlacementConstraints::of(cache, it))).collect();
+    let volumes: Vec<_> = volumes_of_pod(cache, pod)
+        .map(|it| (it, PlacementConstraints::for_volume(cache, it)))
+        .collect();
     let worth = |node_info: &NodeInfo| {
         let each =
             volumes.iter().map(|(volume, wants)| match volume.spec.copy_on(&node_info.name) {

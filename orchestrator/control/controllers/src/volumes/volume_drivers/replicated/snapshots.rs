@@ -42,47 +42,57 @@ impl Controller for SnapshotRequests {
         if placement_changed(change) {
             return volumes_on_node(cache, &change.key.name).map(key_of).collect();
         }
-        let own = change.after::<ReplicatedVolume>().map(|it| &**it);
-        copied(cache, change).chain(own).map(key_of).collect()
+        let changed = change.after::<ReplicatedVolume>().map(|volume| &**volume);
+        list_snapshot_sources(cache, change).chain(changed).map(key_of).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let Some((object, volume)) = cache.get_with_object::<ReplicatedVolume>(key) else {
             return Plan::nothing();
         };
-        let order = |order: Option<SnapshotOrder>| {
+        let set_order = |order: Option<SnapshotOrder>| {
             Plan::of(vec![object.patch(None, json!({"spec": {"snapshot": order}}))])
         };
         let mut waiting = waiting_allotments(cache, &key.name);
-        if let Some(SnapshotOrder { name, copy }) = &volume.spec.snapshot {
-            let Some((target, Allotment { status, .. })) =
-                waiting.find(|(it, _)| it.key.name == *name)
+        if let Some(order) = &volume.spec.snapshot {
+            let Some((target, allotment)) =
+                waiting.find(|(target, _)| target.key.name == order.name)
             else {
-                return order(None);
+                return set_order(None);
             };
-            let reported =
-                volume.status.copy(*copy).snapshot.as_ref().filter(|it| it.name == *name);
-            return match reported.filter(|it| it.phase == SnapshotPhase::Failed) {
-                Some(failed) => give_up(cache, target, &failed.message, now),
-                None if !volume.spec.is_member(*copy) => give_up(cache, target, GONE, now),
-                None if status.phase == Some(AllotmentPhase::Refused) => {
-                    give_up(cache, target, &status.message, now)
-                }
-                None if reported.is_none() && !volume.is_in_sync(*copy) => {
-                    give_up(cache, target, STALE, now)
-                }
+            return match find_failure(volume, order, allotment) {
+                Some(message) => give_up(cache, target, message, now),
                 None => Plan::nothing(),
             };
         }
         let Some((target, Allotment { spec, .. })) = waiting.next() else { return Plan::nothing() };
-        match volume.spec.members().find(|it| it.node_name == spec.node_name) {
+        match volume.spec.members().find(|copy| copy.node_name == spec.node_name) {
             None => give_up(cache, target, GONE, now),
             // The node has not yet cleared the previous request.
             Some(copy) if volume.status.copy(copy.id).snapshot.is_some() => Plan::nothing(),
             Some(copy) => {
-                order(Some(SnapshotOrder { name: target.key.name.clone(), copy: copy.id }))
+                set_order(Some(SnapshotOrder { name: target.key.name.clone(), copy: copy.id }))
             }
         }
+    }
+}
+
+/// Returns the reason why the snapshot in progress cannot complete, if there is one.
+fn find_failure<'a>(
+    volume: &'a ReplicatedVolume,
+    order: &SnapshotOrder,
+    allotment: &'a Allotment,
+) -> Option<&'a str> {
+    let report =
+        volume.status.copy(order.copy).snapshot.as_ref().filter(|report| report.name == order.name);
+    match report {
+        Some(report) if report.phase == SnapshotPhase::Failed => Some(&report.message),
+        _ if !volume.spec.is_member(order.copy) => Some(GONE),
+        _ if allotment.status.phase == Some(AllotmentPhase::Refused) => {
+            Some(&allotment.status.message)
+        }
+        None if !volume.is_in_sync(order.copy) => Some(STALE),
+        Some(_) | None => None,
     }
 }
 
@@ -91,25 +101,27 @@ const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
 /// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates another, possibly on a
 /// different replica.
-fn give_up(cache: &Cache, target: &Object, why: &str, now: Now) -> Plan {
-    let Some(rest) = remaining_delay(RETRY, target.metadata.created, now) else {
+fn give_up(cache: &Cache, target: &Object, message: &str, now: Now) -> Plan {
+    let Some(delay) = remaining_delay(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
     };
-    let made_for = Allotment::of(&target.view).and_then(|it| cache.by_uid(&it.spec.made_for));
-    let word = (Severity::Warning, "SnapshotFailed", why.to_owned());
-    let mut plan = emit_once(cache, &made_for.unwrap_or(target).key, COMPONENT, word);
-    plan.wake(rest);
+    let requester =
+        Allotment::of(&target.view).and_then(|allotment| cache.by_uid(&allotment.spec.made_for));
+    let event = (Severity::Warning, "SnapshotFailed", message.to_owned());
+    let mut plan = emit_once(cache, &requester.unwrap_or(target).key, COMPONENT, event);
+    plan.wake(delay);
     plan
 }
 
 /// The replicated volume whose snapshot a changed Allotment (allocated storage) holds.
-pub(super) fn copied<'a>(
+pub(super) fn list_snapshot_sources<'a>(
     cache: &'a Cache,
     change: &'a Change,
 ) -> impl Iterator<Item = &'a ReplicatedVolume> {
-    let handles =
-        change.sides_of::<Allotment>().filter_map(|it| it.spec.source.strip_prefix(SOURCE_PREFIX));
-    handles.filter_map(|handle| cache.named::<ReplicatedVolume>("", handle)).map(|it| &**it)
+    let handles = change
+        .sides_of::<Allotment>()
+        .filter_map(|allotment| allotment.spec.source.strip_prefix(SOURCE_PREFIX));
+    handles.filter_map(|handle| cache.named::<ReplicatedVolume>("", handle)).map(|volume| &**volume)
 }
 
 /// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume. Those on an unavailable machine
@@ -118,9 +130,10 @@ pub(super) fn waiting_allotments<'a>(
     cache: &'a Cache,
     handle: &str,
 ) -> impl Iterator<Item = (&'a Object, &'a Allotment)> + use<'a> {
-    let all = cache.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
-    let whole = all.filter_map(|it| allotment(cache, it.metadata.name.as_deref()?));
-    whole.filter(|(object, Allotment { spec, status, .. })| {
+    let snapshots = cache.linked::<Allotment>(&IndexKey::CopyOf(handle.to_owned()));
+    let with_objects =
+        snapshots.filter_map(|snapshot| allotment(cache, snapshot.metadata.name.as_deref()?));
+    with_objects.filter(|(object, Allotment { spec, status, .. })| {
         !object.terminating()
             && !status.was_created()
             && !status.failed
@@ -128,21 +141,26 @@ pub(super) fn waiting_allotments<'a>(
     })
 }
 
-/// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`. The error is user-facing.
+/// A volume has no replica from which to take a snapshot. The message follows the volume's name.
+#[derive(Debug, thiserror::Error)]
+#[error("has no copy in sync on an available machine")]
+pub(in crate::volumes::volume_drivers) struct NoReplicaAvailable;
+
+/// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`.
 ///
 /// The primary is preferred, because a secondary must be detached. A primary of an older release would block writes for the whole copy.
-pub(in crate::volumes::volume_drivers) fn order_of_snapshot(
+pub(in crate::volumes::volume_drivers) fn build_snapshot_spec(
     cache: &Cache,
     volume: &ReplicatedVolume,
     made_for: &str,
-) -> Result<AllotmentSpec, &'static str> {
+) -> Result<AllotmentSpec, NoReplicaAvailable> {
     let best = available_replicas(cache, volume).max_by_key(|copy| {
         let has_room = free_space(cache, &copy.node_name, &copy.disk) >= volume.status.bytes;
         let is_primary = volume.status.writer == Some(copy.id);
         let keeps_replicas = is_primary && has_copy_on_write(cache, &copy.node_name);
         (keeps_replicas, volume.can_snapshot(copy.id), has_room, !is_primary)
     });
-    let copy = best.ok_or("has no copy in sync on an available machine")?;
+    let copy = best.ok_or(NoReplicaAvailable)?;
     Ok(AllotmentSpec {
         node_name: copy.node_name.clone(),
         bytes: volume.status.bytes,
