@@ -10,7 +10,7 @@ use podium_types::kinds::autoscaling::metric_query::{MetricQuery, MetricSample, 
 use podium_types::{LabelSelector, Quantity};
 use serde_json::{Value, json};
 
-use super::replica_calculator::{UsageSum, replicas};
+use super::replica_calculator::{MetricError, Proposal, Usage, UsageSum, scale_to_target};
 use super::target::named;
 use crate::pod::Pod;
 
@@ -28,11 +28,13 @@ enum Source<'a> {
 }
 
 impl<'a> Metric<'a> {
-    pub(super) fn of(spec: &'a MetricSpec) -> Option<Self> {
+    pub(super) fn from_spec(spec: &'a MetricSpec) -> Option<Self> {
         let (source, identifier, target) = match (&spec.pods, &spec.object, &spec.external) {
-            (Some(it), ..) => (Source::Pods, &it.metric, &it.target),
-            (_, Some(it), _) => (Source::Object(&it.described_object), &it.metric, &it.target),
-            (.., Some(it)) => (Source::External, &it.metric, &it.target),
+            (Some(pods), ..) => (Source::Pods, &pods.metric, &pods.target),
+            (_, Some(object), _) => {
+                (Source::Object(&object.described_object), &object.metric, &object.target)
+            }
+            (.., Some(external)) => (Source::External, &external.metric, &external.target),
             (None, None, None) => return None,
         };
         Some(Self { source, identifier, target })
@@ -52,48 +54,53 @@ impl<'a> Metric<'a> {
     }
 
     /// Returns the replica count that would bring the metric to its target, and the metric's current value.
-    pub(super) fn demand(
+    pub(super) fn propose(
         &self,
         spec: &Spec,
-        (present, pods): (i32, &[&Pod]),
-        readings: &[MetricSample],
-    ) -> Result<(i32, Value), String> {
+        current_replicas: i32,
+        pods: &[&Pod],
+        samples: &[MetricSample],
+    ) -> Result<Proposal, MetricError<'static>> {
         let is_average = self.target.type_ == "AverageValue";
         let amount = if is_average { &self.target.average_value } else { &self.target.value };
         let amount = amount.as_ref().and_then(|amount| Quantity::parse(&amount.0).ok());
-        let target = amount.ok_or("the metric has no target value")?.milli_value() as f64;
-        if readings.is_empty() {
-            return Err("the metrics API returned no value".to_owned());
+        let target = amount.ok_or(MetricError::NoTarget)?.milli_value() as f64;
+        if samples.is_empty() {
+            return Err(MetricError::NoSamples);
         }
-        let used: f64 = readings.iter().map(|it| it.value_milli as f64).sum();
-        let (all, none) = (f64::from(present), UsageSum::default());
-        let [measured, others] = match self.source {
-            Source::Pods => of_pods(pods, readings, target)?,
-            _ if is_average => [UsageSum { pods: all, used, target_usage: target * all }, none],
+        let used: f64 = samples.iter().map(|sample| sample.value_milli as f64).sum();
+        let replicas = f64::from(current_replicas);
+        let fully_measured = |measured| Usage { measured, unmeasured: UsageSum::default() };
+        let usage = match self.source {
+            Source::Pods => sum_pod_samples(pods, samples, target)?,
+            _ if is_average => {
+                fully_measured(UsageSum { pods: replicas, used, target_usage: target * replicas })
+            }
             // Scale up from the ready pods only, so that no more replicas are requested while the last ones are starting.
             _ if used > target => {
                 let ready = pods.iter().filter(|pod| pod.ready()).count();
-                [UsageSum { pods: ready as f64, used, target_usage: target }, none]
+                fully_measured(UsageSum { pods: ready as f64, used, target_usage: target })
             }
-            _ => [UsageSum { pods: all, used, target_usage: target }, none],
+            _ => fully_measured(UsageSum { pods: replicas, used, target_usage: target }),
         };
-        let (field, among) =
-            if is_average { ("averageValue", measured.pods) } else { ("value", 1.0) };
-        let current = Quantity::from_milli((measured.used / among) as i64).to_string();
-        Ok((replicas(spec, present, &measured, &others).max(0), json!({field: current})))
+        let (field, divisor) =
+            if is_average { ("averageValue", usage.measured.pods) } else { ("value", 1.0) };
+        let value = Quantity::from_milli((usage.measured.used / divisor) as i64).to_string();
+        let replicas = scale_to_target(spec, current_replicas, &usage).max(0);
+        Ok(Proposal { replicas, current: json!({field: value}) })
     }
 
     /// Returns the condition reason and message for an unavailable metric.
-    pub(super) fn failure(&self, why: &str) -> super::ConditionReason {
+    pub(super) fn describe_failure(&self, error: &MetricError<'_>) -> super::ConditionReason {
         let reason = match self.source {
             Source::Pods => "FailedGetPodsMetric",
             Source::Object(_) => "FailedGetObjectMetric",
             Source::External => "FailedGetExternalMetric",
         };
-        (reason, format!("unable to get metric {}: {why}", self.identifier.name))
+        (reason, format!("unable to get metric {}: {error}", self.identifier.name))
     }
 
-    pub(super) fn status(&self, current: &Value) -> Value {
+    pub(super) fn build_status(&self, current: &Value) -> Value {
         let mut source = json!({"metric": self.identifier, "current": current});
         match self.source {
             Source::Pods => json!({"type": "Pods", "pods": source}),
@@ -106,19 +113,21 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// Returns two totals: for the ready pods that have a metric value, and for all other pods. Ignores readings for pods outside the workload.
-fn of_pods(pods: &[&Pod], readings: &[MetricSample], target: f64) -> Result<[UsageSum; 2], String> {
-    let values: BTreeMap<&str, i64> = readings.iter().map(|it| (&*it.of, it.value_milli)).collect();
-    let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
+/// Sums a `Pods` metric. A pod that is not ready counts as unmeasured, and samples of pods outside the workload are ignored.
+fn sum_pod_samples(
+    pods: &[&Pod],
+    samples: &[MetricSample],
+    target: f64,
+) -> Result<Usage, MetricError<'static>> {
+    let values: BTreeMap<&str, i64> =
+        samples.iter().map(|sample| (&*sample.of, sample.value_milli)).collect();
+    let mut usage = Usage::default();
     for pod in pods {
-        let value = values.get(&*pod.key.name).filter(|_| pod.ready());
-        let sum = if value.is_some() { &mut measured } else { &mut others };
-        sum.pods += 1.0;
-        sum.used += value.map_or(0.0, |value| *value as f64);
-        sum.target_usage += target;
+        let value = if pod.ready() { values.get(&*pod.key.name) } else { None };
+        usage.add_pod(value.map(|value| *value as f64), target);
     }
-    if measured.pods == 0.0 {
-        return Err("no metrics are available for any ready pod".to_owned());
+    if usage.measured.pods == 0.0 {
+        return Err(MetricError::NoMeasuredPod);
     }
-    Ok([measured, others])
+    Ok(usage)
 }

@@ -186,8 +186,8 @@ impl MetricsPoller {
             Ok(workload) => {
                 let answers = findings.map_or(&[][..], |it| &it.results);
                 let pods = workload.pods(cache).collect();
-                let crew = TargetPods { pods, summaries: &self.summaries, answers, now };
-                let wanted = crew.demand(&autoscaler.spec, &mut advice);
+                let target_pods = TargetPods { pods, summaries: &self.summaries, answers, now };
+                let wanted = target_pods.compute_replicas(&autoscaler.spec, &mut advice);
                 let history = self.histories.entry(Arc::clone(&uid)).or_default();
                 (advice.to, advice.limit) =
                     history.apply_behavior(&autoscaler.spec, from, wanted, now.monotonic);
@@ -216,8 +216,9 @@ impl MetricsPoller {
         autoscaler: &HorizontalPodAutoscaler,
     ) -> Option<MetricsRequest> {
         let target = target::custom(autoscaler);
-        let metrics =
-            || autoscaler.spec.metrics.iter().flatten().filter_map(custom_metrics::Metric::of);
+        let metrics = || {
+            autoscaler.spec.metrics.iter().flatten().filter_map(custom_metrics::Metric::from_spec)
+        };
         if target.is_none() && metrics().next().is_none() {
             return None;
         }

@@ -9,6 +9,7 @@ use podium_types::k8s::api::autoscaling::v2::{
     HorizontalPodAutoscalerSpec, MetricSpec, MetricTarget,
 };
 use podium_types::kinds::autoscaling::metric_query::MetricResult;
+use podium_types::quantity::QuantityError;
 use podium_types::{Now, Quantity};
 use serde_json::{Value, json};
 
@@ -44,76 +45,118 @@ pub(super) struct UsageSum {
     pub(super) target_usage: f64,
 }
 
-impl TargetPods<'_> {
-    /// Returns the desired replica count and records the underlying metrics in `advice`.
-    pub(super) fn demand(
+/// The usage of a workload's pods, split by whether they have a value for the metric.
+#[derive(Default)]
+pub(super) struct Usage {
+    pub(super) measured: UsageSum,
+    pub(super) unmeasured: UsageSum,
+}
+
+/// The result of one metric.
+pub(super) struct Proposal {
+    /// The replica count that would bring the metric to its target.
+    pub(super) replicas: i32,
+    /// The metric's `current` value for the HPA's status.
+    pub(super) current: Value,
+}
+
+/// The reason why a metric is unavailable.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum MetricError<'a> {
+    #[error("pod {pod} does not have the container that the metric names")]
+    NoContainer { pod: &'a str },
+    #[error("missing request for {resource} in container {container}")]
+    NoRequest { resource: &'a str, container: &'a str },
+    #[error("no metrics are available for any ready pod")]
+    NoMeasuredPod,
+    #[error("the metric has no target value")]
+    NoTarget,
+    #[error(transparent)]
+    InvalidTarget(QuantityError),
+    #[error("the metrics API returned no value")]
+    NoSamples,
+    /// The query to the metrics API failed with this message.
+    #[error("{0}")]
+    Query(&'a str),
+}
+
+impl<'a> TargetPods<'a> {
+    /// Returns the desired replica count and records the underlying metrics in `recommendation`.
+    pub(super) fn compute_replicas(
         &self,
         spec: &HorizontalPodAutoscalerSpec,
-        advice: &mut Recommendation,
+        recommendation: &mut Recommendation,
     ) -> i32 {
-        let mut most = None;
-        let mut answers = self.answers.iter();
+        let current_replicas = recommendation.from;
+        let mut highest = None;
+        let mut responses = self.answers.iter();
         for metric in spec.metrics.iter().flatten() {
-            let (wanted, status) = if let Some(metric) = Metric::of(metric) {
-                let found = self.sums(&metric).map(|[measured, others]| {
-                    (replicas(spec, advice.from, &measured, &others), metric.current(&measured))
-                });
-                let found = found.map_err(|why| ("FailedGetResourceMetric", why));
-                let (wanted, current) = advice.or_current(found);
-                (wanted, metric.status(&current))
-            } else if let Some(metric) = custom_metrics::Metric::of(metric)
-                && let Some(answer) = answers.next()
+            let (replicas, status) = if let Some(metric) = Metric::from_spec(metric) {
+                let proposal = match self.sum_usage(&metric) {
+                    Ok(usage) => Proposal {
+                        replicas: scale_to_target(spec, current_replicas, &usage),
+                        current: metric.build_current_value(&usage.measured),
+                    },
+                    Err(error) => recommendation
+                        .record_failure(("FailedGetResourceMetric", error.to_string())),
+                };
+                (proposal.replicas, metric.build_status(&proposal.current))
+            } else if let Some(metric) = custom_metrics::Metric::from_spec(metric)
+                && let Some(response) = responses.next()
             {
-                let readings = answer.as_ref().map_err(String::clone);
-                let found =
-                    readings.and_then(|it| metric.demand(spec, (advice.from, &self.pods), it));
-                let (wanted, current) =
-                    advice.or_current(found.map_err(|why| metric.failure(&why)));
-                (wanted, metric.status(&current))
+                let proposal = match response {
+                    Ok(samples) => metric.propose(spec, current_replicas, &self.pods, samples),
+                    Err(message) => Err(MetricError::Query(message)),
+                };
+                let proposal = proposal.unwrap_or_else(|error| {
+                    recommendation.record_failure(metric.describe_failure(&error))
+                });
+                (proposal.replicas, metric.build_status(&proposal.current))
             } else {
                 continue;
             };
-            advice.metrics.push(status);
-            most = most.max(Some(wanted));
+            recommendation.metrics.push(status);
+            highest = highest.max(Some(replicas));
         }
-        most.unwrap_or(advice.from)
+        highest.unwrap_or(current_replicas)
     }
 
-    /// Returns two usage totals: for the pods that have metrics, and for all other pods.
-    fn sums(&self, metric: &Metric<'_>) -> Result<[UsageSum; 2], String> {
-        let [mut measured, mut others] = [UsageSum::default(), UsageSum::default()];
-        for pod in &self.pods {
-            let counts =
-                |it: &&LongRunningContainer| metric.container.is_none_or(|name| name == it.name);
+    fn sum_usage(&self, metric: &Metric<'a>) -> Result<Usage, MetricError<'a>> {
+        let mut usage = Usage::default();
+        for &pod in &self.pods {
+            let is_selected = |container: &&LongRunningContainer| {
+                metric.container.is_none_or(|name| name == container.name)
+            };
             let containers: Vec<&LongRunningContainer> =
-                pod.spec.containers.iter().filter(counts).collect();
+                pod.spec.containers.iter().filter(is_selected).collect();
             if containers.is_empty() {
-                return Err(format!(
-                    "pod {} does not have the container that the metric names",
-                    pod.key.name
-                ));
+                return Err(MetricError::NoContainer { pod: &pod.key.name });
             }
-            let used: Option<f64> =
-                containers.iter().map(|it| self.used(pod, it, metric.resource)).sum();
-            let sum = if used.is_some() { &mut measured } else { &mut others };
-            sum.pods += 1.0;
-            sum.used += used.unwrap_or_default();
-            sum.target_usage += metric.target_usage(&containers)?;
+            let used: Option<f64> = containers
+                .iter()
+                .map(|container| self.read_usage(pod, container, metric.resource))
+                .sum();
+            usage.add_pod(used, metric.target_usage(&containers)?);
         }
-        if measured.pods == 0.0 {
-            return Err("no metrics are available for any ready pod".to_owned());
+        if usage.measured.pods == 0.0 {
+            return Err(MetricError::NoMeasuredPod);
         }
-        Ok([measured, others])
+        Ok(usage)
     }
 
-    fn used(&self, pod: &Pod, container: &LongRunningContainer, resource: &str) -> Option<f64> {
+    fn read_usage(
+        &self,
+        pod: &Pod,
+        container: &LongRunningContainer,
+        resource: &str,
+    ) -> Option<f64> {
         if remaining_delay(WARM_UP_PERIOD, pod.ready_since?, self.now).is_some() {
             return None;
         }
         // Trust only the stats from the pod's own node.
-        let mut there = self.summaries.get(&pod.node)?.pods.iter();
-        let stats = there.find(|it| it.pod_ref.uid == *pod.metadata.uid)?;
-        let load = &stats.containers.iter().find(|it| it.name == container.name)?.load;
+        let mut node_pods = self.summaries.get(&pod.node)?.pods.iter();
+        let stats = node_pods.find(|stats| stats.pod_ref.uid == *pod.metadata.uid)?;
+        let load = &stats.containers.iter().find(|stats| stats.name == container.name)?.load;
         match resource {
             "cpu" => Some(load.cpu.usage_nano_cores? as f64 / 1e6),
             _ => Some(load.memory.working_set_bytes as f64),
@@ -121,62 +164,78 @@ impl TargetPods<'_> {
     }
 }
 
-impl Recommendation {
-    /// Returns a metric's desired replicas and current value. An unavailable metric yields the current replica count.
-    fn or_current(&mut self, found: Result<(i32, Value), ConditionReason>) -> (i32, Value) {
-        found.unwrap_or_else(|why| {
-            self.failure = Some(why);
-            (self.from, json!({}))
-        })
+impl Usage {
+    /// Adds a pod. `used` is `None` if the pod has no value for the metric.
+    pub(super) fn add_pod(&mut self, used: Option<f64>, target_usage: f64) {
+        let sum = if used.is_some() { &mut self.measured } else { &mut self.unmeasured };
+        sum.pods += 1.0;
+        sum.used += used.unwrap_or_default();
+        sum.target_usage += target_usage;
     }
 }
 
-pub(super) fn replicas(
+impl Recommendation {
+    /// Records that a metric is unavailable, and returns a proposal of the current replica count in its place.
+    fn record_failure(&mut self, failure: ConditionReason) -> Proposal {
+        self.failure = Some(failure);
+        Proposal { replicas: self.from, current: json!({}) }
+    }
+}
+
+/// Returns the replica count that brings the usage to its target, or the current count if the usage is within the tolerance.
+pub(super) fn scale_to_target(
     spec: &HorizontalPodAutoscalerSpec,
-    present: i32,
-    measured: &UsageSum,
-    others: &UsageSum,
+    current_replicas: i32,
+    Usage { measured, unmeasured }: &Usage,
 ) -> i32 {
-    let (target_usage, pods) =
-        (measured.target_usage + others.target_usage, measured.pods + others.pods);
-    let enough = |used: f64| (used * pods / target_usage).ceil() as i32;
-    let (least, most) = (measured.used, measured.used + others.target_usage);
+    let target_usage = measured.target_usage + unmeasured.target_usage;
+    let pods = measured.pods + unmeasured.pods;
+    let replicas_for = |used: f64| (used * pods / target_usage).ceil() as i32;
+    let low_estimate = measured.used;
+    let high_estimate = measured.used + unmeasured.target_usage;
     // During a rollout the pod count can differ from the replica count.
-    if least > target_usage * (1.0 + Direction::Up.tolerance(spec)) {
-        enough(least).max(present)
-    } else if most < target_usage * (1.0 - Direction::Down.tolerance(spec)) {
-        enough(most).min(present)
+    if low_estimate > target_usage * (1.0 + Direction::Up.tolerance(spec)) {
+        replicas_for(low_estimate).max(current_replicas)
+    } else if high_estimate < target_usage * (1.0 - Direction::Down.tolerance(spec)) {
+        replicas_for(high_estimate).min(current_replicas)
     } else {
-        present
+        current_replicas
     }
 }
 
 impl<'a> Metric<'a> {
-    fn of(spec: &'a MetricSpec) -> Option<Self> {
-        if let Some(it) = &spec.resource {
-            return Some(Self { resource: &it.name, container: None, target: &it.target });
+    fn from_spec(spec: &'a MetricSpec) -> Option<Self> {
+        if let Some(source) = &spec.resource {
+            return Some(Self { resource: &source.name, container: None, target: &source.target });
         }
-        let it = spec.container_resource.as_ref()?;
-        Some(Self { resource: &it.name, container: Some(&it.container), target: &it.target })
+        let source = spec.container_resource.as_ref()?;
+        Some(Self {
+            resource: &source.name,
+            container: Some(&source.container),
+            target: &source.target,
+        })
     }
 
     /// Returns the target usage of these containers of one pod.
-    fn target_usage(&self, containers: &[&LongRunningContainer]) -> Result<f64, String> {
+    fn target_usage(
+        &self,
+        containers: &[&'a LongRunningContainer],
+    ) -> Result<f64, MetricError<'a>> {
+        let resource = self.resource;
         if let Some(amount) = &self.target.average_value {
-            let amount = Quantity::parse(&amount.0).map_err(|error| error.to_string())?;
-            return Ok(
-                if self.resource == "cpu" { amount.milli_value() } else { amount.value() } as f64
-            );
+            let amount = Quantity::parse(&amount.0).map_err(MetricError::InvalidTarget)?;
+            let amount = if resource == "cpu" { amount.milli_value() } else { amount.value() };
+            return Ok(amount as f64);
         }
         let percent = f64::from(self.target.average_utilization.unwrap_or(100));
-        let share = |it: &&LongRunningContainer| match it.requests.get(self.resource) {
-            0 => Err(format!("missing request for {} in container {}", self.resource, it.name)),
+        let targets = containers.iter().map(|&container| match container.requests.get(resource) {
+            0 => Err(MetricError::NoRequest { resource, container: &container.name }),
             request => Ok(request as f64 * percent / 100.0),
-        };
-        containers.iter().map(share).sum()
+        });
+        targets.sum()
     }
 
-    fn current(&self, measured: &UsageSum) -> Value {
+    fn build_current_value(&self, measured: &UsageSum) -> Value {
         let amount =
             if self.resource == "cpu" { Quantity::from_milli } else { Quantity::from_bytes };
         let mut current =
@@ -188,7 +247,7 @@ impl<'a> Metric<'a> {
         current
     }
 
-    fn status(&self, current: &Value) -> Value {
+    fn build_status(&self, current: &Value) -> Value {
         let mut source = json!({"name": self.resource, "current": current});
         let Some(container) = self.container else {
             return json!({"type": "Resource", "resource": source});
