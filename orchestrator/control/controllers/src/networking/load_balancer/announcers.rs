@@ -8,6 +8,7 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
 use std::hash::{DefaultHasher, Hash as _, Hasher as _};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use podium_types::k8s::api::core::v1::{Node, Service};
 use podium_types::k8s::api::discovery::v1::EndpointSlice;
@@ -51,33 +52,59 @@ struct Rank {
     has_no_api: bool,
 }
 
+/// A node that may announce an address. The fields are in order of significance, and the smallest candidate is the best.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+struct Candidate<'a> {
+    rank: Rank,
+    /// The node does not announce the address yet.
+    is_new: bool,
+    is_leader: bool,
+    hash: u64,
+    name: &'a str,
+}
+
+/// The inputs for choosing the announcers of one address.
+struct Selection<'a> {
+    cache: &'a Cache,
+    pool: &'a AddressPool,
+    address: IpAddr,
+    address_text: String,
+    current: &'a AnnouncementSpec,
+    /// The result of [`endpoints`] for the address's Service.
+    local_endpoints: Option<BTreeMap<&'a str, bool>>,
+    leader: &'a str,
+    max_nodes: usize,
+}
+
 impl Controller for Announcers {
     fn name(&self) -> &'static str {
         "announcement-controller"
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let of = |service: Option<&ObjectKey>| {
+        let announcement_keys = |service: Option<&ObjectKey>| {
             allocated_to(cache, service).map(|(key, _)| (**key).clone()).collect::<Vec<_>>()
         };
-        let votes = |it: Option<&std::sync::Arc<Machine>>| it.is_some_and(|it| is_voter(it));
-        let address = |it: Option<&std::sync::Arc<BgpPeer>>| it.and_then(|it| it.spec.address);
+        let votes =
+            |machine: Option<&Arc<Machine>>| machine.is_some_and(|machine| is_voter(machine));
+        let peer_address = |peer: Option<&Arc<BgpPeer>>| peer.and_then(|peer| peer.spec.address);
         if change.key.resource == Announcement::RESOURCE {
             vec![(*change.key).clone()]
-        } else if change.sides_of::<Service>().any(|it| is_load_balancer(it)) {
-            of(Some(&change.key))
+        } else if change.sides_of::<Service>().any(|service| is_load_balancer(service)) {
+            announcement_keys(Some(&change.key))
         } else if change.key.resource == EndpointSlice::RESOURCE {
-            let names = change.sides().filter_map(|it| it.metadata.labels.get(SERVICE_NAME));
-            let key = |name| ObjectKey::new(Service::RESOURCE, change.key.namespace.clone(), name);
-            let services = names.cloned().map(key);
-            let local =
-                services.filter(|key| cache.get::<Service>(key).is_some_and(|it| is_local(it)));
-            local.flat_map(|key| of(Some(&key))).collect()
+            change
+                .sides()
+                .filter_map(|slice| slice.metadata.labels.get(SERVICE_NAME))
+                .map(|name| ObjectKey::new(Service::RESOURCE, &change.key.namespace, name))
+                .filter(|key| cache.get::<Service>(key).is_some_and(|service| is_local(service)))
+                .flat_map(|key| announcement_keys(Some(&key)))
+                .collect()
         } else if votes(change.before()) != votes(change.after()) {
-            of(None)
+            announcement_keys(None)
         } else if pool_changed(change)
             || node_eligibility_changed(change)
-            || address(change.before()) != address(change.after())
+            || peer_address(change.before()) != peer_address(change.after())
         {
             keys::<Announcement>(cache)
         } else {
@@ -95,87 +122,114 @@ impl Controller for Announcers {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let Some((object, given)) = cache.get_with_object::<Announcement>(key) else { return plan };
-        let Some(address) = given.address() else { return plan };
+        let Some((object, announcement)) = cache.get_with_object::<Announcement>(key) else {
+            return plan;
+        };
+        let Some(address) = announcement.address() else { return plan };
         // An address outside every pool is about to be released.
         let Some((name, pool)) = pool_of(cache, address) else { return plan };
         let spec = AnnouncementSpec {
             pool: name.to_owned(),
-            service: given.spec.service.clone(),
+            service: announcement.spec.service.clone(),
             announce: pool.spec.announce,
             communities: pool.spec.communities.clone(),
-            nodes: self.choose(cache, pool, address, &given.spec),
+            nodes: self.choose(cache, pool, address, &announcement.spec),
         };
-        if spec == given.spec {
+        if spec == announcement.spec {
             return plan;
         }
         let step = object.patch(None, json!({"spec": spec}));
-        match notice(cache, address, &spec).filter(|_| spec.nodes != given.spec.nodes) {
-            Some(notice) => plan.push_with_event(step, notice),
-            None => plan.steps.push(step),
+        match describe_announcers(cache, address, &spec) {
+            Some(event) if spec.nodes != announcement.spec.nodes => {
+                plan.push_with_event(step, event);
+            }
+            Some(_) | None => plan.steps.push(step),
         }
         plan
     }
 }
 
 impl Announcers {
+    /// Returns the sorted names of the nodes that should announce an address.
     fn choose(
         &self,
         cache: &Cache,
         pool: &AddressPool,
         address: IpAddr,
-        given: &AnnouncementSpec,
+        current: &AnnouncementSpec,
     ) -> Vec<String> {
         if is_on_hold(pool) {
             return Vec::new();
         }
-        if planted_bugs::active(Bug::KeepUnfitAnnouncer) && !given.nodes.is_empty() {
-            return given.nodes.clone();
+        if planted_bugs::active(Bug::KeepUnfitAnnouncer) && !current.nodes.is_empty() {
+            return current.nodes.clone();
         }
-        let endpoints =
-            given.service.as_ref().and_then(|it| endpoints(cache, &key_of(it), address));
-        let most = if pool.spec.announce == AnnounceMode::Link { 1 } else { ROUTES_MAX };
-        let text = address.to_string();
-        // A node's offer annotation must be parsed, so check it last and only until enough nodes are found.
-        let best_of = |names: &mut dyn Iterator<Item = &str>| {
-            let mut in_line = BinaryHeap::new();
-            for name in names {
-                let ready = endpoints.as_ref().map_or(Some(true), |it| it.get(name).copied());
-                let Some((ready, node)) = ready.zip(cache.node(name)) else { continue };
-                let is_new = given.nodes.iter().all(|it| it != name);
-                // A node that is restarting, or silent along with most others, gets no new address but keeps those it has.
-                if is_new && !condition::is(node, "Ready", "True") {
-                    continue;
-                }
-                let votes = || cache.named::<Machine>("", name).is_some_and(|it| is_voter(it));
-                let has_no_api = given.service.is_none() && !votes();
-                let rank =
-                    Rank { endpoints_terminating: !ready, cordoned: is_cordoned(node), has_no_api };
-                in_line.push(Reverse((
-                    rank,
-                    is_new,
-                    name == self.leader,
-                    rendezvous_hash(&text, name),
-                    name,
-                )));
-            }
-            let in_turn = std::iter::from_fn(|| in_line.pop());
-            let fit = in_turn.map(|Reverse((rank, .., name))| (rank, name));
-            let fit = fit.filter(|(_, name)| {
-                cache.node(name).is_some_and(|it| can_announce(cache, pool, address, it))
-            });
-            fit.take(most).map(|(rank, name)| (rank, name.to_owned())).collect::<Vec<_>>()
+        let local_endpoints = current
+            .service
+            .as_ref()
+            .and_then(|service| endpoints(cache, &key_of(service), address));
+        let max_nodes = if pool.spec.announce == AnnounceMode::Link { 1 } else { ROUTES_MAX };
+        let selection = Selection {
+            cache,
+            pool,
+            address,
+            address_text: address.to_string(),
+            current,
+            local_endpoints,
+            leader: &self.leader,
+            max_nodes,
         };
-        let present: BTreeSet<&str> = given.nodes.iter().map(String::as_str).collect();
-        let mut fit = best_of(&mut present.into_iter());
+        let current_nodes: BTreeSet<&str> = current.nodes.iter().map(String::as_str).collect();
+        let mut eligible = selection.find_best(&mut current_nodes.into_iter());
         // No node can outrank current announcers that have no penalty.
-        if fit.len() < most || fit.iter().any(|(rank, _)| *rank != Rank::default()) {
-            fit = best_of(&mut cache.nodes().all().map(|(_, node_info)| &*node_info.name));
+        if eligible.len() < max_nodes || eligible.iter().any(|node| node.rank != Rank::default()) {
+            eligible = selection
+                .find_best(&mut cache.nodes().all().map(|(_, node_info)| &*node_info.name));
         }
-        let best = fit.iter().filter(|(rank, _)| *rank == fit[0].0);
-        let mut names: Vec<String> = best.map(|(_, name)| name.clone()).collect();
+        let best = eligible.iter().filter(|node| node.rank == eligible[0].rank);
+        let mut names: Vec<String> = best.map(|node| node.name.to_owned()).collect();
         names.sort();
         names
+    }
+}
+
+impl Selection<'_> {
+    /// Returns at most `max_nodes` eligible nodes, the best first.
+    fn find_best<'n>(&self, names: &mut dyn Iterator<Item = &'n str>) -> Vec<Candidate<'n>> {
+        let mut queue = BinaryHeap::new();
+        for candidate in names.filter_map(|name| self.rank_node(name)) {
+            queue.push(Reverse(candidate));
+        }
+        let best_first = std::iter::from_fn(|| queue.pop()).map(|Reverse(candidate)| candidate);
+        // A node's offer annotation must be parsed, so check it last and only until enough nodes are found.
+        let eligible = best_first.filter(|candidate| {
+            let node = self.cache.node(candidate.name);
+            node.is_some_and(|node| can_announce(self.cache, self.pool, self.address, node))
+        });
+        eligible.take(self.max_nodes).collect()
+    }
+
+    /// Ranks a node, unless it lacks a required endpoint or may not take over the address.
+    fn rank_node<'n>(&self, name: &'n str) -> Option<Candidate<'n>> {
+        let node = self.cache.node(name)?;
+        let has_ready_endpoint = match &self.local_endpoints {
+            Some(endpoints) => *endpoints.get(name)?,
+            None => true,
+        };
+        let is_new = self.current.nodes.iter().all(|announcer| announcer != name);
+        // A node that is restarting, or silent along with most others, gets no new address but keeps those it has.
+        if is_new && !condition::is(node, "Ready", "True") {
+            return None;
+        }
+        let has_no_api = self.current.service.is_none()
+            && !self.cache.named::<Machine>("", name).is_some_and(|machine| is_voter(machine));
+        let rank = Rank {
+            endpoints_terminating: !has_ready_endpoint,
+            cordoned: is_cordoned(node),
+            has_no_api,
+        };
+        let hash = rendezvous_hash(&self.address_text, name);
+        Some(Candidate { rank, is_new, is_leader: name == self.leader, hash, name })
     }
 }
 
@@ -186,10 +240,10 @@ fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
         AnnounceMode::Link => offer
             .networks
             .iter()
-            .filter_map(|it| AddressRange::network(it))
-            .any(|it| it.contains(address)),
+            .filter_map(|cidr| AddressRange::network(cidr))
+            .any(|subnet| subnet.contains(address)),
         AnnounceMode::Bgp => offer.sessions.iter().any(|(peer, failure)| {
-            let router = cache.named::<BgpPeer>("", peer).and_then(|it| it.spec.address);
+            let router = cache.named::<BgpPeer>("", peer).and_then(|peer| peer.spec.address);
             failure.is_none() && router.map(Family::of) == Some(Family::of(address))
         }),
     };
@@ -206,16 +260,21 @@ pub(super) fn endpoints<'a>(
     service: &ObjectKey,
     address: IpAddr,
 ) -> Option<BTreeMap<&'a str, bool>> {
-    cache.get::<Service>(service).filter(|it| is_local(it))?;
+    if !is_local(cache.get::<Service>(service)?) {
+        return None;
+    }
     let mut nodes = BTreeMap::new();
     for object in cache.slices_of(&service.namespace, &service.name) {
         let slice = cache.get::<EndpointSlice>(&object.key);
-        let slice = slice.filter(|it| it.address_type == Family::of(address).name());
-        for endpoint in slice.into_iter().flat_map(|it| it.endpoints.iter().flatten()) {
+        let slice = slice.filter(|slice| slice.address_type == Family::of(address).name());
+        for endpoint in slice.into_iter().flat_map(|slice| slice.endpoints.iter().flatten()) {
             let conditions = endpoint.conditions.clone().unwrap_or_default();
             let ready = conditions.ready != Some(false);
-            let ends = conditions.serving == Some(true) && conditions.terminating == Some(true);
-            if let Some(node) = endpoint.node_name.as_deref().filter(|_| ready || ends) {
+            let is_draining =
+                conditions.serving == Some(true) && conditions.terminating == Some(true);
+            if (ready || is_draining)
+                && let Some(node) = endpoint.node_name.as_deref()
+            {
                 *nodes.entry(node).or_default() |= ready;
             }
         }
@@ -230,18 +289,27 @@ fn rendezvous_hash(address: &str, node: &str) -> u64 {
     hasher.finish()
 }
 
-fn notice(cache: &Cache, address: IpAddr, spec: &AnnouncementSpec) -> Option<EventRecord> {
+fn describe_announcers(
+    cache: &Cache,
+    address: IpAddr,
+    spec: &AnnouncementSpec,
+) -> Option<EventRecord> {
     let service = cache.object(&key_of(spec.service.as_ref()?))?;
-    let (severity, reason, who) = match spec.nodes.as_slice() {
+    let (severity, reason, announcers) = match spec.nodes.as_slice() {
         [] => (Severity::Warning, "NotAnnounced", "no node".to_owned()),
         nodes => (Severity::Normal, "Announced", nodes.join(", ")),
     };
-    Some(service.notice(COMPONENT, severity, reason, format!("{address} is announced by {who}")))
+    Some(service.notice(
+        COMPONENT,
+        severity,
+        reason,
+        format!("{address} is announced by {announcers}"),
+    ))
 }
 
 /// Whether a change affects which addresses a node is eligible to announce.
 pub(super) fn node_eligibility_changed(change: &Change) -> bool {
-    let facts = |node: &std::sync::Arc<Node>| {
+    let facts = |node: &Arc<Node>| {
         let offer = node.metadata.annotations.as_ref()?.get(OFFER)?.clone();
         let state = [taint::is_dead(node), is_cordoned(node), condition::is(node, "Ready", "True")];
         Some((offer, node.metadata.labels.clone(), state))
@@ -250,7 +318,10 @@ pub(super) fn node_eligibility_changed(change: &Change) -> bool {
 }
 
 pub(super) fn is_local(service: &Service) -> bool {
-    service.spec.as_ref().is_some_and(|it| it.external_traffic_policy.as_deref() == Some("Local"))
+    service
+        .spec
+        .as_ref()
+        .is_some_and(|spec| spec.external_traffic_policy.as_deref() == Some("Local"))
 }
 
 fn is_cordoned(node: &Node) -> bool {
