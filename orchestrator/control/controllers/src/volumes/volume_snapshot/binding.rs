@@ -13,6 +13,7 @@ use super::{
     fail, json_of, text,
 };
 use crate::cache::{Cache, Change};
+use crate::cleanup::garbage_collector::remove_finalizer;
 use crate::controller::Controller;
 use crate::object::Typed;
 use crate::plan::Plan;
@@ -30,6 +31,27 @@ const FINALIZERS: [&str; 2] = [
 #[derive(Debug, Clone, Copy, Default)]
 pub struct SnapshotController;
 
+/// The reason why a VolumeSnapshot is pending, for its `status.error`.
+#[derive(Debug, thiserror::Error)]
+enum BindError<'a> {
+    #[error("VolumeSnapshotContent {0} does not exist or does not reference this snapshot")]
+    ContentNotFound(String),
+    #[error("the claim {0} does not exist")]
+    ClaimNotFound(&'a str),
+    #[error("the claim {0} has no volume yet")]
+    ClaimUnbound(&'a str),
+    #[error("the claim {0} is not backed by a CSI volume")]
+    ClaimNotCsi(&'a str),
+    #[error("the claim {0} is being deleted")]
+    ClaimTerminating(&'a str),
+    #[error("there is no VolumeSnapshotClass {class} of the driver {driver}")]
+    ClassNotFound { class: &'a str, driver: &'a str },
+    #[error(
+        "volumeSnapshotClassName is not set, and driver {driver} has {count} default classes instead of one"
+    )]
+    NoUniqueDefaultClass { driver: &'a str, count: usize },
+}
+
 impl Controller for SnapshotController {
     fn name(&self) -> &'static str {
         COMPONENT
@@ -37,21 +59,26 @@ impl Controller for SnapshotController {
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let key = &*change.key;
-        let keys = |all: &mut dyn Iterator<Item = Snapshot<'_>>| {
-            all.map(|it| (*it.object.key).clone()).collect()
+        let collect_keys = |snapshots: &mut dyn Iterator<Item = Snapshot<'_>>| {
+            snapshots.map(|snapshot| (*snapshot.object.key).clone()).collect()
         };
-        let unbound =
-            || cache.of(&SNAPSHOTS).filter_map(Snapshot::of).filter(|it| it.bound(cache).is_none());
+        let unbound = || {
+            cache
+                .of(&SNAPSHOTS)
+                .filter_map(Snapshot::of)
+                .filter(|snapshot| snapshot.bound(cache).is_none())
+        };
         if key.resource == SNAPSHOTS {
             vec![key.clone()]
         } else if key.resource == CLASSES {
-            keys(&mut unbound())
+            collect_keys(&mut unbound())
         } else if key.resource == CONTENTS {
             change.sides().filter_map(Content::of).map(|content| content.snapshot_key()).collect()
         } else if key.resource == Claim::RESOURCE {
-            let concerned =
-                |it: &Snapshot<'_>| it.object.terminating() || it.claim() == Some(&key.name);
-            keys(&mut Snapshot::within(cache, &key.namespace).filter(concerned))
+            let is_affected = |snapshot: &Snapshot<'_>| {
+                snapshot.object.terminating() || snapshot.claim() == Some(&key.name)
+            };
+            collect_keys(&mut Snapshot::within(cache, &key.namespace).filter(is_affected))
         } else {
             Vec::new()
         }
@@ -68,11 +95,12 @@ impl Controller for SnapshotController {
         };
         match next {
             Ok(step) => plan.steps.extend(step),
-            Err(why) => {
-                if let Some(step) = fail(object, snapshot.json, &why, now) {
+            Err(error) => {
+                let message = error.to_string();
+                if let Some(step) = fail(object, snapshot.json, &message, now) {
                     plan.push_with_event(
                         step,
-                        object.notice(COMPONENT, Severity::Warning, "SnapshotFailed", why),
+                        object.notice(COMPONENT, Severity::Warning, "SnapshotFailed", message),
                     );
                 }
             }
@@ -81,9 +109,12 @@ impl Controller for SnapshotController {
     }
 }
 
-fn bind(cache: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
+/// Returns the next step towards a bound VolumeSnapshot with a current status.
+fn bind<'a>(cache: &'a Cache, snapshot: Snapshot<'a>) -> Result<Option<Step>, BindError<'a>> {
     let object = snapshot.object;
-    if let Some(missing) = FINALIZERS.into_iter().find(|it| !object.metadata.has_finalizer(it)) {
+    if let Some(missing) =
+        FINALIZERS.into_iter().find(|finalizer| !object.metadata.has_finalizer(finalizer))
+    {
         return Ok(Some(object.add_finalizer(missing)));
     }
     if let Some(content) = snapshot.bound(cache) {
@@ -91,16 +122,15 @@ fn bind(cache: &Cache, snapshot: Snapshot<'_>) -> Result<Option<Step>, String> {
     }
     let key = snapshot.content_key();
     let content = cache.object(&key).and_then(Content::of);
-    match (snapshot.claim().filter(|_| snapshot.bound_name().is_none()), content) {
-        (Some(claim), None) => take(cache, snapshot, claim),
+    // A snapshot that was bound before is never retaken.
+    let source_claim = if snapshot.bound_name().is_none() { snapshot.claim() } else { None };
+    match (source_claim, content) {
+        (Some(claim), None) => request_snapshot(cache, snapshot, claim),
         (None, Some(content)) if is_meant_for(content, snapshot) => {
-            let own = json!({"spec": {"volumeSnapshotRef": {"uid": object.uid()}}});
-            Ok(Some(content.object.patch(None, own)))
+            let patch = json!({"spec": {"volumeSnapshotRef": {"uid": object.uid()}}});
+            Ok(Some(content.object.patch(None, patch)))
         }
-        (_, _) => Err(format!(
-            "VolumeSnapshotContent {} does not exist or does not reference this snapshot",
-            key.name
-        )),
+        (_, _) => Err(BindError::ContentNotFound(key.name)),
     }
 }
 
@@ -111,48 +141,52 @@ fn is_meant_for(content: Content<'_>, snapshot: Snapshot<'_>) -> bool {
 }
 
 /// Requests a snapshot from the driver of a PVC's volume.
-fn take(cache: &Cache, snapshot: Snapshot<'_>, name: &str) -> Result<Option<Step>, String> {
-    let about = |what: &str| format!("the claim {name} {what}");
-    let key = claim_key(&snapshot.object.key.namespace, name);
-    let (object, claim) =
-        cache.get_with_object::<Claim>(&key).ok_or_else(|| about("does not exist"))?;
-    let volume = claim.bound(cache).ok_or_else(|| about("has no volume yet"))?;
-    let (driver, _) = volume.csi.as_ref().ok_or_else(|| about("is not backed by a CSI volume"))?;
-    let Some(class) = text(snapshot.json, &["spec", "volumeSnapshotClassName"]) else {
-        let named = json!({"spec": {"volumeSnapshotClassName": default_class(cache, driver)?}});
-        return Ok(Some(snapshot.object.patch(None, named)));
+fn request_snapshot<'a>(
+    cache: &'a Cache,
+    snapshot: Snapshot<'a>,
+    claim_name: &'a str,
+) -> Result<Option<Step>, BindError<'a>> {
+    let key = claim_key(&snapshot.object.key.namespace, claim_name);
+    let (claim_object, claim) =
+        cache.get_with_object::<Claim>(&key).ok_or(BindError::ClaimNotFound(claim_name))?;
+    let volume = claim.bound(cache).ok_or(BindError::ClaimUnbound(claim_name))?;
+    let (driver, _) = volume.csi.as_ref().ok_or(BindError::ClaimNotCsi(claim_name))?;
+    let Some(class_name) = text(snapshot.json, &["spec", "volumeSnapshotClassName"]) else {
+        let patch =
+            json!({"spec": {"volumeSnapshotClassName": find_default_class(cache, driver)?}});
+        return Ok(Some(snapshot.object.patch(None, patch)));
     };
-    let found =
-        cache.object(&ObjectKey::new(CLASSES, "", class)).and_then(|it| json_of(it, &CLASSES));
-    let found = found.filter(|it| it["driver"] == *driver);
-    let class = found
-        .ok_or_else(|| format!("there is no VolumeSnapshotClass {class} of the driver {driver}"))?;
-    match object.metadata.has_finalizer(SOURCE_PROTECTION) {
-        true => Ok(Some(Step::Create {
+    let class = cache
+        .object(&ObjectKey::new(CLASSES, "", class_name))
+        .and_then(|class| json_of(class, &CLASSES))
+        .filter(|class| class["driver"] == *driver)
+        .ok_or(BindError::ClassNotFound { class: class_name, driver })?;
+    if claim_object.metadata.has_finalizer(SOURCE_PROTECTION) {
+        Ok(Some(Step::Create {
             resource: CONTENTS,
-            object: content_for(snapshot, volume, class),
-        })),
-        false if object.terminating() => Err(about("is being deleted")),
-        false => Ok(None),
+            object: build_content(snapshot, volume, class),
+        }))
+    } else if claim_object.terminating() {
+        Err(BindError::ClaimTerminating(claim_name))
+    } else {
+        Ok(None)
     }
 }
 
-fn default_class<'a>(cache: &'a Cache, driver: &str) -> Result<&'a str, String> {
-    let classes = cache.of(&CLASSES).filter_map(|it| json_of(it, &CLASSES));
-    let is_default = |it: &&Value| {
-        it["driver"] == driver && object::annotation(it, DEFAULT_CLASS) == Some("true")
+fn find_default_class<'a>(cache: &'a Cache, driver: &'a str) -> Result<&'a str, BindError<'a>> {
+    let classes = cache.of(&CLASSES).filter_map(|class| json_of(class, &CLASSES));
+    let is_default = |class: &&Value| {
+        class["driver"] == driver && object::annotation(class, DEFAULT_CLASS) == Some("true")
     };
     match classes.filter(is_default).collect::<Vec<_>>().as_slice() {
-        [one] => Ok(object::name(one)),
-        all => Err(format!(
-            "volumeSnapshotClassName is not set, and driver {driver} has {} default classes instead of one",
-            all.len()
-        )),
+        [class] => Ok(object::name(class)),
+        defaults => Err(BindError::NoUniqueDefaultClass { driver, count: defaults.len() }),
     }
 }
 
-fn content_for(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value {
-    let (key, name) = (&snapshot.object.key, snapshot.content_key().name);
+fn build_content(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value {
+    let key = &snapshot.object.key;
+    let name = snapshot.content_key().name;
     let mut content = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "VolumeSnapshotContent",
         "metadata": {"name": name, "finalizers": [CONTENT_PROTECTION]},
@@ -183,52 +217,62 @@ fn content_for(snapshot: Snapshot<'_>, volume: &Volume, class: &Value) -> Value 
 
 fn copy_status(snapshot: Snapshot<'_>, content: Content<'_>) -> Option<Step> {
     let content_status = |field| at(content.json, &["status", field]);
-    let taken = content_status("creationTime")
+    let creation_time = content_status("creationTime")
         .as_i64()
-        .and_then(|it| Timestamp::from_nanosecond(it.into()).ok());
+        .and_then(|nanos| Timestamp::from_nanosecond(nanos.into()).ok());
     let status = json!({
         "boundVolumeSnapshotContentName": content.object.key.name,
         "readyToUse": content.is_ready(),
-        "creationTime": taken.map(print_time),
+        "creationTime": creation_time.map(print_time),
         "restoreSize": content_status("restoreSize").as_i64().map(|bytes| Quantity::from_bytes(bytes).to_string()),
         "error": content_status("error"),
     });
-    let (has, fields) = (
-        &snapshot.json["status"],
-        ["boundVolumeSnapshotContentName", "readyToUse", "creationTime", "restoreSize"],
-    );
+    if is_up_to_date(&snapshot.json["status"], &status) {
+        return None;
+    }
+    Some(snapshot.object.patch(Some("status"), json!({"status": status})))
+}
+
+/// Whether a VolumeSnapshot's status already has the desired values.
+fn is_up_to_date(current: &Value, desired: &Value) -> bool {
+    let fields = ["boundVolumeSnapshotContentName", "readyToUse", "creationTime", "restoreSize"];
     // A merge patch keeps fields of an earlier error that the new one lacks.
-    let holds = fields.iter().all(|field| has[field] == status[field]) && {
-        let message = &status["error"]["message"];
-        has["error"].is_null() == status["error"].is_null()
-            && (message.is_null() || has["error"]["message"] == *message)
+    let message = &desired["error"]["message"];
+    fields.iter().all(|field| current[field] == desired[field])
+        && current["error"].is_null() == desired["error"].is_null()
+        && (message.is_null() || current["error"]["message"] == *message)
+}
+
+/// Whether a PVC is still waiting to be restored from the VolumeSnapshot with this name.
+fn is_restoring(claim: &Claim, snapshot_name: &str) -> bool {
+    let names_snapshot = |source: &Value| {
+        source["apiGroup"] == GROUP
+            && source["kind"] == "VolumeSnapshot"
+            && source["name"] == snapshot_name
     };
-    (!holds).then(|| snapshot.object.patch(Some("status"), json!({"status": status})))
+    claim.volume.is_none()
+        && !claim.head.terminating
+        && claim.source.as_ref().is_some_and(names_snapshot)
 }
 
 fn finalize(cache: &Cache, snapshot: Snapshot<'_>) -> Option<Step> {
-    let (object, content) = (snapshot.object, snapshot.bound(cache));
-    let finalizer = FINALIZERS.into_iter().find(|it| object.metadata.has_finalizer(it))?;
-    let restores = |claim: &Claim| {
-        let names_it = |it: &Value| {
-            it["apiGroup"] == GROUP
-                && it["kind"] == "VolumeSnapshot"
-                && it["name"] == object.key.name
-        };
-        claim.volume.is_none()
-            && !claim.head.terminating
-            && claim.source.as_ref().is_some_and(names_it)
-    };
-    let mut claims =
-        cache.in_namespace::<Claim>(&object.key.namespace).filter_map(|it| Claim::of(&it.view));
+    let object = snapshot.object;
+    let content = snapshot.bound(cache);
+    let finalizer =
+        FINALIZERS.into_iter().find(|finalizer| object.metadata.has_finalizer(finalizer))?;
+    let mut claims = cache
+        .in_namespace::<Claim>(&object.key.namespace)
+        .filter_map(|claim| Claim::of(&claim.view));
     match content {
-        Some(content) if content.is_ready() && claims.any(|claim| restores(claim)) => None,
+        Some(content)
+            if content.is_ready() && claims.any(|claim| is_restoring(claim, &object.key.name)) =>
+        {
+            None
+        }
         Some(content) if !content.is_released() => Some(content.release()),
         Some(content) if content.goes_with_snapshot() => {
             (!content.object.terminating()).then(|| content.object.delete(Propagation::Background))
         }
-        Some(_) | None => {
-            Some(crate::cleanup::garbage_collector::remove_finalizer(object, finalizer))
-        }
+        Some(_) | None => Some(remove_finalizer(object, finalizer)),
     }
 }
