@@ -53,16 +53,17 @@ impl Controller for DisruptionController {
             let object = side.as_ref()?;
             Some((object.view.replicas()?, object.uid(), &object.metadata.owners))
         });
-        let scale = before != after;
-        let mut keys: Vec<ObjectKey> = if scale {
+        let is_scale_changed = before != after;
+        let mut keys: Vec<ObjectKey> = if is_scale_changed {
             let budgets = cache.in_namespace::<PodDisruptionBudget>(namespace);
             budgets.map(|object| (*object.key).clone()).collect()
-        } else {
-            let pods = change.sides_of::<Pod>().filter(|_| change.counts());
-            let budgets = pods.flat_map(|pod| {
+        } else if change.counts() {
+            let budgets = change.sides_of::<Pod>().flat_map(|pod| {
                 cache.selecting::<PodDisruptionBudget>(namespace, &pod.pod_class.labels)
             });
             budgets.map(|(key, _)| (**key).clone()).collect()
+        } else {
+            Vec::new()
         };
         keys.sort();
         keys.dedup();
@@ -87,47 +88,54 @@ struct BudgetRequirement {
     healthy: i64,
 }
 
+/// The expected number of pods is unknown, because a pod's controller is missing or has no replica count.
+#[derive(Debug, thiserror::Error)]
+#[error("found no scalable controller for pod {pod:?}")]
+struct NoScalableController<'a> {
+    pod: &'a str,
+}
+
 fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) -> Plan {
     let mut plan = Plan::nothing();
     let Some(spec) = &budget.spec else { return plan };
-    let selected = |pod_class: &PodClass| {
+    let is_selected = |pod_class: &PodClass| {
         let selector = spec.selector.as_ref();
         selector.is_some_and(|selector| selector::selects(selector, Some(&pod_class.labels)))
     };
     let labels = spec.selector.as_ref().and_then(|selector| selector.match_labels.as_ref());
     let tallies = cache.tallies_with(&object.key.namespace, labels);
-    let tallies: Vec<_> = tallies.filter(|(pod_class, _)| selected(pod_class)).collect();
+    let tallies: Vec<_> = tallies.filter(|(pod_class, _)| is_selected(pod_class)).collect();
 
     let before = budget.status.clone().unwrap_or_default();
-    let disrupted = disrupted(cache, object, &before, now, &mut plan);
+    let disrupted = prune_disrupted_pods(cache, object, &before, now, &mut plan);
     let mut after = PodDisruptionBudgetStatus {
         observed_generation: budget.metadata.generation,
         conditions: before.conditions.clone(),
         ..PodDisruptionBudgetStatus::default()
     };
-    match demand(cache, spec, &tallies) {
-        Ok(demand) => {
+    match compute_requirement(cache, spec, &tallies) {
+        Ok(requirement) => {
             let ready: usize = tallies.iter().map(|(_, tally)| tally.ready).sum();
-            let leaving = disrupted.keys().filter(|name| {
+            let evicted = disrupted.keys().filter(|name| {
                 let pod = cache.named::<Pod>(&object.key.namespace, name);
-                pod.is_some_and(|pod| pod.active() && pod.ready() && selected(&pod.pod_class))
+                pod.is_some_and(|pod| pod.active() && pod.ready() && is_selected(&pod.pod_class))
             });
-            let healthy = number(ready.saturating_sub(leaving.count()));
-            let spare = i64::from(healthy).saturating_sub(demand.healthy);
-            let spare = if demand.expected > 0 { spare.max(0) } else { 0 };
+            let healthy = number(ready.saturating_sub(evicted.count()));
+            let spare = i64::from(healthy).saturating_sub(requirement.healthy);
+            let spare = if requirement.expected > 0 { spare.max(0) } else { 0 };
             after.current_healthy = Some(healthy);
-            after.desired_healthy = some(demand.healthy);
-            after.expected_pods = some(demand.expected);
-            after.disruptions_allowed = some(spare);
+            after.desired_healthy = to_status_count(requirement.healthy);
+            after.expected_pods = to_status_count(requirement.expected);
+            after.disruptions_allowed = to_status_count(spare);
             let reason = if spare > 0 { "SufficientPods" } else { "InsufficientPods" };
             set_allowed(&mut after, spare > 0, reason, String::new(), now);
         }
         // If the pods cannot be counted, allow no disruption and keep the last known counts.
-        Err(why) => {
+        Err(error) => {
             after.current_healthy = before.current_healthy;
             after.desired_healthy = before.desired_healthy;
             after.expected_pods = before.expected_pods;
-            set_allowed(&mut after, false, "SyncFailed", why, now);
+            set_allowed(&mut after, false, "SyncFailed", error.to_string(), now);
         }
     }
     after.disrupted_pods = Some(disrupted).filter(|pods| !pods.is_empty());
@@ -138,7 +146,7 @@ fn plan(cache: &Cache, object: &Object, budget: &PodDisruptionBudget, now: Now) 
 }
 
 /// Recently evicted pods that are not yet terminating.
-fn disrupted(
+fn prune_disrupted_pods(
     cache: &Cache,
     object: &Object,
     status: &PodDisruptionBudgetStatus,
@@ -148,61 +156,69 @@ fn disrupted(
     let mut disrupted = status.disrupted_pods.clone().unwrap_or_default();
     disrupted.retain(|name, since| {
         let pod = cache.named::<Pod>(&object.key.namespace, name);
-        let left = DELETION_TIMEOUT.saturating_sub(elapsed(since.0, now));
-        let counts = pod.is_some_and(|pod| !pod.terminating()) && !left.is_zero();
-        if counts {
-            plan.wake(left);
+        let remaining = DELETION_TIMEOUT.saturating_sub(elapsed(since.0, now));
+        let is_pending = pod.is_some_and(|pod| !pod.terminating()) && !remaining.is_zero();
+        if is_pending {
+            plan.wake(remaining);
         }
-        counts
+        is_pending
     });
     disrupted
 }
 
-fn demand(
+fn compute_requirement<'a>(
     cache: &Cache,
     spec: &PodDisruptionBudgetSpec,
-    tallies: &PodGroups<'_>,
-) -> Result<BudgetRequirement, String> {
-    let of = |amount: &IntOrString, total: i64| {
-        let amount = podium_types::to_value(amount).ok();
-        amount.and_then(|it| resolve(&it, total, Rounding::Up)).unwrap_or_default()
-    };
+    tallies: &PodGroups<'a>,
+) -> Result<BudgetRequirement, NoScalableController<'a>> {
     Ok(match (&spec.max_unavailable, &spec.min_available) {
-        (Some(most), _) => {
-            let expected = replicas(cache, tallies)?;
+        (Some(max_unavailable), _) => {
+            let expected = sum_desired_replicas(cache, tallies)?;
+            let unavailable = resolve_pod_count(max_unavailable, expected);
+            BudgetRequirement { expected, healthy: expected.saturating_sub(unavailable).max(0) }
+        }
+        (None, Some(min_available @ IntOrString::Int(_))) => {
+            let existing = tallies.iter().map(|(_, tally)| tally.active + tally.terminating).sum();
             BudgetRequirement {
-                expected,
-                healthy: expected.saturating_sub(of(most, expected)).max(0),
+                expected: i64::from(number(existing)),
+                healthy: resolve_pod_count(min_available, 0),
             }
         }
-        (None, Some(least @ IntOrString::Int(_))) => {
-            let there = tallies.iter().map(|(_, tally)| tally.active + tally.terminating).sum();
-            BudgetRequirement { expected: i64::from(number(there)), healthy: of(least, 0) }
-        }
-        (None, Some(least)) => {
-            let expected = replicas(cache, tallies)?;
-            BudgetRequirement { expected, healthy: of(least, expected) }
+        (None, Some(min_available)) => {
+            let expected = sum_desired_replicas(cache, tallies)?;
+            BudgetRequirement { expected, healthy: resolve_pod_count(min_available, expected) }
         }
         (None, None) => BudgetRequirement { expected: 0, healthy: 0 },
     })
 }
 
+/// Resolves a number of pods, or a percentage of `total` rounded up. Validation rejects any other string, so the default is not used.
+fn resolve_pod_count(amount: &IntOrString, total: i64) -> i64 {
+    let amount = podium_types::to_value(amount).ok();
+    amount.and_then(|amount| resolve(&amount, total, Rounding::Up)).unwrap_or_default()
+}
+
 /// The total desired replicas of the pods' controllers. Unmanaged pods are not recreated and do not count.
-fn replicas(cache: &Cache, tallies: &PodGroups<'_>) -> Result<i64, String> {
-    let mut wanted = BTreeMap::new();
-    for (pod_class, tally) in tallies {
+fn sum_desired_replicas<'a>(
+    cache: &Cache,
+    tallies: &PodGroups<'a>,
+) -> Result<i64, NoScalableController<'a>> {
+    let mut replicas_by_workload = BTreeMap::new();
+    for &(pod_class, tally) in tallies {
         let Some(uid) = pod_class.controller() else { continue };
-        let Some((owner, replicas)) = cache.by_uid(uid).and_then(|it| scale(cache, it)) else {
+        let Some((owner, replicas)) =
+            cache.by_uid(uid).and_then(|controller| find_workload_scale(cache, controller))
+        else {
             let pod = tally.pods().next().map_or("", |pod| &pod.key.name);
-            return Err(format!("found no scalable controller for pod {pod:?}"));
+            return Err(NoScalableController { pod });
         };
-        wanted.insert(owner, i64::from(replicas));
+        replicas_by_workload.insert(owner, i64::from(replicas));
     }
-    Ok(wanted.values().sum())
+    Ok(replicas_by_workload.values().sum())
 }
 
 /// The UID and desired replicas of the workload that an object belongs to.
-fn scale<'a>(cache: &'a Cache, object: &'a Object) -> Option<(&'a str, i32)> {
+fn find_workload_scale<'a>(cache: &'a Cache, object: &'a Object) -> Option<(&'a str, i32)> {
     let owner = object.metadata.controller().and_then(|owner| cache.by_uid(&owner.uid));
     let workload = owner.filter(|owner| Deployment::of(&owner.view).is_some()).unwrap_or(object);
     Some((workload.uid(), workload.view.replicas()?))
@@ -217,10 +233,12 @@ fn set_allowed(
 ) {
     let value = if allowed { "True" } else { "False" };
     let conditions = status.conditions.get_or_insert_default();
-    let before = conditions.iter().position(|condition| condition.type_ == ALLOWED);
-    let before = before.map(|place| conditions.remove(place));
-    let since = before.filter(|condition| condition.status == value);
-    let since = since.map_or(now.wall, |condition| condition.last_transition_time.0);
+    let index = conditions.iter().position(|condition| condition.type_ == ALLOWED);
+    let previous = index.map(|index| conditions.remove(index));
+    let since = match previous {
+        Some(previous) if previous.status == value => previous.last_transition_time.0,
+        Some(_) | None => now.wall,
+    };
     conditions.push(Condition {
         type_: ALLOWED.to_owned(),
         status: value.to_owned(),
@@ -231,6 +249,6 @@ fn set_allowed(
     });
 }
 
-fn some(count: i64) -> Option<i32> {
+fn to_status_count(count: i64) -> Option<i32> {
     Some(i32::try_from(count).unwrap_or(i32::MAX))
 }
