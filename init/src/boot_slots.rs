@@ -17,6 +17,7 @@ use crate::hardware_wait;
 use crate::modules::ModuleLoader;
 
 const NO_BOOT_MANAGER: &str = "the machine was not started by UEFI or BIOS from its disk, so it has no slots: install the disk image, and start the machine from it";
+const NO_GRUB_ENVIRONMENT: &str = "GRUB cannot count boots: the EFI system partition has no loader/grubenv. Create an empty file of that name, and reboot";
 const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
 
 /// State of the boot slots and of the running version's assessment.
@@ -70,6 +71,9 @@ impl BootSlots {
                     failed.push_str(&format!("; {why}"));
                 }
                 self.start_assessment(&slots, factor);
+                if firmware::is_grub() && !partition.has_grub_environment() {
+                    self.status.trouble = Some(NO_GRUB_ENVIRONMENT.to_owned());
+                }
                 counted.and(renamed).map(|()| self.summary())
             }
             Ok(None) => {

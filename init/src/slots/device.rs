@@ -142,6 +142,7 @@ impl Partition {
 
     /// Moves the boot attempts that GRUB has recorded into the slots' names, and clears its environment, if the partition has one.
     pub fn count_grub_attempts(&mut self) -> Result<(), SlotsError> {
+        self.repair_grub_environment()?;
         let Some(sector) = self.find_grub_environment() else { return Ok(()) };
         let mut environment = [0; grub::ENVIRONMENT_BYTES];
         let offset = sector.saturating_mul(SECTOR_BYTES);
@@ -158,6 +159,22 @@ impl Partition {
         let sector = self.find_grub_environment().ok_or(SlotsError::NoEnvironment)?;
         let write = Step::Write { sector, bytes: grub::encode_environment(once) };
         self.execute(vec![write, Step::Sync], &b"".as_slice())
+    }
+
+    /// Whether GRUB has a place to record boot attempts.
+    pub fn has_grub_environment(&self) -> bool {
+        self.find_grub_environment().is_some()
+    }
+
+    /// Replaces a truncated environment block. GRUB cannot write to one, and would start an image without counting the attempt.
+    fn repair_grub_environment(&mut self) -> Result<(), SlotsError> {
+        let Some((folder, file)) = self.volume.file(grub::ENVIRONMENT) else { return Ok(()) };
+        let environment = grub::encode_environment(None);
+        if file.bytes as usize >= environment.len() {
+            return Ok(());
+        }
+        let steps = plan::replace(&self.volume, folder, &file, environment.len() as u64)?;
+        self.execute(steps, &environment.as_slice())
     }
 
     /// Returns the sector of GRUB's environment block.

@@ -412,6 +412,30 @@ fn staged_image_reads_back_from_file_backed_partition() {
 }
 
 #[test]
+fn truncated_grub_environment_is_replaced() {
+    for remains in [&b""[..], b"# GRUB E"] {
+        let mut bytes = Cursor::new(INSTALLED.bytes());
+        let volume = fatfs::FileSystem::new(&mut bytes, fatfs::FsOptions::new()).expect("a volume");
+        volume.root_dir().create_dir("loader").expect("made");
+        volume
+            .root_dir()
+            .create_file(grub::ENVIRONMENT)
+            .expect("a file")
+            .write_all(remains)
+            .expect("written");
+        volume.unmount().expect("unmounted");
+        let file = tempfile::NamedTempFile::new().expect("a file");
+        std::fs::write(file.path(), bytes.into_inner()).expect("written");
+        let mut partition = Partition::open(file.path()).expect("a partition");
+        partition.count_grub_attempts().expect("counted");
+        assert!(partition.has_grub_environment());
+        let disk = Disk::new(Arc::new(std::fs::read(file.path()).expect("read")));
+        assert_eq!(disk.read(grub::ENVIRONMENT), grub::encode_environment(None));
+        assert_eq!(disk.read("podium/config.yaml"), CONFIG);
+    }
+}
+
+#[test]
 fn non_fat32_partition_is_rejected() {
     let refused = |bytes: &[u8]| Volume::read(&bytes).expect_err("no volume").to_string();
     assert_eq!(refused(&[0; 512]), "the file system is not FAT32");
