@@ -106,7 +106,14 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if !options.url.is_empty() || !options.image.is_empty() {
         Some(target::remote(options, &target::fleet(machines))?)
     } else if options.back {
-        target::choose_rollback(present.as_ref(), &target::fleet(machines))?
+        let fleet = target::fleet(machines);
+        let releases = target::choose_rollback(present.as_ref(), &fleet)?;
+        if releases.as_ref().is_some_and(|releases| target::is_run_by_all(releases, &fleet)) {
+            progress::note(
+                "No machine has left the previous image, so this only cancels the requested upgrade.",
+            );
+        }
+        releases
     } else if options.apply {
         None
     } else {

@@ -158,6 +158,16 @@ pub(super) fn choose_rollback(
     before(upgrade, fleet).map(Some)
 }
 
+pub(super) fn is_run_by_all(
+    releases: &ByArchitecture<Release>,
+    fleet: &ByArchitecture<Vec<Value>>,
+) -> bool {
+    fleet.values().zip(releases.values()).all(|(machines, release)| {
+        let digest = &release.image["digest"];
+        machines.iter().all(|machine| machine["status"]["os"]["running"]["digest"] == *digest)
+    })
+}
+
 fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Value>>) -> bool {
     let digests = list_digests(&upgrade["spec"]);
     let is_rollback = object::annotation(upgrade, ROLLBACK_TO) == Some(digests.join(",").as_str());
