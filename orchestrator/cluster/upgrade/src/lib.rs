@@ -20,6 +20,7 @@ mod inspect;
 mod last_attempt;
 mod planner;
 mod preflight;
+mod previous_image;
 mod reboot_notification;
 mod receive;
 mod required_drivers;
@@ -116,6 +117,8 @@ struct Progress {
     /// The running task that stages the image, if any.
     work: JoinSet<Result<(), ReceiveError>>,
     refusals: Vec<OsRefusal>,
+    /// Whether the checks have been evaluated for the image in the inactive slot.
+    is_checked: bool,
     /// The error that blocks progress.
     trouble: String,
     backoff: Duration,
@@ -137,6 +140,18 @@ impl Progress {
 
     fn done(&mut self) {
         *self = Self { order: self.order.take(), ..Self::default() };
+    }
+
+    fn is_check_due(&self) -> bool {
+        self.work.is_empty() && (!self.is_checked || self.is_due())
+    }
+
+    fn record_check(&mut self, result: Result<Manifest, ReceiveError>) {
+        match result {
+            Ok(_) => self.done(),
+            Err(why) => self.back_off(why),
+        }
+        self.is_checked = true;
     }
 
     /// Records a failure and schedules a retry.
@@ -204,12 +219,16 @@ impl OsUpgrader {
                         let os = Arc::clone(&self);
                         progress.work.spawn(async move { os.fetch(&order).await });
                     }
+                    (Action::Check, Some(order)) if progress.is_check_due() => {
+                        progress.record_check(self.check_staged(&order).await);
+                        continue;
+                    }
                     (Action::Boot, Some(order)) if progress.is_due() => {
                         let why = self.boot(&order, &mut tried).await;
                         progress.back_off(why);
                         continue;
                     }
-                    (Action::Fetch | Action::Boot | Action::Nothing, _) => {}
+                    (Action::Fetch | Action::Check | Action::Boot | Action::Nothing, _) => {}
                 }
                 let due = progress.due.filter(|_| progress.work.is_empty());
                 tokio::select! {
@@ -297,6 +316,7 @@ impl OsUpgrader {
             failed: inventory.failed.as_deref(),
             tried,
             refusals: &progress.refusals,
+            is_checked: progress.is_checked,
         };
         let (mut status, act) = planner::next(progress.order.as_ref(), &here);
         if status.message.is_empty() {
@@ -336,12 +356,16 @@ impl OsUpgrader {
         let looked = || (required_drivers::in_use(Path::new("/sys")), free_memory_bytes());
         let (drivers, memory_bytes) = spawn_blocking(looked).await.unwrap_or_default();
         let inventory = self.inventory.borrow().clone();
+        let record = self.parts.attempt_file.with_file_name("previous");
+        let confirm =
+            move || previous_image::confirm(&record, &inventory.running, inventory.other.as_ref());
+        let previous_digest = spawn_blocking(confirm).await.unwrap_or_default();
         PreflightInputs {
             name: self.name().to_owned(),
             running: self.running,
             slots: self.parts.slots.borrow().clone(),
             keys: self.parts.keys.clone(),
-            previous_digest: inventory.other.filter(|slot| slot.blessed).map(|slot| slot.digest),
+            previous_digest,
             config: self.parts.config,
             store: self.store_level().0,
             drivers,
@@ -420,23 +444,23 @@ impl OsUpgrader {
         Ok(())
     }
 
+    /// Evaluates the preflight checks for the image in the inactive slot, because the cluster may have changed since it was written.
+    async fn check_staged(&self, order: &OsOrder) -> Result<Manifest, ReceiveError> {
+        let machine = self.facts(order.boot).await;
+        let manifest = self.staged(order).await.map_err(|error| {
+            ReceiveError::Broken(format!("cannot read the inactive boot slot: {error:#}"))
+        })?;
+        let mut refusals = check_request(&order.image, Some(&order.version), &machine);
+        refusals.extend(check_manifest(&manifest, Some(&order.version), None, &machine));
+        if refusals.is_empty() { Ok(manifest) } else { Err(ReceiveError::Refused(refusals)) }
+    }
+
     /// Reboots into the inactive slot. Returns only on failure.
     async fn boot(&self, order: &OsOrder, tried: &mut BootAttempts) -> ReceiveError {
-        let machine = self.facts(true).await;
-        let mut refusals = check_request(&order.image, Some(&order.version), &machine);
-        let manifest = match self.staged(order).await {
+        let manifest = match self.check_staged(order).await {
             Ok(manifest) => manifest,
-            Err(error) => {
-                return ReceiveError::Broken(format!(
-                    "cannot read the inactive boot slot: {error:#}"
-                ));
-            }
+            Err(why) => return why,
         };
-        // The cluster may have changed since the image was staged.
-        refusals.extend(check_manifest(&manifest, Some(&order.version), None, &machine));
-        if !refusals.is_empty() {
-            return ReceiveError::Refused(refusals);
-        }
         let _alone = self.writing.lock().await;
         if let Err(why) = announce(&*self.parts.client, self.name(), order).await {
             return ReceiveError::Broken(format!(

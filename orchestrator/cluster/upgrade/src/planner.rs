@@ -30,6 +30,8 @@ pub(crate) struct Slots<'a> {
     pub(crate) tried: BootAttempts,
     /// The preflight checks that failed in the last evaluation.
     pub(crate) refusals: &'a [OsRefusal],
+    /// Whether the checks have been evaluated for the image in the inactive slot.
+    pub(crate) is_checked: bool,
 }
 
 /// The upgrader's next action. Rejected requests are retried later, because the cause may be temporary.
@@ -38,6 +40,8 @@ pub(crate) enum Action {
     Nothing,
     /// Fetch, validate and stage the image in the inactive slot.
     Fetch,
+    /// Evaluate the checks for the inactive slot, so that the machine is not drained for an image that it will refuse.
+    Check,
     /// Boot the inactive slot if the checks still pass.
     Boot,
 }
@@ -74,6 +78,8 @@ fn evaluate<'a>(order: &OsOrder, here: &Slots<'a>) -> (OsPhase, &'a str, Action)
         }
         (Some(_), _) if order.boot && refused => (OsPhase::Refused, "", Action::Boot),
         (Some(_), _) if order.boot => (OsPhase::Booting, "", Action::Boot),
+        (Some(_), _) if !here.is_checked => (OsPhase::Fetching, "", Action::Check),
+        (Some(_), _) if refused => (OsPhase::Refused, "", Action::Check),
         (Some(_), _) => (OsPhase::Staged, "", Action::Nothing),
         (None, _) if refused => (OsPhase::Refused, "", Action::Fetch),
         (None, _) => (OsPhase::Fetching, "", Action::Fetch),
@@ -108,6 +114,7 @@ mod tests {
             failed: None,
             tried: BootAttempts::default(),
             refusals: &[],
+            is_checked: true,
         };
         let staged = Slots { other: Some(&on_trial), ..usual };
         let tried = |generation, times| BootAttempts { generation, times };
@@ -115,6 +122,8 @@ mod tests {
             (true, usual, OsPhase::Fetching, Action::Fetch),
             (true, Slots { refusals: &refusal, ..usual }, OsPhase::Refused, Action::Fetch),
             (false, staged, OsPhase::Staged, Action::Nothing),
+            (false, Slots { is_checked: false, ..staged }, OsPhase::Fetching, Action::Check),
+            (false, Slots { refusals: &refusal, ..staged }, OsPhase::Refused, Action::Check),
             (true, staged, OsPhase::Booting, Action::Boot),
             (true, Slots { refusals: &refusal, ..staged }, OsPhase::Refused, Action::Boot),
             (true, Slots { tried: tried(7, 1), ..staged }, OsPhase::Booting, Action::Boot),
