@@ -27,11 +27,13 @@ pub mod overlay;
 mod pods;
 mod service_proxy;
 mod services;
+mod table_monitor;
 
 pub use conntrack::FlowCleaner;
 pub use ip_family::{Family, FamilyConfig, dns_source_address, node_address};
 pub use pods::{PodLink, link_name};
 pub use services::{Endpoint, Protocol, ServiceAddress, ServiceChanges, ServiceRow, ServiceTable};
+pub use table_monitor::TableMonitor;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;

@@ -21,6 +21,7 @@ pub(crate) const FAMILY_IPV6: u8 = 10;
 #[repr(u16)]
 pub(crate) enum Kind {
     NewTable = 0,
+    GetTable = 1,
     DeleteTable = 2,
     NewChain = 3,
     GetChain = 4,

@@ -8,7 +8,7 @@ use std::os::fd::AsFd as _;
 
 use podium_dataplane::{
     Dataplane, DataplaneConfig, Endpoint, FamilyConfig, NODE_LINK, PodLink, Protocol,
-    ServiceAddress, ServiceTable, link_name,
+    ServiceAddress, ServiceTable, TableMonitor, link_name,
 };
 use podium_link::netlink::Netlink;
 
@@ -241,6 +241,30 @@ fn udp_flow_moves_to_a_current_endpoint() {
     let mut next = node.open();
     next.apply_services(&datagrams(&[3])).expect("apply");
     assert_eq!(ask(), "first");
+}
+
+/// Sends what `nft flush ruleset` sends: a batch with one `NFT_MSG_DELTABLE` that names no family and no table.
+fn flush_ruleset() {
+    use rustix::net::{AddressFamily, SendFlags, SocketType, netlink};
+    let encode = |kind: u16| {
+        let header =
+            [&20_u32.to_ne_bytes()[..], &kind.to_ne_bytes(), &1_u16.to_ne_bytes(), &[0; 8]];
+        [&header.concat()[..], &[0, 0, 0, 10]].concat()
+    };
+    let batch = [16, (10 << 8) | 2, 17].map(encode).concat();
+    let socket =
+        rustix::net::socket(AddressFamily::NETLINK, SocketType::RAW, Some(netlink::NETFILTER));
+    rustix::net::send(socket.expect("a socket"), &batch, SendFlags::empty()).expect("sent");
+}
+
+#[test]
+fn flushed_ruleset_is_detected() {
+    let node = Node::new(0);
+    let mut monitor = node.namespace.run(TableMonitor::open).expect("a monitor");
+    node.open().apply_services(&table(&[3])).expect("apply");
+    assert!(!monitor.detect_deletion().expect("listed"));
+    node.namespace.run(flush_ruleset);
+    assert!(monitor.detect_deletion().expect("listed"));
 }
 
 #[test]

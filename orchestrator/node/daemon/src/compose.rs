@@ -16,6 +16,7 @@ mod load_balancer;
 mod membership;
 mod netboot;
 mod network_policy;
+mod nftables_monitor;
 mod pki;
 mod pod_network;
 mod problem_detector;
@@ -213,6 +214,7 @@ async fn join_and_run(
         let _ = health_check.store.set(Arc::clone(&cluster.store));
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
+    let on_deleted_tables = restart.clone();
     let entering = async {
         match &cluster.joined {
             None => membership::voter(&config, &name, &cluster, &clock, (&no_place, restart)).await,
@@ -257,6 +259,8 @@ async fn join_and_run(
         pods = %ranges.node_pods,
         "this machine has joined the cluster"
     );
+    let tables = podium_dataplane::TableMonitor::open()?;
+    podium_tasks::spawn(nftables_monitor::run(tables, on_deleted_tables));
     podium_tasks::spawn(firewall.follow(parts.directory.clone(), parts.families.clone()));
     parts.start(registered).await
 }
