@@ -7,6 +7,7 @@
 //! | Another endpoint leaves | Those that it never answered | The same, while established connections drain. |
 //! | A local pod is detached | All of its address | The address's next pod would inherit them. |
 //! | Another node's pod ends | Those of its address that are not TCP | The same. TCP's sequence numbers end with the pod. |
+//! | A machine gives up an address | The same | They are not masqueraded, so the address's next owner could not answer. |
 //!
 //! The first two are part of a Service update, which must be complete before the endpoint terminates. [`FlowCleaner`] does the others in the
 //! background, because each needs a scan of the whole table.

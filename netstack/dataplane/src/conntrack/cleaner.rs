@@ -113,7 +113,7 @@ impl FlowCleaner {
         Ok(())
     }
 
-    /// Queues the addresses of other nodes' pods that have ended.
+    /// Queues the addresses of other nodes' pods that have ended, and those that other machines have given up.
     pub fn add_remote_pods(&self, addresses: impl IntoIterator<Item = IpAddr>) {
         self.update(|pending| pending.remote_pods.extend(addresses));
     }

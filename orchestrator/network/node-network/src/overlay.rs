@@ -144,6 +144,9 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
         let mut peers = Peers::new(context.name.clone(), &context.config);
         let mut last_problem = "not programmed yet".to_owned();
         let mut failures = 0_u32;
+        let cleaner =
+            context.dataplane.lock().unwrap_or_else(PoisonError::into_inner).flow_cleaner();
+        let mut routed_addresses = BTreeSet::new();
         loop {
             let mut has_other_links = false;
             let needs_sync = tokio::select! {
@@ -176,9 +179,14 @@ pub fn run(mut context: OverlayContext) -> BoxFuture<'static, ()> {
             peers.cluster_pods = network;
             let mut table = peers.table(&addresses, ipv6.map(|it| it.cluster_pods));
             context.machines.set_fallback_addresses(std::mem::take(&mut table.detours));
+            let peer_addresses = table.list_peer_addresses();
             let programmed =
                 program(&overlay, &context.dataplane, (own, network, ipv6), table).await;
             context.works.send_replace(programmed.is_ok());
+            if programmed.is_ok() {
+                cleaner.add_remote_pods(routed_addresses.difference(&peer_addresses).copied());
+                routed_addresses = peer_addresses;
+            }
             let found = programmed.unwrap_or_else(|error| format!("{error:#}"));
             failures = if found.is_empty() { 0 } else { failures.saturating_add(1) };
             if found != last_problem || failures == QUIET_TRIES {
@@ -267,6 +275,7 @@ async fn program(
 ) -> anyhow::Result<String> {
     let (overlay, dataplane) = (Arc::clone(overlay), Arc::clone(dataplane));
     let done = podium_tasks::spawn_blocking(move || {
+        let peer_addresses = table.list_peer_addresses();
         let mut problems = table.ignored;
         let mut overlay = overlay.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(ipv6) = ipv6 {
@@ -286,9 +295,8 @@ async fn program(
             tracing::info!(peers, changed, mtu, "overlay network updated");
         }
         // Only with direct routes does the underlay carry pod addresses, and replies to them could not pass through NAT.
-        let peers =
-            table.peers.values().filter(|_| !overlay.is_tunnel() && !table.underlay.behind_nat);
-        let nodes: BTreeSet<IpAddr> = peers.flat_map(|peer| &peer.addresses).copied().collect();
+        let is_direct = !overlay.is_tunnel() && !table.underlay.behind_nat;
+        let nodes = if is_direct { peer_addresses } else { BTreeSet::new() };
         let mut dataplane = dataplane.lock().unwrap_or_else(PoisonError::into_inner);
         dataplane.apply_nodes(&nodes)?;
         dataplane.apply_mtu(applied.mtu_bytes)?;

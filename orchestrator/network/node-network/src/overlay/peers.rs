@@ -94,6 +94,12 @@ pub(super) struct Table {
     pub(super) ignored: Vec<String>,
 }
 
+impl Table {
+    pub(super) fn list_peer_addresses(&self) -> BTreeSet<IpAddr> {
+        self.peers.values().flat_map(|peer| &peer.addresses).copied().collect()
+    }
+}
+
 impl Peers {
     /// Creates an empty peer set for the node `own`.
     pub(super) fn new(own: String, config: &OverlayConfig) -> Self {
