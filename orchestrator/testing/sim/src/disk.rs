@@ -68,6 +68,8 @@ pub struct DiskFaults {
     pub files_used_up: bool,
     /// On average, one modifying operation in this many is interrupted by a power loss; 0 means never.
     pub cut_one_in: u64,
+    /// The power is lost in the middle of the next write to the store's log.
+    pub tears_write: bool,
 }
 
 impl DiskFaults {

@@ -17,18 +17,28 @@ use crate::runtime::{Sleep, spawn_in};
 /// The shortest and longest time that a fault lasts.
 const LASTS: (Duration, Duration) = (Duration::from_millis(200), Duration::from_secs(20));
 
+/// Enough time for restarted nodes to elect a leader and commit writes.
+const RECOVERY_TIME: Duration = Duration::from_secs(8);
+
 /// The fault injector of one cluster, which chooses faults at random.
 pub struct Nemesis {
     cluster: Cluster,
     /// The node with a corrupted disk, until it is repaired.
     damaged: Option<u16>,
     last_flip: Duration,
+    /// Each crash happens in the middle of a write.
+    tears_writes: bool,
 }
 
 impl Nemesis {
     #[must_use]
     pub fn new(cluster: Cluster) -> Self {
-        Self { cluster, damaged: None, last_flip: Duration::ZERO }
+        Self { cluster, damaged: None, last_flip: Duration::ZERO, tears_writes: false }
+    }
+
+    /// Makes each crash wait for the node's next write, and tear it. A crash at a random time rarely meets one.
+    pub fn tear_writes(&mut self) {
+        self.tears_writes = true;
     }
 
     /// Injects one random fault.
@@ -41,6 +51,7 @@ impl Nemesis {
         tracing::info!(kind, node, ?lasts, "fault");
         match kind {
             0 | 1 => self.crash(node, lasts),
+            2 if self.tears_writes => self.crash_all_twice(lasts),
             2 => self.crash_many(lasts),
             3 => self.partition(lasts),
             4 => self.cut_one_way(node, lasts),
@@ -53,6 +64,10 @@ impl Nemesis {
     }
 
     fn crash(&self, node: u16, off: Duration) {
+        if self.tears_writes {
+            let faults = disk::DiskFaults { tears_write: true, ..disk::DiskFaults::default() };
+            return self.set_disk_faults(node, faults, off);
+        }
         self.cluster.crash(node);
         let cluster = self.cluster.clone();
         later(off, move || cluster.boot(node));
@@ -67,6 +82,18 @@ impl Nemesis {
             if hit {
                 self.crash(node, off);
             }
+        }
+    }
+
+    /// Tears a write on every node that makes one, and cuts the power of all again once they have appended to their recovered logs.
+    fn crash_all_twice(&self, off: Duration) {
+        for node in self.cluster.numbers() {
+            self.crash(node, off);
+            let cluster = self.cluster.clone();
+            later(off + RECOVERY_TIME, move || {
+                cluster.crash(node);
+                later(LASTS.0, move || cluster.boot(node));
+            });
         }
     }
 
@@ -115,8 +142,14 @@ impl Nemesis {
     }
 
     fn trouble_disk(&self, node: u16, lasts: Duration) {
+        let faults = executor::with(|core| disk::DiskFaults::draw(core));
+        self.set_disk_faults(node, faults, lasts);
+    }
+
+    /// Sets the faults for a time, and then boots the node if they have cut its power.
+    fn set_disk_faults(&self, node: u16, faults: disk::DiskFaults, lasts: Duration) {
         let Some(disk) = self.cluster.disk(node) else { return };
-        disk.set_weather(executor::with(|core| disk::DiskFaults::draw(core)));
+        disk.set_weather(faults);
         let cluster = self.cluster.clone();
         later(lasts, move || {
             disk.set_weather(disk::DiskFaults::default());

@@ -31,6 +31,9 @@ pub const USUAL_TIME: Duration = Duration::from_secs(600);
 /// runs.
 pub const ENCRYPTED_SEEDS: u64 = 1_000_000_000;
 
+/// Of this many consecutive seeds of the store workload, the last tears a write with every crash.
+const TEARING_PERIOD: u64 = 8;
+
 /// The mean time between two steps.
 const STEP: Duration = Duration::from_millis(220);
 
@@ -229,6 +232,10 @@ async fn story(cluster: &Cluster, options: Options) -> Result<(), Violation> {
         cluster.boot(node);
     }
     let mut nemesis = Nemesis::new(cluster.clone());
+    if cluster.load() == WorkloadKind::Store && options.seed % TEARING_PERIOD == TEARING_PERIOD - 1
+    {
+        nemesis.tear_writes();
+    }
     let clients = Clients::new(cluster.clone());
     let users = Users::new(cluster.clone());
     if cluster.load().runs_pods() {

@@ -190,7 +190,7 @@ mod extended {
 
     planted! {
         // Entries after the torn record are lost, and members with such a log never recover.
-        torn_tail_kept: Store 178, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
+        torn_tail_kept: Store 7, |violation| lost(violation) || matches!(violation, Violation::Stuck(_));
         update_ignores_resource_version: Orchestrator 1, |violation| {
             rule("an update was lost")(violation)
                 || rule("was marked for deletion and is no more")(violation)

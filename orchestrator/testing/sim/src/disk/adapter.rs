@@ -92,6 +92,23 @@ impl SimDisk {
         result
     }
 
+    /// Whether the next write to this file is to be torn.
+    fn tears_write_to(&self, file: u64) -> bool {
+        let state = self.state();
+        let is_log_segment = |(name, id): (&String, &u64)| *id == file && name.starts_with("log-");
+        state.weather.tears_write && state.names.iter().any(is_log_segment)
+    }
+
+    /// Makes the first half of a write durable, and cuts the power.
+    async fn tear_write(&self, file: u64, offset: usize, bytes: Bytes) -> io::Result<()> {
+        let half = Change::Write { offset, bytes: bytes.slice(..bytes.len() / 2) };
+        self.state().change_file(file, half)?;
+        self.state().sync_file(file)?;
+        self.coverage.count(Fault::TornWrite);
+        self.lose_power().await;
+        Ok(())
+    }
+
     async fn lose_power(&self) {
         tracing::info!(node = self.node, "power lost inside a disk operation");
         self.coverage.count(Fault::CrashInDisk);
@@ -174,9 +191,14 @@ impl DiskFile for SimFile {
     }
 
     fn write(&self, offset: u64, bytes: Bytes) -> BoxFuture<'_, io::Result<()>> {
-        Box::pin(self.disk.changing(WRITE, move |state| {
-            state.change_file(self.id, Change::Write { offset: index(offset)?, bytes })
-        }))
+        Box::pin(async move {
+            let offset = index(offset)?;
+            if self.disk.tears_write_to(self.id) {
+                return self.disk.tear_write(self.id, offset, bytes).await;
+            }
+            let write = Change::Write { offset, bytes };
+            self.disk.changing(WRITE, move |state| state.change_file(self.id, write)).await
+        })
     }
 
     fn reserve(&self, length: u64) -> BoxFuture<'_, io::Result<()>> {
