@@ -91,12 +91,12 @@ fn normalize_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let (at, sectors) = (u64_le(&header, 28)? * SECTOR_BYTES as u64, u64_le(&header, 36)?);
     let mut descriptor = vec![0; usize::try_from(sectors)? * SECTOR_BYTES];
     file.read_exact_at(&mut descriptor, at)?;
-    let text = std::str::from_utf8(&descriptor)?;
+    // qemu-img rewrites the text with another random ID. If that is shorter, the end of the first text remains after the NUL.
+    let text = std::ffi::CStr::from_bytes_until_nul(&descriptor)?.to_str()?;
     let (front, rest) =
         text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
     let (_, rest) = rest.split_once('\n').context("the output of qemu-img is not a valid VMDK")?;
-    let mut settled =
-        format!("{front}\nCID={}\n{}", hex(id), rest.trim_end_matches('\0')).into_bytes();
+    let mut settled = format!("{front}\nCID={}\n{rest}", hex(id)).into_bytes();
     settled.resize(descriptor.len(), 0);
     Ok(file.write_all_at(&settled, at)?)
 }
