@@ -6,8 +6,8 @@
 //!  applied by an administrator ── try mode ── confirmed in time ───┘
 //! ```
 //!
-//! A config in try mode is never written to disk, so any reboot reverts it. If STATE is encrypted, an external config never replaces the
-//! stored one; otherwise anyone with physical access could make themselves an administrator.
+//! A config in try mode is never written to disk, so any reboot reverts it. If STATE is encrypted, an external config
+//! never replaces the stored one; otherwise anyone with physical access could make themselves an administrator.
 
 use std::time::Duration;
 
@@ -23,7 +23,8 @@ mod sources;
 
 use persisted::PersistedConfig;
 
-/// Delay between accepting a config for try mode and activating it, so that the response can be sent over the old network configuration.
+/// Delay between accepting a config for try mode and activating it, so that the response can be sent over the old
+/// network configuration.
 const ACTIVATION_DELAY: Duration = Duration::from_secs(1);
 
 /// A machine config and its source text.
@@ -55,32 +56,46 @@ impl std::fmt::Debug for ParsedConfig {
 /// Reads this machine's name from the node's files, if it has founded or joined a cluster.
 pub(crate) fn read_member_name() -> Option<String> {
     let identity = std::path::Path::new("/var/lib/podium/identity");
-    ["cluster", "joined"].iter().find(|file| identity.join(file).exists())?;
+    if !["cluster", "joined"].iter().any(|file| identity.join(file).exists()) {
+        return None;
+    }
     Some(std::fs::read_to_string(identity.join("name")).ok()?.trim().to_owned())
 }
 
 /// State of a config in try mode, which is rolled back unless confirmed.
 #[derive(Debug)]
 enum TryState {
-    Scheduled { new: ParsedConfig, begins: Duration, limit: Duration },
-    Active { old: ParsedConfig, ends: Duration, limit: Duration },
+    Scheduled { new: ParsedConfig, starts_at: Duration, limit: Duration },
+    Active { old: ParsedConfig, ends_at: Duration, limit: Duration },
+}
+
+/// Error confirming a config in try mode.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ConfirmError {
+    /// Holds the status message of the last rollback.
+    #[error("{0}")]
+    RolledBack(String),
+    #[error("config {0} is not in force")]
+    NotActive(String),
+    #[error("cannot save the machine config on STATE")]
+    Save(#[source] std::io::Error),
 }
 
 /// The active machine config, if any.
 #[derive(Debug, Default)]
 pub(crate) struct ActiveConfig {
-    written: Option<ParsedConfig>,
+    active: Option<ParsedConfig>,
     /// An external config that only an earlier release would accept. STATE records whether one did.
     rejected: Option<ParsedConfig>,
     status: ConfigStatus,
-    attempt: Option<TryState>,
+    try_state: Option<TryState>,
     stored: PersistedConfig,
 }
 
 impl ActiveConfig {
     /// Loads a config from an external source, unless one is already active.
     pub(crate) fn load_external(&mut self, modules: &mut ModuleLoader) {
-        if self.written.is_some() {
+        if self.active.is_some() {
             return;
         }
         match sources::find(modules) {
@@ -104,23 +119,23 @@ impl ActiveConfig {
 
     /// The disk on which to look for an existing STATE.
     pub(crate) fn state_disk(&self) -> Option<&str> {
-        self.written.as_ref().or(self.rejected.as_ref())?.config.machine.state_disk.as_deref()
+        self.active.as_ref().or(self.rejected.as_ref())?.config.machine.state_disk.as_deref()
     }
 
     /// Activates an initial config. The stored config may override it once STATE is mounted.
-    pub(crate) fn take(&mut self, written: ParsedConfig, source: ConfigSource) {
+    pub(crate) fn take(&mut self, active: ParsedConfig, source: ConfigSource) {
         self.status.source = Some(source);
         self.status.problems.clear();
-        self.put(written);
+        self.set_active(active);
     }
 
     pub(crate) fn get(&self) -> Option<&MachineConfig> {
-        self.written.as_ref().map(|written| &written.config)
+        self.active.as_ref().map(|active| &active.config)
     }
 
     /// Source text of the active config.
     pub(crate) fn text(&self) -> Option<&str> {
-        self.written.as_ref().map(|written| written.text.as_str())
+        self.active.as_ref().map(|active| active.text.as_str())
     }
 
     /// The active config's source, and any validation errors in a newer config.
@@ -130,24 +145,23 @@ impl ActiveConfig {
 
     /// Returns true if no config was found, not even an invalid one.
     pub(crate) fn is_missing(&self) -> bool {
-        self.written.is_none() && self.status.problems.is_empty()
+        self.active.is_none() && self.status.problems.is_empty()
     }
 
-    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one. `member` is the
-    /// machine's name, once it is in a cluster.
+    /// Called once STATE is mounted. Either persists the external config or replaces it with the stored one. `member`
+    /// is the machine's name, once it is in a cluster.
     pub(crate) fn reconcile_with_stored(&mut self, encrypted: bool, member: Option<&str>) {
         use ConfigSource::{Esp, FwCfg, NoCloud};
         let mut may_replace =
             !encrypted && matches!(self.status.source, Some(FwCfg | Esp | NoCloud));
         let stored = self.stored.config();
-        if self
-            .rejected
-            .take()
-            .is_some_and(|it| stored.is_some() && self.stored.was_offered(&it.text))
-        {
+        let rejected = self.rejected.take();
+        let was_accepted_earlier = rejected
+            .is_some_and(|rejected| stored.is_some() && self.stored.was_offered(&rejected.text));
+        if was_accepted_earlier {
             self.status.problems.clear();
         }
-        if let (Some(offered), Some(stored), Some(name)) = (&self.written, &stored, member)
+        if let (Some(offered), Some(stored), Some(name)) = (&self.active, &stored, member)
             && may_replace
             && !self.stored.was_offered(&offered.text)
             && let Ok((old, _)) = config::decode_stored(stored)
@@ -156,7 +170,7 @@ impl ActiveConfig {
             self.status.problems = problems;
             may_replace = false;
         }
-        if let Some(offered) = &self.written
+        if let Some(offered) = &self.active
             && (stored.is_none() || (may_replace && !self.stored.was_offered(&offered.text)))
         {
             if let Err(error) = self.stored.save_external(&offered.text) {
@@ -165,11 +179,14 @@ impl ActiveConfig {
         } else if let Some(stored) = stored.filter(|stored| self.text() != Some(stored)) {
             self.restore(stored, may_replace);
         }
-        if let Some(digest) = self.stored.take_attempt().filter(|it| *it != self.status.digest) {
+        if let Some(digest) =
+            self.stored.take_attempt().filter(|digest| *digest != self.status.digest)
+        {
             self.record_rollback(&digest, "the machine has rebooted before it was confirmed");
         }
     }
 
+    /// Activates the stored config. If it is invalid, the external one stays active only with `may_stay`.
     fn restore(&mut self, stored: String, may_stay: bool) {
         match config::decode_stored(&stored) {
             Ok((config, warnings)) => {
@@ -180,13 +197,15 @@ impl ActiveConfig {
                     warn("running with the last good config, from STATE");
                 }
                 self.status.source = Some(ConfigSource::LastGood);
-                self.put(ParsedConfig { config, text: stored });
+                self.set_active(ParsedConfig { config, text: stored });
             }
             // The stored config was accepted by a newer version.
             Err(error) => {
                 warn(&format!("on STATE, {error}"));
                 self.status.problems.extend(error.problems);
-                self.written.take_if(|_| !may_stay);
+                if !may_stay {
+                    self.active = None;
+                }
             }
         }
     }
@@ -195,15 +214,21 @@ impl ActiveConfig {
     pub(crate) fn schedule_try(&mut self, now: Duration, new: ParsedConfig, limit: Duration) {
         // Recorded only so that the next boot can report the outcome.
         let _ = self.stored.note_attempt(&new.digest());
-        self.attempt =
-            Some(TryState::Scheduled { new, begins: now.saturating_add(ACTIVATION_DELAY), limit });
-        (self.status.on_trial, self.status.undone) = (true, None);
+        self.try_state = Some(TryState::Scheduled {
+            new,
+            starts_at: now.saturating_add(ACTIVATION_DELAY),
+            limit,
+        });
+        self.status.on_trial = true;
+        self.status.undone = None;
     }
 
     /// Time of the next required call to [`ActiveConfig::tick`].
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        match self.attempt.as_ref()? {
-            TryState::Scheduled { begins: at, .. } | TryState::Active { ends: at, .. } => Some(*at),
+        match self.try_state.as_ref()? {
+            TryState::Scheduled { starts_at: at, .. } | TryState::Active { ends_at: at, .. } => {
+                Some(*at)
+            }
         }
     }
 
@@ -212,43 +237,45 @@ impl ActiveConfig {
         if self.next_wake().is_none_or(|at| now < at) {
             return false;
         }
-        if let Some(TryState::Active { limit, .. }) = &self.attempt {
+        if let Some(TryState::Active { limit, .. }) = &self.try_state {
             return self.roll_back(&format!("it was not confirmed within {} s", limit.as_secs()));
         }
-        let Some(TryState::Scheduled { new, limit, .. }) = self.attempt.take() else {
+        let Some(TryState::Scheduled { new, limit, .. }) = self.try_state.take() else {
             return false;
         };
-        self.attempt = self.put(new).map(|old| TryState::Active {
+        self.try_state = self.set_active(new).map(|old| TryState::Active {
             old,
-            ends: now.saturating_add(limit),
+            ends_at: now.saturating_add(limit),
             limit,
         });
         true
     }
 
     /// Rolls back the config in try mode. Returns false if there is none.
-    pub(crate) fn roll_back(&mut self, why: &str) -> bool {
-        let tried = self.attempt.take_if(|it| matches!(it, TryState::Active { .. }));
+    pub(crate) fn roll_back(&mut self, reason: &str) -> bool {
+        let tried = self.try_state.take_if(|state| matches!(state, TryState::Active { .. }));
         let Some(TryState::Active { old, .. }) = tried else { return false };
         self.stored.take_attempt();
-        self.record_rollback(&self.status.digest.clone(), why);
+        self.record_rollback(&self.status.digest.clone(), reason);
         self.status.on_trial = false;
-        self.put(old);
+        self.set_active(old);
         true
     }
 
     /// Confirms and persists the config with this digest, if it is active. Idempotent.
-    pub(crate) fn keep(&mut self, digest: &str) -> Result<(), String> {
-        let Some(written) = self.written.as_ref().filter(|_| self.status.digest == digest) else {
-            let undone = self.status.undone.clone();
-            return Err(undone.unwrap_or_else(|| format!("config {digest} is not in force")));
+    pub(crate) fn keep(&mut self, digest: &str) -> Result<(), ConfirmError> {
+        let (Some(active), true) = (&self.active, self.status.digest == digest) else {
+            return Err(match &self.status.undone {
+                Some(reason) => ConfirmError::RolledBack(reason.clone()),
+                None => ConfirmError::NotActive(digest.to_owned()),
+            });
         };
-        if matches!(self.attempt, Some(TryState::Active { .. })) {
-            let stored = self.stored.save(&written.text);
-            stored.map_err(|error| format!("cannot save the machine config on STATE: {error}"))?;
+        if matches!(self.try_state, Some(TryState::Active { .. })) {
+            self.stored.save(&active.text).map_err(ConfirmError::Save)?;
             self.stored.take_attempt();
-            self.attempt = None;
-            (self.status.on_trial, self.status.source) = (false, Some(ConfigSource::LastGood));
+            self.try_state = None;
+            self.status.on_trial = false;
+            self.status.source = Some(ConfigSource::LastGood);
         }
         Ok(())
     }
@@ -258,16 +285,16 @@ impl ActiveConfig {
         self.status.undone = None;
     }
 
-    fn record_rollback(&mut self, digest: &str, why: &str) {
-        let undone = format!("config {digest} is undone: {why}");
+    fn record_rollback(&mut self, digest: &str, reason: &str) {
+        let undone = format!("config {digest} is undone: {reason}");
         warn(&undone);
         self.status.undone = Some(undone);
     }
 
     /// Replaces the active config and returns the previous one.
-    fn put(&mut self, written: ParsedConfig) -> Option<ParsedConfig> {
-        self.status.digest = written.digest();
-        self.written.replace(written)
+    fn set_active(&mut self, active: ParsedConfig) -> Option<ParsedConfig> {
+        self.status.digest = active.digest();
+        self.active.replace(active)
     }
 }
 

@@ -1,17 +1,18 @@
 //! Boot sequence: a table of phases, each of which is timed and reported. The boot continues if a phase fails.
 //!
-//! Order matters, and each entry documents its constraint. No phase waits for the network or for time synchronization, because the node
-//! tolerates both arriving later. The phases are implemented in [`phases`].
+//! Order matters, and each entry documents its constraint. No phase waits for the network or for time synchronization,
+//! because the node tolerates both arriving later. The phases are implemented in [`phases`].
 
 use std::time::Duration;
 
 use podium_init::protocol::{PhaseOutcome, PhaseReport};
 
-use crate::console::{info, uptime};
+use crate::console::{chain, info, uptime};
 use crate::init::Init;
-use crate::recorder_supervisor;
 
 mod phases;
+
+use phases::Outcome;
 
 /// One step of the boot.
 #[derive(Clone, Copy, Debug)]
@@ -19,14 +20,14 @@ pub(crate) struct Phase {
     /// Short name for the console and the boot trace.
     name: &'static str,
     /// Runs the phase. Returns a short summary, or a description of the failure.
-    run: fn(&mut Init) -> Result<String, String>,
-    /// Delegates the work to a helper process and returns true if there is one. PID 1 then handles events until the helper finishes, and
-    /// runs the phase afterwards.
+    run: fn(&mut Init) -> Outcome,
+    /// Delegates the work to a helper process and returns true if there is one. PID 1 then handles events until the
+    /// helper finishes, and runs the phase afterwards.
     delegate: Option<fn(&mut Init) -> bool>,
 }
 
 impl Phase {
-    const fn new(name: &'static str, run: fn(&mut Init) -> Result<String, String>) -> Self {
+    const fn new(name: &'static str, run: fn(&mut Init) -> Outcome) -> Self {
         Self { name, run, delegate: None }
     }
 }
@@ -34,7 +35,7 @@ impl Phase {
 const CONFIG: Phase = Phase::new("config", phases::find_config);
 const STATE: Phase = Phase::new("state", phases::mount_state);
 // Right after STATE, and before the slots phase, which needs the records to explain a failed version.
-const RECORDER: Phase = Phase::new("recorder", recorder_supervisor::start);
+const RECORDER: Phase = Phase::new("recorder", phases::start_recorder);
 // The choice of ESP depends on where STATE is, and the timeouts depend on the config.
 const SLOTS: Phase = Phase::new("slots", phases::settle_slots);
 // After STATE, which may hold the only usable config.
@@ -56,7 +57,8 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("clock", phases::set_clock),
     // Before loading drivers, which may hang. Until this point the boot timeout alarm detects hangs.
     Phase::new("watchdog", phases::arm_watchdog),
-    // Modules for pods and pod networking load in parallel with the phases up to `modules`, on another CPU if available.
+    // Modules for pods and pod networking load in parallel with the phases up to `modules`, on another CPU if
+    // available.
     Phase::new("loader", phases::start_module_child),
     // Disks, network interfaces and the hypervisor's config appear here.
     Phase::new("devices", phases::find_devices),
@@ -84,7 +86,8 @@ pub(crate) const PHASES: &[Phase] = &[
     Phase::new("seal", phases::seal_root),
 ];
 
-/// Boot sequence of a [native](podium_init::native) machine, which has no hardware and whose file systems are already mounted.
+/// Boot sequence of a [native](podium_init::native) machine, which has no hardware and whose file systems are already
+/// mounted.
 pub(crate) const NATIVE_PHASES: &[Phase] = &[
     Phase::new("log", phases::start_log_server),
     Phase::new("kernel", phases::set_kernel_parameters),
@@ -150,7 +153,7 @@ impl Boot {
 fn run(phase: &Phase, began: Duration, init: &mut Init) {
     let (outcome, detail) = match (phase.run)(init) {
         Ok(detail) => (PhaseOutcome::Done, detail),
-        Err(detail) => (PhaseOutcome::Failed, detail),
+        Err(error) => (PhaseOutcome::Failed, chain(&error)),
     };
     let took = uptime().saturating_sub(began);
     let mark = if outcome == PhaseOutcome::Failed { "!! " } else { "" };
@@ -168,7 +171,7 @@ mod tests {
     const WORK: Duration = Duration::from_millis(20);
 
     const TWO_OF_THREE_WORK: &[Phase] = &[
-        Phase::new("first", |_| Err("nothing to mount".to_owned())),
+        Phase::new("first", |_| Err(std::io::Error::other("nothing to mount").into())),
         Phase {
             name: "second",
             run: |_| Ok("done elsewhere".to_owned()),

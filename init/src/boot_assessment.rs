@@ -1,5 +1,5 @@
-//! Boot assessment (compare systemd's automatic boot assessment): a pure state machine that uses the node's health reports to decide
-//! whether to keep a new OS version or to trigger an A/B rollback.
+//! Boot assessment (compare systemd's automatic boot assessment): a pure state machine that uses the node's health
+//! reports to decide whether to keep a new OS version or to trigger an A/B rollback.
 //!
 //! ```text
 //!  unhealthy ◄────────► serving ── for STEADY ──► Bless
@@ -12,7 +12,8 @@ use std::time::Duration;
 
 use podium_init::protocol::Health;
 
-/// Time for which the node must be continuously healthy. Not scaled for slow machines, which have to do the same work in that time.
+/// Time for which the node must be continuously healthy. Not scaled for slow machines, which have to do the same work
+/// in that time.
 const STEADY: Duration = Duration::from_secs(30);
 /// Deadline, from kernel start, for the node to become healthy. Ten times what a working version needs.
 const LIMIT: Duration = Duration::from_secs(120);
@@ -44,7 +45,8 @@ pub(crate) enum Verdict {
     },
 }
 
-/// Combines the node's health with the state of the boot. The node starts before the last phases, and can serve while one of them hangs.
+/// Combines the node's health with the state of the boot. The node starts before the last phases, and can serve while
+/// one of them hangs.
 pub(crate) fn include_boot(node: Health, waiting_phase: Option<&str>) -> Health {
     match waiting_phase {
         Some(phase) => Health::Lacking(format!("the boot phase `{phase}` has not finished")),
@@ -57,9 +59,9 @@ pub(crate) fn include_boot(node: Health, waiting_phase: Option<&str>) -> Health 
 pub(crate) struct BootAssessment {
     /// Timeout multiplier for slow machines.
     factor: u32,
-    fallback: bool,
+    has_fallback: bool,
     /// The reason the node is unhealthy, or `None` while it is serving.
-    lacking: Option<String>,
+    unhealthy_reason: Option<String>,
     serving_since: Duration,
     /// True if the cluster has no leader, which is not held against this version.
     leaderless: bool,
@@ -70,12 +72,12 @@ pub(crate) struct BootAssessment {
 }
 
 impl BootAssessment {
-    /// Without `fallback` the assessment never gives up, because a reboot would start the same version.
-    pub(crate) fn new(factor: u32, fallback: bool) -> Self {
+    /// Without `has_fallback` the assessment never gives up, because a reboot would start the same version.
+    pub(crate) fn new(factor: u32, has_fallback: bool) -> Self {
         Self {
             factor,
-            fallback,
-            lacking: Some("the node has not started".to_owned()),
+            has_fallback,
+            unhealthy_reason: Some("the node has not started".to_owned()),
             serving_since: Duration::ZERO,
             leaderless: false,
             last_step: Duration::ZERO,
@@ -93,63 +95,61 @@ impl BootAssessment {
         match event {
             Event::HealthReport(health) => {
                 self.last_report = now;
-                self.take(now, health);
+                self.record_health(now, health);
             }
             Event::NodeExited => self.mark_unhealthy(ENDED),
             // The node's exit is a more useful reason than the missed reports that follow it.
-            Event::Tick if self.lacking.as_deref() == Some(ENDED) => {}
+            Event::Tick if self.unhealthy_reason.as_deref() == Some(ENDED) => {}
             Event::Tick if now >= self.report_deadline() => {
                 self.mark_unhealthy("the node is silent");
             }
             Event::Tick => {}
         }
-        match &self.lacking {
+        match &self.unhealthy_reason {
             None if now >= self.serving_since.saturating_add(STEADY) => Some(Verdict::Bless),
-            Some(why) if self.fallback && self.spent >= self.limit() => {
+            Some(why) if self.has_fallback && self.spent >= self.limit() => {
                 Some(Verdict::GiveUp { why: why.clone() })
             }
             None | Some(_) => None,
         }
     }
 
-    fn take(&mut self, now: Duration, health: Health) {
+    fn record_health(&mut self, now: Duration, health: Health) {
         self.leaderless = matches!(health, Health::Leaderless(_));
-        self.lacking = match health {
+        self.unhealthy_reason = match health {
             Health::Serving => {
-                if self.lacking.is_some() {
+                if self.unhealthy_reason.is_some() {
                     self.serving_since = now;
                 }
                 None
             }
             Health::Unknown => Some("the node does not say how it is".to_owned()),
-            Health::Lacking(what) | Health::Leaderless(what) => Some(what),
+            Health::Lacking(reason) | Health::Leaderless(reason) => Some(reason),
         };
     }
 
-    fn mark_unhealthy(&mut self, what: &str) {
+    fn mark_unhealthy(&mut self, reason: &str) {
         self.leaderless = false;
-        self.lacking = Some(what.to_owned());
+        self.unhealthy_reason = Some(reason.to_owned());
     }
 
     /// Time of the next [`Event::Tick`], unless another event arrives first.
     pub(crate) fn next_wake(&self) -> Option<Duration> {
-        let steady = self.lacking.is_none().then_some(self.serving_since.saturating_add(STEADY));
-        let counts = self.fallback && self.lacking.is_some() && !self.leaderless;
-        let limit =
-            counts.then(|| self.last_step.saturating_add(self.limit().saturating_sub(self.spent)));
-        let silence = Some(self.report_deadline()).filter(|at| *at > self.last_step);
-        [steady, limit, silence].into_iter().flatten().min()
+        let is_serving = self.unhealthy_reason.is_none();
+        let bless_at = is_serving.then_some(self.serving_since.saturating_add(STEADY));
+        let is_limit_running = self.has_fallback && !is_serving && !self.leaderless;
+        let give_up_at = is_limit_running
+            .then(|| self.last_step.saturating_add(self.limit().saturating_sub(self.spent)));
+        let silent_at = Some(self.report_deadline()).filter(|deadline| *deadline > self.last_step);
+        [bless_at, give_up_at, silent_at].into_iter().flatten().min()
     }
 
-    /// Returns true while the watchdog should still be fed. This deadline is later than PID 1's own recovery actions, which record a reason
-    /// and so should act first.
+    /// Returns true while the watchdog should still be fed. This deadline is later than PID 1's own recovery actions,
+    /// which record a reason and so should act first.
     pub(crate) fn should_feed_watchdog(&self, now: Duration) -> bool {
-        let last_measure = self
-            .last_report
-            .saturating_add(REPORT_TIMEOUT.saturating_mul(self.factor))
-            .max(self.limit());
-        !self.fallback
-            || now < last_measure.saturating_add(REPORT_TIMEOUT.saturating_mul(self.factor))
+        let last_action_at = self.report_deadline().max(self.limit());
+        let margin = REPORT_TIMEOUT.saturating_mul(self.factor);
+        !self.has_fallback || now < last_action_at.saturating_add(margin)
     }
 
     fn report_deadline(&self) -> Duration {

@@ -1,5 +1,5 @@
-//! A/B boot slot management, PID 1's part of an OS upgrade. Finds the partition of the running version, cleans up after earlier boots, runs
-//! the boot assessment, and selects the version to boot next.
+//! A/B boot slot management, PID 1's part of an OS upgrade. Finds the partition of the running version, cleans up after
+//! earlier boots, runs the boot assessment, and selects the version to boot next.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -7,18 +7,51 @@ use std::time::Duration;
 use podium_init::flight_recorder::{self, FOLDER};
 use podium_init::os_image::{OsImageId, OsVersion};
 use podium_init::protocol::{OtherSlot, SlotsStatus, StateStatus};
-use podium_init::slots::{self, BootCounter, Partition, Slot};
+use podium_init::slots::{self, BootCounter, NoSlot, Partition, Slot, SlotsError};
 
 use crate::boot_assessment::{BootAssessment, Event, Verdict};
 use crate::console::chain;
 use crate::devices::firmware;
-use crate::disk::scan;
+use crate::disk::scan::{self, UnreadableDrive};
 use crate::hardware_wait;
 use crate::modules::ModuleLoader;
 
 const NO_BOOT_MANAGER: &str = "the machine was not started by UEFI or BIOS from its disk, so it has no slots: install the disk image, and start the machine from it";
 const NO_GRUB_ENVIRONMENT: &str = "GRUB cannot count boots: the EFI system partition has no loader/grubenv. Create an empty file of that name, and reboot";
 const NOT_COUNTED: &str = "the firmware does not count boots: it cannot write to its partition. Look for a newer firmware";
+
+/// Error finding, marking or selecting a boot slot.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum BootSlotsError {
+    #[error("{}", .path.display())]
+    Open { path: PathBuf, source: SlotsError },
+    #[error(transparent)]
+    Write(#[from] SlotsError),
+    #[error(transparent)]
+    NoSlot(#[from] NoSlot),
+    #[error("cannot find the boot entry of {version}")]
+    FindEntry { version: OsVersion, source: UnreadableDrive },
+    #[error("the boot entry of {0} was lost in a power failure")]
+    EntryLost(OsVersion),
+    #[error(
+        "{0} was started from elsewhere: no EFI system partition of this machine has it. Start the machine from its disk"
+    )]
+    StartedElsewhere(OsVersion),
+    #[error("{0} is not blessed")]
+    NotBlessed(OsImageId),
+    #[error("cannot set the EFI variable that selects the next boot")]
+    EfiVariable(#[source] std::io::Error),
+    /// The machine has no slots. Holds [`SlotsStatus::trouble`].
+    #[error("{0}")]
+    Unavailable(String),
+}
+
+/// The slot that the running image was booted from.
+struct RunningSlot {
+    device: PathBuf,
+    partition: Partition,
+    image: OsImageId,
+}
 
 /// State of the boot slots and of the running version's assessment.
 #[derive(Debug, Default)]
@@ -37,15 +70,16 @@ fn assessment_time(uptime: Duration) -> Duration {
 }
 
 impl BootSlots {
-    /// Finds the running version's slot, deactivates other slots that were due to boot, and returns a summary. `factor` is the timeout
-    /// multiplier for slow machines.
+    /// Finds the running version's slot, deactivates other slots that were due to boot, and returns a summary. `factor`
+    /// is the timeout multiplier for slow machines.
     pub(crate) fn settle(
         &mut self,
         version: &str,
         state: &StateStatus,
         factor: u32,
         modules: &mut ModuleLoader,
-    ) -> Result<String, String> {
+    ) -> Result<String, BootSlotsError> {
+        // An unreadable version becomes 0.0.0, which no slot has, so the failure is reported below.
         self.running = OsImageId::running(version.parse().unwrap_or_default());
         // Without slots there is no boot assessment.
         self.status = SlotsStatus { blessed: true, ..SlotsStatus::default() };
@@ -53,62 +87,57 @@ impl BootSlots {
             self.status.trouble = Some(NO_BOOT_MANAGER.to_owned());
             return Ok("none, without a boot manager".to_owned());
         }
-        let partitions = partitions(state);
-        match find(&partitions, self.running) {
-            Ok(Some((path, mut partition, running))) => {
-                self.running = running;
-                // Also with UEFI: the disk may have been moved since GRUB tried an image.
-                let counted = partition.count_grub_attempts().map_err(|error| chain(&error));
-                let settled = slots::plan_post_boot(partition.slots(), self.running);
-                let renamed = partition.rename(&settled.renames).map_err(|error| chain(&error));
-                let slots = partition.slots().to_vec();
-                self.status.partition = Some(path);
-                self.status.other = other(&slots, self.running, settled.failed);
-                if let Some(OtherSlot { failed: Some(failed), .. }) = &mut self.status.other
-                    && let Some((image, _)) = settled.failed
-                    && let Some(why) = flight_recorder::failure(Path::new(FOLDER), image)
-                {
-                    failed.push_str(&format!("; {why}"));
-                }
-                self.start_assessment(&slots, factor);
-                if firmware::is_grub() && !partition.has_grub_environment() {
-                    self.status.trouble = Some(NO_GRUB_ENVIRONMENT.to_owned());
-                }
-                counted.and(renamed).map(|()| self.summary())
-            }
-            Ok(None) => {
-                let version = self.running.version;
-                let from = firmware::loader_partition(modules);
-                let from = from.map_or(Ok(None), |id| scan::find_partition(&id));
-                let from = from
-                    .map_err(|error| format!("cannot find the boot entry of {version}: {error}"));
-                let from =
-                    from.inspect_err(|trouble| self.status.trouble = Some(trouble.clone()))?;
-                if from.is_some_and(|device| partitions.contains(&device)) {
-                    self.status.blessed = false;
-                    let why = format!("the boot entry of {version} was lost in a power failure");
-                    self.fatal_reason = Some(why.clone());
-                    return Err(why);
-                }
-                let trouble = format!(
-                    "{version} was started from elsewhere: no EFI system partition of this machine has it. Start the machine from its disk"
-                );
-                self.status.trouble = Some(trouble.clone());
-                Err(trouble)
-            }
-            Err(trouble) => {
-                self.status.trouble = Some(trouble.clone());
-                Err(trouble)
-            }
+        let partitions = list_partitions(state);
+        let error = match find_running_slot(&partitions, self.running) {
+            Ok(Some(slot)) => return self.settle_partition(slot, factor),
+            Ok(None) => explain_missing_slot(self.running.version, &partitions, modules),
+            Err(error) => error,
+        };
+        if matches!(error, BootSlotsError::EntryLost(_)) {
+            self.status.blessed = false;
+            self.fatal_reason = Some(chain(&error));
+        } else {
+            self.status.trouble = Some(chain(&error));
         }
+        Err(error)
+    }
+
+    /// Updates the boot counters and starts the assessment. A failed write is returned only after the status is
+    /// complete.
+    fn settle_partition(
+        &mut self,
+        slot: RunningSlot,
+        factor: u32,
+    ) -> Result<String, BootSlotsError> {
+        let RunningSlot { device, mut partition, image } = slot;
+        self.running = image;
+        // Also with UEFI: the disk may have been moved since GRUB tried an image.
+        let counted = partition.count_grub_attempts();
+        let plan = slots::plan_post_boot(partition.slots(), self.running);
+        let renamed = partition.rename(&plan.renames);
+        self.status.partition = Some(device);
+        self.status.other = describe_other_slot(partition.slots(), self.running, plan.failed);
+        if let Some(OtherSlot { failed: Some(failed), .. }) = &mut self.status.other
+            && let Some((image, _)) = plan.failed
+            && let Some(cause) = flight_recorder::failure(Path::new(FOLDER), image)
+        {
+            failed.push_str(&format!("; {cause}"));
+        }
+        self.start_assessment(partition.slots(), factor);
+        if firmware::is_grub() && !partition.has_grub_environment() {
+            self.status.trouble = Some(NO_GRUB_ENVIRONMENT.to_owned());
+        }
+        counted?;
+        renamed?;
+        Ok(self.summary())
     }
 
     /// Determines whether the running version is marked good, needs assessment, or can never be marked good.
     fn start_assessment(&mut self, slots: &[Slot], factor: u32) {
-        let own = slots.iter().find(|slot| slot.image == self.running);
-        self.status.blessed = own.is_some_and(|slot| slot.tries.is_none());
+        let running_slot = slots.iter().find(|slot| slot.image == self.running);
+        self.status.blessed = running_slot.is_some_and(|slot| slot.tries.is_none());
         self.assessment = None;
-        match own.and_then(|slot| slot.tries) {
+        match running_slot.and_then(|slot| slot.tries) {
             None => {}
             Some(BootCounter { done: 0, .. }) => self.status.trouble = Some(NOT_COUNTED.to_owned()),
             Some(_) => {
@@ -120,7 +149,7 @@ impl BootSlots {
 
     fn summary(&self) -> String {
         let SlotsStatus { trouble, blessed, other, .. } = &self.status;
-        let own = match (blessed, trouble) {
+        let state = match (blessed, trouble) {
             (true, _) => "is blessed".to_owned(),
             (false, Some(trouble)) => format!("is not blessed: {trouble}"),
             (false, None) => "is on trial".to_owned(),
@@ -132,7 +161,7 @@ impl BootSlots {
                 None => format!("; {build}{version} rests"),
             }
         });
-        format!("{} {own}{}", self.running.version, other.unwrap_or_default())
+        format!("{} {state}{}", self.running.version, other.unwrap_or_default())
     }
 
     pub(crate) fn status(&self) -> &SlotsStatus {
@@ -167,51 +196,48 @@ impl BootSlots {
     }
 
     /// Marks the running version as good.
-    pub(crate) fn bless(&mut self) -> Result<(), String> {
+    pub(crate) fn bless(&mut self) -> Result<(), BootSlotsError> {
         let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-        let blessed = self.open().and_then(|mut partition| {
+        let result = self.open().and_then(|mut partition| {
             let renames = slots::bless(partition.slots(), self.running);
-            partition.rename(&renames).map_err(|error| chain(&error))
+            Ok(partition.rename(&renames)?)
         });
-        self.status.blessed = blessed.is_ok();
-        self.status.trouble = blessed.clone().err();
-        blessed
+        self.status.blessed = result.is_ok();
+        self.status.trouble = result.as_ref().err().map(|error| chain(error));
+        result
     }
 
     /// Selects another version for the next boot.
     pub(crate) fn prefer(
         &mut self,
-        wanted: OsVersion,
+        version: OsVersion,
         modules: &mut ModuleLoader,
-    ) -> Result<(), String> {
+    ) -> Result<(), BootSlotsError> {
         if !self.status.blessed {
-            return Err(format!("{} is not blessed", self.running));
+            return Err(BootSlotsError::NotBlessed(self.running));
         }
         let mut partition = self.open()?;
-        let plan = slots::prefer(partition.slots(), self.running, wanted)
-            .map_err(|error| error.to_string())?;
+        let plan = slots::prefer(partition.slots(), self.running, version)?;
         // Set the variable first: it has no effect until the file it names exists.
         if firmware::is_grub() {
-            partition
-                .write_grub_environment(plan.once.as_deref())
-                .map_err(|error| chain(&error))?;
+            partition.write_grub_environment(plan.once.as_deref())?;
         } else if let Some(image) = &plan.once {
-            firmware::boot_once(modules, image).map_err(|error| {
-                format!("cannot set the EFI variable that selects the next boot: {error}")
-            })?;
+            firmware::boot_once(modules, image).map_err(BootSlotsError::EfiVariable)?;
         }
-        partition.rename(&plan.renames).map_err(|error| chain(&error))
+        Ok(partition.rename(&plan.renames)?)
     }
 
-    fn open(&self) -> Result<Partition, String> {
-        let trouble = || self.status.trouble.clone().unwrap_or_else(|| NO_BOOT_MANAGER.to_owned());
-        let path = self.status.partition.as_ref().ok_or_else(trouble)?;
-        Partition::open(path).map_err(|error| format!("{}: {}", path.display(), chain(&error)))
+    fn open(&self) -> Result<Partition, BootSlotsError> {
+        let Some(path) = &self.status.partition else {
+            let reason = self.status.trouble.as_deref().unwrap_or(NO_BOOT_MANAGER);
+            return Err(BootSlotsError::Unavailable(reason.to_owned()));
+        };
+        open_partition(path)
     }
 }
 
 /// Returns all EFI system partitions, starting with the one on the STATE disk.
-fn partitions(state: &StateStatus) -> Vec<PathBuf> {
+fn list_partitions(state: &StateStatus) -> Vec<PathBuf> {
     let mut disks = scan::disks();
     if let StateStatus::Mounted { device, .. } = state {
         disks.sort_by_key(|disk| !device.starts_with(&disk.path));
@@ -220,38 +246,59 @@ fn partitions(state: &StateStatus) -> Vec<PathBuf> {
 }
 
 /// Finds the partition that holds this version. If none does, returns the first read error, if any.
-fn find(
-    partitions: &[PathBuf],
+fn find_running_slot(
+    devices: &[PathBuf],
     running: OsImageId,
-) -> Result<Option<(PathBuf, Partition, OsImageId)>, String> {
-    let mut trouble = None;
-    for path in partitions {
-        match Partition::open(path) {
+) -> Result<Option<RunningSlot>, BootSlotsError> {
+    let mut first_error = None;
+    for device in devices {
+        match open_partition(device) {
             Ok(partition) => {
-                if let Some(running) = slots::booted_from(partition.slots(), running) {
-                    return Ok(Some((path.clone(), partition, running)));
+                if let Some(image) = slots::booted_from(partition.slots(), running) {
+                    return Ok(Some(RunningSlot { device: device.clone(), partition, image }));
                 }
             }
-            Err(error) => {
-                trouble = trouble.or(Some(format!("{}: {}", path.display(), chain(&error))));
-            }
+            Err(error) => first_error = first_error.or(Some(error)),
         }
     }
-    trouble.map_or(Ok(None), Err)
+    first_error.map_or(Ok(None), Err)
+}
+
+fn open_partition(path: &Path) -> Result<Partition, BootSlotsError> {
+    Partition::open(path).map_err(|source| BootSlotsError::Open { path: path.to_owned(), source })
+}
+
+/// Determines why none of these partitions has the running version.
+fn explain_missing_slot(
+    version: OsVersion,
+    partitions: &[PathBuf],
+    modules: &mut ModuleLoader,
+) -> BootSlotsError {
+    let Some(loader_id) = firmware::loader_partition(modules) else {
+        return BootSlotsError::StartedElsewhere(version);
+    };
+    match scan::find_partition(&loader_id) {
+        Ok(Some(device)) if partitions.contains(&device) => BootSlotsError::EntryLost(version),
+        Ok(_) => BootSlotsError::StartedElsewhere(version),
+        Err(source) => BootSlotsError::FindEntry { version, source },
+    }
 }
 
 /// Returns the newest slot other than the running one.
-fn other(
+fn describe_other_slot(
     slots: &[Slot],
     running: OsImageId,
     failed: Option<(OsImageId, u16)>,
 ) -> Option<OtherSlot> {
     let image = slots.iter().map(|slot| slot.image).rfind(|image| *image != running)?;
-    let failed = failed.filter(|(which, _)| *which == image).map(|(_, times)| match times {
-        0 => "the boot manager has passed it by: its file is damaged".to_owned(),
-        1 => "tried once".to_owned(),
-        times => format!("tried {times} times"),
-    });
+    let failed =
+        failed.filter(|(failed_image, _)| *failed_image == image).map(
+            |(_, attempts)| match attempts {
+                0 => "the boot manager has passed it by: its file is damaged".to_owned(),
+                1 => "tried once".to_owned(),
+                attempts => format!("tried {attempts} times"),
+            },
+        );
     Some(OtherSlot { version: image.version, failed })
 }
 
@@ -275,7 +322,7 @@ mod tests {
         let slots = slots(tries);
         let running = slots.last().expect("two slots").image;
         let settled = slots::plan_post_boot(&slots, running);
-        let other = other(&slots, running, settled.failed);
+        let other = describe_other_slot(&slots, running, settled.failed);
         let status = SlotsStatus { other, ..SlotsStatus::default() };
         let mut boots = BootSlots { running, status, ..BootSlots::default() };
         boots.start_assessment(&slots, 1);

@@ -1,10 +1,10 @@
 //! Early boot timeout: recovers from a hang in the phases that run before the watchdog can be armed.
 //!
-//! PID 1 exits on SIGALRM, so the kernel panics, saves its log and reboots. A signal cannot interrupt a process that is stuck in the
-//! kernel; only a watchdog covers that case.
+//! PID 1 exits on SIGALRM, so the kernel panics, saves its log and reboots. A signal cannot interrupt a process that is
+//! stuck in the kernel; only a watchdog covers that case.
 //!
-//! Unsafe code installs the handler: the kernel delivers no signal to PID 1 without one, and a hung process cannot read a signal
-//! descriptor.
+//! Unsafe code installs the handler: the kernel delivers no signal to PID 1 without one, and a hung process cannot read
+//! a signal descriptor.
 #![allow(unsafe_code)]
 
 use nix::libc::{self, c_int};
@@ -19,7 +19,8 @@ const SECONDS: u32 = 30;
 
 /// Starts the timer. PID 1 must call [`cancel`] within [`SECONDS`].
 pub(crate) fn set() {
-    // SAFETY: the handler calls `_exit` alone, which is async-signal-safe, and nothing else in this program uses this signal.
+    // SAFETY: the handler calls `_exit` alone, which is async-signal-safe, and nothing else in this program uses this
+    // signal.
     match unsafe { signal(Signal::SIGALRM, SigHandler::Handler(on_alarm)) } {
         Ok(_) => _ = alarm::set(SECONDS),
         Err(error) => warn(&format!(

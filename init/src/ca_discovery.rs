@@ -1,10 +1,10 @@
-//! Token-based CA discovery (compare kubeadm's token discovery): lets a client that has only the cluster token obtain the cluster's CA
-//! certificate.
+//! Token-based CA discovery (compare kubeadm's token discovery): lets a client that has only the cluster token obtain
+//! the cluster's CA certificate.
 //!
-//! The client connects to any node's API without trusting its certificate, sends a fresh nonce, and receives the CA certificate with a
-//! proof: an HMAC-SHA256 of [`statement`], keyed with the token. The statement includes the server certificate of this TLS connection (the
-//! `tls-server-end-point` channel binding of RFC 5929). A man in the middle must present a different certificate, and so cannot relay a
-//! real node's proof. The token is never sent.
+//! The client connects to any node's API without trusting its certificate, sends a fresh nonce, and receives the CA
+//! certificate with a proof: an HMAC-SHA256 of [`statement`], keyed with the token. The statement includes the server
+//! certificate of this TLS connection (the `tls-server-end-point` channel binding of RFC 5929). A man in the middle
+//! must present a different certificate, and so cannot relay a real node's proof. The token is never sent.
 //!
 //! This module defines the shared format; client and server compute the HMAC themselves.
 
@@ -19,7 +19,8 @@ pub const CERTIFICATE_FIELD: &str = "certificate";
 /// JSON response field with the proof, in unpadded base64url.
 pub const PROOF_FIELD: &str = "proof";
 
-/// Builds the HMAC input, which binds `nonce` to the server and CA certificates. The digests are SHA-256 of the DER certificates.
+/// Builds the HMAC input, which binds `nonce` to the server and CA certificates. The digests are SHA-256 of the DER
+/// certificates.
 pub fn statement(
     nonce: &[u8; NONCE_BYTES],
     server_digest: &[u8; 32],

@@ -1,11 +1,11 @@
 //! Machine config: a single YAML document (`kind: MachineConfig`) that all machines of a cluster may share.
 //!
-//! [`decode`] is strict. Each unknown key, missing key or invalid value is a [`Problem`] with field, line and reason, and as many problems
-//! as possible are reported together. [`document`] defines the YAML schema; this module defines the validated values. The init binary
-//! chooses the source (fw_cfg, the ESP or the last good copy).
+//! [`decode`] is strict. Each unknown key, missing key or invalid value is a [`Problem`] with field, line and reason,
+//! and as many problems as possible are reported together. [`document`] defines the YAML schema; this module defines
+//! the validated values. The init binary chooses the source (fw_cfg, the ESP or the last good copy).
 //!
-//! Invariant: a [`MachineConfig`] comes only from [`decode`] or [`decode_stored`] (or by postcard from a process that decoded it), so it
-//! needs no further validation.
+//! Invariant: a [`MachineConfig`] comes only from [`decode`] or [`decode_stored`] (or by postcard from a process that
+//! decoded it), so it needs no further validation.
 
 use std::fmt;
 use std::net::SocketAddr;
@@ -47,7 +47,8 @@ pub const LEVEL: u32 = 9;
 pub const BYTES_MAX: usize = 1 << 20;
 /// Length of an Ed25519 public key.
 pub const UPGRADE_KEY_BYTES: usize = 32;
-/// Minimum token length. Tokens prove cluster membership over an untrusted network, so they need 128 bits to resist guessing.
+/// Minimum token length. Tokens prove cluster membership over an untrusted network, so they need 128 bits to resist
+/// guessing.
 pub const TOKEN_MIN_BYTES: usize = 16;
 /// Port for traffic between machines: TCP, plus UDP for discovery announcements.
 pub const PEER_PORT: u16 = 6444;
@@ -63,7 +64,8 @@ pub struct MachineConfig {
     pub image_signatures: Vec<ImageSignatures>,
     /// Timeout scaling.
     pub timings: Timings,
-    /// Settings for machines that this one boots over the network, if enabled. [`document::for_newcomer`] generates their config.
+    /// Settings for machines that this one boots over the network, if enabled. [`document::for_newcomer`] generates
+    /// their config.
     pub netboot: Option<Machine>,
     /// The lowest [`LEVEL`] that can read this config.
     pub level: u32,
@@ -108,7 +110,8 @@ pub struct Cluster {
     pub api_names: Vec<String>,
     /// Whether an external cloud-controller-manager initializes Nodes.
     pub external_cloud: bool,
-    /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over, if the config sets them.
+    /// Seconds from a node's last heartbeat until its pods are evicted and its volumes fail over, if the config sets
+    /// them.
     pub node_eviction_seconds: Option<u32>,
     pub firewall: Option<Firewall>,
 }
@@ -175,7 +178,8 @@ pub struct Registry {
 pub struct ImageSignatures {
     /// `*`, a registry, or a path in one.
     pub images: String,
-    /// Trusted ECDSA P-256 keys as DER SubjectPublicKeyInfo, of which one must have signed the image. If empty, no signature is required.
+    /// Trusted ECDSA P-256 keys as DER SubjectPublicKeyInfo, of which one must have signed the image. If empty, no
+    /// signature is required.
     pub keys: Vec<Vec<u8>>,
 }
 
@@ -219,8 +223,8 @@ impl fmt::Debug for Credential {
     }
 }
 
-/// Timeout scaling. The built-in values suit production; a software-emulated machine is slower by some factor and needs its timeouts scaled
-/// to match.
+/// Timeout scaling. The built-in values suit production; a software-emulated machine is slower by some factor and needs
+/// its timeouts scaled to match.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Timings {
     /// Multiplies every time-out and interval (heartbeats, elections, probes); 1 to 100.
@@ -276,8 +280,8 @@ pub fn decode(yaml: &str) -> Result<MachineConfig, ConfigError> {
     decode_as(yaml, validation::Origin::New).map(|(config, _)| config)
 }
 
-/// Reads a config that a machine already runs with. Mistakes that an earlier release accepted are returned as warnings, so that
-/// the machine still boots after an upgrade.
+/// Reads a config that a machine already runs with. Mistakes that an earlier release accepted are returned as warnings,
+/// so that the machine still boots after an upgrade.
 ///
 /// # Errors
 /// As for [`decode`], except for those mistakes.
@@ -289,8 +293,8 @@ fn decode_as(
     text: &str,
     origin: validation::Origin,
 ) -> Result<(MachineConfig, Vec<Problem>), ConfigError> {
-    let outline = source_map::SourceMap::of(text);
-    let document =
-        yaml::parse(text, &outline).map_err(|problem| ConfigError { problems: vec![problem] })?;
-    validation::check(document, &outline, origin).map_err(|problems| ConfigError { problems })
+    let source_map = source_map::SourceMap::parse(text);
+    let document = yaml::parse(text, &source_map)
+        .map_err(|problem| ConfigError { problems: vec![problem] })?;
+    validation::check(document, &source_map, origin).map_err(|problems| ConfigError { problems })
 }

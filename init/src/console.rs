@@ -1,7 +1,7 @@
 //! Console logging for PID 1: one line per message, prefixed with the uptime.
 //!
-//! A missing or blocked console must not stall the machine, so output goes through [`podium_init::stderr`]. Each line is also written to
-//! the kernel log, where the flight recorder ([`crate::recorder_supervisor`]) reads it.
+//! A missing or blocked console must not stall the machine, so output goes through [`podium_init::stderr`]. Each line
+//! is also written to the kernel log, where the flight recorder ([`crate::recorder_supervisor`]) reads it.
 
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;

@@ -1,7 +1,7 @@
 //! Console status screen: a summary of the machine for a local operator.
 //!
-//! An attached display shows it permanently. A serial console prints it among the log lines when the machine first enters maintenance mode
-//! or becomes ready, and whenever Enter is pressed.
+//! An attached display shows it permanently. A serial console prints it among the log lines when the machine first
+//! enters maintenance mode or becomes ready, and whenever Enter is pressed.
 
 use std::fs::File;
 use std::io::{ErrorKind, IsTerminal as _, Read as _, Write as _};
@@ -71,18 +71,20 @@ pub(crate) fn show(init: &mut Init) {
     let status = init.status();
     let cluster = init.config.get().map(|config| config.cluster.name.as_str());
     let lines = draw(&status, cluster, &init.installer, last_warning());
-    let page = &mut init.screen;
-    let is_settled = |it: &&NodeReport| it.ready || it.role == "maintenance";
+    let console = &mut init.screen;
+    let is_settled = |report: &&NodeReport| report.ready || report.role == "maintenance";
     let role = status.node.report.as_ref().filter(is_settled).map(|report| report.role.clone());
-    let before = page.printed.as_ref().map(|(_, role)| role.clone());
-    if std::mem::take(&mut page.reprint_requested) || (role.is_some() && role != before) {
+    let printed_role = console.printed.as_ref().map(|(_, role)| role.clone());
+    if std::mem::take(&mut console.reprint_requested) || (role.is_some() && role != printed_role) {
         podium_init::stderr::write(format!("\r\n{}\r\n\r\n", lines.join("\r\n")).as_bytes());
-        page.printed = Some((uptime(), role.or(before).unwrap_or_default()));
+        console.printed = Some((uptime(), role.or(printed_role).unwrap_or_default()));
     }
-    if let Some(screen) = page.screen.as_mut().filter(|_| lines != page.shown) {
+    if lines != console.shown
+        && let Some(screen) = &mut console.screen
+    {
         // Hide the cursor, move it home, and clear the rest of each line and everything below the last.
         let _ = write!(screen, "\x1b[?25l\x1b[H{}\x1b[J", lines.join("\x1b[K\r\n"));
-        page.shown = lines;
+        console.shown = lines;
     }
 }
 
@@ -96,39 +98,47 @@ fn draw(
     let role = match (installer, report) {
         (Installer::Due(_), _) => "about to install".to_owned(),
         (Installer::Writing { disk, .. }, _) => format!("installing to {disk}"),
-        (Installer::Refused(why), _) => why.clone(),
+        (Installer::Refused(reason), _) => reason.clone(),
         (Installer::Idle, None) => "none yet".to_owned(),
-        (Installer::Idle, Some(it)) if it.ready => format!("{}, ready: {}", it.role, it.message),
-        (Installer::Idle, Some(it)) if it.role.is_empty() => it.message.clone(),
-        (Installer::Idle, Some(it)) => format!("{}: {}", it.role, it.message),
+        (Installer::Idle, Some(report)) if report.ready => {
+            format!("{}, ready: {}", report.role, report.message)
+        }
+        (Installer::Idle, Some(report)) if report.role.is_empty() => report.message.clone(),
+        (Installer::Idle, Some(report)) => format!("{}: {}", report.role, report.message),
     };
     let config = cluster.zip(status.config.source).map(|(cluster, source)| {
-        let how =
+        let origin =
             if status.config.on_trial { "on trial".to_owned() } else { format!("from {source}") };
-        format!("{cluster}, by config {} {how}", status.config.digest)
+        format!("{cluster}, by config {} {origin}", status.config.digest)
     });
     let mut rows = vec![
         (
             "version",
-            format!("{}, {}; Linux {}", status.version, slot(&status.slots), status.kernel),
+            format!(
+                "{}, {}; Linux {}",
+                status.version,
+                describe_slots(&status.slots),
+                status.kernel
+            ),
         ),
         ("cluster", config.unwrap_or_else(|| "none".to_owned())),
         ("role", role),
     ];
-    let missing = report.map(|report| report.missing.join(", ")).filter(|it| !it.is_empty());
+    let missing = report.map(|report| report.missing.join(", ")).filter(|names| !names.is_empty());
     rows.extend(missing.map(|missing| ("missing", missing)));
     for link in &status.network.links {
         let addresses: Vec<String> = link.addresses.iter().map(ToString::to_string).collect();
-        let has = match (link.carrier, addresses.is_empty()) {
+        let state = match (link.carrier, addresses.is_empty()) {
             (false, _) => "no cable".to_owned(),
             (true, true) => "no address".to_owned(),
             (true, false) => addresses.join(" "),
         };
         let mac = link.mac.map(|byte| format!("{byte:02x}")).join(":");
-        rows.push((&link.name, format!("{has} ({mac})")));
+        rows.push((&link.name, format!("{state} ({mac})")));
     }
-    rows.push(("disk", disk(&status.state)));
-    let phases = status.phases.iter().map(|it| format!("{}:{}", it.name, it.took.as_millis()));
+    rows.push(("disk", describe_state(&status.state)));
+    let phases =
+        status.phases.iter().map(|phase| format!("{}:{}", phase.name, phase.took.as_millis()));
     rows.push(("boot, ms", phases.collect::<Vec<_>>().join(" ")));
     let has_state = matches!(status.state, StateStatus::Mounted { .. });
     let failed = status.phases.iter().filter(|phase| phase.outcome == PhaseOutcome::Failed);
@@ -141,24 +151,24 @@ fn draw(
     head.into_iter().chain(rows.iter().flat_map(|(name, value)| wrap(name, value))).collect()
 }
 
-fn slot(slots: &SlotsStatus) -> String {
-    let own = match (&slots.partition, slots.blessed) {
+fn describe_slots(slots: &SlotsStatus) -> String {
+    let state = match (&slots.partition, slots.blessed) {
         (None, _) => "in no slot",
         (Some(_), true) => "stays",
         (Some(_), false) => "on trial",
     };
     match &slots.other {
-        Some(other) if other.failed.is_some() => format!("{own} ({} has failed)", other.version),
-        Some(other) => format!("{own} (other slot: {})", other.version),
-        None => own.to_owned(),
+        Some(other) if other.failed.is_some() => format!("{state} ({} has failed)", other.version),
+        Some(other) => format!("{state} (other slot: {})", other.version),
+        None => state.to_owned(),
     }
 }
 
-fn disk(state: &StateStatus) -> String {
+fn describe_state(state: &StateStatus) -> String {
     match state {
         StateStatus::Mounted { device, size_bytes, encrypted, .. } => {
-            let how = if *encrypted { "encrypted" } else { "not encrypted" };
-            format!("{device}, {:.1} GB, {how}", *size_bytes as f64 / 1e9)
+            let encryption = if *encrypted { "encrypted" } else { "not encrypted" };
+            format!("{device}, {:.1} GB, {encryption}", *size_bytes as f64 / 1e9)
         }
         StateStatus::Locked { reason, .. } => format!("locked: {reason}"),
         StateStatus::Refused { reason } => format!("no STATE: {reason}"),

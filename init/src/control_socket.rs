@@ -21,7 +21,7 @@ const CONNECTIONS_MAX: usize = 64;
 pub(crate) struct ControlSocket {
     listener: UnixListener,
     connections: BTreeMap<u64, Connection>,
-    next: u64,
+    last_token: u64,
 }
 
 #[derive(Debug)]
@@ -37,8 +37,10 @@ struct Connection {
 pub(crate) enum Descriptor {
     /// The listening socket.
     Listener,
-    /// A connection's token, and whether it has pending output.
-    Connection(u64, bool),
+    Connection {
+        token: u64,
+        has_pending_output: bool,
+    },
 }
 
 impl ControlSocket {
@@ -51,7 +53,7 @@ impl ControlSocket {
         let listener = UnixListener::bind(path)?;
         fs::set_permissions(path, fs::Permissions::from_mode(0o600))?;
         listener.set_nonblocking(true)?;
-        Ok(Self { listener, connections: BTreeMap::new(), next: 0 })
+        Ok(Self { listener, connections: BTreeMap::new(), last_token: 0 })
     }
 
     /// Returns the file descriptors to poll.
@@ -59,7 +61,10 @@ impl ControlSocket {
         let mut fds = vec![(Descriptor::Listener, self.listener.as_fd())];
         for (token, connection) in &self.connections {
             fds.push((
-                Descriptor::Connection(*token, !connection.outbox.is_empty()),
+                Descriptor::Connection {
+                    token: *token,
+                    has_pending_output: !connection.outbox.is_empty(),
+                },
                 connection.stream.as_fd(),
             ));
         }
@@ -74,14 +79,14 @@ impl ControlSocket {
     pub(crate) fn accept(&mut self) {
         while let Ok((stream, _)) = self.listener.accept() {
             if self.connections.len() < CONNECTIONS_MAX && stream.set_nonblocking(true).is_ok() {
-                self.next = self.next.saturating_add(1);
+                self.last_token = self.last_token.saturating_add(1);
                 let connection = Connection {
                     stream,
                     inbox: FrameBuffer::default(),
                     outbox: Vec::new(),
                     subscribed: false,
                 };
-                self.connections.insert(self.next, connection);
+                self.connections.insert(self.last_token, connection);
             }
         }
     }
@@ -90,8 +95,8 @@ impl ControlSocket {
     pub(crate) fn serve(&mut self, token: u64) -> Vec<Request> {
         let mut requests = Vec::new();
         let Some(connection) = self.connections.get_mut(&token) else { return requests };
-        let open = connection.read() && connection.decode(&mut requests) && connection.flush();
-        if !open {
+        let is_open = connection.read() && connection.decode(&mut requests) && connection.flush();
+        if !is_open {
             self.connections.remove(&token);
         }
         requests
@@ -99,8 +104,9 @@ impl ControlSocket {
 
     /// Sends a reply on a connection.
     pub(crate) fn reply(&mut self, token: u64, reply: &Reply) {
-        let open = self.connections.get_mut(&token).is_none_or(|connection| connection.send(reply));
-        if !open {
+        let is_open =
+            self.connections.get_mut(&token).is_none_or(|connection| connection.send(reply));
+        if !is_open {
             self.connections.remove(&token);
         }
     }
@@ -114,8 +120,9 @@ impl ControlSocket {
 
     /// Sends an event to one subscriber.
     pub(crate) fn notify(&mut self, token: u64, event: &Event) {
-        let open = self.connections.get_mut(&token).is_none_or(|connection| connection.send(event));
-        if !open {
+        let is_open =
+            self.connections.get_mut(&token).is_none_or(|connection| connection.send(event));
+        if !is_open {
             self.connections.remove(&token);
         }
     }
@@ -192,7 +199,7 @@ mod tests {
             for source in sources {
                 match source {
                     Descriptor::Listener => control.accept(),
-                    Descriptor::Connection(token, _) => {
+                    Descriptor::Connection { token, .. } => {
                         for request in control.serve(token) {
                             control.reply(token, &Reply::Accepted);
                             if request == Request::Subscribe {

@@ -169,7 +169,7 @@ impl DeviceMapper {
             Err(Errno::ENXIO) => return Ok(None),
             response => response?,
         };
-        let target = read_target(&response.data).filter(|_| response.target_count > 0);
+        let target = if response.target_count > 0 { read_target(&response.data) } else { None };
         let suspended = response.flags & SUSPENDED != 0;
         Ok(Some(Status { device: response.device, suspended, target: target.unwrap_or_default() }))
     }
@@ -201,7 +201,8 @@ impl DeviceMapper {
             data: nul_terminated(data),
         };
         let code = nix::request_code_readwrite!(0xfd, command.number(), HEADER_BYTES);
-        // SAFETY: the kernel reads and writes at most `data_size` bytes, which are those of a request that lives for the call.
+        // SAFETY: the kernel reads and writes at most `data_size` bytes, which are those of a request that lives for
+        // the call.
         let done = unsafe { nix::libc::ioctl(self.0.as_raw_fd(), code, &raw mut request) };
         Errno::result(done).map(|_| request)
     }

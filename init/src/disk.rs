@@ -1,4 +1,5 @@
-//! Disk management: scans disks, selects the STATE partition, and creates, grows and mounts it. Also finds the EFI system partition.
+//! Disk management: scans disks, selects the STATE partition, and creates, grows and mounts it. Also finds the EFI
+//! system partition.
 //!
 //! - [`scan`] reads the disks.
 //! - [`selection`] decides, as a pure function, which disk is safe to use, and [`state`] carries out the decision.

@@ -34,7 +34,7 @@ pub(crate) fn with_mounted<T>(
     fs::create_dir_all(MOUNT_POINT)?;
     let flags = MountFlags::RDONLY | MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount(device, MOUNT_POINT, file_system, flags, None)?;
-    let done = work(Path::new(MOUNT_POINT));
+    let result = work(Path::new(MOUNT_POINT));
     unmount(MOUNT_POINT, UnmountFlags::DETACH)?;
-    done
+    result
 }

@@ -1,8 +1,8 @@
 //! Main event loop of PID 1.
 //!
-//! The loop uses poll(2) on at most a few dozen descriptors and rebuilds the list on every iteration, so there are no registrations to keep
-//! in sync. Stateful decisions live in separate state machines ([`crate::supervisor`], [`crate::shutdown`]); this module only dispatches
-//! events to them.
+//! The loop uses poll(2) on at most a few dozen descriptors and rebuilds the list on every iteration, so there are no
+//! registrations to keep in sync. Stateful decisions live in separate state machines ([`crate::supervisor`],
+//! [`crate::shutdown`]); this module only dispatches events to them.
 
 use std::os::fd::{AsFd as _, BorrowedFd};
 use std::time::Duration;
@@ -25,8 +25,8 @@ mod signals;
 
 pub(crate) use signals::block_signals;
 
-/// Pod grace period for a shutdown triggered by the power button, the guest agent or a signal. Allows for the default 30 s termination
-/// grace period and a preceding preStop hook.
+/// Pod grace period for a shutdown triggered by the power button, the guest agent or a signal. Allows for the default
+/// 30 s termination grace period and a preceding preStop hook.
 const GRACE: Duration = Duration::from_secs(90);
 
 /// The event source behind a polled descriptor.
@@ -60,7 +60,7 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
                 EventSource::Control(Descriptor::Listener) => {
                     init.control.iter_mut().for_each(ControlSocket::accept);
                 }
-                EventSource::Control(Descriptor::Connection(token, _)) => {
+                EventSource::Control(Descriptor::Connection { token, .. }) => {
                     requests::serve(&mut init, token);
                 }
             }
@@ -73,8 +73,8 @@ pub(crate) fn run(mut init: Init, mut boot: Boot, signals: Option<SignalFd>) -> 
 fn tick(init: &mut Init) {
     configure::tick(init);
     init.node.tick();
-    if let Some(patience) = init.node_report_timeout() {
-        init.node.kill_if_hung(uptime(), patience);
+    if let Some(timeout) = init.node_report_timeout() {
+        init.node.kill_if_hung(uptime(), timeout);
     }
     init.network.tick();
     init.recorder.tick();
@@ -89,7 +89,7 @@ fn tick(init: &mut Init) {
 fn next_wake(init: &Init) -> Option<Duration> {
     let due = [
         init.node.next_wake(),
-        init.node_report_timeout().and_then(|patience| init.node.report_deadline(patience)),
+        init.node_report_timeout().and_then(|timeout| init.node.report_deadline(timeout)),
         init.network.next_wake(),
         init.recorder.next_wake(),
         init.guest_agent.next_wake(),
@@ -107,8 +107,11 @@ fn wait(init: &Init, signals: Option<&SignalFd>) -> Vec<EventSource> {
     let descriptors = descriptors(init, signals);
     let mut fds: Vec<PollFd<'_>> = descriptors
         .iter()
-        .map(|(ready, fd)| {
-            let write = matches!(ready, EventSource::Control(Descriptor::Connection(_, true)));
+        .map(|(source, fd)| {
+            let write = matches!(
+                source,
+                EventSource::Control(Descriptor::Connection { has_pending_output: true, .. })
+            );
             let flags = if write { PollFlags::IN | PollFlags::OUT } else { PollFlags::IN };
             PollFd::from_borrowed_fd(*fd, flags)
         })

@@ -1,4 +1,5 @@
-//! Flight recorder (compare journald's per-boot logs): persistent kernel and process logs of recent boots, and the reason each boot ended.
+//! Flight recorder (compare journald's per-boot logs): persistent kernel and process logs of recent boots, and the
+//! reason each boot ended.
 //!
 //! ```text
 //! /var/lib/podium/recorder/000017/    one boot
@@ -11,8 +12,9 @@
 //! /var/lib/podium/recorder/of/<machine>/…   copies of another machine's boots
 //! ```
 //!
-//! A child of PID 1 copies the kernel log ([`kmsg`]) to disk with [`Writer`]; the node does the same for other machines' logs. Writes are
-//! not synced, so the last seconds before a power loss may be missing. Readers tolerate a torn write at any point.
+//! A child of PID 1 copies the kernel log ([`kmsg`]) to disk with [`Writer`]; the node does the same for other
+//! machines' logs. Writes are not synced, so the last seconds before a power loss may be missing. Readers tolerate a
+//! torn write at any point.
 
 use std::fs;
 use std::io;
@@ -70,6 +72,7 @@ impl BootInfo {
             boot: word("boot"),
             version: word("version"),
             kernel: word("kernel"),
+            // The start time is only displayed, and is missing after a torn write.
             began: word("began").parse().unwrap_or_default(),
         }
     }
@@ -100,7 +103,8 @@ pub struct ShutdownEvidence {
 }
 
 impl ShutdownEvidence {
-    /// Builds the evidence available to the next boot: the pstore panic log (possibly empty) and the watchdog's reset flag.
+    /// Builds the evidence available to the next boot: the pstore panic log (possibly empty) and the watchdog's reset
+    /// flag.
     pub fn found(panic: &str, watchdog: bool) -> Self {
         let panic = panic.rsplit_once("Kernel panic - not syncing: ").map(|(_, reason)| reason);
         let panic = panic.and_then(|reason| reason.lines().next()).map(str::to_owned);
@@ -108,7 +112,8 @@ impl ShutdownEvidence {
     }
 }
 
-/// Describes how a boot ended. A panic or reset after a clean shutdown belongs to a later boot that recorded nothing itself.
+/// Describes how a boot ended. A panic or reset after a clean shutdown belongs to a later boot that recorded nothing
+/// itself.
 pub fn cause(evidence: &ShutdownEvidence) -> String {
     // The kernel prints the exit status in `wait` format.
     let hung = format!("Attempted to kill init! exitcode={:#010x}", u32::from(HUNG) << 8);
@@ -129,19 +134,21 @@ pub fn cause(evidence: &ShutdownEvidence) -> String {
 }
 
 /// Records the shutdown reason in the newest boot, if that boot has the given ID.
-pub fn record_shutdown(root: &Path, boot: &str, why: &str) -> io::Result<()> {
+pub fn record_shutdown(root: &Path, boot: &str, reason: &str) -> io::Result<()> {
     match boots(root).first() {
         Some(newest) if newest.about.boot == boot => {
             // The reason may come from another machine, so force it onto one line.
-            let plain = |letter: char| if letter.is_control() { ' ' } else { letter };
-            let why: String = why.chars().take(REASON_CHARS_MAX).map(plain).collect();
-            fs::write(newest.folder.join("end"), why)
+            let without_control = |letter: char| if letter.is_control() { ' ' } else { letter };
+            let reason: String =
+                reason.chars().take(REASON_CHARS_MAX).map(without_control).collect();
+            fs::write(newest.folder.join("end"), reason)
         }
         Some(_) | None => Ok(()),
     }
 }
 
-/// Adds the panic log and watchdog reset flag found at startup to the newest recorded boot. Call this before starting a [`Writer`].
+/// Adds the panic log and watchdog reset flag found at startup to the newest recorded boot. Call this before starting a
+/// [`Writer`].
 pub fn record_crash(root: &Path, panic: &str, watchdog: bool) -> io::Result<()> {
     if panic.is_empty() && !watchdog {
         return Ok(());
@@ -166,12 +173,12 @@ pub fn record_build(root: &Path, build: BuildId) -> io::Result<()> {
         .map_or(Ok(()), |boot| fs::write(boot.folder.join("build"), build.to_string()))
 }
 
-/// Returns why an attempted version failed, if the relevant boots are still retained. Uses that version's own boots, or else the evidence
-/// found after the reboot into it.
+/// Returns why an attempted version failed, if the relevant boots are still retained. Uses that version's own boots, or
+/// else the evidence found after the reboot into it.
 pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
     let version = image.version.to_string();
     let build = image.build.map(|build| build.to_string()).unwrap_or_default();
-    let ordered = Some(format!("upgrade to {version}"));
+    let upgrade_reason = Some(format!("upgrade to {version}"));
     boots(root).into_iter().find_map(|boot| {
         let evidence = boot.evidence();
         if boot.about.version == version
@@ -179,11 +186,11 @@ pub fn failure(root: &Path, image: OsImageId) -> Option<String> {
         {
             return Some(cause(&evidence));
         }
-        let was_for_it = evidence.end == ordered;
-        let found = ShutdownEvidence { end: None, ..evidence };
-        was_for_it.then(|| match found == ShutdownEvidence::default() {
+        let was_upgrade = evidence.end == upgrade_reason;
+        let crash = ShutdownEvidence { end: None, ..evidence };
+        was_upgrade.then(|| match crash == ShutdownEvidence::default() {
             true => "it never reached STATE".to_owned(),
-            false => cause(&found),
+            false => cause(&crash),
         })
     })
 }
@@ -200,13 +207,13 @@ impl RecordedBoot {
     pub fn lines(&self) -> Vec<Line> {
         let parts = segments::read(&self.folder);
         let mut lines: Vec<Line> = parts.into_iter().flat_map(|(_, lines)| lines).collect();
-        let words = parse_panic_log(&self.text("panic"));
-        if let Some(first) = words.first() {
+        let panic_lines = parse_panic_log(&self.text("panic"));
+        if let Some(first) = panic_lines.first() {
             // Where the two logs overlap, prefer the panic log, which continues to the end.
-            let known = lines.iter().rposition(|line| line == first);
-            lines.truncate(known.unwrap_or(lines.len()));
+            let overlap = lines.iter().rposition(|line| line == first);
+            lines.truncate(overlap.unwrap_or(lines.len()));
         }
-        lines.extend(words);
+        lines.extend(panic_lines);
         lines
     }
 

@@ -1,7 +1,8 @@
-//! Supervisor of the QEMU guest agent (the counterpart of qemu-ga), which runs while the VM has the agent's virtio-serial port.
+//! Supervisor of the QEMU guest agent (the counterpart of qemu-ga), which runs while the VM has the agent's
+//! virtio-serial port.
 //!
-//! The process is `init guest-agent`, with the port as its stdin and stdout. It parses the host's requests without privileges
-//! ([`child`]), and requests a shutdown by its exit code, so PID 1 reads nothing from it.
+//! The process is `init guest-agent`, with the port as its stdin and stdout. It parses the host's requests without
+//! privileges ([`child`]), and requests a shutdown by its exit code, so PID 1 reads nothing from it.
 
 use std::fs::{self, File};
 use std::io;

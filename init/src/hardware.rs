@@ -1,4 +1,5 @@
-//! Read-only hardware inventory from `/sys` and `/proc`: NICs, disks and CPU features, including Node Feature Discovery labels.
+//! Read-only hardware inventory from `/sys` and `/proc`: NICs, disks and CPU features, including Node Feature Discovery
+//! labels.
 
 pub mod devices;
 
@@ -75,7 +76,8 @@ pub enum DriveKind {
 }
 
 impl NetworkPort {
-    /// Looks up an interface by name. Returns `None` for virtual interfaces and [those of another NIC](is_part_of_another_nic).
+    /// Looks up an interface by name. Returns `None` for virtual interfaces and [those of another
+    /// NIC](is_part_of_another_nic).
     pub fn named(name: &str) -> Option<Self> {
         if is_part_of_another_nic(name) {
             return None;
@@ -85,14 +87,20 @@ impl NetworkPort {
             podium_link::netlink::NIC_ALIAS => folder.clone(),
             _ => fs::canonicalize(folder.join("device")).ok()?,
         };
-        let own = text(&folder.join("bonding_slave/perm_hwaddr"));
+        let permanent_mac = text(&folder.join("bonding_slave/perm_hwaddr"));
         let is_pci = |name: &String| matches("????:??:??.?", name);
         Some(Self {
             name: name.to_owned(),
-            is_bonded: !own.is_empty(),
-            mac: if own.is_empty() { text(&folder.join("address")) } else { own },
-            driver: fs::read_link(device.join("driver")).map(|it| last(&it)).unwrap_or_default(),
-            pci: device.ancestors().map(last).find(is_pci).unwrap_or_default(),
+            is_bonded: !permanent_mac.is_empty(),
+            mac: if permanent_mac.is_empty() {
+                text(&folder.join("address"))
+            } else {
+                permanent_mac
+            },
+            driver: fs::read_link(device.join("driver"))
+                .map(|driver| file_name(&driver))
+                .unwrap_or_default(),
+            pci: device.ancestors().map(file_name).find(is_pci).unwrap_or_default(),
         })
     }
 }
@@ -100,7 +108,7 @@ impl NetworkPort {
 impl Drive {
     /// Logical sector size, the unit of the partition table.
     pub fn sector_bytes(&self) -> Option<u64> {
-        let folder = Path::new("/sys/block").join(last(Path::new(&self.path)));
+        let folder = Path::new("/sys/block").join(file_name(Path::new(&self.path)));
         text(&folder.join("queue/logical_block_size")).parse().ok()
     }
 }
@@ -124,8 +132,8 @@ impl fmt::Display for Drive {
     }
 }
 
-/// Whether the kernel has put this interface under another NIC with the same MAC address, like an SR-IOV function under Azure's
-/// `hv_netvsc`. Only the upper NIC may be configured. A bond or bridge, unlike a NIC, has no device.
+/// Whether the kernel has put this interface under another NIC with the same MAC address, like an SR-IOV function under
+/// Azure's `hv_netvsc`. Only the upper NIC may be configured. A bond or bridge, unlike a NIC, has no device.
 pub fn is_part_of_another_nic(name: &str) -> bool {
     Path::new("/sys/class/net").join(name).join("master/device").exists()
 }
@@ -134,7 +142,7 @@ pub fn is_part_of_another_nic(name: &str) -> bool {
 pub fn ports() -> Vec<NetworkPort> {
     entries("/sys/class/net")
         .iter()
-        .filter_map(|folder| NetworkPort::named(&last(folder)))
+        .filter_map(|folder| NetworkPort::named(&file_name(folder)))
         .collect()
 }
 
@@ -147,16 +155,17 @@ pub fn drives() -> Vec<Drive> {
     entries("/sys/block").iter().filter_map(|folder| drive(folder)).collect()
 }
 
-/// Returns true for an NVMe/TCP device, such as a remote volume replica. It may become unresponsive, and its partition names are untrusted.
-/// `device` is the controller, or a subsystem that links to it.
+/// Returns true for an NVMe/TCP device, such as a remote volume replica. It may become unresponsive, and its partition
+/// names are untrusted. `device` is the controller, or a subsystem that links to it.
 fn is_remote(folder: &Path) -> bool {
     let device = folder.join("device");
     let below = fs::read_dir(&device).into_iter().flatten().flatten().map(|entry| entry.path());
-    below.chain([device]).any(|it| text(&it.join("transport")) == "tcp")
+    below.chain([device]).any(|directory| text(&directory.join("transport")) == "tcp")
 }
 
 fn drive(folder: &Path) -> Option<Drive> {
-    let (name, read) = (last(folder), |file: &str| text(&folder.join(file)));
+    let name = file_name(folder);
+    let read = |file: &str| text(&folder.join(file));
     let sectors: u64 = read("size").parse().ok()?;
     if sectors == 0 || !folder.join("device").exists() || read("hidden") == "1" || is_remote(folder)
     {
@@ -189,11 +198,11 @@ pub fn dmi_attribute(what: &str) -> String {
 /// Returns a one-line hardware summary.
 #[cfg(target_os = "linux")]
 pub fn summary() -> String {
-    let made = ["sys_vendor", "product_name", "product_serial"].map(dmi_attribute).join(" ");
+    let product = ["sys_vendor", "product_name", "product_serial"].map(dmi_attribute).join(" ");
     let processors = std::thread::available_parallelism().map_or(1, usize::from);
     let memory = rustix::system::sysinfo();
     let mebibytes = memory.totalram.saturating_mul(u64::from(memory.mem_unit)) >> 20;
-    format!("{}, {processors} processors, {mebibytes} MiB", made.trim())
+    format!("{}, {processors} processors, {mebibytes} MiB", product.trim())
 }
 
 /// Returns the Node labels that describe this machine's hardware. Each has the value `true`.
@@ -203,10 +212,10 @@ pub fn labels() -> BTreeSet<String> {
     labels_of(&fs::read_to_string("/proc/cpuinfo").unwrap_or_default(), &drives(), &devices)
 }
 
-fn labels_of(processors: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTreeSet<String> {
+fn labels_of(cpuinfo: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTreeSet<String> {
     let has = |key: &str, flag: &str| {
-        let line = processors.lines().find(|line| line.starts_with(key));
-        line.is_some_and(|line| line.split(' ').any(|it| it == flag))
+        let line = cpuinfo.lines().find(|line| line.starts_with(key));
+        line.is_some_and(|line| line.split(' ').any(|word| word == flag))
     };
     let x86 = FEATURES.iter().filter(|(flag, _)| has("flags", flag)).map(|(_, name)| *name);
     let arm = ARM_FEATURES.into_iter().filter(|flag| has("Features", flag));
@@ -217,12 +226,13 @@ fn labels_of(processors: &str, drives: &[Drive], devices: &[[String; 2]]) -> BTr
         DriveKind::Nvme => &["nonrotationaldisk", "nvme"],
     });
     let devices = devices.iter().filter_map(|[class, vendor]| {
-        let (class, vendor) = (class.get(2..6)?, vendor.get(2..)?);
-        let counts = CLASSES.iter().any(|wanted| class.starts_with(wanted));
-        counts.then(|| format!("pci-{class}_{vendor}.present"))
+        let class = class.get(2..6)?;
+        let vendor = vendor.get(2..)?;
+        let is_relevant = CLASSES.iter().any(|prefix| class.starts_with(prefix));
+        is_relevant.then(|| format!("pci-{class}_{vendor}.present"))
     });
-    let all = features.chain(kinds.map(|kind| format!("storage-{kind}"))).chain(devices);
-    all.map(|name| format!("{LABELS}/{name}")).collect()
+    let names = features.chain(kinds.map(|kind| format!("storage-{kind}"))).chain(devices);
+    names.map(|name| format!("{LABELS}/{name}")).collect()
 }
 
 fn entries(folder: impl AsRef<Path>) -> Vec<PathBuf> {
@@ -230,7 +240,7 @@ fn entries(folder: impl AsRef<Path>) -> Vec<PathBuf> {
     entries.map(|entry| entry.path()).collect::<BTreeSet<_>>().into_iter().collect()
 }
 
-fn last(path: &Path) -> String {
+fn file_name(path: &Path) -> String {
     path.file_name().unwrap_or_default().to_string_lossy().into_owned()
 }
 
@@ -250,10 +260,10 @@ pub fn matches(pattern: &str, text: &str) -> bool {
     fn step(pattern: &[u8], byte: u8) -> Option<&[u8]> {
         match pattern.split_first()? {
             (b'[', rest) => {
-                let (set, rest) = rest.split_at(rest.iter().position(|it| *it == b']')?);
-                rest.get(1..).filter(|_| in_set(set, byte))
+                let (set, rest) = rest.split_at(rest.iter().position(|next| *next == b']')?);
+                if in_set(set, byte) { rest.get(1..) } else { None }
             }
-            (wanted, rest) => (*wanted == b'?' || *wanted == byte).then_some(rest),
+            (expected, rest) => (*expected == b'?' || *expected == byte).then_some(rest),
         }
     }
     fn in_set(set: &[u8], byte: u8) -> bool {
@@ -262,12 +272,14 @@ pub fn matches(pattern: &str, text: &str) -> bool {
             .any(|window| matches!(window, [from, b'-', to] if (*from..=*to).contains(&byte)));
         range || set.contains(&byte)
     }
-    let (mut pattern, mut text) = (pattern.as_bytes(), text.as_bytes());
+    let mut pattern = pattern.as_bytes();
+    let mut text = text.as_bytes();
     // Backtracking only to the last `*` is enough, and keeps the time from growing exponentially.
     let mut last_star = None;
     loop {
         while let [b'*', rest @ ..] = pattern {
-            (pattern, last_star) = (rest, Some((rest, text)));
+            pattern = rest;
+            last_star = Some((rest, text));
         }
         let [byte, later @ ..] = text else { return pattern.is_empty() };
         (pattern, text) = match (step(pattern, *byte), last_star) {

@@ -1,15 +1,16 @@
 //! Accounting of the time that PID 1 spends blocked on drivers and disks.
 //!
-//! A RAID controller can take minutes to initialize, and a large file system minutes to grow. Code that may block that long holds a
-//! [`Guard`]. Until the guard's timeout, another thread feeds the watchdog. The time counts neither toward boot assessment nor against a
-//! node whose reports PID 1 could not read.
+//! A RAID controller can take minutes to initialize, and a large file system minutes to grow. Code that may block that
+//! long holds a [`Guard`]. Until the guard's timeout, another thread feeds the watchdog. The time counts neither toward
+//! boot assessment nor against a node whose reports PID 1 could not read.
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
 use crate::console::uptime;
 
-/// For one driver or disk operation. megaraid_sas allows its firmware 180 s, and an HBA spins up 60 disks in about nine minutes.
+/// For one driver or disk operation. megaraid_sas allows its firmware 180 s, and an HBA spins up 60 disks in about nine
+/// minutes.
 pub(crate) const DEVICE_TIMEOUT: Duration = Duration::from_secs(600);
 /// For growing a file system, which writes metadata across the whole disk.
 pub(crate) const GROW_TIMEOUT: Duration = Duration::from_secs(3600);
@@ -75,7 +76,9 @@ impl Waits {
     }
 
     fn is_active(&self, now: Duration) -> bool {
-        self.timeouts.last().is_some_and(|it| now.saturating_sub(self.last_progress) < *it)
+        self.timeouts
+            .last()
+            .is_some_and(|timeout| now.saturating_sub(self.last_progress) < *timeout)
     }
 }
 

@@ -1,7 +1,8 @@
 //! glibc malloc tuning and periodic heap trimming, which keep the resident memory of `node` close to its actual use.
 //!
-//! glibc has one arena per thread and shrinks each only from the top, so arenas stay at their peak size. That is permanent for the main
-//! thread, which reads the store's log. A single arena would also fix this, but raises the cost of a pod by a third.
+//! glibc has one arena per thread and shrinks each only from the top, so arenas stay at their peak size. That is
+//! permanent for the main thread, which reads the store's log. A single arena would also fix this, but raises the cost
+//! of a pod by a third.
 //!
 //! Unsafe code is needed because only a C function can release free pages in the middle of a heap.
 #![allow(unsafe_code)]
@@ -10,10 +11,11 @@ use std::io;
 use std::thread;
 use std::time::{Duration, Instant};
 
-/// Environment variable that PID 1 sets to fix the mmap threshold. Otherwise glibc raises it to the size of the largest response so far,
-/// and retains that much in every arena.
+/// Environment variable that PID 1 sets to fix the mmap threshold. Otherwise glibc raises it to the size of the largest
+/// response so far, and retains that much in every arena.
 ///
-/// Do not raise `tcache_count`. Trimming cannot release cached blocks, so with 128 per size `node` slowly grows to twice its size.
+/// Do not raise `tcache_count`. Trimming cannot release cached blocks, so with 128 per size `node` slowly grows to
+/// twice its size.
 pub const SETTINGS: (&str, &str) = ("GLIBC_TUNABLES", "glibc.malloc.mmap_threshold=131072");
 
 const PAUSE_MIN: Duration = Duration::from_secs(10);

@@ -1,7 +1,7 @@
 //! The files and directories that add-ons expect on a Linux node, and mount with `hostPath`.
 //!
-//! The root stays read-only. The image has symlinks into STATE for the directories that add-ons write to, and empty mount points for the
-//! files that differ between machines. Podium reads no configuration from those directories.
+//! The root stays read-only. The image has symlinks into STATE for the directories that add-ons write to, and empty
+//! mount points for the files that differ between machines. Podium reads no configuration from those directories.
 
 #[cfg(target_os = "linux")]
 mod setup;

@@ -8,7 +8,7 @@ use podium_init::protocol::{Event, NodeReport, PhaseReport, ShutdownKind, Status
 
 use crate::active_config::ActiveConfig;
 use crate::boot_assessment::{self, Verdict};
-use crate::boot_slots::BootSlots;
+use crate::boot_slots::{BootSlots, BootSlotsError};
 use crate::console::{chain, info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
 use crate::control_socket::ControlSocket;
@@ -25,8 +25,18 @@ use crate::release::Release;
 use crate::settings::Settings;
 use crate::shutdown::{self, Shutdown};
 
-/// Pod grace period after a failed boot assessment or for a reset. Shorter than usual, because the machine is not serving.
+/// Pod grace period after a failed boot assessment or for a reset. Shorter than usual, because the machine is not
+/// serving.
 const GIVE_UP_GRACE: Duration = Duration::from_secs(10);
+
+/// The reason why a reset or a reboot into another version does not start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RebootError {
+    #[error("the machine is shutting down")]
+    ShuttingDown,
+    #[error(transparent)]
+    Slots(#[from] BootSlotsError),
+}
 
 /// State of PID 1, with one field per component.
 #[derive(Debug)]
@@ -110,24 +120,28 @@ impl Init {
         let Some(machine) = self.config.get().map(|config| &config.machine) else {
             return Vec::new();
         };
-        let modules = machine.modules.iter().filter_map(|it| self.modules.loader.load(it).err());
+        let modules =
+            machine.modules.iter().filter_map(|name| self.modules.loader.load(name).err());
         let mut failed: Vec<String> = modules.map(|error| chain(&error)).collect();
         failed.extend(self.settings.tuning.set(&machine.sysctls));
         for disk in &machine.disks {
-            let mounted = storage::mount(disk);
-            failed.extend(mounted.err().map(|why| format!("machine.disks: {}: {why}", disk.name)));
+            if let Err(error) = storage::mount(disk) {
+                failed.push(format!("machine.disks: {}: {}", disk.name, chain(&error)));
+            }
         }
         failed
     }
 
     /// Wipes the given scope and reboots.
-    pub(crate) fn reset(&mut self, wipe: WipeScope) -> Result<(), String> {
+    pub(crate) fn reset(&mut self, wipe: WipeScope) -> Result<(), RebootError> {
         if self.shutdown.is_some() {
-            return Err("the machine is shutting down".to_owned());
+            return Err(RebootError::ShuttingDown);
         }
         self.shut_down(ShutdownKind::Reboot, "reset", GIVE_UP_GRACE);
         let wipes = self.state.devices(wipe);
-        self.shutdown.iter_mut().for_each(|shutdown| shutdown.wipes.clone_from(&wipes));
+        if let Some(shutdown) = &mut self.shutdown {
+            shutdown.wipes = wipes;
+        }
         Ok(())
     }
 
@@ -192,7 +206,10 @@ impl Init {
                 match self.boot_slots.bless() {
                     Ok(()) => info(&format!("version {} is blessed", self.release.version)),
                     Err(error) => {
-                        warn(&format!("cannot mark the running version as good: {error}"));
+                        warn(&format!(
+                            "cannot mark the running version as good: {}",
+                            chain(&error)
+                        ));
                     }
                 }
                 self.broadcast(&Event::Slots(self.boot_slots.status().clone()));
@@ -206,9 +223,13 @@ impl Init {
     }
 
     /// Terminates the pods and reboots into another version.
-    pub(crate) fn boot_slot(&mut self, version: OsVersion, grace: Duration) -> Result<(), String> {
+    pub(crate) fn boot_slot(
+        &mut self,
+        version: OsVersion,
+        grace: Duration,
+    ) -> Result<(), RebootError> {
         if self.shutdown.is_some() {
-            return Err("the machine is shutting down".to_owned());
+            return Err(RebootError::ShuttingDown);
         }
         self.boot_slots.prefer(version, &mut self.modules.loader)?;
         self.shut_down(ShutdownKind::Reboot, &format!("upgrade to {version}"), grace);
@@ -225,7 +246,8 @@ impl Init {
     /// Feeds the watchdog, unless a reset is the only remaining recovery.
     pub(crate) fn feed_watchdog(&mut self) {
         let now = uptime();
-        let has_ended = self.shutdown.as_ref().is_some_and(|it| it.next_wake().is_none());
+        let has_ended =
+            self.shutdown.as_ref().is_some_and(|shutdown| shutdown.next_wake().is_none());
         let may_go_on = !has_ended && self.boot_slots.may_go_on(now);
         if let Some(watchdog) = &mut self.devices.watchdog {
             watchdog.tick(now, may_go_on);
@@ -234,7 +256,7 @@ impl Init {
 
     /// Timeout for the node's health reports. `None` during boot assessment, which has its own, and during shutdown.
     pub(crate) fn node_report_timeout(&self) -> Option<Duration> {
-        let may_be_ended = self.shutdown.is_none() && !self.boot_slots.is_assessing();
-        may_be_ended.then(|| boot_assessment::REPORT_TIMEOUT.saturating_mul(self.factor()))
+        let may_be_killed = self.shutdown.is_none() && !self.boot_slots.is_assessing();
+        may_be_killed.then(|| boot_assessment::REPORT_TIMEOUT.saturating_mul(self.factor()))
     }
 }

@@ -4,7 +4,8 @@
 //!  no disk has STATE ── drives settle ──► select a disk ──► [`child`] writes it ──► create STATE, save config ──► reboot
 //! ```
 //!
-//! A machine with Podium on a disk never installs, regardless of its config, so installer media left in a drive are harmless.
+//! A machine with Podium on a disk never installs, regardless of its config, so installer media left in a drive are
+//! harmless.
 
 use std::io::Read as _;
 use std::process::{ChildStderr, Command, Stdio};
@@ -16,18 +17,52 @@ use podium_init::maintenance;
 
 use crate::console::{chain, info, warn};
 use crate::devices::firmware;
-use crate::disk::encryption::EncryptionHeader;
+use crate::disk::encryption::{EncryptionHeader, VaultError};
 use crate::disk::selection::{Contents, Disk};
 use crate::disk::{media, scan};
 use crate::modules::ModuleLoader;
 
 pub(crate) mod child;
 
-/// Settle time for disks. Those behind USB and RAID controllers appear one by one, and a later one may be a better match or already have
-/// Podium.
+/// Settle time for disks. Those behind USB and RAID controllers appear one by one, and a later one may be a better
+/// match or already have Podium.
 const SETTLE_TIME: Duration = Duration::from_secs(3);
 /// Minimum disk size: the EFI system partition, a minimal STATE and one container image.
 const BYTES_MIN: u64 = 1 << 30;
+
+/// The reason why an installation cannot start.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum InstallError {
+    #[error("the config has no machine.install")]
+    NotConfigured,
+    #[error("the drive that this machine was started from has not appeared yet")]
+    BootDriveMissing,
+    #[error("the drive that this machine was started from was not found")]
+    BootDriveUnreadable(#[source] scan::UnreadableDrive),
+    #[error("machine.install.disk matches no disk of 1 GiB or more; the machine has {}", format_drives(.0))]
+    NoMatch(Vec<Drive>),
+    #[error("{drive} holds data ({contents}); `machine.install.wipe: true` destroys it")]
+    NotBlank { drive: Drive, contents: String },
+    #[error("machine.install.disk matches several disks, and all hold data; name one of {}", format_drives(.0))]
+    SeveralMatches(Vec<Drive>),
+    #[error("{drive} is not supported")]
+    Unsupported { drive: Drive, source: scan::SectorSizeError },
+    #[error("machine.state.encryption")]
+    Encryption(#[source] VaultError),
+    #[error(
+        "there is no image to install: boot from `podium image iso`, or send it with `podium machine setup --image`"
+    )]
+    NoImage,
+    #[error(transparent)]
+    Spawn(std::io::Error),
+}
+
+/// The target and source of an installation.
+pub(crate) struct InstallPlan {
+    pub(crate) drive: Drive,
+    /// The path of the image, or of the medium that has it.
+    source: String,
+}
 
 /// State of the installation.
 #[derive(Debug, Default)]
@@ -38,7 +73,7 @@ pub(crate) enum Installer {
     Writing {
         pid: u32,
         disk: String,
-        complaints: Option<ChildStderr>,
+        stderr: Option<ChildStderr>,
     },
     /// Installation failed for this reason. Retried when the drives change.
     Refused(String),
@@ -70,80 +105,80 @@ impl Installer {
 
     /// Starts the installer process, or logs why it cannot.
     pub(crate) fn begin(&mut self, machine: &Machine, modules: &mut ModuleLoader) {
-        let started = plan(machine, modules).and_then(|(drive, source)| {
-            info(&format!("installing to {drive}"));
-            let mut command = Command::new("/init");
-            command.args(["install", &drive.path, &source]).env_clear();
-            let child = crate::spawn::spawn(command.stdin(Stdio::null()).stderr(Stdio::piped()));
-            let mut child = child.map_err(|error| error.to_string())?;
-            Ok(Self::Writing { pid: child.id(), disk: drive.path, complaints: child.stderr.take() })
-        });
-        *self = started.unwrap_or_else(Self::refused);
+        *self = Self::spawn(machine, modules).unwrap_or_else(|error| Self::refuse(&chain(&error)));
+    }
+
+    fn spawn(machine: &Machine, modules: &mut ModuleLoader) -> Result<Self, InstallError> {
+        let InstallPlan { drive, source } = plan(machine, modules)?;
+        info(&format!("installing to {drive}"));
+        let mut command = Command::new("/init");
+        command.args(["install", &drive.path, &source]).env_clear();
+        command.stdin(Stdio::null()).stderr(Stdio::piped());
+        let mut child = crate::spawn::spawn(&mut command).map_err(InstallError::Spawn)?;
+        Ok(Self::Writing { pid: child.id(), disk: drive.path, stderr: child.stderr.take() })
     }
 
     /// Handles the installer's exit. Returns the target disk on success.
     pub(crate) fn exited(&mut self, succeeded: bool) -> Option<String> {
-        let Self::Writing { disk, complaints: stderr_pipe, .. } = std::mem::take(self) else {
+        let Self::Writing { disk, stderr, .. } = std::mem::take(self) else {
             return None;
         };
         if succeeded {
             return Some(disk);
         }
         let mut message = String::new();
-        let _ = stderr_pipe.map(|mut pipe| pipe.read_to_string(&mut message));
-        *self = Self::refused(format!("{disk}: {}", message.trim()));
+        if let Some(mut stderr) = stderr {
+            let _ = stderr.read_to_string(&mut message);
+        }
+        *self = Self::refuse(&format!("{disk}: {}", message.trim()));
         None
     }
 
-    fn refused(why: String) -> Self {
-        let why = format!("not installed: {why}");
-        warn(&why);
-        Self::Refused(why)
+    fn refuse(reason: &str) -> Self {
+        let message = format!("not installed: {reason}");
+        warn(&message);
+        Self::Refused(message)
     }
 }
 
-/// Returns the target disk and the file or medium with the image. Runs every check that is possible without writing to a disk.
+/// Returns the target disk and the file or medium with the image. Runs every check that is possible without writing to
+/// a disk.
 pub(crate) fn plan(
     machine: &Machine,
     modules: &mut ModuleLoader,
-) -> Result<(Drive, String), String> {
-    let install = machine.install.as_ref().ok_or("the config has no machine.install")?;
+) -> Result<InstallPlan, InstallError> {
+    let install = machine.install.as_ref().ok_or(InstallError::NotConfigured)?;
     // The boot disk may already have Podium, and the config may come from installer media left in a drive.
     check_boot_drive(modules)?;
     let drive = choose(&scan::drives(), install)?.clone();
-    scan::sector_size(&drive).map_err(|reason| format!("{drive} is not supported: {reason}"))?;
+    scan::sector_size(&drive)
+        .map_err(|source| InstallError::Unsupported { drive: drive.clone(), source })?;
     if let Some(encryption) = &machine.encryption {
-        let head = EncryptionHeader::new(encryption, modules);
-        head.map_err(|error| format!("machine.state.encryption: {}", chain(&error)))?;
+        EncryptionHeader::new(encryption, modules).map_err(InstallError::Encryption)?;
     }
     if std::path::Path::new(maintenance::IMAGE).exists() {
-        return Ok((drive, maintenance::IMAGE.to_owned()));
+        return Ok(InstallPlan { drive, source: maintenance::IMAGE.to_owned() });
     }
-    let medium = media::find(media::INSTALLER, modules).ok_or(
-        "there is no image to install: boot from `podium image iso`, or send it with `podium machine setup --image`",
-    )?;
-    Ok((drive, medium.device.display().to_string()))
+    let medium = media::find(media::INSTALLER, modules).ok_or(InstallError::NoImage)?;
+    Ok(InstallPlan { drive, source: medium.device.display().to_string() })
 }
 
 /// Checks that the boot disk has appeared, unless the machine booted from installer media or the network.
-pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), String> {
-    let from =
-        firmware::has_boot_manager(modules).then(|| firmware::loader_partition(modules)).flatten();
-    let Some(id) = from else { return Ok(()) };
+pub(crate) fn check_boot_drive(modules: &mut ModuleLoader) -> Result<(), InstallError> {
+    if !firmware::has_boot_manager(modules) {
+        return Ok(());
+    }
+    let Some(id) = firmware::loader_partition(modules) else { return Ok(()) };
     match scan::find_partition(&id) {
         Ok(Some(_)) => Ok(()),
-        Ok(None) => {
-            Err("the drive that this machine was started from has not appeared yet".to_owned())
-        }
-        Err(error) => {
-            Err(format!("the drive that this machine was started from was not found: {error}"))
-        }
+        Ok(None) => Err(InstallError::BootDriveMissing),
+        Err(error) => Err(InstallError::BootDriveUnreadable(error)),
     }
 }
 
-/// Selects the smallest matching blank disk, leaving larger ones for data. A non-blank disk is selected only if wiping is enabled and it is
-/// the only match.
-fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, String> {
+/// Selects the smallest matching blank disk, leaving larger ones for data. A non-blank disk is selected only if wiping
+/// is enabled and it is the only match.
+fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Drive, InstallError> {
     let is_match =
         |(drive, _): &&(Drive, Disk)| drive.bytes >= BYTES_MIN && install.disk.selects(drive);
     let matching: Vec<_> = drives.iter().filter(is_match).collect();
@@ -151,25 +186,22 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], install: &Install) -> Result<&'a Driv
     if let Some((drive, _)) = blank.min_by_key(|(drive, _)| drive.bytes) {
         return Ok(drive);
     }
-    let list = |drives: Vec<&(Drive, Disk)>| {
-        let all: Vec<String> = drives.iter().map(|(drive, _)| drive.to_string()).collect();
-        if all.is_empty() { "none".to_owned() } else { all.join(", ") }
-    };
     match matching.as_slice() {
-        [] => Err(format!(
-            "machine.install.disk matches no disk of 1 GiB or more; the machine has {}",
-            list(drives.iter().collect())
-        )),
+        [] => Err(InstallError::NoMatch(drives.iter().map(|(drive, _)| drive.clone()).collect())),
         [(drive, _)] if install.wipe => Ok(drive),
-        [(drive, disk)] => {
-            let what = disk.contents.describe();
-            Err(format!("{drive} holds data ({what}); `machine.install.wipe: true` destroys it"))
-        }
-        _ => Err(format!(
-            "machine.install.disk matches several disks, and all hold data; name one of {}",
-            list(matching)
+        [(drive, disk)] => Err(InstallError::NotBlank {
+            drive: drive.clone(),
+            contents: disk.contents.describe().to_owned(),
+        }),
+        several => Err(InstallError::SeveralMatches(
+            several.iter().map(|(drive, _)| drive.clone()).collect(),
         )),
     }
+}
+
+fn format_drives(drives: &[Drive]) -> String {
+    let descriptions: Vec<String> = drives.iter().map(ToString::to_string).collect();
+    if descriptions.is_empty() { "none".to_owned() } else { descriptions.join(", ") }
 }
 
 #[cfg(test)]
@@ -189,7 +221,8 @@ mod tests {
         };
         let drives: Vec<_> = disks.iter().map(disk).collect();
         let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
-        choose(&drives, &Install { disk, wipe, image: None }).map(|drive| drive.path.clone())
+        let chosen = choose(&drives, &Install { disk, wipe, image: None });
+        chosen.map(|drive| drive.path.clone()).map_err(|error| error.to_string())
     }
 
     #[test]

@@ -6,7 +6,8 @@ pub const KERNEL_PARAMETER: &str = "podium.log";
 /// Environment variable that passes the filter to `node`.
 pub const ENVIRONMENT_VARIABLE: &str = "PODIUM_LOG";
 
-/// Extracts the filter from a command line in `/proc/cmdline` format. The last occurrence wins, as for other kernel parameters.
+/// Extracts the filter from a command line in `/proc/cmdline` format. The last occurrence wins, as for other kernel
+/// parameters.
 pub fn from_command_line(line: &str) -> Option<&str> {
     line.split_whitespace()
         .rev()

@@ -1,9 +1,10 @@
 //! Podium's init system (PID 1, in place of systemd) and its helper processes.
 //!
-//! One binary has seven roles. As PID 1 it boots the machine and then handles events until shutdown. `init net` configures the network
-//! ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record` saves logs ([`recorder_supervisor`]), and
-//! `init install` installs Podium to a disk ([`install::child`]). `init guest-agent` answers the hypervisor ([`guest_agent`]). As
-//! `modprobe` it serves the kernel's requests ([`modules::modprobe`]).
+//! One binary has seven roles. As PID 1 it boots the machine and then handles events until shutdown. `init net`
+//! configures the network ([`network::child`]), `init modules` loads kernel modules ([`modules::child`]), `init record`
+//! saves logs ([`recorder_supervisor`]), and `init install` installs Podium to a disk ([`install::child`]).
+//! `init guest-agent` answers the hypervisor ([`guest_agent`]). As `modprobe` it serves the kernel's requests
+//! ([`modules::modprobe`]).
 //!
 //! Layers of PID 1. No module depends on one above it:
 //!
@@ -24,8 +25,9 @@
 //!  hardware_wait        time blocked on drivers and disks  guest_agent     supervises the QEMU guest agent
 //! ```
 //!
-//! PID 1 must never panic (this binary has no unwrap, expect or indexing), block on the network, parse network input, or wait for a process
-//! that it does not supervise. A failed boot phase is reported and skipped, and the machine keeps running with whatever works.
+//! PID 1 must never panic (this binary has no unwrap, expect or indexing), block on the network, parse network input,
+//! or wait for a process that it does not supervise. A failed boot phase is reported and skipped, and the machine keeps
+//! running with whatever works.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

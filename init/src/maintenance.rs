@@ -1,14 +1,16 @@
-//! Maintenance mode protocol, for a machine that cannot run as a node yet because it has no config or cannot unlock STATE.
+//! Maintenance mode protocol, for a machine that cannot run as a node yet because it has no config or cannot unlock
+//! STATE.
 //!
-//! A session (`podium_peer::maintenance`) is one postcard-encoded [`MaintenanceRequest`] and one [`MaintenanceResponse`]. The machine
-//! trusts the first client to connect; the client verifies the machine by the fingerprint on its console. Variant and field order is part
-//! of the wire format.
+//! A session (`podium_peer::maintenance`) is one postcard-encoded [`MaintenanceRequest`] and one
+//! [`MaintenanceResponse`]. The machine trusts the first client to connect; the client verifies the machine by the
+//! fingerprint on its console. Variant and field order is part of the wire format.
 
 use serde::{Deserialize, Serialize};
 
 use crate::hardware::{Drive, NetworkPort};
 
-/// Announcement that an unconfigured machine sends on its network, so that the cluster that network-booted it can find it.
+/// Announcement that an unconfigured machine sends on its network, so that the cluster that network-booted it can find
+/// it.
 pub const ANNOUNCEMENT: &[u8] = b"podium: a machine waits";
 /// Kernel parameter with the URL from which an unconfigured machine fetches its config.
 pub const CONFIG_URL: &str = "podium.config";
@@ -22,7 +24,8 @@ pub const FRAME_BYTES: usize = 1 << 20;
 pub enum MaintenanceRequest {
     /// Answered by [`MaintenanceResponse::Description`].
     Describe,
-    /// Uploads the running OS image for installation, because firmware keeps no copy of it. The image data follows the request.
+    /// Uploads the running OS image for installation, because firmware keeps no copy of it. The image data follows the
+    /// request.
     Image {
         /// Image size.
         bytes: u64,

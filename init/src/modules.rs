@@ -13,7 +13,18 @@ pub(crate) mod modprobe;
 pub(crate) mod pack;
 
 use child::ModulesChild;
-pub(crate) use loader::{ModuleList, ModuleLoader};
+pub(crate) use loader::{LoadError, ModuleList, ModuleLoader};
+
+/// Error loading a module that another process has requested.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RequestError {
+    #[error("the native provider does not support the kernel module {0}; use the QEMU provider")]
+    Native(String),
+    #[error("the image has no module {0}")]
+    NotInImage(String),
+    #[error(transparent)]
+    Load(#[from] LoadError),
+}
 
 /// Loads kernel modules directly, or in the background through a helper process.
 #[derive(Debug)]
@@ -32,20 +43,18 @@ impl Modules {
     }
 
     /// Loads a module at another process's request.
-    pub(crate) fn load(&mut self, name: &str) -> Result<(), String> {
+    pub(crate) fn load(&mut self, name: &str) -> Result<(), RequestError> {
         if podium_init::native::is_native() {
             return match name {
                 // The host's kernel loads these on first use.
                 "loop" | "sctp" | "nfsv3" | "nfsv4" => Ok(()),
-                _ => Err(format!(
-                    "the native provider does not support the kernel module {name}; use the QEMU provider"
-                )),
+                _ => Err(RequestError::Native(name.to_owned())),
             };
         }
         if !self.loader.has(name) {
-            return Err(format!("the image has no module {name}"));
+            return Err(RequestError::NotInImage(name.to_owned()));
         }
-        self.loader.load(name).map_err(|error| chain(&error))
+        Ok(self.loader.load(name)?)
     }
 
     /// Starts the helper and asks it to load a list.
@@ -78,7 +87,8 @@ impl Modules {
         self.failed.is_some() || self.child.is_none()
     }
 
-    /// Waits for the helper to finish a requested list, or loads the list directly if there is no helper. Returns the errors.
+    /// Waits for the helper to finish a requested list, or loads the list directly if there is no helper. Returns the
+    /// errors.
     pub(crate) fn finish(&mut self, list: ModuleList) -> Vec<String> {
         while self.failed.is_none() && !self.receive() {}
         self.failed.take().unwrap_or_else(|| {

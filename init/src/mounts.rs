@@ -70,8 +70,8 @@ const MOUNTS: &[Mount] = &[
         kind: "cgroup2",
         target: "/sys/fs/cgroup",
         flags: DATA,
-        // Without `favordynmods`, moving a process into a cgroup waits for an RCU grace period, which dominates the time to start a
-        // container or exec probe. The cost is that fork and exit take a lock's slow path.
+        // Without `favordynmods`, moving a process into a cgroup waits for an RCU grace period, which dominates the
+        // time to start a container or exec probe. The cost is that fork and exit take a lock's slow path.
         options: c"nsdelegate,memory_recursiveprot,favordynmods",
     },
     // eBPF agents pin their objects and find tracepoints in these.
@@ -88,7 +88,8 @@ const CONTROLLERS: &[&str] = &["cpuset", "cpu", "io", "memory", "hugetlb", "pids
 /// Temporary bind mount point, used to turn the root into a regular mount.
 const NEW_ROOT: &str = "/newroot";
 
-/// Turns the initramfs into a regular mount. Containers need pivot_root, which fails with EINVAL on the kernel's initial root.
+/// Turns the initramfs into a regular mount. Containers need pivot_root, which fails with EINVAL on the kernel's
+/// initial root.
 pub(crate) fn pivotable_root() -> Result<(), MountError> {
     let at = |step| move |source| MountError::Root { step, source };
     mount_bind("/", NEW_ROOT).map_err(at("binding it"))?;
@@ -100,7 +101,7 @@ pub(crate) fn pivotable_root() -> Result<(), MountError> {
 
 /// Tries to mount every kernel file system and returns the first error, if any.
 pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
-    let mut first = None;
+    let mut first_error = None;
     let mut mounted = 0_usize;
     for entry in MOUNTS {
         let Mount { kind, target, flags, options } = entry;
@@ -110,7 +111,7 @@ pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
             Ok(()) => mounted = mounted.saturating_add(1),
             Err(error) => {
                 let source = error.into();
-                first = first.or(Some(MountError::Mount { kind, target, source }));
+                first_error = first_error.or(Some(MountError::Mount { kind, target, source }));
             }
         }
     }
@@ -119,7 +120,7 @@ pub(crate) fn kernel_file_systems() -> Result<usize, MountError> {
         "/",
         rustix::mount::MountPropagationFlags::REC | rustix::mount::MountPropagationFlags::SHARED,
     );
-    first.map_or(Ok(mounted), Err)
+    first_error.map_or(Ok(mounted), Err)
 }
 
 /// Enables the controllers for child cgroups, so that pod limits work. Returns those that the kernel supports.

@@ -1,7 +1,8 @@
-//! Supervisor of the network process (the counterpart of systemd-networkd and timesyncd): starts it, configures it and reads its reports.
+//! Supervisor of the network process (the counterpart of systemd-networkd and timesyncd): starts it, configures it and
+//! reads its reports.
 //!
-//! The process is `init net`, with few capabilities, and is the only part of init that parses network input. It exchanges
-//! [`podium_init::protocol::frame`] frames with PID 1 over stdin and stdout.
+//! The process is `init net`, with few capabilities, and is the only part of init that parses network input. It
+//! exchanges [`podium_init::protocol::frame`] frames with PID 1 over stdin and stdout.
 
 use std::fs::File;
 use std::io::{self, Write as _};
@@ -42,15 +43,17 @@ pub(crate) struct NetworkConfig {
     pub(crate) seed: u64,
     /// Pod and Service CIDRs. DHCP routes into them are ignored.
     pub(crate) cluster: Vec<Cidr>,
-    /// True if the links still have a previous config's settings, which must be cleared. False for a restart after a crash.
+    /// True if the links still have a previous config's settings, which must be cleared. False for a restart after a
+    /// crash.
     pub(crate) is_another: bool,
 }
 
 impl NetworkConfig {
     /// Extracts the network settings from the machine config. Defaults to DHCP without one.
-    fn of(config: Option<&MachineConfig>) -> Self {
+    fn from_machine_config(config: Option<&MachineConfig>) -> Self {
         let machine = config.map(|config| config.machine.clone()).unwrap_or_default();
-        let cluster = config.map(|it| vec![it.cluster.pod_cidr, it.cluster.service_cidr]);
+        let cluster =
+            config.map(|config| vec![config.cluster.pod_cidr, config.cluster.service_cidr]);
         Self {
             pins: pins::load(Path::new(pins::FILE), &machine.network),
             network: machine.network,
@@ -137,7 +140,7 @@ impl NetworkSupervisor {
         config: Option<&MachineConfig>,
         modules: &mut ModuleLoader,
     ) {
-        let desired = NetworkConfig::of(config);
+        let desired = NetworkConfig::from_machine_config(config);
         for failed in modules_for(&desired.network).filter_map(|name| modules.load(name).err()) {
             warn(&chain(&failed));
         }
@@ -150,7 +153,8 @@ impl NetworkSupervisor {
             Some(before) if before == desired => {}
             Some(before) => {
                 if !desired.has_same_links(&before) {
-                    (self.status, self.is_another) = (NetworkStatus::default(), true);
+                    self.status = NetworkStatus::default();
+                    self.is_another = true;
                 }
                 // This exit is intentional, so skip the restart backoff.
                 self.step(Event::Serving);
@@ -195,8 +199,8 @@ impl NetworkSupervisor {
     /// Returns the reports received since the last call.
     pub(crate) fn reports(&mut self) -> Vec<Report> {
         let Some(child) = &mut self.child else { return Vec::new() };
-        let (reports, open) = child.reports();
-        if !open {
+        let (reports, is_open) = child.reports();
+        if !is_open {
             // The process is about to exit, and the supervisor will restart it.
             self.child = None;
         }
@@ -226,7 +230,8 @@ impl NetworkSupervisor {
                 is_another: self.is_another,
                 ..self.desired.clone().unwrap_or_default()
             })?;
-            (self.child, self.is_another) = (Some(child), false);
+            self.child = Some(child);
+            self.is_another = false;
             Ok(pid)
         });
     }
@@ -261,7 +266,7 @@ impl NetworkChild {
     fn reports(&mut self) -> (Vec<Report>, bool) {
         use std::io::Read as _;
         let mut buffer = [0u8; 4096];
-        let open = loop {
+        let is_open = loop {
             match self.reports.read(&mut buffer) {
                 Ok(0) => break false,
                 Ok(count) => self.inbox.push(buffer.get(..count).unwrap_or_default()),
@@ -274,7 +279,7 @@ impl NetworkChild {
         loop {
             match self.inbox.next() {
                 Ok(Some(report)) => reports.push(report),
-                Ok(None) => return (reports, open),
+                Ok(None) => return (reports, is_open),
                 Err(_) => return (reports, false),
             }
         }

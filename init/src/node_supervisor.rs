@@ -34,7 +34,8 @@ pub(crate) struct NodeSupervisor {
     supervisor: Supervisor,
     last_exit: Option<String>,
     report: Option<NodeReport>,
-    /// The uptime at its last health report, less the time blocked on hardware. After the first report it must keep reporting.
+    /// The uptime at its last health report, less the time blocked on hardware. After the first report it must keep
+    /// reporting.
     last_report_at: Option<Duration>,
     role: Role,
     /// True if the process was killed deliberately in order to restart it.
@@ -54,7 +55,8 @@ impl NodeSupervisor {
         }
     }
 
-    /// Starts the node, replacing a process that has a different role. Returns its PID, or `None` if the start will be retried.
+    /// Starts the node, replacing a process that has a different role. Returns its PID, or `None` if the start will be
+    /// retried.
     pub(crate) fn start(&mut self, role: Role) -> Option<u32> {
         if role != self.role {
             self.replace(role);
@@ -91,11 +93,12 @@ impl NodeSupervisor {
         self.step(Event::Stop);
     }
 
-    /// Handles the node's exit. `how` is a description such as `exit code 1`.
-    pub(crate) fn exited(&mut self, pid: u32, how: String) {
-        self.last_exit = Some(how);
+    /// Handles the node's exit. `description` is a description such as `exit code 1`.
+    pub(crate) fn exited(&mut self, pid: u32, description: String) {
+        self.last_exit = Some(description);
         self.report = None;
-        (self.last_report_at, self.is_replaced) = (None, false);
+        self.last_report_at = None;
+        self.is_replaced = false;
         self.step(Event::Exited(pid));
     }
 
@@ -106,7 +109,8 @@ impl NodeSupervisor {
 
     /// Stores a node report and prints it on the console if the status changed.
     pub(crate) fn take_report(&mut self, report: NodeReport) {
-        let summary = |it: &NodeReport| (it.ready, it.name.clone(), it.message.clone());
+        let summary =
+            |report: &NodeReport| (report.ready, report.name.clone(), report.message.clone());
         if self.report.as_ref().map(summary) != Some(summary(&report)) {
             let state = if report.ready { "ready" } else { "not ready" };
             info(&format!("node {} is {state}: {}", report.name, report.message));

@@ -1,8 +1,8 @@
 //! OS image metadata: version, build ID and manifest, readable without booting the image.
 //!
-//! An image is a PE executable (a unified kernel image). Its first added section, `.podium`, holds `key=value` lines and lies within the
-//! first [`HEAD_BYTES`], so a receiver can reject an image before the transfer completes. The `image` crate writes the section; callers
-//! handle hashing and signatures.
+//! An image is a PE executable (a unified kernel image). Its first added section, `.podium`, holds `key=value` lines
+//! and lies within the first [`HEAD_BYTES`], so a receiver can reject an image before the transfer completes. The
+//! `image` crate writes the section; callers handle hashing and signatures.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -68,7 +68,8 @@ impl FromStr for OsVersion {
 
 /// A truncated hash of an image's contents. It distinguishes builds of one version, and is not a security check.
 ///
-/// The API identifies an image by the digest of its file. A booted image cannot know that digest, so it finds its own slot by this ID.
+/// The API identifies an image by the digest of its file. A booted image cannot know that digest, so it finds its own
+/// slot by this ID.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord)]
 pub struct BuildId(pub u64);
 
@@ -170,12 +171,13 @@ impl Manifest {
         text
     }
 
-    /// Parses the manifest from `head`, the first [`HEAD_BYTES`] of an image (or all of a shorter one). Ignores unknown keys, which a newer
-    /// image may have.
+    /// Parses the manifest from `head`, the first [`HEAD_BYTES`] of an image (or all of a shorter one). Ignores unknown
+    /// keys, which a newer image may have.
     pub fn read(head: &[u8]) -> Result<Self, NotAnImage> {
-        let all = sections(head)?;
-        let section =
-            all.into_iter().find(|section| section.name == SECTION).ok_or(NotAnImage::Foreign)?;
+        let section = sections(head)?
+            .into_iter()
+            .find(|section| section.name == SECTION)
+            .ok_or(NotAnImage::Foreign)?;
         let text = section.of(head).ok_or(NotAnImage::Truncated)?;
         Self::parse(std::str::from_utf8(text).map_err(|_| NotAnImage::Foreign)?)
     }
@@ -244,11 +246,11 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
         return Err(NotAnImage::Pe);
     }
     let table = pe.saturating_add(24).saturating_add(optional_bytes);
-    let mut found = Vec::new();
+    let mut sections = Vec::new();
     for index in 0..count {
         let at = table.saturating_add(index.saturating_mul(SECTION_HEADER_BYTES));
         let name = slice(head, at, 8).ok_or(NotAnImage::Truncated)?;
-        found.push(Section {
+        sections.push(Section {
             name: String::from_utf8_lossy(name).trim_end_matches('\0').to_owned(),
             address: number(at.saturating_add(12))?,
             offset: number(at.saturating_add(20))?,
@@ -256,7 +258,7 @@ pub fn sections(head: &[u8]) -> Result<Vec<Section>, NotAnImage> {
             length: number(at.saturating_add(8))?.min(number(at.saturating_add(16))?),
         });
     }
-    Ok(found)
+    Ok(sections)
 }
 
 /// Returns the message that an image signature covers.

@@ -1,13 +1,14 @@
 //! Control protocol between a machine's processes and PID 1, over the Unix socket [`SOCKET`].
 //!
-//! A frame is the length of the remainder (u32, little endian), one [`VERSION`] byte and a postcard value. Each [`Request`] gets one
-//! [`Reply`], in order. After [`Request::Subscribe`], the connection carries only [`Event`]s until either side closes it. [`frame`]
-//! implements framing without I/O, for async callers; [`Client`] is the blocking client.
+//! A frame is the length of the remainder (u32, little endian), one [`VERSION`] byte and a postcard value. Each
+//! [`Request`] gets one [`Reply`], in order. After [`Request::Subscribe`], the connection carries only [`Event`]s until
+//! either side closes it. [`frame`] implements framing without I/O, for async callers; [`Client`] is the blocking
+//! client.
 //!
-//! `node` opens two connections. On the first it sends [`Request::GetStatus`], [`Request::GetConfig`] and, every ten seconds,
-//! [`Request::ReportNode`]. On the second it subscribes to events. On [`Event::ShuttingDown`] it terminates the pods gracefully and exits;
-//! PID 1 waits for that exit for at most the event's `grace`. A closed socket signals nothing, because PID 1 runs as long as the machine
-//! does.
+//! `node` opens two connections. On the first it sends [`Request::GetStatus`], [`Request::GetConfig`] and, every ten
+//! seconds, [`Request::ReportNode`]. On the second it subscribes to events. On [`Event::ShuttingDown`] it terminates
+//! the pods gracefully and exits; PID 1 waits for that exit for at most the event's `grace`. A closed socket signals
+//! nothing, because PID 1 runs as long as the machine does.
 //!
 //! Both ends come from the same OS image, so versions never differ in practice; the version byte only exposes bugs.
 
@@ -37,7 +38,8 @@ pub enum Request {
     GetStatus,
     /// Answered by [`Reply::Config`].
     GetConfig,
-    /// Terminate the pods, then shut the machine down. [`Reply::Accepted`] is sent first. Has no effect during a shutdown.
+    /// Terminate the pods, then shut the machine down. [`Reply::Accepted`] is sent first. Has no effect during a
+    /// shutdown.
     Shutdown {
         kind: ShutdownKind,
         /// Reason shown on the console.
@@ -49,7 +51,8 @@ pub enum Request {
     ReportNode(NodeReport),
     /// Answered by [`Reply::Accepted`], then by events.
     Subscribe,
-    /// Terminate the pods and reboot into this version in the other slot. Returns [`Reply::Refused`] if it is not there.
+    /// Terminate the pods and reboot into this version in the other slot. Returns [`Reply::Refused`] if it is not
+    /// there.
     BootSlot {
         version: OsVersion,
         /// Time allowed for pod termination.
@@ -57,8 +60,8 @@ pub enum Request {
     },
     /// Answered by [`Reply::Text`] with the source text of the active config.
     GetConfigText,
-    /// Apply a config. A configured machine tries it for `limit` and rolls back unless [`Request::KeepConfig`] confirms it; an unconfigured
-    /// machine applies it permanently. [`Reply::Plan`] is sent first.
+    /// Apply a config. A configured machine tries it for `limit` and rolls back unless [`Request::KeepConfig`] confirms
+    /// it; an unconfigured machine applies it permanently. [`Reply::Plan`] is sent first.
     Configure {
         /// YAML.
         text: String,
@@ -230,7 +233,8 @@ pub struct SlotsStatus {
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct OtherSlot {
     pub version: OsVersion,
-    /// The reason this version failed to boot, if it did. Example: "tried 3 times; not blessed: the API does not answer".
+    /// The reason this version failed to boot, if it did. Example: "tried 3 times; not blessed: the API does not
+    /// answer".
     pub failed: Option<String>,
 }
 
@@ -352,17 +356,18 @@ impl NetworkStatus {
         self.addresses().first().copied()
     }
 
-    /// Returns all addresses except loopback and link-local ones (RFC 3927, RFC 4291): IPv4 first, otherwise in link order.
+    /// Returns all addresses except loopback and link-local ones (RFC 3927, RFC 4291): IPv4 first, otherwise in link
+    /// order.
     pub fn addresses(&self) -> Vec<IpAddr> {
-        let all = self.links.iter().flat_map(|link| &link.addresses).map(|cidr| cidr.address);
-        let is_local = |address: &IpAddr| match address {
+        let addresses = self.links.iter().flat_map(|link| &link.addresses).map(|cidr| cidr.address);
+        let is_link_local = |address: &IpAddr| match address {
             IpAddr::V4(address) => address.is_link_local(),
             IpAddr::V6(address) => address.is_unicast_link_local(),
         };
-        let (mut first, then): (Vec<_>, Vec<_>) =
-            all.filter(|it| !is_local(it) && !it.is_loopback()).partition(IpAddr::is_ipv4);
-        first.extend(then);
-        first
+        let usable = addresses.filter(|address| !is_link_local(address) && !address.is_loopback());
+        let (mut ordered, ipv6): (Vec<_>, Vec<_>) = usable.partition(IpAddr::is_ipv4);
+        ordered.extend(ipv6);
+        ordered
     }
 }
 

@@ -1,9 +1,9 @@
-//! Flight recorder process and its supervisor. PID 1 determines how the previous boot ended (using pstore), and a child process records the
-//! current boot.
+//! Flight recorder process and its supervisor. PID 1 determines how the previous boot ended (using pstore), and a child
+//! process records the current boot.
 //!
 //! The child, `init record`, reads the kernel log, to which PID 1 and the node also write, and appends it to STATE; see
-//! [`podium_init::flight_recorder`]. It keeps only the capabilities to read that log and to use the reserved blocks of a full STATE. Write
-//! errors are not logged, because that would produce more lines to write.
+//! [`podium_init::flight_recorder`]. It keeps only the capabilities to read that log and to use the reserved blocks of
+//! a full STATE. Write errors are not logged, because that would produce more lines to write.
 
 use std::fs;
 use std::io;
@@ -69,27 +69,40 @@ impl RecorderSupervisor {
     }
 }
 
+/// Error starting the flight recorder.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum RecorderError {
+    #[error("cannot store logs without STATE")]
+    NoState,
+    #[error(transparent)]
+    Begin(io::Error),
+    #[error("cannot record the build ID")]
+    BuildId(#[source] io::Error),
+    #[error("cannot save the kernel panic log")]
+    PanicLog(#[source] io::Error),
+}
+
 /// Boot phase: collects evidence about the previous boot and starts the recorder process.
-pub(crate) fn start(init: &mut Init) -> Result<String, String> {
+pub(crate) fn start(init: &mut Init) -> Result<String, RecorderError> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     if !init.state.is_mounted() {
-        return Err("cannot store logs without STATE".to_owned());
+        return Err(RecorderError::NoState);
     }
     if init.recorder.pid().is_some() {
         return Ok("already running".to_owned());
     }
     let root = Path::new(FOLDER);
     let was_reset = init.devices.watchdog.as_ref().is_some_and(|watchdog| watchdog.has_reset);
-    let found = drain_pstore(|words| flight_recorder::record_crash(root, words, was_reset));
+    let panic_saved =
+        drain_pstore(|panic_log| flight_recorder::record_crash(root, panic_log, was_reset));
     init.ended = flight_recorder::boots(root).first().map(RecordedBoot::cause);
     // Create the boot's directory here, so that a shutdown reason can be stored even if the child never runs.
-    Writer::begin(root, &about(&init.release), BOOTS).map_err(|error| error.to_string())?;
+    Writer::begin(root, &about(&init.release), BOOTS).map_err(RecorderError::Begin)?;
     init.recorder.step(Event::Start);
     if let Some(build) = init.release.build {
-        flight_recorder::record_build(root, build)
-            .map_err(|error| format!("cannot record the build ID: {error}"))?;
+        flight_recorder::record_build(root, build).map_err(RecorderError::BuildId)?;
     }
-    found.map_err(|error| format!("cannot save the kernel panic log: {error}"))?;
+    panic_saved.map_err(RecorderError::PanicLog)?;
     Ok(match &init.ended {
         Some(ended) => format!("the boot before: {ended}"),
         None => "the first boot".to_owned(),
@@ -124,7 +137,8 @@ fn drain_pstore(keep: impl FnOnce(&str) -> io::Result<()>) -> io::Result<()> {
     kept
 }
 
-/// One part of a kernel log dump. A panic is stored in several parts, newest first, each with a header such as `Panic#2 Part1`.
+/// One part of a kernel log dump. A panic is stored in several parts, newest first, each with a header such as
+/// `Panic#2 Part1`.
 #[derive(Clone, Debug, PartialEq, Eq, PartialOrd, Ord)]
 struct PstoreDump {
     written: SystemTime,
@@ -137,6 +151,7 @@ struct PstoreDump {
 impl PstoreDump {
     fn new(written: SystemTime, text: String) -> Self {
         let head = text.lines().next().unwrap_or_default();
+        // A dump without a valid header counts as a whole one. The numbers affect only the order in the log.
         let (number, part) = head
             .split_once('#')
             .and_then(|(_, rest)| rest.split_once(" Part"))
@@ -149,13 +164,13 @@ impl PstoreDump {
 
 fn read_dumps(folder: &Path) -> (Vec<PathBuf>, Vec<PstoreDump>) {
     let entries = fs::read_dir(folder).into_iter().flatten().flatten();
-    let ours = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("dmesg-"));
+    let dumps = entries.filter(|entry| entry.file_name().to_string_lossy().starts_with("dmesg-"));
     let read = |entry: fs::DirEntry| {
         let written = entry.metadata().and_then(|file| file.modified()).ok()?;
         let text = String::from_utf8_lossy(&fs::read(entry.path()).ok()?).into_owned();
         Some((entry.path(), PstoreDump::new(written, text)))
     };
-    ours.filter_map(read).unzip()
+    dumps.filter_map(read).unzip()
 }
 
 /// Concatenates the dumps in chronological order.
@@ -178,10 +193,10 @@ pub(crate) fn run() -> ExitCode {
 fn record() -> io::Result<()> {
     let mut writer = Writer::begin(Path::new(FOLDER), &about(&Release::read()), BOOTS)?;
     let mut log = Reader::open()?;
-    let kept = writer.until();
+    let last_stored = writer.until();
     loop {
         let line = log.line()?;
-        if kept.is_none_or(|kept| line.at > kept) {
+        if last_stored.is_none_or(|last_stored| line.at > last_stored) {
             // Ignore the error: space may be available for the next line.
             let _ = writer.line(&line);
         }

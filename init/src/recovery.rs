@@ -1,7 +1,7 @@
 //! Quorum loss recovery API (compare etcd's disaster recovery), for administrators of a cluster without a leader.
 //!
-//! `GET` on [`PATH`] returns a [`QuorumReport`]. `POST` with [`LOST_PARAMETER`] makes the node continue without the listed machines.
-//! Neither needs a leader.
+//! `GET` on [`PATH`] returns a [`QuorumReport`]. `POST` with [`LOST_PARAMETER`] makes the node continue without the
+//! listed machines. Neither needs a leader.
 
 use serde::{Deserialize, Serialize};
 
@@ -28,11 +28,12 @@ pub struct QuorumReport {
     pub ahead: Option<String>,
     /// This voter's latest store revision.
     pub revision: u64,
-    /// Reachable voters whose store has lost data, and which therefore cannot vote. Omitted if empty, because earlier CLIs reject it.
+    /// Reachable voters whose store has lost data, and which therefore cannot vote. Omitted if empty, because earlier
+    /// CLIs reject it.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub damaged: Vec<String>,
-    /// Whether this voter has stopped because its history conflicts with that of others. [`LOST_PARAMETER`] then names either all other
-    /// voters, or this one to discard its history.
+    /// Whether this voter has stopped because its history conflicts with that of others. [`LOST_PARAMETER`] then names
+    /// either all other voters, or this one to discard its history.
     #[serde(default, skip_serializing_if = "std::ops::Not::not")]
     pub diverged: bool,
 }

@@ -33,6 +33,7 @@ impl Release {
         Self {
             version: field("version").to_owned(),
             build: BuildId::find_in(&release),
+            // The build time is only a lower bound for the clock, and 0 disables that bound.
             built: Duration::from_secs(field("built").parse().unwrap_or_default()),
             kernel: rustix::system::uname().release().to_string_lossy().into_owned(),
             boot_id: boot_id.trim().to_owned(),

@@ -1,5 +1,5 @@
-//! Kernel object names and teardown helpers for replicated volumes. `podium_disks::replicated` creates these objects; PID 1 must be able to
-//! remove them if the node has not.
+//! Kernel object names and teardown helpers for replicated volumes. `podium_disks::replicated` creates these objects;
+//! PID 1 must be able to remove them if the node has not.
 
 use std::fs;
 use std::io;
@@ -16,20 +16,20 @@ pub const TARGET: &str = "/sys/kernel/config/nvmet";
 
 /// Closes the connections to an exported replica and waits for its last write. Ignores parts that are already removed.
 pub fn close_export(name: &str) -> io::Result<()> {
-    let unless_gone = |done: io::Result<()>| match done {
+    let ignore_not_found = |result: io::Result<()>| match result {
         Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
-        done => done,
+        result => result,
     };
     for port in fs::read_dir(Path::new(TARGET).join("ports"))? {
-        unless_gone(fs::remove_file(port?.path().join("subsystems").join(name)))?;
+        ignore_not_found(fs::remove_file(port?.path().join("subsystems").join(name)))?;
     }
     let switch = fs::File::options().write(true).open(namespace(name).join("enable"));
-    unless_gone(switch.and_then(|mut it| io::Write::write_all(&mut it, b"0")))
+    ignore_not_found(switch.and_then(|mut file| io::Write::write_all(&mut file, b"0")))
 }
 
 /// Returns the configfs directory of an export's only NVMe namespace.
-pub fn namespace(offer: &str) -> PathBuf {
-    Path::new(TARGET).join("subsystems").join(offer).join("namespaces/1")
+pub fn namespace(export: &str) -> PathBuf {
+    Path::new(TARGET).join("subsystems").join(export).join("namespaces/1")
 }
 
 /// Lists the directory entries with the given prefix. Returns nothing if the directory is unreadable.

@@ -6,8 +6,9 @@
 //!  the TPM, if PCR 11 has a value that the images' signer has signed ────────┘
 //! ```
 //!
-//! One recovery key serves a whole cluster and is never stored on a machine. The config holds its public key, and the secret sent to a
-//! machine unlocks only that machine's disk. TPM structures are defined in "Trusted Platform Module Library", parts 2 and 3.
+//! One recovery key serves a whole cluster and is never stored on a machine. The config holds its public key, and the
+//! secret sent to a machine unlocks only that machine's disk. TPM structures are defined in "Trusted Platform Module
+//! Library", parts 2 and 3.
 
 use sha2::{Digest as _, Sha256};
 use x25519_dalek::{X25519_BASEPOINT_BYTES, x25519};
@@ -46,8 +47,8 @@ fn secret(shared: [u8; 32], challenge: [u8; 32]) -> [u8; 32] {
     sha256(&[b"podium state 1", &shared, &challenge])
 }
 
-/// Computes the PCR policy digest for booting an image with these sections, given in the stub's measurement order (UAPI, "Unified Kernel
-/// Image").
+/// Computes the PCR policy digest for booting an image with these sections, given in the stub's measurement order
+/// (UAPI, "Unified Kernel Image").
 pub fn policy(sections: &[(&str, &[u8])]) -> [u8; 32] {
     let measured = sections
         .iter()

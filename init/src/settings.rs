@@ -1,6 +1,7 @@
 //! Runtime kernel settings managed by PID 1: sysctls, hostname and clock.
 //!
-//! They are independent of the boot sequence: each can be applied at any time, repeatedly, and takes effect immediately.
+//! They are independent of the boot sequence: each can be applied at any time, repeatedly, and takes effect
+//! immediately.
 
 pub(crate) mod clock;
 pub(crate) mod sysctl;

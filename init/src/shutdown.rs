@@ -4,9 +4,9 @@
 //!  Draining ── node exited or grace expired ──► Terminating ── all exited or timeout ──► Killing ──► Done
 //! ```
 //!
-//! In Draining the node terminates its pods gracefully. Terminating sends SIGTERM to all other processes, and Killing sends SIGKILL. PID 1
-//! then releases held I/O on replicated volumes, records the reason in the flight recorder, unmounts and syncs the file systems, and
-//! reboots or powers off.
+//! In Draining the node terminates its pods gracefully. Terminating sends SIGTERM to all other processes, and Killing
+//! sends SIGKILL. PID 1 then releases held I/O on replicated volumes, records the reason in the flight recorder,
+//! unmounts and syncs the file systems, and reboots or powers off.
 
 mod file_systems;
 mod replicated_volumes;
@@ -174,20 +174,20 @@ fn exit_native(shutdown: &Shutdown) -> ! {
 }
 
 /// Records the shutdown reason in the flight recorder. Does nothing without STATE.
-fn record_reason(why: &str) {
-    if let Err(error) = record_shutdown(Path::new(FOLDER), &current_boot_id(), why) {
+fn record_reason(reason: &str) {
+    if let Err(error) = record_shutdown(Path::new(FOLDER), &current_boot_id(), reason) {
         warn(&format!("cannot record the shutdown reason: {error}"));
     }
 }
 
-/// Installs a panic hook that prints the panic and exits PID 1. The kernel then panics, saves its log and reboots after a few seconds. A
-/// working machine matters more than any state in PID 1.
+/// Installs a panic hook that prints the panic and exits PID 1. The kernel then panics, saves its log and reboots after
+/// a few seconds. A working machine matters more than any state in PID 1.
 pub(crate) fn reboot_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
-        let why = format!("init has a bug: {panic}");
-        warn(&why);
+        let reason = format!("init has a bug: {panic}");
+        warn(&reason);
         podium_init::stderr::flush();
-        record_reason(&why);
+        record_reason(&reason);
         signal_all(Signal::SIGKILL);
         replicated_volumes::release_gates();
         file_systems::sync();

@@ -1,7 +1,7 @@
 //! A/B boot slots: naming, boot counting and selection of the OS images on the EFI system partition.
 //!
-//! A slot is an image in `EFI/Linux`. Its file name encodes the remaining boot attempts (UAPI Boot Loader Specification, "Boot counting").
-//! A slot that is marked good ("blessed") has no counter:
+//! A slot is an image in `EFI/Linux`. Its file name encodes the remaining boot attempts (UAPI Boot Loader
+//! Specification, "Boot counting"). A slot that is marked good ("blessed") has no counter:
 //!
 //! ```text
 //!  staged ──► +0-0 ──selected──► +3-0 ──firmware──► +2-1 ──healthy──► no counter: blessed
@@ -9,13 +9,14 @@
 //!              └─── deactivated, or failed: +0-3 ◄───┘ no attempts left
 //! ```
 //!
-//! Two builds of one version need two file names. The one staged later is `podium2-VERSION.efi`: systemd-boot breaks a tie between equal
-//! versions by file name, so that build counts as newer. Staging first gives the running image its plain name back. A slot is therefore
-//! identified by the build ID in its manifest, and version 0.1.0, which knows only plain names, never shares a partition with `podium2-`.
+//! Two builds of one version need two file names. The one staged later is `podium2-VERSION.efi`: systemd-boot breaks a
+//! tie between equal versions by file name, so that build counts as newer. Staging first gives the running image its
+//! plain name back. A slot is therefore identified by the build ID in its manifest, and version 0.1.0, which knows only
+//! plain names, never shares a partition with `podium2-`.
 //!
-//! This module makes the decisions, as pure functions of the slot list, and [`Partition`] applies them. The node writes to the partition
-//! while staging an image, and PID 1 at all other times. Neither the kernel's FAT driver nor a library is used, because one version must
-//! remain bootable under any write reordering and power loss.
+//! This module makes the decisions, as pure functions of the slot list, and [`Partition`] applies them. The node writes
+//! to the partition while staging an image, and PID 1 at all other times. Neither the kernel's FAT driver nor a library
+//! is used, because one version must remain bootable under any write reordering and power loss.
 //!
 //! - `fat32` reads the geometry, cluster chains and directory tree.
 //! - `directory` encodes and decodes directory entries.
@@ -116,7 +117,8 @@ pub struct Rename {
 pub struct PostBootPlan {
     /// Apply in order.
     pub renames: Vec<Rename>,
-    /// The version that failed to boot and its number of attempts. 0 means that the boot manager skipped it because its file is damaged.
+    /// The version that failed to boot and its number of attempts. 0 means that the boot manager skipped it because its
+    /// file is damaged.
     pub failed: Option<(OsImageId, u16)>,
 }
 
@@ -134,7 +136,8 @@ pub struct BootPreference {
 #[error("there is no image of {0} in the other slot")]
 pub struct NoSlot(pub OsVersion);
 
-/// Path of the boot manager: the fallback path, which firmware uses for a disk that has no boot entry (UEFI 2.10, 3.5.1.1).
+/// Path of the boot manager: the fallback path, which firmware uses for a disk that has no boot entry (UEFI 2.10,
+/// 3.5.1.1).
 pub fn loader_path(architecture: Architecture) -> String {
     format!("EFI/BOOT/BOOT{}.EFI", architecture.efi_suffix())
 }
@@ -160,7 +163,8 @@ fn read_name(name: &str) -> Option<(Stem, Option<BootCounter>)> {
     Some((Stem { version: version.parse().ok()?, rebuild }, Some(tries)))
 }
 
-/// The slot that an image was booted from. An image with an unreadable manifest still boots, so such a slot matches by version alone.
+/// The slot that an image was booted from. An image with an unreadable manifest still boots, so such a slot matches by
+/// version alone.
 pub fn booted_from(slots: &[Slot], running: OsImageId) -> Option<OsImageId> {
     let candidates = [running, OsImageId { build: None, ..running }];
     candidates.into_iter().find(|image| slots.iter().any(|slot| slot.image == *image))
@@ -174,7 +178,9 @@ pub fn chosen(slots: &[Slot]) -> Option<OsImageId> {
 
 /// Whether the boot manager ranks a slot above the running image.
 fn is_newer(slot: &Slot, slots: &[Slot], running: OsImageId) -> bool {
-    slots.iter().any(|own| own.image == running && slot.stem() > own.stem())
+    slots
+        .iter()
+        .any(|running_slot| running_slot.image == running && slot.stem() > running_slot.stem())
 }
 
 fn is_inactive(slot: &Slot) -> bool {
@@ -183,7 +189,7 @@ fn is_inactive(slot: &Slot) -> bool {
 
 /// Plans the cleanup after a boot: deactivates every other slot that has attempts left.
 pub fn plan_post_boot(slots: &[Slot], running: OsImageId) -> PostBootPlan {
-    let mut settled = PostBootPlan::default();
+    let mut plan = PostBootPlan::default();
     let was_blessed = slots.iter().any(|slot| slot.image == running && slot.tries.is_none());
     for slot in slots.iter().filter(|slot| slot.image != running) {
         let BootCounter { left, done } = match slot.tries {
@@ -195,40 +201,46 @@ pub fn plan_post_boot(slots: &[Slot], running: OsImageId) -> PostBootPlan {
         let done = if left > 0 && done == 0 { SKIPPED } else { done };
         if left > 0 {
             let tries = Some(BootCounter { left: 0, done });
-            settled.renames.push(Rename { image: slot.image, tries });
+            plan.renames.push(Rename { image: slot.image, tries });
         }
         if done > 0 {
-            let times = if done == SKIPPED { 0 } else { done };
-            let failed = (slot.image, times);
-            settled.failed = settled.failed.max(Some(failed));
+            let attempts = if done == SKIPPED { 0 } else { done };
+            let failed = (slot.image, attempts);
+            plan.failed = plan.failed.max(Some(failed));
         }
     }
-    settled
+    plan
 }
 
 /// Plans marking the running version as good: deactivates newer slots first, then removes its boot counter.
 pub fn bless(slots: &[Slot], running: OsImageId) -> Vec<Rename> {
     let newer = slots.iter().filter(|slot| is_newer(slot, slots, running) && !is_inactive(slot));
-    let aside = newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::INACTIVE) });
-    let own = slots.iter().filter(|slot| slot.image == running && slot.tries.is_some());
-    aside.chain(own.map(|slot| Rename { image: slot.image, tries: None })).collect()
+    let deactivations =
+        newer.map(|slot| Rename { image: slot.image, tries: Some(BootCounter::INACTIVE) });
+    let running_slot = slots.iter().filter(|slot| slot.image == running && slot.tries.is_some());
+    deactivations
+        .chain(running_slot.map(|slot| Rename { image: slot.image, tries: None }))
+        .collect()
 }
 
-/// Plans booting another version next: with three attempts if the boot manager would select it by default, or one if it is older.
+/// Plans booting another version next: with three attempts if the boot manager would select it by default, or one if it
+/// is older.
 ///
 /// # Errors
 /// Fails if no other slot holds that version.
 pub fn prefer(
     slots: &[Slot],
     running: OsImageId,
-    wanted: OsVersion,
+    version: OsVersion,
 ) -> Result<BootPreference, NoSlot> {
-    let mut then = slots.to_vec();
-    let slot = then.iter_mut().rfind(|slot| slot.image.version == wanted && slot.image != running);
-    let slot = slot.ok_or(NoSlot(wanted))?;
+    let mut planned = slots.to_vec();
+    let slot =
+        planned.iter_mut().rfind(|slot| slot.image.version == version && slot.image != running);
+    let slot = slot.ok_or(NoSlot(version))?;
     slot.tries = Some(BootCounter::NEW);
-    let (image, stem) = (slot.image, slot.stem());
-    let is_default = chosen(&then) == Some(image);
+    let image = slot.image;
+    let stem = slot.stem();
+    let is_default = chosen(&planned) == Some(image);
     let tries = Some(if is_default { BootCounter::NEW } else { BootCounter::ONCE });
     Ok(BootPreference {
         renames: vec![Rename { image, tries }],

@@ -1,7 +1,7 @@
 //! Child process setup for PID 1: spawning with an empty signal mask, and dropping capabilities.
 //!
-//! PID 1 blocks the signals that it reads from a signalfd, and children would inherit that mask and never see SIGCHLD or SIGTERM. The mask
-//! can be reset only between fork and exec, which requires unsafe code.
+//! PID 1 blocks the signals that it reads from a signalfd, and children would inherit that mask and never see SIGCHLD
+//! or SIGTERM. The mask can be reset only between fork and exec, which requires unsafe code.
 #![allow(unsafe_code)]
 
 use std::io;

@@ -1,8 +1,9 @@
 //! Standard error output that never fails or blocks its caller.
 //!
-//! On a machine, standard error is the console. It may be absent (every write fails) or stopped by flow control (every write
-//! blocks). Messages therefore go through a bounded queue to a writer thread, and are dropped and counted when the queue is full.
-//! `O_NONBLOCK` would lose output on a healthy console too, whenever a burst exceeds the UART's buffer or two processes write at once.
+//! On a machine, standard error is the console. It may be absent (every write fails) or stopped by flow control (every
+//! write blocks). Messages therefore go through a bounded queue to a writer thread, and are dropped and counted when
+//! the queue is full. `O_NONBLOCK` would lose output on a healthy console too, whenever a burst exceeds the UART's
+//! buffer or two processes write at once.
 
 use std::io::{self, Write};
 use std::sync::{Arc, Condvar, LazyLock, Mutex, MutexGuard, PoisonError};
@@ -34,7 +35,8 @@ pub fn write_last_line(line: &str) {
     flush();
 }
 
-/// Makes a panic in any thread end the process, so that its supervisor restarts it instead of it running without that thread.
+/// Makes a panic in any thread end the process, so that its supervisor restarts it instead of it running without that
+/// thread.
 pub fn abort_on_panic() {
     std::panic::set_hook(Box::new(|panic| {
         write_last_line(&panic.to_string());

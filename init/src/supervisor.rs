@@ -1,5 +1,5 @@
-//! Process supervisor with restart backoff (compare systemd's Restart=always): a pure state machine, and [`Supervisor::drive`], which
-//! spawns the process.
+//! Process supervisor with restart backoff (compare systemd's Restart=always): a pure state machine, and
+//! [`Supervisor::drive`], which spawns the process.
 //!
 //! ```text
 //!            start            exited early              due
@@ -8,9 +8,10 @@
 //!     └──── exited ◄── Stopping ◄── stop ──────┘ (nothing to wait for: Stopped at once)
 //! ```
 //!
-//! A process that ran for [`STABLE_AFTER`] or reported that it is serving restarts immediately. Otherwise the delay doubles each time, up
-//! to [`BACKOFF_MAX`]. The supervisor never gives up, because an idle machine is useless. A serving process gets no backoff even if it
-//! crashes often, because its uptime is the operator's chance to delete the object that crashes it.
+//! A process that ran for [`STABLE_AFTER`] or reported that it is serving restarts immediately. Otherwise the delay
+//! doubles each time, up to [`BACKOFF_MAX`]. The supervisor never gives up, because an idle machine is useless. A
+//! serving process gets no backoff even if it crashes often, because its uptime is the operator's chance to delete the
+//! object that crashes it.
 
 use std::io;
 use std::time::Duration;
@@ -115,14 +116,14 @@ impl Supervisor {
         spawn: impl FnOnce() -> io::Result<u32>,
     ) {
         let Some(Action::Spawn) = self.step(uptime(), event) else { return };
-        let answer = match spawn() {
+        let outcome = match spawn() {
             Ok(pid) => Event::Started(pid),
             Err(error) => {
                 warn(&format!("{name} cannot be started: {error}"));
                 Event::NotStarted
             }
         };
-        self.step(uptime(), answer);
+        self.step(uptime(), outcome);
     }
 
     /// Handles one event.
@@ -138,7 +139,7 @@ impl Supervisor {
                 None
             }
             (State::Starting { .. }, Event::NotStarted) => self.back_off(now),
-            (State::Running { pid, since }, Event::Exited(gone)) if pid == gone => {
+            (State::Running { pid, since }, Event::Exited(exited)) if pid == exited => {
                 if now.saturating_sub(since) >= STABLE_AFTER {
                     self.failures = 0;
                 }
@@ -156,7 +157,7 @@ impl Supervisor {
                 self.state = State::Stopped;
                 None
             }
-            (State::Stopping { pid }, Event::Exited(gone)) if pid == gone => {
+            (State::Stopping { pid }, Event::Exited(exited)) if pid == exited => {
                 self.state = State::Stopped;
                 None
             }

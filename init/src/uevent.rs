@@ -44,7 +44,7 @@ impl Uevents {
                 // Skip messages that are not from the kernel, and socket buffer overruns.
                 Ok(_) => {}
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return None,
-                Err(error) if error.raw_os_error() == Some(105) => {}
+                Err(error) if error.raw_os_error() == Some(nix::libc::ENOBUFS) => {}
                 Err(_) => return None,
             }
         }

@@ -62,7 +62,7 @@ impl PersistedConfig {
 
     /// Writes a file atomically, unless its contents are unchanged.
     fn write(&self, name: &str, text: &str) -> io::Result<()> {
-        if self.read(name).is_some_and(|known| known == text) {
+        if self.read(name).is_some_and(|stored| stored == text) {
             return Ok(());
         }
         let partial = self.0.join(format!("{name}.partial"));

@@ -1,5 +1,5 @@
-//! Local machine config sources: the hypervisor (fw_cfg), an EFI system partition, and NoCloud or installer media. Network sources are
-//! handled by `node maintenance`.
+//! Local machine config sources: the hypervisor (fw_cfg), an EFI system partition, and NoCloud or installer media.
+//! Network sources are handled by `node maintenance`.
 
 use std::fs;
 use std::io::{self, Read as _};
@@ -31,23 +31,14 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
     if let Some(text) = text {
         return Ok(Some((ConfigSource::FwCfg, text)));
     }
-    let on = |device: &Path, file_system, file: &str| {
-        let text = esp::with_mounted(device, file_system, |folder| Ok(read(&folder.join(file))));
-        // An unmountable partition left by another OS counts as no config, not as an invalid one.
-        let text = text.unwrap_or_else(|error| {
-            warn(&format!("{} cannot be mounted: {error}", device.display()));
-            Ok(None)
-        });
-        text.map_err(unreadable(format!("{file} on {}", device.display())))
-    };
     for device in esp::partitions(modules) {
-        if let Some(text) = on(&device, "vfat", ESP_FILE)? {
+        if let Some(text) = read_from_device(&device, "vfat", ESP_FILE)? {
             return Ok(Some((ConfigSource::Esp, text)));
         }
     }
     for (label, file, source) in MEDIA {
         if let Some(Medium { device, file_system }) = media::find(label, modules)
-            && let Some(text) = on(&device, file_system, file)?
+            && let Some(text) = read_from_device(&device, file_system, file)?
         {
             if source == ConfigSource::NoCloud && config::is_foreign_user_data(&text) {
                 info(&format!(
@@ -62,9 +53,24 @@ pub(super) fn find(modules: &mut ModuleLoader) -> Result<Option<(ConfigSource, S
     Ok(None)
 }
 
-fn unreadable(what: String) -> impl FnOnce(io::Error) -> Problem {
+/// Mounts a device and reads one file from it.
+fn read_from_device(
+    device: &Path,
+    file_system: &str,
+    file: &str,
+) -> Result<Option<String>, Problem> {
+    let text = esp::with_mounted(device, file_system, |folder| Ok(read(&folder.join(file))));
+    // An unmountable partition left by another OS counts as no config, not as an invalid one.
+    let text = text.unwrap_or_else(|error| {
+        warn(&format!("{} cannot be mounted: {error}", device.display()));
+        Ok(None)
+    });
+    text.map_err(unreadable(format!("{file} on {}", device.display())))
+}
+
+fn unreadable(source: String) -> impl FnOnce(io::Error) -> Problem {
     move |error| {
-        let reason = format!("{what} cannot be read: {error}");
+        let reason = format!("{source} cannot be read: {error}");
         Problem { field: String::new(), line: None, reason }
     }
 }

@@ -49,7 +49,7 @@ fn unconfirmed_config_rolls_back_on_timeout_or_reboot() {
     let mut config = trying(state.path());
     assert!(!config.tick(LIMIT) && config.tick(ACTIVATION_DELAY + LIMIT));
     assert_eq!((name(&config), config.next_wake(), config.status.on_trial), ("first", None, false));
-    let late = config.keep(&written("second").digest()).expect_err("too late");
+    let late = config.keep(&written("second").digest()).expect_err("too late").to_string();
     assert!(late.ends_with("it was not confirmed within 40 s"), "{late}");
 
     drop(trying(state.path()));
@@ -64,7 +64,7 @@ fn confirmed_config_persists_until_external_config_changes() {
     let state = tempfile::tempdir().expect("a folder");
     let mut config = trying(state.path());
     for _ in 0..2 {
-        assert_eq!(config.keep(&written("second").digest()), Ok(()));
+        config.keep(&written("second").digest()).expect("confirmed");
     }
     assert!(!config.tick(LIMIT * 2));
     for (offered, expected) in [("first", "second"), ("third", "third"), ("first", "first")] {

@@ -1,10 +1,12 @@
 //! Boot phase implementations, in the order of [`super::PHASES`].
 
+use std::io;
 use std::path::Path;
 
 use podium_init::protocol::{self, ClockSource, StateStatus};
 use podium_init::uevent::Uevents;
 
+use crate::boot_slots::BootSlotsError;
 use crate::boot_timeout;
 use crate::console::{chain, info, uptime, warn};
 use crate::console_screen::ConsoleScreen;
@@ -16,26 +18,58 @@ use crate::disk::scan;
 use crate::hardware_wait;
 use crate::init::Init;
 use crate::modules::{ModuleList, modprobe, pack};
-use crate::mounts;
+use crate::mounts::{self, MountError};
 use crate::node_supervisor::Role;
+use crate::recorder_supervisor::{self, RecorderError};
 use crate::release::Release;
 use crate::settings::{self, clock, sysctl};
 
-/// A short summary of a phase's result, or a description of its failure.
-type Outcome = Result<String, String>;
+/// A short summary of a phase's result, or its failure.
+pub(super) type Outcome = Result<String, PhaseError>;
+
+/// The failure of a boot phase, which goes to the console and the boot trace.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum PhaseError {
+    #[error(transparent)]
+    Io(#[from] io::Error),
+    #[error(transparent)]
+    Mount(#[from] MountError),
+    #[error(transparent)]
+    Recorder(#[from] RecorderError),
+    #[error(transparent)]
+    Slots(#[from] BootSlotsError),
+    /// The report of a phase that continues after errors, some of which come from other processes.
+    #[error("{}", .0.join("; "))]
+    Steps(Vec<String>),
+    #[error("locked: {0}")]
+    StateLocked(String),
+    #[error("{0}")]
+    StateRefused(String),
+    #[error("undecided")]
+    StatePending,
+    #[error("cannot enable module autoloading")]
+    Autoloading(#[source] io::Error),
+    #[error("not started: there is no usable config")]
+    NoConfig,
+    #[error("not started: without STATE nothing that it says could be kept")]
+    NoState,
+    #[error("could not be started; it will be tried again")]
+    NodeNotStarted,
+}
 
 pub(super) fn make_root_pivotable(_: &mut Init) -> Outcome {
-    mounts::pivotable_root().map(|()| "can be pivoted".to_owned()).map_err(|error| chain(&error))
+    mounts::pivotable_root()?;
+    Ok("can be pivoted".to_owned())
 }
 
 pub(super) fn mount_kernel_file_systems(_: &mut Init) -> Outcome {
-    let mounted = mounts::kernel_file_systems().map_err(|error| chain(&error))?;
+    let mounted = mounts::kernel_file_systems()?;
     let controllers = mounts::delegate_controllers();
     Ok(format!("{mounted} file systems; cgroup controllers: {controllers}"))
 }
 
 pub(super) fn start_log_server(_: &mut Init) -> Outcome {
-    podium_init::flight_recorder::kmsg::serve_native_log().map_err(|error| error.to_string())?;
+    podium_init::flight_recorder::kmsg::serve_native_log()?;
     Ok("separate from the host's kernel log".to_owned())
 }
 
@@ -64,15 +98,15 @@ pub(super) fn set_clock(init: &mut Init) -> Outcome {
 pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     let modules = &mut init.modules.loader;
     let mut failed = modules.load_list(ModuleList::Guard);
-    let own = Watchdog::is_present();
-    if !own {
+    let has_hardware_watchdog = Watchdog::is_present();
+    if !has_hardware_watchdog {
         failed.extend(modules.load_list(ModuleList::SoftGuard));
     }
     init.devices.watchdog = Watchdog::open(uptime());
     boot_timeout::cancel();
     let armed = match &init.devices.watchdog {
         Some(Watchdog { has_reset: true, .. }) => "armed; it has reset the machine",
-        Some(_) if own => "armed",
+        Some(_) if has_hardware_watchdog => "armed",
         Some(_) => "armed: the kernel's, the machine has none",
         None => "no watchdog found: the machine will not be reset if it hangs",
     };
@@ -80,12 +114,12 @@ pub(super) fn arm_watchdog(init: &mut Init) -> Outcome {
     if failed.is_empty() && init.devices.watchdog.is_some() {
         return Ok(armed.to_owned());
     }
-    Err([vec![armed.to_owned()], failed].concat().join("; "))
+    Err(PhaseError::Steps([vec![armed.to_owned()], failed].concat()))
 }
 
 /// Starts the module loader process. If that fails, PID 1 loads the modules itself.
 pub(super) fn start_module_child(init: &mut Init) -> Outcome {
-    init.modules.start_child(ModuleList::Data).map_err(|error| error.to_string())?;
+    init.modules.start_child(ModuleList::Data)?;
     Ok("loading what pods need".to_owned())
 }
 
@@ -103,14 +137,18 @@ pub(super) fn find_devices(init: &mut Init) -> Outcome {
     init.devices.power_buttons = PowerButton::find();
     init.screen = ConsoleScreen::open();
     init.guest_agent.start();
-    let found = format!(
+    let summary = format!(
         "{} modules, {} disks, {} power buttons",
         modules.count(),
         scan::disks().len(),
         init.devices.power_buttons.len()
     );
     let failed: Vec<String> = failed.iter().map(|error| chain(error)).collect();
-    if failed.is_empty() { Ok(found) } else { Err(format!("{found}; {}", failed.join("; "))) }
+    if failed.is_empty() {
+        Ok(summary)
+    } else {
+        Err(PhaseError::Steps([vec![summary], failed].concat()))
+    }
 }
 
 pub(super) fn find_config(init: &mut Init) -> Outcome {
@@ -122,15 +160,15 @@ pub(super) fn find_config(init: &mut Init) -> Outcome {
             Ok(format!("cluster {}, from {source}", config.cluster.name))
         }
         _ if init.config.is_missing() => Ok("none is offered".to_owned()),
-        _ => Err(status.problems.iter().map(ToString::to_string).collect::<Vec<_>>().join("; ")),
+        _ => Err(PhaseError::Steps(status.problems.iter().map(ToString::to_string).collect())),
     }
 }
 
 pub(super) fn start_network(init: &mut Init) -> Outcome {
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
-    let mut links = init.config.get().into_iter().flat_map(|it| &it.machine.network.links);
-    let is_fixed = links.any(|link| !link.addressing.addresses.is_empty());
-    Ok(if is_fixed { "fixed addresses" } else { "asking for an address" }.to_owned())
+    let mut links = init.config.get().into_iter().flat_map(|config| &config.machine.network.links);
+    let has_static_addresses = links.any(|link| !link.addressing.addresses.is_empty());
+    Ok(if has_static_addresses { "fixed addresses" } else { "asking for an address" }.to_owned())
 }
 
 pub(super) fn mount_state(init: &mut Init) -> Outcome {
@@ -144,20 +182,22 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
                 *encrypted,
                 crate::active_config::read_member_name().as_deref(),
             );
-            if !encrypted && init.config.get().is_some_and(|it| it.machine.encryption.is_some()) {
+            if !encrypted
+                && init.config.get().is_some_and(|config| config.machine.encryption.is_some())
+            {
                 warn(
                     "STATE was created without encryption and stays unencrypted until the machine is reset",
                 );
             }
             let verb = if *made { "made on" } else { "found on" };
-            let how = if *encrypted { "encrypted, " } else { "" };
-            Ok(format!("{how}{verb} {device}, {} MiB", size_bytes >> 20))
+            let encryption = if *encrypted { "encrypted, " } else { "" };
+            Ok(format!("{encryption}{verb} {device}, {} MiB", size_bytes >> 20))
         }
-        StateStatus::Locked { reason, .. } => Err(format!("locked: {reason}")),
+        StateStatus::Locked { reason, .. } => Err(PhaseError::StateLocked(reason.clone())),
         // A machine awaiting installation has no STATE, which is not an error.
         StateStatus::Refused { reason } if init.state.awaits_install() => Ok(reason.clone()),
-        StateStatus::Refused { reason } => Err(reason.clone()),
-        StateStatus::Pending => Err("undecided".to_owned()),
+        StateStatus::Refused { reason } => Err(PhaseError::StateRefused(reason.clone())),
+        StateStatus::Pending => Err(PhaseError::StatePending),
     };
     // The network was started with the previous config, or without one.
     init.network.apply_config(init.config.get(), &mut init.modules.loader);
@@ -165,8 +205,8 @@ pub(super) fn mount_state(init: &mut Init) -> Outcome {
     outcome
 }
 
-/// Blocks further TPM unsealing. Must run before acting on STATE or its config: an attacker may have supplied both, and a single sysctl is
-/// enough to run a program.
+/// Blocks further TPM unsealing. Must run before acting on STATE or its config: an attacker may have supplied both, and
+/// a single sysctl is enough to run a program.
 fn close_tpm() {
     match Tpm::open().and_then(|mut tpm| tpm.close()) {
         Ok(()) | Err(TpmError::Absent) => {}
@@ -177,30 +217,31 @@ fn close_tpm() {
     }
 }
 
+pub(super) fn start_recorder(init: &mut Init) -> Outcome {
+    Ok(recorder_supervisor::start(init)?)
+}
+
 pub(super) fn settle_slots(init: &mut Init) -> Outcome {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-    let (version, factor) = (&init.release.version, init.factor());
-    init.boot_slots.settle(version, init.state.status(), factor, &mut init.modules.loader)
+    let factor = init.factor();
+    let modules = &mut init.modules.loader;
+    Ok(init.boot_slots.settle(&init.release.version, init.state.status(), factor, modules)?)
 }
 
 pub(super) fn set_hostname(init: &mut Init) -> Outcome {
     let name = init.config.get().and_then(|config| config.machine.hostname.clone());
-    init.settings
-        .set_hostname(&name.unwrap_or_else(settings::default_hostname))
-        .map_err(|error| error.to_string())?;
+    init.settings.set_hostname(&name.unwrap_or_else(settings::default_hostname))?;
     Ok(init.settings.hostname.clone())
 }
 
 pub(super) fn finish_data_modules(init: &mut Init) -> Outcome {
     let before = init.modules.loader.count();
     let mut failed = init.modules.finish(ModuleList::Data);
-    failed.extend(
-        sysctl::size_conntrack()
-            .err()
-            .map(|error| format!("cannot size the conntrack table: {error}")),
-    );
+    if let Err(error) = sysctl::size_conntrack() {
+        failed.push(format!("cannot size the conntrack table: {error}"));
+    }
     let loaded = init.modules.loader.count().saturating_sub(before);
-    if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(failed.join("; ")) }
+    if failed.is_empty() { Ok(format!("{loaded} loaded")) } else { Err(PhaseError::Steps(failed)) }
 }
 
 pub(super) fn prepare_host(init: &mut Init) -> Outcome {
@@ -218,14 +259,12 @@ pub(super) fn prepare_host(init: &mut Init) -> Outcome {
     if let Err(error) = pack::move_to_state() {
         warn(&format!("cannot move unused modules to STATE, so they stay in memory: {error}"));
     }
-    modprobe::enable().map_err(|error| format!("cannot enable module autoloading: {error}"))?;
+    modprobe::enable().map_err(PhaseError::Autoloading)?;
     Ok("host files; modules load on demand".to_owned())
 }
 
 pub(super) fn open_control_socket(init: &mut Init) -> Outcome {
-    let control =
-        ControlSocket::open(Path::new(protocol::SOCKET)).map_err(|error| error.to_string())?;
-    init.control = Some(control);
+    init.control = Some(ControlSocket::open(Path::new(protocol::SOCKET))?);
     Ok(protocol::SOCKET.to_owned())
 }
 
@@ -238,7 +277,7 @@ pub(super) fn tune(init: &mut Init) -> Outcome {
     if failed.is_empty() {
         Ok("applied from the machine config".to_owned())
     } else {
-        Err(failed.join("; "))
+        Err(PhaseError::Steps(failed))
     }
 }
 
@@ -247,21 +286,19 @@ pub(super) fn start_node(init: &mut Init) -> Outcome {
     let is_locked = matches!(init.state.status(), StateStatus::Locked { .. });
     let role = match init.config.get() {
         _ if is_locked || init.config.is_missing() => Role::Maintenance,
-        None => return Err("not started: there is no usable config".to_owned()),
+        None => return Err(PhaseError::NoConfig),
         Some(_) if init.state.awaits_install() => {
             init.installer.schedule(uptime());
             return Ok("starts when Podium is installed".to_owned());
         }
-        Some(_) if !init.state.is_mounted() => {
-            return Err("not started: without STATE nothing that it says could be kept".to_owned());
-        }
+        Some(_) if !init.state.is_mounted() => return Err(PhaseError::NoState),
         Some(config) => Role::Node(config.machine.proxy.clone()),
     };
     let purpose = if role == Role::Maintenance { " for maintenance" } else { "" };
     match init.node.start(role) {
         Some(_) if init.node.is_replaced() => Ok("takes the place of maintenance".to_owned()),
         Some(pid) => Ok(format!("started{purpose} as process {pid}")),
-        None => Err("could not be started; it will be tried again".to_owned()),
+        None => Err(PhaseError::NodeNotStarted),
     }
 }
 
@@ -275,12 +312,11 @@ pub(super) fn finish_late_modules(init: &mut Init) -> Outcome {
     if failed.is_empty() {
         Ok("loaded kernel modules for multi-machine networking".to_owned())
     } else {
-        Err(failed.join("; "))
+        Err(PhaseError::Steps(failed))
     }
 }
 
 pub(super) fn seal_root(_: &mut Init) -> Outcome {
-    mounts::read_only_root()
-        .map(|()| "the root is read-only".to_owned())
-        .map_err(|error| chain(&error))
+    mounts::read_only_root()?;
+    Ok("the root is read-only".to_owned())
 }

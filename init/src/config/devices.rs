@@ -1,4 +1,5 @@
-//! Validated `machine.devices:` section of the config, and assignment of the machine's devices to its extended resources; pure.
+//! Validated `machine.devices:` section of the config, and assignment of the machine's devices to its extended
+//! resources; pure.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -72,7 +73,8 @@ impl DeviceSelector {
     }
 }
 
-/// Returns the devices of each resource. A node goes to the first selector that matches it, and a device with a reserved node to none.
+/// Returns the devices of each resource. A node goes to the first selector that matches it, and a device with a
+/// reserved node to none.
 pub fn assign<'a>(resources: &'a [DeviceResource], devices: &'a [Device]) -> Vec<Selection<'a>> {
     let mut taken = BTreeSet::new();
     let mut assigned = Vec::new();

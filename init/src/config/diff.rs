@@ -1,4 +1,5 @@
-//! Machine config diff: finds the fields that a new config changes on a cluster member, and rejects changes to immutable fields.
+//! Machine config diff: finds the fields that a new config changes on a cluster member, and rejects changes to
+//! immutable fields.
 
 use super::{MachineConfig, Problem};
 use crate::os_image::hex;
@@ -24,7 +25,7 @@ pub fn between(
                 .filter_map(|(path, differs)| differs.then_some(path))
         };
     }
-    let fixed = differing! {
+    let immutable = differing! {
         "cluster.name": cluster.name,
         "cluster.podCIDR": cluster.pod_cidr,
         "cluster.serviceCIDR": cluster.service_cidr,
@@ -32,15 +33,15 @@ pub fn between(
         "cluster.cloudProvider": cluster.external_cloud,
         "machine.state.encryption": machine.encryption,
     };
-    let renamed =
-        new.machine.hostname.as_ref().filter(|it| *it != name).map(|_| "machine.hostname");
-    let refuse = |field: &str| Problem {
+    let is_renamed = new.machine.hostname.as_ref().is_some_and(|hostname| hostname != name);
+    let renamed = is_renamed.then_some("machine.hostname");
+    let reject = |field: &str| Problem {
         field: field.to_owned(),
         line: None,
         reason: "cannot change on a member of a cluster: reset the machine and set it up again"
             .to_owned(),
     };
-    let problems: Vec<Problem> = fixed.chain(renamed).map(refuse).collect();
+    let problems: Vec<Problem> = immutable.chain(renamed).map(reject).collect();
     if !problems.is_empty() {
         return Err(problems);
     }
@@ -117,7 +118,8 @@ pub fn narrows_api(admitted: &[Cidr], config: &MachineConfig) -> bool {
     !admitted.iter().all(stays_admitted)
 }
 
-/// Like [`between`], for a config from a boot source. Nothing would revert it, so it must not narrow the API rule either.
+/// Like [`between`], for a config from a boot source. Nothing would revert it, so it must not narrow the API rule
+/// either.
 ///
 /// # Errors
 /// Reports the fields that must not change in this way.
@@ -156,13 +158,16 @@ pub fn list_shared(config: &MachineConfig) -> Vec<String> {
         ("cluster.voters", json!(cluster.voters)),
         ("imageSignatures", json!(config.image_signatures)),
     ];
-    let describe = |(field, value): (&str, Value)| match value {
+    settings.map(|(field, value)| format_setting(field, value)).into()
+}
+
+fn format_setting(field: &str, value: Value) -> String {
+    match value {
         Value::Array(items) if !items.is_empty() => {
             format!("{field}=sha256:{:.8}", hex(&sha256(&[json!(items).to_string().as_bytes()])))
         }
         Value::Null | Value::Array(_) => format!("{field}=unset"),
         Value::String(text) => format!("{field}={text}"),
         value => format!("{field}={value}"),
-    };
-    settings.map(describe).into()
+    }
 }

@@ -221,7 +221,7 @@ impl Document {
     /// # Errors
     /// The first syntax error, unknown or missing key, or value of the wrong type.
     pub fn from_yaml(yaml: &str) -> Result<Self, Problem> {
-        super::yaml::parse(yaml, &SourceMap::of(yaml))
+        super::yaml::parse(yaml, &SourceMap::parse(yaml))
     }
 
     /// Serializes the document as YAML that [`super::decode`] can read.
@@ -236,17 +236,17 @@ impl Document {
 /// Derives the config of a network-booted machine from that of its boot server at `peer`. The machine joins as a worker. Returns `None` if
 /// the config does not enable network boot.
 pub fn for_newcomer(yaml: &str, name: &str, peer: std::net::IpAddr) -> Option<Document> {
-    let own = Document::from_yaml(yaml).ok()?;
-    let machine = Machine { hostname: Some(name.to_owned()), ..own.netboot?.machine };
+    let server = Document::from_yaml(yaml).ok()?;
+    let machine = Machine { hostname: Some(name.to_owned()), ..server.netboot?.machine };
     let mut cluster = Cluster {
         voter_token: None,
         join_token: None,
         expect: Some(0),
         manifests: None,
-        ..own.cluster
+        ..server.cluster
     };
     if cluster.peers.is_empty() {
         cluster.peers.push(peer.to_string());
     }
-    Some(Document { cluster, machine: Some(machine), netboot: None, ..own })
+    Some(Document { cluster, machine: Some(machine), netboot: None, ..server })
 }

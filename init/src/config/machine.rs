@@ -1,4 +1,5 @@
-//! Validated `machine:` section of the config: disks, kernel settings, Node labels and taints. Networking is in [`super::network`].
+//! Validated `machine:` section of the config: disks, kernel settings, Node labels and taints. Networking is in
+//! [`super::network`].
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -9,7 +9,7 @@ use serde::{Deserialize, Serialize};
 use serde_saphyr::options::DuplicateKeyPolicy;
 
 use super::source_map::SourceMap;
-use super::yaml;
+use super::{Problem, yaml};
 
 /// The manifests and the rest of the config must fit in one control socket frame.
 pub const BYTES_MAX: usize = 512 << 10;
@@ -20,34 +20,50 @@ pub const DOCUMENTS_MAX: usize = 1000;
 #[derive(Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Manifests(String);
 
+/// Invalid bootstrap manifests.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum ManifestsError {
+    #[error("in the manifests, {0}")]
+    Syntax(Problem),
+    #[error("must have at most {BYTES_MAX} bytes, found {0}")]
+    TooLarge(usize),
+    #[error("must be at most {DOCUMENTS_MAX} documents, found {0}")]
+    TooManyDocuments(usize),
+    /// A document does not identify an object. `number` counts from 1.
+    #[error("document {number} {problem}")]
+    Document { number: usize, problem: String },
+}
+
 impl Manifests {
     /// Deserializes every non-empty document as `T`. An error gives the cause and its position.
-    pub fn documents<T: DeserializeOwned>(&self) -> Result<Vec<T>, String> {
+    pub fn documents<T: DeserializeOwned>(&self) -> Result<Vec<T>, ManifestsError> {
         // kubectl reads YAML 1.1, in which `on` is a boolean and `0644` is octal.
         let options = serde_saphyr::options! {
             legacy_octal_numbers: true,
             duplicate_keys: DuplicateKeyPolicy::LastWins,
         };
         serde_saphyr::from_multiple_with_options(&self.0, options).map_err(|error| {
-            format!("in the manifests, {}", yaml::problem(&error, &SourceMap::of(&self.0)))
+            ManifestsError::Syntax(yaml::problem(&error, &SourceMap::parse(&self.0)))
         })
     }
 
     /// Parses manifests and checks that every document identifies an object.
-    pub(super) fn read(text: String) -> Result<Self, String> {
+    pub(super) fn read(text: String) -> Result<Self, ManifestsError> {
         if text.len() > BYTES_MAX {
-            return Err(format!("must have at most {BYTES_MAX} bytes, found {}", text.len()));
+            return Err(ManifestsError::TooLarge(text.len()));
         }
         let manifests = Self(text);
-        let heads: Vec<ObjectHeader> = manifests.documents()?;
-        let count: usize = heads.iter().map(|head| head.items().map_or(1, <[_]>::len)).sum();
+        let headers: Vec<ObjectHeader> = manifests.documents()?;
+        let count: usize = headers.iter().map(|header| header.items().map_or(1, <[_]>::len)).sum();
         if count > DOCUMENTS_MAX {
-            return Err(format!("must be at most {DOCUMENTS_MAX} documents, found {count}"));
+            return Err(ManifestsError::TooManyDocuments(count));
         }
-        match (1..).zip(&heads).find_map(|(number, head)| Some((number, head.problem()?))) {
-            Some((number, problem)) => Err(format!("document {number} {problem}")),
-            None => Ok(manifests),
+        for (number, header) in (1..).zip(&headers) {
+            if let Some(problem) = header.problem() {
+                return Err(ManifestsError::Document { number, problem });
+            }
         }
+        Ok(manifests)
     }
 }
 
@@ -85,7 +101,7 @@ impl ObjectHeader {
     fn items(&self) -> Option<&[Self]> {
         let Some(Items::Objects(items)) = &self.items else { return None };
         let is_list = self.kind.as_deref().is_some_and(|kind| kind.ends_with("List"));
-        let has_name = self.metadata.as_ref().is_some_and(|it| it.name.is_some());
+        let has_name = self.metadata.as_ref().is_some_and(|metadata| metadata.name.is_some());
         (is_list && !has_name).then_some(items)
     }
 

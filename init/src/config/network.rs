@@ -22,7 +22,8 @@ pub struct Network {
 /// A configured network interface.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Link {
-    /// Name of a bond or VLAN. A NIC keeps its kernel name, so for a NIC this is only an optional alias for VLANs to refer to.
+    /// Name of a bond or VLAN. A NIC keeps its kernel name, so for a NIC this is only an optional alias for VLANs to
+    /// refer to.
     pub name: String,
     pub kind: LinkKind,
     pub addressing: Addressing,
@@ -87,8 +88,9 @@ impl PortMatch {
 }
 
 impl Network {
-    /// Returns the NICs of each link, in link order. `pins` has the MAC addresses that each link has used before. A link keeps the first of
-    /// those NICs that is present, even if its name has changed. Every other NIC goes to the first link that selects it.
+    /// Returns the NICs of each link, in link order. `pins` has the MAC addresses that each link has used before. A
+    /// link keeps the first of those NICs that is present, even if its name has changed. Every other NIC goes to the
+    /// first link that selects it.
     pub fn assign<'a>(
         &self,
         ports: &'a [NetworkPort],
@@ -97,34 +99,41 @@ impl Network {
         let mut free: Vec<&NetworkPort> = ports.iter().collect();
         let mut assigned = vec![Vec::new(); self.links.len()];
         let is_unique = |mac: &&String| ports.iter().filter(|port| port.mac == **mac).count() == 1;
-        for ((link, own), macs) in self.links.iter().zip(&mut assigned).zip(pins) {
+        for ((link, link_ports), macs) in self.links.iter().zip(&mut assigned).zip(pins) {
             let LinkKind::Port(selector) = &link.kind else { continue };
             let find_free = |mac: &String| {
                 free.iter().position(|port| port.mac == *mac && selector.selects_hardware(port))
             };
-            let position = macs.iter().filter(is_unique).find_map(find_free);
-            own.extend(position.map(|position| free.remove(position)));
+            if let Some(position) = macs.iter().filter(is_unique).find_map(find_free) {
+                link_ports.push(free.remove(position));
+            }
         }
-        for (link, own) in self.links.iter().zip(&mut assigned).filter(|(_, own)| own.is_empty()) {
-            let (selectors, most) = match &link.kind {
-                LinkKind::Port(wanted) => (std::slice::from_ref(wanted), 1),
+        for (link, link_ports) in
+            self.links.iter().zip(&mut assigned).filter(|(_, link_ports)| link_ports.is_empty())
+        {
+            let (selectors, count_max) = match &link.kind {
+                LinkKind::Port(selector) => (std::slice::from_ref(selector), 1),
                 LinkKind::Bond { ports, .. } => (ports.as_slice(), usize::MAX),
                 LinkKind::Vlan { .. } => continue,
             };
             let is_selected =
                 |port: &mut &NetworkPort| selectors.iter().any(|selector| selector.selects(port));
-            own.extend(free.extract_if(.., is_selected).take(most));
+            link_ports.extend(free.extract_if(.., is_selected).take(count_max));
         }
         assigned
     }
 
-    /// Returns an error message for the first link that matches no NIC, listing the available NICs. `pins` is as for [`Self::assign`].
+    /// Returns an error message for the first link that matches no NIC, listing the available NICs. `pins` is as for
+    /// [`Self::assign`].
     pub fn unmatched_link(&self, ports: &[NetworkPort], pins: &[Vec<String>]) -> Option<String> {
         let mut links = self.links.iter().zip(self.assign(ports, pins));
-        let at = links.position(|(link, its)| {
-            its.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })
+        let index = links.position(|(link, link_ports)| {
+            link_ports.is_empty() && !matches!(link.kind, LinkKind::Vlan { .. })
         })?;
-        let all: Vec<String> = ports.iter().map(ToString::to_string).collect();
-        Some(format!("machine.network.links[{at}]: matches no NIC; available: {}", all.join(", ")))
+        let available: Vec<String> = ports.iter().map(ToString::to_string).collect();
+        Some(format!(
+            "machine.network.links[{index}]: matches no NIC; available: {}",
+            available.join(", ")
+        ))
     }
 }

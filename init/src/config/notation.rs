@@ -19,7 +19,8 @@ pub(super) fn size_bytes(text: &str) -> Option<u64> {
         Some(prefix) => (prefix, 1024),
         None => (unit, 1000),
     };
-    let power = ["", "k", "m", "g", "t", "p"].iter().position(|it| *it == prefix)?;
+    let power =
+        ["", "k", "m", "g", "t", "p"].iter().position(|known_prefix| *known_prefix == prefix)?;
     let (whole, fraction) = number.trim().split_once('.').unwrap_or((number.trim(), ""));
     let digits: u128 = format!("{whole}{fraction}").parse().ok()?;
     let scaled = digits.checked_mul(base.checked_pow(power.try_into().ok()?)?)?;
@@ -37,14 +38,15 @@ pub(super) fn mac(text: &str) -> Option<String> {
         };
         let glob: String = text.split_inclusive(['[', ']']).map(colons).collect();
         let is_valid = glob.chars().all(|c| c.is_ascii_hexdigit() || ":*?[]-".contains(c));
-        let has_octets = glob.split(|c: char| !c.is_ascii_hexdigit()).all(|it| it.len() <= 2);
+        let has_octets =
+            glob.split(|c: char| !c.is_ascii_hexdigit()).all(|digits| digits.len() <= 2);
         return (is_valid && (has_octets || glob.contains('['))).then_some(glob);
     }
     let groups: Vec<&str> = text.split([':', '-', '.', ' ']).collect();
-    let digits: String = match groups.iter().all(|it| matches!(it.len(), 1 | 2)) {
+    let digits: String = match groups.iter().all(|group| matches!(group.len(), 1 | 2)) {
         // macOS and BSD omit leading zeroes.
-        true => groups.iter().map(|it| format!("{it:0>2}")).collect(),
-        false if groups.iter().all(|it| matches!(it.len(), 4 | 6 | 12)) => groups.concat(),
+        true => groups.iter().map(|group| format!("{group:0>2}")).collect(),
+        false if groups.iter().all(|group| matches!(group.len(), 4 | 6 | 12)) => groups.concat(),
         false => return None,
     };
     let octets: Vec<_> = digits.as_bytes().chunks(2).map(String::from_utf8_lossy).collect();
@@ -65,10 +67,15 @@ pub(super) fn pci(text: &str) -> Option<String> {
 /// Converts a vendor and product ID, as `lsusb`, `lspci -nn` or sysfs prints them, to the form `10c4:ea60`.
 pub(super) fn parse_device_id(text: &str) -> Option<String> {
     let text = text.trim().trim_matches(['[', ']']).to_ascii_lowercase();
-    let parse = |number: &str| {
-        let digits = number.strip_prefix("0x").unwrap_or(number);
-        u16::from_str_radix(digits, 16).ok().filter(|_| !digits.starts_with('+'))
-    };
     let (vendor, product) = text.split_once(':')?;
-    Some(format!("{:04x}:{:04x}", parse(vendor)?, parse(product)?))
+    Some(format!("{:04x}:{:04x}", parse_hex_id(vendor)?, parse_hex_id(product)?))
+}
+
+fn parse_hex_id(number: &str) -> Option<u16> {
+    let digits = number.strip_prefix("0x").unwrap_or(number);
+    // `from_str_radix` would accept a sign.
+    if digits.starts_with('+') {
+        return None;
+    }
+    u16::from_str_radix(digits, 16).ok()
 }

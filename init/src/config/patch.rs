@@ -1,8 +1,8 @@
 //! Machine config patches, and the differences between two configs.
 //!
-//! A patch is a part of a config. Mappings are merged, `null` removes a field, and a list replaces the old one, as in RFC 7386. The lists in
-//! [`MERGE_KEYS`] are merged by key instead, and an item with `$patch: delete` is removed, as in a strategic merge patch.
-//! The fields under the key `$ifPresent` only replace those that the mapping already has.
+//! A patch is a part of a config. Mappings are merged, `null` removes a field, and a list replaces the old one, as in
+//! RFC 7386. The lists in [`MERGE_KEYS`] are merged by key instead, and an item with `$patch: delete` is removed, as in
+//! a strategic merge patch. The fields under the key `$ifPresent` only replace those that the mapping already has.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
@@ -50,7 +50,7 @@ impl From<Problem> for ConfigError {
 pub fn parse_yaml<T: serde::de::DeserializeOwned>(text: &str) -> Result<T, Problem> {
     let options = serde_saphyr::options! { strict_booleans: true };
     let documents = serde_saphyr::from_multiple_with_options(text, options)
-        .map_err(|error| yaml::problem(&error, &SourceMap::of(text)))?;
+        .map_err(|error| yaml::problem(&error, &SourceMap::parse(text)))?;
     let [document] = <[T; 1]>::try_from(documents)
         .map_err(|_| reject("", "must have exactly one YAML document"))?;
     Ok(document)
@@ -104,9 +104,7 @@ impl Patch {
     /// Whether it sets a password, a token or another secret.
     #[must_use]
     pub fn has_secrets(&self) -> bool {
-        self.list_fields()
-            .iter()
-            .any(|field| SECRET_FIELDS.iter().any(|ending| field.ends_with(ending)))
+        self.list_fields().iter().any(|field| is_secret(field))
     }
 
     /// Returns the paths of the values that the patch sets.
@@ -119,7 +117,8 @@ impl Patch {
     }
 }
 
-/// Rejects a number that is not written in plain decimal form, because a text field would lose its spelling: `007` would become `7`.
+/// Rejects a number that is not written in plain decimal form, because a text field would lose its spelling: `007`
+/// would become `7`.
 pub fn check_numbers(fields: &Value, text: &str) -> Result<(), Problem> {
     let words: BTreeSet<&str> = text
         .split(|character: char| character.is_whitespace() || ",:[]{}".contains(character))
@@ -139,6 +138,7 @@ pub fn check_numbers(fields: &Value, text: &str) -> Result<(), Problem> {
 /// Rejects a key without a value. YAML reads it as `null`, which would remove the field.
 pub fn check_values(text: &str) -> Result<(), Problem> {
     let is_separator = |character: char| character.is_whitespace() || ",]}".contains(character);
+    // Replace each explicit null, so that the remaining ones are keys without a value.
     let hide_null =
         |piece: &str| match piece.trim_end_matches(is_separator).rsplit([':', '[']).next() {
             Some(word @ ("null" | "Null" | "NULL" | "~")) => piece.replace(word, "none"),
@@ -172,26 +172,26 @@ fn format_config(mut fields: Value) -> Result<String, ConfigError> {
     {
         network.insert("dhcp".to_owned(), true.into());
     }
-    let format = || {
-        let text = Document::from_yaml(&format!("{fields:#}"))?
-            .to_yaml()
-            .map_err(|error| reject("", &error.to_string()))?;
-        decode(&text).map(|_| text)
-    };
     // The lines are those of a text that the user has not seen.
-    format().map_err(|error| ConfigError {
-        problems: error
-            .problems
-            .into_iter()
-            .map(|problem| Problem { line: None, ..problem })
-            .collect(),
+    write_validated(&fields).map_err(|mut error| {
+        for problem in &mut error.problems {
+            problem.line = None;
+        }
+        error
     })
+}
+
+fn write_validated(fields: &Value) -> Result<String, ConfigError> {
+    let document = Document::from_yaml(&format!("{fields:#}"))?;
+    let text = document.to_yaml().map_err(|error| reject("", &error.to_string()))?;
+    decode(&text)?;
+    Ok(text)
 }
 
 /// Returns the config after the patches for which `is_pending` holds, given their index.
 ///
-/// A later patch takes precedence even if it was applied before. It is repeated only for the fields that a pending patch changes, so that
-/// it does not undo an administrator's changes to others.
+/// A later patch takes precedence even if it was applied before. It is repeated only for the fields that a pending
+/// patch changes, so that it does not undo an administrator's changes to others.
 pub fn apply_pending(
     config: &str,
     patches: &[Patch],
@@ -224,13 +224,13 @@ fn copy_changes(target: &mut Value, before: &Value, after: &Value, path: &str) {
             }
         }
         (Value::Array(items), Value::Array(old), Value::Array(new), Some(key)) => {
-            let has_key = |list: &[Value], item: &Value| {
+            let position = |list: &[Value], item: &Value| {
                 list.iter().position(|other| other[key] == item[key])
             };
-            items.retain(|item| has_key(old, item).is_none() || has_key(new, item).is_some());
+            items.retain(|item| position(old, item).is_none() || position(new, item).is_some());
             for changed in new.iter().filter(|item| !old.contains(item)) {
-                let previous = has_key(old, changed).and_then(|index| old.get(index));
-                match has_key(items, changed).and_then(|index| items.get_mut(index)) {
+                let previous = position(old, changed).and_then(|index| old.get(index));
+                match position(items, changed).and_then(|index| items.get_mut(index)) {
                     Some(item) => copy_changes(item, previous.unwrap_or(&Value::Null), changed, ""),
                     None => items.push(changed.clone()),
                 }
@@ -248,28 +248,36 @@ pub fn digest(text: &str) -> String {
 
 /// Compares two configs field by field.
 pub fn compare(old: &str, new: &str) -> Result<Vec<Difference>, Problem> {
-    let (old, new) = (parse_config(old)?, parse_config(new)?);
-    let [old, new] = [&old, &new].map(|config| {
-        let mut values = flatten(config);
-        // These only group other fields.
-        values.retain(|field, value| {
-            !value.is_null() && !["machine", "timings"].contains(&field.as_str())
-        });
-        values
-    });
+    let old_config = parse_config(old)?;
+    let new_config = parse_config(new)?;
+    let old = list_values(&old_config);
+    let new = list_values(&new_config);
     let changed: BTreeSet<&String> =
         old.keys().chain(new.keys()).filter(|field| old.get(*field) != new.get(*field)).collect();
-    let describe = |field: &String| {
-        let is_secret = SECRET_FIELDS.iter().any(|ending| field.ends_with(ending));
-        let show =
-            |value: &&Value| if is_secret { "(hidden)".to_owned() } else { value.to_string() };
-        Difference {
-            field: field.clone(),
-            old: old.get(field).map(show),
-            new: new.get(field).map(show),
-        }
-    };
-    Ok(changed.into_iter().map(describe).collect())
+    let differences = changed.into_iter().map(|field| Difference {
+        field: field.clone(),
+        old: old.get(field).map(|value| show_value(field, value)),
+        new: new.get(field).map(|value| show_value(field, value)),
+    });
+    Ok(differences.collect())
+}
+
+/// Returns the values that a config sets, by path.
+fn list_values(config: &Value) -> BTreeMap<String, &Value> {
+    let mut values = flatten(config);
+    // These only group other fields.
+    values.retain(|field, value| {
+        !value.is_null() && !["machine", "timings"].contains(&field.as_str())
+    });
+    values
+}
+
+fn show_value(field: &str, value: &Value) -> String {
+    if is_secret(field) { "(hidden)".to_owned() } else { value.to_string() }
+}
+
+fn is_secret(field: &str) -> bool {
+    SECRET_FIELDS.iter().any(|ending| field.ends_with(ending))
 }
 
 /// Returns the text of a patch that turns one config into another.
@@ -375,16 +383,16 @@ fn flatten(fields: &Value) -> BTreeMap<String, &Value> {
             Value::Object(fields) => {
                 pending.extend(fields.iter().map(|(name, value)| (child(&path, name), value)));
             }
-            Value::Array(items) => pending.extend(items.iter().enumerate().map(|(index, item)| {
-                let name = find_merge_key(&path).and_then(|key| item.get(key)?.as_str());
-                (
-                    name.map_or_else(
-                        || format!("{path}[{index}]"),
-                        |name| format!("{path}[{name}]"),
-                    ),
-                    item,
-                )
-            })),
+            Value::Array(items) => {
+                for (index, item) in items.iter().enumerate() {
+                    let item_path =
+                        match find_merge_key(&path).and_then(|key| item.get(key)?.as_str()) {
+                            Some(name) => format!("{path}[{name}]"),
+                            None => format!("{path}[{index}]"),
+                        };
+                    pending.push((item_path, item));
+                }
+            }
             _ => drop(scalars.insert(path, value)),
         }
     }

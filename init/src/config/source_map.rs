@@ -1,14 +1,15 @@
 //! Source map between field paths and positions in a YAML file.
 //!
-//! The deserializer reports positions and validation reports fields; an error message needs both. After a syntax error, the map covers the
-//! text before it.
+//! The deserializer reports positions and validation reports fields; an error message needs both. After a syntax error,
+//! the map covers the text before it.
 
 use serde_saphyr::granit_parser::{Event, Parser, ScalarStyle};
 
 /// Line and column, both from 1.
 pub(super) type Position = (u32, u32);
 
-/// Longer than any valid field path. Parsing stops at a longer path, so that the map's size stays proportional to the file's.
+/// Longer than any valid field path. Parsing stops at a longer path, so that the map's size stays proportional to the
+/// file's.
 const PATH_BYTES_MAX: usize = 400;
 /// More keys and values than any valid config has.
 const ENTRIES_MAX: usize = 50_000;
@@ -46,8 +47,10 @@ enum ExpectedToken {
 
 impl SourceMap {
     /// Reads the keys and values of `yaml`.
-    pub(super) fn of(yaml: &str) -> Self {
-        let (mut entries, mut open) = (Vec::new(), Vec::new());
+    pub(super) fn parse(yaml: &str) -> Self {
+        let mut entries = Vec::new();
+        // The path and state of each collection that has begun and not ended.
+        let mut open = Vec::new();
         let parser = Parser::new_from_str(yaml.trim_start_matches('\u{feff}'));
         for (event, span) in parser.map_while(Result::ok) {
             let (text, kind, opens) = match &event {
@@ -65,9 +68,11 @@ impl SourceMap {
             if path.len() > PATH_BYTES_MAX || entries.len() == ENTRIES_MAX {
                 break;
             }
-            open.extend(opens.map(|next| (path.clone(), next)));
+            if let Some(expected) = opens {
+                open.push((path.clone(), expected));
+            }
             let position = [span.start.line(), span.start.col().saturating_add(1)];
-            let position = position.map(|it| u32::try_from(it).unwrap_or(u32::MAX)).into();
+            let position = position.map(|number| u32::try_from(number).unwrap_or(u32::MAX)).into();
             entries.push(Entry { position, path, kind });
         }
         Self { entries }
@@ -90,7 +95,7 @@ impl SourceMap {
 
     /// The field whose value begins at `position`. A block mapping begins at its first key.
     pub(super) fn value_at(&self, position: Position) -> &str {
-        let value = self.back_from(position).find(|it| !matches!(it.kind, Kind::Key { .. }));
+        let value = self.back_from(position).find(|entry| !matches!(entry.kind, Kind::Key { .. }));
         value.map_or("", |entry| &entry.path)
     }
 
@@ -104,12 +109,16 @@ impl SourceMap {
 
     /// The fields that are present but have no value.
     pub(super) fn empty_fields(&self) -> impl Iterator<Item = &str> {
-        self.entries.iter().filter(|it| it.kind == Kind::Empty).map(|it| it.path.as_str())
+        self.entries
+            .iter()
+            .filter(|entry| entry.kind == Kind::Empty)
+            .map(|entry| entry.path.as_str())
     }
 
     /// The first line of each document that has content.
     pub(super) fn document_lines(&self) -> impl Iterator<Item = u32> {
-        let roots = self.entries.iter().filter(|it| it.path.is_empty() && it.kind == Kind::Value);
+        let roots =
+            self.entries.iter().filter(|entry| entry.path.is_empty() && entry.kind == Kind::Value);
         roots.map(|entry| entry.position.0)
     }
 

@@ -30,7 +30,8 @@ const P256_HEADER: [u8; 26] = [
 const P256_POINT_BYTES: usize = 65;
 /// A smaller pod CIDR cannot hold two nodes, and one wider than /8 is assumed to be an error.
 const POD_PREFIXES: std::ops::RangeInclusive<u8> = 8..=23;
-/// The Service CIDR must hold the reserved addresses (.1 and .10) and some Services. Wider than /8 is assumed to be an error.
+/// The Service CIDR must hold the reserved addresses (.1 and .10) and some Services. Wider than /8 is assumed to be an
+/// error.
 const SERVICE_PREFIXES: std::ops::RangeInclusive<u8> = 8..=26;
 /// Only voters take part in bootstrapping, so no more machines than this ever wait for each other.
 const EXPECT_MAX: u32 = 7;
@@ -46,8 +47,8 @@ const PEERS_MAX: usize = 32;
 const TIMING_FACTOR_MAX: u32 = 100;
 const PEM_HEADER: &str = "-----BEGIN CERTIFICATE-----";
 const NO_VALUE: &str = "has no value; set one or remove the key";
-/// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select other
-/// hardware or turn a protection off.
+/// Globs for optional fields where treating an empty value, such as an unset template variable, as absent would select
+/// other hardware or turn a protection off.
 const NEVER_EMPTY: [&str; 13] = [
     "cluster.firewall",
     "cluster.firewall.*",
@@ -84,7 +85,7 @@ fn is_p256(der: &[u8]) -> bool {
 
 /// Collects validation errors. Invalid values are replaced with harmless placeholders so that validation can continue.
 struct Validator<'a> {
-    outline: &'a SourceMap,
+    source_map: &'a SourceMap,
     problems: Vec<Problem>,
     origin: Origin,
     warnings: Vec<Problem>,
@@ -97,29 +98,29 @@ struct Validator<'a> {
 /// Returns the config and its warnings.
 pub(super) fn check(
     document: Document,
-    outline: &SourceMap,
+    source_map: &SourceMap,
     origin: Origin,
 ) -> Result<(MachineConfig, Vec<Problem>), Vec<Problem>> {
-    let mut checker = Validator {
-        outline,
+    let mut validator = Validator {
+        source_map,
         problems: Vec::new(),
         origin,
         warnings: Vec::new(),
         cluster_ranges: Vec::new(),
-        has_level_6_notation: outline.has_empty_document(),
+        has_level_6_notation: source_map.has_empty_document(),
     };
-    checker.expect_text("apiVersion", &document.api_version, API_VERSION);
-    checker.expect_text("kind", &document.kind, KIND);
+    validator.expect_text("apiVersion", &document.api_version, API_VERSION);
+    validator.expect_text("kind", &document.kind, KIND);
     let level = level(&document);
-    let cluster = checker.cluster(document.cluster);
-    let machine = checker.machine("machine", document.machine.unwrap_or_default());
-    let registries = checker.registries(document.registries);
-    let image_signatures = checker.image_signatures(document.image_signatures);
-    let netboot = document.netboot.map(|netboot| checker.netboot_machine(netboot.machine));
+    let cluster = validator.cluster(document.cluster);
+    let machine = validator.machine("machine", document.machine.unwrap_or_default());
+    let registries = validator.registries(document.registries);
+    let image_signatures = validator.image_signatures(document.image_signatures);
+    let netboot = document.netboot.map(|netboot| validator.netboot_machine(netboot.machine));
     let factor = document.timings.and_then(|timings| timings.factor).unwrap_or(1);
-    checker.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
-    checker.empty_fields();
-    if checker.problems.is_empty() {
+    validator.within("timings.factor", factor, 1, TIMING_FACTOR_MAX);
+    validator.empty_fields();
+    if validator.problems.is_empty() {
         let config = MachineConfig {
             cluster,
             machine,
@@ -127,27 +128,28 @@ pub(super) fn check(
             image_signatures,
             timings: Timings { factor },
             netboot,
-            level: if checker.has_level_6_notation { level.max(6) } else { level },
+            level: if validator.has_level_6_notation { level.max(6) } else { level },
         };
-        Ok((config, checker.warnings))
+        Ok((config, validator.warnings))
     } else {
-        Err(checker.problems)
+        Err(validator.problems)
     }
 }
 
 /// Returns the lowest config level that can read the document.
 fn level(document: &Document) -> u32 {
     let cluster = &document.cluster;
-    let newcomers = document.netboot.as_ref().map(|netboot| &netboot.machine);
-    if document.machine.iter().chain(newcomers).any(|machine| !machine.devices.is_empty()) {
+    let netboot_machine = document.netboot.as_ref().map(|netboot| &netboot.machine);
+    if document.machine.iter().chain(netboot_machine).any(|machine| !machine.devices.is_empty()) {
         return 9;
     }
     if cluster.firewall.is_some()
-        || document.machine.iter().chain(newcomers).any(machine::needs_level_8)
+        || document.machine.iter().chain(netboot_machine).any(machine::needs_level_8)
     {
         return 8;
     }
-    let mut disks = document.machine.iter().chain(newcomers).flat_map(|machine| &machine.disks);
+    let mut disks =
+        document.machine.iter().chain(netboot_machine).flat_map(|machine| &machine.disks);
     if disks.clone().any(|disk| disk.wipe.is_some()) {
         return 7;
     }
@@ -165,11 +167,11 @@ fn level(document: &Document) -> u32 {
     if !cluster.api_names.is_empty() || cluster.cloud_provider.is_some() {
         return 4;
     }
-    let is_third = cluster.voter_token.is_some()
+    let needs_level_3 = cluster.voter_token.is_some()
         || cluster.expect == Some(0)
         || document.netboot.is_some()
         || document.machine.as_ref().is_some_and(machine::needs_level_3);
-    match is_third {
+    match needs_level_3 {
         true => 3,
         false if cluster.pod_security.is_some() || cluster.issuer.is_some() => 2,
         false => 1,
@@ -179,11 +181,12 @@ fn level(document: &Document) -> u32 {
 impl Validator<'_> {
     fn problem(&mut self, field: impl Into<String>, reason: impl Into<String>) {
         let field = field.into();
-        let line = self.outline.line_of(&field);
+        let line = self.source_map.line_of(&field);
         self.problems.push(Problem { field, line, reason: reason.into() });
     }
 
-    /// Reports a mistake that an earlier release accepted. Every check that is added for an existing field must use this.
+    /// Reports a mistake that an earlier release accepted. Every check that is added for an existing field must use
+    /// this.
     fn problem_if_new(&mut self, field: impl Into<String>, reason: impl Into<String>) {
         self.problem(field, reason);
         if matches!(self.origin, Origin::Stored) {
@@ -203,7 +206,7 @@ impl Validator<'_> {
     }
 
     fn empty_fields(&mut self) {
-        for field in self.outline.empty_fields() {
+        for field in self.source_map.empty_fields() {
             if NEVER_EMPTY.iter().any(|glob| matches(glob, field))
                 && self.problems.iter().all(|problem| problem.field != field)
             {
@@ -214,7 +217,8 @@ impl Validator<'_> {
 
     /// Traffic to an address in the pod or Service range never reaches the machines' network.
     fn outside_cluster_ranges(&mut self, field: &str, address: IpAddr) {
-        if let Some((name, range)) = self.cluster_ranges.iter().find(|(_, it)| it.contains(address))
+        if let Some((name, range)) =
+            self.cluster_ranges.iter().find(|(_, range)| range.contains(address))
         {
             let reason = format!(
                 "{address} lies in cluster.{name} {range}; choose a {name} outside the machines' network"
@@ -223,30 +227,32 @@ impl Validator<'_> {
         }
     }
 
-    fn expect_text(&mut self, field: &str, found: &str, wanted: &str) {
-        if found != wanted {
-            self.problem(field, format!("must be {wanted}, found {found:?}"));
+    fn expect_text(&mut self, field: &str, value: &str, expected: &str) {
+        if value != expected {
+            self.problem(field, format!("must be {expected}, found {value:?}"));
         }
     }
 
-    fn within(&mut self, field: &str, found: u32, least: u32, most: u32) {
-        if found < least || found > most {
-            self.problem(field, format!("must be from {least} to {most}, found {found}"));
+    fn within(&mut self, field: &str, value: u32, min: u32, max: u32) {
+        if value < min || value > max {
+            self.problem(field, format!("must be from {min} to {max}, found {value}"));
         }
     }
 
-    fn optional_within(&mut self, field: &str, found: Option<u32>, [least, most]: [u32; 2]) {
-        if let Some(found) = found {
-            self.within(field, found, least, most);
+    fn optional_within(&mut self, field: &str, value: Option<u32>, [min, max]: [u32; 2]) {
+        if let Some(value) = value {
+            self.within(field, value, min, max);
         }
     }
 
     /// Validates a DNS label (RFC 1123), as used for host, cluster and object names.
     fn label(&mut self, field: &str, name: &str) {
-        let edge =
-            |at: Option<char>| at.is_some_and(|c| c.is_ascii_lowercase() || c.is_ascii_digit());
-        let inner = name.chars().all(|c| c.is_ascii_lowercase() || c.is_ascii_digit() || c == '-');
-        if name.len() > 63 || !inner || !edge(name.chars().next()) || !edge(name.chars().last()) {
+        let is_alphanumeric = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit();
+        let is_valid = name.len() <= 63
+            && name.starts_with(is_alphanumeric)
+            && name.ends_with(is_alphanumeric)
+            && name.chars().all(|c| is_alphanumeric(c) || c == '-');
+        if !is_valid {
             let rule =
                 "must be 1 to 63 lower-case letters, digits and '-', with no '-' at either end";
             self.problem(field, format!("{rule}, found {name:?}"));
@@ -300,15 +306,15 @@ impl Validator<'_> {
         let peers = self.peers(&cluster.peers);
         let overlay = self.overlay(cluster.overlay.as_deref());
         let manifests = Manifests::read(cluster.manifests.unwrap_or_default());
-        let manifests = manifests.unwrap_or_else(|reason| {
-            self.problem("cluster.manifests", reason);
+        let manifests = manifests.unwrap_or_else(|error| {
+            self.problem("cluster.manifests", error.to_string());
             Manifests::default()
         });
         self.optional_within("cluster.storeMiB", cluster.store_mib, STORE_MIB_RANGE);
         let eviction = cluster.node_eviction_seconds;
         self.optional_within("cluster.nodeEvictionSeconds", eviction, NODE_EVICTION_SECONDS_RANGE);
         if let Some(voters) =
-            cluster.voters.filter(|it| !(1..=VOTERS_MAX).contains(it) || it % 2 == 0)
+            cluster.voters.filter(|voters| !(1..=VOTERS_MAX).contains(voters) || voters % 2 == 0)
         {
             let reason = format!("must be an odd number from 1 to {VOTERS_MAX}, found {voters}");
             self.problem("cluster.voters", reason);
@@ -376,17 +382,18 @@ impl Validator<'_> {
             self.problem("cluster.peers", reason);
         }
         let mut addresses = Vec::new();
-        for (at, peer) in peers.iter().enumerate() {
+        for (index, peer) in peers.iter().enumerate() {
             let address = match peer.parse::<IpAddr>() {
                 Ok(address) => Some(SocketAddr::new(address, PEER_PORT)),
                 Err(_) => peer.parse::<SocketAddr>().ok().filter(|address| address.port() != 0),
             };
-            let usable = address.filter(|it| !it.ip().is_unspecified() && !it.ip().is_multicast());
+            let usable = address
+                .filter(|address| !address.ip().is_unspecified() && !address.ip().is_multicast());
             if let Some(address) = usable {
-                self.outside_cluster_ranges(&format!("cluster.peers[{at}]"), address.ip());
+                self.outside_cluster_ranges(&format!("cluster.peers[{index}]"), address.ip());
             } else {
                 self.problem(
-                    format!("cluster.peers[{at}]"),
+                    format!("cluster.peers[{index}]"),
                     format!(
                         "must be a machine's address such as 10.0.2.11 or 10.0.2.11:6444, found {peer:?}"
                     ),
@@ -400,19 +407,21 @@ impl Validator<'_> {
     /// Validates the cluster token, voter token and join token.
     fn tokens(&mut self, cluster: &document::Cluster) -> (Token, Option<Token>, Option<Token>) {
         let token = self.token("cluster.token", &cluster.token);
-        let voters = cluster.voter_token.as_ref().map(|it| self.token("cluster.voterToken", it));
-        if voters.as_ref() == Some(&token) {
+        let voter_token =
+            cluster.voter_token.as_ref().map(|text| self.token("cluster.voterToken", text));
+        if voter_token.as_ref() == Some(&token) {
             self.problem(
                 "cluster.voterToken",
                 "must differ from cluster.token, which workers have",
             );
         }
-        let joins = cluster.join_token.as_ref().map(|it| self.token("cluster.joinToken", it));
-        if joins.is_some() && cluster.expect != Some(0) {
+        let join_token =
+            cluster.join_token.as_ref().map(|text| self.token("cluster.joinToken", text));
+        if join_token.is_some() && cluster.expect != Some(0) {
             let reason = "needs `expect: 0`: the machine would form a cluster of its own";
             self.problem("cluster.joinToken", reason);
         }
-        (token, voters, joins)
+        (token, voter_token, join_token)
     }
 
     /// Validates a token. Errors never include it, because they are printed on the console.
@@ -424,9 +433,9 @@ impl Validator<'_> {
                 self.problem(field, "is not base64url (letters, digits, '-' and '_')");
             }
             Ok(bytes) if bytes.len() < TOKEN_MIN_BYTES => {
-                let least = TOKEN_MIN_BYTES * 8;
-                let found = bytes.len().saturating_mul(8);
-                self.problem(field, format!("must hold at least {least} bits, found {found}"));
+                let min_bits = TOKEN_MIN_BYTES * 8;
+                let bits = bytes.len().saturating_mul(8);
+                self.problem(field, format!("must hold at least {min_bits} bits, found {bits}"));
             }
             Ok(bytes) => return Token(bytes),
         }
@@ -448,18 +457,18 @@ impl Validator<'_> {
     }
 
     fn upgrade_keys(&mut self, keys: &[String]) -> Vec<[u8; UPGRADE_KEY_BYTES]> {
-        let mut found = Vec::new();
-        for (at, text) in keys.iter().enumerate() {
+        let mut decoded = Vec::new();
+        for (index, text) in keys.iter().enumerate() {
             let text = self.without_whitespace(text);
             match STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok()) {
-                Some(key) => found.push(key),
+                Some(key) => decoded.push(key),
                 None => self.problem(
-                    format!("cluster.upgradeKeys[{at}]"),
+                    format!("cluster.upgradeKeys[{index}]"),
                     format!("is not {UPGRADE_KEY_BYTES} bytes in base64"),
                 ),
             }
         }
-        found
+        decoded
     }
 
     fn range(
@@ -479,11 +488,9 @@ impl Validator<'_> {
                 format!("has host bits set: {} is the network of {cidr}", cidr.network()),
             );
         } else if !prefixes.contains(&cidr.prefix_length) {
-            let (least, most) = (prefixes.start(), prefixes.end());
-            self.problem(
-                field,
-                format!("must have a prefix from /{least} to /{most}, found {cidr}"),
-            );
+            let min = prefixes.start();
+            let max = prefixes.end();
+            self.problem(field, format!("must have a prefix from /{min} to /{max}, found {cidr}"));
         } else {
             return cidr;
         }

@@ -42,7 +42,9 @@ pub fn text_from_bytes(bytes: &[u8]) -> Result<String, Problem> {
     let utf16 = |bytes: &[u8], unit: fn([u8; 2]) -> u16| {
         let (pairs, rest) = bytes.as_chunks();
         let text: Result<String, _> = char::decode_utf16(pairs.iter().copied().map(unit)).collect();
-        text.ok().filter(|it| rest.is_empty() && !it.contains('\0')).ok_or_else(|| invalid(None))
+        text.ok()
+            .filter(|text| rest.is_empty() && !text.contains('\0'))
+            .ok_or_else(|| invalid(None))
     };
     match bytes {
         [0xff, 0xfe, text @ ..] | text @ [_, 0, ..] => utf16(text, u16::from_le_bytes),
@@ -54,49 +56,53 @@ pub fn text_from_bytes(bytes: &[u8]) -> Result<String, Problem> {
     }
 }
 
-/// Whether user data is empty or meant for cloud-init, as hypervisors and clouds generate it, and so is not an invalid machine config.
+/// Whether user data is empty or meant for cloud-init, as hypervisors and clouds generate it, and so is not an invalid
+/// machine config.
 #[must_use]
 pub fn is_foreign_user_data(text: &str) -> bool {
     const HEADERS: [&str; 6] =
         ["#cloud-", "#!", "#include", "## template:", "content-type:", "mime-version:"];
     let start = text.trim_start_matches('\u{feff}').trim_start().to_ascii_lowercase();
     // Some tools insist on `#cloud-config`, which is a comment in a machine config.
-    let is_ours = text.contains("MachineConfig") || text.contains("podium.dev/v1");
-    !is_ours && (start.is_empty() || HEADERS.iter().any(|header| start.starts_with(header)))
+    let is_machine_config = text.contains("MachineConfig") || text.contains("podium.dev/v1");
+    !is_machine_config
+        && (start.is_empty() || HEADERS.iter().any(|header| start.starts_with(header)))
 }
 
 /// Deserializes the file's one document; empty documents around it are ignored.
-pub(super) fn parse(yaml: &str, outline: &SourceMap) -> Result<Document, Problem> {
+pub(super) fn parse(yaml: &str, source_map: &SourceMap) -> Result<Document, Problem> {
     if let Ok(document) = serde_saphyr::from_str(yaml) {
         return Ok(document);
     }
-    let several = |line| {
+    let several_documents = |line| {
         whole_file(
             line,
             "is followed by a second YAML document; a file holds one config, and Kubernetes objects belong in cluster.manifests",
         )
     };
-    if let Some(line) = outline.document_lines().nth(1) {
-        return Err(several(Some(line)));
+    if let Some(line) = source_map.document_lines().nth(1) {
+        return Err(several_documents(Some(line)));
     }
     let mut documents: Vec<Document> = serde_saphyr::from_multiple(yaml)
-        .map_err(|error| with_space_hint(problem(&error, outline), yaml))?;
+        .map_err(|error| with_space_hint(problem(&error, source_map), yaml))?;
     let document = documents.pop().ok_or_else(|| whole_file(None, "is empty"))?;
-    if documents.is_empty() { Ok(document) } else { Err(several(None)) }
+    if documents.is_empty() { Ok(document) } else { Err(several_documents(None)) }
 }
 
 /// Translates a deserializer error into field, line and reason.
-pub(super) fn problem(error: &Error, outline: &SourceMap) -> Problem {
+pub(super) fn problem(error: &Error, source_map: &SourceMap) -> Problem {
     let error = error.without_snippet();
-    let at = error.location().map_or([0, 0], |it| [it.line(), it.column()]);
-    let at: (u32, u32) = at.map(|it| u32::try_from(it).unwrap_or(u32::MAX)).into();
-    let line = Some(at.0).filter(|line| *line > 0);
-    let (value, mapping) = (outline.value_at(at), outline.mapping_at(at));
-    let nearest = outline.field_at(at).to_owned();
+    let position = error.location().map_or([0, 0], |location| [location.line(), location.column()]);
+    let position: (u32, u32) =
+        position.map(|number| u32::try_from(number).unwrap_or(u32::MAX)).into();
+    let line = Some(position.0).filter(|line| *line > 0);
+    let value = source_map.value_at(position);
+    let mapping = source_map.mapping_at(position);
+    let nearest = source_map.field_at(position).to_owned();
     let (field, reason) = match error {
-        Error::AliasError { error, .. } => return problem(error, outline),
+        Error::AliasError { error, .. } => return problem(error, source_map),
         Error::SerdeMissingField { field, .. } => {
-            let line = outline.line_of(mapping).or(line);
+            let line = source_map.line_of(mapping).or(line);
             return Problem { field: child(mapping, field), line, reason: "is missing".into() };
         }
         Error::SerdeUnknownField { field, expected, .. } => {
@@ -106,7 +112,8 @@ pub(super) fn problem(error: &Error, outline: &SourceMap) -> Problem {
         Error::NullIntoString { .. } => (value.into(), "has no value".into()),
         Error::Unexpected { expected, .. } => {
             // An unindented list has the position of its first item.
-            let is_mapping = |field: &&str| example(field).is_some_and(|it| !it.starts_with('-'));
+            let is_mapping =
+                |field: &&str| example(field).is_some_and(|example| !example.starts_with('-'));
             let value = value.strip_suffix("[0]").filter(is_mapping).unwrap_or(value);
             (value.into(), expected_shape(expected, value))
         }
@@ -130,7 +137,8 @@ pub(super) fn problem(error: &Error, outline: &SourceMap) -> Problem {
 
 /// Text copied from a web page often has non-breaking spaces, which look like spaces but are not spaces to YAML.
 fn with_space_hint(mut problem: Problem, yaml: &str) -> Problem {
-    if let Some((number, _)) = (1_u32..).zip(yaml.lines()).find(|(_, it)| it.contains('\u{a0}')) {
+    if let Some((number, _)) = (1_u32..).zip(yaml.lines()).find(|(_, line)| line.contains('\u{a0}'))
+    {
         let hint = format!("; line {number} has a non-breaking space, replace it with a space");
         problem.reason.push_str(&hint);
     }

@@ -1,7 +1,7 @@
 //! The part of udev's rules for disks that CSI drivers rely on: the links in `/dev/disk`, and the I/O timeout of NVMe.
 //!
-//! A failing disk must not block PID 1, so two threads do the work. One reads sysfs, which blocks only while a USB device is reset. The other
-//! reads the partition tables for `by-partuuid`. There is no `by-uuid` or `by-label`.
+//! A failing disk must not block PID 1, so two threads do the work. One reads sysfs, which blocks only while a USB
+//! device is reset. The other reads the partition tables for `by-partuuid`. There is no `by-uuid` or `by-label`.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -31,8 +31,10 @@ type Links = BTreeMap<PathBuf, PathBuf>;
 pub(crate) fn refresh() {
     static THREADS: LazyLock<[SyncSender<()>; 2]> = LazyLock::new(|| {
         [
-            start_thread("disk-links", |own| update(Path::new(BLOCK), Path::new(ROOT), own)),
-            start_thread("partuuid", |own| update_uuids(Path::new(ROOT), own)),
+            start_thread("disk-links", |created| {
+                update(Path::new(BLOCK), Path::new(ROOT), created)
+            }),
+            start_thread("partuuid", |created| update_uuids(Path::new(ROOT), created)),
         ]
     });
     if native::is_native() {
@@ -53,14 +55,14 @@ fn report(result: io::Result<()>) {
 /// Starts a thread that calls `update` for each request, with the links that it has created.
 fn start_thread(name: &str, update: fn(&mut Links) -> io::Result<()>) -> SyncSender<()> {
     let (sender, requests) = mpsc::sync_channel(1);
-    let mut own = Links::new();
-    let serve = move || requests.iter().for_each(|()| report(update(&mut own)));
+    let mut created = Links::new();
+    let serve = move || requests.iter().for_each(|()| report(update(&mut created)));
     report(thread::Builder::new().name(name.to_owned()).spawn(serve).map(drop));
     sender
 }
 
 /// As with udev, a drive that cannot be read has no links by UUID.
-fn update_uuids(root: &Path, own: &mut Links) -> io::Result<()> {
+fn update_uuids(root: &Path, created: &mut Links) -> io::Result<()> {
     let mut links = BTreeMap::new();
     for drive in hardware::drives() {
         let partitions = scan::read_partition_ids(&drive).unwrap_or_else(|error| {
@@ -72,10 +74,10 @@ fn update_uuids(root: &Path, own: &mut Links) -> io::Result<()> {
             links.entry(root.join(UUID_DIRECTORY).join(id.to_string())).or_insert(target);
         }
     }
-    replace_links(root, &[UUID_DIRECTORY], own, links)
+    replace_links(root, &[UUID_DIRECTORY], created, links)
 }
 
-fn update(sysfs: &Path, root: &Path, own: &mut Links) -> io::Result<()> {
+fn update(sysfs: &Path, root: &Path, created: &mut Links) -> io::Result<()> {
     let mut links = Links::new();
     for entry in fs::read_dir(sysfs)? {
         let entry = entry?;
@@ -88,26 +90,27 @@ fn update(sysfs: &Path, root: &Path, own: &mut Links) -> io::Result<()> {
                 .or_insert(Path::new("../..").join(entry.file_name()));
         }
     }
-    replace_links(root, &SYSFS_DIRECTORIES, own, links)
+    replace_links(root, &SYSFS_DIRECTORIES, created, links)
 }
 
-/// Replaces the `own` links with `wanted`. As with udev, the links that others have made stay unless their name is wanted.
+/// Replaces the `created` links with `desired`. As with udev, the links that others have made stay unless their name is
+/// wanted.
 fn replace_links(
     root: &Path,
     directories: &[&str],
-    own: &mut Links,
-    wanted: Links,
+    created: &mut Links,
+    desired: Links,
 ) -> io::Result<()> {
     let points_to =
-        |link: &Path, target: &Path| fs::read_link(link).is_ok_and(|found| found == target);
+        |link: &Path, target: &Path| fs::read_link(link).is_ok_and(|current| current == target);
     directories.iter().try_for_each(|name| fs::create_dir_all(root.join(name)))?;
     let mut result = Ok(());
-    for (link, target) in std::mem::replace(own, wanted) {
-        if !own.contains_key(&link) && points_to(&link, &target) {
+    for (link, target) in std::mem::replace(created, desired) {
+        if !created.contains_key(&link) && points_to(&link, &target) {
             result = result.and(fs::remove_file(link));
         }
     }
-    for (link, target) in own.iter().filter(|(link, target)| !points_to(link, target)) {
+    for (link, target) in created.iter().filter(|(link, target)| !points_to(link, target)) {
         // If the path exists and cannot be removed, creating the link fails.
         let _ = fs::remove_file(link);
         result = result.and(std::os::unix::fs::symlink(target, link));
@@ -132,7 +135,9 @@ fn set_timeout(device: &Path) {
 /// Returns the directory and name of each link to a disk or partition.
 fn list_names(device: &Path) -> Vec<(&'static str, String)> {
     let number = read(device, "partition");
-    if let Some(disk) = device.parent().filter(|_| !number.is_empty()) {
+    if !number.is_empty()
+        && let Some(disk) = device.parent()
+    {
         let mut names: Vec<_> = list_names(disk)
             .into_iter()
             .map(|(directory, name)| (directory, format!("{name}-part{number}")))
@@ -159,17 +164,23 @@ fn list_ids(disk: &Path) -> Vec<String> {
             .map(|file| read(disk, file));
     if !namespace.is_empty() {
         let mut ids = vec![format!("nvme-{wwid}"), format!("nvme-{model}_{serial}_{namespace}")];
-        ids.extend((namespace == "1").then(|| format!("nvme-{model}_{serial}")));
+        if namespace == "1" {
+            ids.push(format!("nvme-{model}_{serial}"));
+        }
         return ids;
     }
-    let mut ids =
-        Vec::from_iter((!virtio_serial.is_empty()).then(|| format!("virtio-{virtio_serial}")));
+    let mut ids = Vec::new();
+    if !virtio_serial.is_empty() {
+        ids.push(format!("virtio-{virtio_serial}"));
+    }
     // SCSI's pages of vital product data (SPC-4) have a four-byte header, as does each designator.
     let page = |name: &str| {
         fs::read(disk.join(name)).unwrap_or_default().into_iter().skip(4).collect::<Vec<u8>>()
     };
     let serial = escape(&page("device/vpd_pg80"));
-    ids.extend((!serial.is_empty()).then(|| format!("scsi-S{vendor}_{model}_{serial}")));
+    if !serial.is_empty() {
+        ids.push(format!("scsi-S{vendor}_{model}_{serial}"));
+    }
     let designators = page("device/vpd_pg83");
     let mut rest = designators.as_slice();
     while let [_, kind, _, length, tail @ ..] = rest
@@ -196,7 +207,8 @@ fn find_ata_id(disk: &Path) -> Option<String> {
     let decode = |words: &[[u8; 2]]| {
         escape(&Vec::from_iter(words.iter().flat_map(|[low, high]| [*high, *low])))
     };
-    let (serial, model) = (decode(words.get(10..20)?), decode(words.get(27..47)?));
+    let serial = decode(words.get(10..20)?);
+    let model = decode(words.get(27..47)?);
     (!model.is_empty()).then(|| format!("ata-{}", append_serial(model, &serial)))
 }
 

@@ -45,19 +45,26 @@ pub(crate) fn boot_first(modules: &mut ModuleLoader, partition: &Partition) -> i
     let option = load_option(partition);
     with_variables(modules, || {
         let path = |number: u16| variable(&format!("Boot{number:04X}"), GLOBAL);
-        let is_ours =
-            |value: Vec<u8>| value.get(6..).is_some_and(|it| it.starts_with(&utf16(NAME)));
-        let number = (0..=u16::MAX).find(|it| read(&path(*it)).map_or(true, is_ours));
+        // The description follows the attributes and the length of the device path.
+        let is_podium_entry = |option: Vec<u8>| {
+            option.get(6..).is_some_and(|description| description.starts_with(&utf16(NAME)))
+        };
+        // Take the first entry that is free or was written by an earlier installation.
+        let number =
+            (0..=u16::MAX).find(|number| read(&path(*number)).map_or(true, is_podium_entry));
         let number = number.ok_or(io::ErrorKind::StorageFull)?;
         write(&path(number), &option)?;
-        let (own, order) = (number.to_le_bytes(), variable("BootOrder", GLOBAL));
-        let before = read(&order).unwrap_or_default();
-        let others = before.as_chunks().0.iter().filter(|other| **other != own);
-        write(&order, &std::iter::once(&own).chain(others).flatten().copied().collect::<Vec<_>>())
+        let entry = number.to_le_bytes();
+        let order_variable = variable("BootOrder", GLOBAL);
+        let old_order = read(&order_variable).unwrap_or_default();
+        let others = old_order.as_chunks().0.iter().filter(|other| **other != entry);
+        let new_order: Vec<u8> = std::iter::once(&entry).chain(others).flatten().copied().collect();
+        write(&order_variable, &new_order)
     })
 }
 
-/// Builds an `EFI_LOAD_OPTION` (UEFI 2.10, 3.1.3) whose device path has a GPT partition node, a file node and an end node (10.3.5).
+/// Builds an `EFI_LOAD_OPTION` (UEFI 2.10, 3.1.3) whose device path has a GPT partition node, a file node and an end
+/// node (10.3.5).
 fn load_option(partition: &Partition) -> Vec<u8> {
     const ACTIVE: u32 = 1;
     let length = |bytes: usize| u16::try_from(bytes).unwrap_or_default().to_le_bytes();
@@ -88,9 +95,9 @@ pub(crate) fn loader_partition(modules: &mut ModuleLoader) -> Option<String> {
         return grub::read_boot_partition();
     }
     let value = with_variables(modules, || read(&variable("LoaderDevicePartUUID", OWNER))).ok()?;
-    let letters = value.as_chunks::<2>().0;
-    let letters: Vec<u16> = letters.iter().map(|letter| u16::from_le_bytes(*letter)).collect();
-    Some(String::from_utf16_lossy(&letters).trim_end_matches('\0').to_ascii_lowercase())
+    let units = value.as_chunks::<2>().0;
+    let units: Vec<u16> = units.iter().map(|unit| u16::from_le_bytes(*unit)).collect();
+    Some(String::from_utf16_lossy(&units).trim_end_matches('\0').to_ascii_lowercase())
 }
 
 fn variable(name: &str, owner: &str) -> PathBuf {
@@ -127,7 +134,7 @@ fn with_variables<T>(
     modules.load_list(ModuleList::Variables);
     let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
     mount("efivarfs", VARIABLES, "efivarfs", flags, None)?;
-    let done = work();
+    let result = work();
     unmount(VARIABLES, UnmountFlags::DETACH)?;
-    done
+    result
 }

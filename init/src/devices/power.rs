@@ -66,17 +66,18 @@ impl AsFd for PowerButton {
 }
 
 fn is_power_down(event: &[u8]) -> bool {
-    let short = |at: usize| {
+    let u16_at = |at: usize| {
         event
             .get(at..at.saturating_add(2))
             .and_then(|bytes| bytes.try_into().ok())
             .map(u16::from_le_bytes)
     };
     let value = event.get(20..24).and_then(|bytes| bytes.try_into().ok()).map(i32::from_le_bytes);
-    short(16) == Some(EV_KEY) && short(18) == Some(KEY_POWER) && value == Some(1)
+    u16_at(16) == Some(EV_KEY) && u16_at(18) == Some(KEY_POWER) && value == Some(1)
 }
 
-/// Passes a request to PID 1 if this process is `/sbin/poweroff` or `/sbin/reboot`, which the kernel runs for Hyper-V and on overheating.
+/// Passes a request to PID 1 if this process is `/sbin/poweroff` or `/sbin/reboot`, which the kernel runs for Hyper-V
+/// and on overheating.
 pub(crate) fn forward_kernel_request() -> Option<ExitCode> {
     let signal = match std::env::args_os().next()?.to_str()? {
         "/sbin/poweroff" => Signal::SIGPWR,

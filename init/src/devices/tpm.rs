@@ -1,8 +1,8 @@
 //! Minimal TPM 2.0 client that seals a secret to all images signed by one key ([`podium_init::sealing`]).
 //!
-//! It encodes eleven commands from "Trusted Platform Module Library", part 3, directly, because existing libraries either link C code or
-//! offer little more than [`sized`]. Loaded objects are flushed when the device is closed. The secret is not encrypted in transit to the
-//! TPM (docs/concepts/secure-boot.md).
+//! It encodes eleven commands from "Trusted Platform Module Library", part 3, directly, because existing libraries
+//! either link C code or offer little more than [`sized`]. Loaded objects are flushed when the device is closed. The
+//! secret is not encrypted in transit to the TPM (docs/concepts/secure-boot.md).
 
 use std::fs::{self, File};
 use std::io::{self, Read as _, Write as _};
@@ -45,7 +45,8 @@ const EMPTY: [u8; 2] = [0, 0];
 /// Empty outside info and PCR selection for a new object's creation data.
 const NO_CREATION_DATA: [u8; 6] = [0; 6];
 
-/// Storage key template from "TCG TPM v2.0 Provisioning Guidance": P-256 with AES-128-CFB. The TPM derives the same key every time.
+/// Storage key template from "TCG TPM v2.0 Provisioning Guidance": P-256 with AES-128-CFB. The TPM derives the same key
+/// every time.
 const STORAGE_KEY: [u8; 26] = [
     0, 0x23, 0, 0x0b, 0, 3, 4, 0x72, 0, 0, 0, 6, 0, 0x80, 0, 0x43, 0, 0x10, 0, 3, 0, 0x10, 0, 0, 0,
     0,
@@ -66,8 +67,8 @@ pub(crate) enum TpmError {
     Unsigned,
     #[error("communicating with the TPM")]
     Device(#[from] io::Error),
-    #[error("the TPM refuses {what} (code {code:#x})")]
-    Refused { what: &'static str, code: u32 },
+    #[error("the TPM refuses {operation} (code {code:#x})")]
+    Refused { operation: &'static str, code: u32 },
     #[error("the TPM's response is truncated")]
     Truncated,
 }
@@ -142,8 +143,8 @@ impl Tpm {
     /// Starts a policy session that proves the signer authorized the booted image.
     fn signed_session(&mut self) -> Result<u32, TpmError> {
         const POLICY: [u8; 1] = [1];
-        let (signer, signature) =
-            (signer(&self.signer)?, signature(&self.signature).ok_or(TpmError::Unsigned)?);
+        let signer = signer(&self.signer)?;
+        let signature = signature(&self.signature).ok_or(TpmError::Unsigned)?;
         let parameters = [&EMPTY[..], &sized(&signer), &OWNER.to_be_bytes()];
         let key = handle(&self.call(LOAD_EXTERNAL, &[], None, &parameters)?)?;
         let parameters = [&sized(&[0; 16])[..], &EMPTY, &POLICY, &NULL, &SHA256];
@@ -166,7 +167,7 @@ impl Tpm {
     /// Sends a command and returns the response without its header.
     fn call(
         &mut self,
-        (code, what): Command,
+        (code, operation): Command,
         handles: &[u32],
         session: Option<u32>,
         parameters: &[&[u8]],
@@ -194,7 +195,7 @@ impl Tpm {
                 _ => break,
             }
         }
-        Err(TpmError::Refused { what, code })
+        Err(TpmError::Refused { operation, code })
     }
 }
 

@@ -1,6 +1,7 @@
 //! The watchdog, which resets a machine whose PID 1 is stuck.
 //!
-//! The event loop feeds it. A second thread does so only while PID 1 waits for slow hardware ([`crate::hardware_wait`]).
+//! The event loop feeds it. A second thread does so only while PID 1 waits for slow hardware
+//! ([`crate::hardware_wait`]).
 
 mod ioctl;
 
@@ -42,8 +43,8 @@ impl Watchdog {
 
     /// The machine's watchdog, if it has one.
     pub(crate) fn open(now: Duration) -> Option<Self> {
-        let found = fs::read_to_string(BOOT_STATUS).unwrap_or_default();
-        let has_reset = found.trim().parse().is_ok_and(|flags: u32| flags & HAS_RESET != 0);
+        let boot_status = fs::read_to_string(BOOT_STATUS).unwrap_or_default();
+        let has_reset = boot_status.trim().parse().is_ok_and(|flags: u32| flags & HAS_RESET != 0);
         let device = File::options().write(true).open(DEVICE).ok()?;
         let timeout_seconds = fs::read_to_string(TIMEOUT).unwrap_or_default().trim().parse().ok();
         let ping_interval =

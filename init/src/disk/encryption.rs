@@ -1,8 +1,8 @@
-//! STATE disk encryption with dm-crypt (compare LUKS): a header in the partition's first sector, and the encrypted file system at offset 1
-//! MiB.
+//! STATE disk encryption with dm-crypt (compare LUKS): a header in the partition's first sector, and the encrypted file
+//! system at offset 1 MiB.
 //!
-//! The header contains no key, only the data needed to recover it ([`podium_init::sealing`]). It is a single sector, so updates are atomic
-//! on power loss. A second copy precedes the file system, because the data is lost with the header.
+//! The header contains no key, only the data needed to recover it ([`podium_init::sealing`]). It is a single sector, so
+//! updates are atomic on power loss. A second copy precedes the file system, because the data is lost with the header.
 
 use std::fs::File;
 use std::io;

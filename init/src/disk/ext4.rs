@@ -28,7 +28,8 @@ pub(crate) enum PartitionContents {
     Empty,
     /// An ext4 file system.
     Ext4,
-    /// A used file system without its first MiB: damage, or a reset by 0.3.0 or earlier. It is neither repaired nor formatted.
+    /// A used file system without its first MiB: damage, or a reset by 0.3.0 or earlier. It is neither repaired nor
+    /// formatted.
     Zeroed,
     /// Unrecognized data.
     Foreign,
@@ -47,8 +48,9 @@ pub(crate) fn probe(device: &Path) -> io::Result<PartitionContents> {
     Ok(if is_zeroed { PartitionContents::Zeroed } else { PartitionContents::Ext4 })
 }
 
-/// Whether the partition holds a used file system whose first superblock is damaged. Another file system that has replaced ours may have
-/// left a backup superblock, so the first group descriptor must also match its backup in the block numbers, which never change.
+/// Whether the partition holds a used file system whose first superblock is damaged. Another file system that has
+/// replaced ours may have left a backup superblock, so the first group descriptor must also match its backup in the
+/// block numbers, which never change.
 fn has_lost_superblock(device: &Path, start: &[u8]) -> io::Result<bool> {
     const BACKUP_DESCRIPTOR_AT: u64 = 32769 * BLOCK_BYTES;
     let mut block_numbers = [0; 12];
@@ -56,12 +58,13 @@ fn has_lost_superblock(device: &Path, start: &[u8]) -> io::Result<bool> {
         Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => return Ok(false),
         read => read?,
     }
-    let is_ours = start.get(4096..4108) == Some(&block_numbers);
+    let matches_backup = start.get(4096..4108) == Some(&block_numbers);
     let is_zeroed = classify(start) == PartitionContents::Empty;
-    Ok((is_ours || is_zeroed) && has_backup_superblock(device)?)
+    Ok((matches_backup || is_zeroed) && has_backup_superblock(device)?)
 }
 
-/// Whether the partition starts with a superblock or with [`UNFORMATTED`]. Any other signature on it is then a leftover.
+/// Whether the partition starts with a superblock or with [`UNFORMATTED`]. Any other signature on it is then a
+/// leftover.
 pub(super) fn has_signature(partition: &fs::File) -> io::Result<bool> {
     let mut start = [0; 2 * SUPERBLOCK_AT];
     partition.read_exact_at(&mut start, 0)?;
@@ -75,7 +78,8 @@ fn classify(start: &[u8]) -> PartitionContents {
     if start.get(SUPERBLOCK_AT + 56..SUPERBLOCK_AT + 58) == Some(&[0x53, 0xEF]) {
         return PartitionContents::Ext4;
     }
-    // Check only the first block. It is written last, so a file system whose creation was interrupted counts as empty and is recreated.
+    // Check only the first block. It is written last, so a file system whose creation was interrupted counts as empty
+    // and is recreated.
     let first = start.get(..usize::try_from(BLOCK_BYTES).unwrap_or_default()).unwrap_or_default();
     if first.iter().all(|byte| *byte == 0) {
         PartitionContents::Empty
@@ -102,17 +106,17 @@ pub(crate) fn mount(device: &Path, folder: &Path, options: &CStr, made: bool) ->
 /// Grows the mounted file system to the partition's size, if it is smaller.
 fn grow(mount_point: &Path, partition_bytes: u64) -> io::Result<bool> {
     let _wait = hardware_wait::begin(hardware_wait::GROW_TIMEOUT);
-    let wanted = (partition_bytes / BLOCK_BYTES).min(BLOCKS_MAX);
-    if wanted == BLOCKS_MAX {
+    let desired_blocks = (partition_bytes / BLOCK_BYTES).min(BLOCKS_MAX);
+    if desired_blocks == BLOCKS_MAX {
         warn(&format!("{} uses only the first 63 TiB of its disk", mount_point.display()));
     }
     let statistics = rustix::fs::statvfs(mount_point)?;
-    let present = statistics.f_blocks.saturating_mul(statistics.f_frsize) / BLOCK_BYTES;
+    let current_blocks = statistics.f_blocks.saturating_mul(statistics.f_frsize) / BLOCK_BYTES;
     // statvfs excludes file system metadata, so the comparison is approximate. If in doubt, let the kernel decide.
-    if present.saturating_add(present / 16) >= wanted {
+    if current_blocks.saturating_add(current_blocks / 16) >= desired_blocks {
         return Ok(false);
     }
-    resize(&fs::File::open(mount_point)?, wanted)?;
+    resize(&fs::File::open(mount_point)?, desired_blocks)?;
     Ok(true)
 }
 

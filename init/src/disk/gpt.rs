@@ -1,8 +1,8 @@
 //! GUID Partition Table (GPT) parser and serializer (UEFI 2.10, chapter 5), without I/O.
 //!
-//! The primary and backup tables have the same entries, and each has a header with its own location. [`Table::read`] uses whichever is
-//! intact. [`Table::regions`] returns the writes in a power-loss-safe order: the header that validates a copy comes last, and the backup is
-//! complete before the primary is touched.
+//! The primary and backup tables have the same entries, and each has a header with its own location. [`Table::read`]
+//! uses whichever is intact. [`Table::regions`] returns the writes in a power-loss-safe order: the header that
+//! validates a copy comes last, and the backup is complete before the primary is touched.
 
 use std::fmt;
 
@@ -102,7 +102,8 @@ pub(crate) struct DiskEnds<'a> {
 }
 
 impl Table {
-    /// Parses the primary table, falling back to the backup. Also returns which was used, because the kernel reads only the primary.
+    /// Parses the primary table, falling back to the backup. Also returns which was used, because the kernel reads only
+    /// the primary.
     pub(crate) fn read(ends: DiskEnds<'_>, sector_size: SectorSize) -> Option<(Self, TableCopy)> {
         let offset = |sectors| offset(sector_size, sectors);
         let head = |lba: u64, length: usize| slice(ends.head, offset(lba), length);
@@ -112,15 +113,16 @@ impl Table {
         }
         let header_at = ends.tail.len().checked_sub(offset(1))?;
         let header = slice(ends.tail, header_at, offset(1))?;
-        let own = u64_at(header, 24)?;
+        let header_sector = u64_at(header, 24)?;
         let entries = |lba: u64, length: usize| {
-            let back = own.checked_sub(lba)?;
-            slice(ends.tail, header_at.checked_sub(offset(back))?, length)
+            let sectors_before = header_sector.checked_sub(lba)?;
+            slice(ends.tail, header_at.checked_sub(offset(sectors_before))?, length)
         };
-        parse(header, entries, own, sector_size).map(|table| (table, TableCopy::Backup))
+        parse(header, entries, header_sector, sector_size).map(|table| (table, TableCopy::Backup))
     }
 
-    /// Returns the free space after the last partition, for a new partition or for growing STATE: its first and last sector, both aligned.
+    /// Returns the free space after the last partition, for a new partition or for growing STATE: its first and last
+    /// sector, both aligned.
     pub(crate) fn free_end(&self, disk_bytes: u64) -> (u64, u64) {
         let size = self.sector_size;
         let align = size.sectors(ALIGN_BYTES);
@@ -180,8 +182,8 @@ impl Table {
     fn header(
         &self,
         entries: &[u8],
-        own: u64,
-        other: u64,
+        header_sector: u64,
+        other_header_sector: u64,
         entries_at: u64,
         disk_sectors: u64,
     ) -> Vec<u8> {
@@ -190,8 +192,8 @@ impl Table {
         put(&mut header, 0, b"EFI PART");
         put(&mut header, 8, &[0, 0, 1, 0]);
         put(&mut header, 12, &u32::try_from(HEADER_BYTES).unwrap_or_default().to_le_bytes());
-        put(&mut header, 24, &own.to_le_bytes());
-        put(&mut header, 32, &other.to_le_bytes());
+        put(&mut header, 24, &header_sector.to_le_bytes());
+        put(&mut header, 32, &other_header_sector.to_le_bytes());
         put(&mut header, 40, &first_usable.to_le_bytes());
         put(&mut header, 48, &disk_sectors.saturating_sub(first_usable).to_le_bytes());
         put(&mut header, 56, &self.disk.0);
@@ -223,10 +225,10 @@ pub(crate) enum Region {
 fn parse<'a>(
     header: &[u8],
     entries: impl Fn(u64, usize) -> Option<&'a [u8]>,
-    own: u64,
+    header_sector: u64,
     sector_size: SectorSize,
 ) -> Option<Table> {
-    if !header.starts_with(b"EFI PART") || u64_at(header, 24)? != own {
+    if !header.starts_with(b"EFI PART") || u64_at(header, 24)? != header_sector {
         return None;
     }
     let size = usize::try_from(u32_at(header, 12)?).ok()?;
@@ -235,8 +237,8 @@ fn parse<'a>(
     if crc32(&summed) != u32_at(header, 16)? {
         return None;
     }
-    let (count, entry_bytes) =
-        (usize::try_from(u32_at(header, 80)?).ok()?, usize::try_from(u32_at(header, 84)?).ok()?);
+    let count = usize::try_from(u32_at(header, 80)?).ok()?;
+    let entry_bytes = usize::try_from(u32_at(header, 84)?).ok()?;
     if entry_bytes < ENTRY_BYTES || count.checked_mul(entry_bytes)? > ENTRIES * ENTRY_BYTES {
         return None;
     }

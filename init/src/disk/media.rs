@@ -1,6 +1,7 @@
 //! Detection of whole-device file systems by label: the installer medium and cloud-init's NoCloud disk.
 
 use std::fs::File;
+use std::ops::Range;
 use std::os::unix::fs::{FileExt as _, OpenOptionsExt as _};
 use std::path::PathBuf;
 
@@ -15,11 +16,19 @@ pub(crate) const INSTALLER: &str = "PODIUM";
 /// Label of a cloud-init NoCloud disk.
 pub(crate) const NO_CLOUD: &str = "CIDATA";
 
-/// File system type, magic offset, magic, label offset and label length (ECMA-119, 8.4; Microsoft's "FAT Specification", 3.2, 3.3).
-const FORMATS: [(&str, usize, &[u8], usize, usize); 3] = [
-    ("iso9660", 0x8001, b"CD001", 0x8028, 32),
-    ("vfat", 0x36, b"FAT1", 0x2b, 11),
-    ("vfat", 0x52, b"FAT32", 0x47, 11),
+/// The location of a file system's magic and label.
+struct Format {
+    file_system: &'static str,
+    magic_at: usize,
+    magic: &'static [u8],
+    label: Range<usize>,
+}
+
+/// From ECMA-119, 8.4, and Microsoft's "FAT Specification", 3.2 and 3.3.
+const FORMATS: [Format; 3] = [
+    Format { file_system: "iso9660", magic_at: 0x8001, magic: b"CD001", label: 0x8028..0x8048 },
+    Format { file_system: "vfat", magic_at: 0x36, magic: b"FAT1", label: 0x2b..0x36 },
+    Format { file_system: "vfat", magic_at: 0x52, magic: b"FAT32", label: 0x47..0x52 },
 ];
 const HEAD_BYTES: usize = 0x8800;
 
@@ -33,7 +42,7 @@ pub(crate) struct Medium {
 pub(crate) fn find(label: &str, modules: &mut ModuleLoader) -> Option<Medium> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let medium = hardware::drives().into_iter().find_map(|drive| {
-        let file_system = format_of(&head(&drive.path)?, label)?;
+        let file_system = format_of(&read_head(&drive.path)?, label)?;
         Some(Medium { device: drive.path.into(), file_system })
     })?;
     for list in [ModuleList::Esp, ModuleList::Medium] {
@@ -47,19 +56,21 @@ pub(super) fn is_medium(head: &[u8]) -> bool {
     [INSTALLER, NO_CLOUD].into_iter().any(|label| format_of(head, label).is_some())
 }
 
-fn head(path: &str) -> Option<Vec<u8>> {
+fn read_head(path: &str) -> Option<Vec<u8>> {
     // Without O_NONBLOCK, the kernel closes an open CD tray and waits for it.
-    let at_once = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
-    let file = File::options().read(true).custom_flags(at_once).open(path).ok()?;
+    let nonblocking = rustix::fs::OFlags::NONBLOCK.bits().cast_signed();
+    let file = File::options().read(true).custom_flags(nonblocking).open(path).ok()?;
     let mut head = vec![0; HEAD_BYTES];
     file.read_exact_at(&mut head, 0).ok().map(|()| head)
 }
 
+/// Returns the type of the file system that starts with `head`, if it has this label.
 fn format_of(head: &[u8], label: &str) -> Option<&'static str> {
-    FORMATS.into_iter().find_map(|(name, mark_at, mark, label_at, length)| {
-        let found = head.get(label_at..label_at.saturating_add(length))?.trim_ascii_end();
-        let is_it = head.get(mark_at..)?.starts_with(mark);
-        (is_it && found.eq_ignore_ascii_case(label.as_bytes())).then_some(name)
+    FORMATS.into_iter().find_map(|format| {
+        let has_label =
+            head.get(format.label)?.trim_ascii_end().eq_ignore_ascii_case(label.as_bytes());
+        let has_magic = head.get(format.magic_at..)?.starts_with(format.magic);
+        (has_magic && has_label).then_some(format.file_system)
     })
 }
 

@@ -14,9 +14,13 @@ use super::{ioctl, scan};
 pub(crate) type PartitionSpec<'a> = (Guid, &'a str, Option<u64>);
 
 /// Builds a table with consecutive partitions and random GUIDs.
-pub(crate) fn new(sector_size: SectorSize, disk_bytes: u64, wanted: &[PartitionSpec<'_>]) -> Table {
+pub(crate) fn new(
+    sector_size: SectorSize,
+    disk_bytes: u64,
+    partitions: &[PartitionSpec<'_>],
+) -> Table {
     let mut table = Table { sector_size, disk: random_guid(), partitions: Vec::new() };
-    for (number, (kind, name, bytes)) in (1..).zip(wanted) {
+    for (number, (kind, name, bytes)) in (1..).zip(partitions) {
         let sectors = bytes.map(|bytes| sector_size.sectors(bytes));
         let (first, end) = table.free_end(disk_bytes);
         table.partitions.push(Partition {
@@ -49,7 +53,8 @@ pub(crate) fn add_bios_partition(table: &mut Table) {
     });
 }
 
-/// Writes GRUB to a disk that has its partition but no boot code: after an installation, or after release 0.3.0 has rewritten the table.
+/// Writes GRUB to a disk that has its partition but no boot code: after an installation, or after release 0.3.0 has
+/// rewritten the table.
 pub(crate) fn complete_bios_loader(path: &str, table: &Table) -> io::Result<()> {
     let expected = (BIOS_BOOT_TYPE, grub::CORE_FIRST_SECTOR, grub::CORE_LAST_SECTOR);
     let mut partitions = table.partitions.iter();
@@ -83,8 +88,8 @@ pub(crate) fn write(path: &str, table: &Table, disk_bytes: u64) -> io::Result<()
     ioctl::reread_partitions(&disk)
 }
 
-/// Zeroes both ends of a disk or partition, so that [`super::selection`] treats it as blank. The data in between is left unreferenced but
-/// not erased.
+/// Zeroes both ends of a disk or partition, so that [`super::selection`] treats it as blank. The data in between is
+/// left unreferenced but not erased.
 pub(crate) fn blank(device: &Path) -> io::Result<()> {
     zero(device, scan::bytes_of(device).saturating_sub(scan::END_BYTES), scan::END_BYTES)?;
     zero(device, 0, scan::END_BYTES)

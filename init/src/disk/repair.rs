@@ -1,6 +1,7 @@
 //! Repair of STATE and data disks when they are mounted.
 //!
-//! They get only the repairs of `e2fsck -p`. A full repair can leave a file system empty, and using it would then overwrite the data.
+//! They get only the repairs of `e2fsck -p`. A full repair can leave a file system empty, and using it would then
+//! overwrite the data.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -41,7 +42,8 @@ pub(super) fn mount_repairing(
     let mut attempt = repair(device);
     let mounted = match refusal {
         Some(error) if attempt.result.is_err() => Err(error),
-        // A recorded error does not stop the boot: the machine could not be inspected, and the store verifies its own files.
+        // A recorded error does not stop the boot: the machine could not be inspected, and the store verifies its own
+        // files.
         Some(_) | None => mount(),
     };
     if mounted.is_ok()

@@ -14,8 +14,8 @@ use super::media;
 use super::selection::{Contents, Disk};
 use crate::hardware_wait;
 
-/// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS, ZFS and common file
-/// systems.
+/// Bytes inspected at each end of a disk. Covers partition tables, boot sectors, and the superblocks of LVM, MD, LUKS,
+/// ZFS and common file systems.
 pub(super) const END_BYTES: u64 = 1 << 20;
 /// Bytes at each end of a disk that hold a copy of the GPT.
 const TABLE_BYTES: u64 = 32 << 10;
@@ -31,31 +31,37 @@ pub(crate) fn disks() -> Vec<Disk> {
 /// Returns all writable, non-removable disks with their hardware details.
 pub(crate) fn drives() -> Vec<(Drive, Disk)> {
     let fixed = hardware::drives().into_iter().filter(|drive| drive.is_fixed);
-    fixed.filter_map(|drive| disk(&drive).map(|disk| (drive, disk))).collect()
+    fixed.filter_map(|drive| read_disk(&drive).map(|disk| (drive, disk))).collect()
 }
 
-fn disk(drive: &Drive) -> Option<Disk> {
+fn read_disk(drive: &Drive) -> Option<Disk> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
-    let (path, bytes) = (drive.path.clone(), drive.bytes);
+    let path = drive.path.clone();
+    let bytes = drive.bytes;
     let sector_size = sector_size(drive);
     let contents = match &sector_size {
-        Ok(size) => contents(&path, bytes, *size).unwrap_or_else(|error| {
+        Ok(size) => read_contents(&path, bytes, *size).unwrap_or_else(|error| {
             Some(Contents::Foreign(format!("it cannot be read: {error}")))
         })?,
-        Err(reason) => Contents::Foreign(reason.clone()),
+        Err(error) => Contents::Foreign(error.to_string()),
     };
     Some(Disk { path, bytes, sector_size: sector_size.unwrap_or_default(), contents })
 }
 
-/// Returns a drive's logical sector size, or why it is unsupported.
-pub(crate) fn sector_size(drive: &Drive) -> Result<SectorSize, String> {
+/// A drive whose logical sectors have this many bytes.
+#[derive(Debug, thiserror::Error)]
+#[error("its sectors have {0} bytes, and Podium needs 512 or 4096")]
+pub(crate) struct SectorSizeError(u64);
+
+/// Returns a drive's logical sector size.
+pub(crate) fn sector_size(drive: &Drive) -> Result<SectorSize, SectorSizeError> {
+    // An unreadable size is reported as 0, which is unsupported.
     let bytes = drive.sector_bytes().unwrap_or_default();
-    SectorSize::from_bytes(bytes)
-        .ok_or_else(|| format!("its sectors have {bytes} bytes, and Podium needs 512 or 4096"))
+    SectorSize::from_bytes(bytes).ok_or(SectorSizeError(bytes))
 }
 
 /// Classifies a disk. Returns `None` for an installer or NoCloud medium.
-fn contents(path: &str, bytes: u64, sector_size: SectorSize) -> io::Result<Option<Contents>> {
+fn read_contents(path: &str, bytes: u64, sector_size: SectorSize) -> io::Result<Option<Contents>> {
     let (head, tail) = read_ends(path, bytes, END_BYTES)?;
     Ok((!media::is_medium(&head)).then(|| classify(&head, &tail, sector_size)))
 }
@@ -83,16 +89,16 @@ fn classify(head: &[u8], tail: &[u8], sector_size: SectorSize) -> Contents {
             "a partition table for {other}-byte sectors, but its sectors have {sector_size} bytes"
         ));
     }
-    let zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
-    if zero(head) && zero(tail) {
+    let is_zero = |bytes: &[u8]| bytes.iter().all(|byte| *byte == 0);
+    if is_zero(head) && is_zero(tail) {
         return Contents::Blank;
     }
-    let what = match head.get(510..512) {
+    let description = match head.get(510..512) {
         Some([0x55, 0xAA]) => "a boot sector or another kind of partition table",
-        Some(_) | None if !zero(head) => "its first megabyte is not empty",
+        Some(_) | None if !is_zero(head) => "its first megabyte is not empty",
         Some(_) | None => "its last megabyte is not empty",
     };
-    Contents::Foreign(what.to_owned())
+    Contents::Foreign(description.to_owned())
 }
 
 /// The device of a disk's partition: `/dev/vda2`, `/dev/nvme0n1p2`.
@@ -105,7 +111,7 @@ pub(crate) fn is_partition(device: &Path) -> bool {
     Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("partition").exists()
 }
 
-/// The size of a disk or a partition.
+/// The size of a disk or a partition, or 0 if it is unknown.
 pub(crate) fn bytes_of(device: &Path) -> u64 {
     let size = Path::new(BLOCK).join(device.file_name().unwrap_or_default()).join("size");
     fs::read_to_string(size)
@@ -128,7 +134,9 @@ pub(crate) fn read_partition_ids(drive: &Drive) -> io::Result<Vec<(PathBuf, Guid
     };
     let table = Table::read(DiskEnds { head: &head, tail: &tail }, sector_size);
     let partitions = table.into_iter().flat_map(|(table, _)| table.partitions);
-    Ok(partitions.map(|it| (partition_device(&drive.path, it.number), it.id)).collect())
+    Ok(partitions
+        .map(|partition| (partition_device(&drive.path, partition.number), partition.id))
+        .collect())
 }
 
 /// A drive that may hold a wanted partition, but cannot be read.
@@ -156,8 +164,9 @@ fn select_partition(
     for table in tables {
         match table {
             Ok(partitions) => {
-                let found = partitions.into_iter().find(|(_, it)| it.to_string() == id);
-                if let Some((device, _)) = found {
+                let matching =
+                    partitions.into_iter().find(|(_, partition_id)| partition_id.to_string() == id);
+                if let Some((device, _)) = matching {
                     return Ok(Some(device));
                 }
             }

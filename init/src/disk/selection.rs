@@ -1,8 +1,9 @@
 //! STATE disk selection: a pure function of the disks' contents that decides which disk is safe to write.
 //!
-//! A disk is written only if it already has a partition of Podium's type, or if it is blank and is either named in the machine config or
-//! the only disk. Blank means that both ends are zeroed; partition tables, boot sectors and nearly all file systems have a signature there.
-//! Even a named disk is rejected if it is not blank, because device names can change and data loss is permanent.
+//! A disk is written only if it already has a partition of Podium's type, or if it is blank and is either named in the
+//! machine config or the only disk. Blank means that both ends are zeroed; partition tables, boot sectors and nearly
+//! all file systems have a signature there. Even a named disk is rejected if it is not blank, because device names can
+//! change and data loss is permanent.
 
 use podium_init::slots::SectorSize;
 
@@ -38,7 +39,7 @@ impl Contents {
     /// Describes a disk that is not blank, for an error message.
     pub(crate) fn describe(&self) -> &str {
         match self {
-            Self::Foreign(what) => what,
+            Self::Foreign(description) => description,
             Self::Partitioned(..) | Self::Blank => "it has partitions",
         }
     }
@@ -71,15 +72,16 @@ pub(crate) enum Decision {
 pub(crate) struct DiskPreference<'a> {
     /// The disk named in the machine config.
     pub(crate) named: Option<&'a str>,
-    /// True if a disk appeared after the first scan. No disk can then be assumed to be the only one, and the STATE disk may still be
-    /// missing.
+    /// True if a disk appeared after the first scan. No disk can then be assumed to be the only one, and the STATE disk
+    /// may still be missing.
     pub(crate) late: bool,
 }
 
 /// Selects the disk for STATE.
 pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision {
     let named = preference.named;
-    let with_state: Vec<(&Disk, &Table, u32)> = disks.iter().filter_map(state_partition).collect();
+    let with_state: Vec<ExistingState<'_>> = disks.iter().filter_map(state_partition).collect();
+    let state_paths = paths(with_state.iter().map(|state| state.disk));
     let refuse = |reason: String| Decision::Refuse { reason };
     match (with_state.as_slice(), named) {
         ([], None) if preference.late => refuse(format!(
@@ -88,20 +90,14 @@ pub(crate) fn decide(disks: &[Disk], preference: DiskPreference<'_>) -> Decision
         )),
         ([], None) => make_on_only_disk(disks),
         ([], Some(named)) => make_on_named_disk(disks, named),
-        ([one], None) => use_partition(*one),
-        (many, Some(named)) => match many.iter().find(|(disk, _, _)| disk.path == named) {
-            Some(one) => use_partition(*one),
-            None => refuse(format!(
-                "the config names {named}, but STATE is on {}",
-                paths(many.iter().map(|one| one.0))
-            )),
+        ([only], None) => use_partition(only),
+        (several, Some(named)) => match several.iter().find(|state| state.disk.path == named) {
+            Some(state) => use_partition(state),
+            None => refuse(format!("the config names {named}, but STATE is on {state_paths}")),
         },
-        (many, None) => {
-            let with_state = paths(many.iter().map(|one| one.0));
-            refuse(format!(
-                "STATE is on more than one disk ({with_state}): name one as machine.state.disk"
-            ))
-        }
+        (_, None) => refuse(format!(
+            "STATE is on more than one disk ({state_paths}): name one as machine.state.disk"
+        )),
     }
 }
 
@@ -110,15 +106,23 @@ pub(crate) fn has_state(disks: &[Disk]) -> bool {
     disks.iter().any(|disk| state_partition(disk).is_some())
 }
 
+/// A STATE partition and the disk that it is on.
+struct ExistingState<'a> {
+    disk: &'a Disk,
+    table: &'a Table,
+    number: u32,
+}
+
 /// The disk's STATE partition, if it has one.
-fn state_partition(disk: &Disk) -> Option<(&Disk, &Table, u32)> {
+fn state_partition(disk: &Disk) -> Option<ExistingState<'_>> {
     let Contents::Partitioned(table, _) = &disk.contents else { return None };
     let partition = table.partitions.iter().find(|partition| partition.kind == STATE_TYPE)?;
-    Some((disk, table, partition.number))
+    Some(ExistingState { disk, table, number: partition.number })
 }
 
 /// Uses an existing STATE partition, growing it to the end of the disk if it is the last partition.
-fn use_partition((disk, table, number): (&Disk, &Table, u32)) -> Decision {
+fn use_partition(state: &ExistingState<'_>) -> Decision {
+    let ExistingState { disk, table, number } = *state;
     let last_of_all = table.partitions.iter().map(|partition| partition.last).max().unwrap_or(0);
     let end = table
         .partitions

@@ -1,4 +1,5 @@
-//! STATE partition setup: writes the partition table, and creates, mounts and grows the machine's persistent file system.
+//! STATE partition setup: writes the partition table, and creates, mounts and grows the machine's persistent file
+//! system.
 
 use std::fs;
 use std::io;
@@ -20,9 +21,9 @@ pub(crate) const MOUNT_POINT: &str = "/var";
 /// ext4 mount options for errors and a full disk.
 ///
 /// - `errors=remount-ro`: the node reports a damaged file system instead of damaging it further.
-/// - `resuid`: by default the reserved blocks are available to root, and so to every container. An unused UID restricts them to processes
-///   with CAP_SYS_RESOURCE, which are the node's own. Even if volumes fill the disk, the log and records can be written and a pod can be
-///   deleted.
+/// - `resuid`: by default the reserved blocks are available to root, and so to every container. An unused UID restricts
+///   them to processes with CAP_SYS_RESOURCE, which are the node's own. Even if volumes fill the disk, the log and
+///   records can be written and a pod can be deleted.
 const OPTIONS: &std::ffi::CStr = c"errors=remount-ro,resuid=4294967294";
 /// The name of a native machine's STATE in its status. It has no device node.
 const PROVIDED_DEVICE: &str = "disk.raw";
@@ -81,14 +82,31 @@ pub(crate) enum StateError {
     Encryption(#[from] VaultError),
 }
 
+/// Error accepting an unlock secret.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum UnlockError {
+    #[error("STATE is not locked")]
+    NotLocked,
+    #[error("this is not the recovery key that STATE was made for")]
+    WrongKey,
+}
+
+/// The device paths of the selected STATE partition and its disk.
+#[derive(Clone, Debug)]
+struct Location {
+    disk: String,
+    partition: PathBuf,
+}
+
 /// Setup state of the STATE partition.
 #[derive(Debug, Default)]
 pub(crate) struct StatePartition {
     status: StateStatus,
-    /// The drives present at the first and at the latest scan.
-    drives: Option<(Vec<String>, Vec<String>)>,
-    /// Paths of the disk and partition, once known.
-    location: Option<(String, PathBuf)>,
+    /// The drives present at the first scan.
+    first_drives: Option<Vec<String>>,
+    /// The drives present at the latest scan.
+    latest_drives: Option<Vec<String>>,
+    location: Option<Location>,
     /// Unlock secret supplied by the administrator.
     secret: Option<Secret>,
     awaits_install: bool,
@@ -109,12 +127,13 @@ impl StatePartition {
             self.status = provided();
             return;
         }
-        let now = drives();
-        let first = self.drives.take().map_or_else(|| now.clone(), |(first, _)| first);
-        let preference = DiskPreference { named, late: first != now };
-        self.drives = Some((first, now));
+        let drives = list_drives();
+        let first_drives = self.first_drives.get_or_insert_with(|| drives.clone());
+        let preference = DiskPreference { named, late: *first_drives != drives };
+        self.latest_drives = Some(drives);
         let disks = scan::disks();
-        self.awaits_install = machine.is_some_and(|it| it.install.is_some()) && !has_state(&disks);
+        self.awaits_install =
+            machine.is_some_and(|machine| machine.install.is_some()) && !has_state(&disks);
         let mounted = match decide(&disks, preference) {
             _ if self.awaits_install => Ok(refused("Podium is on no disk yet")),
             Decision::Refuse { reason } => Ok(StateStatus::Refused { reason }),
@@ -150,18 +169,19 @@ impl StatePartition {
     /// Returns true if STATE is unavailable and the drives have changed since. A new drive may hold STATE or a config.
     pub(crate) fn should_retry(&self) -> bool {
         matches!(self.status, StateStatus::Refused { .. })
-            && self.drives.as_ref().is_none_or(|(_, last)| *last != drives())
+            && self.latest_drives.as_ref().is_none_or(|latest| *latest != list_drives())
     }
 
     /// Verifies and stores the unlock secret for the next [`StatePartition::mount`].
-    pub(crate) fn unlock(&mut self, secret: [u8; 32]) -> Result<(), String> {
-        let (StateStatus::Locked { .. }, Some((_, device))) = (&self.status, &self.location) else {
-            return Err("STATE is not locked".to_owned());
+    pub(crate) fn unlock(&mut self, secret: [u8; 32]) -> Result<(), UnlockError> {
+        let (StateStatus::Locked { .. }, Some(location)) = (&self.status, &self.location) else {
+            return Err(UnlockError::NotLocked);
         };
         let secret = Secret(secret);
-        if !EncryptionHeader::read(device).ok().flatten().is_some_and(|head| head.verifies(&secret))
-        {
-            return Err("this is not the recovery key that STATE was made for".to_owned());
+        // An unreadable header verifies no secret.
+        let header = EncryptionHeader::read(&location.partition).ok().flatten();
+        if !header.is_some_and(|header| header.verifies(&secret)) {
+            return Err(UnlockError::WrongKey);
         }
         self.secret = Some(secret);
         Ok(())
@@ -172,7 +192,7 @@ impl StatePartition {
         if native::is_native() {
             return vec![PROVIDED_DEVICE.into()];
         }
-        let Some((disk, partition)) = self.location.clone() else { return Vec::new() };
+        let Some(Location { disk, partition }) = self.location.clone() else { return Vec::new() };
         match wipe {
             WipeScope::State => vec![partition],
             // Also wipe the first partition, because the next installation starts at the same offset.
@@ -189,10 +209,10 @@ impl StatePartition {
         modules: &mut ModuleLoader,
     ) -> Result<StateStatus, StateError> {
         let device = scan::partition_device(&disk, number);
-        self.location = Some((disk, device.clone()));
+        self.location = Some(Location { disk, partition: device.clone() });
         let unreadable = |source| StateError::Probe { device: device.clone(), source };
-        if let Some(head) = EncryptionHeader::read(&device).map_err(unreadable)? {
-            return self.open_encrypted(&device, head, modules);
+        if let Some(header) = EncryptionHeader::read(&device).map_err(unreadable)? {
+            return self.open_encrypted(&device, header, modules);
         }
         match (ext4::probe(&device).map_err(unreadable)?, machine) {
             (PartitionContents::Ext4, _) => mount(&device, &device, false),
@@ -204,12 +224,12 @@ impl StatePartition {
                 mount(&device, &device, true)
             }
             (PartitionContents::Empty, Some(Machine { encryption: Some(encryption), .. })) => {
-                let (head, secret) = EncryptionHeader::new(encryption, modules)?;
-                let inside = encryption::open(&device, &secret, modules)?;
-                make_file_system(&inside)?;
+                let (header, secret) = EncryptionHeader::new(encryption, modules)?;
+                let decrypted = encryption::open(&device, &secret, modules)?;
+                make_file_system(&decrypted)?;
                 // Write the header last. Until then the partition counts as empty and is recreated after a power loss.
-                head.write(&device)?;
-                mount(&device, &inside, true)
+                header.write(&device)?;
+                mount(&device, &decrypted, true)
             }
         }
     }
@@ -217,12 +237,12 @@ impl StatePartition {
     fn open_encrypted(
         &mut self,
         device: &Path,
-        mut head: EncryptionHeader,
+        mut header: EncryptionHeader,
         modules: &mut ModuleLoader,
     ) -> Result<StateStatus, StateError> {
         let secret = match self.secret.take() {
             Some(secret) => {
-                if let Err(error) = head.reseal(&secret) {
+                if let Err(error) = header.reseal(&secret) {
                     warn(&format!(
                         "cannot reseal the STATE key, so the next boot will also need the recovery key: {}",
                         chain(&error)
@@ -230,16 +250,18 @@ impl StatePartition {
                 }
                 secret
             }
-            None => match head.unseal() {
+            None => match header.unseal() {
                 Ok(secret) => secret,
                 Err(error) => {
-                    let (reason, challenge) = (chain(&error), head.challenge);
-                    return Ok(StateStatus::Locked { reason, challenge });
+                    return Ok(StateStatus::Locked {
+                        reason: chain(&error),
+                        challenge: header.challenge,
+                    });
                 }
             },
         };
         // The secret has verified this header, so it may replace a copy that is damaged, old or missing.
-        if let Err(error) = head.write(device) {
+        if let Err(error) = header.write(device) {
             warn(&chain(&error));
         }
         mount(device, &encryption::open(device, &secret, modules)?, false)
@@ -252,7 +274,7 @@ fn refused(reason: &str) -> StateStatus {
     StateStatus::Refused { reason: reason.to_owned() }
 }
 
-fn drives() -> Vec<String> {
+fn list_drives() -> Vec<String> {
     hardware::drives().into_iter().map(|drive| drive.path).collect()
 }
 
@@ -261,17 +283,17 @@ fn make_file_system(device: &Path) -> Result<(), StateError> {
         .map_err(|source| StateError::Make { device: device.to_owned(), source })
 }
 
-/// Mounts STATE. `inside` is the partition itself or its dm-crypt device.
-fn mount(partition: &Path, inside: &Path, made: bool) -> Result<StateStatus, StateError> {
+/// Mounts STATE. `device` is the partition itself or its dm-crypt device.
+fn mount(partition: &Path, device: &Path, made: bool) -> Result<StateStatus, StateError> {
     let folder = Path::new(MOUNT_POINT);
-    ext4::mount(inside, folder, OPTIONS, made)
+    ext4::mount(device, folder, OPTIONS, made)
         .map_err(|source| StateError::Mount { device: partition.to_owned(), source })?;
     create_directories();
     Ok(StateStatus::Mounted {
         device: partition.display().to_string(),
         size_bytes: scan::bytes_of(partition),
         made,
-        encrypted: inside != partition,
+        encrypted: device != partition,
     })
 }
 
@@ -279,8 +301,8 @@ fn mount(partition: &Path, inside: &Path, made: bool) -> Result<StateStatus, Sta
 fn provided() -> StateStatus {
     let made = !Path::new(MOUNT_POINT).join("lib").exists();
     create_directories();
-    let size_bytes =
-        rustix::fs::statvfs(MOUNT_POINT).map_or(0, |it| it.f_blocks.saturating_mul(it.f_frsize));
+    let size_bytes = rustix::fs::statvfs(MOUNT_POINT)
+        .map_or(0, |statistics| statistics.f_blocks.saturating_mul(statistics.f_frsize));
     StateStatus::Mounted { device: PROVIDED_DEVICE.to_owned(), size_bytes, made, encrypted: false }
 }
 
@@ -317,8 +339,8 @@ fn rewrite_table(
     last: Option<u64>,
 ) -> Result<(), StateError> {
     let Some(disk) = disks.iter().find(|disk| disk.path == path) else { return Ok(()) };
-    let Contents::Partitioned(known, _) = &disk.contents else { return Ok(()) };
-    let mut new = known.clone();
+    let Contents::Partitioned(table, _) = &disk.contents else { return Ok(()) };
+    let mut new = table.clone();
     for partition in &mut new.partitions {
         if partition.number == number {
             partition.last = last.unwrap_or(partition.last);

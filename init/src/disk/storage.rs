@@ -1,5 +1,5 @@
-//! Data disks (`machine.disks`). Each has one partition with the configured name and is mounted under `/var/mnt`. Only blank disks are
-//! formatted, unless the config asks for a wipe.
+//! Data disks (`machine.disks`). Each has one partition with the configured name and is mounted under `/var/mnt`. Only
+//! blank disks are formatted, unless the config asks for a wipe.
 
 use std::fs;
 use std::io;
@@ -9,36 +9,62 @@ use std::path::{Path, PathBuf};
 use podium_init::config::Storage;
 use podium_init::hardware::Drive;
 
-use super::ext4::{self, PartitionContents};
+use super::ext4::{self, PartitionContents, TemplateError};
 use super::gpt::{STATE_TYPE, STORAGE_TYPE};
 use super::selection::{Contents, Disk, STATE_BYTES_MIN};
 use super::{partition_table, scan};
-use crate::console::chain;
 use crate::hardware_wait;
 
 const FOLDER: &str = Storage::FOLDER;
-/// Holds a marker file for each disk name ever used, so that a blank disk is not formatted in place of one that is slow to appear.
+/// Holds a marker file for each disk name ever used, so that a blank disk is not formatted in place of one that is slow
+/// to appear.
 const KNOWN: &str = "/var/lib/podium/machine/disks";
 
-/// Mounts a data disk, formatting it first if needed. Idempotent. The mount point exists only while the disk is mounted, so that a hostPath
-/// volume of type `Directory` cannot fill STATE instead.
-pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
+/// Error setting up a data disk.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum StorageError {
+    #[error("both {} and {} have this name", .0.display(), .1.display())]
+    DuplicateName(PathBuf, PathBuf),
+    #[error("the disk that had this name is missing; a replacement disk needs a new name")]
+    Missing,
+    /// `hint` is empty, or says what would make a matching disk usable.
+    #[error(
+        "no disk has this name, and the selector matches no blank disk larger than 1 GiB{hint}"
+    )]
+    NoBlankDisk { hint: String },
+    #[error("{drive} is not supported")]
+    Unsupported { drive: Drive, source: scan::SectorSizeError },
+    #[error("writing to {disk}")]
+    Partition { disk: String, source: io::Error },
+    #[error(transparent)]
+    Probe(io::Error),
+    #[error("{} does not contain an ext4 file system", .0.display())]
+    Foreign(PathBuf),
+    #[error("{} {}", .0.display(), ext4::ZEROED)]
+    Zeroed(PathBuf),
+    #[error(transparent)]
+    Format(#[from] TemplateError),
+    #[error("mounting {}: {cause}", .device.display())]
+    Mount { device: PathBuf, cause: io::Error },
+}
+
+/// Mounts a data disk, formatting it first if needed. Idempotent. The mount point exists only while the disk is
+/// mounted, so that a hostPath volume of type `Directory` cannot fill STATE instead.
+pub(crate) fn mount(storage: &Storage) -> Result<(), StorageError> {
     let _wait = hardware_wait::begin(hardware_wait::DEVICE_TIMEOUT);
     let folder = Path::new(FOLDER).join(&storage.name);
-    let device_of = |path: &Path| fs::metadata(path).map(|it| it.dev()).ok();
-    if device_of(&folder).is_some_and(|own| Some(own) != device_of(Path::new(FOLDER))) {
+    let device_of = |path: &Path| fs::metadata(path).map(|metadata| metadata.dev()).ok();
+    if device_of(&folder).is_some_and(|device| Some(device) != device_of(Path::new(FOLDER))) {
         return Ok(());
     }
     let _ = fs::remove_dir(&folder);
     let device = find_or_make(storage)?;
-    let made = match ext4::probe(&device).map_err(|error| error.to_string())? {
+    let made = match ext4::probe(&device).map_err(StorageError::Probe)? {
         PartitionContents::Ext4 => false,
-        PartitionContents::Foreign => {
-            return Err(format!("{} does not contain an ext4 file system", device.display()));
-        }
-        PartitionContents::Zeroed => return Err(format!("{} {}", device.display(), ext4::ZEROED)),
+        PartitionContents::Foreign => return Err(StorageError::Foreign(device)),
+        PartitionContents::Zeroed => return Err(StorageError::Zeroed(device)),
         PartitionContents::Empty => {
-            ext4::make(Path::new(ext4::TEMPLATE), &device).map_err(|error| chain(&error))?;
+            ext4::make(Path::new(ext4::TEMPLATE), &device)?;
             true
         }
     };
@@ -46,37 +72,36 @@ pub(crate) fn mount(storage: &Storage) -> Result<(), String> {
         .and_then(|()| fs::File::create(Path::new(KNOWN).join(&storage.name))?.sync_all())
         .and_then(|()| fs::create_dir_all(&folder))
         .and_then(|()| ext4::mount(&device, &folder, c"errors=remount-ro", made))
-        .map_err(|error| {
+        .map_err(|cause| {
             let _ = fs::remove_dir(&folder);
-            format!("mounting {}: {error}", device.display())
+            StorageError::Mount { device, cause }
         })
 }
 
-fn find_or_make(storage: &Storage) -> Result<PathBuf, String> {
+fn find_or_make(storage: &Storage) -> Result<PathBuf, StorageError> {
     let drives = scan::drives();
-    let mut named = drives.iter().filter_map(|(_, disk)| partition(disk, &storage.name));
+    let mut named = drives.iter().filter_map(|(_, disk)| find_partition(disk, &storage.name));
     match (named.next(), named.next()) {
-        (Some(one), Some(other)) => {
-            return Err(format!("both {} and {} have this name", one.display(), other.display()));
-        }
+        (Some(first), Some(second)) => return Err(StorageError::DuplicateName(first, second)),
         (Some(device), None) => return Ok(device),
         (None, _) if Path::new(KNOWN).join(&storage.name).exists() => {
-            return Err(
-                "the disk that had this name is missing; a replacement disk needs a new name"
-                    .to_owned(),
-            );
+            return Err(StorageError::Missing);
         }
         (None, _) => {}
     }
     let (drive, disk) = choose(&drives, storage)?;
-    scan::sector_size(drive).map_err(|reason| format!("{drive} is not supported: {reason}"))?;
+    scan::sector_size(drive)
+        .map_err(|source| StorageError::Unsupported { drive: drive.clone(), source })?;
     make_partition(disk, &storage.name)
-        .map_err(|error| format!("writing to {}: {error}", disk.path))?;
+        .map_err(|source| StorageError::Partition { disk: disk.path.clone(), source })?;
     Ok(scan::partition_device(&disk.path, 1))
 }
 
 /// Selects the first matching blank disk. Another disk is selected only if wiping is enabled and it is the only match.
-fn choose<'a>(drives: &'a [(Drive, Disk)], storage: &Storage) -> Result<&'a (Drive, Disk), String> {
+fn choose<'a>(
+    drives: &'a [(Drive, Disk)],
+    storage: &Storage,
+) -> Result<&'a (Drive, Disk), StorageError> {
     let is_match = |(drive, disk): &&(Drive, Disk)| {
         disk.bytes > STATE_BYTES_MIN * 2 && storage.disk.selects(drive) && !is_podiums(disk)
     };
@@ -84,7 +109,7 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], storage: &Storage) -> Result<&'a (Dri
     if let Some(blank) = matching.iter().find(|(_, disk)| disk.contents == Contents::Blank) {
         return Ok(blank);
     }
-    let reason = match matching.as_slice() {
+    let hint = match matching.as_slice() {
         [only] if storage.wipe => return Ok(only),
         [] => String::new(),
         [(drive, disk)] => {
@@ -94,13 +119,11 @@ fn choose<'a>(drives: &'a [(Drive, Disk)], storage: &Storage) -> Result<&'a (Dri
             )
         }
         several => {
-            let all: Vec<String> = several.iter().map(|(drive, _)| drive.to_string()).collect();
-            format!(": `wipe` needs a selector that matches only one of {}", all.join(", "))
+            let names: Vec<String> = several.iter().map(|(drive, _)| drive.to_string()).collect();
+            format!(": `wipe` needs a selector that matches only one of {}", names.join(", "))
         }
     };
-    Err(format!(
-        "no disk has this name, and the selector matches no blank disk larger than 1 GiB{reason}"
-    ))
+    Err(StorageError::NoBlankDisk { hint })
 }
 
 fn is_podiums(disk: &Disk) -> bool {
@@ -110,7 +133,8 @@ fn is_podiums(disk: &Disk) -> bool {
 
 fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
     let path = Path::new(&disk.path);
-    // An exclusive open fails with EBUSY if the disk or one of its partitions is mounted, or belongs to RAID or the device mapper.
+    // An exclusive open fails with EBUSY if the disk or one of its partitions is mounted, or belongs to RAID or the
+    // device mapper.
     let exclusive = rustix::fs::OFlags::EXCL.bits().cast_signed();
     drop(fs::File::options().read(true).custom_flags(exclusive).open(path)?);
     let new = partition_table::new(disk.sector_size, disk.bytes, &[(STORAGE_TYPE, name, None)]);
@@ -122,13 +146,14 @@ fn make_partition(disk: &Disk, name: &str) -> io::Result<()> {
     partition_table::write(&disk.path, &new, disk.bytes)
 }
 
-fn partition(disk: &Disk, name: &str) -> Option<PathBuf> {
+/// Returns the device of the disk's data partition with this name.
+fn find_partition(disk: &Disk, name: &str) -> Option<PathBuf> {
     let Contents::Partitioned(table, _) = &disk.contents else { return None };
-    let ours = table.partitions.iter().find(|partition| {
-        let called = String::from_utf16_lossy(&partition.name);
-        partition.kind == STORAGE_TYPE && called.trim_end_matches('\0') == name
+    let partition = table.partitions.iter().find(|partition| {
+        let partition_name = String::from_utf16_lossy(&partition.name);
+        partition.kind == STORAGE_TYPE && partition_name.trim_end_matches('\0') == name
     })?;
-    Some(scan::partition_device(&disk.path, ours.number))
+    Some(scan::partition_device(&disk.path, partition.number))
 }
 
 #[cfg(test)]
@@ -160,7 +185,9 @@ mod tests {
         let chosen = |path: &str, wipe| {
             let disk = DriveMatch { path: Some(path.to_owned()), ..DriveMatch::default() };
             let storage = Storage { name: "data".into(), disk, volumes: false, wipe };
-            choose(&drives, &storage).map(|(_, disk)| disk.path.as_str())
+            choose(&drives, &storage)
+                .map(|(_, disk)| disk.path.as_str())
+                .map_err(|error| error.to_string())
         };
         assert_eq!(chosen("*", true), Ok("blank"));
         assert_eq!(chosen("*random", true), Ok("used-random"));

@@ -12,7 +12,7 @@ use crate::guest_agent;
 use crate::init::Init;
 
 pub(super) fn handle_uevents(init: &mut Init) {
-    let mut disks = false;
+    let mut has_new_disk = false;
     let mut has_block_events = false;
     while let Some(event) = init.devices.uevents.as_ref().and_then(Uevents::receive) {
         if event.subsystem == "input" {
@@ -25,7 +25,7 @@ pub(super) fn handle_uevents(init: &mut Init) {
         if !event.added {
             continue;
         }
-        disks |= event.subsystem == "block";
+        has_new_disk |= event.subsystem == "block";
         let modules = &mut init.modules.loader;
         for failed in event.modalias.iter().flat_map(|modalias| modules.load_for_modalias(modalias))
         {
@@ -36,9 +36,9 @@ pub(super) fn handle_uevents(init: &mut Init) {
         crate::devices::block::refresh();
     }
     // A late disk may hold STATE. Disks found during boot are reported again here, with no effect.
-    if disks && init.shutdown.is_none() && init.state.should_retry() {
+    if has_new_disk && init.shutdown.is_none() && init.state.should_retry() {
         Boot::new(LATE_PHASES).advance(init);
-    } else if disks && init.shutdown.is_none() && init.state.is_mounted() {
+    } else if has_new_disk && init.shutdown.is_none() && init.state.is_mounted() {
         // The new disk may be in `machine.disks`. Ignore errors, since missing disks were reported at boot.
         let disks = init.config.get().into_iter().flat_map(|config| &config.machine.disks);
         disks.for_each(|disk| drop(storage::mount(disk)));

@@ -27,13 +27,15 @@ pub(super) fn handle_reports(init: &mut Init) {
 fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>) {
     if status.address() != init.network.status.address() {
         match status.address() {
-            Some(address) => info(&format!("address {address} on {}", links(&status))),
+            Some(address) => {
+                info(&format!("address {address} on {}", format_addressed_links(&status)));
+            }
             None => warn("the machine has no address any more"),
         }
     }
     write_resolv_conf(&status);
-    let named = init.config.get().is_some_and(|config| config.machine.hostname.is_some());
-    if let Some(name) = hostname.filter(|name| !named && *name != init.settings.hostname) {
+    let is_configured = init.config.get().is_some_and(|config| config.machine.hostname.is_some());
+    if let Some(name) = hostname.filter(|name| !is_configured && *name != init.settings.hostname) {
         let _ = init.settings.set_hostname(&name);
     }
     init.network.status = status.clone();
@@ -43,7 +45,8 @@ fn take_status(init: &mut Init, status: NetworkStatus, hostname: Option<String>)
 
 fn correct_clock(init: &mut Init, server: Option<IpAddr>, offset_milliseconds: i64) {
     let source = server.map_or("the hypervisor".to_owned(), |server| server.to_string());
-    let (built, was_synchronized) = (init.release.built, init.settings.was_synchronized);
+    let built = init.release.built;
+    let was_synchronized = init.settings.was_synchronized;
     let Some(status) = clock::correct(server, offset_milliseconds, built, was_synchronized) else {
         warn(&format!(
             "ignoring the time from {source}: its offset of {offset_milliseconds} ms cannot be applied"
@@ -51,11 +54,11 @@ fn correct_clock(init: &mut Init, server: Option<IpAddr>, offset_milliseconds: i
         return;
     };
     init.settings.was_synchronized = true;
-    info(&match status.stepped_milliseconds {
+    match status.stepped_milliseconds {
         0 if was_synchronized => return,
-        0 => format!("the clock is right, by the time from {source}"),
-        off => format!("clock set from {source}, it was off by {off} ms"),
-    });
+        0 => info(&format!("the clock is right, by the time from {source}")),
+        step => info(&format!("clock set from {source}, it was off by {step} ms")),
+    }
     if status.stepped_milliseconds != 0 {
         init.settings.clock_set_at = clock::monotonic();
     }
@@ -63,7 +66,7 @@ fn correct_clock(init: &mut Init, server: Option<IpAddr>, offset_milliseconds: i
     init.broadcast(&Event::ClockSet(status));
 }
 
-fn links(status: &NetworkStatus) -> String {
+fn format_addressed_links(status: &NetworkStatus) -> String {
     let names: Vec<&str> = status
         .links
         .iter()
@@ -73,7 +76,8 @@ fn links(status: &NetworkStatus) -> String {
     names.join(", ")
 }
 
-/// Writes the file that `/etc/resolv.conf` links to, for processes that resolve DNS names themselves. Resolvers read at most three servers.
+/// Writes the file that `/etc/resolv.conf` links to, for processes that resolve DNS names themselves. Resolvers read at
+/// most three servers.
 fn write_resolv_conf(status: &NetworkStatus) {
     let mut text = String::new();
     for server in status.nameservers.iter().take(3) {

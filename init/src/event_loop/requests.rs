@@ -3,6 +3,7 @@
 use podium_init::protocol::{Event, Reply, Request};
 
 use crate::configure;
+use crate::console::chain;
 use crate::init::Init;
 
 pub(super) fn serve(init: &mut Init, token: u64) {
@@ -34,17 +35,23 @@ fn handle_request(init: &mut Init, request: Request) -> Reply {
             Reply::Accepted
         }
         Request::Subscribe => Reply::Accepted,
-        Request::BootSlot { version, grace } => accepted(init.boot_slot(version, grace)),
+        Request::BootSlot { version, grace } => acknowledge(init.boot_slot(version, grace)),
         Request::GetConfigText => Reply::Text(init.config.text().unwrap_or_default().to_owned()),
         Request::Configure { text, limit, dry_run } => configure::apply(init, text, limit, dry_run)
-            .map_or_else(|reason| Reply::Refused { reason }, Reply::Plan),
-        Request::KeepConfig { digest } => accepted(configure::confirm(init, &digest)),
-        Request::Unlock { secret, dry_run } => accepted(configure::unlock(init, secret, dry_run)),
-        Request::Reset(wipe) => accepted(init.reset(wipe)),
-        Request::LoadModule(name) => accepted(init.modules.load(&name)),
+            .map_or_else(|error| refuse(&error), Reply::Plan),
+        Request::KeepConfig { digest } => acknowledge(configure::confirm(init, &digest)),
+        Request::Unlock { secret, dry_run } => {
+            acknowledge(configure::unlock(init, secret, dry_run))
+        }
+        Request::Reset(wipe) => acknowledge(init.reset(wipe)),
+        Request::LoadModule(name) => acknowledge(init.modules.load(&name)),
     }
 }
 
-fn accepted(done: Result<(), String>) -> Reply {
-    done.map_or_else(|reason| Reply::Refused { reason }, |()| Reply::Accepted)
+fn acknowledge(result: Result<(), impl std::error::Error>) -> Reply {
+    result.map_or_else(|error| refuse(&error), |()| Reply::Accepted)
+}
+
+fn refuse(error: &dyn std::error::Error) -> Reply {
+    Reply::Refused { reason: chain(error) }
 }

@@ -61,15 +61,15 @@ fn reap(init: &mut Init) {
     }
 }
 
-fn exited(init: &mut Init, pid: Pid, code: Option<i32>, how: String) {
+fn exited(init: &mut Init, pid: Pid, code: Option<i32>, description: String) {
     let Ok(pid) = u32::try_from(pid.as_raw()) else { return };
     if init.node.pid() == Some(pid) {
         if init.shutdown.is_none() && !init.node.is_replaced() {
             // The node exits with code 0 to request a restart, for example after its role changes.
             let log = if code == Some(0) { info } else { warn };
-            log(&format!("the node ended ({how}); it will be started again"));
+            log(&format!("the node ended ({description}); it will be started again"));
         }
-        init.node.exited(pid, how);
+        init.node.exited(pid, description);
         init.step_assessment(boot_assessment::Event::NodeExited);
         init.step_shutdown(shutdown::Event::NodeGone);
     } else if init.network.pid() == Some(pid) {

@@ -25,8 +25,8 @@ const OPERATIONAL_ERROR: i32 = 8;
 const USAGE_ERROR: i32 = 16;
 /// An e2fsck.conf(5) that accepts a missing `lost+found`, which volumes lack on purpose.
 const WITHOUT_LOST_AND_FOUND: &str = "[problems]\n0x030003 = {\nno_ok = true\n}\n";
-/// An e2fsck.conf(5) with which `-p` stops instead of clearing a journal: for a bad journal inode or superblock, and for either mismatch
-/// between the journal and the file system's features.
+/// An e2fsck.conf(5) with which `-p` stops instead of clearing a journal: for a bad journal inode or superblock, and
+/// for either mismatch between the journal and the file system's features.
 const KEEP_JOURNAL: &str = "[problems]\n0x00000f = {\npreen_ok = false\n}\n0x000015 = {\npreen_ok = false\n}\n\
 0x000016 = {\npreen_ok = false\n}\n0x000017 = {\npreen_ok = false\n}\n";
 /// The offset of `s_magic` in the superblock. `s_state` follows it.
@@ -53,14 +53,16 @@ pub enum CheckError {
     Journal,
 }
 
-/// Whether a mount may have failed because of damage, which the kernel does not record. An invalid mount option also gives `EINVAL`.
+/// Whether a mount may have failed because of damage, which the kernel does not record. An invalid mount option also
+/// gives `EINVAL`.
 #[must_use]
 pub fn is_damage(error: &io::Error) -> bool {
     let codes = [EUCLEAN, Errno::BADMSG.raw_os_error(), Errno::INVAL.raw_os_error()];
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// Whether the device has the backup superblock of a file system that has been mounted, as opposed to that of a template.
+/// Whether the device has the backup superblock of a file system that has been mounted, as opposed to that of a
+/// template.
 pub fn has_backup_superblock(device: &Path) -> io::Result<bool> {
     let mut fields = [0; 14];
     let offset = BACKUP_SUPERBLOCK * BLOCK_BYTES + MOUNT_TIME_AT;
@@ -75,8 +77,8 @@ pub fn has_errors(device: &Path) -> io::Result<bool> {
     Ok(matches!(fields, [0x53, 0xEF, state, _] if state & ERROR_STATE != 0))
 }
 
-/// Fails if a refused mount points to damage in a journal that needs recovery. Even `e2fsck -p` drops damaged transactions. `EUCLEAN` comes from
-/// the group descriptors or an inode instead.
+/// Fails if a refused mount points to damage in a journal that needs recovery. Even `e2fsck -p` drops damaged
+/// transactions. `EUCLEAN` comes from the group descriptors or an inode instead.
 pub fn check_journal(device: &Path, refusal: &io::Error) -> Result<(), CheckError> {
     if read_journal_state(device)? == JournalState::NeedsRecovery
         && refusal.raw_os_error() != Some(EUCLEAN)
@@ -106,8 +108,8 @@ fn read_journal_state(device: &Path) -> io::Result<JournalState> {
     })
 }
 
-/// Repairs an unmounted file system. The new file `undo` receives the blocks that are overwritten, in the format of e2undo(8). It is
-/// removed if nothing was overwritten.
+/// Repairs an unmounted file system. The new file `undo` receives the blocks that are overwritten, in the format of
+/// e2undo(8). It is removed if nothing was overwritten.
 pub fn repair(device: &Path, repair: Repair, undo: &Path) -> Result<(), CheckError> {
     let mode = if repair == Repair::All { "-y" } else { "-p" };
     let config = if read_journal_state(device)? == JournalState::Empty { "" } else { KEEP_JOURNAL };
@@ -118,7 +120,8 @@ pub fn repair(device: &Path, repair: Repair, undo: &Path) -> Result<(), CheckErr
         let superblock = BACKUP_SUPERBLOCK.to_string();
         let block_bytes = BLOCK_BYTES.to_string();
         status = run(&[mode, "-b", &superblock, "-B", &block_bytes])?;
-        // The kernel's backups say that the journal needs recovery. e2fsck recovers it, writes the first superblock, and then gives up.
+        // The kernel's backups say that the journal needs recovery. e2fsck recovers it, writes the first superblock,
+        // and then gives up.
         if status.code() == Some(OPERATIONAL_ERROR | UNCORRECTED) {
             status = run(&[mode])?;
         }

@@ -1,4 +1,5 @@
-//! ioctls for a mounted ext4 file system: resize, set UUID, freeze and thaw. Each takes an open directory on the file system.
+//! ioctls for a mounted ext4 file system: resize, set UUID, freeze and thaw. Each takes an open directory on the file
+//! system.
 //!
 //! Unsafe code is needed because the kernel reads buffers whose layout is defined only in its headers.
 #![allow(unsafe_code)]

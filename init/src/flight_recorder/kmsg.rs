@@ -1,7 +1,8 @@
 //! Reader and writer for the kernel log (dmesg), which merges kernel and process messages in order.
 //!
-//! Each write to `/dev/kmsg` adds a record, and each read returns the next one (the kernel's `Documentation/ABI/testing/dev-kmsg`). The
-//! tail of the log is saved on a kernel panic, so messages written here survive one.
+//! Each write to `/dev/kmsg` adds a record, and each read returns the next one (the kernel's
+//! `Documentation/ABI/testing/dev-kmsg`). The tail of the log is saved on a kernel panic, so messages written here
+//! survive one.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write};
@@ -88,8 +89,8 @@ fn parse(record: &[u8]) -> Option<Line> {
     Some(Line { at: Duration::from_micros(micros), text })
 }
 
-/// Decodes escapes such as `\x0a`, which the kernel uses for all but printable ASCII. Control characters become spaces, to keep the text on
-/// one line.
+/// Decodes escapes such as `\x0a`, which the kernel uses for all but printable ASCII. Control characters become spaces,
+/// to keep the text on one line.
 fn unescape(escaped: &str) -> String {
     let mut bytes = Vec::with_capacity(escaped.len());
     let mut parts = escaped.split("\\x");
@@ -124,7 +125,8 @@ impl KmsgWriter {
         }
         let Some(mut device) = self.device.get() else { return };
         for piece in chunks(text) {
-            // At level 6 (info), the `quiet` kernel parameter keeps the message from appearing on the console a second time.
+            // At level 6 (info), the `quiet` kernel parameter keeps the message from appearing on the console a second
+            // time.
             let _ = device.write_all(format!("<6>{}: {piece}", self.name).as_bytes());
         }
     }

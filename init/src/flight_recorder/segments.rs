@@ -1,4 +1,5 @@
-//! Log rotation for the flight recorder: one file keeps a boot's first lines, and two files alternate for the latest lines.
+//! Log rotation for the flight recorder: one file keeps a boot's first lines, and two files alternate for the latest
+//! lines.
 
 use std::fs;
 use std::path::Path;

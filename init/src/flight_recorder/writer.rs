@@ -20,13 +20,14 @@ pub struct Writer {
 }
 
 impl Writer {
-    /// Starts a boot's log, or resumes it if it is the newest on disk. Deletes the oldest boots so that `kept` remain in total.
+    /// Starts a boot's log, or resumes it if it is the newest on disk. Deletes the oldest boots so that `kept` remain
+    /// in total.
     pub fn begin(root: &Path, about: &BootInfo, kept: usize) -> io::Result<Self> {
-        let known = boots(root);
-        if let Some(newest) = known.first().filter(|newest| newest.about.boot == about.boot) {
+        let recorded = boots(root);
+        if let Some(newest) = recorded.first().filter(|newest| newest.about.boot == about.boot) {
             return Self::open(newest.folder.clone());
         }
-        for old in known.iter().skip(kept.saturating_sub(1)) {
+        for old in recorded.iter().skip(kept.saturating_sub(1)) {
             // If removal fails, the writes below fail too and report the error.
             let _ = fs::remove_dir_all(&old.folder);
         }

@@ -39,17 +39,19 @@ fn serve() -> io::Result<ShutdownKind> {
     setgid(Gid::from_raw(NOBODY))?;
     setuid(Uid::from_raw(NOBODY))?;
     crate::spawn::keep_capabilities(CapabilitySet::empty())?;
-    // While no client is connected on the host, a read returns 0 and poll(2) reports a hangup. Only an edge shows the next connection.
-    let (port, changes) = (io::stdin(), epoll::create(epoll::CreateFlags::CLOEXEC)?);
+    // While no client is connected on the host, a read returns 0 and poll(2) reports a hangup. Only an edge shows the
+    // next connection.
+    let port = io::stdin();
+    let poller = epoll::create(epoll::CreateFlags::CLOEXEC)?;
     let edges = epoll::EventFlags::IN | epoll::EventFlags::ET;
-    epoll::add(&changes, &port, epoll::EventData::new_u64(0), edges)?;
+    epoll::add(&poller, &port, epoll::EventData::new_u64(0), edges)?;
     let mut buffer = [0u8; 4096];
     loop {
         let count = retry_on_intr(|| rustix::io::read(&port, &mut buffer))?;
         if count == 0 {
             session.reset();
             let mut events = Vec::with_capacity(1);
-            retry_on_intr(|| epoll::wait(&changes, spare_capacity(&mut events), None))?;
+            retry_on_intr(|| epoll::wait(&poller, spare_capacity(&mut events), None))?;
             continue;
         }
         let mut output = Vec::new();
@@ -61,24 +63,27 @@ fn serve() -> io::Result<ShutdownKind> {
     }
 }
 
-/// Lists the machine's own interfaces. Hypervisors show these as the VM's addresses, so those of the pod network are left out.
+/// Lists the machine's own interfaces. Hypervisors show these as the VM's addresses, so those of the pod network are
+/// left out.
 fn interfaces() -> io::Result<Value> {
-    let links = Netlink::open().and_then(|mut it| it.links()).map_err(io::Error::other)?;
+    let links =
+        Netlink::open().and_then(|mut netlink| netlink.links()).map_err(io::Error::other)?;
     let addresses: Vec<InterfaceAddress> = getifaddrs()?.collect();
-    let own = links.iter().filter(|it| matches!(it.kind.as_deref(), None | Some("bond" | "vlan")));
+    let machine_links =
+        links.iter().filter(|link| matches!(link.kind.as_deref(), None | Some("bond" | "vlan")));
     let describe = |link: &Link| {
-        let addresses = addresses.iter().filter(|it| it.interface_name == link.name);
+        let addresses = addresses.iter().filter(|entry| entry.interface_name == link.name);
         let mac = link.mac.unwrap_or_default().map(|byte| format!("{byte:02x}")).join(":");
         let addresses: Value = addresses.filter_map(describe_address).collect();
         json!({"name": link.name, "hardware-address": mac, "ip-addresses": addresses})
     };
-    Ok(own.map(describe).collect())
+    Ok(machine_links.map(describe).collect())
 }
 
 fn describe_address(entry: &InterfaceAddress) -> Option<Value> {
     let ip = |address: SockaddrStorage| {
-        let v4 = address.as_sockaddr_in().map(|it| IpAddr::V4(it.ip()));
-        v4.or_else(|| address.as_sockaddr_in6().map(|it| IpAddr::V6(it.ip())))
+        let v4 = address.as_sockaddr_in().map(|socket| IpAddr::V4(socket.ip()));
+        v4.or_else(|| address.as_sockaddr_in6().map(|socket| IpAddr::V6(socket.ip())))
     };
     let (family, prefix) = match ip(entry.netmask?)? {
         IpAddr::V4(mask) => ("ipv4", mask.to_bits().count_ones()),

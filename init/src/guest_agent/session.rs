@@ -15,7 +15,8 @@ const COMMANDS: [&str; 6] = [
     "guest-sync",
     "guest-sync-delimited",
 ];
-/// A byte that is invalid in JSON. It discards a previous client's partial request, and precedes the reply to `guest-sync-delimited`.
+/// A byte that is invalid in JSON. It discards a previous client's partial request, and precedes the reply to
+/// `guest-sync-delimited`.
 const DELIMITER: u8 = 0xff;
 /// The supported requests have less than 200 bytes.
 const REQUEST_BYTES_MAX: usize = 64 << 10;
@@ -26,6 +27,15 @@ pub(super) struct Session {
     interfaces: fn() -> io::Result<Value>,
     /// The start of an incomplete request.
     pending: Vec<u8>,
+}
+
+/// Input that is not a request.
+#[derive(Debug, thiserror::Error)]
+enum RequestError {
+    #[error("JSON parse error: {0}")]
+    Syntax(serde_json::Error),
+    #[error("the request is larger than {REQUEST_BYTES_MAX} bytes")]
+    TooLarge,
 }
 
 enum Outcome {
@@ -56,7 +66,9 @@ impl Session {
             self.pending.extend_from_slice(part);
             while let Some(request) = self.next_request() {
                 let id = request.as_ref().ok().and_then(|request| request.get("id")).cloned();
-                let (key, value) = match request.map_or_else(failure, |it| self.execute(&it)) {
+                let (key, value) = match request
+                    .map_or_else(failure, |request| self.execute(&request))
+                {
                     Outcome::Return(value) => ("return", value),
                     Outcome::Delimited(value) => {
                         output.push(DELIMITER);
@@ -74,22 +86,17 @@ impl Session {
     }
 
     /// Takes the next complete request. After a syntax error, parsing continues on the next line.
-    fn next_request(&mut self) -> Option<Result<Value, String>> {
+    fn next_request(&mut self) -> Option<Result<Value, RequestError>> {
         let mut values = Deserializer::from_slice(&self.pending).into_iter::<Value>();
         let (request, length) = match values.next() {
             Some(Ok(request)) => (Some(Ok(request)), values.byte_offset()),
             Some(Err(error)) if !error.is_eof() => {
                 let lines = self.pending.split_inclusive(|byte| *byte == b'\n').take(error.line());
-                (
-                    Some(Err(format!("JSON parse error: {error}"))),
-                    lines.map(<[u8]>::len).sum::<usize>().max(1),
-                )
+                let skipped_bytes = lines.map(<[u8]>::len).sum::<usize>().max(1);
+                (Some(Err(RequestError::Syntax(error))), skipped_bytes)
             }
             Some(Err(_)) if self.pending.len() <= REQUEST_BYTES_MAX => return None,
-            Some(Err(_)) => {
-                let error = format!("the request is larger than {REQUEST_BYTES_MAX} bytes");
-                (Some(Err(error)), self.pending.len())
-            }
+            Some(Err(_)) => (Some(Err(RequestError::TooLarge)), self.pending.len()),
             None => (None, self.pending.len()),
         };
         self.pending.drain(..length);
@@ -100,10 +107,10 @@ impl Session {
         let Some(command) = request.get("execute").and_then(Value::as_str) else {
             return failure("the request has no string 'execute'");
         };
-        let argument = |name| request.get("arguments").and_then(|it| it.get(name));
+        let argument = |name| request.get("arguments").and_then(|arguments| arguments.get(name));
         match command {
             "guest-sync" | "guest-sync-delimited" => {
-                match argument("id").filter(|it| it.is_i64()) {
+                match argument("id").filter(|id| id.is_i64()) {
                     Some(id) if command == "guest-sync" => Outcome::Return(id.clone()),
                     Some(id) => Outcome::Delimited(id.clone()),
                     None => failure("the argument 'id' must be an integer"),

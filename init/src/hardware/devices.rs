@@ -1,13 +1,13 @@
 //! Inventory of the character devices that `machine.devices` can offer to pods, from sysfs.
 //!
-//! A device node belongs to its nearest ancestor that is a USB device or a PCI function. Block devices are never listed, and the nodes that
-//! give other access to disks or to the machine itself are marked as reserved.
+//! A device node belongs to its nearest ancestor that is a USB device or a PCI function. Block devices are never
+//! listed, and the nodes that give other access to disks or to the machine itself are marked as reserved.
 
 use std::collections::BTreeMap;
 use std::fs;
 use std::path::Path;
 
-use super::{entries, last, matches, text};
+use super::{entries, file_name, matches, text};
 
 /// Globs for the reserved paths. Those of block devices serve to reject a config early.
 const RESERVED_PATHS: &str = "block/* bsg/* btrfs-control dax* disk/* dm-* loop* mapper/* md* megaraid* mmcblk* mpt* mtd* nbd* \
@@ -60,7 +60,8 @@ pub fn list() -> Vec<Device> {
     scan(Path::new("/sys"))
 }
 
-/// Whether a path below `/dev`, a glob or a directory may include a reserved path. Only the part before the first wildcard is compared.
+/// Whether a path below `/dev`, a glob or a directory may include a reserved path. Only the part before the first
+/// wildcard is compared.
 pub fn may_include_reserved(pattern: &str) -> bool {
     let name = pattern.strip_prefix("/dev/").unwrap_or(pattern);
     let (start, prefix) = match name.split_once(['*', '?', '[']) {
@@ -130,7 +131,7 @@ fn read_device(link: &Path) -> Option<Device> {
     let id = id_files.map(|file| text(&owner.join(file)).replace("0x", "")).join(":");
     Some(Device {
         bus: Some(bus),
-        address: last(owner),
+        address: file_name(owner),
         id,
         nodes: vec![node],
         ..Device::default()
@@ -138,13 +139,14 @@ fn read_device(link: &Path) -> Option<Device> {
 }
 
 fn find_bus(directory: &Path) -> Option<Bus> {
-    if matches("????:??:??.?", &last(directory)) {
+    if matches("????:??:??.?", &file_name(directory)) {
         return Some(Bus::Pci);
     }
     directory.join("idVendor").exists().then_some(Bus::Usb)
 }
 
-/// Searches the descriptors of all configurations (USB 2.0, section 9.6.5). Unlike the interfaces in sysfs, they exist before the node does.
+/// Searches the descriptors of all configurations (USB 2.0, section 9.6.5). Unlike the interfaces in sysfs, they exist
+/// before the node does.
 fn has_reserved_interface(mut descriptors: &[u8]) -> bool {
     const INTERFACE: u8 = 4;
     while let Some(length @ 2..) = descriptors.first()

@@ -29,7 +29,8 @@ pub fn create() -> io::Result<()> {
 
 /// Makes `line` the content of the read-only file `/etc/<name>`.
 pub fn publish(name: &str, line: &str) -> io::Result<()> {
-    let (source, target) = (format!("/run/{name}"), format!("/etc/{name}"));
+    let source = format!("/run/{name}");
+    let target = format!("/etc/{name}");
     let is_mounted = Path::new(&source).exists();
     fs::write(&source, format!("{line}\n"))?;
     if !is_mounted {

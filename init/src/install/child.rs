@@ -1,8 +1,8 @@
-//! Installer process (`init install DISK SOURCE`): writes the boot manager, OS image and partition table to a disk. It is a separate
-//! process because reading the media can take minutes, while PID 1 must feed the watchdog.
+//! Installer process (`init install DISK SOURCE`): writes the boot manager, OS image and partition table to a disk. It
+//! is a separate process because reading the media can take minutes, while PID 1 must feed the watchdog.
 //!
-//! The partition table is written last and both ends of the disk are zeroed until then, so a power loss leaves the disk either blank or
-//! bootable.
+//! The partition table is written last and both ends of the disk are zeroed until then, so a power loss leaves the disk
+//! either blank or bootable.
 
 use std::fs::{self, File};
 use std::io::{self, Read as _};
@@ -29,39 +29,40 @@ const CLEARED_BYTES: u64 = 8 << 20;
 /// Entry point of the installer process. Reports errors on standard error.
 pub(crate) fn run() -> ExitCode {
     let arguments: Vec<String> = std::env::args().skip(2).collect();
-    let done = match arguments.as_slice() {
+    let result = match arguments.as_slice() {
         [disk, medium] if medium.starts_with("/dev/") => {
-            esp::with_mounted(Path::new(medium), "iso9660", |it| install(disk, &it.join(IMAGE)))
+            esp::with_mounted(Path::new(medium), "iso9660", |root| install(disk, &root.join(IMAGE)))
         }
         [disk, file] => install(disk, Path::new(file)),
         _ => Err(io::Error::other("usage: init install DISK SOURCE")),
     };
-    done.map_or_else(
-        |error| {
+    match result {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
             podium_init::stderr::write_last_line(&chain(&error));
             ExitCode::FAILURE
-        },
-        |()| ExitCode::SUCCESS,
-    )
+        }
+    }
 }
 
 fn install(path: &str, image: &Path) -> io::Result<()> {
-    let (disk, image) = (Path::new(path), File::open(image)?);
+    let disk = Path::new(path);
+    let image = File::open(image)?;
     let version = version_of(&image)?;
     let drive = Drive { path: path.to_owned(), bytes: scan::bytes_of(disk), ..Drive::default() };
     let sector_size = scan::sector_size(&drive).map_err(io::Error::other)?;
     let template = fs::read(sector_size.esp_template())?;
     let (size, blocks) = ext4::unpack(&template).ok_or(io::ErrorKind::InvalidData)?;
     let esp = (ESP_TYPE, "PODIUM-ESP", Some(u64::from(size) * BLOCK_BYTES));
-    let mut new =
+    let mut table =
         partition_table::new(sector_size, drive.bytes, &[esp, (STATE_TYPE, STATE_NAME, None)]);
-    let start = new.offsets().next().unwrap_or_default();
+    let start = table.offsets().next().unwrap_or_default();
 
     partition_table::blank(disk)?;
-    for offset in new.offsets() {
+    for offset in table.offsets() {
         partition_table::zero(disk, offset, CLEARED_BYTES)?;
     }
-    partition_table::mark_unformatted(disk, new.offsets().last().unwrap_or_default())?;
+    partition_table::mark_unformatted(disk, table.offsets().last().unwrap_or_default())?;
     let file = File::options().write(true).open(disk)?;
     for (number, block) in blocks {
         file.write_all_at(
@@ -76,19 +77,20 @@ fn install(path: &str, image: &Path) -> io::Result<()> {
     });
     staged.map_err(|error| io::Error::other(chain(&error)))?;
     // PID 1 fills this partition when it finds STATE. Until the table is written, the first MiB must stay blank.
-    partition_table::add_bios_partition(&mut new);
-    partition_table::write(path, &new, drive.bytes)
+    partition_table::add_bios_partition(&mut table);
+    partition_table::write(path, &table, drive.bytes)
 }
 
-/// Returns the image's version, which must be the running one: the boot manager and TPM policy come from the running image.
+/// Returns the image's version, which must be the running one: the boot manager and TPM policy come from the running
+/// image.
 fn version_of(image: &File) -> io::Result<OsVersion> {
     let mut head = Vec::new();
     image.take(HEAD_BYTES as u64).read_to_end(&mut head)?;
-    let unfit =
-        |why: String| io::Error::other(format!("the image is not the one that runs: {why}"));
-    let version = Manifest::read(&head).map_err(|error| unfit(error.to_string()))?.version;
+    let mismatch =
+        |reason: String| io::Error::other(format!("the image is not the one that runs: {reason}"));
+    let version = Manifest::read(&head).map_err(|error| mismatch(error.to_string()))?.version;
     match Release::read().version == version.to_string() {
         true => Ok(version),
-        false => Err(unfit(format!("it is {version}"))),
+        false => Err(mismatch(format!("it is {version}"))),
     }
 }

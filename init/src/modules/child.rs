@@ -1,10 +1,12 @@
 //! Module loader helper process (`init modules`), which has only CAP_SYS_MODULE.
 //!
-//! Under emulation, loading the data path's modules takes most of a second on the calling CPU. The helper does this in parallel while PID 1
-//! sets up the disk and network. Later it loads the modules that the node does not wait for, while PID 1 handles events.
+//! Under emulation, loading the data path's modules takes most of a second on the calling CPU. The helper does this in
+//! parallel while PID 1 sets up the disk and network. Later it loads the modules that the node does not wait for, while
+//! PID 1 handles events.
 //!
-//! PID 1 sends a [`ModuleList`]; the helper responds with one [`Report`] per module and then [`Report::Done`]. It exits when PID 1 closes
-//! the pipe. If it dies, PID 1 loads the rest of the list itself, using /sys/module to detect modules that are already loaded.
+//! PID 1 sends a [`ModuleList`]; the helper responds with one [`Report`] per module and then [`Report::Done`]. It exits
+//! when PID 1 closes the pipe. If it dies, PID 1 loads the rest of the list itself, using /sys/module to detect modules
+//! that are already loaded.
 
 use std::fs::File;
 use std::io::{self, Read as _, Write as _};
@@ -104,10 +106,10 @@ fn serve(
     let mut buffer = [0u8; 256];
     loop {
         while let Some(list) = inbox.next::<ModuleList>().map_err(io::Error::other)? {
-            let before = loader.done.clone();
+            let before = loader.loaded.clone();
             let failed = loader.load_list(list);
             let failed = failed.iter().map(|error| Report::Failed(chain(error)));
-            let loaded = loader.done.difference(&before).cloned().map(Report::Loaded);
+            let loaded = loader.loaded.difference(&before).cloned().map(Report::Loaded);
             for report in loaded.chain(failed).chain([Report::Done]) {
                 reports.write_all(&frame::encode(&report).map_err(io::Error::other)?)?;
             }

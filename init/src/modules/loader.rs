@@ -101,8 +101,11 @@ impl Index {
             .map(|(_, name)| name.as_str())
     }
 
-    fn listed(&self, wanted: ModuleList) -> impl Iterator<Item = &str> {
-        self.listed.iter().filter(move |(list, _)| *list == wanted).map(|(_, name)| name.as_str())
+    fn listed(&self, requested: ModuleList) -> impl Iterator<Item = &str> {
+        self.listed
+            .iter()
+            .filter(move |(list, _)| *list == requested)
+            .map(|(_, name)| name.as_str())
     }
 }
 
@@ -111,7 +114,7 @@ impl Index {
 pub(crate) struct ModuleLoader {
     folder: PathBuf,
     index: Index,
-    pub(super) done: BTreeSet<String>,
+    pub(super) loaded: BTreeSet<String>,
     declined: BTreeSet<String>,
 }
 
@@ -138,19 +141,19 @@ impl ModuleLoader {
         Self {
             folder: folder.to_owned(),
             index: Index::parse(&text),
-            done: BTreeSet::new(),
+            loaded: BTreeSet::new(),
             declined: BTreeSet::new(),
         }
     }
 
     /// How many modules were loaded.
     pub(crate) fn count(&self) -> usize {
-        self.done.len()
+        self.loaded.len()
     }
 
     /// Records a module that another process has loaded.
     pub(crate) fn mark_loaded(&mut self, name: String) {
-        self.done.insert(name);
+        self.loaded.insert(name);
     }
 
     /// Tries to load every module in the list and returns the errors.
@@ -188,7 +191,7 @@ impl ModuleLoader {
 
     /// Loads a module after its dependencies.
     pub(crate) fn load(&mut self, name: &str) -> Result<(), LoadError> {
-        if self.done.contains(name) {
+        if self.loaded.contains(name) {
             return Ok(());
         }
         let needed = self.index.dependencies.get(name).cloned().unwrap_or_default();
@@ -196,7 +199,7 @@ impl ModuleLoader {
             if self.declined.contains(module) {
                 return Ok(());
             }
-            if self.done.contains(module) {
+            if self.loaded.contains(module) {
                 continue;
             }
             let outcome = self
@@ -207,7 +210,7 @@ impl ModuleLoader {
                 self.declined.insert(module.to_owned());
                 return Ok(());
             }
-            self.done.insert(module.to_owned());
+            self.loaded.insert(module.to_owned());
         }
         Ok(())
     }

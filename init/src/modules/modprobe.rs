@@ -1,4 +1,5 @@
-//! Module autoloading. The kernel runs [`PROGRAM`], a symlink to `init`, when it needs a module. CSI drivers run it in the host's root.
+//! Module autoloading. The kernel runs [`PROGRAM`], a symlink to `init`, when it needs a module. CSI drivers run it in
+//! the host's root.
 //!
 //! Any pod can choose the requested name, so the name is only ever compared with the image's index and aliases.
 
@@ -10,7 +11,7 @@ use podium_init::hardware::matches;
 use rustix::fs::{CWD, FileType, Mode, chmod, makedev, mknodat};
 use rustix::thread::CapabilitySet;
 
-use super::ModuleLoader;
+use super::{LoadError, ModuleLoader};
 use crate::console::chain;
 
 /// This is not the kernel's default path, so that the requests of early boot fail without starting a process.
@@ -25,6 +26,21 @@ const STATIC_NODES: [(&str, u32, u32); 4] = [
     ("/dev/vhost-net", 0o600, 238),
 ];
 const MISC_MAJOR: u32 = 10;
+
+#[derive(Debug, thiserror::Error)]
+enum ModprobeError {
+    #[error(transparent)]
+    Capabilities(io::Error),
+    #[error("{ALIASES}")]
+    Aliases(#[source] io::Error),
+    #[error("the option {0} is not supported")]
+    UnsupportedOption(String),
+    #[error("the image has no module {0:?}")]
+    NotInImage(String),
+    /// The errors of all modules that provide an alias.
+    #[error("{}", .0.iter().map(|error| chain(error)).collect::<Vec<_>>().join("; "))]
+    Load(Vec<LoadError>),
+}
 
 /// Lets the kernel request modules.
 pub(crate) fn enable() -> io::Result<()> {
@@ -54,51 +70,51 @@ pub(crate) fn is_invoked() -> bool {
 pub(crate) fn run() -> ExitCode {
     match load_arguments() {
         Ok(()) => ExitCode::SUCCESS,
-        Err(message) => {
-            podium_init::stderr::write_last_line(&format!("modprobe: {message}"));
+        Err(error) => {
+            podium_init::stderr::write_last_line(&format!("modprobe: {}", chain(&error)));
             ExitCode::FAILURE
         }
     }
 }
 
-fn load_arguments() -> Result<(), String> {
+fn load_arguments() -> Result<(), ModprobeError> {
     crate::spawn::keep_capabilities(CapabilitySet::SYS_MODULE)
-        .map_err(|error| error.to_string())?;
-    let aliases = fs::read_to_string(ALIASES).map_err(|error| format!("{ALIASES}: {error}"))?;
+        .map_err(ModprobeError::Capabilities)?;
+    let aliases = fs::read_to_string(ALIASES).map_err(ModprobeError::Aliases)?;
     for argument in std::env::args_os().skip(1) {
         let request = argument.to_string_lossy();
         match request.strip_prefix('-') {
             Some(flags) if flags.chars().all(|flag| "aqv-".contains(flag)) => {}
-            Some(_) => return Err(format!("the option {request} is not supported")),
+            Some(_) => return Err(ModprobeError::UnsupportedOption(request.to_string())),
             None => load(&aliases, &request)?,
         }
     }
     Ok(())
 }
 
-fn load(aliases: &str, request: &str) -> Result<(), String> {
+fn load(aliases: &str, request: &str) -> Result<(), ModprobeError> {
     let names = resolve(aliases, request);
     if names.is_empty() {
-        return Err(format!("the image has no module {request:?}"));
+        return Err(ModprobeError::NotInImage(request.to_owned()));
     }
     let mut loader = ModuleLoader::open("/lib/modules".as_ref());
     let loadable = names.into_iter().filter(|name| *name != "-");
-    let errors: Vec<String> =
-        loadable.filter_map(|name| loader.load(name).err()).map(|it| chain(&it)).collect();
+    let errors: Vec<LoadError> = loadable.filter_map(|name| loader.load(name).err()).collect();
     if errors.is_empty() {
         return Ok(());
     }
-    let message = errors.join("; ");
+    let error = ModprobeError::Load(errors);
     // The kernel discards the output of the processes that it starts.
-    let _ = fs::write("/dev/kmsg", format!("<4>modprobe: {message}\n"));
-    Err(message)
+    let _ = fs::write("/dev/kmsg", format!("<4>modprobe: {error}\n"));
+    Err(error)
 }
 
 /// Returns the modules that provide a name or alias. `-` stands for a built-in module.
 fn resolve<'a>(aliases: &'a str, request: &str) -> Vec<&'a str> {
     let canonical = request.replace('-', "_");
-    let all = aliases.lines().filter_map(|line| line.split_once(' '));
-    all.filter(|(pattern, _)| *pattern == canonical || matches(pattern, request))
+    let entries = aliases.lines().filter_map(|line| line.split_once(' '));
+    entries
+        .filter(|(pattern, _)| *pattern == canonical || matches(pattern, request))
         .map(|(_, name)| name)
         .collect()
 }

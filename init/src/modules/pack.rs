@@ -1,7 +1,8 @@
 //! The module pack: one file with all modules that most machines never load, compressed one by one.
 //!
-//! The kernel cannot reclaim the memory of the initramfs, so the pack moves to STATE on every boot. STATE is not trusted: the index, which
-//! stays in the image, has each module's digest, and the kernel gets a copy of the bytes that were checked.
+//! The kernel cannot reclaim the memory of the initramfs, so the pack moves to STATE on every boot. STATE is not
+//! trusted: the index, which stays in the image, has each module's digest, and the kernel gets a copy of the bytes that
+//! were checked.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -26,7 +27,8 @@ impl Entry {
     /// Parses `OFFSET:LENGTH:SHA256`.
     pub(super) fn parse(text: &str) -> Option<Self> {
         let mut fields = text.split(':');
-        let (offset, length) = (fields.next()?.parse().ok()?, fields.next()?.parse().ok()?);
+        let offset = fields.next()?.parse().ok()?;
+        let length = fields.next()?.parse().ok()?;
         Some(Self { offset, length, sha256: fields.next()?.to_owned() })
     }
 
@@ -41,7 +43,7 @@ impl Entry {
     fn read(&self, pack: &File) -> io::Result<Vec<u8>> {
         let mut bytes = vec![0; self.length];
         pack.read_exact_at(&mut bytes, self.offset)?;
-        let digest: String = Sha256::digest(&bytes).iter().map(|it| format!("{it:02x}")).collect();
+        let digest = podium_init::os_image::hex(&Sha256::digest(&bytes));
         if digest != self.sha256 {
             return Err(io::Error::other(format!(
                 "{ON_STATE} differs from the image; a reboot restores it"

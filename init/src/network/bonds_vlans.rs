@@ -1,4 +1,5 @@
-//! Creation of the configured bonds and VLANs from the available NICs. [`super::links`] assigns their addresses and routes.
+//! Creation of the configured bonds and VLANs from the available NICs. [`super::links`] assigns their addresses and
+//! routes.
 
 use podium_init::config::{Addressing, LinkKind, Network};
 use podium_init::hardware::{NetworkPort, is_part_of_another_nic};
@@ -12,8 +13,8 @@ const ETHERNET_MTU: u32 = 1500;
 /// An interface index and its desired IP configuration.
 pub(super) type DesiredLink = (u32, Addressing);
 
-/// Creates missing links where possible and returns the existing ones in config order. An error on one NIC is reported and does not affect
-/// other links.
+/// Creates missing links where possible and returns the existing ones in config order. An error on one NIC is reported
+/// and does not affect other links.
 pub(super) fn build(
     netlink: &mut Netlink,
     network: &Network,
@@ -28,43 +29,45 @@ pub(super) fn build(
     let ports: Vec<NetworkPort> =
         physical().filter_map(|link| NetworkPort::named(&link.name)).collect();
     let link_of = |port: &NetworkPort| physical().find(|link| link.name == port.name);
-    let tried = |done: Result<(), NetlinkError>| done.unwrap_or_else(|error| report_error(&error));
-    let mut made: Vec<Option<u32>> = Vec::new();
+    let report_failure =
+        |result: Result<(), NetlinkError>| result.unwrap_or_else(|error| report_error(&error));
+    let mut indexes: Vec<Option<u32>> = Vec::new();
     for (link, ports) in network.links.iter().zip(network.assign(&ports, pins)) {
-        let found = match link.kind {
+        let kernel_link = match link.kind {
             LinkKind::Port(_) => ports.first().and_then(|port| link_of(port)).cloned(),
             LinkKind::Bond { mode, .. } => {
-                tried(netlink.add_bond(&link.name, mode));
+                report_failure(netlink.add_bond(&link.name, mode));
                 let bond = netlink.link(&link.name)?;
                 let free = ports.into_iter().filter(|port| !port.is_bonded).filter_map(link_of);
                 for (port, bond) in free.zip(bond.iter().cycle()) {
-                    tried(netlink.join_bond(port.index, bond.index));
+                    report_failure(netlink.join_bond(port.index, bond.index));
                 }
                 bond
             }
             LinkKind::Vlan { id, parent } => {
-                if let Some(Some(parent)) = made.get(parent) {
-                    tried(netlink.add_vlan(&link.name, *parent, id));
+                if let Some(Some(parent)) = indexes.get(parent) {
+                    report_failure(netlink.add_vlan(&link.name, *parent, id));
                 }
                 netlink.link(&link.name)?
             }
         };
         // Set the MTU before creating child links, whose MTU cannot exceed their parent's.
-        if let (Some(found), Some(mtu)) = (&found, link.addressing.mtu)
-            && found.mtu != mtu
+        if let (Some(kernel_link), Some(mtu)) = (&kernel_link, link.addressing.mtu)
+            && kernel_link.mtu != mtu
         {
-            tried(netlink.set_mtu(found.index, mtu));
+            report_failure(netlink.set_mtu(kernel_link.index, mtu));
         }
-        made.push(found.map(|found| found.index));
+        indexes.push(kernel_link.map(|kernel_link| kernel_link.index));
     }
-    let all = made.into_iter().zip(&network.links);
-    Ok(all.filter_map(|(index, link)| Some((index?, link.addressing.clone()))).collect())
+    let links = indexes.into_iter().zip(&network.links);
+    Ok(links.filter_map(|(index, link)| Some((index?, link.addressing.clone()))).collect())
 }
 
 /// Removes a previous config's links and addresses, so that the new config behaves as it will after a reboot.
 pub(super) fn clear(netlink: &mut Netlink) -> Result<(), NetlinkError> {
     let present = netlink.links()?;
-    for link in present.iter().filter(|it| matches!(it.kind.as_deref(), Some("bond" | "vlan"))) {
+    for link in present.iter().filter(|link| matches!(link.kind.as_deref(), Some("bond" | "vlan")))
+    {
         netlink.delete_link(link.index)?;
     }
     for port in present.iter().filter(|link| is_port(link)) {

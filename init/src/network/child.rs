@@ -36,15 +36,16 @@ fn configure() -> io::Result<()> {
     crate::spawn::keep_capabilities(CAPABILITIES)?;
     let config = read_config()?;
     let (sources, for_clock) = mpsc::channel();
-    let (configured, hypervisor) = (config.time_servers.clone(), time::hypervisor_clock());
+    let configured = config.time_servers.clone();
+    let hypervisor = time::hypervisor_clock();
     std::thread::Builder::new().name("clock".to_owned()).spawn(move || time::follow(&for_clock))?;
     let mut links = Links::open(config).map_err(io::Error::other)?;
     let stdin = io::stdin();
-    let mut last = None;
+    let mut last_status = None;
     loop {
         links.step(uptime());
         let status = links.status();
-        if last.as_ref() != Some(&status) {
+        if last_status.as_ref() != Some(&status) {
             // A native machine cannot set the clock, and has no use for a default source.
             let network = if is_native() { &NetworkStatus::default() } else { &status };
             let leased = links.time_servers();
@@ -55,7 +56,7 @@ fn configure() -> io::Result<()> {
                 network,
             ));
             report(&Report::Network { status: status.clone(), hostname: links.hostname() });
-            last = Some(status);
+            last_status = Some(status);
         }
         let wait =
             links.next_wake().map(|due| due.saturating_sub(uptime()).max(Duration::from_millis(1)));
@@ -86,7 +87,8 @@ fn read_config() -> io::Result<NetworkConfig> {
     }
 }
 
-/// Sends a report to PID 1. Holds the lock for the whole frame, so that frames from different threads do not interleave.
+/// Sends a report to PID 1. Holds the lock for the whole frame, so that frames from different threads do not
+/// interleave.
 pub(super) fn report(report: &Report) {
     if let Ok(bytes) = frame::encode(report) {
         let mut stdout = io::stdout().lock();

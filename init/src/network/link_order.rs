@@ -1,7 +1,8 @@
 //! Choice of the node's addresses when the config names no links and every NIC uses DHCP; pure.
 //!
-//! As with the kubelet, the link with the default route provides the primary address. A server's BMC often appears as a NIC too, and leases
-//! the same address in every server, usually before any real link has a carrier. Such an address must never identify the node.
+//! As with the kubelet, the link with the default route provides the primary address. A server's BMC often appears as a
+//! NIC too, and leases the same address in every server, usually before any real link has a carrier. Such an address
+//! must never identify the node.
 
 use std::time::Duration;
 
@@ -24,7 +25,7 @@ pub(super) enum Scope {
 }
 
 impl Scope {
-    pub(super) fn of(lease: &Lease, is_usb: bool) -> Self {
+    pub(super) fn from_lease(lease: &Lease, is_usb: bool) -> Self {
         // Clouds lease /32 addresses on ordinary networks.
         let is_point_to_point = matches!(lease.address.prefix_length, 30 | 31);
         if is_point_to_point && (is_usb || lease.routes.is_empty()) {
@@ -54,7 +55,8 @@ impl Candidate {
     }
 }
 
-/// Returns the time until which leases without a default route are withheld, because another link may still get one with it.
+/// Returns the time until which leases without a default route are withheld, because another link may still get one
+/// with it.
 pub(super) fn withhold_until(links: &[Candidate], now: Duration) -> Option<Duration> {
     let has = |scope| links.iter().any(|link| link.scope == Some(scope));
     if has(Scope::Routed) || !has(Scope::Local) {
@@ -108,7 +110,11 @@ mod tests {
                 renew_after: at(30),
                 rebind_after: at(50),
             };
-            assert_eq!(Scope::of(&lease, is_usb), expected, "{address} {has_router} {is_usb}");
+            assert_eq!(
+                Scope::from_lease(&lease, is_usb),
+                expected,
+                "{address} {has_router} {is_usb}"
+            );
         }
     }
 

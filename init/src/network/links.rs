@@ -1,7 +1,8 @@
-//! Host interface configuration: brings up the links from [`super::bonds_vlans`] and assigns static or DHCP addresses and routes.
+//! Host interface configuration: brings up the links from [`super::bonds_vlans`] and assigns static or DHCP addresses
+//! and routes.
 //!
-//! A DHCP link also accepts IPv6 router advertisements. The kernel derives addresses (SLAAC) and routes from them; this module only reports
-//! the result.
+//! A DHCP link also accepts IPv6 router advertisements. The kernel derives addresses (SLAAC) and routes from them; this
+//! module only reports the result.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -24,8 +25,8 @@ use crate::console::chain;
 
 /// Route metric of the first link. Earlier links take priority.
 const FIRST_METRIC: u32 = 100;
-/// Time for which a link without a lease withholds its SLAAC addresses, enough for three DHCP attempts. Router advertisements arrive faster
-/// than DHCP, and the machine's address must not change right after it is reported.
+/// Time for which a link without a lease withholds its SLAAC addresses, enough for three DHCP attempts. Router
+/// advertisements arrive faster than DHCP, and the machine's address must not change right after it is reported.
 const LEASE_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// The links that are configured, by index.
@@ -35,7 +36,7 @@ pub(super) struct Links {
     netlink: Netlink,
     watch: LinkWatch,
     links: BTreeMap<u32, ManagedLink>,
-    fresh: bool,
+    needs_refresh: bool,
     /// See [`link_order::withhold_until`].
     withheld_until: Option<Duration>,
     /// Whether a lease has been reported. From then on, none is withheld.
@@ -55,13 +56,13 @@ struct ManagedLink {
     client: Client,
     /// Open only while a DHCP response is expected.
     socket: Option<PacketSocket>,
-    /// Binds the DHCP client port during a renewal. The response is read as a raw frame, but without this socket the kernel would reply
-    /// with ICMP port unreachable.
+    /// Binds the DHCP client port during a renewal. The response is read as a raw frame, but without this socket the
+    /// kernel would reply with ICMP port unreachable.
     renewing: Option<UdpSocket>,
     /// Routes installed for the lease.
     routes: Vec<Route>,
     /// Whether the static addresses have been assigned.
-    fixed: bool,
+    has_static_addresses: bool,
     /// Addresses that the kernel derived from router advertisements.
     advertised: Vec<Cidr>,
     lease_wait: LeaseWait,
@@ -96,16 +97,21 @@ impl LeaseWait {
 
 impl ManagedLink {
     fn candidate(&self) -> Candidate {
-        let scope = self.client.lease().map(|lease| Scope::of(lease, self.is_usb));
+        let scope = self.client.lease().map(|lease| Scope::from_lease(lease, self.is_usb));
         Candidate { scope, carrier: self.link.carrier, since: self.since }
     }
 
     fn status(&self) -> LinkStatus {
-        let fixed = self.addressing.addresses.iter().copied().filter(|_| self.fixed);
-        let advertised =
-            self.advertised.iter().copied().filter(|_| self.lease_wait.end().is_none());
-        let leased = self.client.lease().map(|it| it.address);
-        let addresses: Vec<Cidr> = fixed.chain(leased).chain(advertised).collect();
+        let mut addresses = Vec::new();
+        if self.has_static_addresses {
+            addresses.extend(&self.addressing.addresses);
+        }
+        if let Some(lease) = self.client.lease() {
+            addresses.push(lease.address);
+        }
+        if self.lease_wait.end().is_none() {
+            addresses.extend(&self.advertised);
+        }
         let lease = if self.addressing.dhcp { self.client.describe() } else { String::new() };
         let Link { name, mtu, carrier, .. } = self.link.clone();
         LinkStatus { name, mac: self.mac, mtu, carrier, addresses, lease }
@@ -114,16 +120,16 @@ impl ManagedLink {
     fn gateways(&self) -> impl Iterator<Item = IpAddr> {
         let leased = self.client.lease().into_iter().flat_map(|lease| &lease.routes);
         let routes = self.addressing.routes.iter().chain(leased);
-        routes.filter(|it| it.destination.prefix_length == 0).filter_map(|route| route.router)
+        routes.filter(|route| route.destination.prefix_length == 0).filter_map(|route| route.router)
     }
 
     /// Assigns the static addresses once, and the static routes unless they depend on a lease.
     fn apply_static(&mut self, netlink: &mut Netlink) -> Result<(), NetlinkError> {
         let Addressing { addresses, routes, .. } = &self.addressing;
-        if self.fixed || addresses.is_empty() {
+        if self.has_static_addresses || addresses.is_empty() {
             return Ok(());
         }
-        self.fixed = true;
+        self.has_static_addresses = true;
         addresses.iter().try_for_each(|address| netlink.add_address(self.link.index, *address))?;
         let routes = kernel_routes(self.link.index, self.metric, addresses, routes);
         routes.iter().try_for_each(|route| netlink.replace_route(route))
@@ -147,7 +153,7 @@ impl Links {
             netlink,
             watch,
             links: BTreeMap::new(),
-            fresh: true,
+            needs_refresh: true,
             withheld_until: None,
             has_reported: false,
         })
@@ -155,8 +161,8 @@ impl Links {
 
     /// Refreshes the links if the kernel reported a change, and advances every DHCP client.
     pub(super) fn step(&mut self, now: Duration) {
-        if self.watch.drain() || self.fresh {
-            self.fresh = false;
+        if self.watch.drain() || self.needs_refresh {
+            self.needs_refresh = false;
             if let Err(error) = self.refresh(now) {
                 report_error(&error);
             }
@@ -207,7 +213,10 @@ impl Links {
 
     /// Returns the reason why the node must not use this link's lease, if there is one.
     fn exclusion(&self, link: &ManagedLink) -> Option<&'static str> {
-        match link.candidate().scope.filter(|_| self.is_automatic())? {
+        if !self.is_automatic() {
+            return None;
+        }
+        match link.candidate().scope? {
             Scope::Routed => None,
             Scope::Local => self.withheld_until.map(|_| "waiting for a link with a default route"),
             Scope::Management => Some("not used: a point-to-point management link"),
@@ -258,13 +267,13 @@ impl Links {
     }
 
     fn refresh(&mut self, now: Duration) -> Result<(), NetlinkError> {
-        let wanted =
+        let desired =
             bonds_vlans::build(&mut self.netlink, &self.config.network, &self.config.pins)?;
         let present = self.netlink.links()?;
         let is_unwanted = |index: &u32, link: &mut ManagedLink| {
-            !wanted
-                .iter()
-                .any(|(wanted, addressing)| wanted == index && *addressing == link.addressing)
+            !desired.iter().any(|(desired_index, addressing)| {
+                desired_index == index && *addressing == link.addressing
+            })
         };
         // A pinned NIC that appears late takes the addresses over from another.
         for (index, link) in self.links.extract_if(.., is_unwanted) {
@@ -274,7 +283,7 @@ impl Links {
                 let _ = self.netlink.delete_address(index, address);
             }
         }
-        for (metric, (index, addressing)) in (FIRST_METRIC..).zip(wanted) {
+        for (metric, (index, addressing)) in (FIRST_METRIC..).zip(desired) {
             let Some(link) = present.iter().find(|link| link.index == index) else { continue };
             if let Err(error) = self.manage(link, addressing, metric, now) {
                 report_error(&error);
@@ -282,9 +291,9 @@ impl Links {
         }
         let advertised = self.netlink.advertised_addresses()?;
         for (index, link) in &mut self.links {
-            let own = advertised.iter().filter(|(of, _)| of == index);
+            let addresses = advertised.iter().filter(|(link_index, _)| link_index == index);
             let had_none = link.advertised.is_empty();
-            link.advertised = own.map(|(_, address)| *address).collect();
+            link.advertised = addresses.map(|(_, address)| *address).collect();
             // The first advertisement shows that the switch port has only now begun to forward.
             if had_none && !link.advertised.is_empty() && link.lease_wait != LeaseWait::Leased {
                 link.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
@@ -300,9 +309,11 @@ impl Links {
         metric: u32,
         now: Duration,
     ) -> Result<(), NetlinkError> {
-        let (index, Some(mac)) = (link.index, link.mac) else { return Ok(()) };
+        let index = link.index;
+        let Some(mac) = link.mac else { return Ok(()) };
         if !self.links.contains_key(&index) {
-            // With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is 2.
+            // With forwarding enabled, as on every node, the kernel ignores router advertisements unless the value is
+            // 2.
             set_sysctl("ipv6", &link.name, "accept_ra", if addressing.dhcp { "2" } else { "0" });
             // A lease outlasts a loss of carrier. Meanwhile, traffic takes the routes of other links.
             let ignore = if addressing.dhcp { "1" } else { "0" };
@@ -311,7 +322,7 @@ impl Links {
         if !link.up {
             self.netlink.set_up(index, true)?;
         }
-        let had_carrier = self.links.get(&index).is_some_and(|known| known.link.carrier);
+        let had_carrier = self.links.get(&index).is_some_and(|managed| managed.link.carrier);
         let seed = mac.iter().fold(self.config.seed ^ u64::from(index), |seed, byte| {
             seed << 8 ^ seed >> 56 ^ u64::from(*byte)
         });
@@ -326,26 +337,27 @@ impl Links {
             socket: None,
             renewing: None,
             routes: Vec::new(),
-            fixed: false,
+            has_static_addresses: false,
             advertised: Vec::new(),
             lease_wait: LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT)),
         });
         // A bond inherits the MAC address of its first member.
-        (configured.link, configured.mac) = (link.clone(), mac);
+        configured.link = link.clone();
+        configured.mac = mac;
         if link.carrier != had_carrier {
             configured.since = now;
         }
         if link.carrier && !had_carrier && configured.lease_wait != LeaseWait::Leased {
             configured.lease_wait = LeaseWait::Until(now.saturating_add(LEASE_TIMEOUT));
         }
-        let (uses_dhcp, fixed) =
-            (configured.addressing.dhcp, configured.apply_static(&mut self.netlink));
+        let uses_dhcp = configured.addressing.dhcp;
+        let static_result = configured.apply_static(&mut self.netlink);
         match (had_carrier, link.carrier) {
             (false, true) if uses_dhcp => self.step_client(index, now, Event::LinkUp),
             (true, false) if uses_dhcp => self.step_client(index, now, Event::LinkDown),
             _ => {}
         }
-        fixed
+        static_result
     }
 
     fn receive(&mut self, index: u32, now: Duration) {
@@ -383,7 +395,8 @@ impl Links {
         if let Some(configured) = self.links.get_mut(&index)
             && !configured.client.is_listening()
         {
-            (configured.socket, configured.renewing) = (None, None);
+            configured.socket = None;
+            configured.renewing = None;
         }
     }
 
@@ -396,10 +409,10 @@ impl Links {
             }
             Action::Configure(lease) => {
                 if let Some(configured) = self.links.get(&index)
-                    && let (Some(socket), IpAddr::V4(ours)) =
+                    && let (Some(socket), IpAddr::V4(address)) =
                         (&configured.socket, lease.address.address)
                 {
-                    let _ = socket.send(&message::announcement(configured.mac, ours));
+                    let _ = socket.send(&message::announcement(configured.mac, address));
                 }
                 self.configure(index, lease)
             }
@@ -411,11 +424,11 @@ impl Links {
     fn send(&mut self, index: u32, outgoing: &Outgoing) -> io::Result<()> {
         let hostname = self.config.hostname.as_deref();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        if let Some((ours, server)) = outgoing.unicast_addresses() {
+        if let Some((address, server)) = outgoing.unicast_addresses() {
             let datagram = message::datagram(configured.mac, hostname, outgoing);
             let socket = match configured.renewing.take() {
                 Some(socket) => socket,
-                None => UdpSocket::bind((ours, CLIENT_PORT))?,
+                None => UdpSocket::bind((address, CLIENT_PORT))?,
             };
             let sent = socket.send_to(&datagram, (server, SERVER_PORT));
             configured.renewing = Some(socket);
@@ -428,28 +441,30 @@ impl Links {
     fn configure(&mut self, index: u32, lease: &Lease) -> Result<(), NetlinkError> {
         let is_automatic = self.is_automatic();
         let Some(configured) = self.links.get_mut(&index) else { return Ok(()) };
-        let (mtu, metric) = (configured.link.mtu, configured.metric);
-        let wanted = configured.addressing.mtu.or(lease.mtu.map(u32::from));
-        if let Some(wanted) = wanted.filter(|wanted| *wanted != mtu) {
-            self.netlink.set_mtu(index, wanted)?;
+        let mtu = configured.addressing.mtu.or(lease.mtu.map(u32::from));
+        if let Some(mtu) = mtu
+            && mtu != configured.link.mtu
+        {
+            self.netlink.set_mtu(index, mtu)?;
         }
         self.netlink.add_address(index, lease.address)?;
         // A more specific route would divert pod traffic from the overlay tunnel.
-        let is_ours = |it: &StaticRoute| {
-            self.config.cluster.iter().any(|own| {
-                own.contains(it.destination.address)
-                    && own.prefix_length <= it.destination.prefix_length
+        let is_into_cluster = |route: &StaticRoute| {
+            self.config.cluster.iter().any(|range| {
+                range.contains(route.destination.address)
+                    && range.prefix_length <= route.destination.prefix_length
             })
         };
         let is_management =
-            is_automatic && Scope::of(lease, configured.is_usb) == Scope::Management;
-        let leased = lease.routes.iter().filter(|it| !is_management && !is_ours(it));
-        let wanted: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
-        let routes = kernel_routes(index, metric, &[lease.address], &wanted);
+            is_automatic && Scope::from_lease(lease, configured.is_usb) == Scope::Management;
+        let leased = lease.routes.iter().filter(|route| !is_management && !is_into_cluster(route));
+        let desired: Vec<_> = leased.chain(&configured.addressing.routes).copied().collect();
+        let routes = kernel_routes(index, configured.metric, &[lease.address], &desired);
         let before = std::mem::replace(&mut configured.routes, routes.clone());
-        // The kernel deletes the routes of a removed address, but a renewal can change the routes while keeping the address.
-        for gone in before.iter().filter(|route| !routes.contains(route)) {
-            self.netlink.delete_route(gone)?;
+        // The kernel deletes the routes of a removed address, but a renewal can change the routes while keeping the
+        // address.
+        for obsolete in before.iter().filter(|route| !routes.contains(route)) {
+            self.netlink.delete_route(obsolete)?;
         }
         routes.iter().try_for_each(|route| self.netlink.replace_route(route))
     }

@@ -1,7 +1,8 @@
 //! The NICs that each configured link has used, stored on STATE (compare udev's former `70-persistent-net.rules`).
 //!
-//! The kernel names NICs in the order in which it finds them, so a new one can take the name and position of another. The file has one line
-//! per link: its MAC addresses, and the link's selector. A line applies for as long as a link has that selector.
+//! The kernel names NICs in the order in which it finds them, so a new one can take the name and position of another.
+//! The file has one line per link: its MAC addresses, and the link's selector. A line applies for as long as a link has
+//! that selector.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -17,7 +18,8 @@ pub(super) const FILE: &str = "/var/lib/podium/machine/nics";
 /// Some NICs have another random MAC address after each boot.
 const MACS_PER_LINK_MAX: usize = 4;
 
-/// The MAC addresses of each link, oldest first, so that a link returns to a NIC that was missing for a while. Bonds and VLANs have none.
+/// The MAC addresses of each link, oldest first, so that a link returns to a NIC that was missing for a while. Bonds
+/// and VLANs have none.
 pub(super) type Pins = Vec<Vec<String>>;
 
 /// Lists the NICs in the order in which the kernel has found them.
@@ -40,11 +42,11 @@ pub(super) fn load(file: &Path, network: &Network) -> Pins {
         text.lines().filter_map(|line| line.split_once(' ')).collect();
     let mut pins = Pins::new();
     for link in &network.links {
-        let own = describe(link);
-        let position = lines.iter().position(|(_, selector)| *selector == own);
+        let description = describe(link);
+        let position = lines.iter().position(|(_, selector)| *selector == description);
         let macs = position.map_or("", |position| lines.remove(position).0);
         // A link that names a NIC's MAC address takes it from the link that has used it.
-        let is_kept = |mac: &&str| own.contains(mac) || !is_named(network, mac);
+        let is_kept = |mac: &&str| description.contains(mac) || !is_named(network, mac);
         let kept = macs.split_terminator(',').filter(is_kept);
         pins.push(kept.map(str::to_owned).collect());
     }

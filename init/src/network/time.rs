@@ -1,8 +1,9 @@
-//! SNTP client thread (the counterpart of systemd-timesyncd): queries its [`Source`] and reports clock offsets. PID 1 sets the clock.
+//! SNTP client thread (the counterpart of systemd-timesyncd): queries its [`Source`] and reports clock offsets. PID 1
+//! sets the clock.
 //!
-//! One server is polled about every minute, round-robin, because a paused VM resumes with all its clocks behind and cannot detect that
-//! locally. Only if that server reports an offset are the others queried, and [`selection`] decides. After a clock jump, polling is more
-//! frequent for a while.
+//! One server is polled about every minute, round-robin, because a paused VM resumes with all its clocks behind and
+//! cannot detect that locally. Only if that server reports an offset are the others queried, and [`selection`] decides.
+//! After a clock jump, polling is more frequent for a while.
 
 use std::io;
 use std::net::{SocketAddr, ToSocketAddrs as _, UdpSocket};
@@ -21,12 +22,14 @@ mod source;
 
 pub(super) use source::{Source, hypervisor_clock};
 
-/// NTP's usual minimum poll interval (RFC 5905: 2⁶ s). It costs 76 bytes a minute and bounds how long the clock can be wrong.
+/// NTP's usual minimum poll interval (RFC 5905: 2⁶ s). It costs 76 bytes a minute and bounds how long the clock can be
+/// wrong.
 const INTERVAL: Duration = Duration::from_secs(64);
-/// Initial retry delay after a failure or a clock step. Starts short, since the network may just be coming up, and then backs off.
+/// Initial retry delay after a failure or a clock step. Starts short, since the network may just be coming up, and then
+/// backs off.
 const RETRY_MIN: Duration = Duration::from_secs(2);
-/// A larger step counts as a jump: the machine was paused or the servers were wrong. Either may recur and affects certificate validation,
-/// so a burst of polls follows.
+/// A larger step counts as a jump: the machine was paused or the servers were wrong. Either may recur and affects
+/// certificate validation, so a burst of polls follows.
 const JUMP: Duration = Duration::from_secs(60);
 /// First delay of a burst. Delays double, so a burst costs eight extra queries if the clock stays correct.
 const BURST: Duration = Duration::from_millis(250);
@@ -36,7 +39,8 @@ const RESPONSE_TIMEOUT: Duration = Duration::from_secs(3);
 /// Polls the source last received on the channel, until the channel closes.
 pub(super) fn follow(sources: &Receiver<Source>) {
     let mut current = Source::None;
-    let (mut retry, mut wait) = (RETRY_MIN, INTERVAL);
+    let mut retry = RETRY_MIN;
+    let mut wait = INTERVAL;
     let mut last: Option<Outcome> = None;
     let mut burst = Burst { booted_at: booted_at(), wait: INTERVAL };
     for turn in 0.. {
@@ -45,7 +49,9 @@ pub(super) fn follow(sources: &Receiver<Source>) {
         match sources.recv_timeout(wait).map(latest) {
             Ok(new) if new == current => {}
             Ok(new) => {
-                (current, retry, last) = (new, RETRY_MIN, None);
+                current = new;
+                retry = RETRY_MIN;
+                last = None;
             }
             Err(RecvTimeoutError::Timeout) => {}
             Err(RecvTimeoutError::Disconnected) => return,
@@ -57,8 +63,8 @@ pub(super) fn follow(sources: &Receiver<Source>) {
             Source::Servers(names) => poll_servers(rotated(addresses(names), turn), query),
             Source::Hypervisor(device) => poll_hypervisor(device),
         };
-        if let Some(news) = outcome.report(last.as_ref(), asked_at) {
-            report(&news);
+        if let Some(message) = outcome.report(last.as_ref(), asked_at) {
+            report(&message);
         }
         if matches!(outcome, Outcome::InSync(_) | Outcome::Hypervisor { .. }) {
             retry = RETRY_MIN;
@@ -79,7 +85,8 @@ struct Burst {
 }
 
 impl Burst {
-    /// Returns the maximum delay until the next poll. Only an actual clock change starts a burst, regardless of server responses.
+    /// Returns the maximum delay until the next poll. Only an actual clock change starts a burst, regardless of server
+    /// responses.
     fn wait(&mut self, booted_at: Duration) -> Duration {
         let has_jumped =
             std::mem::replace(&mut self.booted_at, booted_at).abs_diff(booted_at) > JUMP;
@@ -112,13 +119,13 @@ impl Outcome {
     /// Returns the report for PID 1, if one is needed given the previous round's result.
     fn report(&self, last: Option<&Self>, asked_at: Duration) -> Option<Report> {
         match self {
-            Self::Off(answer) => Some(time(answer, asked_at)),
+            Self::Off(answer) => Some(time_report(answer, asked_at)),
             Self::InSync(answer) => {
                 // An offset within the error bound is noise.
                 let is_noise =
                     answer.offset_milliseconds.unsigned_abs() <= answer.error_milliseconds;
                 let offset_milliseconds = if is_noise { 0 } else { answer.offset_milliseconds };
-                Some(time(&ServerSample { offset_milliseconds, ..*answer }, asked_at))
+                Some(time_report(&ServerSample { offset_milliseconds, ..*answer }, asked_at))
             }
             &Self::Hypervisor { offset_milliseconds } => {
                 Some(Report::Time { server: None, offset_milliseconds, asked_at })
@@ -138,7 +145,7 @@ impl Outcome {
     }
 }
 
-fn time(answer: &ServerSample, asked_at: Duration) -> Report {
+fn time_report(answer: &ServerSample, asked_at: Duration) -> Report {
     let ServerSample { server, offset_milliseconds, .. } = *answer;
     Report::Time { server: Some(server), offset_milliseconds, asked_at }
 }
@@ -153,8 +160,8 @@ fn poll_hypervisor(device: &Path) -> Outcome {
 
 /// Returns the milliseconds by which the wall clock is behind this Unix time.
 fn offset_to(time: Duration) -> i64 {
-    let ours = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
-    milliseconds(time).saturating_sub(milliseconds(ours))
+    let now = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default();
+    milliseconds(time).saturating_sub(milliseconds(now))
 }
 
 fn milliseconds(time: Duration) -> i64 {
@@ -197,8 +204,8 @@ fn addresses(names: &[String]) -> Vec<SocketAddr> {
     let mut ranked: Vec<(usize, SocketAddr)> = resolved.flat_map(Iterator::enumerate).collect();
     ranked.sort_by_key(|(rank, _)| *rank);
     let mut seen = std::collections::BTreeSet::new();
-    let all = ranked.into_iter().map(|(_, address)| address);
-    all.filter(|address| seen.insert(*address)).collect()
+    let addresses = ranked.into_iter().map(|(_, address)| address);
+    addresses.filter(|address| seen.insert(*address)).collect()
 }
 
 /// Rotates the server list for round-robin polling.
@@ -295,12 +302,12 @@ mod tests {
     fn offsets_are_reported_without_noise_and_disputes_only_once() {
         const AT: Duration = Duration::from_secs(7);
         let (right, off) = (Outcome::InSync(answer(0, 0)), Outcome::Off(answer(0, DAY)));
-        assert_eq!(right.report(None, AT), Some(time(&answer(0, 0), AT)));
+        assert_eq!(right.report(None, AT), Some(time_report(&answer(0, 0), AT)));
         for (measured, reported) in [(-10, 0), (-11, -11)] {
             let report = Outcome::InSync(answer(0, measured)).report(Some(&right), AT);
-            assert_eq!(report, Some(time(&answer(0, reported), AT)));
+            assert_eq!(report, Some(time_report(&answer(0, reported), AT)));
         }
-        assert_eq!(off.report(Some(&off), AT), Some(time(&answer(0, DAY), AT)));
+        assert_eq!(off.report(Some(&off), AT), Some(time_report(&answer(0, DAY), AT)));
         let disputed = Outcome::Disputed(vec![answer(0, DAY), answer(1, 0)]);
         assert!(matches!(disputed.report(Some(&right), AT), Some(Report::Warning(_))));
         assert_eq!(disputed.report(Some(&disputed), AT), None);

@@ -29,10 +29,10 @@ pub enum FrameError {
 pub fn encode<T: Serialize>(value: &T) -> Result<Vec<u8>, FrameError> {
     let body = postcard::to_allocvec(value).map_err(FrameError::Encode)?;
     let length = body.len().saturating_add(1);
-    let header = u32::try_from(length)
-        .ok()
-        .filter(|_| length <= MAX_FRAME_BYTES)
-        .ok_or(FrameError::TooLong(length))?;
+    if length > MAX_FRAME_BYTES {
+        return Err(FrameError::TooLong(length));
+    }
+    let header = u32::try_from(length).map_err(|_| FrameError::TooLong(length))?;
     let mut frame = Vec::with_capacity(length.saturating_add(4));
     frame.extend_from_slice(&header.to_le_bytes());
     frame.push(VERSION);

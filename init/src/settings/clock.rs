@@ -12,15 +12,16 @@ mod adjtimex;
 /// The largest offset that is slewed once the clock has been synchronized, as in systemd-timesyncd. That takes 800 s.
 const SLEW_MILLISECONDS_MAX: u64 = 400;
 
-/// Advances the clock to the image's build time if it is earlier. A machine without an RTC starts in 1970, and the real time cannot precede
-/// the build.
+/// Advances the clock to the image's build time if it is earlier. A machine without an RTC starts in 1970, and the real
+/// time cannot precede the build.
 pub(crate) fn at_least(built: Duration) -> ClockStatus {
     let source =
         if now() < built && set(built) { ClockSource::BuildTime } else { ClockSource::Hardware };
     ClockStatus { source, stepped_milliseconds: 0 }
 }
 
-/// Corrects the clock by its source's offset, and has the kernel keep the RTC up to date. Rejects a time before the image's build.
+/// Corrects the clock by its source's offset, and has the kernel keep the RTC up to date. Rejects a time before the
+/// image's build.
 pub(crate) fn correct(
     server: Option<IpAddr>,
     offset_milliseconds: i64,
@@ -28,18 +29,20 @@ pub(crate) fn correct(
     was_synchronized: bool,
 ) -> Option<ClockStatus> {
     let offset = Duration::from_millis(offset_milliseconds.unsigned_abs());
-    let wanted = if offset_milliseconds < 0 {
+    let corrected = if offset_milliseconds < 0 {
         now().saturating_sub(offset)
     } else {
         now().saturating_add(offset)
     };
-    if wanted < built {
+    if corrected < built {
         return None;
     }
     let (stepped, slewed) = step_and_slew(offset_milliseconds, was_synchronized);
     if podium_init::native::is_native() {
         // The clock belongs to the host.
-        (stepped == 0).then_some(())?;
+        if stepped != 0 {
+            return None;
+        }
     } else {
         if stepped != 0 {
             adjtimex::step(stepped).ok()?;
@@ -51,7 +54,8 @@ pub(crate) fn correct(
     Some(ClockStatus { source, stepped_milliseconds: stepped })
 }
 
-/// Divides an offset into a step and a slew, one of which is zero. Drift is slewed, so that it never moves the clock backwards.
+/// Divides an offset into a step and a slew, one of which is zero. Drift is slewed, so that it never moves the clock
+/// backwards.
 fn step_and_slew(offset_milliseconds: i64, was_synchronized: bool) -> (i64, i64) {
     let limit = if was_synchronized { SLEW_MILLISECONDS_MAX } else { TOLERANCE_MILLISECONDS };
     if offset_milliseconds.unsigned_abs() > limit {

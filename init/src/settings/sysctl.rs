@@ -20,7 +20,8 @@ const SYSCTLS: &[Sysctl] = &[
     // Reboot after a kernel panic or oops.
     Sysctl("kernel/panic", "10"),
     Sysctl("kernel/panic_on_oops", "1"),
-    // The Kernel Self Protection Project's recommendations, where Debian's defaults differ. User namespaces stay available to pods.
+    // The Kernel Self Protection Project's recommendations, where Debian's defaults differ. User namespaces stay
+    // available to pods.
     Sysctl("dev/tty/ldisc_autoload", "0"),
     Sysctl("dev/tty/legacy_tiocsti", "0"),
     Sysctl("fs/protected_fifos", "2"),
@@ -50,7 +51,8 @@ const SYSCTLS: &[Sysctl] = &[
     // Routing may be asymmetric, so strict reverse path filtering would drop pod traffic.
     Sysctl("net/ipv4/conf/all/rp_filter", "0"),
     Sysctl("net/ipv4/conf/default/rp_filter", "0"),
-    // Keeps the machine's own connections working across a path MTU black hole, so that it can report the problem to the cluster.
+    // Keeps the machine's own connections working across a path MTU black hole, so that it can report the problem to
+    // the cluster.
     Sysctl("net/ipv4/tcp_mtu_probing", "1"),
     // Pods may ping.
     Sysctl("net/ipv4/ping_group_range", "0 2147483647"),
@@ -69,15 +71,15 @@ pub(crate) struct ApplyResult {
 pub(crate) fn apply() -> ApplyResult {
     // On a shared kernel, only the parameters of the network namespace belong to the machine.
     let is_native = podium_init::native::is_native();
-    let own = SYSCTLS.iter().filter(|Sysctl(name, _)| {
+    let applicable = SYSCTLS.iter().filter(|Sysctl(name, _)| {
         !is_native || name.starts_with("net/") && *name != BPF_JIT_HARDEN
     });
-    let mut missing: Vec<&str> = own
+    let mut missing: Vec<&str> = applicable
         .clone()
         .filter(|Sysctl(name, value)| fs::write(Path::new(FOLDER).join(name), value).is_err())
         .map(|Sysctl(name, _)| *name)
         .collect();
-    let set = own.count().saturating_sub(missing.len());
+    let set = applicable.count().saturating_sub(missing.len());
     if is_native && set_conntrack_timeouts().is_err() {
         missing.push("net/netfilter");
     }
@@ -91,11 +93,11 @@ fn conntrack_path(name: &str) -> String {
 /// Gives connection tracking kube-proxy's size and timeouts. Its module must be loaded.
 pub(crate) fn size_conntrack() -> io::Result<()> {
     let entries = CONNTRACK_ENTRIES.on(MachineSize::detect()?);
-    for (name, wanted) in [("max", entries), ("buckets", entries / 4)] {
+    for (name, desired) in [("max", entries), ("buckets", entries / 4)] {
         let default: usize =
             fs::read_to_string(conntrack_path(name))?.trim().parse().map_err(io::Error::other)?;
-        if default < wanted {
-            fs::write(conntrack_path(name), wanted.to_string())?;
+        if default < desired {
+            fs::write(conntrack_path(name), desired.to_string())?;
         }
     }
     set_conntrack_timeouts()
@@ -117,20 +119,22 @@ pub(crate) fn exists(name: &str) -> bool {
 pub(crate) struct SysctlOverrides(BTreeMap<String, String>);
 
 impl SysctlOverrides {
-    /// Applies the given sysctls and restores those no longer listed. Returns an error for each that the kernel rejects.
-    pub(crate) fn set(&mut self, wanted: &BTreeMap<String, String>) -> Vec<String> {
+    /// Applies the given sysctls and restores those no longer listed. Returns an error for each that the kernel
+    /// rejects.
+    pub(crate) fn set(&mut self, desired: &BTreeMap<String, String>) -> Vec<String> {
         let file = |name: &str| Path::new(FOLDER).join(name);
-        for (name, before) in self.0.extract_if(.., |name, _| !wanted.contains_key(name)) {
+        for (name, before) in self.0.extract_if(.., |name, _| !desired.contains_key(name)) {
             let _ = fs::write(file(&name), before);
         }
         let mut refused = Vec::new();
-        for (name, value) in wanted {
+        for (name, value) in desired {
             let set = fs::read_to_string(file(name)).and_then(|before| {
                 self.0.entry(name.clone()).or_insert(before);
                 fs::write(file(name), format!("{value}\n"))
             });
-            let name = name.replace('/', ".");
-            refused.extend(set.err().map(|error| format!("machine.sysctls.{name}: {error}")));
+            if let Err(error) = set {
+                refused.push(format!("machine.sysctls.{}: {error}", name.replace('/', ".")));
+            }
         }
         refused
     }

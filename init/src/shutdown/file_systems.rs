@@ -1,6 +1,8 @@
-//! File system unmounting at shutdown. Local file systems get as long as they need; network file systems have a timeout.
+//! File system unmounting at shutdown. Local file systems get as long as they need; network file systems have a
+//! timeout.
 //!
-//! A call that waits for an unreachable server cannot be interrupted, so it runs in a thread that is abandoned on timeout.
+//! A call that waits for an unreachable server cannot be interrupted, so it runs in a thread that is abandoned on
+//! timeout.
 
 use std::fs;
 use std::sync::mpsc;
@@ -67,10 +69,13 @@ pub(super) fn sync() {
 /// Parses a proc_pid_mountinfo(5) table, newest mount first.
 fn mounts(table: &str) -> impl Iterator<Item = Mount> {
     table.lines().rev().filter_map(|line| {
-        let (place, kind) = line.split_once(" - ")?;
-        let target = place.split(' ').nth(4).filter(|it| it.starts_with(MOUNT_POINT))?;
-        let is_on = |device: &str| kind.contains(&format!(" /dev/{device}"));
-        let remote = REMOTE.iter().any(|it| kind.starts_with(it)) || is_on("rbd") || is_on(ARRAY);
+        let (mount_fields, source_fields) = line.split_once(" - ")?;
+        let target =
+            mount_fields.split(' ').nth(4).filter(|target| target.starts_with(MOUNT_POINT))?;
+        let is_on = |device: &str| source_fields.contains(&format!(" /dev/{device}"));
+        let remote = REMOTE.iter().any(|prefix| source_fields.starts_with(prefix))
+            || is_on("rbd")
+            || is_on(ARRAY);
         Some(Mount { target: target.replace("\\040", " "), remote })
     })
 }

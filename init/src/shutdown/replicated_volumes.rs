@@ -1,5 +1,5 @@
-//! Shutdown teardown of replicated volumes that the node left open or exported. A dm-multipath device that holds writes would block every
-//! `sync` and `reboot(2)` itself, and an NVMe export keeps a file on STATE open for writing.
+//! Shutdown teardown of replicated volumes that the node left open or exported. A dm-multipath device that holds writes
+//! would block every `sync` and `reboot(2)` itself, and an NVMe export keeps a file on STATE open for writing.
 
 use std::fs;
 use std::path::Path;
@@ -9,7 +9,8 @@ use podium_init::replicated_volumes::{ARRAY, EXPORT_PREFIX, GATE, TARGET, close_
 
 const DEVICES: &str = "/sys/block";
 
-/// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already have been killed.
+/// Releases all held I/O. Writes that a replica has missed are acknowledged from now on, so all processes must already
+/// have been killed.
 pub(super) fn release_gates() {
     let Ok(mapper) = DeviceMapper::open() else { return };
     for origin in list_devices(ORIGIN) {
@@ -22,14 +23,15 @@ pub(super) fn release_gates() {
     }
 }
 
-/// Releases the backing files of replicas whose volumes are not mounted. Primaries on other machines notice immediately.
+/// Releases the backing files of replicas whose volumes are not mounted. Primaries on other machines notice
+/// immediately.
 pub(super) fn take_down() {
     if podium_init::native::is_native() {
         // sysfs lists the host's arrays.
         return;
     }
-    for offer in named(&Path::new(TARGET).join("subsystems"), EXPORT_PREFIX) {
-        let _ = close_export(&offer);
+    for export in named(&Path::new(TARGET).join("subsystems"), EXPORT_PREFIX) {
+        let _ = close_export(&export);
     }
     for array in named(Path::new(DEVICES), ARRAY) {
         let _ = fs::write(Path::new(DEVICES).join(array).join("md/array_state"), "clear");
@@ -37,7 +39,8 @@ pub(super) fn take_down() {
     remove_unused_devices();
 }
 
-/// Removes the mapped devices of volumes, which keep files open. Within each prefix, a device sorts before those below it.
+/// Removes the mapped devices of volumes, which keep files open. Within each prefix, a device sorts before those below
+/// it.
 pub(super) fn remove_unused_devices() {
     let Ok(mapper) = DeviceMapper::open() else { return };
     for device in [SNAPSHOT, GATE, ORIGIN].into_iter().flat_map(list_devices) {

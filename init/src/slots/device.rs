@@ -51,8 +51,8 @@ pub enum SlotsError {
 
 /// An open EFI system partition. All calls block.
 ///
-/// Only one process may write at a time: the node while staging, which it does only if the running version is marked good, and otherwise
-/// PID 1.
+/// Only one process may write at a time: the node while staging, which it does only if the running version is marked
+/// good, and otherwise PID 1.
 #[derive(Debug)]
 pub struct Partition {
     disk: PartitionView,
@@ -96,14 +96,17 @@ impl Partition {
         self.reader(&name)
     }
 
-    /// Writes an image to free space, syncs and verifies it, and makes it the inactive slot. An error never affects the running version.
-    /// The previous inactive slot is deleted first if the image does not fit beside it.
+    /// Writes an image to free space, syncs and verifies it, and makes it the inactive slot. An error never affects the
+    /// running version. The previous inactive slot is deleted first if the image does not fit beside it.
     pub fn stage(&mut self, version: OsVersion, image: &File) -> Result<OsImageId, SlotsError> {
         // The running version is marked good, so it is the boot manager's default.
         let kept = chosen(&self.slots);
         let bytes = image.metadata().map_err(SlotsError::Image)?.len();
         let head = read(image, 0..bytes.min(HEAD_BYTES as u64)).map_err(SlotsError::Image)?;
-        let id = OsImageId { version, build: Manifest::read(&head).ok().and_then(|it| it.build) };
+        let id = OsImageId {
+            version,
+            build: Manifest::read(&head).ok().and_then(|manifest| manifest.build),
+        };
         if kept == Some(id) {
             return Err(SlotsError::AlreadyRunning(id));
         }
@@ -117,13 +120,13 @@ impl Partition {
     pub fn replace_loader(&mut self, loader: &[u8]) -> Result<bool, SlotsError> {
         let path = loader_path(Architecture::HOST);
         let (folder, name) = self.volume.file(&path).ok_or(SlotsError::NoLoader)?;
-        let mut known = Vec::new();
-        let known_bytes = self
+        let mut current = Vec::new();
+        let read_result = self
             .reader(&name)?
             .take((loader.len() as u64).saturating_add(1))
-            .read_to_end(&mut known);
+            .read_to_end(&mut current);
         // Rewrite the boot manager if it is unreadable.
-        if known_bytes.is_ok() && known == loader {
+        if read_result.is_ok() && current == loader {
             return Ok(false);
         }
         let steps = plan::replace(&self.volume, folder, &name, loader.len() as u64)?;
@@ -140,7 +143,8 @@ impl Partition {
         self.execute(steps, &b"".as_slice())
     }
 
-    /// Moves the boot attempts that GRUB has recorded into the slots' names, and clears its environment, if the partition has one.
+    /// Moves the boot attempts that GRUB has recorded into the slots' names, and clears its environment, if the
+    /// partition has one.
     pub fn count_grub_attempts(&mut self) -> Result<(), SlotsError> {
         self.repair_grub_environment()?;
         let Some(sector) = self.find_grub_environment() else { return Ok(()) };
@@ -166,7 +170,8 @@ impl Partition {
         self.find_grub_environment().is_some()
     }
 
-    /// Replaces a truncated environment block. GRUB cannot write to one, and would start an image without counting the attempt.
+    /// Replaces a truncated environment block. GRUB cannot write to one, and would start an image without counting the
+    /// attempt.
     fn repair_grub_environment(&mut self) -> Result<(), SlotsError> {
         let Some((folder, file)) = self.volume.file(grub::ENVIRONMENT) else { return Ok(()) };
         let environment = grub::encode_environment(None);
@@ -188,11 +193,11 @@ impl Partition {
         let file = self.disk.file.try_clone().map_err(SlotsError::Open)?;
         let cluster_bytes = self.volume.cluster_bytes();
         let clusters = self.volume.chain(name.first).0.into_iter().rev();
-        let places =
+        let offsets =
             clusters.map(|cluster| self.volume.sector_of(cluster).saturating_mul(SECTOR_BYTES));
         Ok(Reader {
             disk: PartitionView { file, start: self.disk.start },
-            left: places.map(|at| at..at.saturating_add(cluster_bytes)).collect(),
+            left: offsets.map(|at| at..at.saturating_add(cluster_bytes)).collect(),
             bytes: name.bytes.into(),
         })
     }
@@ -215,9 +220,9 @@ impl Partition {
                 Step::Sync => self.disk.sync().map_err(SlotsError::Write)?,
                 Step::Compare { sector, from } => {
                     for (at, piece) in pieces(sector.saturating_mul(SECTOR_BYTES), from) {
-                        let there = at..at.saturating_add(piece.end.saturating_sub(piece.start));
-                        let wanted = read(image, piece).map_err(SlotsError::Image)?;
-                        if read(&self.disk, there).map_err(FatError::Read)? != wanted {
+                        let on_disk = at..at.saturating_add(piece.end.saturating_sub(piece.start));
+                        let expected = read(image, piece).map_err(SlotsError::Image)?;
+                        if read(&self.disk, on_disk).map_err(FatError::Read)? != expected {
                             return Err(SlotsError::VerifyFailed(sector));
                         }
                     }
@@ -290,14 +295,14 @@ impl Read for Reader {
     fn read(&mut self, buffer: &mut [u8]) -> io::Result<usize> {
         let Some(piece) = self.left.last_mut() else { return Ok(0) };
         let length = piece.end.saturating_sub(piece.start).min(self.bytes).min(buffer.len() as u64);
-        let wanted = buffer.get_mut(..usize::try_from(length).unwrap_or_default());
-        let wanted = wanted.unwrap_or_default();
-        self.disk.read_at(piece.start, wanted)?;
+        let target = buffer.get_mut(..usize::try_from(length).unwrap_or_default());
+        let target = target.unwrap_or_default();
+        self.disk.read_at(piece.start, target)?;
         piece.start = piece.start.saturating_add(length);
         self.bytes = self.bytes.saturating_sub(length);
         if piece.is_empty() {
             self.left.pop();
         }
-        Ok(wanted.len())
+        Ok(target.len())
     }
 }

@@ -1,7 +1,8 @@
 //! FAT directory entry codec ("FAT32 File System Specification", chapters 6 and 7), without I/O.
 //!
-//! A file has a short (8.3) entry, which points to its data. Long name entries of 13 characters each precede it, in reverse order. Without
-//! them readers show the short alias, so they are written together with the short entry and removed after it.
+//! A file has a short (8.3) entry, which points to its data. Long name entries of 13 characters each precede it, in
+//! reverse order. Without them readers show the short alias, so they are written together with the short entry and
+//! removed after it.
 
 use std::ops::Range;
 
@@ -54,9 +55,10 @@ impl Name {
 
 /// Decodes all entries of a directory.
 pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
-    let mut found = Vec::new();
+    let mut names = Vec::new();
     for (index, entry) in entries.iter().enumerate() {
-        let (first_byte, attributes) = (byte(entry, 0), byte(entry, 11));
+        let first_byte = byte(entry, 0);
+        let attributes = byte(entry, 11);
         if first_byte == END {
             break;
         }
@@ -72,7 +74,7 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
             _ if attributes & FOLDER != 0 => Kind::Folder,
             _ => Kind::File,
         };
-        found.push(Name {
+        names.push(Name {
             text,
             entries: from..index.saturating_add(1),
             alias,
@@ -81,12 +83,12 @@ pub(super) fn names(entries: &[Entry]) -> Vec<Name> {
             bytes: long(entry, 30, 28),
         });
     }
-    found
+    names
 }
 
 /// Decodes the long name that precedes a short entry, and returns it with its first index.
 fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)> {
-    let mut letters = Vec::new();
+    let mut units = Vec::new();
     for ordinal in 1..=LONG_ENTRIES_MAX {
         let at = head.checked_sub(usize::from(ordinal))?;
         let entry = entries.get(at)?;
@@ -94,11 +96,11 @@ fn long_name(entries: &[Entry], head: usize, sum: u8) -> Option<(usize, String)>
         if byte(entry, 11) != LONG || byte(entry, 13) != sum || order & !LAST != ordinal {
             return None;
         }
-        letters.extend(char_offsets().map(|place| short(entry, place)));
+        units.extend(char_offsets().map(|offset| short(entry, offset)));
         if order & LAST != 0 {
-            let length = letters.iter().position(|letter| *letter == 0).unwrap_or(letters.len());
-            letters.truncate(length);
-            return Some((at, String::from_utf16_lossy(&letters)));
+            let length = units.iter().position(|unit| *unit == 0).unwrap_or(units.len());
+            units.truncate(length);
+            return Some((at, String::from_utf16_lossy(&units)));
         }
     }
     None
@@ -121,8 +123,8 @@ fn short_name(alias: &[u8; 11]) -> String {
 /// Encodes the directory entries of a file.
 pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> Vec<Entry> {
     let sum = checksum(alias);
-    let letters: Vec<u16> = text.encode_utf16().collect();
-    let parts = letters.chunks(13);
+    let units: Vec<u16> = text.encode_utf16().collect();
+    let parts = units.chunks(13);
     let count = parts.len();
     let mut entries = Vec::new();
     for (index, part) in parts.enumerate().rev() {
@@ -133,17 +135,17 @@ pub(super) fn compose(text: &str, alias: &[u8; 11], first: u32, bytes: u32) -> V
         put(&mut entry, 11, &[LONG]);
         put(&mut entry, 13, &[sum]);
         // The name ends with one NUL, followed by 0xFFFF padding.
-        let letters = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
-        for (place, letter) in char_offsets().zip(letters) {
-            put(&mut entry, place, &letter.to_le_bytes());
+        let units = part.iter().copied().chain([0]).chain(std::iter::repeat(u16::MAX));
+        for (offset, unit) in char_offsets().zip(units) {
+            put(&mut entry, offset, &unit.to_le_bytes());
         }
         entries.push(entry);
     }
     let mut entry = [0; 32];
     put(&mut entry, 0, alias);
     put(&mut entry, 11, &[ARCHIVE]);
-    for place in [16, 18, 24] {
-        put(&mut entry, place, &DATE);
+    for offset in [16, 18, 24] {
+        put(&mut entry, offset, &DATE);
     }
     set_target(&mut entry, first, bytes);
     entries.push(entry);

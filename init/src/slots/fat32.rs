@@ -1,7 +1,7 @@
 //! FAT32 reader: geometry, cluster chains and directory tree ("FAT32 File System Specification").
 //!
-//! A cluster counts as allocated only if it is reachable from a directory entry. Clusters orphaned by a power loss are therefore free, and
-//! space cannot leak.
+//! A cluster counts as allocated only if it is reachable from a directory entry. Clusters orphaned by a power loss are
+//! therefore free, and space cannot leak.
 //!
 //! Sector numbers count 512 bytes on every disk. A write of 512 bytes is atomic within a 4096-byte sector too.
 
@@ -104,8 +104,8 @@ impl Volume {
         // A power loss can leave a file with two directory entries.
         let mut files = BTreeSet::new();
         while let Some((path, first)) = open.pop() {
-            let (clusters, whole) = volume.claim(first, &path)?;
-            if !whole {
+            let (clusters, is_terminated) = volume.claim(first, &path)?;
+            if !is_terminated {
                 return Err(FatError::Folder(path));
             }
             let entries = volume.read_entries(disk, &clusters)?;
@@ -158,7 +158,7 @@ impl Volume {
         let table = read_sectors(disk, reserved, table_sectors)?;
         let links = table.as_chunks::<4>().0.iter().map(|link| u32::from_le_bytes(*link));
         let fs_info = read_sectors(disk, fs_info_at, 1)?;
-        let is_information =
+        let has_fs_info =
             fs_info_at > 0 && fs_info_at < reserved && fs_info.starts_with(FSINFO_SIGNATURE);
         let root = u32::try_from(long(44)).unwrap_or_default();
         let volume = Self {
@@ -167,7 +167,7 @@ impl Volume {
                 .map(|copy| reserved.saturating_add(copy.saturating_mul(table_sectors)))
                 .collect(),
             clusters_at,
-            fs_info: is_information.then_some((fs_info_at, fs_info)),
+            fs_info: has_fs_info.then_some((fs_info_at, fs_info)),
             links: links.collect(),
             used: vec![false; usize::try_from(clusters.saturating_add(2)).unwrap_or_default()],
             folders: Vec::new(),
@@ -199,14 +199,14 @@ impl Volume {
 
     /// Marks the clusters of a file or directory as used, up to any break in the chain.
     fn claim(&mut self, first: u32, path: &str) -> Result<(Vec<u32>, bool), FatError> {
-        let (clusters, whole) = self.chain(first);
+        let (clusters, is_terminated) = self.chain(first);
         for cluster in &clusters {
             match self.used.get_mut(cluster_index(*cluster)) {
                 Some(used) if !*used => *used = true,
                 Some(_) | None => return Err(FatError::Shared(path.to_owned())),
             }
         }
-        Ok((clusters, whole))
+        Ok((clusters, is_terminated))
     }
 
     /// Follows a cluster chain. Also returns whether it is properly terminated.
@@ -253,16 +253,17 @@ impl Volume {
         let (folder, file) = path.rsplit_once('/').unwrap_or(("", path));
         let folder = self.folder(folder)?;
         let mut names = directory::names(&folder.entries).into_iter();
-        let is_it = |name: &Name| name.kind == Kind::File && name.text.eq_ignore_ascii_case(file);
-        names.find(is_it).map(|name| (folder, name))
+        let is_match =
+            |name: &Name| name.kind == Kind::File && name.text.eq_ignore_ascii_case(file);
+        names.find(is_match).map(|name| (folder, name))
     }
 
     /// Returns the slots, oldest first. For a slot with several names, returns the authoritative one.
     pub(super) fn slots(&self) -> Vec<(Slot, Name)> {
         let Some(folder) = self.folder(FOLDER) else { return Vec::new() };
         slots(&directory::names(&folder.entries), &self.builds, |name| {
-            let (clusters, whole) = self.chain(name.first);
-            whole
+            let (clusters, is_terminated) = self.chain(name.first);
+            is_terminated
                 && (clusters.len() as u64).saturating_mul(self.cluster_bytes())
                     >= u64::from(name.bytes)
         })
@@ -275,21 +276,21 @@ fn slots(
     builds: &BTreeMap<u32, BuildId>,
     is_complete: impl Fn(&Name) -> bool,
 ) -> Vec<(Slot, Name)> {
-    let mut found: Vec<(Slot, Name)> = Vec::new();
+    let mut slots: Vec<(Slot, Name)> = Vec::new();
     for name in names.iter().filter(|name| name.kind == Kind::File && name.bytes > 0) {
         let Some((stem, tries)) = read_name(&name.text) else { continue };
         let image = OsImageId { version: stem.version, build: builds.get(&name.first).copied() };
         let slot = Slot { image, rebuild: stem.rebuild, tries, bytes: name.bytes };
-        match found.iter_mut().find(|(known, _)| known.stem() == stem || known.image == image) {
+        match slots.iter_mut().find(|(listed, _)| listed.stem() == stem || listed.image == image) {
             _ if !is_complete(name) => {}
             // After an interrupted rename, the higher-ranked name is the intended one.
-            Some(known) if rank(&slot) > rank(&known.0) => *known = (slot, name.clone()),
+            Some(listed) if rank(&slot) > rank(&listed.0) => *listed = (slot, name.clone()),
             Some(_) => {}
-            None => found.push((slot, name.clone())),
+            None => slots.push((slot, name.clone())),
         }
     }
-    found.sort_by_key(|(slot, _)| slot.stem());
-    found
+    slots.sort_by_key(|(slot, _)| slot.stem());
+    slots
 }
 
 fn rank(slot: &Slot) -> (bool, u16, u16) {

@@ -1,8 +1,10 @@
-//! The interface to GRUB, which selects the slot on a machine that boots by BIOS. Its script is `image/src/bios/grub.cfg`.
+//! The interface to GRUB, which selects the slot on a machine that boots by BIOS. Its script is
+//! `image/src/bios/grub.cfg`.
 //!
-//! GRUB cannot rename a file, so it cannot count a boot as systemd-boot does. It appends the file's name to a list in its environment
-//! block instead, and PID 1 moves the count into the name. An entry refers to a name with its counter, so the rename voids it, and a power
-//! loss before the list is cleared counts nothing twice. Between boots the names alone decide, as with UEFI.
+//! GRUB cannot rename a file, so it cannot count a boot as systemd-boot does. It appends the file's name to a list in
+//! its environment block instead, and PID 1 moves the count into the name. An entry refers to a name with its counter,
+//! so the rename voids it, and a power loss before the list is cleared counts nothing twice. Between boots the names
+//! alone decide, as with UEFI.
 
 use std::fs::File;
 use std::io;
@@ -16,7 +18,8 @@ pub const ENVIRONMENT: &str = "loader/grubenv";
 pub const ENVIRONMENT_BYTES: usize = 512;
 /// The loader for a disk, in the initramfs: the boot sector, followed by GRUB's core image.
 pub const DISK_LOADER: &str = "/lib/podium/grub/disk.img";
-/// The BIOS boot partition, which holds the core image. It fills the space between the partition table and the first MiB.
+/// The BIOS boot partition, which holds the core image. It fills the space between the partition table and the first
+/// MiB.
 pub const CORE_FIRST_SECTOR: u64 = 34;
 pub const CORE_LAST_SECTOR: u64 = 2047;
 pub const CORE_PARTITION_NAME: &str = "PODIUM-BIOS";
@@ -30,7 +33,8 @@ const SIGNATURE: &str = "# GRUB Environment Block\n";
 /// The kernel parameter in which GRUB passes the UUID of the EFI system partition.
 const BOOT_PARTITION: &str = "podium.boot=";
 
-/// Returns an environment block of `bytes` bytes, or `None` if the variables do not fit. Values must not have backslashes or line breaks.
+/// Returns an environment block of `bytes` bytes, or `None` if the variables do not fit. Values must not have
+/// backslashes or line breaks.
 pub fn encode_block(variables: &[(&str, &str)], bytes: usize) -> Option<Vec<u8>> {
     let mut block = SIGNATURE.as_bytes().to_vec();
     for (name, value) in variables {
@@ -43,7 +47,8 @@ pub fn encode_block(variables: &[(&str, &str)], bytes: usize) -> Option<Vec<u8>>
     Some(block)
 }
 
-/// Returns the contents of [`ENVIRONMENT`] with no attempts. `once` is the file name of the image for the next boot only.
+/// Returns the contents of [`ENVIRONMENT`] with no attempts. `once` is the file name of the image for the next boot
+/// only.
 pub fn encode_environment(once: Option<&str>) -> Vec<u8> {
     let variables = once.map(|name| ("once", name));
     // A slot's file name has at most 30 bytes.
@@ -78,7 +83,8 @@ pub fn read_boot_partition() -> Option<String> {
     Some(id.to_ascii_lowercase())
 }
 
-/// Writes a [`DISK_LOADER`] to a disk that has a BIOS boot partition. The boot code comes last, so it never starts a partial core image.
+/// Writes a [`DISK_LOADER`] to a disk that has a BIOS boot partition. The boot code comes last, so it never starts a
+/// partial core image.
 ///
 /// # Errors
 /// Fails if the loader does not fit, or the disk cannot be written.

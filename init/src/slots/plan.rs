@@ -1,10 +1,10 @@
 //! Crash-safe FAT32 write planner for boot slots: turns an operation into ordered sector writes, without I/O.
 //!
-//! Power may fail at any point, leaving any subset of the sectors written since the last [`Step::Sync`]. A directory entry is therefore
-//! created, changed or removed by a single sector write, and only after its data is durable.
+//! Power may fail at any point, leaving any subset of the sectors written since the last [`Step::Sync`]. A directory
+//! entry is therefore created, changed or removed by a single sector write, and only after its data is durable.
 //!
-//! Firmware counts boot attempts by appending a renamed entry after all others. [`SLOT_SECTOR`] keeps the old and new entries in one
-//! sector.
+//! Firmware counts boot attempts by appending a renamed entry after all others. [`SLOT_SECTOR`] keeps the old and new
+//! entries in one sector.
 
 use std::ops::Range;
 
@@ -15,8 +15,8 @@ use crate::os_image::{OsImageId, OsVersion};
 
 /// Directory entries per sector.
 const ENTRIES_PER_SECTOR: usize = 16;
-/// The directory sector for the entries of staged images. The first sector holds the dot entries. This one fits six entries for two slots,
-/// plus the nine that firmware adds over three boot attempts.
+/// The directory sector for the entries of staged images. The first sector holds the dot entries. This one fits six
+/// entries for two slots, plus the nine that firmware adds over three boot attempts.
 const SLOT_SECTOR: usize = 1;
 /// FSInfo value for an unknown free count, which makes other drivers recount.
 const UNKNOWN: [u8; 8] = [0xFF; 8];
@@ -71,8 +71,10 @@ pub(super) fn make_room(volume: &Volume, bytes: u64) -> Result<Vec<Step>, NoSpac
         return Ok(Vec::new());
     }
     let free = capacity(volume);
-    let fallback = find_fallback(volume).filter(|_| bytes <= free);
-    let fallback = fallback.ok_or(NoSpace::File { bytes, free })?;
+    let fallback = match find_fallback(volume) {
+        Some(fallback) if bytes <= free => fallback,
+        Some(_) | None => return Err(NoSpace::File { bytes, free }),
+    };
     let folder = volume.folder(FOLDER).ok_or(NoSpace::Name)?;
     let is_old = |name: &Name| read_name(&name.text).is_some() && name.first != fallback.first;
     let mut editor = DirectoryEditor::new(volume, folder);
@@ -81,7 +83,8 @@ pub(super) fn make_room(volume: &Volume, bytes: u64) -> Result<Vec<Step>, NoSpac
     Ok(editor.steps)
 }
 
-/// Returns the file of the boot manager's default slot, if it is marked good. Only such a slot may be the last one on the partition.
+/// Returns the file of the boot manager's default slot, if it is marked good. Only such a slot may be the last one on
+/// the partition.
 fn find_fallback(volume: &Volume) -> Option<Name> {
     let (slots, files): (Vec<Slot>, Vec<Name>) = volume.slots().into_iter().unzip();
     let default = chosen(&slots)?;
@@ -150,20 +153,23 @@ pub(super) fn rename(volume: &Volume, renames: &[Rename]) -> Result<Vec<Step>, N
     let slots = volume.slots();
     let is_renamed = |image: OsImageId| renames.iter().any(|rename| rename.image == image);
     let others = slots.iter().filter(|(slot, _)| !is_renamed(slot.image));
-    let as_they_are = others.map(|(slot, _)| Rename { image: slot.image, tries: slot.tries });
-    for Rename { image, tries } in renames.iter().copied().chain(as_they_are) {
+    let unchanged = others.map(|(slot, _)| Rename { image: slot.image, tries: slot.tries });
+    for Rename { image, tries } in renames.iter().copied().chain(unchanged) {
         let Some((slot, file)) = slots.iter().find(|(slot, _)| slot.image == image) else {
             continue;
         };
         let text = slot.stem().file_name(tries);
         let names = directory::names(&editor.entries);
-        let right = names.iter().find(|name| name.first == file.first && name.text == text);
-        let new =
-            right.is_none().then_some(NewEntry { text, first: file.first, bytes: file.bytes });
+        let correct_name = names.iter().find(|name| name.first == file.first && name.text == text);
+        let new = correct_name.is_none().then_some(NewEntry {
+            text,
+            first: file.first,
+            bytes: file.bytes,
+        });
         let is_old = |name: &Name| {
             read_name(&name.text)
-                .is_some_and(|(of, _)| of == slot.stem() || name.first == file.first)
-                && Some(name) != right
+                .is_some_and(|(stem, _)| stem == slot.stem() || name.first == file.first)
+                && Some(name) != correct_name
         };
         editor.exchange(is_old, new, None)?;
     }
@@ -200,21 +206,23 @@ fn store(volume: &Volume, bytes: u64) -> Result<UnlinkedFile, NoSpace> {
     free.iter().for_each(|cluster| link(&mut links, *cluster, Some(0)));
     let following = clusters.iter().skip(1).copied().map(Some).chain([None]);
     clusters.iter().zip(following).for_each(|(cluster, next)| link(&mut links, *cluster, next));
-    let mut places = Vec::new();
+    let mut extents = Vec::new();
     let mut at = 0_u64;
-    for piece in clusters.chunk_by(|one, other| one.saturating_add(1) == *other) {
+    for piece in clusters.chunk_by(|cluster, next| cluster.saturating_add(1) == *next) {
         let end = at
             .saturating_add((piece.len() as u64).saturating_mul(volume.cluster_bytes()))
             .min(bytes);
-        places.extend(piece.first().map(|first| (volume.sector_of(*first), at..end)));
+        if let Some(first) = piece.first() {
+            extents.push((volume.sector_of(*first), at..end));
+        }
         at = end;
     }
-    let copies = places.iter().cloned().map(|(sector, from)| Step::Copy { sector, from });
+    let copies = extents.iter().cloned().map(|(sector, from)| Step::Copy { sector, from });
     let mut steps: Vec<Step> = copies.collect();
     steps.extend(write_links(volume, &volume.links, &links));
     steps.extend(invalidate_free_count(volume));
     steps.push(Step::Sync);
-    steps.extend(places.into_iter().map(|(sector, from)| Step::Compare { sector, from }));
+    steps.extend(extents.into_iter().map(|(sector, from)| Step::Compare { sector, from }));
     let first = clusters.first().copied().unwrap_or_default();
     Ok(UnlinkedFile { first, bytes: file_bytes, links, steps })
 }
@@ -268,7 +276,8 @@ struct DirectoryEditor<'a> {
 }
 
 impl<'a> DirectoryEditor<'a> {
-    /// Starts by clearing everything after the end marker, which would otherwise look like valid entries once one is appended.
+    /// Starts by clearing everything after the end marker, which would otherwise look like valid entries once one is
+    /// appended.
     fn new(volume: &'a Volume, folder: &'a Directory) -> Self {
         let mut entries = folder.entries.clone();
         let end = entries.iter().position(is_end).unwrap_or(entries.len());
@@ -282,14 +291,14 @@ impl<'a> DirectoryEditor<'a> {
     /// Adds write steps for the changed sectors.
     fn save(&mut self, entries: Vec<Entry>) {
         let before = self.steps.len();
-        let (volume, clusters) = (self.volume, &self.folder.clusters);
-        let places = clusters.iter().flat_map(|cluster| {
+        let volume = self.volume;
+        let sectors = self.folder.clusters.iter().flat_map(|cluster| {
             let first = volume.sector_of(*cluster);
             first..first.saturating_add(volume.sectors_per_cluster)
         });
-        let (old, new) =
-            (self.entries.chunks(ENTRIES_PER_SECTOR), entries.chunks(ENTRIES_PER_SECTOR));
-        for (sector, (_, new)) in places.zip(old.zip(new)).filter(|(_, (old, new))| old != new) {
+        let contents =
+            self.entries.chunks(ENTRIES_PER_SECTOR).zip(entries.chunks(ENTRIES_PER_SECTOR));
+        for (sector, (_, new)) in sectors.zip(contents).filter(|(_, (old, new))| old != new) {
             self.steps.push(Step::Write { sector, bytes: new.concat() });
         }
         if self.steps.len() > before {
@@ -298,8 +307,8 @@ impl<'a> DirectoryEditor<'a> {
         self.entries = entries;
     }
 
-    /// Adds an entry and removes others, in a single write if they share a sector. `sector` is the preferred sector for the new entry; by
-    /// default it goes where an old one was.
+    /// Adds an entry and removes others, in a single write if they share a sector. `sector` is the preferred sector for
+    /// the new entry; by default it goes where an old one was.
     fn exchange(
         &mut self,
         is_old: impl Fn(&Name) -> bool,
@@ -312,8 +321,8 @@ impl<'a> DirectoryEditor<'a> {
             let alias = directory::free_alias(&names).ok_or(NoSpace::Name)?;
             let new = directory::compose(&text, &alias, first, bytes);
             let sectors = self.entries.len() / ENTRIES_PER_SECTOR;
-            let wanted = sector.into_iter().chain(old.iter().map(|name| sector_of(name.head())));
-            let at = wanted
+            let preferred = sector.into_iter().chain(old.iter().map(|name| sector_of(name.head())));
+            let at = preferred
                 .filter(|sector| *sector < sectors)
                 .chain(0..sectors)
                 .find_map(|sector| find_free_run(&names, &old, sector, new.len()))
@@ -330,11 +339,11 @@ impl<'a> DirectoryEditor<'a> {
             entries.iter_mut().skip(at).zip(new).for_each(|(entry, new)| *entry = new);
             self.save(entries);
         }
-        let left = directory::names(&self.entries);
+        let remaining = directory::names(&self.entries);
         let mut entries = self.entries.clone();
-        left.iter()
-            .filter(|name| old.contains(name))
-            .for_each(|it| remove_entries(&mut entries, it));
+        for name in remaining.iter().filter(|name| old.contains(name)) {
+            remove_entries(&mut entries, name);
+        }
         self.save(entries);
         Ok(())
     }

@@ -1,4 +1,5 @@
-//! The logical sector sizes that Podium supports. A disk's partition table and FAT file system are specific to its sector size.
+//! The logical sector sizes that Podium supports. A disk's partition table and FAT file system are specific to its
+//! sector size.
 
 use std::fmt;
 use std::str::FromStr;

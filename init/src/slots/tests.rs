@@ -1,5 +1,5 @@
-//! Crash consistency tests for boot slots, including power loss during the firmware's boot counting. Results are checked with the
-//! independent `fatfs` crate and a model of the boot manager ([`loader`]).
+//! Crash consistency tests for boot slots, including power loss during the firmware's boot counting. Results are
+//! checked with the independent `fatfs` crate and a model of the boot manager ([`loader`]).
 
 use std::collections::BTreeMap;
 use std::io::{Cursor, Read as _, Write as _};

@@ -80,7 +80,8 @@ impl Validator<'_> {
                 Some(DeviceSelector::Usb { id: id?, serial })
             }
             (None, Some(text), None) => {
-                let address = notation::pci(&text).filter(|_| !text.contains(notation::WILDCARDS));
+                let is_glob = text.contains(notation::WILDCARDS);
+                let address = if is_glob { None } else { notation::pci(&text) };
                 let id = notation::parse_device_id(&text).or(address);
                 if id.is_none() {
                     let rule = "must be an ID such as 8086:46d1 or an address such as 0000:00:02.0";

@@ -13,9 +13,10 @@ impl Validator<'_> {
         &mut self,
         rules: Vec<document::ImageSignatures>,
     ) -> Vec<ImageSignatures> {
-        let (mut seen, mut checked) = (BTreeSet::new(), Vec::new());
-        for (at, rule) in rules.into_iter().enumerate() {
-            let field = |name: &str| format!("imageSignatures[{at}].{name}");
+        let mut seen = BTreeSet::new();
+        let mut checked = Vec::new();
+        for (index, rule) in rules.into_iter().enumerate() {
+            let field = |name: &str| format!("imageSignatures[{index}].{name}");
             let images = rule.images;
             if !is_prefix(&images) {
                 let rule = "must be *, a registry as docker.io, or a path in one as docker.io/library, without a tag";
@@ -43,12 +44,14 @@ impl Validator<'_> {
     }
 }
 
-/// Returns true if a fully qualified image reference can start with this text. Any other rule would silently match nothing.
+/// Returns true if a fully qualified image reference can start with this text. Any other rule would silently match
+/// nothing.
 fn is_prefix(text: &str) -> bool {
     let mut parts = text.split('/');
     let host = parts.next().unwrap_or_default();
-    let is_plain = |part: &str, more: &str| {
-        let fits = |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || more.contains(c);
+    let is_plain = |part: &str, punctuation: &str| {
+        let fits =
+            |c: char| c.is_ascii_lowercase() || c.is_ascii_digit() || punctuation.contains(c);
         !part.is_empty() && part.chars().all(fits)
     };
     let is_host = (host.contains(['.', ':']) || host == "localhost") && host != "index.docker.io";

@@ -20,9 +20,9 @@ const OWN_DOMAINS: [&str; 2] = ["kubelet.kubernetes.io", "node.kubernetes.io"];
 
 /// Returns true if the section uses settings that releases before level 3 reject.
 pub(super) fn needs_level_3(machine: &document::Machine) -> bool {
-    let state = |it: &document::State| it.encryption.is_some() || it.disk.is_none();
-    let network = |it: &document::Network| {
-        !it.links.is_empty() || (it.address.is_none() && !it.nameservers.is_empty())
+    let state = |state: &document::State| state.encryption.is_some() || state.disk.is_none();
+    let network = |network: &document::Network| {
+        !network.links.is_empty() || (network.address.is_none() && !network.nameservers.is_empty())
     };
     machine.install.is_some()
         || machine.state.as_ref().is_some_and(state)
@@ -44,16 +44,18 @@ impl Validator<'_> {
         if let Some(hostname) = &machine.hostname {
             self.label(&format!("{at}.hostname"), hostname);
         }
-        let install = machine.install.map(|it| self.install(&format!("{at}.install"), it));
+        let install =
+            machine.install.map(|install| self.install(&format!("{at}.install"), install));
         let state = machine.state.unwrap_or_default();
         if let Some(disk) = &state.disk {
             self.state_disk(&format!("{at}.state.disk"), disk, install.is_some());
         }
-        let encryption = state.encryption;
-        let encryption =
-            encryption.map(|it| self.encryption(&format!("{at}.state.encryption"), &it));
+        let encryption = state
+            .encryption
+            .map(|encryption| self.encryption(&format!("{at}.state.encryption"), &encryption));
         let disks = self.disks(&format!("{at}.disks"), machine.disks);
-        let network = machine.network.map(|it| self.network(&format!("{at}.network"), it));
+        let network =
+            machine.network.map(|network| self.network(&format!("{at}.network"), network));
         let time_servers = machine.time.map(|time| time.servers).unwrap_or_default();
         for (number, server) in time_servers.iter().enumerate() {
             self.host(&format!("{at}.time.servers[{number}]"), server);
@@ -141,7 +143,7 @@ impl Validator<'_> {
 
     fn encryption(&mut self, at: &str, encryption: &document::Encryption) -> Encryption {
         let text = self.without_whitespace(&encryption.recovery_key);
-        let key = STANDARD.decode(text).ok().and_then(|it| it.try_into().ok());
+        let key = STANDARD.decode(text).ok().and_then(|bytes| bytes.try_into().ok());
         let key = key.filter(|key| !sealing::is_weak(*key));
         if key.is_none() {
             let reason = "must be a public key printed by `podium machine recovery-key`";
@@ -152,7 +154,10 @@ impl Validator<'_> {
 
     fn disks(&mut self, at: &str, disks: Vec<document::Storage>) -> Vec<Storage> {
         let mut names = BTreeSet::new();
-        let check = |(number, document::Storage { name, disk, volumes, wipe })| {
+        let mut checked = Vec::new();
+        for (number, document::Storage { name, disk, volumes, wipe }) in
+            disks.into_iter().enumerate()
+        {
             let field = format!("{at}[{number}].name");
             self.label(&field, &name);
             if name.len() > STORAGE_NAME_MAX || !names.insert(name.clone()) {
@@ -161,30 +166,32 @@ impl Validator<'_> {
                 self.problem(field, reason);
             }
             let disk = self.drives(&format!("{at}[{number}].disk"), disk);
-            Storage {
+            checked.push(Storage {
                 name,
                 disk,
                 volumes: volumes.unwrap_or_default(),
                 wipe: wipe.unwrap_or_default(),
-            }
-        };
-        disks.into_iter().enumerate().map(check).collect()
+            });
+        }
+        checked
     }
 
-    /// Converts sysctl names to paths. As in sysctl(8), a `/` in a name stands for a dot in the path: `net.ipv4.conf.bond0/20.rp_filter`.
-    fn sysctls(&mut self, at: &str, all: BTreeMap<String, String>) -> BTreeMap<String, String> {
+    /// Converts sysctl names to paths. As in sysctl(8), a `/` in a name stands for a dot in the path:
+    /// `net.ipv4.conf.bond0/20.rp_filter`.
+    fn sysctls(&mut self, at: &str, sysctls: BTreeMap<String, String>) -> BTreeMap<String, String> {
         let is_word = |word: &str| {
             word.starts_with(|c: char| c.is_ascii_alphanumeric())
                 && word.chars().all(|c| c.is_ascii_alphanumeric() || "_-/".contains(c))
         };
-        let file = |(name, value): (String, String)| {
+        let mut by_path = BTreeMap::new();
+        for (name, value) in sysctls {
             if !name.split('.').all(is_word) {
                 self.problem(format!("{at}.{name}"), "must be a sysctl name such as vm.swappiness");
             }
             let words: Vec<String> = name.split('.').map(|word| word.replace('/', ".")).collect();
-            (words.join("/"), value)
-        };
-        all.into_iter().map(file).collect()
+            by_path.insert(words.join("/"), value);
+        }
+        by_path
     }
 
     /// Validates the proxy. Errors never include the URL, which may contain a password.
@@ -193,7 +200,7 @@ impl Validator<'_> {
         if host.is_none_or(|host| host.is_empty() || !host.chars().all(|c| c.is_ascii_graphic())) {
             self.problem(format!("{at}.url"), "must be http://[name:password@]host:port");
         }
-        if !proxy.except.iter().flat_map(|it| it.chars()).all(|c| c.is_ascii_graphic()) {
+        if !proxy.except.iter().flat_map(|entry| entry.chars()).all(|c| c.is_ascii_graphic()) {
             self.problem(format!("{at}.except"), "must be hosts, domains and networks");
         }
         Proxy { url: proxy.url, except: proxy.except }
@@ -204,9 +211,9 @@ impl Validator<'_> {
             let field = format!("{at}.{key}");
             self.key_and_value(&field, key, value);
             let domain = key.split_once('/').map_or("", |(domain, _)| domain);
-            let within = |of: &str| domain == of || domain.ends_with(&format!(".{of}"));
-            let is_own = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
-            if !is_own && (within("kubernetes.io") || within("k8s.io")) {
+            let within = |parent: &str| domain == parent || domain.ends_with(&format!(".{parent}"));
+            let may_set = OWN_LABELS.contains(&key.as_str()) || OWN_DOMAINS.into_iter().any(within);
+            if !may_set && (within("kubernetes.io") || within("k8s.io")) {
                 self.problem(
                     field,
                     "is a label that only an administrator may set: use `kubectl label node`",
@@ -216,16 +223,17 @@ impl Validator<'_> {
     }
 
     fn taints(&mut self, at: &str, taints: Vec<document::Taint>) -> Vec<Taint> {
-        let check = |(number, document::Taint { key, value, effect })| {
+        let mut checked = Vec::new();
+        for (number, document::Taint { key, value, effect }) in taints.into_iter().enumerate() {
             let value = value.unwrap_or_default();
             self.key_and_value(&format!("{at}[{number}]"), &key, &value);
             if !EFFECTS.contains(&effect.as_str()) {
                 let reason = format!("must be one of {}, found {effect:?}", EFFECTS.join(", "));
                 self.problem(format!("{at}[{number}].effect"), reason);
             }
-            Taint { key, value, effect }
-        };
-        taints.into_iter().enumerate().map(check).collect()
+            checked.push(Taint { key, value, effect });
+        }
+        checked
     }
 
     /// Validates label syntax early, because an invalid label or taint would make the API server reject the Node.

@@ -19,7 +19,9 @@ impl Validator<'_> {
         if network.links.is_empty() {
             links.extend(self.short_form(at, &network));
         } else if network.dhcp.is_some()
-            || [&network.link, &network.address, &network.gateway].iter().any(|it| it.is_some())
+            || [&network.link, &network.address, &network.gateway]
+                .iter()
+                .any(|field| field.is_some())
         {
             self.problem(at, "cannot combine links with dhcp, link, address or gateway: set them on an entry of links");
         }
@@ -27,13 +29,18 @@ impl Validator<'_> {
             let link = self.link(&format!("{at}.links[{number}]"), link, &links);
             links.push(link);
         }
-        let is_addressed = |it: &Link| it.addressing.dhcp || !it.addressing.addresses.is_empty();
+        let is_addressed =
+            |link: &Link| link.addressing.dhcp || !link.addressing.addresses.is_empty();
         if !links.is_empty() && !links.iter().any(is_addressed) && self.problems.is_empty() {
             self.problem(format!("{at}.links"), "at least one link needs dhcp: true or addresses");
         }
         Network {
             links,
-            nameservers: self.all(&format!("{at}.nameservers"), &network.nameservers, Self::parsed),
+            nameservers: self.check_each(
+                &format!("{at}.nameservers"),
+                &network.nameservers,
+                Self::parsed,
+            ),
         }
     }
 
@@ -60,7 +67,7 @@ impl Validator<'_> {
         Some(Link { name: String::new(), kind: LinkKind::Port(port), addressing })
     }
 
-    fn link(&mut self, at: &str, link: document::Link, before: &[Link]) -> Link {
+    fn link(&mut self, at: &str, link: document::Link, earlier_links: &[Link]) -> Link {
         let name = link.name.clone().unwrap_or_default();
         let is_plain = name.chars().all(|c| c.is_ascii_alphanumeric() || "-_.".contains(c));
         if name.is_empty() && link.port.is_none() {
@@ -68,7 +75,7 @@ impl Validator<'_> {
         } else if name.len() > NAME_MAX || !is_plain || name.starts_with('.') {
             let rule = format!("must be at most {NAME_MAX} letters, digits, '-', '_' and '.'");
             self.problem(format!("{at}.name"), format!("{rule}, found {name:?}"));
-        } else if !name.is_empty() && before.iter().any(|other| other.name == name) {
+        } else if !name.is_empty() && earlier_links.iter().any(|other| other.name == name) {
             self.problem(
                 format!("{at}.name"),
                 format!("{name} is already the name of another link"),
@@ -78,7 +85,7 @@ impl Validator<'_> {
         let kind = match (link.port, link.bond, link.vlan) {
             (Some(port), None, None) => LinkKind::Port(self.port(&format!("{at}.match"), port)),
             (None, Some(bond), None) => self.bond(&format!("{at}.bond"), bond),
-            (None, None, Some(vlan)) => self.vlan(&format!("{at}.vlan"), &vlan, before),
+            (None, None, Some(vlan)) => self.vlan(&format!("{at}.vlan"), &vlan, earlier_links),
             _ => {
                 self.problem(at, "needs exactly one of match, bond and vlan");
                 LinkKind::Port(PortMatch::default())
@@ -106,9 +113,10 @@ impl Validator<'_> {
         LinkKind::Bond { mode, ports: bond.links.into_iter().enumerate().map(port).collect() }
     }
 
-    fn vlan(&mut self, at: &str, vlan: &document::Vlan, before: &[Link]) -> LinkKind {
+    fn vlan(&mut self, at: &str, vlan: &document::Vlan, earlier_links: &[Link]) -> LinkKind {
         self.within(&format!("{at}.id"), vlan.id.into(), 1, 4094);
-        let parent = before.iter().position(|it| !it.name.is_empty() && it.name == vlan.link);
+        let parent =
+            earlier_links.iter().position(|link| !link.name.is_empty() && link.name == vlan.link);
         if parent.is_none() {
             let reason =
                 format!("must be the name of a link above this one, found {:?}", vlan.link);
@@ -118,14 +126,15 @@ impl Validator<'_> {
     }
 
     fn addressing(&mut self, at: &str, link: &document::Link) -> Addressing {
-        let addresses = self.all(&format!("{at}.addresses"), &link.addresses, Self::own_address);
+        let addresses =
+            self.check_each(&format!("{at}.addresses"), &link.addresses, Self::own_address);
         let mut routes: Vec<_> = self.gateway(at, link.gateway.as_deref()).into_iter().collect();
         for (number, route) in link.routes.iter().enumerate() {
             routes.extend(self.route(&format!("{at}.routes[{number}]"), route));
         }
         if let Some(mtu) = link.mtu {
-            let [least, most] = MTU;
-            self.within(&format!("{at}.mtu"), mtu, least, most);
+            let [min, max] = MTU;
+            self.within(&format!("{at}.mtu"), mtu, min, max);
         }
         Addressing { dhcp: link.dhcp == Some(true), addresses, routes, mtu: link.mtu }
     }
@@ -162,7 +171,7 @@ impl Validator<'_> {
         self.parsed(at, text).inspect(|address| self.outside_cluster_ranges(at, *address))
     }
 
-    fn all<T>(
+    fn check_each<T>(
         &mut self,
         at: &str,
         texts: &[String],

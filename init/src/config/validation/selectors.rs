@@ -27,27 +27,28 @@ impl Validator<'_> {
     }
 
     fn has_empty_value(&mut self, at: &str, disk: &document::Disk) -> bool {
-        if self.outline.empty_fields().any(|field| field == at) {
+        if self.source_map.empty_fields().any(|field| field == at) {
             let reason = "has no value; write `disk: {path: /dev/sda}`, or `disk: {}` for any disk";
             self.problem_if_new(at, reason);
             return true;
         }
         let document::Disk { path, model, serial, kind, min_size, max_size } = disk;
         let keys = ["path", "model", "serial", "kind", "minSize", "maxSize"];
-        let mut found = false;
+        let mut has_empty = false;
         for (key, value) in keys.iter().zip([path, model, serial, kind, min_size, max_size]) {
-            if value.as_ref().is_some_and(|it| it.trim().is_empty()) {
+            if value.as_ref().is_some_and(|text| text.trim().is_empty()) {
                 self.problem_if_new(format!("{at}.{key}"), super::NO_VALUE);
-                found = true;
+                has_empty = true;
             }
         }
-        found
+        has_empty
     }
 
     /// There is no udev, so links such as `/dev/disk/by-id/…` do not exist.
     pub(super) fn device_path(&mut self, at: &str, path: &str) {
-        let is_kernel_name =
-            path.strip_prefix("/dev/").is_some_and(|it| !it.is_empty() && !it.contains(['/', ' ']));
+        let is_kernel_name = path
+            .strip_prefix("/dev/")
+            .is_some_and(|name| !name.is_empty() && !name.contains(['/', ' ']));
         if !is_kernel_name && !path.starts_with('*') {
             let reason = format!("must be a kernel device name such as /dev/sda, found {path:?}");
             self.problem_if_new(at, reason);
@@ -68,7 +69,8 @@ impl Validator<'_> {
 
     fn size(&mut self, at: &str, text: &str) -> Option<u64> {
         let number = LEVEL_3_UNITS.iter().find_map(|unit| text.strip_suffix(unit));
-        self.has_level_6_notation |= number.is_none_or(|it| it.trim().parse::<u64>().is_err());
+        self.has_level_6_notation |=
+            number.is_none_or(|number| number.trim().parse::<u64>().is_err());
         let bytes = notation::size_bytes(text);
         if bytes.is_none() {
             let rule = "must be a number with a unit, such as 200GB, 200Gi or 1.5TB";
@@ -79,23 +81,31 @@ impl Validator<'_> {
 
     pub(super) fn port(&mut self, at: &str, port: document::Port) -> PortMatch {
         let document::Port { name, mac, driver, pci } = port;
-        let mut address = |key, text: String, parse: fn(&str) -> Option<String>, rule| {
-            if let Some(address) = parse(&text) {
-                return self.normalized(&text, address);
-            }
-            // An empty value is reported with the other empty fields.
-            if !text.trim().is_empty() {
-                self.problem_if_new(
-                    format!("{at}.{key}"),
-                    format!("must be {rule}, found {text:?}"),
-                );
-            }
-            text
-        };
-        let rule = "a MAC address such as 52:54:00:ab:cd:ef";
-        let mac = mac.map(|text| address("mac", text.to_lowercase(), notation::mac, rule));
-        let rule = "a PCI address such as 0000:03:00.1";
-        let pci = pci.map(|text| address("pci", text, notation::pci, rule));
+        let mac_rule = "a MAC address such as 52:54:00:ab:cd:ef";
+        let mac = mac.map(|text| {
+            self.check_address(format!("{at}.mac"), text.to_lowercase(), notation::mac, mac_rule)
+        });
+        let pci_rule = "a PCI address such as 0000:03:00.1";
+        let pci =
+            pci.map(|text| self.check_address(format!("{at}.pci"), text, notation::pci, pci_rule));
         PortMatch { name, mac, driver, pci }
+    }
+
+    /// Returns a hardware address in the kernel's notation, or the text itself if it is invalid.
+    fn check_address(
+        &mut self,
+        field: String,
+        text: String,
+        parse: fn(&str) -> Option<String>,
+        rule: &str,
+    ) -> String {
+        if let Some(address) = parse(&text) {
+            return self.normalized(&text, address);
+        }
+        // An empty value is reported with the other empty fields.
+        if !text.trim().is_empty() {
+            self.problem_if_new(field, format!("must be {rule}, found {text:?}"));
+        }
+        text
     }
 }

@@ -15,7 +15,8 @@ mod raw {
 /// Sets the timeout, and returns the one that the driver has chosen.
 pub(super) fn set_timeout(watchdog: &File, seconds: u16) -> io::Result<u16> {
     let mut seconds = c_int::from(seconds);
-    // SAFETY: the kernel reads and writes one int, which outlives the call; the descriptor is open for the call's duration.
+    // SAFETY: the kernel reads and writes one int, which outlives the call; the descriptor is open for the call's
+    // duration.
     unsafe { raw::set_timeout(watchdog.as_raw_fd(), &raw mut seconds) }?;
     u16::try_from(seconds).map_err(io::Error::other)
 }

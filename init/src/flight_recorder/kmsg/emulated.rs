@@ -1,7 +1,7 @@
 //! A replacement for `/dev/kmsg` on native machines, because the kernel log is not namespaced.
 //!
-//! Writers send datagrams. Readers connect to a `SOCK_SEQPACKET` socket and get one record per read, oldest first, in the kernel's
-//! format. A slow reader misses records and never blocks a writer.
+//! Writers send datagrams. Readers connect to a `SOCK_SEQPACKET` socket and get one record per read, oldest first, in
+//! the kernel's format. A slow reader misses records and never blocks a writer.
 
 use std::collections::VecDeque;
 use std::fs::File;

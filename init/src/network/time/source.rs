@@ -9,7 +9,8 @@ use std::time::Duration;
 use podium_init::protocol::NetworkStatus;
 use rustix::time::{DynamicClockId, clock_gettime_dynamic};
 
-/// An anycast service that is also Talos' default. The NTP Pool does not allow its general names as a product's default.
+/// An anycast service that is also Talos' default. The NTP Pool does not allow its general names as a product's
+/// default.
 const DEFAULT_SERVER: &str = "time.cloudflare.com";
 
 /// The reference for the wall clock.
@@ -24,14 +25,16 @@ pub(in crate::network) enum Source {
 }
 
 impl Source {
-    /// Returns the first that exists: the configured servers, those from DHCP, the hypervisor's clock, the default server.
+    /// Returns the first that exists: the configured servers, those from DHCP, the hypervisor's clock, the default
+    /// server.
     pub(in crate::network) fn select(
         configured: &[String],
         leased: &[String],
         hypervisor: Option<&Path>,
         network: &NetworkStatus,
     ) -> Self {
-        if let Some(servers) = [configured, leased].into_iter().find(|it| !it.is_empty()) {
+        if let Some(servers) = [configured, leased].into_iter().find(|servers| !servers.is_empty())
+        {
             return Self::Servers(servers.to_vec());
         }
         match hypervisor {

@@ -18,7 +18,8 @@ pub(super) fn slew(milliseconds: i64) -> io::Result<()> {
     call(libc::ADJ_OFFSET_SINGLESHOT, |request| request.offset = milliseconds.saturating_mul(1000))
 }
 
-/// Clears `STA_UNSYNC`, so that the kernel copies the time to the RTC every 11 minutes. The kernel sets it again nine hours later.
+/// Clears `STA_UNSYNC`, so that the kernel copies the time to the RTC every 11 minutes. The kernel sets it again nine
+/// hours later.
 pub(super) fn mark_synchronized(error_milliseconds: i64) -> io::Result<()> {
     call(libc::ADJ_STATUS | libc::ADJ_MAXERROR | libc::ADJ_ESTERROR, |request| {
         request.maxerror = error_milliseconds.saturating_mul(1000);

@@ -63,7 +63,8 @@ impl Disk {
         some.iter().map(with).collect()
     }
 
-    /// Returns the states that a power loss during these steps can leave. Each sector written since the last sync may be lost.
+    /// Returns the states that a power loss during these steps can leave. Each sector written since the last sync may
+    /// be lost.
     pub(super) fn crash_states(&self, steps: &[Step], image: &[u8]) -> Vec<Self> {
         let mut left = Vec::new();
         let mut disk = self.clone();

@@ -1,6 +1,7 @@
 //! Model of image selection and boot counting in systemd-boot 252 on EDK2's FAT driver.
 //!
-//! The boot manager is unaware that a file may have two names. If the target name of a rename exists, the boot is not counted.
+//! The boot manager is unaware that a file may have two names. If the target name of a rename exists, the boot is not
+//! counted.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
