@@ -132,7 +132,8 @@ impl ManifestInstaller {
 
     /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the first leader's wins.
     async fn enqueue(&self, mark: &str) -> Result<(), StoreError> {
-        let documents = self.manifests.documents::<Json>().unwrap_or_else(|reason| {
+        let documents = self.manifests.documents::<Json>().unwrap_or_else(|error| {
+            let reason = error.to_string();
             tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
         });
