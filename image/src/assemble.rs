@@ -39,8 +39,8 @@ pub struct BuildOptions {
     pub out: PathBuf,
     /// Image version, such as `0.1.0`.
     pub version: String,
-    /// Use the newest package if the locked version is no longer in the Debian archive. Such a build records the difference in
-    /// [`Artifacts::notes`] and is not reproducible from the lock file.
+    /// Use the newest package if the locked version is no longer in the Debian archive. Such a build records the
+    /// difference in [`Artifacts::notes`] and is not reproducible from the lock file.
     pub allow_newer: bool,
     pub compression: CompressionLevel,
     /// Target hardware, additional drivers and signing options.
@@ -80,7 +80,8 @@ impl Artifacts {
 /// Builds the image. The same inputs produce byte-identical output.
 ///
 /// # Errors
-/// Fails if a binary is missing, not static or for another architecture, a file cannot be written, or a package cannot be fetched.
+/// Fails if a binary is missing, not static or for another architecture, a file cannot be written, or a package cannot
+/// be fetched.
 pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let version: OsVersion = options.version.parse()?;
     let variant = &options.variant;
@@ -90,12 +91,13 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let (init, node, shim) = (&init?, &node?, &shim?);
     let mut notes = Vec::new();
     let inputs = Inputs::fetch(options, &mut notes)?;
-    let (stub, kernel_tree) = (&inputs.stub, &inputs.kernel.files);
+    let stub = &inputs.stub;
+    let kernel_tree = &inputs.kernel.files;
     let mut kernels =
         kernel_tree.iter().filter_map(|(path, bytes)| Some((kernel_release(path)?, bytes)));
     let (uname, kernel) = kernels.next().context("the kernel's packages have no vmlinuz")?;
-    let boot_manager = &signer.map(|it| it.sign(&inputs.boot_manager)).transpose()?;
-    let boot_manager = boot_manager.as_ref().unwrap_or(&inputs.boot_manager);
+    let signed_boot_manager = signer.map(|signer| signer.sign(&inputs.boot_manager)).transpose()?;
+    let boot_manager = signed_boot_manager.as_ref().unwrap_or(&inputs.boot_manager);
     let keys = signer.map(Signer::enrolment).transpose()?.unwrap_or_default();
     let mut esp_additions = disk::enrolment_files(&keys, variant.enrols);
     esp_additions.extend(device_trees(kernel_tree));
@@ -103,10 +105,10 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     let grub_files = if bios_loader.is_some() { bios::list_esp_files() } else { Tree::new() };
     esp_additions.extend(grub_files.iter().map(|(path, bytes)| (path.clone(), bytes.as_slice())));
 
-    let built = inputs.kernel.modified_seconds;
-    let os_release = os_release(version, built);
+    let built_seconds = inputs.kernel.modified_seconds;
+    let os_release = os_release(version, built_seconds);
     let built_in =
-        modules::built_in(single_match(kernel_tree, |it| it.ends_with("/modules.builtin"))?.1);
+        modules::built_in(single_match(kernel_tree, |path| path.ends_with("/modules.builtin"))?);
     let extensions = Extensions::read(&variant.extensions, uname, variant.architecture)?;
     if !extensions.module_files.is_empty() && !variant.no_lockdown {
         command_line = variant.command_line(true)?;
@@ -117,7 +119,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     files.extend(inputs.list_root_files(&modules)?);
     files.extend(variant_files(variant, &modules, &mut notes)?);
     let mut templates = file_systems::templates()?;
-    let template = &templates.remove(file_systems::STATE).context("no STATE template")?;
+    let state_template = &templates.remove(file_systems::STATE).context("no STATE template")?;
     files.extend(templates.into_iter().map(|(name, bytes)| (format!("lib/podium/{name}"), bytes)));
     let esp_bytes = variant.esp_bytes(options.compression);
     files.extend(disk::esp_templates(
@@ -131,7 +133,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
         node,
         shim,
         modules: &modules,
-        template,
+        template: state_template,
         certificates: &inputs.certificates,
         boot_manager,
         os_release: &os_release,
@@ -139,7 +141,7 @@ pub fn build(options: &BuildOptions) -> Result<Artifacts> {
     });
     let mut initramfs = inputs.microcode.archive();
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs, &cpio::write(&tree)]);
-    let release = podium_release(version, build, uname, built);
+    let release = podium_release(version, build, uname, built_seconds);
     tree.insert("etc/podium-release".to_owned(), Node::File(0o644, release.into_bytes()));
     initramfs
         .extend(initramfs::pack(&tree, options.compression).context("compressing the initramfs")?);
@@ -209,7 +211,8 @@ fn select_modules(
         }));
     }
     wanted.extend(modules::on_demand(package.keys()));
-    let added = extensions.modules.iter().filter(|it| !built_in.contains(&modules::canonical(it)));
+    let added =
+        extensions.modules.iter().filter(|name| !built_in.contains(&modules::canonical(name)));
     let when = modules::LoadStage::OnDemand;
     wanted.extend(added.map(|name| modules::ModuleSpec { name, when, reason: "an extension" }));
     Ok(modules::select(&package, &wanted, variant)?)

@@ -4,8 +4,8 @@
 //! boot sector ──► core image ──► loader/grub.cfg ──► the UKI's boot entry ──► its .linux and .initrd sections
 //! ```
 //!
-//! GRUB cannot parse a UKI. The boot entry is an environment block at a fixed offset of the file, which gives the sectors of the two
-//! sections and the kernel command line. [`podium_init::slots::grub`] describes boot counting.
+//! GRUB cannot parse a UKI. The boot entry is an environment block at a fixed offset of the file, which gives the
+//! sectors of the two sections and the kernel command line. [`podium_init::slots::grub`] describes boot counting.
 
 use anyhow::{Context as _, Result, ensure};
 use podium_init::os_image::sections;
@@ -21,7 +21,8 @@ pub(crate) const SCRIPT_PATH: &str = "loader/grub.cfg";
 /// The El Torito boot image in the initramfs, and the boot sector that starts it from a USB drive.
 pub(crate) const CD_LOADER: &str = "lib/podium/grub/cd.img";
 pub(crate) const HYBRID_BOOT_SECTOR: &str = "lib/podium/grub/hybrid.img";
-/// The place of the boot entry in a UKI, which the script repeats. It leaves room for the stub before it, and for the manifest after it.
+/// The place of the boot entry in a UKI, which the script repeats. It leaves room for the stub before it, and for the
+/// manifest after it.
 const ENTRY_OFFSET: usize = 384 * SECTOR_BYTES;
 const ENTRY_BYTES: usize = 8 * SECTOR_BYTES;
 const SECTOR_BYTES: usize = 512;
@@ -64,7 +65,8 @@ pub(crate) fn reserve_entry(stub: &[u8]) -> Result<String> {
     Ok(format!("{}\n{}\n", "#".repeat(padding), "#".repeat(ENTRY_BYTES)))
 }
 
-/// Fills in the boot entry of an unsigned UKI. Its lines look like those of the manifest, whose readers ignore unknown keys.
+/// Fills in the boot entry of an unsigned UKI. Its lines look like those of the manifest, whose readers ignore unknown
+/// keys.
 pub(crate) fn write_entry(uki: &mut [u8], command_line: &str) -> Result<()> {
     let sections = sections(uki)?;
     let locate = |name: &str| {
@@ -73,7 +75,8 @@ pub(crate) fn write_entry(uki: &mut [u8], command_line: &str) -> Result<()> {
         ensure!(section.offset % SECTOR_BYTES == 0, "the section {name} is not sector-aligned");
         Ok(format!("{}+{}", section.offset / SECTOR_BYTES, section.length.div_ceil(SECTOR_BYTES)))
     };
-    let (kernel, initramfs) = (locate(".linux")?, locate(".initrd")?);
+    let kernel = locate(".linux")?;
+    let initramfs = locate(".initrd")?;
     // GRUB would escape these characters, which only the config URL can have.
     let command_line = command_line.replace('\\', "%5C").replace('\'', "%27");
     let variables =

@@ -25,10 +25,10 @@ impl BuiltImage {
     /// Copies the image files into a new directory, along with the signature and package list if they exist.
     pub(crate) fn copy_to(&self, folder: &Path) -> anyhow::Result<()> {
         fs::create_dir_all(folder).with_context(|| folder.display().to_string())?;
-        let beside = [self.uki.with_extension("efi.sig"), self.uki.with_file_name(PACKAGES)];
-        let beside = beside.iter().filter(|file| file.exists());
-        let mut all = [&self.uki, &self.disk].into_iter().chain(&self.rest).chain(beside);
-        all.try_for_each(|file| host_tools::copy_sparse(file, folder))
+        let optional = [self.uki.with_extension("efi.sig"), self.uki.with_file_name(PACKAGES)];
+        let existing = optional.iter().filter(|file| file.exists());
+        let mut files = [&self.uki, &self.disk].into_iter().chain(&self.rest).chain(existing);
+        files.try_for_each(|file| host_tools::copy_sparse(file, folder))
     }
 }
 
@@ -44,7 +44,7 @@ pub(crate) fn create_dir_atomically<T>(
     let work = tempfile::tempdir_in(parent)?;
     let folder = work.path().join("out");
     fs::create_dir(&folder)?;
-    let made = fill(&folder)?;
+    let result = fill(&folder)?;
     fs::rename(&folder, &out).with_context(|| out.display().to_string())?;
-    Ok(made)
+    Ok(result)
 }

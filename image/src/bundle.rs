@@ -25,7 +25,7 @@ const IMAGE: &str = "image";
 const CONTAINERS: &str = "containers";
 const MANIFESTS: &str = "manifests.yaml";
 /// Pod spec fields that list containers.
-const LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
+const CONTAINER_LISTS: [&str; 3] = ["containers", "initContainers", "ephemeralContainers"];
 
 /// Inputs of a bundle.
 #[derive(Debug)]
@@ -60,8 +60,8 @@ pub struct Bundle {
 }
 
 impl Bundle {
-    /// Creates a bundle in the directory `out`. `local` returns a skopeo source reference for images that should not be pulled from their
-    /// registry.
+    /// Creates a bundle in the directory `out`. `local` returns a skopeo source reference for images that should not be
+    /// pulled from their registry.
     ///
     /// # Errors
     /// Fails if the directory exists, a manifest is not valid YAML, or an image cannot be copied.
@@ -70,16 +70,17 @@ impl Bundle {
         local: impl Fn(&str) -> Option<String>,
         out: &Path,
     ) -> anyhow::Result<ImageReferences> {
-        let (mut named, mut texts) = (ImageReferences::default(), Vec::new());
-        named.images.extend(options.also.iter().map(|name| with_tag(name)));
+        let mut references = ImageReferences::default();
+        let mut texts = Vec::new();
+        references.images.extend(options.also.iter().map(|name| normalize_reference(name)));
         for file in &options.manifests {
             let text = fs::read_to_string(file).with_context(|| file.display().to_string())?;
-            named.read(&text).with_context(|| file.display().to_string())?;
+            references.add_manifests(&text).with_context(|| file.display().to_string())?;
             texts.push(text);
         }
         create_dir_atomically(out, |out| {
-            for name in &named.images {
-                let copied = copy(name, local(name), &out.join(CONTAINERS));
+            for name in &references.images {
+                let copied = copy_image(name, local(name), &out.join(CONTAINERS));
                 copied.with_context(|| format!("the image {name}"))?;
             }
             if !texts.is_empty() {
@@ -89,7 +90,7 @@ impl Bundle {
             fs::copy(&options.program, out.join("podium"))?;
             checksums::write(out)
         })?;
-        Ok(named)
+        Ok(references)
     }
 
     /// Returns true if the directory has the layout of a bundle.
@@ -109,14 +110,18 @@ impl Bundle {
             folder.display()
         );
         checksums::check(folder)?;
-        let part = |name| Some(folder.join(name)).filter(|path| path.exists());
+        let existing_path = |name| Some(folder.join(name)).filter(|path| path.exists());
         let image = folder.join(IMAGE);
-        Ok(Self { image, containers: part(CONTAINERS), manifests: part(MANIFESTS) })
+        Ok(Self {
+            image,
+            containers: existing_path(CONTAINERS),
+            manifests: existing_path(MANIFESTS),
+        })
     }
 }
 
 impl ImageReferences {
-    fn read(&mut self, manifests: &str) -> anyhow::Result<()> {
+    fn add_manifests(&mut self, manifests: &str) -> anyhow::Result<()> {
         let documents: Vec<Value> = serde_saphyr::from_multiple(manifests)
             .map_err(|error| anyhow::anyhow!("{}", error.without_snippet()))?;
         documents.iter().for_each(|document| self.search(document));
@@ -126,18 +131,18 @@ impl ImageReferences {
     /// Searches for pod specs at any depth, which also covers pod templates in unknown kinds.
     fn search(&mut self, value: &Value) {
         let list = |name: &str| value[name].as_array().into_iter().flatten();
-        for container in LISTS.into_iter().flat_map(list) {
-            self.note(&container["image"], &container["imagePullPolicy"]);
+        for container in CONTAINER_LISTS.into_iter().flat_map(list) {
+            self.add_image(&container["image"], &container["imagePullPolicy"]);
         }
         for volume in list("volumes") {
-            self.note(&volume["image"]["reference"], &volume["image"]["pullPolicy"]);
+            self.add_image(&volume["image"]["reference"], &volume["image"]["pullPolicy"]);
         }
         let fields = value.as_object().into_iter().flat_map(serde_json::Map::values);
-        fields.chain(value.as_array().into_iter().flatten()).for_each(|below| self.search(below));
+        fields.chain(value.as_array().into_iter().flatten()).for_each(|child| self.search(child));
     }
 
-    fn note(&mut self, image: &Value, policy: &Value) {
-        let Some(name) = image.as_str().map(with_tag) else { return };
+    fn add_image(&mut self, image: &Value, policy: &Value) {
+        let Some(name) = image.as_str().map(normalize_reference) else { return };
         if policy.as_str().map_or(name.ends_with(":latest"), |policy| policy == "Always") {
             self.always_pulled.insert(name.clone());
         }
@@ -145,18 +150,24 @@ impl ImageReferences {
     }
 }
 
-/// Normalizes a reference to have either a digest or a tag. A digest makes the tag irrelevant, and skopeo rejects references with both.
-fn with_tag(name: &str) -> String {
-    let (named, digest) = name.split_once('@').map_or((name, None), |(it, at)| (it, Some(at)));
-    let tagged = named.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
-    match (tagged, digest) {
-        (_, Some(digest)) => format!("{}@{digest}", tagged.map_or(named, |(name, _)| name)),
+/// Normalizes a reference to have either a digest or a tag. A digest makes the tag irrelevant, and skopeo rejects
+/// references with both.
+fn normalize_reference(name: &str) -> String {
+    let (without_digest, digest) = match name.split_once('@') {
+        Some((without_digest, digest)) => (without_digest, Some(digest)),
+        None => (name, None),
+    };
+    // A colon before a slash belongs to the registry's port.
+    let name_and_tag = without_digest.rsplit_once(':').filter(|(_, tag)| !tag.contains('/'));
+    match (name_and_tag, digest) {
+        (Some((repository, _)), Some(digest)) => format!("{repository}@{digest}"),
+        (None, Some(digest)) => format!("{without_digest}@{digest}"),
         (Some(_), None) => name.to_owned(),
         (None, None) => format!("{name}:latest"),
     }
 }
 
-fn copy(name: &str, local: Option<String>, layout: &Path) -> anyhow::Result<()> {
+fn copy_image(name: &str, local: Option<String>, layout: &Path) -> anyhow::Result<()> {
     let mut skopeo = Command::new("skopeo");
     skopeo.args(["--override-os=linux", "--override-arch=amd64", "copy", "--quiet"]);
     if name.contains('@') {
@@ -187,7 +198,7 @@ kind: List
 items: [{spec: {containers: [{image: 'app:1'}]}}, {kind: ConfigMap, data: {image: none}}]
 ";
         let mut named = ImageReferences::default();
-        named.read(manifests).expect("YAML");
+        named.add_manifests(manifests).expect("YAML");
         let all = ["app:1", "data:2", "host:5000/first:latest", "pinned@sha256:00", "tool:latest"];
         assert_eq!(Vec::from_iter(&named.images), all);
         assert_eq!(Vec::from_iter(&named.always_pulled), ["data:2", "host:5000/first:latest"]);

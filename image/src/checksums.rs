@@ -14,8 +14,8 @@ pub(crate) const SUMS: &str = "SHA256SUMS";
 
 /// Writes the checksum file and returns its contents.
 pub(crate) fn write(folder: &Path) -> anyhow::Result<String> {
-    let line = |(name, digits): (String, String)| format!("{digits}  {name}\n");
-    let text: String = found(folder)?.into_iter().map(line).collect();
+    let line = |(name, checksum): (String, String)| format!("{checksum}  {name}\n");
+    let text: String = hash_tree(folder)?.into_iter().map(line).collect();
     fs::write(folder.join(SUMS), &text)?;
     Ok(text)
 }
@@ -25,9 +25,9 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<()> {
     let path = folder.join(SUMS);
     let text = fs::read_to_string(&path).with_context(|| path.display().to_string())?;
     for line in text.lines() {
-        let (digits, name) = line.split_once("  ").context("SHA256SUMS is damaged")?;
+        let (checksum, name) = line.split_once("  ").context("SHA256SUMS is damaged")?;
         let file = folder.join(name);
-        if digest(&file)? != digits {
+        if hash_file(&file)? != checksum {
             bail!(
                 "{} does not match its checksum in {SUMS}: it was damaged or changed",
                 file.display()
@@ -37,25 +37,27 @@ pub(crate) fn check(folder: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn found(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
+fn hash_tree(folder: &Path) -> anyhow::Result<BTreeMap<String, String>> {
     let mut files = BTreeMap::new();
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let entry = entry?;
-        let (path, name) = (entry.path(), entry.file_name().display().to_string());
+        let path = entry.path();
+        let name = entry.file_name().display().to_string();
         if path.is_dir() {
-            let below = found(&path)?.into_iter();
-            files.extend(below.map(|(rest, digits)| (format!("{name}/{rest}"), digits)));
+            let children = hash_tree(&path)?.into_iter();
+            files.extend(children.map(|(rest, checksum)| (format!("{name}/{rest}"), checksum)));
         } else {
-            files.insert(name, digest(&path)?);
+            files.insert(name, hash_file(&path)?);
         }
     }
     Ok(files)
 }
 
 /// Hashes a file in chunks, because it may be a large disk image.
-fn digest(path: &Path) -> anyhow::Result<String> {
+fn hash_file(path: &Path) -> anyhow::Result<String> {
     let mut file = File::open(path).with_context(|| path.display().to_string())?;
-    let (mut hash, mut chunk) = (Context::new(&SHA256), vec![0; 1 << 20]);
+    let mut hash = Context::new(&SHA256);
+    let mut chunk = vec![0; 1 << 20];
     while let length @ 1.. = file.read(&mut chunk)? {
         hash.update(&chunk[..length]);
     }

@@ -1,7 +1,8 @@
-//! Reader and writer for the cpio "newc" initramfs format (the kernel's Documentation/driver-api/early-userspace/buffer-format.rst).
+//! Reader and writer for the cpio "newc" initramfs format (the kernel's
+//! Documentation/driver-api/early-userspace/buffer-format.rst).
 //!
-//! For reproducible output, entries are sorted by path and have timestamp 0, owner root and inode numbers starting at 1. Sorting also puts
-//! each directory before its contents, as required.
+//! For reproducible output, entries are sorted by path and have timestamp 0, owner root and inode numbers starting
+//! at 1. Sorting also puts each directory before its contents, as required.
 
 use std::collections::BTreeMap;
 
@@ -45,6 +46,24 @@ const TRAILER: &str = "TRAILER!!!";
 /// The magic number followed by 13 eight-digit fields.
 const HEADER_BYTES: usize = 110;
 
+// The file types in an entry's mode (inode(7)).
+const TYPE_MASK: u32 = 0o170_000;
+const DIRECTORY: u32 = 0o040_000;
+const REGULAR_FILE: u32 = 0o100_000;
+const SYMLINK: u32 = 0o120_000;
+const CHARACTER_DEVICE: u32 = 0o020_000;
+
+/// The header fields that differ between entries, apart from the lengths.
+#[derive(Clone, Copy)]
+struct Header {
+    inode: u32,
+    mode: u32,
+    links: u32,
+    /// The numbers of a device node.
+    major: u32,
+    minor: u32,
+}
+
 /// Serializes a tree as a cpio archive.
 ///
 /// The size field saturates for files of 4 GiB or more, which an initramfs cannot hold anyway.
@@ -52,29 +71,28 @@ pub fn write(tree: &Tree) -> Vec<u8> {
     let mut out = Vec::new();
     for (number, (path, node)) in tree.iter().enumerate() {
         let inode = u32::try_from(number + 1).unwrap_or(u32::MAX);
-        match node {
-            Node::Folder(mode) => entry(&mut out, [inode, 0o040_000 | mode, 2, 0, 0], path, &[]),
-            Node::File(mode, bytes) => {
-                entry(&mut out, [inode, 0o100_000 | mode, 1, 0, 0], path, bytes);
+        let header = |mode: u32| Header { inode, mode, links: 1, major: 0, minor: 0 };
+        let (header, data): (Header, &[u8]) = match node {
+            Node::Folder(mode) => (Header { links: 2, ..header(DIRECTORY | mode) }, &[]),
+            Node::File(mode, bytes) => (header(REGULAR_FILE | mode), bytes),
+            Node::Link(target) => (header(SYMLINK | 0o777), target.as_bytes()),
+            &Node::Device(mode, major, minor) => {
+                (Header { major, minor, ..header(CHARACTER_DEVICE | mode) }, &[])
             }
-            Node::Link(target) => {
-                entry(&mut out, [inode, 0o120_777, 1, 0, 0], path, target.as_bytes());
-            }
-            Node::Device(mode, major, minor) => {
-                entry(&mut out, [inode, 0o020_000 | mode, 1, *major, *minor], path, &[]);
-            }
-        }
+        };
+        write_entry(&mut out, header, path, data);
     }
-    entry(&mut out, [0, 0, 1, 0, 0], TRAILER, &[]);
+    write_entry(&mut out, Header { inode: 0, mode: 0, links: 1, major: 0, minor: 0 }, TRAILER, &[]);
     // Pad to a full block: loaders that concatenate archives rely on the alignment.
     out.resize(out.len().next_multiple_of(512), 0);
     out
 }
 
-/// `numbers` are inode, mode, link count, and the device's major and minor number.
-fn entry(out: &mut Vec<u8>, numbers: [u32; 5], path: &str, data: &[u8]) {
-    let [inode, mode, links, major, minor] = numbers;
+fn write_entry(out: &mut Vec<u8>, header: Header, path: &str, data: &[u8]) {
+    let Header { inode, mode, links, major, minor } = header;
     let length = |bytes: usize| u32::try_from(bytes).unwrap_or(u32::MAX);
+    // The zeros are the owner, the group, the modification time, the numbers of the containing device, and the
+    // checksum.
     let fields = [
         inode,
         mode,
@@ -115,35 +133,39 @@ pub(crate) fn skip(data: &[u8]) -> Result<&[u8], NewcError> {
 /// Also returns the offset of the archive's end.
 fn read_first(archive: &[u8]) -> Result<(Tree, usize), NewcError> {
     let mut tree = Tree::new();
-    let mut at = 0;
+    let mut offset = 0;
     loop {
-        let header = bytes::slice(archive, at, HEADER_BYTES)?;
+        let header = bytes::slice(archive, offset, HEADER_BYTES)?;
         let field = |index: usize| {
             let digits = header.get(MAGIC.len() + index * 8..).and_then(|rest| rest.get(..8));
             let digits = digits.and_then(|digits| std::str::from_utf8(digits).ok());
-            digits.and_then(|it| u32::from_str_radix(it, 16).ok()).ok_or(NewcError::Entry(at))
+            digits
+                .and_then(|digits| u32::from_str_radix(digits, 16).ok())
+                .ok_or(NewcError::Entry(offset))
         };
         let size = |index| field(index).map(|size| usize::try_from(size).unwrap_or(usize::MAX));
         if !header.starts_with(MAGIC) {
-            return Err(NewcError::Entry(at));
+            return Err(NewcError::Entry(offset));
         }
-        let (mode, length, name_length) = (field(1)?, size(6)?, size(11)?);
-        let name = bytes::slice(archive, at + HEADER_BYTES, name_length)?;
+        let mode = field(1)?;
+        let length = size(6)?;
+        let name_length = size(11)?;
+        let name = bytes::slice(archive, offset + HEADER_BYTES, name_length)?;
         let path = String::from_utf8_lossy(name).trim_end_matches('\0').to_owned();
-        let from = align(at + HEADER_BYTES + name_length, 4);
-        let data = bytes::slice(archive, from, length)?;
+        let data_offset = align(offset + HEADER_BYTES + name_length, 4);
+        let data = bytes::slice(archive, data_offset, length)?;
         if path == TRAILER {
-            return Ok((tree, from));
+            return Ok((tree, data_offset));
         }
-        let node = match mode & 0o170_000 {
-            0o040_000 => Node::Folder(mode & 0o7777),
-            0o100_000 => Node::File(mode & 0o7777, data.to_vec()),
-            0o120_000 => Node::Link(String::from_utf8_lossy(data).into_owned()),
-            0o020_000 => Node::Device(mode & 0o7777, field(9)?, field(10)?),
+        let node = match mode & TYPE_MASK {
+            DIRECTORY => Node::Folder(mode & 0o7777),
+            REGULAR_FILE => Node::File(mode & 0o7777, data.to_vec()),
+            SYMLINK => Node::Link(String::from_utf8_lossy(data).into_owned()),
+            CHARACTER_DEVICE => Node::Device(mode & 0o7777, field(9)?, field(10)?),
             _ => return Err(NewcError::Kind { path, mode }),
         };
         tree.insert(path, node);
-        at = align(from + length, 4);
+        offset = align(data_offset + length, 4);
     }
 }
 

@@ -1,7 +1,7 @@
 //! Debian package extractor. A package is an `ar` archive whose `data.tar.xz` member holds the files (deb(5)).
 //!
-//! Decompression uses statically linked liblzma, so the build needs no host tool for it. The same decoder unpacks Debian's `.ko.xz` kernel
-//! modules.
+//! Decompression uses statically linked liblzma, so the build needs no host tool for it. The same decoder unpacks
+//! Debian's `.ko.xz` kernel modules.
 
 use std::collections::BTreeMap;
 use std::io::Read;
@@ -42,9 +42,9 @@ pub struct Contents {
     pub modified_seconds: u64,
 }
 
-/// Extracts the regular files whose path `wanted` accepts. Skips links and directories, which the build never needs.
-pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, DebError> {
-    let data = member(package, "data.tar.xz")?;
+/// Extracts the regular files whose path `is_wanted` accepts. Skips links and directories, which the build never needs.
+pub fn files(package: &[u8], is_wanted: impl Fn(&str) -> bool) -> Result<Contents, DebError> {
+    let data = find_member(package, "data.tar.xz")?;
     let mut archive = tar::Archive::new(liblzma::read::XzDecoder::new(data));
     let mut contents = Contents::default();
     for entry in archive.entries().map_err(DebError::Unpack)? {
@@ -58,7 +58,7 @@ pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, 
             .to_string_lossy()
             .trim_start_matches("./")
             .to_owned();
-        if wanted(&path) {
+        if is_wanted(&path) {
             let mut bytes = Vec::new();
             entry.read_to_end(&mut bytes).map_err(DebError::Unpack)?;
             contents.files.insert(path, bytes);
@@ -71,7 +71,7 @@ pub fn files(package: &[u8], wanted: impl Fn(&str) -> bool) -> Result<Contents, 
 
 /// Unpacks all of a package's files and links into a directory, like `dpkg-deb --extract`.
 pub fn extract(package: &[u8], directory: &std::path::Path) -> Result<(), DebError> {
-    let data = liblzma::read::XzDecoder::new(member(package, "data.tar.xz")?);
+    let data = liblzma::read::XzDecoder::new(find_member(package, "data.tar.xz")?);
     tar::Archive::new(data).unpack(directory).map_err(DebError::Unpack)
 }
 
@@ -82,25 +82,25 @@ pub fn unxz(compressed: &[u8]) -> Result<Vec<u8>, DebError> {
     Ok(bytes)
 }
 
-/// Finds a member of the `ar` archive. Each member is a 60-byte header with name and decimal size, followed by data padded to an even
-/// length.
-fn member<'a>(package: &'a [u8], name: &str) -> Result<&'a [u8], DebError> {
+/// Finds a member of the `ar` archive. Each member is a 60-byte header with name and decimal size, followed by data
+/// padded to an even length.
+fn find_member<'a>(package: &'a [u8], name: &str) -> Result<&'a [u8], DebError> {
     if !package.starts_with(MAGIC) {
         return Err(DebError::Magic);
     }
-    let mut at = MAGIC.len();
-    while at < package.len() {
-        let header = bytes::slice(package, at, HEADER_BYTES)?;
+    let mut offset = MAGIC.len();
+    while offset < package.len() {
+        let header = bytes::slice(package, offset, HEADER_BYTES)?;
         let text = |from, length| {
             bytes::slice(header, from, length)
                 .map(|field| String::from_utf8_lossy(field).into_owned())
         };
         let size: usize = text(48, 10)?.trim().parse().map_err(|_| DebError::Size)?;
-        let data = bytes::slice(package, at + HEADER_BYTES, size)?;
+        let data = bytes::slice(package, offset + HEADER_BYTES, size)?;
         if text(0, 16)?.trim_end().trim_end_matches('/') == name {
             return Ok(data);
         }
-        at += HEADER_BYTES + bytes::align(size, 2);
+        offset += HEADER_BYTES + bytes::align(size, 2);
     }
     Err(DebError::NoData)
 }

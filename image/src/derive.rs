@@ -1,9 +1,11 @@
 //! Derived images for upgrade tests: turns a built image into another version in about a second, without a rebuild.
 //!
-//! The kernel unpacks concatenated archives in order, and later files replace earlier ones. Appending a second archive to the initramfs is
-//! therefore enough to change the version. The first archive is repacked only if its contents change.
+//! The kernel unpacks concatenated archives in order, and later files replace earlier ones. Appending a second archive
+//! to the initramfs is therefore enough to change the version. The first archive is repacked only if its contents
+//! change.
 //!
-//! Released binaries contain no fault injection. Rollback tests get their faults from [`faulty`] or from the kernel command line.
+//! Released binaries contain no fault injection. Rollback tests get their faults from [`faulty`] or from the kernel
+//! command line.
 
 use anyhow::Context as _;
 use podium_init::os_image::{Manifest, OsVersion, sections};
@@ -45,14 +47,14 @@ pub enum Corruption {
 /// # Errors
 /// Fails if `uki` is not a Podium image or `stub` is not a valid EFI stub.
 pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8>> {
-    let known = Manifest::read(uki)?;
+    let original = Manifest::read(uki)?;
     let section = |name: &str| section(uki, name);
     let text = |name: &str| anyhow::Ok(std::str::from_utf8(section(name)?)?);
     let uname = text(".uname")?;
     let built =
         built(text(".osrel")?).context("the image's os-release has no build time (BUILD_ID)")?;
     let os_release = os_release(change.version, built);
-    let file = |(path, text): (&str, &String)| {
+    let text_file = |(path, text): (&str, &String)| {
         (path.to_owned(), Node::File(0o644, text.clone().into_bytes()))
     };
     let mut initramfs = match &change.root {
@@ -72,10 +74,10 @@ pub fn derive(uki: &[u8], stub: &[u8], change: &Change) -> anyhow::Result<Vec<u8
     let build = build_id(&[stub, kernel, command_line.as_bytes(), &initramfs]);
     let release = podium_release(change.version, build, uname, built);
     let files = [("etc/os-release", &os_release), ("etc/podium-release", &release)];
-    initramfs.extend(cpio::write(&files.map(file).into()));
+    initramfs.extend(cpio::write(&files.map(text_file).into()));
     uki::assemble(&UkiSections {
         stub,
-        manifest: &Manifest { version: change.version, build: Some(build), ..known },
+        manifest: &Manifest { version: change.version, build: Some(build), ..original },
         command_line: command_line.trim_end(),
         os_release: &os_release,
         uname,
@@ -102,8 +104,8 @@ pub fn root(uki: &[u8]) -> anyhow::Result<Tree> {
 }
 
 pub(crate) fn section<'a>(uki: &'a [u8], name: &str) -> anyhow::Result<&'a [u8]> {
-    let all = sections(uki)?;
-    let section = all.iter().find(|section| section.name == name);
+    let sections = sections(uki)?;
+    let section = sections.iter().find(|section| section.name == name);
     section.and_then(|section| section.of(uki)).with_context(|| format!("no section {name}"))
 }
 

@@ -1,9 +1,9 @@
-//! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition, and on amd64 a BIOS boot
-//! partition.
+//! Disk image writer: a GPT with an EFI system partition (ESP, FAT32) and an empty STATE partition, and on amd64 a BIOS
+//! boot partition.
 //!
-//! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE holds only the mark [`UNFORMATTED`]; `init` formats it
-//! and grows it to the end of the real disk. All GUIDs derive from a hash of the UKI, so builds are reproducible and different versions get
-//! different GUIDs.
+//! `init` finds the ESP by its standard type GUID and STATE by [`STATE_TYPE`]. STATE holds only the mark
+//! [`UNFORMATTED`]; `init` formats it and grows it to the end of the real disk. All GUIDs derive from a hash of the
+//! UKI, so builds are reproducible and different versions get different GUIDs.
 
 use std::collections::BTreeMap;
 use std::fs::File;
@@ -30,7 +30,8 @@ pub const STATE_NAME: &str = "PODIUM-STATE";
 const BIOS_BOOT_TYPE: &str = "21686148-6449-6E6F-744E-656564454649";
 const MIB: u64 = 1 << 20;
 const SETTINGS: &str = "loader/loader.conf";
-/// Minimum FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting, has to extend it.
+/// Minimum FAT cluster size. A directory holds 32 entries before the firmware, which renames files for boot counting,
+/// has to extend it.
 const CLUSTER_BYTES: u32 = 1024;
 /// Minimum ESP size with 4096-byte sectors, because FAT32 has at least 65,525 clusters.
 const ESP_4096_BYTES_MIN: u64 = 264 * MIB;
@@ -66,8 +67,8 @@ pub enum DiskError {
 /// ESP files by path. Parent directories are created as needed; a path that ends in `/` is an empty directory.
 pub type EspFiles<'a> = BTreeMap<String, &'a [u8]>;
 
-/// Returns the files of an ESP that boots `uki` through systemd-boot. The image has a boot counter, so that every installation reveals
-/// whether boot counting works on its firmware.
+/// Returns the files of an ESP that boots `uki` through systemd-boot. The image has a boot counter, so that every
+/// installation reveals whether boot counting works on its firmware.
 pub fn esp_files<'a>(
     architecture: Architecture,
     version: OsVersion,
@@ -89,13 +90,14 @@ fn loader_files(architecture: Architecture, boot_manager: &[u8]) -> EspFiles<'_>
     ])
 }
 
-/// Returns the files with which the boot manager enrolls Secure Boot keys in firmware that has none: from its menu, or automatically if
-/// `by_itself` is set.
-pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], by_itself: bool) -> EspFiles<'_> {
-    let file = |(name, bytes)| (format!("loader/keys/auto/{name}"), Vec::as_slice(bytes));
+/// Returns the files with which the boot manager enrolls Secure Boot keys in firmware that has none: from its menu, or
+/// automatically if `is_automatic` is set.
+pub(crate) fn enrolment_files(keys: &[(String, Vec<u8>)], is_automatic: bool) -> EspFiles<'_> {
     let forced = b"timeout 0\neditor no\nsecure-boot-enroll force\n".as_slice();
-    let settings = by_itself.then(|| (SETTINGS.to_owned(), forced));
-    keys.iter().map(|(name, bytes)| file((name, bytes))).chain(settings).collect()
+    let settings = is_automatic.then(|| (SETTINGS.to_owned(), forced));
+    let key_files =
+        keys.iter().map(|(name, bytes)| (format!("loader/keys/auto/{name}"), bytes.as_slice()));
+    key_files.chain(settings).collect()
 }
 
 /// Returns the installer's ESP templates, one for each sector size, by path in the initramfs.
@@ -108,7 +110,7 @@ pub(crate) fn esp_templates(
     let mut files = loader_files(architecture, boot_manager);
     files.extend(enrolment.clone());
     let template = |sector_size: SectorSize| {
-        let esp = esp(&files, &[1; 32], esp_bytes, sector_size)?;
+        let esp = build_esp(&files, &[1; 32], esp_bytes, sector_size)?;
         let path = sector_size.esp_template().trim_start_matches('/');
         Ok((path.to_owned(), ext4_template::pack(&esp)))
     };
@@ -133,11 +135,13 @@ pub(crate) fn add_bios_loader(path: &Path, loader: &[u8]) -> Result<(), DiskErro
     Ok(grub::write_loader(&file, loader)?)
 }
 
-/// Writes a disk image with the same ESP files as `from`, for a disk with this sector size. STATE and the BIOS loader are not copied.
+/// Writes a disk image with the same ESP files as `from`, for a disk with this sector size. STATE and the BIOS loader
+/// are not copied.
 pub fn convert(from: &Path, to: &Path, sector_size: SectorSize) -> Result<(), DiskError> {
-    let esp_bytes = esp_of(File::open(from)?)?.seek(SeekFrom::End(0))?;
-    let (found, mut files) = (read_esp(from)?, EspFiles::new());
-    for (path, bytes) in &found {
+    let esp_bytes = open_esp(File::open(from)?)?.seek(SeekFrom::End(0))?;
+    let source_files = read_esp(from)?;
+    let mut files = EspFiles::new();
+    for (path, bytes) in &source_files {
         let unreadable = || io::Error::other(format!("cannot read {path} in {}", from.display()));
         let bytes = bytes.as_deref().ok_or_else(unreadable)?;
         files.insert(path.trim_start_matches('/').to_owned(), bytes);
@@ -165,12 +169,12 @@ fn write_for(
         seed.update(bytes);
     }
     let seed: [u8; 32] = seed.finalize().into();
-    let esp = esp(files, &seed, esp_bytes, sector_size)?;
+    let esp = build_esp(files, &seed, esp_bytes, sector_size)?;
     let esp_bytes = esp.len() as u64;
-    let total = ESP_START + esp_bytes + STATE_BYTES + MIB;
+    let total_bytes = ESP_START + esp_bytes + STATE_BYTES + MIB;
     let mut file = File::options().read(true).write(true).create(true).truncate(true).open(path)?;
-    file.set_len(total)?;
-    write_table(&mut file, &seed, total, esp_bytes, sector_size)?;
+    file.set_len(total_bytes)?;
+    write_table(&mut file, &seed, total_bytes, esp_bytes, sector_size)?;
     file.write_all_at(used_part(&esp), ESP_START)?;
     file.write_all_at(UNFORMATTED, ESP_START + esp_bytes)?;
     file.sync_all()?;
@@ -180,12 +184,12 @@ fn write_for(
 fn write_table(
     file: &mut File,
     seed: &[u8; 32],
-    total: u64,
+    total_bytes: u64,
     esp_bytes: u64,
     sector_size: SectorSize,
 ) -> Result<(), DiskError> {
     let sector = |bytes: u64| sector_size.sectors(bytes);
-    let sectors = u32::try_from(sector(total) - 1).unwrap_or(u32::MAX);
+    let sectors = u32::try_from(sector(total_bytes) - 1).unwrap_or(u32::MAX);
     gpt::mbr::ProtectiveMBR::with_lb_size(sectors)
         .overwrite_lba0(file)
         .map_err(|error| DiskError::Io(io::Error::other(error)))?;
@@ -197,28 +201,12 @@ fn write_table(
         })
         .create_from_device(&mut *file, Some(guid(seed, "disk")))
         .map_err(DiskError::Gpt)?;
-    let partitions = BTreeMap::from([
-        (
-            1,
-            partition(
-                ESP_TYPE,
-                guid(seed, "esp"),
-                "PODIUM-ESP",
-                sector(ESP_START),
-                sector(esp_bytes),
-            )?,
-        ),
-        (
-            2,
-            partition(
-                STATE_TYPE,
-                guid(seed, "state"),
-                STATE_NAME,
-                sector(ESP_START + esp_bytes),
-                sector(STATE_BYTES),
-            )?,
-        ),
-    ]);
+    let esp =
+        partition(ESP_TYPE, guid(seed, "esp"), "PODIUM-ESP", sector(ESP_START), sector(esp_bytes))?;
+    let state_start = sector(ESP_START + esp_bytes);
+    let state =
+        partition(STATE_TYPE, guid(seed, "state"), STATE_NAME, state_start, sector(STATE_BYTES))?;
+    let partitions = BTreeMap::from([(1, esp), (2, state)]);
     disk.update_partitions(partitions).map_err(DiskError::Gpt)?;
     disk.write().map_err(DiskError::Gpt)?;
     Ok(())
@@ -246,14 +234,15 @@ fn partition(
 }
 
 /// Derives a version 8 (custom) UUID from the seed and a label.
-fn guid(seed: &[u8; 32], word: &str) -> uuid::Uuid {
-    let digest: [u8; 32] = Sha256::new().chain_update(seed).chain_update(word).finalize().into();
+fn guid(seed: &[u8; 32], label: &str) -> uuid::Uuid {
+    let digest: [u8; 32] = Sha256::new().chain_update(seed).chain_update(label).finalize().into();
     let mut bytes = [0u8; 16];
     bytes.iter_mut().zip(digest).for_each(|(to, from)| *to = from);
     uuid::Builder::from_custom_bytes(bytes).into_uuid()
 }
 
-/// Fixed timestamp for all files. The FAT library's default has no date, and firmware cannot rename such files, which breaks boot counting.
+/// Fixed timestamp for all files. The FAT library's default has no date, and firmware cannot rename such files, which
+/// breaks boot counting.
 #[derive(Debug)]
 struct Epoch;
 
@@ -273,7 +262,7 @@ fn fs_options() -> fatfs::FsOptions {
 }
 
 /// Builds the ESP's FAT32 file system in memory. It is larger than `bytes` if the sector size requires that.
-fn esp(
+fn build_esp(
     files: &EspFiles<'_>,
     seed: &[u8; 32],
     bytes: u64,
@@ -319,12 +308,13 @@ pub(crate) fn fill(
             folder.create_file(name)?.write_all(bytes)?;
         }
     }
-    let room = volume.stats()?;
+    let stats = volume.stats()?;
     volume.unmount()?;
-    Ok(u64::from(room.free_clusters()) * u64::from(room.cluster_size()))
+    Ok(u64::from(stats.free_clusters()) * u64::from(stats.cluster_size()))
 }
 
-/// Returns a file system without its unused end, which stays a hole. Zeros before that are data, and importers may not preserve holes.
+/// Returns a file system without its unused end, which stays a hole. Zeros before that are data, and importers may not
+/// preserve holes.
 fn used_part(bytes: &[u8]) -> &[u8] {
     static ZEROS: [u8; 64 << 10] = [0; 64 << 10];
     let last = bytes.chunks(ZEROS.len()).rposition(|chunk| chunk != ZEROS).unwrap_or_default();
@@ -333,8 +323,9 @@ fn used_part(bytes: &[u8]) -> &[u8] {
 }
 
 /// Returns the ESP of a disk image, sized by the sector count in its boot sector.
-fn esp_of(disk: File) -> io::Result<fscommon::StreamSlice<File>> {
-    let (mut sector_bytes, mut sectors) = ([0; 2], [0; 4]);
+fn open_esp(disk: File) -> io::Result<fscommon::StreamSlice<File>> {
+    let mut sector_bytes = [0; 2];
+    let mut sectors = [0; 4];
     disk.read_exact_at(&mut sector_bytes, ESP_START + 11)?;
     disk.read_exact_at(&mut sectors, ESP_START + 32)?;
     let bytes =
@@ -345,7 +336,7 @@ fn esp_of(disk: File) -> io::Result<fscommon::StreamSlice<File>> {
 /// Writes a machine config to `/podium/config.yaml` on the ESP of a disk image, where `init` reads it.
 pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
     let file = File::options().read(true).write(true).open(path)?;
-    let part = esp_of(file)?;
+    let part = open_esp(file)?;
     let volume = fatfs::FileSystem::new(fscommon::BufStream::new(part), fs_options())?;
     {
         let folder = volume.root_dir().create_dir("podium")?;
@@ -360,7 +351,7 @@ pub fn put_config(path: &Path, yaml: &str) -> Result<(), DiskError> {
 
 /// Reads a file from the ESP of a disk image.
 pub fn read_esp_file(path: &Path, name: &str) -> Result<Vec<u8>, DiskError> {
-    let part = esp_of(File::open(path)?)?;
+    let part = open_esp(File::open(path)?)?;
     let volume = fatfs::FileSystem::new(
         ReadOnly(part),
         fatfs::FsOptions::new().update_accessed_date(false),
@@ -375,11 +366,12 @@ pub type EspFile = (String, Option<Vec<u8>>);
 
 /// Reads all files on the ESP of a disk image, recursively.
 pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
-    let mut part = esp_of(File::open(path)?)?;
+    let mut part = open_esp(File::open(path)?)?;
     let mut bytes = Vec::new();
     part.read_to_end(&mut bytes)?;
     let volume = fatfs::FileSystem::new(Cursor::new(bytes), fatfs::FsOptions::new())?;
-    let (mut files, mut folders) = (Vec::new(), vec![(String::new(), volume.root_dir())]);
+    let mut files = Vec::new();
+    let mut folders = vec![(String::new(), volume.root_dir())];
     while let Some((path, folder)) = folders.pop() {
         for entry in folder.iter() {
             let entry = entry?;
@@ -387,13 +379,13 @@ pub fn read_esp(path: &Path) -> Result<Vec<EspFile>, DiskError> {
             if name == "." || name == ".." {
                 continue;
             }
-            let inside = format!("{path}/{name}");
+            let entry_path = format!("{path}/{name}");
             if entry.is_dir() {
-                folders.push((inside, entry.to_dir()));
+                folders.push((entry_path, entry.to_dir()));
             } else {
                 let mut bytes = Vec::new();
                 let read = entry.to_file().read_to_end(&mut bytes);
-                files.push((inside, read.ok().map(|_| bytes)));
+                files.push((entry_path, read.ok().map(|_| bytes)));
             }
         }
     }
@@ -484,8 +476,9 @@ mod tests {
     #[test]
     fn slot_files_have_valid_fat_dates() {
         let files = esp_files(Architecture::Amd64, VERSION, b"a kernel", b"a boot manager");
-        let bytes =
-            Cursor::new(esp(&files, &[1; 32], ESP_BYTES, SectorSize::Bytes512).expect("written"));
+        let bytes = Cursor::new(
+            build_esp(&files, &[1; 32], ESP_BYTES, SectorSize::Bytes512).expect("written"),
+        );
         let volume = fatfs::FileSystem::new(bytes, fatfs::FsOptions::new()).expect("a volume");
         let folder = volume.root_dir().open_dir("EFI/Linux").expect("the slots");
         let slots: Vec<_> =

@@ -1,4 +1,5 @@
-//! Minimal parser for 64-bit little-endian ELF files: finds sections by name and maps virtual addresses to file offsets.
+//! Minimal parser for 64-bit little-endian ELF files: finds sections by name and maps virtual addresses to file
+//! offsets.
 
 use std::ops::Range;
 
@@ -41,24 +42,26 @@ pub fn section_range(file: &[u8], name: &str) -> Result<Range<usize>, ElfError> 
     if !file.starts_with(b"\x7fELF\x02\x01") {
         return Err(ElfError::Magic);
     }
-    let offset =
-        |at| bytes::u64_le(file, at).map(|value| usize::try_from(value).unwrap_or(usize::MAX));
-    let table = offset(0x28)?;
+    let read_size = |offset| {
+        bytes::u64_le(file, offset).map(|value| usize::try_from(value).unwrap_or(usize::MAX))
+    };
+    let table_offset = read_size(0x28)?;
     let entry_bytes = usize::from(bytes::u16_le(file, 0x3a)?);
     let count = usize::from(bytes::u16_le(file, 0x3c)?);
-    let names = usize::from(bytes::u16_le(file, 0x3e)?);
-    let header = |index: usize| table.saturating_add(index.saturating_mul(entry_bytes));
-    let contents = |at: usize| -> Result<Range<usize>, Truncated> {
-        let (from, length) = (offset(at.saturating_add(0x18))?, offset(at.saturating_add(0x20))?);
-        bytes::slice(file, from, length).map(|_| from..from + length)
+    let names_index = usize::from(bytes::u16_le(file, 0x3e)?);
+    let header_offset =
+        |index: usize| table_offset.saturating_add(index.saturating_mul(entry_bytes));
+    let contents_range = |header: usize| -> Result<Range<usize>, Truncated> {
+        let start = read_size(header.saturating_add(0x18))?;
+        let length = read_size(header.saturating_add(0x20))?;
+        bytes::slice(file, start, length).map(|_| start..start + length)
     };
-    let strings = file.get(contents(header(names))?).unwrap_or_default();
-    for index in 0..count {
-        let at = header(index);
-        let from = usize::try_from(bytes::u32_le(file, at)?).unwrap_or(usize::MAX);
-        let text = strings.get(from..).unwrap_or_default();
+    let names = file.get(contents_range(header_offset(names_index))?).unwrap_or_default();
+    for header in (0..count).map(header_offset) {
+        let name_offset = usize::try_from(bytes::u32_le(file, header)?).unwrap_or(usize::MAX);
+        let text = names.get(name_offset..).unwrap_or_default();
         if text.strip_prefix(name.as_bytes()).is_some_and(|rest| rest.first() == Some(&0)) {
-            return Ok(contents(at)?);
+            return Ok(contents_range(header)?);
         }
     }
     Err(ElfError::NoSection(name.to_owned()))
@@ -71,9 +74,12 @@ pub fn offset_of_address(file: &[u8], address: u64) -> Option<usize> {
     let count = usize::from(bytes::u16_le(file, 0x38).ok()?);
     (0..count).find_map(|index| {
         let segment = file.get(table.checked_add(index * entry_bytes)?..)?;
-        let [from, begins, length] = [0x08, 0x10, 0x20].map(|at| bytes::u64_le(segment, at).ok());
-        let inside = address.checked_sub(begins?).filter(|inside| Some(*inside) < length)?;
-        usize::try_from(from?.checked_add(inside)?).ok()
+        let file_offset = bytes::u64_le(segment, 0x08).ok()?;
+        let start_address = bytes::u64_le(segment, 0x10).ok()?;
+        let length = bytes::u64_le(segment, 0x20).ok()?;
+        let offset_in_segment =
+            address.checked_sub(start_address).filter(|offset| *offset < length)?;
+        usize::try_from(file_offset.checked_add(offset_in_segment)?).ok()
     })
 }
 

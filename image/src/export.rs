@@ -32,7 +32,8 @@ pub enum Format {
     Gce,
 }
 
-/// Converts the raw disk image to another format. Cloud importers require a size in whole GiB; STATE grows to fill the disk on first boot.
+/// Converts the raw disk image to another format. Cloud importers require a size in whole GiB; STATE grows to fill the
+/// disk on first boot.
 ///
 /// # Errors
 /// Fails if the size is too small, a host tool is missing, or a file cannot be written.
@@ -47,9 +48,9 @@ pub fn disk(
         bytes >= fs::metadata(raw)?.len(),
         "the requested disk size of {gibibytes} GiB is smaller than the image"
     );
-    let machine = config.map(podium_init::config::decode).transpose()?.map(|it| it.machine);
+    let machine = config.map(podium_init::config::decode).transpose()?.map(|config| config.machine);
     ensure!(
-        machine.is_none_or(|it| it.encryption.is_none()),
+        machine.is_none_or(|machine| machine.encryption.is_none()),
         "machine.state.encryption: an embedded config would be stored unencrypted next to STATE; supply it as user \
          data or with `podium machine setup`"
     );
@@ -57,7 +58,9 @@ pub fn disk(
     let copy = folder.path().join("disk.raw");
     host_tools::copy_sparse(raw, &copy)?;
     File::options().write(true).open(&copy)?.set_len(bytes)?;
-    config.map(|config| disk::put_config(&copy, config)).transpose()?;
+    if let Some(config) = config {
+        disk::put_config(&copy, config)?;
+    }
     let convert = |options: &[&str]| {
         let mut command = Command::new("qemu-img");
         command.args(["convert", "-f", "raw", "-O"]).args(options).args([&copy, out]);
@@ -91,10 +94,13 @@ pub fn iso(
 ) -> anyhow::Result<()> {
     let folder =
         tempfile::Builder::new().permissions(fs::Permissions::from_mode(0o700)).tempdir()?;
-    let (root, boot) = (folder.path().join("root"), folder.path().join("boot"));
+    let root = folder.path().join("root");
+    let boot = folder.path().join("boot");
     fs::create_dir(&root)?;
     fs::write(root.join("podium.efi"), uki)?;
-    config.map(|config| fs::write(root.join("config.yaml"), config)).transpose()?;
+    if let Some(config) = config {
+        fs::write(root.join("config.yaml"), config)?;
+    }
 
     // Firmware reads only FAT. A single image needs no boot manager.
     let keys = enrolment.iter().map(|(name, bytes)| (format!("keys/{name}"), bytes.as_slice()));
@@ -114,15 +120,16 @@ pub fn iso(
     if manifest.bios {
         add_bios_boot(uki, &root, &folder.path().join("hybrid"), &mut command)?;
     }
-    // A CD's boot catalog cannot express the size of a boot image this large. Firmware then uses the rest of the volume, so the volume
-    // must include the partition.
+    // A CD's boot catalog cannot express the size of a boot image this large. Firmware then uses the rest of the
+    // volume, so the volume must include the partition.
     command.args(["-partition_offset", "16"]);
     command.args(["-append_partition", "2", "0xef"]).arg(&boot).arg("-appended_part_as_gpt");
     command.args(["-e", "--interval:appended_partition_2:all::", "-no-emul-boot"]).arg(&root);
     host_tools::run("xorriso", &mut command)
 }
 
-/// Writes the image's GRUB into the ISO's `root` directory and to the file `boot_sector`, and adds xorriso's options for them.
+/// Writes the image's GRUB into the ISO's `root` directory and to the file `boot_sector`, and adds xorriso's options
+/// for them.
 fn add_bios_boot(
     uki: &[u8],
     root: &Path,

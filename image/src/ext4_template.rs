@@ -1,10 +1,10 @@
 //! ext4 templates: empty file systems that are written to a new STATE partition or volume file and then resized.
 //!
-//! The image has no mkfs, so the build runs mke2fs on a sparse file, with a fixed UUID, hash seed and timestamp. Each file system gets a
-//! unique UUID when it is created from the template.
+//! The image has no mkfs, so the build runs mke2fs on a sparse file, with a fixed UUID, hash seed and timestamp. Each
+//! file system gets a unique UUID when it is created from the template.
 //!
-//! Format (little endian): magic, file system size in blocks (u32), number of stored blocks (u32), then each non-zero 4096-byte block
-//! preceded by its block number (u32).
+//! Format (little endian): magic, file system size in blocks (u32), number of stored blocks (u32), then each non-zero
+//! 4096-byte block preceded by its block number (u32).
 
 use std::fs;
 use std::io;
@@ -58,25 +58,30 @@ pub enum TemplateError {
 
 /// Creates the STATE template, using a scratch file in `folder`.
 pub fn make(folder: &Path) -> Result<Vec<u8>, TemplateError> {
-    // The reserved percentage applies to the template's 512 MiB. For space added by resizing, the kernel rounds it down to a whole
-    // percent.
+    // The reserved percentage applies to the template's 512 MiB. For space added by resizing, the kernel rounds it down
+    // to a whole percent.
     // mke2fs would choose a 16 MiB journal, which is too small for a constantly synced Raft log and never grows.
-    format(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-J", "size=64", "-m", "2", "-U", UUID])
+    make_template(folder, SIZE_MIB, &["-L", "PODIUM-STATE", "-J", "size=64", "-m", "2", "-U", UUID])
 }
 
 /// Creates a volume template, using a scratch file in `folder`.
 pub fn make_volume(folder: &Path, template: VolumeTemplate) -> Result<Vec<u8>, TemplateError> {
     let uuid = uuid::Uuid::from_bytes(VOLUME_UUID).to_string();
     let journal = format!("size={}", template.journal_mib);
-    // Each 128 MiB block group added by resizing has as many inodes as the first, so even a small template needs a full group's inodes.
+    // Each 128 MiB block group added by resizing has as many inodes as the first, so even a small template needs a full
+    // group's inodes.
     let inodes = (template.size_mib.div_ceil(128) * 8192).to_string();
     // With meta_bg, resizing needs no reserved blocks and has no limit.
     let features = "meta_bg,^resize_inode";
     let arguments = ["-m", "0", "-U", &uuid, "-J", &journal, "-N", &inodes, "-O", features];
-    format(folder, template.size_mib, &arguments)
+    make_template(folder, template.size_mib, &arguments)
 }
 
-fn format(folder: &Path, size_mib: u32, arguments: &[&str]) -> Result<Vec<u8>, TemplateError> {
+fn make_template(
+    folder: &Path,
+    size_mib: u32,
+    arguments: &[&str],
+) -> Result<Vec<u8>, TemplateError> {
     let path = folder.join(format!("template-{size_mib}-{}.ext4", std::process::id()));
     let failed = |source| TemplateError::Scratch { path: path.clone(), source };
     let size_bytes = u64::from(size_mib) << 20;
@@ -84,7 +89,7 @@ fn format(folder: &Path, size_mib: u32, arguments: &[&str]) -> Result<Vec<u8>, T
     let blocks = mke2fs(&path, arguments).and_then(|()| written_blocks(&path).map_err(failed));
     fs::remove_file(&path).map_err(failed)?;
     let blocks = blocks?;
-    let blocks = blocks.iter().map(|(at, block)| (*at, block.as_slice()));
+    let blocks = blocks.iter().map(|(number, block)| (*number, block.as_slice()));
     Ok(pack_blocks(size_bytes as usize / BLOCK_BYTES, blocks))
 }
 
@@ -93,11 +98,12 @@ fn written_blocks(path: &Path) -> io::Result<Vec<(usize, [u8; BLOCK_BYTES])>> {
     let file = fs::File::open(path)?;
     #[cfg(target_os = "linux")]
     rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::Random)?;
-    let (mut blocks, mut next) = (Vec::new(), 0);
+    let mut blocks = Vec::new();
+    let mut next = 0;
     loop {
         let number = match seek(&file, SeekFrom::Data((next * BLOCK_BYTES) as u64)) {
             Err(rustix::io::Errno::NXIO) => return Ok(blocks),
-            at => at? as usize / BLOCK_BYTES,
+            offset => offset? as usize / BLOCK_BYTES,
         };
         let mut block = [0; BLOCK_BYTES];
         file.read_exact_at(&mut block, (number * BLOCK_BYTES) as u64)?;
@@ -138,15 +144,18 @@ pub(crate) fn pack(image: &[u8]) -> Vec<u8> {
     pack_blocks(image.len() / BLOCK_BYTES, image.chunks_exact(BLOCK_BYTES).enumerate())
 }
 
-fn pack_blocks<'a>(size: usize, blocks: impl Iterator<Item = (usize, &'a [u8])>) -> Vec<u8> {
+fn pack_blocks<'a>(
+    total_blocks: usize,
+    blocks: impl Iterator<Item = (usize, &'a [u8])>,
+) -> Vec<u8> {
     let zero = [0u8; BLOCK_BYTES];
-    let number = |value: usize| u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes();
+    let encode = |value: usize| u32::try_from(value).unwrap_or(u32::MAX).to_le_bytes();
     let used: Vec<(usize, &[u8])> = blocks.filter(|(_, block)| **block != zero).collect();
     let mut out = MAGIC.to_vec();
-    out.extend_from_slice(&number(size));
-    out.extend_from_slice(&number(used.len()));
-    for (at, block) in used {
-        out.extend_from_slice(&number(at));
+    out.extend_from_slice(&encode(total_blocks));
+    out.extend_from_slice(&encode(used.len()));
+    for (number, block) in used {
+        out.extend_from_slice(&encode(number));
         out.extend_from_slice(block);
     }
     out

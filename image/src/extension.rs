@@ -1,4 +1,5 @@
-//! Image extensions (compare Talos' system extensions): kernel modules, firmware and container runtimes that a YAML file lists.
+//! Image extensions (compare Talos' system extensions): kernel modules, firmware and container runtimes that a YAML
+//! file lists.
 //!
 //! They become part of the initramfs, so the image's signature and build ID cover them.
 
@@ -41,7 +42,8 @@ struct Runtime {
 pub(crate) struct Extensions {
     /// The names of all modules to include.
     pub(crate) modules: Vec<String>,
-    /// The out-of-tree modules, in the form of the kernel package's files. They sort last, and so replace modules of the same name.
+    /// The out-of-tree modules, in the form of the kernel package's files. They sort last, and so replace modules of
+    /// the same name.
     pub(crate) module_files: Tree,
     /// The files to add to the root file system.
     pub(crate) files: Tree,
@@ -60,12 +62,13 @@ impl Extensions {
         kernel: &str,
         architecture: Architecture,
     ) -> Result<Self> {
-        let mut all = Self::default();
+        let mut extensions = Self::default();
         for path in paths {
-            all.add(path, kernel, architecture)
+            extensions
+                .add(path, kernel, architecture)
                 .with_context(|| format!("extension {}", path.display()))?;
         }
-        Ok(all)
+        Ok(extensions)
     }
 
     fn add(&mut self, path: &Path, kernel: &str, architecture: Architecture) -> Result<()> {
@@ -76,7 +79,7 @@ impl Extensions {
                 .with_context(|| format!("moduleFiles: {}", file.display()))?;
         }
         if let Some(directory) = document.firmware {
-            gather(&path.with_file_name(directory), "lib/firmware/", &mut self.files)
+            read_directory(&path.with_file_name(directory), "lib/firmware/", &mut self.files)
                 .context("firmware")?;
         }
         for (handler, Runtime { binary, arguments }) in document.runtimes {
@@ -94,7 +97,7 @@ impl Extensions {
             _ => anyhow::bail!("the name must end in .ko or .ko.xz"),
         };
         let info = String::from_utf8_lossy(elf::section(&bytes, ".modinfo")?);
-        let release = info.split(['\0', ' ']).find_map(|it| it.strip_prefix("vermagic="));
+        let release = info.split(['\0', ' ']).find_map(|word| word.strip_prefix("vermagic="));
         let release = release.context("the module has no vermagic")?;
         ensure!(release == kernel, "the module is for Linux {release}, but the image has {kernel}");
         // The kernel's decoder supports no other checksum.
@@ -116,10 +119,11 @@ impl Extensions {
     ) -> Result<()> {
         let is_label = (1..64).contains(&handler.len())
             && handler.trim_matches('-') == handler
-            && handler.bytes().all(|it| matches!(it, b'a'..=b'z' | b'0'..=b'9' | b'-'));
+            && handler.bytes().all(|byte| matches!(byte, b'a'..=b'z' | b'0'..=b'9' | b'-'));
         ensure!(is_label, "the handler must be a lowercase RFC 1123 label");
         ensure!(!runtimes::BUILT_IN.contains(&handler), "this handler names the built-in runtime");
-        let is_flag = |it: &String| it.starts_with('-') && !it.contains(['\n', '\0']);
+        let is_flag =
+            |argument: &String| argument.starts_with('-') && !argument.contains(['\n', '\0']);
         ensure!(
             arguments.iter().all(is_flag),
             "arguments: each must be one flag, such as --platform=kvm"
@@ -141,12 +145,13 @@ impl Extensions {
 }
 
 /// Reads a directory recursively. Follows symlinks, because many firmware files have several names.
-fn gather(folder: &Path, at: &str, files: &mut Tree) -> Result<()> {
+fn read_directory(folder: &Path, prefix: &str, files: &mut Tree) -> Result<()> {
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
         let entry = entry?;
-        let (path, name) = (entry.path(), format!("{at}{}", entry.file_name().display()));
+        let path = entry.path();
+        let name = format!("{prefix}{}", entry.file_name().display());
         if path.is_dir() {
-            gather(&path, &format!("{name}/"), files)?;
+            read_directory(&path, &format!("{name}/"), files)?;
         } else {
             files.insert(name, fs::read(&path).with_context(|| path.display().to_string())?);
         }

@@ -1,7 +1,8 @@
 //! Debian archive client: downloads packages by URL and hash, without apt or dpkg.
 //!
-//! A locked package comes from the cache, a mirror or Debian's snapshot archive. Its SHA-256 is verified on every use, so none of them
-//! needs to be trusted. The newest version of a package is looked up in the package indexes, which Debian's signature authenticates.
+//! A locked package comes from the cache, a mirror or Debian's snapshot archive. Its SHA-256 is verified on every use,
+//! so none of them needs to be trusted. The newest version of a package is looked up in the package indexes, which
+//! Debian's signature authenticates.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -53,7 +54,7 @@ struct IndexKey {
 }
 
 impl IndexKey {
-    fn of(role: Role) -> Self {
+    fn for_role(role: Role) -> Self {
         let is_graphics = matches!(role, Role::IntelGraphics | Role::AmdGraphics);
         // Debian 12's GPU firmware is older than the kernel's drivers need.
         let suites = if is_graphics { DEBIAN_13 } else { DEBIAN_12 };
@@ -80,8 +81,12 @@ pub struct Archive {
 impl Archive {
     /// `cache` is a directory, created if missing.
     pub fn new(mirrors: Mirrors, cache: &Path) -> Self {
-        let (releases, indexes) = Default::default();
-        Self { mirrors, cache: cache.to_owned(), releases, indexes }
+        Self {
+            mirrors,
+            cache: cache.to_owned(),
+            releases: BTreeMap::new(),
+            indexes: BTreeMap::new(),
+        }
     }
 
     /// Returns a locked package.
@@ -89,13 +94,13 @@ impl Archive {
     /// # Errors
     /// Names each URL that was tried and why it failed. The error is a [`Gone`] if Debian has removed the package.
     pub fn locked(&mut self, role: Role, input: &Input) -> Result<Vec<u8>> {
-        let attempts = match self.package(input) {
+        let attempts = match self.fetch_package(input) {
             Ok(bytes) => return Ok(bytes),
             Err(error) if error.is::<Attempts>() => error.to_string(),
             Err(error) => return Err(error),
         };
         let locked = format!("{} {}", input.package, input.version);
-        let index = match self.index(IndexKey::of(role)) {
+        let index = match self.index(IndexKey::for_role(role)) {
             Ok(index) => index,
             Err(error) => bail!("downloading {locked}:{attempts}\n{error:#}"),
         };
@@ -106,22 +111,22 @@ impl Archive {
             bail!(Gone { locked, newest, attempts });
         };
         ensure!(listed.path != input.path, "downloading {locked}:{attempts}");
-        self.package(&listed).with_context(|| format!("downloading {locked}"))
+        self.fetch_package(&listed).with_context(|| format!("downloading {locked}"))
     }
 
     /// Returns the newest package of a role's series, with its lock entry.
     pub fn latest(&mut self, role: Role) -> Result<(Input, Vec<u8>)> {
-        let index = self.index(IndexKey::of(role))?;
+        let index = self.index(IndexKey::for_role(role))?;
         let input = index.newest_of_series(role.series())?.clone();
         let bytes =
-            self.package(&input).with_context(|| format!("downloading {}", input.package))?;
+            self.fetch_package(&input).with_context(|| format!("downloading {}", input.package))?;
         let sha1 = hex(digest(&SHA1_FOR_LEGACY_USE_ONLY, &bytes).as_ref());
         Ok((Input { sha1, ..input }, bytes))
     }
 
     /// Returns the newest package of a role's series, if it is newer than the locked one.
     pub(crate) fn find_update(&mut self, role: Role, locked: &Input) -> Result<Option<Input>> {
-        let index = self.index(IndexKey::of(role))?;
+        let index = self.index(IndexKey::for_role(role))?;
         let newest = index.newest_of_series(role.series())?;
         let is_newer = index::compare_versions(&newest.version, &locked.version).is_gt();
         Ok(is_newer.then(|| newest.clone()))
@@ -131,7 +136,7 @@ impl Archive {
     pub fn newest(&mut self, package: &str, architecture: Architecture) -> Result<Vec<u8>> {
         let key = IndexKey { suites: DEBIAN_12, component: "main", architecture };
         let input = self.index(key)?.newest(package)?.clone();
-        self.package(&input).with_context(|| format!("downloading {package}"))
+        self.fetch_package(&input).with_context(|| format!("downloading {package}"))
     }
 
     /// Returns the packages of a kernel from Debian 13's backports. `flavor` is `cloud-amd64`, for example.
@@ -143,24 +148,30 @@ impl Archive {
     ) -> Result<BackportedKernel> {
         let mut index = Index::default();
         index.add(&self.packages_file("trixie-backports", &format!("main/binary-{architecture}"))?);
-        let download = |input: &Input| {
-            Ok((
-                input.clone(),
-                self.package(input).with_context(|| format!("downloading {}", input.package))?,
-            ))
-        };
         let KernelPackages { inputs, superseded_by } = index.find_kernel(version, flavor)?;
-        let packages = inputs.into_iter().map(download).collect::<Result<_>>()?;
+        let mut packages = Vec::new();
+        for input in inputs {
+            let bytes = self
+                .fetch_package(input)
+                .with_context(|| format!("downloading {}", input.package))?;
+            packages.push((input.clone(), bytes));
+        }
         Ok(BackportedKernel { packages, superseded_by })
     }
 
-    fn package(&self, input: &Input) -> Result<Vec<u8>> {
+    fn fetch_package(&self, input: &Input) -> Result<Vec<u8>> {
         let urls = self.mirrors.package_urls(input);
-        self.file(&urls, &input.sha256, input.size_bytes, "deb")
+        self.fetch_file(&urls, &input.sha256, input.size_bytes, "deb")
     }
 
     /// Returns the file with this digest from the cache, or from the first URL that has it.
-    fn file(&self, urls: &[String], sha256: &str, size: u64, extension: &str) -> Result<Vec<u8>> {
+    fn fetch_file(
+        &self,
+        urls: &[String],
+        sha256: &str,
+        size: u64,
+        extension: &str,
+    ) -> Result<Vec<u8>> {
         let path = self.cache.join(format!("{sha256}.{extension}"));
         if let Ok(bytes) = fs::read(&path)
             && sha256_hex(&bytes) == sha256
@@ -168,22 +179,23 @@ impl Archive {
             return Ok(bytes);
         }
         let bytes = self.download(urls, size, |bytes| {
-            let found = sha256_hex(&bytes);
-            ensure!(found == sha256, "the file has SHA-256 {found}, expected {sha256}");
+            let actual = sha256_hex(&bytes);
+            ensure!(actual == sha256, "the file has SHA-256 {actual}, expected {sha256}");
             Ok(bytes)
         })?;
-        let write = || {
-            fs::create_dir_all(&self.cache)?;
-            let mut partial = tempfile::NamedTempFile::new_in(&self.cache)?;
-            partial.write_all(&bytes)?;
-            // Tests that run as root share the cache with the user.
-            partial
-                .as_file()
-                .set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
-            anyhow::Ok(partial.persist(&path)?)
-        };
-        write().with_context(|| format!("writing {}", path.display()))?;
+        self.write_to_cache(&path, &bytes)
+            .with_context(|| format!("writing {}", path.display()))?;
         Ok(bytes)
+    }
+
+    fn write_to_cache(&self, path: &Path, bytes: &[u8]) -> Result<()> {
+        fs::create_dir_all(&self.cache)?;
+        let mut partial = tempfile::NamedTempFile::new_in(&self.cache)?;
+        partial.write_all(bytes)?;
+        // Tests that run as root share the cache with the user.
+        partial.as_file().set_permissions(std::os::unix::fs::PermissionsExt::from_mode(0o644))?;
+        partial.persist(path)?;
+        Ok(())
     }
 
     /// Tries each URL until `verify` accepts a response of at most `limit` bytes.
@@ -233,7 +245,8 @@ impl Archive {
         let (sha256, size) = self.releases[suite].file(&name)?;
         // The first name stays valid while a mirror is being updated.
         let names = [format!("{directory}/by-hash/SHA256/{sha256}"), name];
-        let compressed = self.file(&self.mirrors.index_urls(suite, &names), sha256, size, "xz")?;
+        let compressed =
+            self.fetch_file(&self.mirrors.index_urls(suite, &names), sha256, size, "xz")?;
         Ok(String::from_utf8(deb::unxz(&compressed)?)?)
     }
 }

@@ -1,7 +1,7 @@
 //! The image's [ext4 templates](crate::ext4_template), stored in the source tree.
 //!
-//! What mke2fs writes depends on its version and on the host's architecture, so an image build does not run it. The test below renews the
-//! stored file if `PODIUM_UPDATE_SNAPSHOTS` is set.
+//! What mke2fs writes depends on its version and on the host's architecture, so an image build does not run it. The
+//! test below renews the stored file if `PODIUM_UPDATE_SNAPSHOTS` is set.
 
 use anyhow::Result;
 
@@ -15,9 +15,11 @@ pub(crate) const STATE: &str = "state.template";
 /// Returns the templates by file name.
 pub(crate) fn templates() -> Result<Tree> {
     let tree = initramfs::unpack(include_bytes!("file_systems.cpio.zst"))?;
-    let file =
-        |(name, node)| if let Node::File(_, bytes) = node { Some((name, bytes)) } else { None };
-    Ok(tree.into_iter().filter_map(file).collect())
+    let files = tree.into_iter().filter_map(|(name, node)| match node {
+        Node::File(_, bytes) => Some((name, bytes)),
+        _ => None,
+    });
+    Ok(files.collect())
 }
 
 #[cfg(test)]

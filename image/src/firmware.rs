@@ -1,4 +1,5 @@
-//! Device firmware selection: reads the files that the image's drivers name from a directory laid out like `/lib/firmware`.
+//! Device firmware selection: reads the files that the image's drivers name from a directory laid out like
+//! `/lib/firmware`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -14,20 +15,22 @@ const ESSENTIAL: [&str; 4] = ["bnx2", "bnx2x", "ice", "qed"];
 /// In the kernel's order of preference.
 const SUFFIXES: [&str; 3] = ["", ".zst", ".xz"];
 
-/// Returns the decompressed files by the names under which drivers request them. `wanted` has each module's `firmware=` values.
+/// Returns the decompressed files by the names under which drivers request them. `patterns_by_module` has each module's `firmware=`
+/// values.
 pub(crate) fn select(
     directory: &Path,
-    wanted: &BTreeMap<String, Vec<String>>,
+    patterns_by_module: &BTreeMap<String, Vec<String>>,
     notes: &mut Vec<String>,
 ) -> Result<Tree> {
     fs::read_dir(directory).with_context(|| format!("--firmware {}", directory.display()))?;
     // As in the kernel, `updates` takes precedence.
     let roots = [directory.join("updates"), directory.to_owned()];
-    let (mut files, mut lacking) = (Tree::new(), Vec::new());
-    for (module, patterns) in wanted {
+    let mut files = Tree::new();
+    let mut drivers_without_firmware = Vec::new();
+    for (module, patterns) in patterns_by_module {
         let mut is_found = false;
         for root in &roots {
-            for name in patterns.iter().flat_map(|pattern| expand(root, pattern)) {
+            for name in patterns.iter().flat_map(|pattern| expand_glob(root, pattern)) {
                 if !files.contains_key(&name) {
                     files.extend(read(root, &name)?.map(|bytes| (name.clone(), bytes)));
                 }
@@ -35,36 +38,40 @@ pub(crate) fn select(
             }
         }
         if !is_found && ESSENTIAL.contains(&module.as_str()) {
-            lacking.push(module.as_str());
+            drivers_without_firmware.push(module.as_str());
         }
     }
     let directory = directory.display();
     if files.is_empty() {
         notes.push(format!("{directory} has no file that a driver of this image names"));
-    } else if !lacking.is_empty() {
-        notes.push(format!("{directory} has no firmware for the drivers {}", lacking.join(", ")));
+    } else if !drivers_without_firmware.is_empty() {
+        notes.push(format!(
+            "{directory} has no firmware for the drivers {}",
+            drivers_without_firmware.join(", ")
+        ));
     }
     Ok(files)
 }
 
 /// Returns the existing names that a glob matches, without compression suffixes.
-fn expand(root: &Path, pattern: &str) -> BTreeSet<String> {
-    let mut found = BTreeSet::from([String::new()]);
+fn expand_glob(root: &Path, pattern: &str) -> BTreeSet<String> {
+    let mut paths = BTreeSet::from([String::new()]);
     for part in pattern.split('/').filter(|part| !part.is_empty()) {
         let mut children = BTreeSet::new();
-        for parent in &found {
+        for parent in &paths {
             for entry in fs::read_dir(root.join(parent)).into_iter().flatten().flatten() {
                 let name = entry.file_name().to_string_lossy().into_owned();
                 // The plain name comes last, so that a final `*` does not match the suffix.
-                let mut names = SUFFIXES.iter().rev().filter_map(|it| name.strip_suffix(it));
+                let mut names =
+                    SUFFIXES.iter().rev().filter_map(|suffix| name.strip_suffix(suffix));
                 if let Some(name) = names.find(|name| matches(part, name)) {
                     children.insert(Path::new(parent).join(name).to_string_lossy().into_owned());
                 }
             }
         }
-        found = children;
+        paths = children;
     }
-    found
+    paths
 }
 
 /// Follows symlinks. Returns `None` for a directory or a dangling symlink.
@@ -105,12 +112,12 @@ mod tests {
         symlink("ice-1.3.pkg.zst", root.join("ice/ice.pkg.zst")).expect("linked");
         symlink("wild", root.join("alias")).expect("linked");
         symlink("absent", root.join("dangling")).expect("linked");
-        let wanted =
+        let patterns_by_module =
             [("ice", "ice/ice.pkg"), ("a", "wild/a.* alias/a.1"), ("qed", "dangling ../*")].map(
                 |(module, names)| (module.to_owned(), names.split(' ').map(Into::into).collect()),
             );
         let mut notes = Vec::new();
-        let files = select(root, &wanted.into(), &mut notes).expect("selected");
+        let files = select(root, &patterns_by_module.into(), &mut notes).expect("selected");
         let text = |(name, bytes): (_, Vec<u8>)| format!("{name}={}", bytes.escape_ascii());
         assert_eq!(
             files.into_iter().map(text).collect::<Vec<_>>(),

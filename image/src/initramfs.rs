@@ -1,6 +1,7 @@
 //! initramfs builder. The initramfs is the machine's entire root file system:
 //!
-//! - `/init`, `/node`, `/shim`, `/usr/sbin/e2fsck`: the only executables, except for the runtimes of [extensions](crate::extension)
+//! - `/init`, `/node`, `/shim`, `/usr/sbin/e2fsck`: the only executables, except for the runtimes of
+//!   [extensions](crate::extension)
 //! - `/lib/modules/NAME.ko`, `/lib/modules/{pack,index,aliases}`: kernel modules (see [`crate::modules`])
 //! - `/lib/podium/state.template`: the empty STATE file system (see [`crate::ext4_template`])
 //! - `/lib/firmware/`: device firmware
@@ -13,7 +14,8 @@
 //! - `/lib/podium/loader.efi`: the boot manager, for updating machines that have an older one
 //! - `/lib/podium/grub/`: the BIOS boot loaders, for the installer and for ISOs
 //! - `/etc/ssl/certs/ca-certificates.crt`: public CA certificates
-//! - `/etc/os-release`, `/etc/podium-release`: names and versions; the latter includes the kernel release and build time
+//! - `/etc/os-release`, `/etc/podium-release`: names and versions; the latter includes the kernel release and build
+//!   time
 //! - `/etc/resolv.conf`: a symlink to `/run/podium/resolv.conf`, which `init` maintains
 //! - `/dev /proc /sys /run /tmp /var /newroot`: mount points
 
@@ -79,7 +81,7 @@ fn utc_zone() -> Vec<u8> {
 }
 
 /// Adds a relative symlink, which also resolves in a pod that mounts the host's root.
-fn link(tree: &mut Tree, path: &str, target: &str) {
+fn add_symlink(tree: &mut Tree, path: &str, target: &str) {
     let to_root = "../".repeat(path.matches('/').count());
     tree.insert(path.to_owned(), Node::Link(to_root + target));
 }
@@ -108,45 +110,45 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
         tree.insert(name.to_owned(), Node::File(0o755, program.to_vec()));
     }
     for path in contents.extra_files.keys() {
-        for (folder, _) in path.match_indices('/').map(|(at, _)| path.split_at(at)) {
+        for (folder, _) in path.match_indices('/').map(|(offset, _)| path.split_at(offset)) {
             tree.insert(folder.to_owned(), Node::Folder(0o755));
         }
     }
     // The kernel opens the console for PID 1 before devtmpfs is mounted.
     tree.insert("dev/console".to_owned(), Node::Device(0o600, 5, 1));
     tree.insert("dev/null".to_owned(), Node::Device(0o666, 1, 3));
-    let mut file = |path: &str, bytes: &[u8]| {
+    let mut add_file = |path: &str, bytes: &[u8]| {
         let is_e2fsck = podium_init::ext4::E2FSCK.strip_prefix('/') == Some(path);
         let mode = if is_e2fsck || crate::extension::is_executable(path) { 0o755 } else { 0o644 };
         tree.insert(path.to_owned(), Node::File(mode, bytes.to_vec()));
     };
     for (name, bytes) in &contents.modules.files {
-        file(&format!("lib/modules/{name}.ko"), bytes);
+        add_file(&format!("lib/modules/{name}.ko"), bytes);
     }
     let packed: Vec<&[u8]> = contents.modules.packed.values().map(Vec::as_slice).collect();
-    file("lib/modules/pack", &packed.concat());
-    file("lib/modules/aliases", contents.modules.aliases.as_bytes());
-    contents.extra_files.iter().for_each(|(path, bytes)| file(path, bytes));
-    file("lib/modules/index", contents.modules.index.as_bytes());
-    file("lib/podium/state.template", contents.template);
-    file("lib/podium/loader.efi", contents.boot_manager);
-    file("etc/ssl/certs/ca-certificates.crt", contents.certificates);
-    file("etc/os-release", contents.os_release.as_bytes());
-    file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n");
-    file("etc/nsswitch.conf", b"hosts: files dns\n");
-    file("etc/passwd", b"root:x:0:0:root:/root:/\n");
-    file("etc/group", b"root:x:0:\n");
-    file("etc/localtime", &utc_zone());
-    file("etc/timezone", b"Etc/UTC\n");
-    file("etc/hostname", b"");
-    file("etc/machine-id", b"");
+    add_file("lib/modules/pack", &packed.concat());
+    add_file("lib/modules/aliases", contents.modules.aliases.as_bytes());
+    contents.extra_files.iter().for_each(|(path, bytes)| add_file(path, bytes));
+    add_file("lib/modules/index", contents.modules.index.as_bytes());
+    add_file("lib/podium/state.template", contents.template);
+    add_file("lib/podium/loader.efi", contents.boot_manager);
+    add_file("etc/ssl/certs/ca-certificates.crt", contents.certificates);
+    add_file("etc/os-release", contents.os_release.as_bytes());
+    add_file("etc/hosts", b"127.0.0.1 localhost\n::1 localhost\n");
+    add_file("etc/nsswitch.conf", b"hosts: files dns\n");
+    add_file("etc/passwd", b"root:x:0:0:root:/root:/\n");
+    add_file("etc/group", b"root:x:0:\n");
+    add_file("etc/localtime", &utc_zone());
+    add_file("etc/timezone", b"Etc/UTC\n");
+    add_file("etc/hostname", b"");
+    add_file("etc/machine-id", b"");
     for path in host_files::WRITABLE {
-        link(&mut tree, path, &format!("{}/{path}", host_files::WRITABLE_ROOT));
+        add_symlink(&mut tree, path, &format!("{}/{path}", host_files::WRITABLE_ROOT));
     }
-    link(&mut tree, "usr/lib/modules", "lib/modules");
-    link(&mut tree, "usr/lib/os-release", "etc/os-release");
+    add_symlink(&mut tree, "usr/lib/modules", "lib/modules");
+    add_symlink(&mut tree, "usr/lib/os-release", "etc/os-release");
     for helper in ["sbin/poweroff", "sbin/reboot", "usr/sbin/modprobe"] {
-        link(&mut tree, helper, "init");
+        add_symlink(&mut tree, helper, "init");
     }
     tree.insert("etc/resolv.conf".to_owned(), Node::Link("/run/podium/resolv.conf".to_owned()));
     tree
@@ -156,9 +158,9 @@ pub fn tree(contents: &Contents<'_>) -> Tree {
 ///
 /// # Errors
 /// In practice the compressor fails only when out of memory.
-pub fn pack(tree: &Tree, effort: CompressionLevel) -> io::Result<Vec<u8>> {
+pub fn pack(tree: &Tree, compression: CompressionLevel) -> io::Result<Vec<u8>> {
     let archive = cpio::write(tree);
-    let level = match effort {
+    let level = match compression {
         CompressionLevel::Fast => 3,
         CompressionLevel::Best => 19,
     };

@@ -1,16 +1,19 @@
-//! OS image builder. Produces a unified kernel image (UKI), its kernel and initramfs as separate files, and a bootable disk image.
+//! OS image builder. Produces a unified kernel image (UKI), its kernel and initramfs as separate files, and a bootable
+//! disk image.
 //!
 //! ```text
 //! Debian packages ──lock──► fetch ──► deb ──► kernel, modules, stub, boot manager, certificates
 //! init, node, shim (static programs) ──► initramfs ──► uki ──► disk (ESP with systemd-boot and the UKI, STATE) ──► export
 //! ```
 //!
-//! [`build`] is reproducible: the same binaries, locked packages and version produce the same bytes, regardless of directory, time or user.
-//! The exception is the signing time in an image signed for Secure Boot. The build needs no root, loop device or host tool, and this
-//! crate never boots an image. [`publish`] turns built images into a release, and [`bundle`] creates a directory for air-gapped sites.
+//! [`build`] is reproducible: the same binaries, locked packages and version produce the same bytes, regardless of
+//! directory, time or user. The exception is the signing time in an image signed for Secure Boot. The build needs no
+//! root, loop device or host tool, and this crate never boots an image. [`publish`] turns built images into a release,
+//! and [`bundle`] creates a directory for air-gapped sites.
 //!
-//! On-disk formats that other components rely on (initramfs paths, partition names and types, the module index and the ext4 template) are
-//! documented in the modules that write them. The image manifest and boot slot names are shared with `podium-init`.
+//! On-disk formats that other components rely on (initramfs paths, partition names and types, the module index and the
+//! ext4 template) are documented in the modules that write them. The image manifest and boot slot names are shared with
+//! `podium-init`.
 
 pub mod built_image;
 pub mod bundle;

@@ -1,7 +1,8 @@
 //! Image lock file: pins every Debian package in the image.
 //!
-//! Each line describes one input as `role package version sha256 size_bytes path sha1`. `#` starts a comment. A [`Role`] appears at most
-//! once. Lock files of version 0.1.0 have neither path nor SHA-1, and have a line for `mke2fs`, which is ignored.
+//! Each line describes one input as `role package version sha256 size_bytes path sha1`. `#` starts a comment. A
+//! [`Role`] appears at most once. Lock files of version 0.1.0 have neither path nor SHA-1, and have a line for
+//! `mke2fs`, which is ignored.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -175,11 +176,30 @@ pub enum LockError {
     Line {
         /// 1-based line number.
         line: usize,
-        reason: String,
+        reason: LineError,
     },
     /// A role has no line.
     #[error("the lock file has no line for {0:?}; `podium image pin` writes one")]
     Missing(&'static str),
+}
+
+/// The fault in one line of a lock file.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub enum LineError {
+    #[error("unknown role {0:?}")]
+    UnknownRole(String),
+    #[error("duplicate role {}", .0.word())]
+    DuplicateRole(Role),
+    #[error("{0} is missing")]
+    MissingField(&'static str),
+    #[error("{text:?} is not a valid {algorithm}")]
+    InvalidDigest { text: String, algorithm: &'static str },
+    #[error("the size is not a number")]
+    InvalidSize(#[source] std::num::ParseIntError),
+    #[error("the path {0:?} is not below pool/")]
+    PathOutsidePool(String),
+    #[error("unexpected extra field {0:?}")]
+    ExtraField(String),
 }
 
 impl Lock {
@@ -196,7 +216,7 @@ impl Lock {
             if inputs.insert(role, input).is_some() {
                 return Err(LockError::Line {
                     line: number + 1,
-                    reason: format!("duplicate role {}", role.word()),
+                    reason: LineError::DuplicateRole(role),
                 });
             }
         }
@@ -224,35 +244,39 @@ impl fmt::Display for Lock {
     }
 }
 
-fn parse_line(line: &str) -> Result<(Role, Input), String> {
+fn parse_line(line: &str) -> Result<(Role, Input), LineError> {
     let mut fields = line.split_whitespace();
     let word = fields.next().unwrap_or_default();
     let role = Role::ALL
         .into_iter()
         .find(|role| role.word() == word)
-        .ok_or(format!("unknown role {word:?}"))?;
-    let mut next =
-        |what: &str| fields.next().map(str::to_owned).ok_or(format!("{what} is missing"));
+        .ok_or_else(|| LineError::UnknownRole(word.to_owned()))?;
+    let mut required = |name| fields.next().ok_or(LineError::MissingField(name));
     let input = Input {
-        package: next("the package")?,
-        version: next("the version")?,
-        sha256: digest(&next("the sha256")?, "sha256", 64)?,
-        size_bytes: next("the size")?.parse().map_err(|_| "the size is not a number")?,
+        package: required("the package")?.to_owned(),
+        version: required("the version")?.to_owned(),
+        sha256: parse_digest(required("the sha256")?, "sha256", 64)?,
+        size_bytes: required("the size")?.parse().map_err(LineError::InvalidSize)?,
         path: fields.next().unwrap_or_default().to_owned(),
-        sha1: fields.next().map(|text| digest(text, "sha1", 40)).transpose()?.unwrap_or_default(),
+        sha1: match fields.next() {
+            Some(text) => parse_digest(text, "sha1", 40)?,
+            None => String::new(),
+        },
     };
     if !input.path.is_empty() && (!input.path.starts_with("pool/") || input.path.contains("/../")) {
-        return Err(format!("the path {:?} is not below pool/", input.path));
+        return Err(LineError::PathOutsidePool(input.path));
     }
     match fields.next() {
-        Some(extra) => Err(format!("unexpected extra field {extra:?}")),
+        Some(extra) => Err(LineError::ExtraField(extra.to_owned())),
         None => Ok((role, input)),
     }
 }
 
-fn digest(text: &str, name: &str, digits: usize) -> Result<String, String> {
-    let is_valid = text.len() == digits && text.bytes().all(|byte| byte.is_ascii_hexdigit());
-    is_valid.then(|| text.to_ascii_lowercase()).ok_or(format!("{text:?} is not a valid {name}"))
+fn parse_digest(text: &str, algorithm: &'static str, digits: usize) -> Result<String, LineError> {
+    if text.len() != digits || !text.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+        return Err(LineError::InvalidDigest { text: text.to_owned(), algorithm });
+    }
+    Ok(text.to_ascii_lowercase())
 }
 
 #[cfg(test)]
@@ -289,7 +313,8 @@ mod tests {
             ("6 pool/x 12", r#""12" is not a valid sha1"#),
         ] {
             let text = format!("\nboot sd 252 {} {rest}", "a".repeat(64));
-            assert_eq!(Lock::parse(&text), Err(LockError::Line { line: 2, reason: reason.into() }));
+            let error = Lock::parse(&text).expect_err("an invalid line");
+            assert_eq!(error.to_string(), format!("line 2 of the lock file: {reason}"));
         }
     }
 }

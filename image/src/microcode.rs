@@ -1,4 +1,5 @@
-//! Early CPU microcode: an uncompressed cpio archive in front of the initramfs (Linux's `Documentation/arch/x86/microcode.rst`).
+//! Early CPU microcode: an uncompressed cpio archive in front of the initramfs (Linux's
+//! `Documentation/arch/x86/microcode.rst`).
 
 use anyhow::{Context as _, Result, ensure};
 
@@ -61,17 +62,19 @@ impl Microcode {
             return Vec::new();
         }
         let folders = ["kernel", "kernel/x86", "kernel/x86/microcode"];
-        let mut tree: cpio::Tree = folders.map(|it| (it.to_owned(), Node::Folder(0o755))).into();
+        let mut tree: cpio::Tree =
+            folders.map(|path| (path.to_owned(), Node::Folder(0o755))).into();
         let files = self.updates.iter();
         tree.extend(files.map(|(path, bytes)| (path.clone(), Node::File(0o644, bytes.clone()))));
-        // Intel CPUs read an update in place, at a multiple of 16 bytes. The length of an earlier entry's name provides the padding.
+        // Intel CPUs read an update in place, at a multiple of 16 bytes. The length of an earlier entry's name provides
+        // the padding.
         let padding = |length| (format!("kernel/{}", "_".repeat(length)), Node::Folder(0o755));
         let is_aligned = |length: &usize| {
             let mut head = tree.clone();
             head.extend([padding(*length), (INTEL.to_owned(), Node::File(0o644, Vec::new()))]);
             let head = cpio::write(&head);
-            let name = head.windows(INTEL.len()).rposition(|it| it == INTEL.as_bytes());
-            name.is_some_and(|at| bytes::align(at + INTEL.len() + 1, 4).is_multiple_of(16))
+            let name = head.windows(INTEL.len()).rposition(|bytes| bytes == INTEL.as_bytes());
+            name.is_some_and(|offset| bytes::align(offset + INTEL.len() + 1, 4).is_multiple_of(16))
         };
         let length = [4, 8, 12, 16].into_iter().find(is_aligned);
         tree.extend(length.map(padding));
@@ -86,7 +89,7 @@ fn distinct_intel_updates(files: &Tree) -> Result<Vec<u8>> {
         let mut rest = file.as_slice();
         while !rest.is_empty() {
             // The header's total size; 0 in the oldest format.
-            let size = bytes::u32_le(rest, 32).ok().map(|it| if it == 0 { 2048 } else { it });
+            let size = bytes::u32_le(rest, 32).ok().map(|size| if size == 0 { 2048 } else { size });
             let split = size.and_then(|size| rest.split_at_checked(size as usize));
             let (update, later) = split.with_context(|| format!("{path} is truncated"))?;
             if !updates.contains(&update) {

@@ -1,8 +1,9 @@
 //! Kernel module selection, dependency resolution and the module index for `init` (the counterpart of depmod).
 //!
-//! Debian's package has no modules.dep, so dependencies come from each module's `.modinfo`. Modules are stored decompressed, because the
-//! initramfs is compressed as a whole and the kernel's xz decoder is slow under emulation. `init` deletes each module file after loading
-//! it, which frees the memory. Modules that most machines never load stay compressed in one file, the pack, which `init` moves to disk.
+//! Debian's package has no modules.dep, so dependencies come from each module's `.modinfo`. Modules are stored
+//! decompressed, because the initramfs is compressed as a whole and the kernel's xz decoder is slow under emulation.
+//! `init` deletes each module file after loading it, which frees the memory. Modules that most machines never load stay
+//! compressed in one file, the pack, which `init` moves to disk.
 //!
 //! The index is a text file with one record per line:
 //!
@@ -13,7 +14,8 @@
 //! packed NAME OFFSET:LENGTH:SHA256
 //! ```
 //!
-//! A second file has a line `PATTERN NAME` for each name by which the kernel may request a module. NAME is `-` for a built-in module.
+//! A second file has a line `PATTERN NAME` for each name by which the kernel may request a module. NAME is `-` for a
+//! built-in module.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -123,20 +125,22 @@ pub fn parse_modinfo(section: &[u8]) -> ModuleInfo {
 
 /// Returns the modules of an image variant, excluding those that are `built_in`.
 pub fn list<'a>(variant: &'a Variant, built_in: &[String]) -> Vec<ModuleSpec<'a>> {
-    let of_architecture = match variant.architecture {
+    let architecture_modules = match variant.architecture {
         Architecture::Amd64 => list::AMD64,
         Architecture::Arm64 => list::ARM64,
     };
-    let mut all: Vec<ModuleSpec<'a>> = [of_architecture, WANTED].concat();
+    let mut modules: Vec<ModuleSpec<'a>> = [architecture_modules, WANTED].concat();
     if variant.hardware == Hardware::Metal {
-        all.extend(metal::all(variant.architecture).collect::<Vec<_>>());
+        modules.extend(metal::all(variant.architecture).collect::<Vec<_>>());
     }
     let requested =
         |name| list::wanted(name, LoadStage::Hardware, "requested in the build options");
-    all.extend(variant.modules.iter().map(String::as_str).map(requested));
-    all.extend(variant.graphics.iter().flat_map(|vendor| vendor.modules()).copied().map(requested));
-    all.retain(|wanted| !built_in.contains(&canonical(wanted.name)));
-    all
+    modules.extend(variant.modules.iter().map(String::as_str).map(requested));
+    modules.extend(
+        variant.graphics.iter().flat_map(|vendor| vendor.modules()).copied().map(requested),
+    );
+    modules.retain(|module| !built_in.contains(&canonical(module.name)));
+    modules
 }
 
 /// Selects `wanted` and their dependencies from the kernel package's files (`…/NAME.ko.xz` by path).
@@ -155,9 +159,9 @@ pub fn select(
     let is_metal = variant.hardware == Hardware::Metal;
     let mut files = BTreeMap::new();
     let mut infos: BTreeMap<String, ModuleInfo> = BTreeMap::new();
-    let mut open: Vec<(String, String)> =
-        wanted.iter().map(|wanted| (canonical(wanted.name), "the list".to_owned())).collect();
-    while let Some((name, needed_by)) = open.pop() {
+    let mut pending: Vec<(String, String)> =
+        wanted.iter().map(|module| (canonical(module.name), "the list".to_owned())).collect();
+    while let Some((name, needed_by)) = pending.pop() {
         if infos.contains_key(&name) {
             continue;
         }
@@ -170,11 +174,11 @@ pub fn select(
             .map_err(|source| ModuleError::Elf { name: name.clone(), source })?;
         let mut info = parse_modinfo(section);
         // Later kernels have merged some of these modules.
-        let before = metal::SOFT_DEPENDENCIES
-            .iter()
-            .filter(|(of, needed)| is_metal && *of == name && by_name.contains_key(*needed));
-        info.depends.extend(before.map(|(_, needed)| (*needed).to_owned()));
-        open.extend(info.depends.iter().map(|dependency| (dependency.clone(), name.clone())));
+        let soft_dependencies = metal::SOFT_DEPENDENCIES.iter().filter(|(module, needed)| {
+            is_metal && *module == name && by_name.contains_key(*needed)
+        });
+        info.depends.extend(soft_dependencies.map(|(_, needed)| (*needed).to_owned()));
+        pending.extend(info.depends.iter().map(|dependency| (dependency.clone(), name.clone())));
         infos.insert(name.clone(), info);
         files.insert(name, file);
     }
@@ -182,11 +186,11 @@ pub fn select(
         metal::check_cards(&infos, variant.architecture)?;
     }
     let is_rare = |when| when == LoadStage::OnDemand || (is_metal && when == LoadStage::Hardware);
-    let mut always = Vec::new();
-    for wanted in wanted.iter().filter(|wanted| !is_rare(wanted.when)) {
-        closure(&infos, &canonical(wanted.name), &mut Vec::new(), &mut always)?;
+    let mut always_loaded = Vec::new();
+    for module in wanted.iter().filter(|module| !is_rare(module.when)) {
+        add_in_load_order(&infos, &canonical(module.name), &mut Vec::new(), &mut always_loaded)?;
     }
-    let rare = files.extract_if(.., |name, _| !always.contains(name));
+    let rare = files.extract_if(.., |name, _| !always_loaded.contains(name));
     let packed = rare.filter_map(|(name, _)| Some((name.clone(), by_name.get(&name)?.to_vec())));
     let packed: BTreeMap<String, Vec<u8>> = packed.collect();
     let buses = [BUSES, if is_metal { metal::BUSES } else { &[] }].concat();
@@ -196,27 +200,29 @@ pub fn select(
         let _ = writeln!(index, "packed {name} {offset}:{}:{}", bytes.len(), sha256_hex(bytes));
         offset += bytes.len();
     }
-    let aliases = aliases(package, &infos);
-    Ok(Modules { files, packed, index, aliases, firmware: firmware(package, infos) })
+    let aliases = alias_table(package, &infos);
+    Ok(Modules { files, packed, index, aliases, firmware: list_firmware(package, infos) })
 }
 
-/// Lists the firmware of the selected modules and of built-in drivers, whose entries have the form `NAME.firmware=FILE`.
-fn firmware(
+/// Lists the firmware of the selected modules and of built-in drivers, whose entries have the form
+/// `NAME.firmware=FILE`.
+fn list_firmware(
     package: &deb::Tree,
     infos: BTreeMap<String, ModuleInfo>,
 ) -> BTreeMap<String, Vec<String>> {
-    let mut all: BTreeMap<_, _> = infos.into_iter().map(|(name, it)| (name, it.firmware)).collect();
+    let mut by_module: BTreeMap<_, _> =
+        infos.into_iter().map(|(name, info)| (name, info.firmware)).collect();
     for (_, text) in package.iter().filter(|(path, _)| path.ends_with("/modules.builtin.modinfo")) {
         let text = String::from_utf8_lossy(text);
         for (name, file) in text.split('\0').filter_map(|entry| entry.split_once(".firmware=")) {
-            all.entry(name.to_owned()).or_default().push(file.to_owned());
+            by_module.entry(name.to_owned()).or_default().push(file.to_owned());
         }
     }
-    all
+    by_module
 }
 
 /// Generates the table for `modprobe`. It omits device aliases, which have a colon: `init` loads drivers itself.
-fn aliases(package: &deb::Tree, infos: &BTreeMap<String, ModuleInfo>) -> String {
+fn alias_table(package: &deb::Tree, infos: &BTreeMap<String, ModuleInfo>) -> String {
     let mut text = String::new();
     for (name, info) in infos {
         let aliases = info.aliases.iter().filter(|alias| !alias.contains([':', ' ']));
@@ -240,31 +246,30 @@ pub fn index(
     let mut text = String::new();
     for name in infos.keys() {
         let mut order = Vec::new();
-        closure(infos, name, &mut Vec::new(), &mut order)?;
+        add_in_load_order(infos, name, &mut Vec::new(), &mut order)?;
         let dependencies: Vec<&str> =
             order.iter().filter(|other| *other != name).map(String::as_str).collect();
         let _ =
             writeln!(text, "{}", format!("module {name} {}", dependencies.join(" ")).trim_end());
     }
     for (name, info) in infos {
-        let unique: BTreeSet<&String> = info.aliases.iter().collect();
-        for alias in
-            unique.into_iter().filter(|alias| buses.iter().any(|bus| alias.starts_with(bus)))
-        {
+        let mut aliases: BTreeSet<&String> = info.aliases.iter().collect();
+        aliases.retain(|alias| buses.iter().any(|bus| alias.starts_with(bus)));
+        for alias in aliases {
             let _ = writeln!(text, "alias {} {name}", alias.replace(' ', "?"));
         }
     }
-    for wanted in wanted
-        .iter()
-        .filter(|wanted| !matches!(wanted.when, LoadStage::Hardware | LoadStage::OnDemand))
-    {
-        let _ = writeln!(text, "load {} {}", wanted.when.word(), canonical(wanted.name));
+    let is_preloaded = |module: &&ModuleSpec<'_>| {
+        !matches!(module.when, LoadStage::Hardware | LoadStage::OnDemand)
+    };
+    for module in wanted.iter().filter(is_preloaded) {
+        let _ = writeln!(text, "load {} {}", module.when.word(), canonical(module.name));
     }
     Ok(text)
 }
 
 /// Appends `name` after its transitive dependencies.
-fn closure(
+fn add_in_load_order(
     infos: &BTreeMap<String, ModuleInfo>,
     name: &str,
     path: &mut Vec<String>,
@@ -273,12 +278,12 @@ fn closure(
     if order.iter().any(|done| done == name) {
         return Ok(());
     }
-    if path.iter().any(|open| open == name) {
+    if path.iter().any(|dependent| dependent == name) {
         return Err(ModuleError::Cycle(name.to_owned()));
     }
     path.push(name.to_owned());
     for dependency in infos.get(name).map(|info| info.depends.as_slice()).unwrap_or_default() {
-        closure(infos, dependency, path, order)?;
+        add_in_load_order(infos, dependency, path, order)?;
     }
     path.pop();
     order.push(name.to_owned());
@@ -307,7 +312,8 @@ mod tests {
     fn firmware_of_modules_and_built_in_drivers_is_listed() {
         let infos = [("ice".to_owned(), parse_modinfo(b"firmware=a.pkg\0firmware=b/*\0"))].into();
         let built_in = b"usb.license=GPL\0usb.firmware=c.bin\0".to_vec();
-        let found = firmware(&[("lib/modules.builtin.modinfo".to_owned(), built_in)].into(), infos);
+        let found =
+            list_firmware(&[("lib/modules.builtin.modinfo".to_owned(), built_in)].into(), infos);
         assert_eq!(found["ice"], ["a.pkg", "b/*"]);
         assert_eq!(found["usb"], ["c.bin"]);
     }

@@ -3,7 +3,8 @@
 use podium_init::os_image::{BuildId, OsVersion};
 use sha2::{Digest as _, Sha256};
 
-/// Renders os-release(5). The boot manager also reads it and picks the highest `IMAGE_VERSION`. `built` is in Unix seconds.
+/// Renders os-release(5). The boot manager also reads it and picks the highest `IMAGE_VERSION`. `built` is in Unix
+/// seconds.
 pub fn os_release(version: OsVersion, built: u64) -> String {
     format!(
         "ID=podium\nNAME=Podium\nPRETTY_NAME=\"Podium {version}\"\nVERSION_ID={version}\nIMAGE_ID=podium\n\

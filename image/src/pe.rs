@@ -1,8 +1,9 @@
-//! PE section writer: appends sections to an EFI executable to form a unified kernel image, without moving or changing existing code.
+//! PE section writer: appends sections to an EFI executable to form a unified kernel image, without moving or changing
+//! existing code.
 //!
-//! Per Microsoft's "PE Format", the section table follows the optional header and must fit in SizeOfHeaders, so the stub must be linked
-//! with spare header space, as systemd's is. New sections get the next free aligned addresses, and SizeOfImage grows accordingly.
-//! [`podium_init::os_image::sections`] reads them back.
+//! Per Microsoft's "PE Format", the section table follows the optional header and must fit in SizeOfHeaders, so the
+//! stub must be linked with spare header space, as systemd's is. New sections get the next free aligned addresses, and
+//! SizeOfImage grows accordingly. [`podium_init::os_image::sections`] reads them back.
 
 use crate::bytes::{self, Truncated, align};
 
@@ -36,107 +37,111 @@ const CHARACTERISTICS: u32 = 0x4000_0040;
 
 /// Offsets and sizes from the PE headers.
 struct Layout {
-    pe: usize,
-    sections: usize,
-    table: usize,
+    signature_offset: usize,
+    section_count: usize,
+    table_offset: usize,
     section_alignment: usize,
     file_alignment: usize,
     headers_bytes: usize,
 }
 
-fn layout(file: &[u8]) -> Result<Layout, PeError> {
-    let pe = number(bytes::u32_le(file, 0x3c)?);
-    if !file.starts_with(b"MZ") || bytes::slice(file, pe, 4)? != b"PE\0\0" {
+fn read_layout(file: &[u8]) -> Result<Layout, PeError> {
+    let signature_offset = to_usize(bytes::u32_le(file, 0x3c)?);
+    if !file.starts_with(b"MZ") || bytes::slice(file, signature_offset, 4)? != b"PE\0\0" {
         return Err(PeError::Magic);
     }
-    let optional = pe + 24;
+    let optional = signature_offset + 24;
     if bytes::u16_le(file, optional)? != 0x20b {
         return Err(PeError::Magic);
     }
     Ok(Layout {
-        pe,
-        sections: usize::from(bytes::u16_le(file, pe + 6)?),
-        table: optional + usize::from(bytes::u16_le(file, pe + 20)?),
-        section_alignment: number(bytes::u32_le(file, optional + 32)?),
-        file_alignment: number(bytes::u32_le(file, optional + 36)?),
-        headers_bytes: number(bytes::u32_le(file, optional + 60)?),
+        signature_offset,
+        section_count: usize::from(bytes::u16_le(file, signature_offset + 6)?),
+        table_offset: optional + usize::from(bytes::u16_le(file, signature_offset + 20)?),
+        section_alignment: to_usize(bytes::u32_le(file, optional + 32)?),
+        file_alignment: to_usize(bytes::u32_le(file, optional + 36)?),
+        headers_bytes: to_usize(bytes::u32_le(file, optional + 60)?),
     })
 }
 
 /// Returns the file with `sections` (name, contents) appended in order.
 pub fn append(file: &[u8], sections: &[(&str, &[u8])]) -> Result<Vec<u8>, PeError> {
-    let layout = layout(file)?;
-    let used = layout.table + layout.sections * SECTION_HEADER_BYTES;
-    let room = layout.headers_bytes.saturating_sub(used) / SECTION_HEADER_BYTES;
+    let layout = read_layout(file)?;
+    let table_end = layout.table_offset + layout.section_count * SECTION_HEADER_BYTES;
+    let room = layout.headers_bytes.saturating_sub(table_end) / SECTION_HEADER_BYTES;
     if room < sections.len() {
         return Err(PeError::Room { room, wanted: sections.len() });
     }
     let mut out = file.to_vec();
     let mut address = end_of_image(file, &layout)?;
-    for (number_of_new, (name, contents)) in sections.iter().enumerate() {
+    for (index, (name, contents)) in sections.iter().enumerate() {
         if name.len() > 8 {
             return Err(PeError::Name((*name).to_owned()));
         }
         let virtual_address = align(address, layout.section_alignment);
         out.resize(align(out.len(), layout.file_alignment), 0);
-        let at = used + number_of_new * SECTION_HEADER_BYTES;
+        let header_offset = table_end + index * SECTION_HEADER_BYTES;
         let raw_bytes = align(contents.len(), layout.file_alignment);
         let mut header = [0u8; SECTION_HEADER_BYTES];
         bytes::put(&mut header, 0, name.as_bytes())?;
-        bytes::put(&mut header, 8, &field(contents.len())?)?;
-        bytes::put(&mut header, 12, &field(virtual_address)?)?;
-        bytes::put(&mut header, 16, &field(raw_bytes)?)?;
-        bytes::put(&mut header, 20, &field(out.len())?)?;
+        bytes::put(&mut header, 8, &encode_u32(contents.len())?)?;
+        bytes::put(&mut header, 12, &encode_u32(virtual_address)?)?;
+        bytes::put(&mut header, 16, &encode_u32(raw_bytes)?)?;
+        bytes::put(&mut header, 20, &encode_u32(out.len())?)?;
         bytes::put(&mut header, 36, &CHARACTERISTICS.to_le_bytes())?;
-        bytes::put(&mut out, at, &header)?;
+        bytes::put(&mut out, header_offset, &header)?;
         out.extend_from_slice(contents);
         out.resize(align(out.len(), layout.file_alignment), 0);
         address = virtual_address + contents.len();
     }
-    let count = u16::try_from(layout.sections + sections.len()).map_err(|_| PeError::Size)?;
-    bytes::put(&mut out, layout.pe + 6, &count.to_le_bytes())?;
-    bytes::put(&mut out, layout.pe + 24 + 56, &field(align(address, layout.section_alignment))?)?;
+    let count = u16::try_from(layout.section_count + sections.len()).map_err(|_| PeError::Size)?;
+    bytes::put(&mut out, layout.signature_offset + 6, &count.to_le_bytes())?;
+    bytes::put(
+        &mut out,
+        layout.signature_offset + 24 + 56,
+        &encode_u32(align(address, layout.section_alignment))?,
+    )?;
     Ok(out)
 }
 
 /// The inverse of [`append`]: returns the file without the section `name`, all later sections and any signature.
 pub fn truncate(file: &[u8], name: &str) -> Result<Vec<u8>, PeError> {
-    let mut layout = layout(file)?;
-    let header = |index: usize| layout.table + index * SECTION_HEADER_BYTES;
+    let mut layout = read_layout(file)?;
+    let header = |index: usize| layout.table_offset + index * SECTION_HEADER_BYTES;
     let padded = format!("{name:\0<8}");
     let is_named = |index: &usize| bytes::slice(file, header(*index), 8) == Ok(padded.as_bytes());
-    let Some(kept) = (0..layout.sections).find(is_named) else { return Ok(file.to_vec()) };
-    let end = number(bytes::u32_le(file, header(kept) + 20)?);
+    let Some(kept) = (0..layout.section_count).find(is_named) else { return Ok(file.to_vec()) };
+    let end = to_usize(bytes::u32_le(file, header(kept) + 20)?);
     let mut out = bytes::slice(file, 0, end)?.to_vec();
-    bytes::put(&mut out, header(kept), &vec![0; header(layout.sections) - header(kept)])?;
-    bytes::put(&mut out, layout.pe + 6, &field(kept)?[..2])?;
+    bytes::put(&mut out, header(kept), &vec![0; header(layout.section_count) - header(kept)])?;
+    bytes::put(&mut out, layout.signature_offset + 6, &encode_u32(kept)?[..2])?;
     // The certificate table is the fifth data directory.
-    if layout.pe + 24 + 152 <= layout.table {
-        bytes::put(&mut out, layout.pe + 24 + 144, &[0; 8])?;
+    if layout.signature_offset + 24 + 152 <= layout.table_offset {
+        bytes::put(&mut out, layout.signature_offset + 24 + 144, &[0; 8])?;
     }
-    layout.sections = kept;
+    layout.section_count = kept;
     let size = align(end_of_image(file, &layout)?, layout.section_alignment);
-    bytes::put(&mut out, layout.pe + 24 + 56, &field(size)?)?;
+    bytes::put(&mut out, layout.signature_offset + 24 + 56, &encode_u32(size)?)?;
     Ok(out)
 }
 
 fn end_of_image(file: &[u8], layout: &Layout) -> Result<usize, PeError> {
     let mut end = layout.headers_bytes;
-    for index in 0..layout.sections {
-        let at = layout.table + index * SECTION_HEADER_BYTES;
+    for index in 0..layout.section_count {
+        let header_offset = layout.table_offset + index * SECTION_HEADER_BYTES;
         end = end.max(
-            number(bytes::u32_le(file, at + 8)?)
-                .saturating_add(number(bytes::u32_le(file, at + 12)?)),
+            to_usize(bytes::u32_le(file, header_offset + 8)?)
+                .saturating_add(to_usize(bytes::u32_le(file, header_offset + 12)?)),
         );
     }
     Ok(end)
 }
 
-fn number(value: u32) -> usize {
+fn to_usize(value: u32) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 
-fn field(value: usize) -> Result<[u8; 4], PeError> {
+fn encode_u32(value: usize) -> Result<[u8; 4], PeError> {
     u32::try_from(value).map(u32::to_le_bytes).map_err(|_| PeError::Size)
 }
 

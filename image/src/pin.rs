@@ -20,7 +20,8 @@ struct Outdated(String);
 /// # Errors
 /// Fails if a package index or a package cannot be fetched and verified, or the lock file cannot be written.
 pub fn pin(lock: &Path, mirrors: Mirrors, cache: &Path) -> Result<Lock> {
-    let (mut archive, mut renewed) = (Archive::new(mirrors, cache), Lock::default());
+    let mut archive = Archive::new(mirrors, cache);
+    let mut renewed = Lock::default();
     for role in Role::ALL {
         renewed.inputs.insert(role, archive.latest(role)?.0);
     }

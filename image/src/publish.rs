@@ -1,4 +1,5 @@
-//! Release builder: writes all distributed artifacts, checksums and signatures to one directory. docs/internals/releases.md lists the files.
+//! Release builder: writes all distributed artifacts, checksums and signatures to one directory.
+//! docs/internals/releases.md lists the files.
 //!
 //! The same images, binaries, commit and key produce the same bytes. This module neither compiles nor uploads anything.
 
@@ -83,17 +84,20 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     let images = images.collect::<anyhow::Result<Vec<_>>>()?;
     let tags: BTreeSet<&str> = images.iter().map(|image| image.tag.as_str()).collect();
     ensure!(tags.len() == images.len(), "two images are for the same hardware and architecture");
-    let (clis, commit) = (by_architecture(&options.clis)?, Commit::of(project)?);
-    let architectures = images.iter().map(|it| it.architecture).chain(clis.keys().copied());
-    let architectures = architectures.collect::<BTreeSet<_>>().into_iter();
-    let components = architectures.map(|it| Ok((it, Components::of(project, it)?)));
-    let components = components.collect::<anyhow::Result<BTreeMap<_, _>>>()?;
+    let clis = by_architecture(&options.clis)?;
+    let commit = Commit::read_head(project)?;
+    let architectures: BTreeSet<Architecture> =
+        images.iter().map(|image| image.architecture).chain(clis.keys().copied()).collect();
+    let mut components = BTreeMap::new();
+    for architecture in architectures {
+        components.insert(architecture, Components::collect(project, architecture)?);
+    }
     create_dir_atomically(out, |out| {
         fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
             .context("copy CHANGELOG.md")?;
         for image in &images {
             formats::write(image, out)?;
-            let sbom = components[&image.architecture].of_image(image, &commit)?;
+            let sbom = components[&image.architecture].image_sbom(image, &commit)?;
             fs::write(image.file(out, ".cdx.json"), sbom)?;
         }
         if let Some(url) = &options.url {
@@ -101,11 +105,13 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         }
         for (architecture, cli) in &clis {
             let name = format!("podium-{version}-linux-{architecture}");
-            let (programs, sbom) = (install(cli, options)?, out.join(format!("{name}.cdx.json")));
+            let programs = install(cli, options)?;
+            let sbom = out.join(format!("{name}.cdx.json"));
             formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
-            fs::write(&sbom, components[architecture].of_command_line(&commit)?)?;
-            let mut own = images.iter().filter(|it| it.architecture == *architecture);
-            if let Some(image) = own.find(|it| it.hardware == Hardware::Cloud) {
+            fs::write(&sbom, components[architecture].command_line_sbom(&commit)?)?;
+            let mut same_architecture =
+                images.iter().filter(|image| image.architecture == *architecture);
+            if let Some(image) = same_architecture.find(|image| image.hardware == Hardware::Cloud) {
                 let documents = [&*sbom, &image.file(out, ".cdx.json")];
                 Package { version, commit: &commit, programs: programs.path(), image, documents }
                     .write(out)?;
@@ -121,20 +127,20 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
 }
 
 fn by_architecture(clis: &[PathBuf]) -> anyhow::Result<BTreeMap<Architecture, &Path>> {
-    let mut all = BTreeMap::new();
+    let mut paths = BTreeMap::new();
     for cli in clis {
         let name = cli.display();
         let bytes = fs::read(cli).with_context(|| name.to_string())?;
-        let machine = u16_le(&bytes, 18).ok().filter(|_| bytes.starts_with(b"\x7fELF"));
+        let machine = if bytes.starts_with(b"\x7fELF") { u16_le(&bytes, 18).ok() } else { None };
         let architecture = machine.and_then(Architecture::from_elf_machine);
         let architecture = architecture
             .with_context(|| format!("{name} is not a Linux executable for amd64 or arm64"))?;
         ensure!(
-            all.insert(architecture, cli.as_path()).is_none(),
+            paths.insert(architecture, cli.as_path()).is_none(),
             "two CLIs are for {architecture}"
         );
     }
-    Ok(all)
+    Ok(paths)
 }
 
 /// Returns a directory laid out like `/usr/local`, with `cli` and its supporting files.
@@ -167,7 +173,10 @@ fn write_channels(
         }
         channel["architectures"][image.architecture.name()]["image"] = entry;
     }
-    channels.iter().try_for_each(|(name, it)| Ok(fs::write(out.join(name), format!("{it:#}\n"))?))
+    for (name, channel) in &channels {
+        fs::write(out.join(name), format!("{channel:#}\n"))?;
+    }
+    Ok(())
 }
 
 fn hardware_suffix(hardware: Hardware) -> &'static str {
@@ -179,15 +188,16 @@ fn hardware_suffix(hardware: Hardware) -> &'static str {
 
 impl<'a> OsImage<'a> {
     fn read(built: &'a BuiltImage, options: &Options) -> anyhow::Result<Self> {
-        let (version, name) = (&options.version, built.uki.display());
+        let version = &options.version;
+        let name = built.uki.display();
         let uki = fs::read(&built.uki).with_context(|| name.to_string())?;
-        let Manifest { version: own, architecture, .. } =
+        let Manifest { version: image_version, architecture, .. } =
             Manifest::read(&uki).with_context(|| name.to_string())?;
         let architecture =
             architecture.parse::<Architecture>().with_context(|| name.to_string())?;
         ensure!(
-            own.to_string() == *version,
-            "{name} is version {own}, but the release is version {version}"
+            image_version.to_string() == *version,
+            "{name} is version {image_version}, but the release is version {version}"
         );
         let list = built.uki.with_file_name(PACKAGES);
         let packages = fs::read_to_string(&list)

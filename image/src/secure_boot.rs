@@ -1,8 +1,8 @@
-//! UEFI Secure Boot signing with a user-owned key. The key is enrolled in firmware, and signs the boot manager, the image and the image's
-//! TPM PCR policy ([`podium_init::sealing`]).
+//! UEFI Secure Boot signing with a user-owned key. The key is enrolled in firmware, and signs the boot manager, the
+//! image and the image's TPM PCR policy ([`podium_init::sealing`]).
 //!
-//! Firmware requires specific variants of RSA, Authenticode and PKCS #7, which openssl and sbsigntools produce. Upgrade signatures are
-//! separate: see [`crate::sign`].
+//! Firmware requires specific variants of RSA, Authenticode and PKCS #7, which openssl and sbsigntools produce. Upgrade
+//! signatures are separate: see [`crate::sign`].
 
 use std::fs::{self, DirBuilder};
 use std::os::unix::fs::DirBuilderExt as _;
@@ -35,8 +35,8 @@ const MODULUS_BYTES: usize = 256;
 pub struct Signer(PathBuf);
 
 impl Signer {
-    /// Generates a key in a new directory. `others` are additional DER certificates to trust for booting, such as the signer of option
-    /// ROMs.
+    /// Generates a key in a new directory. `others` are additional DER certificates to trust for booting, such as the
+    /// signer of option ROMs.
     ///
     /// # Errors
     /// Fails if the directory exists or a host tool is missing.
@@ -57,11 +57,15 @@ impl Signer {
             "openssl",
             format!("openssl x509 -in {CERTIFICATE} -outform DER -out {CERTIFICATE_DER}"),
         )?;
-        let own = signature_list(&folder.join(CERTIFICATE_DER))?;
-        let others = others.iter().map(|it| signature_list(it)).collect::<Result<Vec<_>, _>>()?;
+        let own_list = signature_list(&folder.join(CERTIFICATE_DER))?;
+        let other_lists =
+            others.iter().map(|path| signature_list(path)).collect::<Result<Vec<_>, _>>()?;
         for variable in VARIABLES {
-            let more = if variable == "db" { others.concat() } else { Vec::new() };
-            fs::write(folder.join(format!("{variable}.esl")), [own.clone(), more].concat())?;
+            let additional = if variable == "db" { other_lists.concat() } else { Vec::new() };
+            fs::write(
+                folder.join(format!("{variable}.esl")),
+                [own_list.clone(), additional].concat(),
+            )?;
             let sign = format!(
                 "sbvarsign --key {KEY} --cert {CERTIFICATE} --attr NON_VOLATILE,BOOTSERVICE_ACCESS,RUNTIME_ACCESS"
             );
@@ -99,7 +103,8 @@ impl Signer {
     /// Returns the EFI executable with a signature appended.
     pub(crate) fn sign(&self, program: &[u8]) -> anyhow::Result<Vec<u8>> {
         let folder = tempfile::tempdir()?;
-        let (plain, signed) = (folder.path().join("plain"), folder.path().join("signed"));
+        let plain = folder.path().join("plain");
+        let signed = folder.path().join("signed");
         fs::write(&plain, program)?;
         let mut command = Command::new("sbsign");
         command.arg("--key").arg(self.0.join(KEY)).arg("--cert").arg(self.0.join(CERTIFICATE));
@@ -107,21 +112,24 @@ impl Signer {
         Ok(fs::read(signed)?)
     }
 
-    /// Signs the PCR policy for the sections that the stub measures. Returns the `.pcrsig` section in the format of systemd-measure(1).
+    /// Signs the PCR policy for the sections that the stub measures. Returns the `.pcrsig` section in the format of
+    /// systemd-measure(1).
     pub(crate) fn sign_pcr_policy(&self, measured: &[(&str, &[u8])]) -> anyhow::Result<String> {
-        let (policy, mut signature) = (sealing::policy(measured), vec![0; MODULUS_BYTES]);
+        let policy = sealing::policy(measured);
+        let mut signature = vec![0; MODULUS_BYTES];
         let signed =
             self.key()?.sign(&RSA_PKCS1_SHA256, &SystemRandom::new(), &policy, &mut signature);
         signed.map_err(|error| anyhow!("signing the TPM's policy: {error}"))?;
-        let (pcr, policy, signature) =
-            (sealing::PCR, os_image::hex(&policy), STANDARD.encode(signature));
+        let pcr = sealing::PCR;
+        let policy = os_image::hex(&policy);
+        let signature = STANDARD.encode(signature);
         Ok(format!(
             r#"{{"sha256": [{{"pcrs": [{pcr}], "pol": "{policy}", "sig": "{signature}"}}]}}"#
         ))
     }
 
     fn key(&self) -> anyhow::Result<KeyPair> {
-        let der = sign::der_of(&String::from_utf8(self.read(KEY)?)?)?;
+        let der = sign::decode_pem(&String::from_utf8(self.read(KEY)?)?)?;
         KeyPair::from_pkcs8(&der).map_err(|error| anyhow!("{KEY} is not RSA in PKCS #8: {error}"))
     }
 

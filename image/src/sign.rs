@@ -1,4 +1,5 @@
-//! OS image signing: Ed25519 over [`podium_init::os_image::signed_line`], compatible with `openssl pkeyutl -sign -rawin`.
+//! OS image signing: Ed25519 over [`podium_init::os_image::signed_line`], compatible with
+//! `openssl pkeyutl -sign -rawin`.
 //!
 //! Keys are PEM-encoded PKCS #8 (RFC 8410), as written by `openssl genpkey -algorithm ed25519`.
 
@@ -35,7 +36,7 @@ pub fn new_key() -> anyhow::Result<String> {
 }
 
 /// Decodes the body of a PEM file.
-pub(crate) fn der_of(pem: &str) -> anyhow::Result<Vec<u8>> {
+pub(crate) fn decode_pem(pem: &str) -> anyhow::Result<Vec<u8>> {
     let body: String = pem.lines().filter(|line| !line.starts_with("-----")).collect();
     STANDARD.decode(body.trim()).context("the key is not valid PEM")
 }
@@ -43,7 +44,7 @@ pub(crate) fn der_of(pem: &str) -> anyhow::Result<Vec<u8>> {
 impl SigningKey {
     /// Parses a PEM-encoded Ed25519 private key.
     pub fn read(pem: &str) -> anyhow::Result<Self> {
-        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&der_of(pem)?)
+        let pair = Ed25519KeyPair::from_pkcs8_maybe_unchecked(&decode_pem(pem)?)
             .map_err(|error| anyhow!("the key is not Ed25519: {error}"))?;
         Ok(Self(pair))
     }
@@ -59,8 +60,8 @@ impl SigningKey {
         format!("-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n")
     }
 
-    /// Returns the 64-byte signature of a release's checksum file. That file starts with a digest, so the signature is never valid for an
-    /// image.
+    /// Returns the 64-byte signature of a release's checksum file. That file starts with a digest, so the signature is
+    /// never valid for an image.
     pub(crate) fn sign_checksums(&self, text: &str) -> Vec<u8> {
         self.0.sign(text.as_bytes()).as_ref().to_vec()
     }

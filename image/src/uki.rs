@@ -43,12 +43,14 @@ pub fn assemble(parts: &UkiSections<'_>) -> anyhow::Result<Vec<u8>> {
     let mut manifest =
         if parts.manifest.bios { bios::reserve_entry(parts.stub)? } else { String::new() };
     manifest += &Manifest { contents, ..parts.manifest.clone() }.to_text();
-    let (kernel, initramfs) = ((".linux", parts.kernel), (".initrd", parts.initramfs));
+    let kernel = (".linux", parts.kernel);
+    let initramfs = (".initrd", parts.initramfs);
     let command_line = (".cmdline", parts.command_line.as_bytes());
     let os_release = (".osrel", parts.os_release.as_bytes());
     // The sections that the stub measures, in measurement order.
-    let pcr_signature =
-        parts.signer.map(|it| it.sign_pcr_policy(&[kernel, os_release, command_line, initramfs]));
+    let pcr_signature = parts
+        .signer
+        .map(|signer| signer.sign_pcr_policy(&[kernel, os_release, command_line, initramfs]));
     let pcr_signature = pcr_signature.transpose()?;
     // The manifest goes first, so that an image can be checked by reading only its start.
     let mut sections = vec![(SECTION, manifest.as_bytes()), command_line];

@@ -13,11 +13,13 @@ use crate::lock::Role;
 use crate::microcode::CpuVendor;
 use crate::secure_boot::Signer;
 
-/// The Raspberry Pi 4 family, and the servers that have a device tree. Newer servers describe themselves with ACPI only.
+/// The Raspberry Pi 4 family, and the servers that have a device tree. Newer servers describe themselves with ACPI
+/// only.
 const DEVICE_TREES: [&str; 5] =
     ["broadcom/bcm2711-*", "amd/amd-*", "apm/*", "cavium/*", "hisilicon/hip*"];
 
-/// Kernel parameters that keep root from changing the running kernel. Only modules that Debian has signed can then be loaded.
+/// Kernel parameters that keep root from changing the running kernel. Only modules that Debian has signed can then be
+/// loaded.
 pub(crate) const LOCKDOWN: &str = " lockdown=integrity module.sig_enforce=1";
 
 /// Target hardware of an image.
@@ -89,8 +91,8 @@ impl Default for Variant {
 }
 
 impl Variant {
-    /// Returns the size of the EFI system partition: two images plus a third being written. Bare metal and additions to the image get
-    /// twice the space, and so does arm64, whose kernel is not compressed.
+    /// Returns the size of the EFI system partition: two images plus a third being written. Bare metal and additions to
+    /// the image get twice the space, and so does arm64, whose kernel is not compressed.
     pub(crate) fn esp_bytes(&self, compression: CompressionLevel) -> u64 {
         let is_small = self.hardware == Hardware::Cloud
             && matches!(compression, CompressionLevel::Best)
@@ -130,20 +132,23 @@ impl Variant {
     }
 }
 
-/// Returns `VENDOR/BOARD.dtb` if this path of a kernel package is a device tree. Its directory differs between kernel series.
+/// Returns `VENDOR/BOARD.dtb` if this path of a kernel package is a device tree. Its directory differs between kernel
+/// series.
 pub(crate) fn device_tree_name(path: &str) -> Option<&str> {
-    let (vendor_at, _) = path.strip_suffix(".dtb")?.rmatch_indices('/').nth(1)?;
-    path.get(vendor_at + 1..)
+    let (vendor_offset, _) = path.strip_suffix(".dtb")?.rmatch_indices('/').nth(1)?;
+    path.get(vendor_offset + 1..)
 }
 
 /// Returns the kernel command line for every boot of the image.
 ///
-/// - `console=`: a screen, and a serial port for servers and VMs. The last entry becomes `/dev/console`. The serial port of an arm64 VM is
-///   `ttyAMA0` or `ttyS0`, depending on the cloud. Without the parameter, the kernel uses the one that the firmware names.
+/// - `console=`: a screen, and a serial port for servers and VMs. The last entry becomes `/dev/console`. The serial
+///   port of an arm64 VM is `ttyAMA0` or `ttyS0`, depending on the cloud. Without the parameter, the kernel uses the
+///   one that the firmware names.
 /// - `quiet`: PID 1 prints its own progress; kernel warnings still appear.
-/// - `cryptomgr.notests=1`: skips self-tests that take half a second under emulation, for algorithms that Debian has tested.
-/// - `no_timer_check`: the kernel's check for miswired timers (hardware from before 2005) fails under emulation on a busy host, which
-///   aborts the boot.
+/// - `cryptomgr.notests=1`: skips self-tests that take half a second under emulation, for algorithms that Debian has
+///   tested.
+/// - `no_timer_check`: the kernel's check for miswired timers (hardware from before 2005) fails under emulation on a
+///   busy host, which aborts the boot.
 /// - `pti=on`, `slab_nomerge`: make kernel exploits harder, as the Kernel Self Protection Project recommends.
 /// - `printk.devkmsg=on`: Podium's processes write to the kernel log, and must not be rate-limited.
 /// - `panic=10`: reboots after a kernel panic, leaving time to read the message.

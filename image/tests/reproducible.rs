@@ -1,7 +1,7 @@
 //! Reproducibility test: runs the full image build twice, in different directories, with the locked packages.
 //!
-//! The static test executable stands in for the real binaries, whose behaviour is irrelevant here. Packages are downloaded on the first run
-//! and come from the cache afterwards.
+//! The static test executable stands in for the real binaries, whose behaviour is irrelevant here. Packages are
+//! downloaded on the first run and come from the cache afterwards.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};

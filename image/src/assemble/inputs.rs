@@ -32,13 +32,14 @@ pub(super) struct Inputs {
 
 impl Inputs {
     pub(super) fn fetch(options: &BuildOptions, notes: &mut Vec<String>) -> Result<Self> {
-        let (variant, architecture) = (&options.variant, options.variant.architecture);
+        let variant = &options.variant;
+        let architecture = variant.architecture;
         ensure!(
             variant.microcode.is_empty() || architecture == Architecture::Amd64,
             "--microcode is only for amd64: the firmware of an {architecture} machine updates its CPU"
         );
         let is_amd64_metal =
-            (architecture, variant.hardware) == (Architecture::Amd64, Hardware::Metal);
+            architecture == Architecture::Amd64 && variant.hardware == Hardware::Metal;
         ensure!(
             variant.graphics.is_empty() || is_amd64_metal,
             "--graphics needs --hardware metal and amd64"
@@ -47,78 +48,44 @@ impl Inputs {
             Some(path) => read_lock(path).with_context(|| format!("reading {}", path.display()))?,
             None => Lock::parse(lock::BUILT_IN)?,
         };
-        let mut archive = Archive::new(options.mirrors.clone(), &options.cache);
-        let mut used = Lock::default();
-        let mut kernel_packages = Vec::new();
-        if let Some(version) = &variant.kernel {
-            let flavor = if variant.hardware == Hardware::Cloud {
-                format!("cloud-{architecture}")
-            } else {
-                architecture.to_string()
-            };
-            let backport = archive.fetch_backported_kernel(version, &flavor, architecture)?;
-            notes.extend(backport.superseded_by.map(|newest| {
-                format!(
-                    "warning: --kernel {version} gets no more security updates from Debian's backports, which have moved on to {newest}"
-                )
-            }));
-            for (input, bytes) in backport.packages {
-                notes.push(format!(
-                    "built with {} {}, which is not in the lock file",
-                    input.package, input.version
-                ));
-                used.inputs.entry(variant.hardware.kernel().on(architecture)).or_insert(input);
-                kernel_packages.push(bytes);
-            }
-        }
-        let mut package = |role: Role| {
-            let role = role.on(architecture);
-            let locked = lock.input(role)?;
-            let (input, bytes) = match archive.locked(role, locked) {
-                Err(error) if options.allow_newer && error.is::<Gone>() => {
-                    let (newest, bytes) = archive.latest(role)?;
-                    notes.push(format!(
-                        "{} {} is no longer in the Debian archive; built with {} {} instead",
-                        locked.package, locked.version, newest.package, newest.version
-                    ));
-                    (newest, bytes)
-                }
-                result => (locked.clone(), result?),
-            };
-            used.inputs.insert(role, input);
-            anyhow::Ok(bytes)
+        let archive = Archive::new(options.mirrors.clone(), &options.cache);
+        let mut packages = PackageSource { options, lock, archive, used: Lock::default(), notes };
+        let mut kernel_packages = match &variant.kernel {
+            Some(version) => packages.fetch_backported_kernel(version)?,
+            None => Vec::new(),
         };
-        let boot = deb::files(&package(Role::Boot)?, |path| path.contains("/boot/efi/"))?.files;
+        let boot =
+            deb::files(&packages.fetch(Role::Boot)?, |path| path.contains("/boot/efi/"))?.files;
         let efi = architecture.efi_suffix().to_ascii_lowercase();
-        let boot_file =
-            |name: String| single_match(&boot, |it| it.ends_with(&name)).map(|it| it.1.clone());
+        let boot_file = |name: String| single_match(&boot, |path| path.ends_with(&name)).cloned();
         let e2fsck =
-            deb::files(&package(Role::Fsck)?, |path| path.ends_with("sbin/e2fsck.static"))?.files;
+            deb::files(&packages.fetch(Role::Fsck)?, |path| path.ends_with("sbin/e2fsck.static"))?
+                .files;
         if variant.kernel.is_none() {
-            kernel_packages.push(package(variant.hardware.kernel())?);
+            kernel_packages.push(packages.fetch(variant.hardware.kernel())?);
         }
         let mut microcode = Microcode::default();
         for vendor in &variant.microcode {
-            microcode.add(*vendor, &package(vendor.role())?)?;
+            microcode.add(*vendor, &packages.fetch(vendor.role())?)?;
         }
         let bios_loaders = match architecture {
-            Architecture::Amd64 => bios::build_loaders(&package(Role::Grub)?)?,
+            Architecture::Amd64 => bios::build_loaders(&packages.fetch(Role::Grub)?)?,
             Architecture::Arm64 => Tree::new(),
         };
         let mut graphics = BTreeMap::new();
         for vendor in &variant.graphics {
-            graphics.insert(*vendor, package(vendor.role())?);
+            graphics.insert(*vendor, packages.fetch(vendor.role())?);
         }
         Ok(Self {
             stub: boot_file(format!("/linux{efi}.efi.stub"))?,
             boot_manager: boot_file(format!("/systemd-boot{efi}.efi"))?,
-            e2fsck: single_match(&e2fsck, |_| true)?.1.clone(),
-            certificates: certificates(&package(Role::Certificates)?)?,
+            e2fsck: single_match(&e2fsck, |_| true)?.clone(),
+            certificates: concatenate_certificates(&packages.fetch(Role::Certificates)?)?,
             kernel: extract_kernel(&kernel_packages, variant)?,
             bios_loaders,
             microcode,
             graphics,
-            used,
+            used: packages.used,
         })
     }
 
@@ -131,6 +98,60 @@ impl Inputs {
             files.extend(vendor.extract_firmware(package, &modules.firmware)?);
         }
         Ok(files)
+    }
+}
+
+/// Fetches the packages of one build, and records which were used.
+struct PackageSource<'a> {
+    options: &'a BuildOptions,
+    lock: Lock,
+    archive: Archive,
+    used: Lock,
+    notes: &'a mut Vec<String>,
+}
+
+impl PackageSource<'_> {
+    /// Returns the locked package of a role, or the newest if that is gone and the options allow it.
+    fn fetch(&mut self, role: Role) -> Result<Vec<u8>> {
+        let role = role.on(self.options.variant.architecture);
+        let locked = self.lock.input(role)?;
+        let (input, bytes) = match self.archive.locked(role, locked) {
+            Err(error) if self.options.allow_newer && error.is::<Gone>() => {
+                let (newest, bytes) = self.archive.latest(role)?;
+                self.notes.push(format!(
+                    "{} {} is no longer in the Debian archive; built with {} {} instead",
+                    locked.package, locked.version, newest.package, newest.version
+                ));
+                (newest, bytes)
+            }
+            result => (locked.clone(), result?),
+        };
+        self.used.inputs.insert(role, input);
+        Ok(bytes)
+    }
+
+    fn fetch_backported_kernel(&mut self, version: &str) -> Result<Vec<Vec<u8>>> {
+        let Variant { architecture, hardware, .. } = self.options.variant;
+        let flavor = match hardware {
+            Hardware::Cloud => format!("cloud-{architecture}"),
+            Hardware::Metal => architecture.to_string(),
+        };
+        let backport = self.archive.fetch_backported_kernel(version, &flavor, architecture)?;
+        if let Some(newest) = backport.superseded_by {
+            self.notes.push(format!(
+"warning: --kernel {version} gets no more security updates from Debian's backports, which have moved on to {newest}"
+));
+        }
+        let mut packages = Vec::new();
+        for (input, bytes) in backport.packages {
+            self.notes.push(format!(
+                "built with {} {}, which is not in the lock file",
+                input.package, input.version
+            ));
+            self.used.inputs.entry(hardware.kernel().on(architecture)).or_insert(input);
+            packages.push(bytes);
+        }
+        Ok(packages)
     }
 }
 
@@ -166,10 +187,11 @@ fn read_lock(path: &Path) -> Result<Lock> {
     Ok(lock)
 }
 
-pub(super) fn single_match(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result<(&str, &Vec<u8>)> {
-    let mut found = tree.iter().filter(|(path, _)| wanted(path));
-    match (found.next(), found.next()) {
-        (Some((path, bytes)), None) => Ok((path, bytes)),
+/// Returns the contents of the only file whose path matches.
+pub(super) fn single_match(tree: &Tree, is_match: impl Fn(&str) -> bool) -> Result<&Vec<u8>> {
+    let mut matches = tree.iter().filter(|(path, _)| is_match(path));
+    match (matches.next(), matches.next()) {
+        (Some((_, bytes)), None) => Ok(bytes),
         (None, _) => bail!("a file that the image needs is not in its package"),
         (Some((first, _)), Some((second, _))) => {
             bail!("expected one matching file in the package, found both {first} and {second}")
@@ -178,7 +200,7 @@ pub(super) fn single_match(tree: &Tree, wanted: impl Fn(&str) -> bool) -> Result
 }
 
 /// Concatenates the Mozilla CA certificates in Debian's package, ordered by file name.
-fn certificates(package: &[u8]) -> Result<Vec<u8>> {
+fn concatenate_certificates(package: &[u8]) -> Result<Vec<u8>> {
     let tree = deb::files(package, |path| {
         path.starts_with("usr/share/ca-certificates/mozilla/") && path.ends_with(".crt")
     })?

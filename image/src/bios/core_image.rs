@@ -71,10 +71,9 @@ fn add_with_dependencies<'a>(
     if modules.contains(&module) {
         return Ok(());
     }
-    let own = dependencies.lines().find_map(|line| line.strip_prefix(module)?.strip_prefix(':'));
-    for dependency in
-        own.with_context(|| format!("GRUB has no module {module}"))?.split_whitespace()
-    {
+    let direct = dependencies.lines().find_map(|line| line.strip_prefix(module)?.strip_prefix(':'));
+    let direct = direct.with_context(|| format!("GRUB has no module {module}"))?;
+    for dependency in direct.split_whitespace() {
         add_with_dependencies(dependency, dependencies, modules)?;
     }
     modules.push(module);

@@ -52,26 +52,26 @@ const FUNCTION: &[u8] = &[0xF3, 0x0F, 0x1E, 0xFA, 0xE8, 0, 0, 0, 0];
 
 /// Returns an executable that exits immediately.
 pub fn exits(code: u8) -> Vec<u8> {
-    program(&call(EXIT, &[code.into()]), &[])
+    build_executable(&system_call(EXIT, &[code.into()]), &[])
 }
 
 /// Returns an executable that blocks until a signal kills it.
 pub fn hangs() -> Vec<u8> {
-    program(&wait(), &[])
+    build_executable(&block_forever(), &[])
 }
 
 /// Returns an executable that binds a UDP port, never serves it, and execs the binary at `path`.
 pub fn blocks_port(port: u16, path: &str) -> Vec<u8> {
     let mut address = [AF_INET.to_le_bytes(), port.to_be_bytes()].concat();
-    address.resize(number(SOCKET_ADDRESS_BYTES), 0);
+    address.resize(to_usize(SOCKET_ADDRESS_BYTES), 0);
     let bind = |address: u32| {
         [
-            call(SOCKET, &[AF_INET.into(), SOCK_DGRAM, 0]),
+            system_call(SOCKET, &[AF_INET.into(), SOCK_DGRAM, 0]),
             // mov edi, eax: the socket.
             vec![0x89, 0xC7],
-            set(ESI, address),
-            set(EDX, SOCKET_ADDRESS_BYTES),
-            call(BIND, &[]),
+            load_register(ESI, address),
+            load_register(EDX, SOCKET_ADDRESS_BYTES),
+            system_call(BIND, &[]),
         ]
         .concat()
     };
@@ -90,33 +90,37 @@ pub fn crashes_on_sync(path: &str) -> Vec<u8> {
         rule(RETURN, 0, KILL),
         rule(RETURN, 0, ALLOW),
     ];
-    let filter = |at: u32| {
-        let head = [rules.len() as u64, u64::from(at + FILTER_HEAD_BYTES)].map(u64::to_le_bytes);
+    let filter = |data_address: u32| {
+        let head =
+            [rules.len() as u64, u64::from(data_address + FILTER_HEAD_BYTES)].map(u64::to_le_bytes);
         [head.concat(), rules.concat()].concat()
     };
-    exec_wrapper(path, |filter| call(SECCOMP, &[FILTER, 0, filter]), filter)
+    exec_wrapper(path, |filter| system_call(SECCOMP, &[FILTER, 0, filter]), filter)
 }
 
-/// Returns an executable that runs the given code and then execs the binary at `path`. Both closures receive the address of the data, and
-/// the length of their output must not depend on it.
+/// Returns an executable that runs the given code and then execs the binary at `path`. Both closures receive the
+/// address of the data, and the length of their output must not depend on it.
 fn exec_wrapper(
     path: &str,
     code: impl Fn(u32) -> Vec<u8>,
     data: impl Fn(u32) -> Vec<u8>,
 ) -> Vec<u8> {
-    let all = |at: u32| {
+    let whole_code = |data_address: u32| {
         [
-            code(at),
+            code(data_address),
             // Pass on argv and envp, which follow argc on the stack:
             // mov rcx, [rsp]; lea rsi, [rsp+8]; lea rdx, [rsp+rcx*8+16]
             vec![0x48, 0x8B, 0x0C, 0x24, 0x48, 0x8D, 0x74, 0x24, 8, 0x48, 0x8D, 0x54, 0xCC, 16],
-            call(EXECVE, &[at + length(&data(at))]),
-            call(EXIT, &[1]),
+            system_call(EXECVE, &[data_address + length(&data(data_address))]),
+            system_call(EXIT, &[1]),
         ]
         .concat()
     };
-    let at = ADDRESS + HEADERS_BYTES + length(&all(0));
-    program(&all(at), &[data(at).as_slice(), path.as_bytes(), &[0]].concat())
+    let data_address = ADDRESS + HEADERS_BYTES + length(&whole_code(0));
+    build_executable(
+        &whole_code(data_address),
+        &[data(data_address).as_slice(), path.as_bytes(), &[0]].concat(),
+    )
 }
 
 /// Patches `init` to hang in the named boot phase.
@@ -124,9 +128,13 @@ fn exec_wrapper(
 /// # Errors
 /// Fails if the phase does not exist.
 pub fn hanging_phase(init: &[u8], name: &str) -> anyhow::Result<Vec<u8>> {
-    let phase = phases::of(init)?.into_iter().find(|phase| phase.name == name);
+    let phase = phases::read(init)?.into_iter().find(|phase| phase.name == name);
     let mut init = init.to_vec();
-    bytes::put(&mut init, phase.with_context(|| format!("no phase {name}"))?.code, &wait())?;
+    bytes::put(
+        &mut init,
+        phase.with_context(|| format!("no phase {name}"))?.code,
+        &block_forever(),
+    )?;
     Ok(init)
 }
 
@@ -135,17 +143,18 @@ pub fn hanging_phase(init: &[u8], name: &str) -> anyhow::Result<Vec<u8>> {
 /// # Errors
 /// Fails if the binary has no boot phase table.
 pub fn phases_of(init: &[u8]) -> anyhow::Result<Vec<String>> {
-    Ok(phases::of(init)?.into_iter().map(|phase| phase.name).collect())
+    Ok(phases::read(init)?.into_iter().map(|phase| phase.name).collect())
 }
 
-/// Patches the kernel module `driver` so that its first init function spins forever on one CPU when the module is loaded.
+/// Patches the kernel module `driver` so that its first init function spins forever on one CPU when the module is
+/// loaded.
 ///
 /// # Errors
 /// Fails if the file is not a kernel module or has an unexpected function prologue.
 pub fn hanging_driver(driver: &[u8]) -> anyhow::Result<Vec<u8>> {
     let code = elf::section_range(driver, ".init.text")?;
     let mut functions = driver.get(code.clone()).unwrap_or_default().windows(FUNCTION.len());
-    let first = functions.position(|at| at == FUNCTION);
+    let first = functions.position(|bytes| bytes == FUNCTION);
     let first = code.start + first.context("no kernel function prologue found in .init.text")?;
     let mut driver = driver.strip_suffix(SIGNED).unwrap_or(driver).to_vec();
     bytes::put(&mut driver, first + FUNCTION.len(), &SPIN)?;
@@ -153,35 +162,36 @@ pub fn hanging_driver(driver: &[u8]) -> anyhow::Result<Vec<u8>> {
 }
 
 /// Returns code that blocks without using CPU. It spins only after a non-fatal signal.
-fn wait() -> Vec<u8> {
-    [call(PAUSE, &[]), SPIN.to_vec()].concat()
+fn block_forever() -> Vec<u8> {
+    [system_call(PAUSE, &[]), SPIN.to_vec()].concat()
 }
 
-fn set(register: u8, value: u32) -> Vec<u8> {
+fn load_register(register: u8, value: u32) -> Vec<u8> {
     [[register].as_slice(), &value.to_le_bytes()].concat()
 }
 
-fn call(number: u32, arguments: &[u32]) -> Vec<u8> {
+fn system_call(number: u32, arguments: &[u32]) -> Vec<u8> {
     let arguments = [EDI, ESI, EDX].into_iter().zip(arguments);
-    let mut code: Vec<u8> = arguments.flat_map(|(register, value)| set(register, *value)).collect();
-    code.extend(set(EAX, number));
+    let mut code: Vec<u8> =
+        arguments.flat_map(|(register, value)| load_register(register, *value)).collect();
+    code.extend(load_register(EAX, number));
     code.extend(SYSCALL);
     code
 }
 
 /// Builds a minimal ELF executable with a single segment (System V ABI, chapters 4 and 5).
-fn program(code: &[u8], data: &[u8]) -> Vec<u8> {
-    let long = |value: u32| u64::from(value).to_le_bytes();
+fn build_executable(code: &[u8], data: &[u8]) -> Vec<u8> {
+    let to_u64_bytes = |value: u32| u64::from(value).to_le_bytes();
     let bytes = HEADERS_BYTES + length(code) + length(data);
     let mut file = b"\x7fELF\x02\x01\x01\0\0\0\0\0\0\0\0\0".to_vec();
     // Executable, x86-64, ELF version 1.
     file.extend([2, 0, 62, 0, 1, 0, 0, 0]);
-    file.extend([ADDRESS + HEADERS_BYTES, 64, 0].map(long).concat());
+    file.extend([ADDRESS + HEADERS_BYTES, 64, 0].map(to_u64_bytes).concat());
     // No flags; the sizes of both headers, one segment, no sections.
     file.extend([0_u32.to_le_bytes(), [64, 0, 56, 0], [1, 0, 0, 0], [0; 4]].concat());
     // Loadable segment, readable and executable.
     file.extend([1, 0, 0, 0, 5, 0, 0, 0]);
-    file.extend([0, ADDRESS, ADDRESS, bytes, bytes, 4096].map(long).concat());
+    file.extend([0, ADDRESS, ADDRESS, bytes, bytes, 4096].map(to_u64_bytes).concat());
     file.extend_from_slice(code);
     file.extend_from_slice(data);
     file
@@ -191,7 +201,7 @@ fn length(bytes: &[u8]) -> u32 {
     u32::try_from(bytes.len()).unwrap_or(u32::MAX)
 }
 
-fn number(value: u32) -> usize {
+fn to_usize(value: u32) -> usize {
     usize::try_from(value).unwrap_or(usize::MAX)
 }
 

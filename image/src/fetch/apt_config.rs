@@ -1,4 +1,5 @@
-//! Reader for the host's apt configuration, if it has one: its Debian mirrors (sources.list(5)) and two options (apt.conf(5)).
+//! Reader for the host's apt configuration, if it has one: its Debian mirrors (sources.list(5)) and two options
+//! (apt.conf(5)).
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -23,21 +24,23 @@ impl AptConfig {
     pub(super) fn read(directory: &Path) -> Self {
         let mut config = Self::default();
         let read = |path: &Path| fs::read_to_string(path).unwrap_or_default();
-        let parts = |name: &str| {
+        let list_sorted = |name: &str| {
             let entries = fs::read_dir(directory.join(name)).into_iter().flatten().flatten();
             let mut paths: Vec<PathBuf> = entries.map(|entry| entry.path()).collect();
             paths.sort();
             paths
         };
-        for path in [directory.join("sources.list")].into_iter().chain(parts("sources.list.d")) {
-            match path.extension().and_then(|it| it.to_str()) {
+        for path in
+            [directory.join("sources.list")].into_iter().chain(list_sorted("sources.list.d"))
+        {
+            match path.extension().and_then(|extension| extension.to_str()) {
                 Some("list") => read(&path).lines().for_each(|line| config.add_line(line)),
                 Some("sources") => config.add_stanzas(&read(&path)),
                 _ => {}
             }
         }
-        for path in parts("apt.conf.d").into_iter().chain([directory.join("apt.conf")]) {
-            if path.extension().is_none_or(|it| it == "conf") {
+        for path in list_sorted("apt.conf.d").into_iter().chain([directory.join("apt.conf")]) {
+            if path.extension().is_none_or(|extension| extension == "conf") {
                 config.add_options(&read(&path));
             }
         }
@@ -47,9 +50,9 @@ impl AptConfig {
     /// `deb [OPTIONS] URI SUITE COMPONENT…`
     fn add_line(&mut self, line: &str) {
         let Some(("deb", rest)) = line.trim().split_once([' ', '\t']) else { return };
-        let bracketed = rest.trim_start().strip_prefix('[').and_then(|it| it.split_once(']'));
+        let bracketed = rest.trim_start().strip_prefix('[').and_then(|rest| rest.split_once(']'));
         let (options, rest) = bracketed.unwrap_or(("", rest));
-        let key = options.split_whitespace().find_map(|it| it.strip_prefix("signed-by="));
+        let key = options.split_whitespace().find_map(|option| option.strip_prefix("signed-by="));
         if let [uri, suite, ..] = rest.split_whitespace().collect::<Vec<_>>()[..] {
             self.add_source(uri, suite, key);
         }
@@ -59,7 +62,7 @@ impl AptConfig {
         let lines: Vec<&str> = text.lines().map(str::trim_end).collect();
         for stanza in lines.split(|line| line.is_empty()).map(|lines| lines.join("\n")) {
             let words = |name| field(&stanza, name).unwrap_or_default().split_whitespace();
-            if words("Enabled").any(is_false) || !words("Types").any(|it| it == "deb") {
+            if words("Enabled").any(is_false) || !words("Types").any(|kind| kind == "deb") {
                 continue;
             }
             for uri in words("URIs") {
@@ -85,18 +88,20 @@ impl AptConfig {
 
     /// Reads statements like `A::B "value";` and `A { B "value"; };`.
     fn add_options(&mut self, mut text: &str) {
-        let (mut scopes, mut name) = (Vec::<String>::new(), String::new());
+        let mut scopes = Vec::<String>::new();
+        let mut name = String::new();
         while let Some(first) = text.chars().next() {
             let rest = &text[first.len_utf8()..];
-            let until = |end| rest.split_once(end).unwrap_or((rest, ""));
+            let skip_past = |end| rest.split_once(end).map_or("", |(_, after)| after);
             text = rest;
             match first {
-                '#' => text = until("\n").1,
-                '/' if rest.starts_with('/') => text = until("\n").1,
-                '/' if rest.starts_with('*') => text = until("*/").1,
+                '#' => text = skip_past("\n"),
+                '/' if rest.starts_with('/') => text = skip_past("\n"),
+                '/' if rest.starts_with('*') => text = skip_past("*/"),
                 '"' => {
-                    text = until("\"").1;
-                    self.set(&(scopes.concat() + name.as_str()), until("\"").0);
+                    let (value, after) = rest.split_once('"').unwrap_or((rest, ""));
+                    text = after;
+                    self.set(&(scopes.concat() + name.as_str()), value);
                 }
                 '{' => scopes.push(std::mem::take(&mut name) + "::"),
                 '}' => drop(scopes.pop()),
@@ -117,7 +122,7 @@ impl AptConfig {
 }
 
 fn is_false(value: &str) -> bool {
-    ["false", "no", "off", "0"].iter().any(|it| it.eq_ignore_ascii_case(value))
+    ["false", "no", "off", "0"].iter().any(|word| word.eq_ignore_ascii_case(value))
 }
 
 #[cfg(test)]

@@ -15,30 +15,35 @@ const RETRY_DELAYS: [Duration; 3] =
 
 /// Returns the response body, which may have at most `limit` bytes.
 pub(super) fn get(url: &str, proxy: &Proxy, limit: u64) -> Result<Vec<u8>> {
-    let run = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-        let client = podium_tls::http_client(TrustStore::system(), proxy)
-            .connect_timeout(CONNECT_TIMEOUT)
-            .read_timeout(READ_TIMEOUT)
-            .build()?;
-        let mut delays = RETRY_DELAYS.into_iter();
-        let result = loop {
-            match (runtime.block_on(request(&client, url, limit)), delays.next()) {
-                (Err(error), Some(delay)) if is_transient(&error) => std::thread::sleep(delay),
-                (result, _) => break result,
-            }
-        };
-        // Does not wait for a DNS lookup that has timed out.
-        runtime.shutdown_background();
-        result
-    };
     // The calling thread may already have a runtime.
-    let result = std::thread::scope(|scope| scope.spawn(run).join());
-    result.unwrap_or_else(|panic| std::panic::resume_unwind(panic)).map_err(|error| {
-        let through = Url::parse(url).ok().and_then(|url| proxy.intercept(&url));
-        let through = through.map(|it| format!(" (through the proxy {})", it.uri()));
-        anyhow!("{}{}", describe(&error), through.unwrap_or_default())
+    let joined =
+        std::thread::scope(|scope| scope.spawn(|| get_with_retries(url, proxy, limit)).join());
+    let result = joined.unwrap_or_else(|panic| std::panic::resume_unwind(panic));
+    result.map_err(|error| {
+        let intercept = Url::parse(url).ok().and_then(|url| proxy.intercept(&url));
+        let proxy_note =
+            intercept.map(|intercept| format!(" (through the proxy {})", intercept.uri()));
+        anyhow!("{}{}", describe(&error), proxy_note.unwrap_or_default())
     })
+}
+
+/// Runs on its own async runtime.
+fn get_with_retries(url: &str, proxy: &Proxy, limit: u64) -> Result<Vec<u8>> {
+    let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
+    let client = podium_tls::http_client(TrustStore::system(), proxy)
+        .connect_timeout(CONNECT_TIMEOUT)
+        .read_timeout(READ_TIMEOUT)
+        .build()?;
+    let mut delays = RETRY_DELAYS.into_iter();
+    let result = loop {
+        match (runtime.block_on(request(&client, url, limit)), delays.next()) {
+            (Err(error), Some(delay)) if is_transient(&error) => std::thread::sleep(delay),
+            (result, _) => break result,
+        }
+    };
+    // Does not wait for a DNS lookup that has timed out.
+    runtime.shutdown_background();
+    result
 }
 
 async fn request(client: &reqwest::Client, url: &str, limit: u64) -> Result<Vec<u8>> {

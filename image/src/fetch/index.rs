@@ -34,13 +34,11 @@ impl Index {
                 Some(("Version", value)) => input.version = value.to_owned(),
                 Some(("Filename", value)) => input.path = value.to_owned(),
                 Some(("SHA256", value)) => input.sha256 = value.to_owned(),
+                // The size only limits the download, so with the default of 0 the download fails.
                 Some(("Size", value)) => input.size_bytes = value.parse().unwrap_or_default(),
                 Some(("Depends", value)) => {
-                    value
-                        .split([' ', ','])
-                        .next()
-                        .unwrap_or(value)
-                        .clone_into(&mut entry.first_dependency);
+                    let first = value.split([' ', ',']).next().unwrap_or(value);
+                    first.clone_into(&mut entry.first_dependency);
                 }
                 None if line.is_empty() => {
                     let versions = self.0.entry(input.package.clone()).or_default();
@@ -66,8 +64,9 @@ impl Index {
         if is_meta { self.newest(&entry.first_dependency) } else { Ok(&entry.input) }
     }
 
-    /// Returns the packages of the newest kernel of a series or version. From 7.0 on, the binary and the modules are separate packages.
-    pub(super) fn find_kernel(&self, wanted: &str, flavor: &str) -> Result<KernelPackages<'_>> {
+    /// Returns the packages of the newest kernel of a series or version. From 7.0 on, the binary and the modules are
+    /// separate packages.
+    pub(super) fn find_kernel(&self, requested: &str, flavor: &str) -> Result<KernelPackages<'_>> {
         let suffix = format!("+deb13-{flavor}");
         let mut versions: Vec<&str> = self
             .0
@@ -77,9 +76,9 @@ impl Index {
         versions.sort_by(|a, b| compare_versions(a, b));
         let version = versions
             .iter()
-            .rfind(|version| format!("{version}.").starts_with(&format!("{wanted}.")));
+            .rfind(|version| format!("{version}.").starts_with(&format!("{requested}.")));
         let version = version.with_context(|| {
-            format!("--kernel: Debian has no {wanted:?}, but it has {}", versions.join(", "))
+            format!("--kernel: Debian has no {requested:?}, but it has {}", versions.join(", "))
         })?;
         let inputs = ["binary", "modules", "base", "image"]
             .iter()
@@ -99,13 +98,14 @@ impl Index {
 
 /// Returns a field of a deb822(5) stanza, including its continuation lines.
 pub(super) fn field<'a>(stanza: &'a str, name: &str) -> Option<&'a str> {
-    let starts = [0].into_iter().chain(stanza.match_indices('\n').map(|(at, _)| at + 1));
-    let value = starts.map(|at| &stanza[at..]).find_map(|rest| {
+    let line_starts =
+        [0].into_iter().chain(stanza.match_indices('\n').map(|(offset, _)| offset + 1));
+    let value = line_starts.map(|start| &stanza[start..]).find_map(|rest| {
         let (key, value) = rest.split_at_checked(name.len())?;
-        value.strip_prefix(':').filter(|_| key.eq_ignore_ascii_case(name))
+        if key.eq_ignore_ascii_case(name) { value.strip_prefix(':') } else { None }
     })?;
-    let mut ends = value.match_indices('\n').map(|(at, _)| at);
-    let end = ends.find(|at| !value[at + 1..].starts_with([' ', '\t']));
+    let mut line_ends = value.match_indices('\n').map(|(offset, _)| offset);
+    let end = line_ends.find(|offset| !value[offset + 1..].starts_with([' ', '\t']));
     Some(value[..end.unwrap_or(value.len())].trim())
 }
 
@@ -126,7 +126,8 @@ pub(super) fn compare_versions(a: &str, b: &str) -> Ordering {
     Ordering::Equal
 }
 
-/// Consumes non-digits and then digits, and returns their sort key. A tilde sorts before the end, and letters before other characters.
+/// Consumes non-digits and then digits, and returns their sort key. A tilde sorts before the end, and letters before
+/// other characters.
 fn next_run(text: &mut &str) -> (Vec<i32>, u128) {
     let (word, rest) = text.split_at(text.find(|c: char| c.is_ascii_digit()).unwrap_or(text.len()));
     let (digits, rest) =
@@ -137,6 +138,7 @@ fn next_run(text: &mut &str) -> (Vec<i32>, u128) {
         _ if byte.is_ascii_alphabetic() => i32::from(byte),
         _ => i32::from(byte) + 256,
     };
+    // A missing number counts as zero (deb-version(7)).
     (word.bytes().map(weight).chain([0]).collect(), digits.parse().unwrap_or_default())
 }
 

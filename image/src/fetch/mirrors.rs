@@ -44,14 +44,15 @@ impl Mirrors {
         };
         let security = setting("PODIUM_DEBIAN_SECURITY_MIRROR")?
             .or_else(|| mirror.as_ref().map(|url| format!("{url}-security")));
-        let list = |chosen: Option<String>, configured: &[String], default: String| match chosen {
-            Some(url) => vec![url],
-            None if configured.contains(&default) => configured.to_vec(),
-            None => [configured, &[default]].concat(),
-        };
+        let mirror_list =
+            |chosen: Option<String>, configured: &[String], default: String| match chosen {
+                Some(url) => vec![url],
+                None if configured.contains(&default) => configured.to_vec(),
+                None => [configured, &[default]].concat(),
+            };
         Ok(Self {
-            main: list(mirror, &apt.main, DEFAULT.to_owned()),
-            security: list(security, &apt.security, format!("{DEFAULT}-security")),
+            main: mirror_list(mirror, &apt.main, DEFAULT.to_owned()),
+            security: mirror_list(security, &apt.security, format!("{DEFAULT}-security")),
             snapshot: setting("PODIUM_DEBIAN_SNAPSHOT")?.unwrap_or_else(|| SNAPSHOT.to_owned()),
             apt,
         })
@@ -59,8 +60,14 @@ impl Mirrors {
 
     pub(super) fn package_urls(&self, Input { path, sha1, .. }: &Input) -> Vec<String> {
         let mirrors = if path.starts_with("pool/updates/") { &self.security } else { &self.main };
-        let urls = mirrors.iter().filter(|_| !path.is_empty()).map(|url| format!("{url}/{path}"));
-        urls.chain((!sha1.is_empty()).then(|| format!("{}/file/{sha1}", self.snapshot))).collect()
+        let mut urls = Vec::new();
+        if !path.is_empty() {
+            urls.extend(mirrors.iter().map(|mirror| format!("{mirror}/{path}")));
+        }
+        if !sha1.is_empty() {
+            urls.push(format!("{}/file/{sha1}", self.snapshot));
+        }
+        urls
     }
 
     /// Returns the URLs of a file in a suite's directory that has any of these names.
@@ -70,14 +77,16 @@ impl Mirrors {
         mirrors.iter().flat_map(urls).collect()
     }
 
-    /// The proxy variables take precedence over apt's proxy, which is often a package cache that supports only plain HTTP.
+    /// The proxy variables take precedence over apt's proxy, which is often a package cache that supports only plain
+    /// HTTP.
     pub(super) fn proxy(&self, url: &str) -> Proxy {
         let variables = Proxy::from_env();
-        let is_free = |url: Url| url.scheme() == "http" && variables.intercept(&url).is_none();
+        let is_unproxied_http =
+            |url: Url| url.scheme() == "http" && variables.intercept(&url).is_none();
         match &self.apt.proxy {
-            Some(proxy) if Url::parse(url).is_ok_and(is_free) => {
-                let except = ["NO_PROXY", "no_proxy"].into_iter().flat_map(std::env::var);
-                Proxy::new(proxy, &except.collect::<Vec<_>>())
+            Some(proxy) if Url::parse(url).is_ok_and(is_unproxied_http) => {
+                let exceptions = ["NO_PROXY", "no_proxy"].into_iter().flat_map(std::env::var);
+                Proxy::new(proxy, &exceptions.collect::<Vec<_>>())
             }
             _ => variables,
         }
@@ -89,7 +98,7 @@ impl Mirrors {
 }
 
 fn base_url(setting: &str, url: &str) -> Result<String> {
-    let is_http = Url::parse(url).is_ok_and(|it| matches!(it.scheme(), "http" | "https"));
+    let is_http = Url::parse(url).is_ok_and(|url| matches!(url.scheme(), "http" | "https"));
     ensure!(is_http, "{setting}: {:?} is not an HTTP(S) URL", super::http::redact(url));
     Ok(url.trim().trim_end_matches('/').to_owned())
 }

@@ -1,7 +1,7 @@
 //! A suite's `InRelease` file, which authenticates the package indexes by listing their hashes (apt-secure(8)).
 //!
-//! `gpgv` verifies its signature against the keys in this directory, never the host's: the automatic signing keys of the main and security
-//! archives for Debian 12 and 13, from Debian's package `debian-archive-keyring`.
+//! `gpgv` verifies its signature against the keys in this directory, never the host's: the automatic signing keys of
+//! the main and security archives for Debian 12 and 13, from Debian's package `debian-archive-keyring`.
 
 use std::fs;
 use std::process::Command;
@@ -36,18 +36,19 @@ impl Release {
     /// Returns the SHA-256 and size of a file in the suite's directory.
     pub(super) fn file(&self, name: &str) -> Result<(&str, u64)> {
         let mut lines = field(&self.0, "SHA256").unwrap_or_default().lines();
-        let found = lines.find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        let entry = lines.find_map(|line| match line.split_whitespace().collect::<Vec<_>>()[..] {
             [sha256, size, path] if path == name => Some((sha256, size.parse().ok()?)),
             _ => None,
         });
-        found.with_context(|| format!("InRelease does not list {name}"))
+        entry.with_context(|| format!("InRelease does not list {name}"))
     }
 }
 
 /// Returns the text as gpgv extracts it, which excludes anything that the signature does not cover.
 fn signed_text(signed: &[u8]) -> Result<String> {
     let home = tempfile::tempdir()?;
-    let [keys, input, text] = ["keys.gpg", "InRelease", "Release"].map(|it| home.path().join(it));
+    let [keys, input, text] =
+        ["keys.gpg", "InRelease", "Release"].map(|name| home.path().join(name));
     fs::write(&keys, KEYS)?;
     fs::write(&input, signed)?;
     let mut command = Command::new("gpgv");
@@ -58,7 +59,7 @@ fn signed_text(signed: &[u8]) -> Result<String> {
     )?;
     // The exit status is not enough: it is also a failure if an additional signature is by an unknown key.
     let status = String::from_utf8_lossy(&output.stdout);
-    let count = |word| status.lines().filter(|it| it.split(' ').nth(1) == Some(word)).count();
+    let count = |word| status.lines().filter(|line| line.split(' ').nth(1) == Some(word)).count();
     ensure!(
         count("GOODSIG") > 0 && count("BADSIG") == 0 && count("PLAINTEXT") == 1,
         "no valid signature by a Debian archive key: {}",

@@ -1,4 +1,5 @@
-//! Tests of the archive client against an HTTP server on loopback. The fixtures are real files of the suite `bookworm-security`.
+//! Tests of the archive client against an HTTP server on loopback. The fixtures are real files of the suite
+//! `bookworm-security`.
 
 use std::io::{BufRead as _, BufReader};
 use std::net::TcpListener;
@@ -62,7 +63,7 @@ fn fetch(server: &str, (contents, path): (&[u8], &str)) -> Result<Vec<u8>> {
     let stanza = format!(
         "Package: ca-certificates\nVersion: 2\nFilename: {path}\nSize: 3\nSHA256: {sha256}"
     );
-    archive.indexes.entry(IndexKey::of(Role::Certificates)).or_default().add(&stanza);
+    archive.indexes.entry(IndexKey::for_role(Role::Certificates)).or_default().add(&stanza);
     archive.locked(Role::Certificates, &input())
 }
 
@@ -89,7 +90,7 @@ fn package_that_moved_to_the_main_archive_is_found() {
 #[test]
 fn only_a_higher_version_is_an_update() {
     let (mut archive, _cache) = client(&serve(&[]), AptConfig::default());
-    let index = archive.indexes.entry(IndexKey::of(Role::Certificates)).or_default();
+    let index = archive.indexes.entry(IndexKey::for_role(Role::Certificates)).or_default();
     index.add("Package: ca-certificates\nVersion: 1.10");
     for (version, expected) in [("1.9", Some("1.10")), ("1.10", None), ("1.11", None)] {
         let locked = Input { version: version.into(), ..input() };

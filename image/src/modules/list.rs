@@ -196,7 +196,7 @@ pub(super) const ARM64: &[ModuleSpec] = &[
     wanted("virtio_mmio", LoadStage::Hardware, "virtio devices of VMs without PCI"),
 ];
 
-/// Buses whose devices `init` matches by modalias. Modules with other alias types (file systems, nftables expressions) are listed by name
-/// in [`WANTED`].
+/// Buses whose devices `init` matches by modalias. Modules with other alias types (file systems, nftables expressions)
+/// are listed by name in [`WANTED`].
 pub const BUSES: &[&str] =
     &["pci:", "virtio:", "acpi", "vmbus:", "xen:", "scsi:", "auxiliary:", "of:"];

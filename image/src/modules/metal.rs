@@ -1,4 +1,5 @@
-//! Kernel modules that the bare-metal image adds to [`super::WANTED`], and a check that they cover the PCI devices in `cards.txt`.
+//! Kernel modules that the bare-metal image adds to [`super::WANTED`], and a check that they cover the PCI devices in
+//! `cards.txt`.
 
 use std::collections::BTreeMap;
 
@@ -127,30 +128,37 @@ pub(super) fn check_cards(
     infos: &BTreeMap<String, ModuleInfo>,
     architecture: Architecture,
 ) -> Result<(), ModuleError> {
-    let is_foreign = |line: &str| {
-        let driver = line.split_whitespace().nth(3);
-        architecture != Architecture::Amd64 && modules(AMD64).any(|it| Some(it.name) == driver)
-    };
-    let mut cards = include_str!("cards.txt")
-        .lines()
-        .filter(|line| !line.starts_with('#') && !is_foreign(line));
-    let is_driven = |line: &str| {
-        let [device, subsystem, class, driver, ..] =
-            line.split_whitespace().collect::<Vec<_>>()[..]
-        else {
-            return None;
-        };
-        let ((v, d), (sv, sd)) = (device.split_once(':')?, subsystem.split_once(':')?);
-        let [v, d, sv, sd] = [v, d, sv, sd].map(str::to_uppercase);
-        let class = class.to_uppercase();
-        let (bc, sc, i) = (class.get(..2)?, class.get(2..4)?, class.get(4..)?);
-        let modalias = format!("pci:v0000{v}d0000{d}sv0000{sv}sd0000{sd}bc{bc}sc{sc}i{i}");
-        Some(infos.get(driver)?.aliases.iter().any(|alias| matches(alias, &modalias)))
-    };
-    match cards.find(|line| is_driven(line) != Some(true)) {
-        Some(card) => Err(ModuleError::MissingDriver(card.to_owned())),
-        None => Ok(()),
+    let is_amd64_only = |driver: &str| modules(AMD64).any(|module| module.name == driver);
+    for line in include_str!("cards.txt").lines().filter(|line| !line.starts_with('#')) {
+        let missing_driver = || ModuleError::MissingDriver(line.to_owned());
+        let (modalias, driver) = parse_card(line).ok_or_else(missing_driver)?;
+        if architecture != Architecture::Amd64 && is_amd64_only(driver) {
+            continue;
+        }
+        let info = infos.get(driver).ok_or_else(missing_driver)?;
+        if !info.aliases.iter().any(|alias| matches(alias, &modalias)) {
+            return Err(missing_driver());
+        }
     }
+    Ok(())
+}
+
+/// Returns the modalias and the driver in a line of `cards.txt`.
+fn parse_card(line: &str) -> Option<(String, &str)> {
+    let [ids, subsystem_ids, class, driver, ..] = line.split_whitespace().collect::<Vec<_>>()[..]
+    else {
+        return None;
+    };
+    let [ids, subsystem_ids, class] = [ids, subsystem_ids, class].map(str::to_uppercase);
+    let (vendor, device) = ids.split_once(':')?;
+    let (subvendor, subdevice) = subsystem_ids.split_once(':')?;
+    let base_class = class.get(..2)?;
+    let subclass = class.get(2..4)?;
+    let interface = class.get(4..)?;
+    let modalias = format!(
+        "pci:v0000{vendor}d0000{device}sv0000{subvendor}sd0000{subdevice}bc{base_class}sc{subclass}i{interface}"
+    );
+    Some((modalias, driver))
 }
 
 #[cfg(test)]

@@ -1,7 +1,7 @@
 //! The kernel modules that only add-ons use. The kernel requests them when it needs them.
 //!
-//! Any pod can cause such a request, so rarely used protocols (DCCP, RDS, TIPC, `AF_ALG`) and queueing disciplines are left out. So are the
-//! IP tunnels that add an interface to every network namespace.
+//! Any pod can cause such a request, so rarely used protocols (DCCP, RDS, TIPC, `AF_ALG`) and queueing disciplines are
+//! left out. So are the IP tunnels that add an interface to every network namespace.
 
 use podium_init::hardware::matches;
 
@@ -48,7 +48,7 @@ pub fn on_demand<'a>(
     paths.filter_map(|path| {
         let name = path.rsplit('/').next()?.strip_suffix(".ko.xz")?;
         let (_, reason) =
-            GROUPS.iter().find(|(globs, _)| globs.split(' ').any(|it| matches(it, name)))?;
+            GROUPS.iter().find(|(globs, _)| globs.split(' ').any(|glob| matches(glob, name)))?;
         Some(ModuleSpec { name, when: LoadStage::OnDemand, reason })
     })
 }

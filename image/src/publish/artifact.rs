@@ -1,6 +1,7 @@
 //! OCI artifact export: packs the OS images into one image layout archive (image-spec 1.1) for pushing to a registry.
 //!
-//! Each artifact has one layer, the unmodified unified kernel image, so machines can fetch the blob by the image's digest.
+//! Each artifact has one layer, the unmodified unified kernel image, so machines can fetch the blob by the image's
+//! digest.
 
 use std::fs;
 use std::path::Path;
@@ -25,22 +26,24 @@ pub(super) fn write(
     let layout = tempfile::tempdir()?;
     let blobs = layout.path().join("blobs/sha256");
     fs::create_dir_all(&blobs)?;
-    let put = |kind: &str, bytes: &[u8]| -> anyhow::Result<Value> {
+    let write_blob = |media_type: &str, bytes: &[u8]| -> anyhow::Result<Value> {
         let digits = sha256_hex(bytes);
         fs::write(blobs.join(&digits), bytes)?;
-        Ok(json!({"mediaType": kind, "digest": format!("sha256:{digits}"), "size": bytes.len()}))
+        Ok(
+            json!({"mediaType": media_type, "digest": format!("sha256:{digits}"), "size": bytes.len()}),
+        )
     };
     let mut manifests = Vec::new();
     for image in images {
-        let mut layer = put(LAYER, &image.uki)?;
+        let mut layer = write_blob(LAYER, &image.uki)?;
         layer["annotations"] = json!({"org.opencontainers.image.title": image.name(".efi")});
         let config = json!({"architecture": image.architecture, "version": version}).to_string();
         let manifest = json!({
             "schemaVersion": 2, "mediaType": MANIFEST, "artifactType": ARTIFACT,
-            "config": put(ARTIFACT, config.as_bytes())?, "layers": [layer],
+            "config": write_blob(ARTIFACT, config.as_bytes())?, "layers": [layer],
             "annotations": labels(image, version, commit),
         });
-        let mut entry = put(MANIFEST, manifest.to_string().as_bytes())?;
+        let mut entry = write_blob(MANIFEST, manifest.to_string().as_bytes())?;
         entry["annotations"] = json!({"org.opencontainers.image.ref.name": image.tag});
         manifests.push(entry);
     }

@@ -35,7 +35,8 @@ impl Package<'_> {
     pub(super) fn write(&self, out: &Path) -> anyhow::Result<()> {
         let work = tempfile::tempdir_in(out)?;
         let root = work.path().join("root");
-        let (data, documents) = (root.join("usr/share/podium"), root.join("usr/share/doc/podium"));
+        let data = root.join("usr/share/podium");
+        let documents = root.join("usr/share/doc/podium");
         fs::create_dir_all(root.join("DEBIAN"))?;
         host_tools::run(
             "coreutils",
@@ -72,9 +73,11 @@ impl Package<'_> {
         host_tools::run("dpkg", build.env("SOURCE_DATE_EPOCH", &self.commit.seconds))
     }
 
-    /// An image directory has the kernel and initramfs three times: alone, in the UKI and on the disk. A long window stores them once.
+    /// An image directory has the kernel and initramfs three times: alone, in the UKI and on the disk. A long window
+    /// stores them once.
     fn write_image(&self, work: &Path, archive: &Path) -> anyhow::Result<()> {
-        let (folder, tar) = (work.join("image"), work.join("image.tar"));
+        let folder = work.join("image");
+        let tar = work.join("image.tar");
         self.image.copy_to(&folder)?;
         formats::pack(&folder, &tar)?;
         let mut encoder = zstd::Encoder::new(File::create(archive)?, 3)?;
@@ -87,7 +90,8 @@ impl Package<'_> {
 
     /// The CLI is static, so it depends only on the programs that `podium up` runs.
     fn control(&self, kibibytes: &str) -> String {
-        let (version, architecture) = (self.version, self.image.architecture);
+        let version = self.version;
+        let architecture = self.image.architecture;
         let (qemu, firmware) = match architecture {
             Architecture::Amd64 => ("qemu-system-x86", "ovmf"),
             Architecture::Arm64 => ("ipxe-qemu, qemu-system-arm", "qemu-efi-aarch64"),

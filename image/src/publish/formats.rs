@@ -1,4 +1,5 @@
-//! Reproducible export of an image to every [`crate::export`] format. Replaces the timestamps and random IDs that qemu-img writes.
+//! Reproducible export of an image to every [`crate::export`] format. Replaces the timestamps and random IDs that
+//! qemu-img writes.
 
 use std::fs::{self, File};
 use std::os::unix::fs::FileExt as _;
@@ -20,12 +21,14 @@ const IMPORTED_GIBIBYTES: u64 = 1;
 const SECTOR_BYTES: usize = 512;
 
 pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
-    let (raw, file) = (&image.built.disk, |ending: &str| image.file(out, ending));
+    let raw = &image.built.disk;
+    let file = |ending: &str| image.file(out, ending);
     fs::write(file(".efi"), &image.uki)?;
     fs::write(file(".efi.sig"), format!("{}\n", image.signature))?;
     export::iso(&image.uki, None, &[], &file(".iso"))?;
     compress(raw, &file(".raw.zst"))?;
-    let (work, id) = (tempfile::tempdir_in(out)?, Sha256::digest(&image.digest));
+    let work = tempfile::tempdir_in(out)?;
+    let id = Sha256::digest(&image.digest);
     export::disk(raw, (Format::Qcow2, USED_GIBIBYTES), None, &file(".qcow2"))?;
     export::disk(raw, (Format::Vmdk, USED_GIBIBYTES), None, &file(".vmdk"))?;
     normalize_vmdk(&file(".vmdk"), &id[..4])?;
@@ -42,8 +45,8 @@ pub(super) fn write(image: &OsImage<'_>, out: &Path) -> anyhow::Result<()> {
     pack(&rig, &file("-image.tar.gz"))
 }
 
-/// Archives a directory with tar, compressed according to the file extension. Holes are detected by content, so the result does not depend
-/// on the file system.
+/// Archives a directory with tar, compressed according to the file extension. Holes are detected by content, so the
+/// result does not depend on the file system.
 pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
     let mut names = Vec::new();
     for entry in fs::read_dir(folder).with_context(|| folder.display().to_string())? {
@@ -62,41 +65,44 @@ pub(super) fn pack(folder: &Path, out: &Path) -> anyhow::Result<()> {
 
 /// Compresses at the fastest level, since a disk holds only an already compressed image and zeros.
 fn compress(from: &Path, to: &Path) -> anyhow::Result<()> {
-    let (source, target) = (File::open(from)?, File::create(to)?);
+    let source = File::open(from)?;
+    let target = File::create(to)?;
     zstd::stream::copy_encode(source, target, 1).with_context(|| to.display().to_string())
 }
 
-/// Makes a VHD reproducible by rewriting the footer's timestamp, ID and checksum (Virtual Hard Disk Image Format Specification, "Hard Disk
-/// Footer Format").
+/// Makes a VHD reproducible by rewriting the footer's timestamp, ID and checksum (Virtual Hard Disk Image Format
+/// Specification, "Hard Disk Footer Format").
 fn normalize_vhd(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
-    let at = file.metadata()?.len().saturating_sub(SECTOR_BYTES as u64);
+    let offset = file.metadata()?.len().saturating_sub(SECTOR_BYTES as u64);
     let mut footer = [0; SECTOR_BYTES];
-    file.read_exact_at(&mut footer, at)?;
+    file.read_exact_at(&mut footer, offset)?;
     ensure!(footer.starts_with(b"conectix"), "the output of qemu-img is not a valid VHD");
     footer[24..28].fill(0);
     footer[64..68].fill(0);
     footer[68..84].copy_from_slice(id);
     let sum: u32 = footer.iter().copied().map(u32::from).sum();
     footer[64..68].copy_from_slice(&(!sum).to_be_bytes());
-    Ok(file.write_all_at(&footer, at)?)
+    Ok(file.write_all_at(&footer, offset)?)
 }
 
-/// Makes a VMDK reproducible by rewriting the descriptor's content ID. The header gives the descriptor's offset and length (Virtual Disk
-/// Format 5.0, "Hosted Sparse Extents").
+/// Makes a VMDK reproducible by rewriting the descriptor's content ID. The header gives the descriptor's offset and
+/// length (Virtual Disk Format 5.0, "Hosted Sparse Extents").
 fn normalize_vmdk(path: &Path, id: &[u8]) -> anyhow::Result<()> {
     let file = File::options().read(true).write(true).open(path)?;
     let mut header = [0; SECTOR_BYTES];
     file.read_exact_at(&mut header, 0)?;
-    let (at, sectors) = (u64_le(&header, 28)? * SECTOR_BYTES as u64, u64_le(&header, 36)?);
+    let offset = u64_le(&header, 28)? * SECTOR_BYTES as u64;
+    let sectors = u64_le(&header, 36)?;
     let mut descriptor = vec![0; usize::try_from(sectors)? * SECTOR_BYTES];
-    file.read_exact_at(&mut descriptor, at)?;
-    // qemu-img rewrites the text with another random ID. If that is shorter, the end of the first text remains after the NUL.
+    file.read_exact_at(&mut descriptor, offset)?;
+    // qemu-img rewrites the text with another random ID. If that is shorter, the end of the first text remains after
+    // the NUL.
     let text = std::ffi::CStr::from_bytes_until_nul(&descriptor)?.to_str()?;
     let (front, rest) =
         text.split_once("\nCID=").context("the output of qemu-img is not a valid VMDK")?;
     let (_, rest) = rest.split_once('\n').context("the output of qemu-img is not a valid VMDK")?;
-    let mut settled = format!("{front}\nCID={}\n{rest}", hex(id)).into_bytes();
-    settled.resize(descriptor.len(), 0);
-    Ok(file.write_all_at(&settled, at)?)
+    let mut normalized = format!("{front}\nCID={}\n{rest}", hex(id)).into_bytes();
+    normalized.resize(descriptor.len(), 0);
+    Ok(file.write_all_at(&normalized, offset)?)
 }

@@ -17,12 +17,12 @@ pub(super) struct Commit {
 }
 
 impl Commit {
-    pub(super) fn of(project: &Path) -> anyhow::Result<Self> {
+    pub(super) fn read_head(project: &Path) -> anyhow::Result<Self> {
         let is_clean = git(project, &["status", "--porcelain"])?.is_empty();
         let revision = git(project, &["rev-parse", "HEAD"])? + if is_clean { "" } else { "-dirty" };
         let date = "--date=format-local:%Y-%m-%dT%H:%M:%SZ";
-        let [time, seconds] =
-            ["--format=%cd", "--format=%ct"].map(|it| git(project, &["log", "-1", date, it]));
+        let [time, seconds] = ["--format=%cd", "--format=%ct"]
+            .map(|format| git(project, &["log", "-1", date, format]));
         Ok(Self { revision, time: time?, seconds: seconds? })
     }
 }
@@ -47,7 +47,7 @@ mod tests {
         run(&["init"]);
         run(&["commit", "--allow-empty", "--no-gpg-sign", "-m", "first"]);
         let is_dirty =
-            || Commit::of(project.path()).expect("a commit").revision.ends_with("-dirty");
+            || Commit::read_head(project.path()).expect("a commit").revision.ends_with("-dirty");
         assert!(!is_dirty());
         std::fs::write(project.path().join("new.rs"), "").expect("written");
         assert!(is_dirty());

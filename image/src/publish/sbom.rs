@@ -1,7 +1,8 @@
 //! Software bills of materials (SBOM) in CycloneDX 1.6 format, for the OS image and the CLI.
 //!
-//! They list the crates that cargo links when the binaries are built together, with that build's features, excluding build scripts, macros
-//! and tests. The binaries are static, so the Rust standard library and the build host's C libraries are listed too.
+//! They list the crates that cargo links when the binaries are built together, with that build's features, excluding
+//! build scripts, macros and tests. The binaries are static, so the Rust standard library and the build host's C
+//! libraries are listed too.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -26,122 +27,136 @@ const LIBRARIES: [(&str, &str, Option<&str>); 4] = [
 ];
 
 /// Licences of crates that have a licence file but declare none to cargo. A test detects new cases.
-const UNNAMED: [(&str, &str); 1] = [("rust-criu", "MIT")];
+const UNDECLARED_LICENCES: [(&str, &str); 1] = [("rust-criu", "MIT")];
 
 /// Dependency graph of all binaries, with components keyed by package URL.
 #[derive(Clone, Default)]
 pub(super) struct Components {
-    parts: BTreeMap<String, Value>,
-    needs: BTreeMap<String, BTreeSet<String>>,
+    by_url: BTreeMap<String, Value>,
+    dependencies: BTreeMap<String, BTreeSet<String>>,
 }
 
 impl Components {
-    pub(super) fn of(project: &Path, architecture: Architecture) -> anyhow::Result<Self> {
+    pub(super) fn collect(project: &Path, architecture: Architecture) -> anyhow::Result<Self> {
         let mut cargo = Command::new("cargo");
         // cargo queries rustc for target information.
         cargo.args(["tree", "--locked", "--offline", "--edges", "normal,no-proc-macro"]);
         cargo.args(["--target", architecture.rust_target()]);
         cargo.args(["--color", "never", "--prefix", "depth", "--format", "{p}|{l}"]);
         cargo.args(IN_IMAGE.iter().chain([&COMMAND_LINE]).flat_map(|name| ["--package", *name]));
-        let mut all = Self::read(&host_tools::capture("cargo", cargo.current_dir(project))?)?;
+        let mut components =
+            Self::read(&host_tools::capture("cargo", cargo.current_dir(project))?)?;
         let programs: Vec<String> = IN_IMAGE
             .iter()
             .chain([&COMMAND_LINE])
-            .flat_map(|name| all.find_by_name(name))
+            .flat_map(|name| components.find_by_name(name))
             .collect();
         let mut rustc = Command::new("rustc");
         let rust = host_tools::capture("rustc", rustc.arg("--version").current_dir(project))?;
         let rust = rust.split(' ').nth(1).context("cannot parse the output of rustc --version")?;
-        all.add(&programs, part("generic", "rust-std", rust, "MIT OR Apache-2.0"));
-        for (package, licence, by) in LIBRARIES {
+        components.add(&programs, component("generic", "rust-std", rust, "MIT OR Apache-2.0"));
+        for (package, licence, linking_crate) in LIBRARIES {
             let library = host_library(package, licence)?;
-            let users = by.map_or_else(|| programs.clone(), |name| all.find_by_name(name));
-            all.add(&users, library);
+            let users = linking_crate
+                .map_or_else(|| programs.clone(), |name| components.find_by_name(name));
+            components.add(&users, library);
         }
         for program in &programs {
-            all.parts.entry(program.clone()).or_default()["type"] = json!("application");
+            components.by_url.entry(program.clone()).or_default()["type"] = json!("application");
         }
-        Ok(all)
+        Ok(components)
     }
 
-    /// Parses cargo tree lines such as `2serde v1.0.0|MIT OR Apache-2.0`, each of which follows its dependent. ` (*)` marks a crate whose
-    /// dependencies were listed earlier.
+    /// Parses cargo tree lines such as `2serde v1.0.0|MIT OR Apache-2.0`, each of which follows its dependent. ` (*)`
+    /// marks a crate whose dependencies were listed earlier.
     fn read(tree: &str) -> anyhow::Result<Self> {
-        let (mut all, mut above) = (Self::default(), Vec::<String>::new());
+        let mut components = Self::default();
+        let mut ancestors = Vec::<String>::new();
         for line in tree.lines().filter(|line| !line.is_empty()) {
             let parse_error = || format!("unexpected line in cargo tree output: {line:?}");
-            let rest = line.trim_start_matches(|it: char| it.is_ascii_digit());
-            above.truncate(line[..line.len() - rest.len()].parse().with_context(parse_error)?);
+            let rest = line.trim_start_matches(|character: char| character.is_ascii_digit());
+            ancestors.truncate(line[..line.len() - rest.len()].parse().with_context(parse_error)?);
             let (package, licence) = rest.rsplit_once('|').with_context(parse_error)?;
             let (name, version) = package.split_once(" v").with_context(parse_error)?;
             let version = version.split(' ').next().unwrap_or(version);
-            let licence = UNNAMED.iter().find(|it| it.0 == name).map_or(licence, |it| it.1);
+            let undeclared = UNDECLARED_LICENCES.iter().find(|(crate_name, _)| *crate_name == name);
+            let licence = undeclared.map_or(licence, |(_, licence)| licence);
             // Older crates write `MIT/Apache-2.0`.
             let choice: Vec<&str> =
                 licence.trim_end_matches("(*)").split('/').map(str::trim).collect();
-            let users: Vec<String> = above.last().cloned().into_iter().collect();
-            above.push(all.add(&users, part("cargo", name, version, &choice.join(" OR "))));
+            let users: Vec<String> = ancestors.last().cloned().into_iter().collect();
+            ancestors.push(
+                components.add(&users, component("cargo", name, version, &choice.join(" OR "))),
+            );
         }
-        Ok(all)
+        Ok(components)
     }
 
     /// Generates the SBOM of an image: the three binaries and the Debian packages.
-    pub(super) fn of_image(&self, image: &OsImage<'_>, commit: &Commit) -> anyhow::Result<String> {
-        let mut all = self.clone();
-        let mut whole = part("generic", "podium", &image.tag, env!("CARGO_PKG_LICENSE"));
-        whole["type"] = json!("operating-system");
-        whole["hashes"] = hashes(image.digest.trim_start_matches("sha256:"));
-        let whole = [all.add(&[], whole)];
+    pub(super) fn image_sbom(
+        &self,
+        image: &OsImage<'_>,
+        commit: &Commit,
+    ) -> anyhow::Result<String> {
+        let mut components = self.clone();
+        let mut root = component("generic", "podium", &image.tag, env!("CARGO_PKG_LICENSE"));
+        root["type"] = json!("operating-system");
+        root["hashes"] = hashes(image.digest.trim_start_matches("sha256:"));
+        let root = [components.add(&[], root)];
         let programs = IN_IMAGE.iter().flat_map(|name| self.find_by_name(name));
-        all.needs.insert(whole[0].clone(), programs.collect());
+        components.dependencies.insert(root[0].clone(), programs.collect());
         for (role, input) in &image.packages.inputs {
             let licence = role.licence();
-            let mut package = part("deb/debian", &input.package, &input.version, licence);
+            let mut package = component("deb/debian", &input.package, &input.version, licence);
             package["hashes"] = hashes(&input.sha256);
-            all.add(&whole, package);
+            components.add(&root, package);
         }
-        Ok(all.document(&whole[0], commit))
+        Ok(components.document(&root[0], commit))
     }
 
-    pub(super) fn of_command_line(&self, commit: &Commit) -> anyhow::Result<String> {
+    pub(super) fn command_line_sbom(&self, commit: &Commit) -> anyhow::Result<String> {
         let program =
             self.find_by_name(COMMAND_LINE).pop().context("cargo tree does not name podium")?;
         Ok(self.document(&program, commit))
     }
 
     /// Adds a component and returns its package URL.
-    fn add(&mut self, users: &[String], part: Value) -> String {
-        let id = part["purl"].as_str().unwrap_or_default().to_owned();
+    fn add(&mut self, users: &[String], component: Value) -> String {
+        let id = component["purl"].as_str().unwrap_or_default().to_owned();
         for user in users {
-            self.needs.entry(user.clone()).or_default().insert(id.clone());
+            self.dependencies.entry(user.clone()).or_default().insert(id.clone());
         }
-        self.parts.insert(id.clone(), part);
+        self.by_url.insert(id.clone(), component);
         id
     }
 
     fn find_by_name(&self, name: &str) -> Vec<String> {
-        self.parts.iter().filter(|(_, part)| part["name"] == name).map(|it| it.0.clone()).collect()
+        let named = self.by_url.iter().filter(|(_, component)| component["name"] == name);
+        named.map(|(url, _)| url.clone()).collect()
     }
 
-    /// Renders the SBOM of `whole` and its transitive dependencies.
-    fn document(&self, whole: &str, commit: &Commit) -> String {
-        let needs = |id: &str| self.needs.get(id).into_iter().flatten().map(String::as_str);
-        let (mut within, mut next) = (BTreeSet::new(), vec![whole]);
+    /// Renders the SBOM of `root` and its transitive dependencies.
+    fn document(&self, root: &str, commit: &Commit) -> String {
+        let dependencies =
+            |id: &str| self.dependencies.get(id).into_iter().flatten().map(String::as_str);
+        let mut reachable = BTreeSet::new();
+        let mut next = vec![root];
         while let Some(id) = next.pop() {
-            if within.insert(id) {
-                next.extend(needs(id));
+            if reachable.insert(id) {
+                next.extend(dependencies(id));
             }
         }
-        let parts = within.iter().filter(|id| **id != whole).map(|id| self.parts.get(*id));
-        let edges = |id: &&str| json!({"ref": id, "dependsOn": needs(id).collect::<Vec<_>>()});
+        let components = reachable.iter().filter(|id| **id != root).map(|id| self.by_url.get(*id));
+        let edges =
+            |id: &&str| json!({"ref": id, "dependsOn": dependencies(id).collect::<Vec<_>>()});
         let document = json!({
             "bomFormat": "CycloneDX", "specVersion": "1.6", "version": 1,
             "metadata": {
-                "timestamp": commit.time, "component": self.parts.get(whole),
+                "timestamp": commit.time, "component": self.by_url.get(root),
                 "properties": [{"name": "podium:revision", "value": commit.revision}],
             },
-            "components": parts.collect::<Vec<_>>(),
-            "dependencies": within.iter().map(edges).collect::<Vec<_>>(),
+            "components": components.collect::<Vec<_>>(),
+            "dependencies": reachable.iter().map(edges).collect::<Vec<_>>(),
         });
         format!("{document:#}\n")
     }
@@ -152,10 +167,10 @@ fn host_library(package: &str, licence: &str) -> anyhow::Result<Value> {
     let mut query = Command::new("dpkg-query");
     let versions = host_tools::capture("dpkg", query.args(["-W", "-f=${Version} ", package]))
         .context("an SBOM can be written only on Debian or a derivative")?;
-    Ok(part("deb/debian", package, versions.split(' ').next().unwrap_or_default(), licence))
+    Ok(component("deb/debian", package, versions.split(' ').next().unwrap_or_default(), licence))
 }
 
-fn part(kind: &str, name: &str, version: &str, licence: &str) -> Value {
+fn component(kind: &str, name: &str, version: &str, licence: &str) -> Value {
     let id = format!("pkg:{kind}/{name}@{version}").replace('+', "%2B");
     let licences: Vec<Value> =
         (!licence.is_empty()).then(|| json!({"expression": licence})).into_iter().collect();
@@ -175,7 +190,9 @@ mod tests {
         let tree = "0podium-init v0.1.0 (/a v/init)|Apache-2.0\n1shared v1.0.0|MIT\n2deep v2.0.0+c|MIT/Zlib\n\
                     1other v3.0.0|MIT\n\n0podium v0.1.0 (/a/cli)|Apache-2.0\n1shared v1.0.0|MIT (*)\n";
         let commit = Commit::default();
-        let text = Components::read(tree).and_then(|it| it.of_command_line(&commit)).expect("read");
+        let text = Components::read(tree)
+            .and_then(|components| components.command_line_sbom(&commit))
+            .expect("read");
         let document: Value = serde_json::from_str(&text).expect("JSON");
         let told = |it: &Value| format!("{} {}", it["purl"], it["licenses"][0]["expression"]);
         let parts: Vec<_> =
