@@ -1,7 +1,8 @@
 //! Capture of several volumes at one instant.
 //!
-//! All file systems are frozen and all origins are suspended before any of them continues. A write that depends on another volume's
-//! write is therefore never captured without it. The pause covers no copying, except without copy-on-write support.
+//! All file systems are frozen and all origins are suspended before any of them continues. A write that depends on
+//! another volume's write is therefore never captured without it. The pause covers no copying, except without
+//! copy-on-write support.
 
 use std::collections::BTreeSet;
 
@@ -37,13 +38,14 @@ pub(crate) type Source<'a> = (&'a str, VolumeFile);
 impl Disks {
     /// Captures volumes at one instant, and returns their images in the same order. A block volume has what was synced.
     ///
-    /// A replica must not be exported, and if its volume is open here, it must be in sync. For a closed volume, the caller checks that.
+    /// A replica must not be exported, and if its volume is open here, it must be in sync. For a closed volume, the
+    /// caller checks that.
     pub fn capture(&self, names: &[&str]) -> Result<Vec<VolumeImage>, DiskError> {
         let mut guards = Vec::new();
         let mut sorted = names.to_vec();
         sorted.sort_unstable();
         for name in sorted {
-            guards.push(self.turns.take(name)?);
+            guards.push(self.locks.take(name)?);
         }
         let mut sources = Vec::new();
         for &name in names {
@@ -62,7 +64,8 @@ impl Disks {
         pairs.map(|((_, file), capture)| VolumeImage::of_capture(file, capture)).collect()
     }
 
-    /// Runs `work` while the volumes' files do not change. The caller must hold their locks. A block volume must not be open.
+    /// Runs `work` while the volumes' files do not change. The caller must hold their locks. A block volume must not be
+    /// open.
     pub(crate) fn while_unchanged<T>(
         &self,
         sources: &[Source<'_>],
@@ -116,13 +119,14 @@ impl Disks {
         for name in names {
             result = self.thaw(name).and(result);
         }
-        // A replica that has failed meanwhile may lack writes. It cannot have rejoined, because that needs the volume's lock.
+        // A replica that has failed meanwhile may lack writes. It cannot have rejoined, because that needs the volume's
+        // lock.
         self.check_replicas(sources)?;
         result
     }
 
     fn check_replicas(&self, sources: &[Source<'_>]) -> Result<(), DiskError> {
-        let mut replicas = sources.iter().filter(|(_, file)| file.form.purpose == Purpose::Copy);
+        let mut replicas = sources.iter().filter(|(_, file)| file.kind.purpose == Purpose::Replica);
         replicas.try_for_each(|(name, _)| self.mirror(name)?.check_capturable())
     }
 }

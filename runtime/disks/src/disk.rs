@@ -11,8 +11,8 @@ use rustix::fs::{FallocateFlags, Mode, OFlags, fallocate};
 use crate::error::{DiskError, failed};
 use crate::sparse_copy::{self, Extent};
 
-/// Share of the STATE partition (the machine's data partition) that volumes may not use. Image garbage collection starts below 15 % free,
-/// and pod eviction below 10 %.
+/// Share of the STATE partition (the machine's data partition) that volumes may not use. Image garbage collection
+/// starts below 15 % free, and pod eviction below 10 %.
 const STATE_KEPT_PERCENT: u64 = 20;
 /// Minimum space on the STATE partition that volumes may not use: enough for the store's log and two snapshots.
 const STATE_KEPT_BYTES: u64 = 512 << 20;
@@ -33,24 +33,24 @@ pub(crate) enum Purpose {
     /// A read-only snapshot, whose holes need no reserved space.
     Snapshot,
     /// A replica of a replicated volume.
-    Copy,
+    Replica,
 }
 
 impl FileKind {
     /// The offset of the volume data in the file.
-    pub(crate) fn head_bytes(self) -> u64 {
-        if self.purpose == Purpose::Copy { crate::replicated::HEAD_BYTES } else { 0 }
+    pub(crate) fn header_bytes(self) -> u64 {
+        if self.purpose == Purpose::Replica { crate::replicated::HEADER_BYTES } else { 0 }
     }
 }
 
 /// File extensions. They are part of the on-disk format and must not change.
-const FORMS: [(&str, FileKind); 6] = [
+const EXTENSIONS: [(&str, FileKind); 6] = [
     ("ext4", FileKind { block: false, purpose: Purpose::Volume }),
     ("block", FileKind { block: true, purpose: Purpose::Volume }),
     ("ext4-snapshot", FileKind { block: false, purpose: Purpose::Snapshot }),
     ("block-snapshot", FileKind { block: true, purpose: Purpose::Snapshot }),
-    ("ext4-copy", FileKind { block: false, purpose: Purpose::Copy }),
-    ("block-copy", FileKind { block: true, purpose: Purpose::Copy }),
+    ("ext4-copy", FileKind { block: false, purpose: Purpose::Replica }),
+    ("block-copy", FileKind { block: true, purpose: Purpose::Replica }),
 ];
 
 #[derive(Debug, Clone)]
@@ -68,20 +68,25 @@ pub(crate) struct Disk {
 pub(crate) struct VolumeFile {
     pub(crate) disk: Disk,
     pub(crate) path: PathBuf,
-    pub(crate) form: FileKind,
+    pub(crate) kind: FileKind,
     /// The volume's size in bytes, excluding the file's header.
     pub(crate) bytes: u64,
 }
 
 impl VolumeFile {
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
-        fs::File::open(&self.path).and_then(|it| it.sync_all()).map_err(failed("sync", &self.path))
+        fs::File::open(&self.path)
+            .and_then(|file| file.sync_all())
+            .map_err(failed("sync", &self.path))
     }
 }
 
 impl Disk {
-    pub(crate) fn path(&self, name: &str, form: FileKind) -> PathBuf {
-        let extension = FORMS.iter().find(|(_, it)| *it == form).map_or("", |(it, _)| it);
+    pub(crate) fn path(&self, name: &str, kind: FileKind) -> PathBuf {
+        let extension = EXTENSIONS
+            .iter()
+            .find(|(_, known)| *known == kind)
+            .map_or("", |(extension, _)| extension);
         self.folder.join(name).with_extension(extension)
     }
 
@@ -92,12 +97,12 @@ impl Disk {
 
     /// Finds a volume file. An unreadable disk is an error, not a missing file.
     pub(crate) fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
-        for (_, form) in FORMS {
-            let path = self.path(name, form);
+        for (_, kind) in EXTENSIONS {
+            let path = self.path(name, kind);
             match fs::metadata(&path) {
                 Ok(file) => {
-                    let bytes = file.len().saturating_sub(form.head_bytes());
-                    return Ok(Some(VolumeFile { disk: self.clone(), path, form, bytes }));
+                    let bytes = file.len().saturating_sub(kind.header_bytes());
+                    return Ok(Some(VolumeFile { disk: self.clone(), path, kind, bytes }));
                 }
                 Err(error) if error.kind() == io::ErrorKind::NotFound => {}
                 Err(error) => return Err(failed("stat", &path)(error)),
@@ -108,12 +113,15 @@ impl Disk {
 
     /// The space available to new volumes.
     pub(crate) fn available_bytes(&self) -> Result<u64, DiskError> {
-        let above = self.folder.parent().unwrap_or(&self.folder);
-        let disk = rustix::fs::statvfs(above).map_err(failed("measure", above))?;
-        let kept =
-            reserved_bytes(self.name.is_empty(), disk.f_blocks.saturating_mul(disk.f_frsize));
-        let holes: u64 = self.holes().map(|(_, bytes)| bytes).sum();
-        Ok(disk.f_bavail.saturating_mul(disk.f_frsize).saturating_sub(kept).saturating_sub(holes))
+        let parent = self.folder.parent().unwrap_or(&self.folder);
+        let statistics = rustix::fs::statvfs(parent).map_err(failed("measure", parent))?;
+        let size_bytes = statistics.f_blocks.saturating_mul(statistics.f_frsize);
+        let free_bytes = statistics.f_bavail.saturating_mul(statistics.f_frsize);
+        let hole_bytes: u64 = self.holes().map(|(_, bytes)| bytes).sum();
+        let is_state = self.name.is_empty();
+        Ok(free_bytes
+            .saturating_sub(reserved_bytes(is_state, size_bytes))
+            .saturating_sub(hole_bytes))
     }
 
     /// Allocates ranges of a file on this disk, if they fit into the space that is available to volumes.
@@ -124,7 +132,7 @@ impl Disk {
         let _guard = self.allocation_lock.lock().unwrap_or_else(PoisonError::into_inner);
         self.check_space(sparse_copy::sum(ranges))?;
         for range in ranges {
-            fallocate(file, FallocateFlags::KEEP_SIZE, range.at, range.bytes)
+            fallocate(file, FallocateFlags::KEEP_SIZE, range.offset, range.bytes)
                 .map_err(failed("allocate space in", &self.folder))?;
         }
         Ok(())
@@ -146,26 +154,25 @@ impl Disk {
         Ok(file.map_err(failed("create a file in", &self.folder))?.into())
     }
 
-    /// Lists the volume files that have holes, with the total size of each file's holes. A loop device always punches a hole for a
-    /// write-zeroes request.
+    /// Lists the volume files that have holes, with the total size of each file's holes. A loop device always punches a
+    /// hole for a write-zeroes request.
     pub(crate) fn holes(&self) -> impl Iterator<Item = (PathBuf, u64)> + use<> {
         let entries = fs::read_dir(&self.folder).into_iter().flatten().flatten();
         entries.map(|entry| entry.path()).filter(|path| is_volume(path)).filter_map(|path| {
             let file = fs::metadata(&path).ok()?;
             // `st_blocks` counts 512-byte units on every file system (stat(2)).
-            Some((
-                path,
-                file.len()
-                    .checked_sub(file.blocks().saturating_mul(512))
-                    .filter(|bytes| *bytes > 0)?,
-            ))
+            let allocated_bytes = file.blocks().saturating_mul(512);
+            let hole_bytes = file.len().saturating_sub(allocated_bytes);
+            (hole_bytes > 0).then_some((path, hole_bytes))
         })
     }
 
     /// Syncs the directory and its parent.
     pub(crate) fn sync(&self) -> Result<(), DiskError> {
         self.folder.ancestors().take(2).try_for_each(|folder| {
-            fs::File::open(folder).and_then(|it| it.sync_all()).map_err(failed("sync", folder))
+            fs::File::open(folder)
+                .and_then(|directory| directory.sync_all())
+                .map_err(failed("sync", folder))
         })
     }
 }
@@ -177,19 +184,20 @@ pub(crate) fn create_directory(path: &Path) -> Result<(), DiskError> {
 
 fn is_volume(path: &Path) -> bool {
     let extension = path.extension().unwrap_or_default();
-    FORMS.iter().any(|(it, form)| extension == *it && form.purpose != Purpose::Snapshot)
+    EXTENSIONS.iter().any(|(known, kind)| extension == *known && kind.purpose != Purpose::Snapshot)
 }
 
 fn reserved_bytes(is_state: bool, size_bytes: u64) -> u64 {
-    match is_state {
-        true => (size_bytes / 100).saturating_mul(STATE_KEPT_PERCENT).max(STATE_KEPT_BYTES),
-        false => size_bytes / 100 * OTHER_KEPT_PERCENT,
+    if is_state {
+        (size_bytes / 100).saturating_mul(STATE_KEPT_PERCENT).max(STATE_KEPT_BYTES)
+    } else {
+        size_bytes / 100 * OTHER_KEPT_PERCENT
     }
 }
 
 /// Whether a directory is on a different file system than its parent.
 pub(crate) fn is_mounted(folder: &Path) -> bool {
-    let device = |path: &Path| fs::metadata(path).ok().map(|it| it.dev());
+    let device = |path: &Path| fs::metadata(path).ok().map(|metadata| metadata.dev());
     device(folder).is_some_and(|own| Some(own) != folder.parent().and_then(device))
 }
 
@@ -206,8 +214,8 @@ mod tests {
 
     #[test]
     fn volume_files_format_matches_its_fixtures() {
-        let layout = FORMS
-            .map(|(extension, form)| format!("{extension} {} {}", form.block, form.head_bytes()));
+        let layout = EXTENSIONS
+            .map(|(extension, kind)| format!("{extension} {} {}", kind.block, kind.header_bytes()));
         podium_formats::Format::new("volume-files", 1)
             .bytes("extensions-and-offsets", layout.join(","))
             .check();

@@ -81,11 +81,11 @@ pub(crate) fn failed<E: Into<io::Error>>(
 
 /// Validates a name that comes from an API object and becomes part of a path.
 pub(crate) fn check_name(name: &str) -> Result<(), DiskError> {
-    let plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
-    match plain && (1..=128).contains(&name.len()) {
-        true => Ok(()),
-        false => Err(DiskError::Name(name.to_owned())),
+    let is_plain = name.bytes().all(|byte| byte.is_ascii_alphanumeric() || byte == b'-');
+    if !is_plain || !(1..=128).contains(&name.len()) {
+        return Err(DiskError::Name(name.to_owned()));
     }
+    Ok(())
 }
 
 /// Ignores `NotFound` from a removal.

@@ -30,7 +30,8 @@ const FOLDER: &str = "podium-volumes";
 /// The directories that volume storage uses.
 #[derive(Debug, Clone)]
 pub struct Layout {
-    /// The directory on the STATE partition that holds its volume files and the mount points of all volumes. Its parent must exist.
+    /// The directory on the STATE partition that holds its volume files and the mount points of all volumes. Its parent
+    /// must exist.
     pub state: PathBuf,
     /// The parent of the other disks' mount points. All these disks are searched for existing files.
     pub others: PathBuf,
@@ -47,14 +48,15 @@ pub struct Layout {
 pub struct FileSpec<'a> {
     /// The volume's name: letters, digits and hyphens.
     pub name: &'a str,
-    /// The minimum size in bytes. It is rounded up to whole MiB, and raised to the size of the source or of the smallest file system if
-    /// that is larger.
+    /// The minimum size in bytes. It is rounded up to whole MiB, and raised to the size of the source or of the
+    /// smallest file system if that is larger.
     pub bytes: u64,
     /// Whether this is a raw block volume.
     pub block: bool,
     /// Whether this is a read-only snapshot.
     pub snapshot: bool,
-    /// Whether this is a replica of a [replicated](crate::replicated) volume. Empty replicas of the same size are identical.
+    /// Whether this is a replica of a [replicated](crate::replicated) volume. Empty replicas of the same size are
+    /// identical.
     pub copy: bool,
     /// The target disk. If empty, the disk with the most free space.
     pub disk: &'a str,
@@ -63,10 +65,10 @@ pub struct FileSpec<'a> {
 }
 
 impl FileSpec<'_> {
-    fn form(&self) -> FileKind {
+    fn kind(&self) -> FileKind {
         let purpose = match (self.snapshot, self.copy) {
             (true, _) => Purpose::Snapshot,
-            (false, true) => Purpose::Copy,
+            (false, true) => Purpose::Replica,
             (false, false) => Purpose::Volume,
         };
         FileKind { block: self.block, purpose }
@@ -77,7 +79,7 @@ impl FileSpec<'_> {
 #[derive(Debug)]
 pub struct Disks {
     pub(crate) layout: Layout,
-    pub(crate) turns: VolumeLocks,
+    pub(crate) locks: VolumeLocks,
     /// Set if the kernel has the device mapper.
     pub(crate) copy_on_write: Option<ModuleLoader>,
     pub(crate) repairs: Mutex<Repairs>,
@@ -92,7 +94,7 @@ impl Disks {
     pub fn new(layout: Layout) -> Self {
         Self {
             layout,
-            turns: VolumeLocks::new(),
+            locks: VolumeLocks::new(),
             copy_on_write: None,
             repairs: Mutex::default(),
             begun: Mutex::default(),
@@ -109,45 +111,48 @@ impl Disks {
     /// The space available to new volumes on each configured disk, by name. Disks that cannot be measured are omitted.
     #[must_use]
     pub fn room(&self) -> Vec<(String, u64)> {
-        self.given()
+        self.configured_disks()
             .filter_map(|disk| Some((disk.name.clone(), disk.available_bytes().ok()?)))
             .collect()
     }
 
     /// The size of a volume file, or `None` if no disk has it. Fails if a disk cannot be read.
     pub fn size(&self, name: &str) -> Result<Option<u64>, DiskError> {
-        Ok(self.find(name)?.map(|found| found.bytes))
+        Ok(self.find(name)?.map(|volume_file| volume_file.bytes))
     }
 
     /// Creates a file unless it exists, and returns its size. A source is read as by [`Self::capture`].
     ///
-    /// On error no partial file remains. Without copy-on-write support, an open block volume as the source gives [`DiskError::InUse`].
+    /// On error no partial file remains. Without copy-on-write support, an open block volume as the source gives
+    /// [`DiskError::InUse`].
     pub fn make(&self, spec: &FileSpec<'_>) -> Result<u64, DiskError> {
-        let _turn = self.turns.take(spec.name)?;
-        if let Some(found) = self.find(spec.name)? {
-            return found.disk.sync().map(|()| found.bytes);
+        let _guard = self.locks.take(spec.name)?;
+        if let Some(volume_file) = self.find(spec.name)? {
+            return volume_file.disk.sync().map(|()| volume_file.bytes);
         }
         self.remove_partial(spec.name)?;
-        let made = match spec.source {
+        let written = match spec.source {
             "" => self.make_empty(spec),
             _ => self.make_copy(spec),
         };
-        let named = made.and_then(|(disk, file)| finish(&disk, &file, spec));
-        named.inspect_err(|_| drop(self.remove_partial(spec.name)))
+        let finished = written.and_then(|(disk, file)| finish(&disk, &file, spec));
+        finished.inspect_err(|_| drop(self.remove_partial(spec.name)))
     }
 
-    /// Expands a volume to at least `bytes`, even while it is open, and returns its new size. On error the volume stays usable.
+    /// Expands a volume to at least `bytes`, even while it is open, and returns its new size. On error the volume stays
+    /// usable.
     pub fn grow(&self, name: &str, bytes: u64) -> Result<u64, DiskError> {
-        let _turn = self.turns.take(name)?;
-        let found = self.get(name)?;
-        let (path, bytes) = (&found.path, whole_mib(bytes).max(found.bytes));
+        let _guard = self.locks.take(name)?;
+        let volume_file = self.get(name)?;
+        let path = &volume_file.path;
+        let bytes = whole_mib(bytes).max(volume_file.bytes);
         let file = File::options().write(true).open(path).map_err(failed("open", path))?;
-        if bytes > found.bytes {
-            let length = found.form.head_bytes().saturating_add(bytes);
+        if bytes > volume_file.bytes {
+            let length = volume_file.kind.header_bytes().saturating_add(bytes);
             let allocated =
                 file.metadata().map_err(failed("stat", path))?.blocks().saturating_mul(512);
             if allocated < length {
-                allocate_tail(&found, &file, bytes)?;
+                allocate_tail(&volume_file, &file, bytes)?;
             }
             fallocate(&file, FallocateFlags::KEEP_SIZE, 0, length)
                 .map_err(failed("allocate space for", path))?;
@@ -157,38 +162,45 @@ impl Disks {
         }
         // The new size must be durable before a file system relies on it.
         file.sync_all().map_err(failed("sync", path))?;
-        self.grow_open(name, &found, bytes)?;
+        self.grow_open(name, &volume_file, bytes)?;
         Ok(bytes)
     }
 
     /// Allocates the space for a later [`Self::grow`] to `bytes`, in place of any earlier reservation.
     pub fn reserve_growth(&self, name: &str, bytes: u64) -> Result<(), DiskError> {
-        let _turn = self.turns.take(name)?;
-        let found = self.get(name)?;
-        let file =
-            File::options().write(true).open(&found.path).map_err(failed("open", &found.path))?;
-        allocate_tail(&found, &file, whole_mib(bytes))?;
-        found.sync()
+        let _guard = self.locks.take(name)?;
+        let volume_file = self.get(name)?;
+        let file = File::options()
+            .write(true)
+            .open(&volume_file.path)
+            .map_err(failed("open", &volume_file.path))?;
+        allocate_tail(&volume_file, &file, whole_mib(bytes))?;
+        volume_file.sync()
     }
 
     /// Deletes a volume file and any partial file of that name. Returns [`DiskError::InUse`] while the volume is open.
     pub fn erase(&self, name: &str) -> Result<(), DiskError> {
-        let _turn = self.turns.take(name)?;
+        let _guard = self.locks.take(name)?;
         drop(self.take_begun_snapshot(name));
         self.remove_partial(name)?;
         let Some(VolumeFile { disk, path, .. }) = self.find(name)? else { return Ok(()) };
         if self.is_in_use(name, &path)? {
             return Err(DiskError::InUse(name.to_owned()));
         }
-        self.all().try_for_each(|disk| repair::remove_undo_files(&disk, name, 0))?;
+        self.mounted_disks().try_for_each(|disk| repair::remove_undo_files(&disk, name, 0))?;
         fs::remove_file(&path).map_err(failed("remove", &path))?;
         disk.sync()
     }
 
-    /// Reallocates the holes that write-zeroes requests have punched. Call it periodically. Tries all volumes and returns the first error.
+    /// Reallocates the holes that write-zeroes requests have punched. Call it periodically. Tries all volumes and
+    /// returns the first error.
     pub fn reallocate_holes(&self) -> Result<(), DiskError> {
-        let mended = self.all().flat_map(|disk| disk.holes()).map(|(path, _)| fill_holes(&path));
-        mended.collect::<Vec<_>>().into_iter().collect()
+        let results: Vec<_> = self
+            .mounted_disks()
+            .flat_map(|disk| disk.holes())
+            .map(|(path, _)| fill_holes(&path))
+            .collect();
+        results.into_iter().collect()
     }
 
     pub(crate) fn get(&self, name: &str) -> Result<VolumeFile, DiskError> {
@@ -204,19 +216,19 @@ impl Disks {
     /// Searches all disks. An unreadable disk does not hide a file on another disk.
     fn find(&self, name: &str) -> Result<Option<VolumeFile>, DiskError> {
         check_name(name)?;
-        let mut otherwise = Ok(None);
-        for disk in self.all() {
+        let mut result_if_absent = Ok(None);
+        for disk in self.mounted_disks() {
             match disk.find(name) {
                 Ok(None) => {}
-                Ok(found) => return Ok(found),
-                Err(error) => otherwise = Err(error),
+                Ok(volume_file) => return Ok(volume_file),
+                Err(error) => result_if_absent = Err(error),
             }
         }
-        otherwise
+        result_if_absent
     }
 
     /// Returns the STATE partition and the other mounted disks.
-    fn all(&self) -> impl Iterator<Item = Disk> {
+    fn mounted_disks(&self) -> impl Iterator<Item = Disk> {
         let state = self.disk(String::new(), self.layout.state.clone());
         let entries = fs::read_dir(&self.layout.others).into_iter().flatten().flatten();
         let others = entries.filter(|entry| is_mounted(&entry.path())).filter_map(|entry| {
@@ -234,13 +246,15 @@ impl Disks {
 
     /// Returns the configured disk with this name or, for an empty name, the one with the most available space.
     pub(crate) fn choose_disk(&self, name: &str) -> Result<Disk, DiskError> {
-        let candidates = self.given().filter(|disk| name.is_empty() || disk.name == name);
+        let candidates =
+            self.configured_disks().filter(|disk| name.is_empty() || disk.name == name);
         let measured = candidates.filter_map(|disk| Some((disk.available_bytes().ok()?, disk)));
         let (_, disk) = measured.max_by_key(|(bytes, _)| *bytes).ok_or(DiskError::NoDisk)?;
         Ok(disk)
     }
 
-    /// Returns the disk for a snapshot's exception store. The volume's own disk is preferred, because a slower one would slow its writes.
+    /// Returns the disk for a snapshot's exception store. The volume's own disk is preferred, because a slower one
+    /// would slow its writes.
     pub(crate) fn choose_scratch_disk(&self, file: &VolumeFile) -> Disk {
         if file.disk.check_space(file.bytes / 4).is_ok() {
             return file.disk.clone();
@@ -248,23 +262,30 @@ impl Disks {
         self.choose_disk("").unwrap_or_else(|_| file.disk.clone())
     }
 
-    fn given(&self) -> impl Iterator<Item = Disk> {
-        let given = &self.layout.given;
-        self.all().filter(|it| given.contains(&it.name) || (given.is_empty() && it.name.is_empty()))
+    /// Returns the mounted disks that may get new files.
+    fn configured_disks(&self) -> impl Iterator<Item = Disk> {
+        let names = &self.layout.given;
+        self.mounted_disks()
+            .filter(|disk| names.contains(&disk.name) || (names.is_empty() && disk.name.is_empty()))
     }
 
     fn make_empty(&self, spec: &FileSpec<'_>) -> Result<(Disk, File), DiskError> {
         let smallest = if spec.block { MIB } else { u64::from(VOLUMES[0].size_mib) * MIB };
         let bytes = whole_mib(spec.bytes).max(smallest);
-        let head = spec.form().head_bytes();
-        let (disk, file) =
-            self.begin(spec, head.saturating_add(bytes), head.saturating_add(bytes))?;
+        let header_bytes = spec.kind().header_bytes();
+        let file_bytes = header_bytes.saturating_add(bytes);
+        let (disk, file) = self.create_unfinished(spec, file_bytes, file_bytes)?;
         let path = disk.unfinished(spec.name);
-        disk.reserve(&file, &[Extent { at: 0, bytes: head.saturating_add(bytes) }])?;
-        let fitting = VOLUMES.iter().rfind(|it| u64::from(it.size_mib) * MIB <= bytes);
-        if let Some(template) = fitting.filter(|_| !spec.block) {
-            let written =
-                ext4::make_in_zeroes(&self.layout.templates.join(template.name), &file, head);
+        disk.reserve(&file, &[Extent { offset: 0, bytes: file_bytes }])?;
+        if !spec.block
+            && let Some(template) =
+                VOLUMES.iter().rfind(|template| u64::from(template.size_mib) * MIB <= bytes)
+        {
+            let written = ext4::make_in_zeroes(
+                &self.layout.templates.join(template.name),
+                &file,
+                header_bytes,
+            );
             written
                 .map_err(std::io::Error::other)
                 .map_err(failed("create a file system in", &path))?;
@@ -273,14 +294,14 @@ impl Disks {
     }
 
     /// Creates a sparse temporary file on the disk with the most free space.
-    fn begin(
+    fn create_unfinished(
         &self,
         spec: &FileSpec<'_>,
         bytes: u64,
-        needed: u64,
+        needed_bytes: u64,
     ) -> Result<(Disk, File), DiskError> {
         let disk = self.choose_disk(spec.disk)?;
-        disk.check_space(needed)?;
+        disk.check_space(needed_bytes)?;
         create_directory(&disk.folder)?;
         let path = disk.unfinished(spec.name);
         let file = File::options().write(true).create_new(true).mode(0o600).open(&path);
@@ -291,8 +312,9 @@ impl Disks {
 
     fn remove_partial(&self, name: &str) -> Result<(), DiskError> {
         // Check existence first: on a read-only file system, removing even a missing file fails.
-        let mut left = self.all().map(|disk| disk.unfinished(name)).filter(|path| path.exists());
-        left.try_for_each(|path| {
+        let mut partial_files =
+            self.mounted_disks().map(|disk| disk.unfinished(name)).filter(|path| path.exists());
+        partial_files.try_for_each(|path| {
             ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
         })
     }
@@ -300,32 +322,32 @@ impl Disks {
 
 /// Syncs the temporary file and renames it to its final name.
 fn finish(disk: &Disk, file: &File, spec: &FileSpec<'_>) -> Result<u64, DiskError> {
-    let path = disk.path(spec.name, spec.form());
+    let path = disk.path(spec.name, spec.kind());
     file.sync_all().map_err(failed("sync", &path))?;
-    sparse_copy::forget(file);
+    sparse_copy::drop_cache(file);
     fs::rename(disk.unfinished(spec.name), &path).map_err(failed("name", &path))?;
     disk.sync()?;
-    Ok(file
-        .metadata()
-        .map_err(failed("stat", &path))?
-        .len()
-        .saturating_sub(spec.form().head_bytes()))
+    let file_bytes = file.metadata().map_err(failed("stat", &path))?.len();
+    Ok(file_bytes.saturating_sub(spec.kind().header_bytes()))
 }
 
-/// Allocates the space past the end of a file for a volume of `bytes`. It first releases what is there, which would be counted twice.
-fn allocate_tail(found: &VolumeFile, file: &File, bytes: u64) -> Result<(), DiskError> {
+/// Allocates the space past the end of a file for a volume of `bytes`. It first releases what is there, which would be
+/// counted twice.
+fn allocate_tail(volume_file: &VolumeFile, file: &File, bytes: u64) -> Result<(), DiskError> {
     let tail = Extent {
-        at: found.form.head_bytes().saturating_add(found.bytes),
-        bytes: bytes.saturating_sub(found.bytes),
+        offset: volume_file.kind.header_bytes().saturating_add(volume_file.bytes),
+        bytes: bytes.saturating_sub(volume_file.bytes),
     };
     let release = || {
-        file.set_len(tail.at).and_then(|()| file.sync_all()).map_err(failed("shorten", &found.path))
+        file.set_len(tail.offset)
+            .and_then(|()| file.sync_all())
+            .map_err(failed("shorten", &volume_file.path))
     };
     release()?;
     if tail.bytes == 0 {
         return Ok(());
     }
-    found.disk.reserve(file, &[tail]).inspect_err(|_| drop(release()))
+    volume_file.disk.reserve(file, &[tail]).inspect_err(|_| drop(release()))
 }
 
 fn fill_holes(path: &Path) -> Result<(), DiskError> {

@@ -1,7 +1,8 @@
 //! Finds the free blocks of an ext4 image by its block bitmaps (Linux, Documentation/filesystems/ext4).
 //!
-//! A block counts as free only if the file system is frozen or cleanly unmounted, has the layout of the volume templates, and the checksums
-//! of the superblock, the group descriptor and the bitmap all match. In any other case it counts as used.
+//! A block counts as free only if the file system is frozen or cleanly unmounted, has the layout of the volume
+//! templates, and the checksums of the superblock, the group descriptor and the bitmap all match. In any other case it
+//! counts as used.
 
 use crate::sparse_copy::Extent;
 
@@ -58,14 +59,16 @@ impl FreeBlocks {
 
     /// Returns one bit for each block of an aligned extent of 1 MiB, set if the block is used.
     pub(crate) fn read_bits(&mut self, extent: Extent, read_block: ReadBlock<'_>) -> &[u8] {
-        let first_block = extent.at as usize / BLOCK_BYTES;
+        let first_block = extent.offset as usize / BLOCK_BYTES;
         let group = first_block / GROUP_BLOCKS;
         let bitmap = match self.cached.take() {
             Some((cached, bitmap)) if cached == group => bitmap,
             _ => self.read_bitmap(group, read_block).unwrap_or_else(|| vec![0xff; BLOCK_BYTES]),
         };
-        &self.cached.insert((group, bitmap)).1[first_block % GROUP_BLOCKS / 8..]
-            [..(extent.bytes as usize).div_ceil(8 * BLOCK_BYTES)]
+        let (_, bitmap) = self.cached.insert((group, bitmap));
+        let first_byte = first_block % GROUP_BLOCKS / 8;
+        let byte_count = (extent.bytes as usize).div_ceil(8 * BLOCK_BYTES);
+        &bitmap[first_byte..][..byte_count]
     }
 
     fn read_bitmap(&self, group: usize, read_block: ReadBlock<'_>) -> Option<Vec<u8>> {
@@ -151,7 +154,7 @@ mod tests {
         let mut data = vec![1; 1 << 20];
         clear_free(
             &mut data,
-            free.read_bits(Extent { at: (first_free / 256) << 20, bytes: 1 << 20 }, read_block),
+            free.read_bits(Extent { offset: (first_free / 256) << 20, bytes: 1 << 20 }, read_block),
         );
         let (used, cleared) = data.split_at(first_free as usize % 256 * BLOCK_BYTES);
         assert!(!used.is_empty() && !used.contains(&0) && !cleared.contains(&1));

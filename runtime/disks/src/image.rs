@@ -1,4 +1,5 @@
-//! A reader for the contents of a volume at one instant. It skips the ranges that were never written, and bypasses the page cache.
+//! A reader for the contents of a volume at one instant. It skips the ranges that were never written, and bypasses the
+//! page cache.
 
 use std::fs::File;
 use std::path::PathBuf;
@@ -22,7 +23,7 @@ pub struct VolumeImage {
     snapshot: Option<(File, Capture)>,
     /// For error messages.
     path: PathBuf,
-    head_bytes: u64,
+    header_bytes: u64,
     bytes: u64,
     is_block: bool,
     pub(crate) captured_at: SystemTime,
@@ -34,14 +35,14 @@ impl VolumeImage {
         let file =
             open_direct(&source.path, OFlags::RDONLY).map_err(failed("open", &source.path))?;
         // Cached zeroes would count as data.
-        sparse_copy::forget(&file);
+        sparse_copy::drop_cache(&file);
         Ok(Self {
             file,
             snapshot: None,
             path: source.path.clone(),
-            head_bytes: source.form.head_bytes(),
+            header_bytes: source.kind.header_bytes(),
             bytes: source.bytes,
-            is_block: source.form.block,
+            is_block: source.kind.block,
             captured_at: SystemTime::now(),
         })
     }
@@ -58,7 +59,8 @@ impl VolumeImage {
         self.bytes
     }
 
-    /// Reads the written data in aligned chunks of `chunk_bytes`, a power of two from 4 KiB to 1 MiB, with their offsets.
+    /// Reads the written data in aligned chunks of `chunk_bytes`, a power of two from 4 KiB to 1 MiB, with their
+    /// offsets.
     pub fn into_chunks(
         self,
         chunk_bytes: u64,
@@ -68,12 +70,13 @@ impl VolumeImage {
         let mut read_next = move || {
             let Some(chunk) = self.find_chunk(offset, chunk_bytes)? else { return Ok(None) };
             offset = chunk.end();
-            Ok(Some((chunk.at, self.read(&mut buffer, chunk)?.to_vec())))
+            Ok(Some((chunk.offset, self.read(&mut buffer, chunk)?.to_vec())))
         };
         std::iter::from_fn(move || read_next().transpose())
     }
 
-    /// Like [`Self::into_chunks`] for 1 MiB, with the free blocks of a file system zeroed. A chunk that is all free is empty and is not read.
+    /// Like [`Self::into_chunks`] for 1 MiB, with the free blocks of a file system zeroed. A chunk that is all free is
+    /// empty and is not read.
     pub fn into_used_chunks(self) -> impl Iterator<Item = Result<(u64, Vec<u8>), DiskError>> {
         let mut buffer = Buffer::new();
         let mut free_blocks = if self.is_block {
@@ -89,24 +92,25 @@ impl VolumeImage {
                 free.read_bits(chunk, &mut |block| self.read_block(&mut buffer, block))
             });
             if bits.is_some_and(|bits| bits.iter().all(|byte| *byte == 0)) {
-                return Ok(Some((chunk.at, Vec::new())));
+                return Ok(Some((chunk.offset, Vec::new())));
             }
             let mut data = self.read(&mut buffer, chunk)?.to_vec();
             if let Some(bits) = bits {
                 clear_free(&mut data, bits);
             }
-            Ok(Some((chunk.at, data)))
+            Ok(Some((chunk.offset, data)))
         };
         std::iter::from_fn(move || read_next().transpose())
     }
 
     /// After an error here, all blocks count as used, and reading them reports it.
     fn read_block(&self, buffer: &mut Buffer, block: u64) -> Option<Vec<u8>> {
-        let at = block.checked_mul(BLOCK_BYTES).filter(|at| *at < self.bytes)?;
-        Some(self.read(buffer, Extent { at, bytes: BLOCK_BYTES }).ok()?.to_vec())
+        let offset = block.checked_mul(BLOCK_BYTES).filter(|offset| *offset < self.bytes)?;
+        Some(self.read(buffer, Extent { offset, bytes: BLOCK_BYTES }).ok()?.to_vec())
     }
 
-    /// Fails unless a sparse copy fits on the disk. Reads the data only if the written ranges do not fit, since many may be zeroes.
+    /// Fails unless a sparse copy fits on the disk. Reads the data only if the written ranges do not fit, since many
+    /// may be zeroes.
     pub(crate) fn check_space(&self, disk: &Disk) -> Result<(), DiskError> {
         let mut written_bytes = 0_u64;
         let mut offset = 0;
@@ -138,7 +142,7 @@ impl VolumeImage {
         let file = disk.create_temporary()?;
         file.set_len(self.bytes).map_err(failed("lengthen a file in", &disk.folder))?;
         self.copy_sparsely(disk, &file)?;
-        Ok(Self { file, snapshot: None, path: self.path.clone(), head_bytes: 0, ..*self })
+        Ok(Self { file, snapshot: None, path: self.path.clone(), header_bytes: 0, ..*self })
     }
 
     pub(crate) fn scan(
@@ -156,21 +160,24 @@ impl VolumeImage {
 
     /// Finds the first chunk at or after `offset` that may contain data.
     fn find_chunk(&self, offset: u64, chunk_bytes: u64) -> Result<Option<Extent>, DiskError> {
-        let found = match seek(&self.file, SeekFrom::Data(self.head_bytes.saturating_add(offset))) {
-            Err(rustix::io::Errno::NXIO) => return Ok(None),
-            found => found.map_err(failed("read", &self.path))?.saturating_sub(self.head_bytes),
-        };
+        let data_offset =
+            match seek(&self.file, SeekFrom::Data(self.header_bytes.saturating_add(offset))) {
+                Err(rustix::io::Errno::NXIO) => return Ok(None),
+                data_offset => data_offset
+                    .map_err(failed("read", &self.path))?
+                    .saturating_sub(self.header_bytes),
+            };
         // The volume may have grown since it was captured.
-        if found >= self.bytes {
+        if data_offset >= self.bytes {
             return Ok(None);
         }
-        let at = found & !chunk_bytes.saturating_sub(1);
-        Ok(Some(Extent { at, bytes: chunk_bytes.min(self.bytes.saturating_sub(at)) }))
+        let start = data_offset & !chunk_bytes.saturating_sub(1);
+        Ok(Some(Extent { offset: start, bytes: chunk_bytes.min(self.bytes.saturating_sub(start)) }))
     }
 
     fn read<'a>(&self, buffer: &'a mut Buffer, chunk: Extent) -> Result<Data<'a>, DiskError> {
         let source = self.snapshot.as_ref().map_or(&self.file, |(device, _)| device);
-        let data = buffer.read(source, self.head_bytes, chunk);
+        let data = buffer.read(source, self.header_bytes, chunk);
         if let Some((_, capture)) = &self.snapshot {
             capture.snapshot.check()?;
         }

@@ -12,7 +12,8 @@
 //!
 //! # Invariants
 //!
-//! - Every call is idempotent, and repeating it after a crash or power loss completes it. A copy-on-write snapshot ends with the process.
+//! - Every call is idempotent, and repeating it after a crash or power loss completes it. A copy-on-write snapshot ends
+//!   with the process.
 //! - A file gets its final name only when it is complete and synced.
 //! - A file has at most one loop device, so a file system is never mounted twice.
 //! - A volume's capacity is preallocated, and each disk has a reserve that volumes cannot use.

@@ -6,8 +6,8 @@ use std::time::Duration;
 
 use crate::error::{DiskError, check_name};
 
-/// Timeout for acquiring a volume's lock, long enough for an open or close to finish. A copy can take an hour, so callers that wait for one
-/// get an error and retry.
+/// Timeout for acquiring a volume's lock, long enough for an open or close to finish. A copy can take an hour, so
+/// callers that wait for one get an error and retry.
 const LOCK_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The set of locked volume names.
@@ -19,7 +19,7 @@ pub(crate) struct VolumeLocks {
 
 /// Releases the lock on drop.
 pub(crate) struct VolumeGuard<'a> {
-    turns: &'a VolumeLocks,
+    locks: &'a VolumeLocks,
     name: &'a str,
 }
 
@@ -33,7 +33,7 @@ impl VolumeLocks {
         let taken = self.taken.lock().unwrap_or_else(PoisonError::into_inner);
         let waited = self.freed.wait_while(taken, |taken| taken.contains(name));
         waited.unwrap_or_else(PoisonError::into_inner).insert(name.to_owned());
-        VolumeGuard { turns: self, name }
+        VolumeGuard { locks: self, name }
     }
 
     pub(crate) fn is_locked(&self, name: &str) -> bool {
@@ -46,16 +46,16 @@ impl VolumeLocks {
         let waited =
             self.freed.wait_timeout_while(taken, LOCK_TIMEOUT, |taken| taken.contains(name));
         let (mut taken, _) = waited.unwrap_or_else(PoisonError::into_inner);
-        match taken.insert(name.to_owned()) {
-            true => Ok(VolumeGuard { turns: self, name }),
-            false => Err(DiskError::InUse(name.to_owned())),
+        if !taken.insert(name.to_owned()) {
+            return Err(DiskError::InUse(name.to_owned()));
         }
+        Ok(VolumeGuard { locks: self, name })
     }
 }
 
 impl Drop for VolumeGuard<'_> {
     fn drop(&mut self) {
-        self.turns.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(self.name);
-        self.turns.freed.notify_all();
+        self.locks.taken.lock().unwrap_or_else(PoisonError::into_inner).remove(self.name);
+        self.locks.freed.notify_all();
     }
 }

@@ -2,9 +2,9 @@
 //!
 //! They use direct I/O, so nothing is cached twice, and a device flush is an fsync of the file.
 //!
-//! Any process that can open a loop device can detach it and attach another file, without a capability, and a pod is granted its device by
-//! number. The device number of a block volume is therefore not reused until the volume is closed. Devices are identified by the inode of
-//! the backing file, because a container can reproduce a path.
+//! Any process that can open a loop device can detach it and attach another file, without a capability, and a pod is
+//! granted its device by number. The device number of a block volume is therefore not reused until the volume is
+//! closed. Devices are identified by the inode of the backing file, because a container can reproduce a path.
 //!
 //! Why unsafe: the ioctls take pointers to structures of linux/loop.h.
 #![allow(unsafe_code)]
@@ -24,10 +24,12 @@ const CONTROL: &str = "/dev/loop-control";
 const DEVICES: &str = "/sys/block";
 const AUTOCLEAR: u32 = 4;
 const DIRECT_IO: u32 = 16;
-/// Maximum attempts to claim a free loop device, which another caller may claim first. It exceeds the number of concurrent callers.
+/// Maximum attempts to claim a free loop device, which another caller may claim first. It exceeds the number of
+/// concurrent callers.
 const ATTEMPTS: usize = 256;
-/// The loop device numbers for block volumes, up to the kernel's maximum. The lower numbers suffice for all mounted volumes.
-const LENT: std::ops::Range<i32> = 4096..1 << 20;
+/// The loop device numbers for block volumes, up to the kernel's maximum. The lower numbers suffice for all mounted
+/// volumes.
+const BLOCK_VOLUME_NUMBERS: std::ops::Range<i32> = 4096..1 << 20;
 
 mod raw {
     #![allow(missing_docs, unreachable_pub, clippy::undocumented_unsafe_blocks)]
@@ -73,17 +75,18 @@ pub(crate) enum DeviceLifetime {
 impl LoopDevice {
     /// Finds a file's loop device. It asks the kernel, because the device may be mounted in another mount namespace.
     pub(crate) fn of(file: &Path) -> Result<Option<Self>, DiskError> {
-        let real = fs::canonicalize(file).map_err(failed("find", file))?;
-        let own = fs::metadata(&real).map_err(failed("stat", file))?;
-        let serves = |name: &str| Path::new(&attribute(name, "backing_file")) == real;
+        let real_path = fs::canonicalize(file).map_err(failed("find", file))?;
+        let metadata = fs::metadata(&real_path).map_err(failed("stat", file))?;
+        let is_backed_by_file =
+            |name: &str| Path::new(&read_attribute(name, "backing_file")) == real_path;
         for entry in fs::read_dir(DEVICES).map_err(failed("read", Path::new(DEVICES)))?.flatten() {
             let name = entry.file_name().to_string_lossy().into_owned();
-            if name.starts_with("loop") && serves(&name) {
+            if name.starts_with("loop") && is_backed_by_file(&name) {
                 let opened = Self::open(name.clone());
                 // The device may have been attached to another file before it was opened.
-                if serves(&name) {
+                if is_backed_by_file(&name) {
                     let opened = opened?;
-                    if opened.file()? == Some((own.dev(), own.ino())) {
+                    if opened.backing_file_id()? == Some((metadata.dev(), metadata.ino())) {
                         return Ok(Some(opened));
                     }
                 }
@@ -96,26 +99,28 @@ impl LoopDevice {
     pub(crate) fn attach(
         path: &Path,
         block_bytes: u32,
-        life: DeviceLifetime,
+        lifetime: DeviceLifetime,
     ) -> Result<Self, DiskError> {
         let file = File::options().read(true).write(true).open(path);
         let file = file.map_err(failed("open", path))?;
-        Self::configure((&file, path), block_bytes, life, DIRECT_IO)
+        Self::configure(&file, path, block_bytes, lifetime, DIRECT_IO)
     }
 
-    /// Attaches an open file while the device is used. It uses direct I/O only if the file does. `path` is for error messages.
+    /// Attaches an open file while the device is used. It uses direct I/O only if the file does. `path` is for error
+    /// messages.
     pub(crate) fn attach_open(
         file: &File,
         path: &Path,
         block_bytes: u32,
     ) -> Result<Self, DiskError> {
-        Self::configure((file, path), block_bytes, DeviceLifetime::WhileUsed, 0)
+        Self::configure(file, path, block_bytes, DeviceLifetime::WhileUsed, 0)
     }
 
     fn configure(
-        (file, path): (&File, &Path),
+        file: &File,
+        path: &Path,
         block_bytes: u32,
-        life: DeviceLifetime,
+        lifetime: DeviceLifetime,
         flags: u32,
     ) -> Result<Self, DiskError> {
         let control = File::open(CONTROL).map_err(failed("open", Path::new(CONTROL)))?;
@@ -123,11 +128,11 @@ impl LoopDevice {
             file: file.as_raw_fd(),
             block_bytes,
             before_flags: [0; 13],
-            flags: flags | if life == DeviceLifetime::WhileUsed { AUTOCLEAR } else { 0 },
+            flags: flags | if lifetime == DeviceLifetime::WhileUsed { AUTOCLEAR } else { 0 },
             rest: [0; 30],
         };
         for _ in 0..ATTEMPTS {
-            let number = unused(&control, life);
+            let number = find_unused_number(&control, lifetime);
             let free = Self::open(format!("loop{}", number.map_err(failed("attach", path))?))?;
             // SAFETY: the kernel reads one `Config`, which lives for the call, as does the descriptor in it.
             match unsafe { raw::configure(free.device.as_raw_fd(), &raw const config) } {
@@ -147,8 +152,8 @@ impl LoopDevice {
         Ok(self.device.metadata().map_err(failed("stat", &self.path()))?.rdev())
     }
 
-    pub(crate) fn life(&self) -> DeviceLifetime {
-        if attribute(&self.name, "autoclear") == "0" {
+    pub(crate) fn lifetime(&self) -> DeviceLifetime {
+        if read_attribute(&self.name, "autoclear") == "0" {
             DeviceLifetime::UntilDetached
         } else {
             DeviceLifetime::WhileUsed
@@ -172,8 +177,8 @@ impl LoopDevice {
         followed.map(drop).map_err(failed("grow", &self.path()))
     }
 
-    /// Flushes the device, and makes it detach at its last close. No pod may still have access, because the device number can be reused
-    /// once nothing has it open.
+    /// Flushes the device, and makes it detach at its last close. No pod may still have access, because the device
+    /// number can be reused once nothing has it open.
     pub(crate) fn detach(self) -> Result<(), DiskError> {
         // A failing disk must not block the detach. Writers have seen the error from their own fsync.
         let _ = self.device.sync_all();
@@ -191,9 +196,10 @@ impl LoopDevice {
     }
 
     /// The device and inode numbers of the backing file, if any.
-    fn file(&self) -> Result<Option<(u64, u64)>, DiskError> {
+    fn backing_file_id(&self) -> Result<Option<(u64, u64)>, DiskError> {
         let mut info = [0_u64; 29];
-        // SAFETY: the kernel writes one `struct loop_info64`, which is as large as `info`; the descriptor is open for the call.
+        // SAFETY: the kernel writes one `struct loop_info64`, which is as large as `info`; the descriptor is open for
+        // the call.
         match unsafe { raw::status(self.device.as_raw_fd(), &raw mut info) } {
             Ok(_) => Ok(Some((info[0], info[1]))),
             Err(Errno::ENXIO) => Ok(None),
@@ -212,17 +218,21 @@ impl LoopDevice {
     }
 }
 
-/// Returns the number of an unattached loop device that no pod can open. Existing devices in [`LENT`] are skipped, because a pod may have
-/// detached one and still have access to it.
-fn unused(control: &File, life: DeviceLifetime) -> nix::Result<i32> {
-    if life == DeviceLifetime::WhileUsed {
+/// Returns the number of an unattached loop device that no pod can open. Existing devices in [`BLOCK_VOLUME_NUMBERS`]
+/// are skipped, because a pod may have detached one and still have access to it.
+fn find_unused_number(control: &File, lifetime: DeviceLifetime) -> nix::Result<i32> {
+    if lifetime == DeviceLifetime::WhileUsed {
         // SAFETY: the request takes no argument; the descriptor is open for the call.
         let lowest = unsafe { raw::get_free(control.as_raw_fd()) }?;
-        if lowest < LENT.start {
+        if lowest < BLOCK_VOLUME_NUMBERS.start {
             return Ok(lowest);
         }
     }
-    let numbers = if life == DeviceLifetime::WhileUsed { 0..LENT.start } else { LENT };
+    let numbers = if lifetime == DeviceLifetime::WhileUsed {
+        0..BLOCK_VOLUME_NUMBERS.start
+    } else {
+        BLOCK_VOLUME_NUMBERS
+    };
     for number in numbers {
         // SAFETY: the request takes a number; the descriptor is open for the call.
         match unsafe { raw::add(control.as_raw_fd(), number) } {
@@ -246,7 +256,7 @@ fn create_node(name: &str, path: &Path) -> std::io::Result<()> {
 }
 
 /// Reads a sysfs attribute, which is empty for an unattached device.
-fn attribute(device: &str, name: &str) -> String {
+fn read_attribute(device: &str, name: &str) -> String {
     let text = fs::read_to_string(Path::new(DEVICES).join(device).join("loop").join(name));
     text.unwrap_or_default().trim_end().to_owned()
 }

@@ -1,5 +1,5 @@
-//! Mounts file systems in two steps with fsopen(2): first creates a detached mount, then attaches it. A mount that has timed out therefore
-//! never occupies the mount point.
+//! Mounts file systems in two steps with fsopen(2): first creates a detached mount, then attaches it. A mount that has
+//! timed out therefore never occupies the mount point.
 
 use std::io;
 use std::os::fd::OwnedFd;
@@ -32,8 +32,8 @@ const ATTRIBUTES: [(&str, &str, MountAttrFlags); 6] = [
 pub(crate) fn detached(kind: &str, source: &str, options: &[String]) -> io::Result<OwnedFd> {
     let context = fsopen(kind, FsOpenFlags::FSOPEN_CLOEXEC)?;
     fsconfig_set_string(&context, "source", source)?;
-    let (attributes, own) = sorted(options);
-    for option in own {
+    let (attributes, file_system_options) = split_options(options);
+    for option in file_system_options {
         let set = match option.split_once('=') {
             Some((key, value)) => fsconfig_set_string(&context, key, value),
             None => fsconfig_set_flag(&context, option),
@@ -62,26 +62,27 @@ pub(crate) fn set_flag(folder: &Path, flag: &str) -> io::Result<()> {
 }
 
 /// Attaches a detached mount, and creates the mount point if needed.
-pub(crate) fn put(mount: &OwnedFd, folder: &Path) -> Result<(), DiskError> {
+pub(crate) fn attach(mount: &OwnedFd, folder: &Path) -> Result<(), DiskError> {
     std::fs::create_dir_all(folder).map_err(failed("create", folder))?;
     move_mount(mount, "", CWD, folder, MoveMountFlags::MOVE_MOUNT_F_EMPTY_PATH)
         .map_err(failed("mount on", folder))
 }
 
-pub(crate) fn each(options: &[String]) -> impl Iterator<Item = &str> {
+pub(crate) fn each_option(options: &[String]) -> impl Iterator<Item = &str> {
     options.iter().flat_map(|list| list.split(',')).map(str::trim)
 }
 
 /// Splits options into mount attributes and file system options. Of two conflicting attributes, the last one wins.
-fn sorted(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
-    let (mut attributes, mut own) = (MountAttrFlags::MOUNT_ATTR_NODEV, Vec::new());
-    for option in each(options).filter(|option| !IGNORED.contains(option)) {
+fn split_options(options: &[String]) -> (MountAttrFlags, Vec<&str>) {
+    let mut attributes = MountAttrFlags::MOUNT_ATTR_NODEV;
+    let mut file_system_options = Vec::new();
+    for option in each_option(options).filter(|option| !IGNORED.contains(option)) {
         match ATTRIBUTES.iter().find(|(on, off, _)| [*on, *off].contains(&option)) {
             Some((on, _, attribute)) => attributes.set(*attribute, *on == option),
-            None => own.push(option),
+            None => file_system_options.push(option),
         }
     }
-    (attributes, own)
+    (attributes, file_system_options)
 }
 
 #[cfg(test)]
@@ -92,6 +93,6 @@ mod tests {
     fn last_option_wins_and_nodev_is_forced() {
         let options = ["ro, noexec,dev,_netdev".to_owned(), "rw,vers=4.2".to_owned()];
         let attributes = MountAttrFlags::MOUNT_ATTR_NODEV | MountAttrFlags::MOUNT_ATTR_NOEXEC;
-        assert_eq!(sorted(&options), (attributes, vec!["vers=4.2"]));
+        assert_eq!(split_options(&options), (attributes, vec!["vers=4.2"]));
     }
 }

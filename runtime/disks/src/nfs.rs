@@ -1,10 +1,12 @@
 //! NFS mounts through the kernel's client.
 //!
-//! Mounts are `hard`: during a server outage, applications block and lose no data. The functions here never block indefinitely.
+//! Mounts are `hard`: during a server outage, applications block and lose no data. The functions here never block
+//! indefinitely.
 //!
-//! - A server is probed with an RPC NULL call before the mount. A mount that times out continues on its own thread, and until it ends no
-//!   other mount of that server starts.
-//! - Each mount has its own superblock (`nosharecache`), so [`MountedExport::interrupt_if_silent`] affects only one pod.
+//! - A server is probed with an RPC NULL call before the mount. A mount that times out continues on its own thread, and
+//!   until it ends no other mount of that server starts.
+//! - Each mount has its own superblock (`nosharecache`), so [`MountedExport::interrupt_if_silent`] affects only one
+//!   pod.
 //!
 //! Specifications: nfs(5), and RFC 5531 for the probe.
 
@@ -36,8 +38,8 @@ const VERSIONS: [&str; 4] = ["4.2", "4.1", "4.0", "3"];
 const PROBE_TIMEOUT: Duration = Duration::from_secs(4);
 /// The mount timeout. A mount takes about twenty RPCs, and pod deletion waits for it.
 const MOUNT_TIMEOUT: Duration = Duration::from_secs(15);
-/// Mount options for creating and deleting directories. With them, an operation on an unresponsive server fails after about 30 s and is
-/// retried.
+/// Mount options for creating and deleting directories. With them, an operation on an unresponsive server fails after
+/// about 30 s and is retried.
 const SOFT: &str = "soft,timeo=50,retrans=2";
 /// One RPC record with the NFSv4 NULL procedure and no credentials. Servers of other NFS versions also reply to it.
 const NULL_CALL: [u32; 11] = [0x8000_0028, 1, 0, 2, 100_003, 4, 0, 0, 0, 0, 0];
@@ -63,7 +65,7 @@ pub struct Client {
 impl Client {
     /// Mounts an export on an unused mount point. Returns [`DiskError::Silent`] if the server does not respond.
     pub fn mount(&self, export: &Export, folder: &Path) -> Result<(), DiskError> {
-        mount::put(&self.detached(export.clone())?, folder)
+        mount::attach(&self.detached(export.clone())?, folder)
     }
 
     /// Creates a world-writable directory in an export. Fails like [`Client::mount`].
@@ -85,27 +87,30 @@ impl Client {
     ) -> Result<(), DiskError> {
         check_name(name)?;
         let mut soft = export.clone();
-        soft.options =
-            mount::each(&export.options).filter(|it| *it != "ro").map(Into::into).collect();
+        soft.options = mount::each_option(&export.options)
+            .filter(|option| *option != "ro")
+            .map(Into::into)
+            .collect();
         soft.options.push(SOFT.to_owned());
         let root = self.detached(soft)?;
         work(&root, name).map_err(failed(action, &Path::new(&export.source()).join(name)))
     }
 
     fn detached(&self, export: Export) -> Result<OwnedFd, DiskError> {
-        let (server, source) = (export.server(), PathBuf::from(export.source()));
+        let server = export.server();
+        let source = PathBuf::from(export.source());
         let timed_out = || self.timed_out.lock().unwrap_or_else(PoisonError::into_inner);
         timed_out().retain(|_, export| export.strong_count() > 0);
-        let is_awaited = timed_out().contains_key(&server);
-        if is_awaited || probe(server).is_err() {
+        let is_still_mounting = timed_out().contains_key(&server);
+        if is_still_mounting || probe(server).is_err() {
             return Err(DiskError::Silent(server));
         }
         let export = Arc::new(export);
-        let in_work = Arc::downgrade(&export);
+        let pending_mount = Arc::downgrade(&export);
         match within(MOUNT_TIMEOUT, move || export.negotiate()) {
             Some(mounted) => mounted.map_err(failed("mount", &source)),
             None => {
-                timed_out().insert(server, in_work);
+                timed_out().insert(server, pending_mount);
                 Err(DiskError::Silent(server))
             }
         }
@@ -121,6 +126,7 @@ impl Export {
     }
 
     fn server(&self) -> SocketAddr {
+        // The kernel rejects the mount if the port is not a number.
         let port = self.option("port").and_then(|port| port.parse().ok());
         SocketAddr::new(self.address, port.filter(|port| *port != 0).unwrap_or(PORT))
     }
@@ -143,14 +149,17 @@ impl Export {
             // NFSv3 locking needs a userspace daemon. Without it, locks are local to one mount.
             options.push("nolock".to_owned());
         }
-        let names_version = |it: &&str| it.starts_with("vers=") || it.starts_with("nfsvers=");
-        options.extend(mount::each(&self.options).filter(|it| !names_version(it)).map(Into::into));
+        let is_version =
+            |option: &str| option.starts_with("vers=") || option.starts_with("nfsvers=");
+        options.extend(
+            mount::each_option(&self.options).filter(|option| !is_version(option)).map(Into::into),
+        );
         options.push("nosharecache".to_owned());
         options
     }
 
-    /// Mounts the export with the first NFS version that the server accepts. NFSv3 has different export paths than NFSv4, so it is tried
-    /// after any rejection. If all fail, the first rejection is reported.
+    /// Mounts the export with the first NFS version that the server accepts. NFSv3 has different export paths than
+    /// NFSv4, so it is tried after any rejection. If all fail, the first rejection is reported.
     fn negotiate(&self) -> io::Result<OwnedFd> {
         let mut refusal = None;
         for version in self.versions() {
@@ -199,17 +208,22 @@ impl MountedExport {
 
     /// Parses a line of proc_pid_mountinfo(5).
     fn parse(line: &str) -> Option<Self> {
-        let (place, kind) = line.split_once(" - ").filter(|(_, kind)| kind.starts_with("nfs"))?;
-        let options = vec![kind.rsplit(' ').next()?.to_owned()];
-        mount::each(&options).find(|option| *option == "nosharecache")?;
+        let (mount_fields, file_system_fields) =
+            line.split_once(" - ").filter(|(_, rest)| rest.starts_with("nfs"))?;
+        let options = vec![file_system_fields.rsplit(' ').next()?.to_owned()];
+        if !mount::each_option(&options).any(|option| option == "nosharecache") {
+            return None;
+        }
         let address = option(&options, "addr")?.parse().ok()?;
         let server = Export { address, path: String::new(), options }.server();
-        Some(Self { folder: place.split(' ').nth(4)?.into(), server })
+        Some(Self { folder: mount_fields.split(' ').nth(4)?.into(), server })
     }
 }
 
 fn option<'a>(options: &'a [String], name: &str) -> Option<&'a str> {
-    mount::each(options).filter_map(|it| it.strip_prefix(name)?.strip_prefix('=')).last()
+    mount::each_option(options)
+        .filter_map(|option| option.strip_prefix(name)?.strip_prefix('='))
+        .last()
 }
 
 /// Runs `work` on a new thread, which is abandoned on timeout. Also returns `None` if the thread cannot start.
@@ -223,8 +237,8 @@ pub fn within<T: Send + 'static>(
     waiting.recv_timeout(limit).ok()
 }
 
-/// Checks that a server responds before it is mounted. The kernel sets up one NFS client at a time, so an unresponsive server would block
-/// mounts of all others.
+/// Checks that a server responds before it is mounted. The kernel sets up one NFS client at a time, so an unresponsive
+/// server would block mounts of all others.
 fn probe(server: SocketAddr) -> io::Result<()> {
     let mut stream = TcpStream::connect_timeout(&server, PROBE_TIMEOUT)?;
     stream.set_read_timeout(Some(PROBE_TIMEOUT))?;

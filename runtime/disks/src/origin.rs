@@ -1,7 +1,9 @@
-//! The block device of a volume file. With copy-on-write support it is a mapped device above the loop device, the *origin*. Its table
-//! is `linear`, or `snapshot-origin` while the file has snapshots. It stores nothing, so the file's format is unaffected.
+//! The block device of a volume file. With copy-on-write support it is a mapped device above the loop device, the
+//! *origin*. Its table is `linear`, or `snapshot-origin` while the file has snapshots. It stores nothing, so the file's
+//! format is unaffected.
 //!
-//! While a file has an origin, every write to the file goes through it. Users keep the origin open, and the last one removes it.
+//! While a file has an origin, every write to the file goes through it. Users keep the origin open, and the last one
+//! removes it.
 
 use std::fs::{self, File};
 use std::io;
@@ -47,7 +49,8 @@ pub(crate) struct VolumeDevice {
 }
 
 impl Disks {
-    /// Opens a file's device at the file's current size, and creates it if needed. The caller must hold the volume's lock.
+    /// Opens a file's device at the file's current size, and creates it if needed. The caller must hold the volume's
+    /// lock.
     pub(crate) fn open_device(
         &self,
         name: &str,
@@ -55,7 +58,7 @@ impl Disks {
     ) -> Result<VolumeDevice, DiskError> {
         let origin = self.origin(name)?;
         let _guard = origin.as_ref().map(Origin::lock);
-        let is_raw = file.form.block && file.form.purpose == Purpose::Volume;
+        let is_raw = file.kind.block && file.kind.purpose == Purpose::Volume;
         // All software supports 512-byte sectors.
         let sector_bytes = if is_raw { SECTOR_BYTES } else { BLOCK_BYTES };
         let lifetime = match origin {
@@ -128,23 +131,25 @@ impl Origin {
         Ok(())
     }
 
-    /// Brings the table up to date with the loop device's size and the snapshots, and returns the origin's path. Needs [`Self::lock`].
+    /// Brings the table up to date with the loop device's size and the snapshots, and returns the origin's path. Needs
+    /// [`Self::lock`].
     pub(crate) fn map(&self, loop_device: &Path) -> Result<PathBuf, DiskError> {
         if self.device.find_lower_device()?.is_some_and(|lower| lower != loop_device) {
             // It belongs to a lost file of the same name.
             self.device.remove()?;
         }
-        let wanted = self.build_target(loop_device)?;
+        let target = self.build_target(loop_device)?;
         let current = self.device.status()?.filter(|status| {
             !status.suspended
-                && status.target.kind == wanted.kind
-                && status.target.sectors == wanted.sectors
+                && status.target.kind == target.kind
+                && status.target.sectors == target.sectors
         });
         let number = match current {
             Some(status) => status.device,
-            None => self.device.activate(&[wanted])?,
+            None => self.device.activate(&[target])?,
         };
-        // A discard would deallocate reserved blocks. On the loop device, this limit would also disable Write Zeroes, until a reboot.
+        // A discard would deallocate reserved blocks. On the loop device, this limit would also disable Write Zeroes,
+        // until a reboot.
         let limit = mapper::sysfs_directory(number).join("queue/discard_max_bytes");
         fs::write(&limit, "0").map_err(failed("write", &limit))?;
         Ok(mapper::device_path(number))

@@ -1,9 +1,10 @@
-//! Repair of a volume's file system before it is mounted: if the kernel has recorded an error or refuses the mount, or on request.
+//! Repair of a volume's file system before it is mounted: if the kernel has recorded an error or refuses the mount, or
+//! on request.
 //!
 //! Only a requested repair may discard data. It can leave a volume empty, on which a database would start afresh.
 //!
-//! Each repair leaves the blocks that it overwrote in `<name>.<time>.e2undo`, beside the volume's file. A repair that has failed is
-//! repeated only on request, or after a restart.
+//! Each repair leaves the blocks that it overwrote in `<name>.<time>.e2undo`, beside the volume's file. A repair that
+//! has failed is repeated only on request, or after a restart.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -21,7 +22,8 @@ use crate::files::Disks;
 use crate::mount;
 
 const UNDO_SUFFIX: &str = ".e2undo";
-/// The number of undo files per volume that a successful repair keeps. Older ones describe a file system that has long changed.
+/// The number of undo files per volume that a successful repair keeps. Older ones describe a file system that has long
+/// changed.
 const UNDO_FILES: usize = 3;
 
 /// The action that a mount took because of damage or a request.
@@ -57,14 +59,16 @@ impl Disks {
         }
     }
 
-    /// Makes the next mount run the safe repairs first. The kernel may accept a file system whose repair has stopped halfway.
+    /// Makes the next mount run the safe repairs first. The kernel may accept a file system whose repair has stopped
+    /// halfway.
     pub fn require_check(&self, name: &str) {
         if !self.is_mounted(name) {
             self.repairs().unverified.insert(name.to_owned());
         }
     }
 
-    /// Lets the next mount check a volume again whose repair has failed here, because another machine may have repaired it.
+    /// Lets the next mount check a volume again whose repair has failed here, because another machine may have repaired
+    /// it.
     pub fn retry_failed_repair(&self, name: &str) {
         let had_failed = self.repairs().failed.remove(name);
         if had_failed {
@@ -165,7 +169,7 @@ fn mount_undamaged(
     options: &[String],
 ) -> Result<Option<OwnedFd>, DiskError> {
     let has_errors = || ext4::has_errors(device).map_err(failed("read", device));
-    let is_writable = !mount::each(options).any(|option| option == "ro");
+    let is_writable = !mount::each_option(options).any(|option| option == "ro");
     if is_writable && has_errors()? {
         return Ok(None);
     }

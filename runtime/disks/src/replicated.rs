@@ -1,24 +1,27 @@
-//! Data path of replicated volumes. The kernel mirrors every write; this module configures it and copies the initial data to new replicas.
+//! Data path of replicated volumes. The kernel mirrors every write; this module configures it and copies the initial
+//! data to new replicas.
 //!
 //! ```text
 //! ext4 ── md RAID 1 ── I/O hold ── error filter ── origin ── loop device ── local replica
 //! (same array)      ── I/O hold ── error filter ── NVMe/TCP ── export ── remote replica
 //! ```
 //!
-//! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other. On the primary (the
-//! node that writes), each replica is a RAID member behind an I/O hold, which is a dm-multipath device. The hold queues failed I/O until
-//! the member is reconnected or dropped, so a write that a replica lacks is acknowledged only after the caller has allowed it.
+//! A replica is a file of [`Disks`], created with [`crate::FileSpec::copy`], and expanded and deleted like any other.
+//! On the primary (the node that writes), each replica is a RAID member behind an I/O hold, which is a dm-multipath
+//! device. The hold queues failed I/O until the member is reconnected or dropped, so a write that a replica lacks is
+//! acknowledged only after the caller has allowed it.
 //!
 //! `podium_replicated_volumes` decides which machine is the primary and when a member may be dropped.
 //!
 //! # Invariants
 //!
-//! - md's metadata is not trusted, except for the write-intent bitmap. Superblocks are rewritten whenever a replica is added.
-//! - Wherever two replicas differ, one has a dirty bit. md clears no bits while the array has an empty slot, and a joining replica
-//!   contributes its own.
+//! - md's metadata is not trusted, except for the write-intent bitmap. Superblocks are rewritten whenever a replica is
+//!   added.
+//! - Wherever two replicas differ, one has a dirty bit. md clears no bits while the array has an empty slot, and a
+//!   joining replica contributes its own.
 //! - A connection is never re-established, because a write from the old connection could land after a newer one.
-//! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`] never block on an
-//!   I/O hold. Other calls may.
+//! - [`MirroredVolume::observe`], [`MirroredVolume::give_up`], [`MirroredVolume::heal`] and [`MirroredVolume::abandon`]
+//!   never block on an I/O hold. Other calls may.
 
 mod comparison;
 mod error_filter;
@@ -54,7 +57,7 @@ use io_hold::{HoldState, IoHold};
 use nvme_initiator::Connection;
 use raid::{MemberState, RaidArray};
 use runtime_state::{Flag, RuntimeState};
-pub(crate) use superblock::HEAD_BYTES;
+pub(crate) use superblock::HEADER_BYTES;
 
 /// The kernel modules to load, in this order, before using this module.
 pub const MODULES: [&str; 8] = [
@@ -92,8 +95,8 @@ pub enum ReplicaLocation {
         address: Ipv4Addr,
         /// The export name that was passed to [`MirroredVolume::offer`].
         offer: String,
-        /// The keep-alive timeout, in whole seconds and at least one. If the replica stops responding, its I/O is held (queued) after at
-        /// most 1.5 times this timeout.
+        /// The keep-alive timeout, in whole seconds and at least one. If the replica stops responding, its I/O is held
+        /// (queued) after at most 1.5 times this timeout.
         patience: Duration,
     },
 }
@@ -101,8 +104,8 @@ pub enum ReplicaLocation {
 /// How much data is copied to a replica that joins the RAID array.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Resync {
-    /// Copy only the chunks that are dirty on either side. The replica must have been in sync, and its RAID slot must have stayed empty
-    /// since. One that turns out to have been rolled back gets [`Resync::Whole`].
+    /// Copy only the chunks that are dirty on either side. The replica must have been in sync, and its RAID slot must
+    /// have stayed empty since. One that turns out to have been rolled back gets [`Resync::Whole`].
     Partial,
     /// Copy all used blocks, through calls to [`MirroredVolume::seed`]. The rest of the replica is zeroed.
     Whole,
@@ -144,11 +147,12 @@ impl OpenVolume {
 pub struct RaidMember {
     /// The export that the member last connected to; `None` for the local replica.
     pub offer: Option<String>,
-    /// Whether the connection is live. A member whose I/O is held (queued) although it is connected has a failing disk and must not be
-    /// reconnected, because data lost by a failed flush is not rewritten.
+    /// Whether the connection is live. A member whose I/O is held (queued) although it is connected has a failing disk
+    /// and must not be reconnected, because data lost by a failed flush is not rewritten.
     pub connected: bool,
     pub state: RaidMemberState,
-    /// The numbers of completed reads and writes, each only while more are in flight. A number that does not change shows a hung disk.
+    /// The numbers of completed reads and writes, each only while more are in flight. A number that does not change
+    /// shows a hung disk.
     pub completions: [Option<u64>; 2],
 }
 
@@ -168,9 +172,11 @@ pub enum RaidMemberState {
     },
     /// The member has every acknowledged write.
     InSync,
-    /// The member is in sync, but its file system is damaged and that of another member is not. It needs [`Resync::Whole`].
+    /// The member is in sync, but its file system is damaged and that of another member is not. It needs
+    /// [`Resync::Whole`].
     Damaged,
-    /// The RAID array runs without the member: adding it was interrupted, or an I/O error reached the array instead of being held.
+    /// The RAID array runs without the member: adding it was interrupted, or an I/O error reached the array instead of
+    /// being held.
     Failed,
 }
 
@@ -193,22 +199,20 @@ impl Disks {
 
 /// Operations on any machine that has a replica of the volume.
 impl MirroredVolume<'_> {
-    /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica are removed first. The
-    /// name must be new and consist of at most 64 letters, digits and hyphens.
+    /// Exports the replica at a local address to any client that knows the export name. Other exports of the replica
+    /// are removed first. The name must be new and consist of at most 64 letters, digits and hyphens.
     ///
     /// Returns [`DiskError::InUse`] while the replica is a member of a local array.
     pub fn offer(&self, address: Ipv4Addr, offer: &str) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
-        let file = self.copy()?;
+        let _guard = self.disks.locks.take(self.name)?;
+        let file = self.replica_file()?;
         let paths = self.export_paths(&file.path);
         if nvme_target::active_export(self.name, &paths).as_deref() == Some(offer) {
             return Ok(());
         }
-        if self
-            .observe()?
-            .open
-            .is_some_and(|open| open.legs.values().any(|member| member.offer.is_none()))
-        {
+        let has_local_member =
+            |open: OpenVolume| open.legs.values().any(|member| member.offer.is_none());
+        if self.observe()?.open.is_some_and(has_local_member) {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
         let names = nvme_initiator::Nqns::new(self.name, offer)?;
@@ -228,23 +232,23 @@ impl MirroredVolume<'_> {
 
     /// Removes the export. On return, no remote write is in flight and all acknowledged writes are on disk.
     pub fn fence(&self) -> Result<(), DiskError> {
-        let copy = self.copy();
-        let paths = copy.as_ref().ok().map(|file| self.export_paths(&file.path));
+        let replica = self.replica_file();
+        let paths = replica.as_ref().ok().map(|file| self.export_paths(&file.path));
         nvme_target::fence(self.name, paths.as_ref())?;
-        match copy {
+        match replica {
             Err(DiskError::Missing(_)) => Ok(()),
-            copy => copy?.sync(),
+            replica => replica?.sync(),
         }
     }
 
     /// Reads the volume's local state.
     pub fn observe(&self) -> Result<ObservedVolume, DiskError> {
-        let copy = self.copy().ok();
-        let offer = copy
+        let replica = self.replica_file().ok();
+        let offer = replica
             .as_ref()
-            .and_then(|it| nvme_target::active_export(self.name, &self.export_paths(&it.path)));
-        let open = self.runtime_state.exist().then(|| self.observe_open()).transpose()?;
-        Ok(ObservedVolume { bytes: copy.map(|it| it.bytes), offer, open })
+            .and_then(|file| nvme_target::active_export(self.name, &self.export_paths(&file.path)));
+        let open = self.runtime_state.exists().then(|| self.observe_open()).transpose()?;
+        Ok(ObservedVolume { bytes: replica.map(|file| file.bytes), offer, open })
     }
 
     pub(crate) fn is_offered(&self, file: &Path) -> bool {
@@ -272,10 +276,10 @@ impl MirroredVolume<'_> {
         [file.to_owned(), self.disks.runtime_file(self.name, "export")]
     }
 
-    fn copy(&self) -> Result<VolumeFile, DiskError> {
-        let found = self.disks.get(self.name)?;
-        match found.form.purpose {
-            Purpose::Copy => Ok(found),
+    fn replica_file(&self) -> Result<VolumeFile, DiskError> {
+        let file = self.disks.get(self.name)?;
+        match file.kind.purpose {
+            Purpose::Replica => Ok(file),
             Purpose::Volume | Purpose::Snapshot => Err(DiskError::Mode(self.name.to_owned())),
         }
     }
@@ -283,109 +287,124 @@ impl MirroredVolume<'_> {
 
 /// Operations on the primary, the node that writes to the volume.
 impl MirroredVolume<'_> {
-    /// Removes any export of the local replica and starts a RAID array of `width` slots with that replica as member `own`. Does nothing if
-    /// the volume is open.
+    /// Removes any export of the local replica and starts a RAID array of `width` slots with that replica as member
+    /// `own_id`. Does nothing if the volume is open.
     ///
     /// Returns [`DiskError::Missing`] if there is no local replica.
-    pub fn open(&self, own: u32, width: u32) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+    pub fn open(&self, own_id: u32, width: u32) -> Result<(), DiskError> {
+        let _guard = self.disks.locks.take(self.name)?;
         if self.array().is_running() {
             return Ok(());
         }
         let _generation = self.lock_generation()?;
         self.tear_down()?;
         self.fence()?;
-        let copy = self.copy()?;
-        let opened = self.runtime_state.begin(copy.form.block).and_then(|()| {
-            let gate = self.create_hold(own, &ReplicaLocation::Own, copy.bytes)?;
-            self.open_generation(own, &gate)?;
-            self.array()
-                .start(&gate, superblock::ArrayGeometry { id: self.id, bytes: copy.bytes, width })
+        let replica = self.replica_file()?;
+        let opened = self.runtime_state.begin(replica.kind.block).and_then(|()| {
+            let hold = self.create_hold(own_id, &ReplicaLocation::Own, replica.bytes)?;
+            self.open_generation(own_id, &hold)?;
+            self.array().start(
+                &hold,
+                superblock::ArrayGeometry { id: self.id, bytes: replica.bytes, width },
+            )
         });
         opened.inspect_err(|_| drop(self.tear_down()))
     }
 
     /// Adds a replica as a RAID member, which then resyncs. Does nothing for an existing member.
     ///
-    /// Fails if the replica is unreachable or too small, and may fail with [`DiskError::Resyncing`] while another member resyncs. On
-    /// error the replica is not a member.
-    pub fn join(&self, leg: u32, place: &ReplicaLocation, resync: Resync) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+    /// Fails if the replica is unreachable or too small, and may fail with [`DiskError::Resyncing`] while another
+    /// member resyncs. On error the replica is not a member.
+    pub fn join(
+        &self,
+        member_id: u32,
+        location: &ReplicaLocation,
+        resync: Resync,
+    ) -> Result<(), DiskError> {
+        let _guard = self.lock()?;
         let array = self.running()?;
         self.prepare_change()?;
-        if let Some(gate) = self.gate(leg).look()? {
-            return match array.member(&gate) {
+        if let Some(hold) = self.hold(member_id).status()? {
+            return match array.member(&hold) {
                 Some(_) => Ok(()),
-                None if self.runtime_state.seeded(leg).is_some() => Ok(()),
+                None if self.runtime_state.seeded(member_id).is_some() => Ok(()),
                 None => Err(DiskError::InUse(self.name.to_owned())),
             };
         }
-        if *place == ReplicaLocation::Own {
+        if *location == ReplicaLocation::Own {
             self.fence()?;
         }
-        let shape = self.geometry(&array);
+        let geometry = self.geometry(&array);
         let _generation = self.lock_generation()?;
-        let laid = self.create_hold(leg, place, shape.bytes);
-        let joined = laid.and_then(|gate| {
-            if resync == Resync::Whole || self.choose_resync(leg, &gate)? == Resync::Whole {
-                return self.begin_seeding(leg, &gate);
+        let created = self.create_hold(member_id, location, geometry.bytes);
+        let joined = created.and_then(|hold| {
+            if resync == Resync::Whole || self.choose_resync(member_id, &hold)? == Resync::Whole {
+                return self.begin_seeding(member_id, &hold);
             }
-            self.share_generation(leg, &gate)?;
-            array.add(&gate, shape, *place != ReplicaLocation::Own)
+            self.share_generation(member_id, &hold)?;
+            array.add(&hold, geometry, *location != ReplicaLocation::Own)
         });
-        joined.inspect_err(|_| drop(self.give_up(leg)))
+        joined.inspect_err(|_| drop(self.give_up(member_id)))
     }
 
     /// Reconnects a disconnected RAID member to a new export of the same replica, and releases its queued writes.
     ///
-    /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays held.
-    pub fn heal(&self, leg: u32, place: &ReplicaLocation) -> Result<(), DiskError> {
-        let (gate, closed) = (self.gate(leg), || DiskError::Closed(self.name.to_owned()));
-        let before = self.runtime_state.offer(leg).ok_or_else(closed)?;
-        let ReplicaLocation::Offered { address, offer, patience } = place else {
+    /// Fails like [`MirroredVolume::join`], or with [`DiskError::Closed`] if the member was dropped. On error I/O stays
+    /// held.
+    pub fn heal(&self, member_id: u32, location: &ReplicaLocation) -> Result<(), DiskError> {
+        let hold = self.hold(member_id);
+        let closed = || DiskError::Closed(self.name.to_owned());
+        let old_offer = self.runtime_state.offer(member_id).ok_or_else(closed)?;
+        let ReplicaLocation::Offered { address, offer, patience } = location else {
             return Err(closed());
         };
         let connection = self.connection(offer)?;
-        if before == *offer && !connection.is_live() {
+        if old_offer == *offer && !connection.is_live() {
             return Err(closed());
         }
         let device = connection.make(*address, *patience)?;
-        self.check_generation(leg, &device).inspect_err(|_| connection.end())?;
-        let _turn = self.disks.turns.take(gate.name())?;
-        let Some(seen) = gate.look()?.filter(|it| it.passage != HoldState::GivenUp) else {
+        self.check_generation(member_id, &device).inspect_err(|_| connection.end())?;
+        let _guard = self.disks.locks.take(hold.name())?;
+        let Some(status) = hold.status()?.filter(|status| status.state != HoldState::GivenUp)
+        else {
             connection.end();
             return Err(closed());
         };
-        self.runtime_state.connect(leg, offer)?;
-        gate.connect(&device, seen.bytes)?;
-        self.disconnect(Some(before).filter(|old| old != offer));
+        self.runtime_state.connect(member_id, offer)?;
+        hold.connect(&device, status.bytes)?;
+        self.disconnect(Some(old_offer).filter(|old| old != offer));
         Ok(())
     }
 
-    /// Drops a RAID member: its queued and future I/O fails, and the volume continues without it. Waits for in-flight I/O, up to the
-    /// keep-alive timeout.
-    pub fn give_up(&self, leg: u32) -> Result<(), DiskError> {
-        let gate = self.gate(leg);
-        let _turn = self.disks.turns.take(gate.name())?;
-        let dropped = gate.give_up();
-        self.disconnect(self.runtime_state.offer(leg));
+    /// Drops a RAID member: its queued and future I/O fails, and the volume continues without it. Waits for in-flight
+    /// I/O, up to the keep-alive timeout.
+    pub fn give_up(&self, member_id: u32) -> Result<(), DiskError> {
+        let hold = self.hold(member_id);
+        let _guard = self.disks.locks.take(hold.name())?;
+        let dropped = hold.give_up();
+        self.disconnect(self.runtime_state.offer(member_id));
         dropped
     }
 
-    /// Drops all RAID members, and returns the first error. Pending writes may be acknowledged, so all processes that use the volume must
-    /// have been killed.
+    /// Drops all RAID members, and returns the first error. Pending writes may be acknowledged, so all processes that
+    /// use the volume must have been killed.
     pub fn abandon(&self) -> Result<(), DiskError> {
-        let each = self.runtime_state.legs().into_iter().map(|leg| self.give_up(leg));
-        each.collect::<Vec<_>>().into_iter().collect()
+        let results: Vec<_> = self
+            .runtime_state
+            .member_ids()
+            .into_iter()
+            .map(|member_id| self.give_up(member_id))
+            .collect();
+        results.into_iter().collect()
     }
 
     /// Sets the number of RAID slots. Fails if there are more members than that, or during a resync.
     pub fn set_width(&self, width: u32) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         let array = self.running()?;
         self.prepare_change()?;
         // md does not know that a member which is being seeded needs its slot to stay empty.
-        if self.runtime_state.legs().len() > width as usize {
+        if self.runtime_state.member_ids().len() > width as usize {
             return Err(DiskError::InUse(self.name.to_owned()));
         }
         array.set_width(width)
@@ -395,19 +414,15 @@ impl MirroredVolume<'_> {
     ///
     /// Returns [`DiskError::Closed`] if the volume is not open, and [`DiskError::Mode`] for a block volume.
     pub fn mount(&self, options: &[String]) -> Result<PathBuf, DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         let array = self.running_as(false)?;
-        if self
-            .observe_open()?
-            .legs
-            .into_keys()
-            .any(|leg| self.runtime_state.has(Flag::Damaged(leg)))
-        {
+        let members = self.observe_open()?.legs;
+        if members.into_keys().any(|member_id| self.runtime_state.has(Flag::Damaged(member_id))) {
             return Err(DiskError::ReplicaDamaged(self.name.to_owned()));
         }
         self.protect_absent_replicas()?;
         let before_repair = || self.exclude_damaged_replicas();
-        self.disks.mount_device(self.name, (&array.device(), array.bytes()), options, before_repair)
+        self.disks.mount_device(self.name, &array.device(), array.bytes(), options, before_repair)
     }
 
     /// The device of a block volume, with 4096-byte sectors. Fails like [`MirroredVolume::mount`].
@@ -415,28 +430,28 @@ impl MirroredVolume<'_> {
         Ok(self.running_as(true)?.device())
     }
 
-    /// Flushes the file system to the replicas and blocks writes until [`MirroredVolume::thaw`] or [`thaw_all`](crate::thaw_all). Does
-    /// nothing if it is not mounted.
+    /// Flushes the file system to the replicas and blocks writes until [`MirroredVolume::thaw`] or
+    /// [`thaw_all`](crate::thaw_all). Does nothing if it is not mounted.
     pub fn freeze(&self) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         self.disks.freeze(self.name)
     }
 
     /// Thaws the file system if it is frozen, and unblocks the writes that an interrupted expansion has blocked.
     pub fn thaw(&self) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         self.disks.thaw(self.name)
     }
 
     /// Unmounts the file system if it is mounted.
     pub fn unmount(&self) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         self.disks.unmount(self.name)
     }
 
     /// Unmounts and closes the volume if it is open. Fails while it is in use elsewhere.
     pub fn close(&self) -> Result<(), DiskError> {
-        let _turn = self.disks.turns.take(self.name)?;
+        let _guard = self.disks.locks.take(self.name)?;
         if self.finish_expansion().is_err() {
             // Without a bitmap, the blocked writes must reach no replica.
             self.abandon()?;
@@ -451,7 +466,7 @@ impl MirroredVolume<'_> {
 
     /// Takes the volume's lock, and completes an interrupted expansion.
     fn lock(&self) -> Result<VolumeGuard<'_>, DiskError> {
-        let guard = self.disks.turns.take(self.name)?;
+        let guard = self.disks.locks.take(self.name)?;
         self.finish_expansion()?;
         Ok(guard)
     }
@@ -461,24 +476,33 @@ impl MirroredVolume<'_> {
     }
 
     fn observe_open(&self) -> Result<OpenVolume, DiskError> {
-        let (array, mut legs) = (self.array(), BTreeMap::new());
-        for leg in self.runtime_state.legs() {
-            legs.extend(self.observe_leg(&array, leg)?.map(|seen| (leg, seen)));
+        let array = self.array();
+        let mut legs = BTreeMap::new();
+        for member_id in self.runtime_state.member_ids() {
+            legs.extend(self.observe_member(&array, member_id)?.map(|member| (member_id, member)));
         }
         let mounted = self.disks.is_mounted(self.name);
         Ok(OpenVolume { width: array.width(), bytes: array.bytes(), mounted, legs })
     }
 
-    fn observe_leg(&self, array: &RaidArray, leg: u32) -> Result<Option<RaidMember>, DiskError> {
-        let is_at_work = || self.disks.turns.is_locked(self.name);
-        let was_at_work = is_at_work();
-        let Some(gate) = self.gate(leg).look()? else { return Ok(None) };
-        let offer = self.runtime_state.offer(leg);
-        let connection = offer.as_deref().map(|it| self.connection(it)).transpose()?;
-        let connected = connection.is_none_or(|it| it.is_live());
+    fn observe_member(
+        &self,
+        array: &RaidArray,
+        member_id: u32,
+    ) -> Result<Option<RaidMember>, DiskError> {
+        let is_locked = || self.disks.locks.is_locked(self.name);
+        let was_locked = is_locked();
+        let Some(hold) = self.hold(member_id).status()? else { return Ok(None) };
+        let offer = self.runtime_state.offer(member_id);
+        let connection = offer.as_deref().map(|offer| self.connection(offer)).transpose()?;
+        let connected = connection.is_none_or(|connection| connection.is_live());
         let syncing = || RaidMemberState::Syncing { left_bytes: array.left_bytes() };
-        let seeded = self.runtime_state.seeded(leg);
-        let state = match (&gate.passage, array.member(&gate).filter(|_| array.is_running())) {
+        let seeded = self.runtime_state.seeded(member_id);
+        let member_state = match array.member(&hold) {
+            Some(state) if array.is_running() => Some(state),
+            Some(_) | None => None,
+        };
+        let state = match (&hold.state, member_state) {
             (HoldState::GivenUp, _) => return Ok(None),
             // md already shows a member as faulty while it waits to write the bad block log.
             (HoldState::Held, _) if connected => RaidMemberState::Held,
@@ -486,44 +510,45 @@ impl MirroredVolume<'_> {
             (HoldState::Held, _) => RaidMemberState::Held,
             (HoldState::Open, _) if !connected => RaidMemberState::Held,
             (HoldState::Open, Some(MemberState::WriteError)) => RaidMemberState::Failed,
-            (HoldState::Open, _) if self.runtime_state.has(Flag::Damaged(leg)) => {
+            (HoldState::Open, _) if self.runtime_state.has(Flag::Damaged(member_id)) => {
                 RaidMemberState::Damaged
             }
             (HoldState::Open, None) if seeded.is_some() => RaidMemberState::Seeding {
                 left_bytes: array.bytes().saturating_sub(seeded.unwrap_or(0)),
             },
-            (HoldState::Open, None) if !was_at_work && !is_at_work() => RaidMemberState::Failed,
+            (HoldState::Open, None) if !was_locked && !is_locked() => RaidMemberState::Failed,
             (HoldState::Open, None | Some(MemberState::Behind)) => syncing(),
             (HoldState::Open, Some(MemberState::InSync)) => {
-                if self.runtime_state.is_joining(leg) && array.is_flushing() {
+                if self.runtime_state.is_joining(member_id) && array.is_flushing() {
                     syncing()
                 } else {
-                    self.runtime_state.joined(leg);
+                    self.runtime_state.joined(member_id);
                     RaidMemberState::InSync
                 }
             }
         };
-        Ok(Some(RaidMember { offer, connected, state, completions: gate.read_completions() }))
+        Ok(Some(RaidMember { offer, connected, state, completions: hold.read_completions() }))
     }
 
-    /// Creates an I/O hold in front of a replica of at least `bytes`. The hold is a dm-multipath device that queues I/O while the replica
-    /// fails.
+    /// Creates an I/O hold in front of a replica of at least `bytes`. The hold is a dm-multipath device that queues I/O
+    /// while the replica fails.
     fn create_hold(
         &self,
-        leg: u32,
-        place: &ReplicaLocation,
+        member_id: u32,
+        location: &ReplicaLocation,
         bytes: u64,
     ) -> Result<io_hold::HoldStatus, DiskError> {
-        let (gate, length) = (self.gate(leg), HEAD_BYTES.saturating_add(bytes));
-        match place {
+        let hold = self.hold(member_id);
+        let length = HEADER_BYTES.saturating_add(bytes);
+        match location {
             ReplicaLocation::Own => {
-                self.runtime_state.add(leg, None)?;
-                let own = self.disks.open_device(self.name, &self.copy()?)?;
-                gate.connect(&own.path, length)
+                self.runtime_state.add(member_id, None)?;
+                let device = self.disks.open_device(self.name, &self.replica_file()?)?;
+                hold.connect(&device.path, length)
             }
             ReplicaLocation::Offered { address, offer, patience } => {
-                self.runtime_state.add(leg, Some(offer))?;
-                gate.connect(&self.connection(offer)?.make(*address, *patience)?, length)
+                self.runtime_state.add(member_id, Some(offer))?;
+                hold.connect(&self.connection(offer)?.make(*address, *patience)?, length)
             }
         }
     }
@@ -531,48 +556,53 @@ impl MirroredVolume<'_> {
     /// Stops a comparison, and removes dropped members from the RAID array. Blocks while another member's I/O is held.
     fn prepare_change(&self) -> Result<(), DiskError> {
         self.interrupt_comparison()?;
-        for leg in self.runtime_state.legs() {
-            match self.gate(leg).look()? {
-                Some(gate) if gate.passage != HoldState::GivenUp => continue,
-                Some(gate) => self.array().remove(&gate)?,
+        for member_id in self.runtime_state.member_ids() {
+            match self.hold(member_id).status()? {
+                Some(hold) if hold.state != HoldState::GivenUp => continue,
+                Some(hold) => self.array().remove(&hold)?,
                 None => {}
             }
-            self.forget(leg)?;
+            self.forget(member_id)?;
         }
         Ok(())
     }
 
     fn tear_down(&self) -> Result<(), DiskError> {
         self.array().stop()?;
-        self.runtime_state.legs().into_iter().try_for_each(|leg| self.forget(leg))?;
+        self.runtime_state
+            .member_ids()
+            .into_iter()
+            .try_for_each(|member_id| self.forget(member_id))?;
         self.disks.release_device(self.name)?;
         self.runtime_state.end()
     }
 
-    fn forget(&self, leg: u32) -> Result<(), DiskError> {
-        self.give_up(leg)?;
-        self.gate(leg).remove()?;
-        self.runtime_state.remove(leg)
+    fn forget(&self, member_id: u32) -> Result<(), DiskError> {
+        self.give_up(member_id)?;
+        self.hold(member_id).remove()?;
+        self.runtime_state.remove(member_id)
     }
 
     fn disconnect(&self, offer: Option<String>) {
-        if let Some(Ok(connection)) = offer.map(|it| self.connection(&it)) {
+        if let Some(Ok(connection)) = offer.map(|offer| self.connection(&offer)) {
             connection.end();
         }
     }
 
     fn running_as(&self, block: bool) -> Result<RaidArray, DiskError> {
         let array = self.running()?;
-        match self.runtime_state.is_block() == block {
-            true => Ok(array),
-            false => Err(DiskError::Mode(self.name.to_owned())),
+        if self.runtime_state.is_block() != block {
+            return Err(DiskError::Mode(self.name.to_owned()));
         }
+        Ok(array)
     }
 
     fn running(&self) -> Result<RaidArray, DiskError> {
-        Some(self.array())
-            .filter(RaidArray::is_running)
-            .ok_or_else(|| DiskError::Closed(self.name.to_owned()))
+        let array = self.array();
+        if !array.is_running() {
+            return Err(DiskError::Closed(self.name.to_owned()));
+        }
+        Ok(array)
     }
 
     fn connection(&self, offer: &str) -> Result<Connection, DiskError> {
@@ -583,8 +613,8 @@ impl MirroredVolume<'_> {
         RaidArray::new(self.id)
     }
 
-    fn gate(&self, leg: u32) -> IoHold {
-        IoHold::new(self.id, leg)
+    fn hold(&self, member_id: u32) -> IoHold {
+        IoHold::new(self.id, member_id)
     }
 }
 

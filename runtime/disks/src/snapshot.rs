@@ -1,8 +1,9 @@
-//! Temporary copy-on-write snapshots (dm-snapshot). Before a chunk of the origin is first overwritten, the kernel copies it to the
-//! snapshot's *exception store*. If that is full, the kernel invalidates the snapshot, and the write continues.
+//! Temporary copy-on-write snapshots (dm-snapshot). Before a chunk of the origin is first overwritten, the kernel
+//! copies it to the snapshot's *exception store*. If that is full, the kernel invalidates the snapshot, and the write
+//! continues.
 //!
-//! The store is a preallocated file without a name, which a thread extends ahead of its use. It therefore takes no space from volumes,
-//! and nothing remains of it after a reboot.
+//! The store is a preallocated file without a name, which a thread extends ahead of its use. It therefore takes no
+//! space from volumes, and nothing remains of it after a reboot.
 
 use std::fs::File;
 use std::io;
@@ -25,11 +26,13 @@ use crate::sparse_copy::Extent;
 
 /// The unit of copying. Smaller chunks need more kernel memory, 32 bytes each, and larger ones slow down small writes.
 const CHUNK_BYTES: u64 = 64 << 10;
-/// The initial size of a store, which the disk's reserve covers. An idle volume can therefore be backed up from a full disk.
+/// The initial size of a store, which the disk's reserve covers. An idle volume can therefore be backed up from a full
+/// disk.
 const MINIMUM_BYTES: u64 = 2 << 20;
 /// The most unused space in a store. It lasts for many poll intervals on any disk.
 const HEADROOM_BYTES: u64 = 1 << 30;
-/// The unused space in a store is at most the disk's available space divided by this, which leaves room for other snapshots.
+/// The unused space in a store is at most the disk's available space divided by this, which leaves room for other
+/// snapshots.
 const HEADROOM_DIVISOR: u64 = 8;
 const POLL_INTERVAL: Duration = Duration::from_millis(50);
 
@@ -57,7 +60,8 @@ struct ExceptionStore {
 }
 
 impl TemporaryDevice {
-    /// Chooses a name. `prefix` must start with [`SNAPSHOT`]. A later device sorts first, so that it is removed before those below it.
+    /// Chooses a name. `prefix` must start with [`SNAPSHOT`]. A later device sorts first, so that it is removed before
+    /// those below it.
     pub(crate) fn new(prefix: &str) -> Self {
         static NEXT: AtomicU64 = AtomicU64::new(u64::MAX);
         let number = NEXT.fetch_sub(1, Ordering::Relaxed);
@@ -96,7 +100,8 @@ impl Snapshot {
         self.device.0.resume()
     }
 
-    /// Fails if the kernel has invalidated the snapshot. A read that overlaps the invalidation can return new data without an error.
+    /// Fails if the kernel has invalidated the snapshot. A read that overlaps the invalidation can return new data
+    /// without an error.
     pub(crate) fn check(&self) -> Result<(), DiskError> {
         match read_used_bytes(&self.device.0)? {
             Some(_) => Ok(()),
@@ -129,16 +134,18 @@ impl ExceptionStore {
 
     fn extend(&self, used_bytes: u64) -> Result<(), DiskError> {
         let bytes = self.bytes.load(Ordering::Relaxed);
-        let wanted =
+        let new_bytes =
             choose_size(bytes, used_bytes, self.disk.available_bytes()?).min(self.limit_bytes);
-        if wanted <= bytes {
+        if new_bytes <= bytes {
             return Ok(());
         }
-        self.disk
-            .reserve(&self.file, &[Extent { at: bytes, bytes: wanted.saturating_sub(bytes) }])?;
-        self.file.set_len(wanted).map_err(failed("lengthen a file in", &self.disk.folder))?;
+        self.disk.reserve(
+            &self.file,
+            &[Extent { offset: bytes, bytes: new_bytes.saturating_sub(bytes) }],
+        )?;
+        self.file.set_len(new_bytes).map_err(failed("lengthen a file in", &self.disk.folder))?;
         self.loop_device.follow_size()?;
-        self.bytes.store(wanted, Ordering::Relaxed);
+        self.bytes.store(new_bytes, Ordering::Relaxed);
         Ok(())
     }
 }
@@ -172,15 +179,16 @@ fn start_extender(
     Ok((thread, stop))
 }
 
-/// Returns `None` for a snapshot that is invalid or not active. The status of a valid one starts with `USED/TOTAL`, in sectors.
+/// Returns `None` for a snapshot that is invalid or not active. The status of a valid one starts with `USED/TOTAL`, in
+/// sectors.
 fn read_used_bytes(device: &MappedDevice) -> Result<Option<u64>, DiskError> {
     let Some(status) = device.status()? else { return Ok(None) };
     let sectors = status.target.text.split_once('/').and_then(|(used, _)| used.parse::<u64>().ok());
     Ok(sectors.map(|sectors| sectors.saturating_mul(SECTOR_BYTES)))
 }
 
-/// Ends the snapshots of a process that was killed, and resumes the volumes that it had suspended. Call it at startup, before
-/// [`thaw_all`](crate::thaw_all). Tries all volumes and returns the first error.
+/// Ends the snapshots of a process that was killed, and resumes the volumes that it had suspended. Call it at startup,
+/// before [`thaw_all`](crate::thaw_all). Tries all volumes and returns the first error.
 pub fn remove_stale_snapshots() -> Result<(), DiskError> {
     let mut result = Ok(());
     for origin in list_devices(ORIGIN).into_iter().map(MappedDevice) {

@@ -10,8 +10,8 @@ use rustix::fs::{Advice, Mode, OFlags, fadvise};
 
 /// The size of one read. Volume sizes are multiples of it.
 pub(crate) const BUFFER_BYTES: u64 = 1 << 20;
-/// Zeroes to compare data with. Its length is the shortest run of zeroes that a copy skips; shorter runs would cost more in requests and
-/// extents than they save.
+/// Zeroes to compare data with. Its length is the shortest run of zeroes that a copy skips; shorter runs would cost
+/// more in requests and extents than they save.
 static ZEROES: [u8; 64 << 10] = [0; 64 << 10];
 /// A buffer alignment that suffices for direct I/O on any disk.
 const ALIGNMENT: usize = 4096;
@@ -19,13 +19,13 @@ const ALIGNMENT: usize = 4096;
 /// A byte range of a file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Extent {
-    pub(crate) at: u64,
+    pub(crate) offset: u64,
     pub(crate) bytes: u64,
 }
 
 impl Extent {
     pub(crate) fn end(self) -> u64 {
-        self.at.saturating_add(self.bytes)
+        self.offset.saturating_add(self.bytes)
     }
 }
 
@@ -42,7 +42,7 @@ pub(crate) struct Buffer(Vec<u8>);
 
 /// The contents of one extent.
 pub(crate) struct Data<'a> {
-    at: u64,
+    offset: u64,
     bytes: &'a [u8],
     /// The ranges of `bytes` that contain non-zero data. Everything else is zero.
     nonzero: Vec<Range<usize>>,
@@ -57,21 +57,21 @@ impl Buffer {
     pub(crate) fn read(
         &mut self,
         file: &File,
-        head_bytes: u64,
-        piece: Extent,
+        header_bytes: u64,
+        extent: Extent,
     ) -> io::Result<Data<'_>> {
         let start = self.0.as_ptr().align_offset(ALIGNMENT);
-        let bytes = &mut self.0[start..start + piece.bytes as usize];
-        file.read_exact_at(bytes, head_bytes.saturating_add(piece.at))?;
+        let bytes = &mut self.0[start..start + extent.bytes as usize];
+        file.read_exact_at(bytes, header_bytes.saturating_add(extent.offset))?;
         let mut nonzero: Vec<Range<usize>> = Vec::new();
-        for (block, at) in bytes.chunks(ZEROES.len()).zip((0..).step_by(ZEROES.len())) {
+        for (block, offset) in bytes.chunks(ZEROES.len()).zip((0..).step_by(ZEROES.len())) {
             match nonzero.last_mut() {
                 _ if ZEROES.starts_with(block) => {}
-                Some(last) if last.end == at => last.end += block.len(),
-                _ => nonzero.push(at..at + block.len()),
+                Some(last) if last.end == offset => last.end += block.len(),
+                _ => nonzero.push(offset..offset + block.len()),
             }
         }
-        Ok(Data { at: piece.at, bytes, nonzero })
+        Ok(Data { offset: extent.offset, bytes, nonzero })
     }
 }
 
@@ -82,25 +82,25 @@ impl Data<'_> {
 
     /// The extents that [`Self::write_to`] writes.
     pub(crate) fn pieces(&self) -> Vec<Extent> {
-        let piece = |it: &Range<usize>| Extent {
-            at: self.at.saturating_add(it.start as u64),
-            bytes: it.len() as u64,
+        let piece = |range: &Range<usize>| Extent {
+            offset: self.offset.saturating_add(range.start as u64),
+            bytes: range.len() as u64,
         };
         self.nonzero.iter().map(piece).collect()
     }
 
     /// Writes the non-zero ranges to another file, at the same offsets relative to the end of its header.
-    pub(crate) fn write_to(&self, file: &File, head_bytes: u64) -> io::Result<()> {
+    pub(crate) fn write_to(&self, file: &File, header_bytes: u64) -> io::Result<()> {
         self.nonzero.iter().try_for_each(|range| {
             file.write_all_at(
                 &self.bytes[range.clone()],
-                head_bytes.saturating_add(self.at).saturating_add(range.start as u64),
+                header_bytes.saturating_add(self.offset).saturating_add(range.start as u64),
             )
         })
     }
 }
 
 /// Drops the file from the page cache, which its loop device bypasses. This is only an optimization.
-pub(crate) fn forget(file: &File) {
+pub(crate) fn drop_cache(file: &File) {
     let _ = fadvise(file, 0, None, Advice::DontNeed);
 }

@@ -1,8 +1,8 @@
-//! Makes a volume file usable on the node (CSI's staging step): attaches its device and mounts it. Also freezes the file system for a
-//! snapshot.
+//! Makes a volume file usable on the node (CSI's staging step): attaches its device and mounts it. Also freezes the
+//! file system for a snapshot.
 //!
-//! A file system is mounted once, at `open/<name>` in [`Layout::state`](crate::Layout::state), and bind-mounted from there. The marker
-//! `open/<name>.frozen` is created before a freeze and exists throughout.
+//! A file system is mounted once, at `open/<name>` in [`Layout::state`](crate::Layout::state), and bind-mounted from
+//! there. The marker `open/<name>.frozen` is created before a freeze and exists throughout.
 
 use std::fs::{self, File, Permissions};
 use std::io::ErrorKind;
@@ -25,8 +25,8 @@ const MOUNTS: &str = "open";
 /// The major device number of Linux software RAID (md) devices.
 const MD: u32 = 9;
 const FROZEN: &str = "frozen";
-/// The ext4 mount options of volumes. `errors=remount-ro` matches the STATE partition. `noinit_itable` is safe because the file was all
-/// zeroes, so no kernel thread needs to zero the inode tables.
+/// The ext4 mount options of volumes. `errors=remount-ro` matches the STATE partition. `noinit_itable` is safe because
+/// the file was all zeroes, so no kernel thread needs to zero the inode tables.
 const OPTIONS: &str = "errors=remount-ro,noinit_itable";
 
 impl Disks {
@@ -34,20 +34,20 @@ impl Disks {
     ///
     /// Returns [`DiskError::Missing`] if the file does not exist.
     pub fn mount(&self, name: &str, options: &[String]) -> Result<PathBuf, DiskError> {
-        let _turn = self.turns.take(name)?;
-        let (found, device) = self.attached(name, false)?;
-        self.mount_device(name, (&device.path, found.bytes), options, || Ok(()))
+        let _guard = self.locks.take(name)?;
+        let (volume_file, device) = self.open_volume_device(name, false)?;
+        self.mount_device(name, &device.path, volume_file.bytes, options, || Ok(()))
     }
 
     /// Attaches a block volume and returns its device. Fails like [`Disks::mount`].
     pub fn attach(&self, name: &str) -> Result<PathBuf, DiskError> {
-        let _turn = self.turns.take(name)?;
-        let (_, device) = self.attached(name, true)?;
+        let _guard = self.locks.take(name)?;
+        let (_, device) = self.open_volume_device(name, true)?;
         if let Some(origin) = self.origin(name)? {
             origin.pin()?;
             return Ok(device.path);
         }
-        match device.loop_device.life() {
+        match device.loop_device.lifetime() {
             DeviceLifetime::UntilDetached => Ok(device.path),
             // The device was detached while open. After the last close its number may be reused for another volume.
             DeviceLifetime::WhileUsed => Err(DiskError::InUse(name.to_owned())),
@@ -56,10 +56,10 @@ impl Disks {
 
     /// Unmounts or detaches a volume if it is open.
     pub fn close(&self, name: &str) -> Result<(), DiskError> {
-        let _turn = match self.turns.take(name) {
+        let _guard = match self.locks.take(name) {
             // A volume with an invalid name cannot have been opened.
             Err(DiskError::Name(_)) => return Ok(()),
-            turn => turn?,
+            guard => guard?,
         };
         self.unmount(name)?;
         if let Some(origin) = self.origin(name)? {
@@ -67,19 +67,21 @@ impl Disks {
             origin.release()?;
         }
         match self.get(name) {
-            Ok(found) if found.form.block => {
-                LoopDevice::of(&found.path)?.map_or(Ok(()), LoopDevice::detach)
+            Ok(volume_file) if volume_file.kind.block => {
+                LoopDevice::of(&volume_file.path)?.map_or(Ok(()), LoopDevice::detach)
             }
             Ok(_) | Err(DiskError::Missing(_)) => Ok(()),
             Err(error) => Err(error),
         }
     }
 
-    /// Mounts the file system on a device of the given size. `before_repair` runs if it is damaged, and can prevent the repair.
+    /// Mounts the file system on a device of the given size. `before_repair` runs if it is damaged, and can prevent the
+    /// repair.
     pub(crate) fn mount_device(
         &self,
         name: &str,
-        (device, bytes): (&Path, u64),
+        device: &Path,
+        bytes: u64,
         options: &[String],
         before_repair: impl FnOnce() -> Result<(), DiskError>,
     ) -> Result<PathBuf, DiskError> {
@@ -87,14 +89,15 @@ impl Disks {
         if !is_mounted(&folder) {
             let options = [&[OPTIONS.to_owned()], options].concat();
             let mounted = self.mount_repairing(name, device, &options, before_repair)?;
-            let above = self.layout.state.join(MOUNTS);
-            let made = fs::DirBuilder::new().recursive(true).mode(0o700).create(&above);
-            made.map_err(failed("create", &above))?;
-            mount::put(&mounted, &folder)?;
+            let parent = self.layout.state.join(MOUNTS);
+            let created = fs::DirBuilder::new().recursive(true).mode(0o700).create(&parent);
+            created.map_err(failed("create", &parent))?;
+            mount::attach(&mounted, &folder)?;
         }
-        if !mount::each(options).any(|option| option == "ro") {
+        if !mount::each_option(options).any(|option| option == "ro") {
             match self.fit_mounted(name, device, bytes) {
-                // The host withholds CAP_SYS_RESOURCE, as `podium up` has reported. The file system keeps its template's size.
+                // The host withholds CAP_SYS_RESOURCE, as `podium up` has reported. The file system keeps its
+                // template's size.
                 Err(DiskError::Io { source, .. })
                     if source.kind() == ErrorKind::PermissionDenied && is_native() => {}
                 Err(error) => tracing::warn!(
@@ -122,20 +125,20 @@ impl Disks {
         ignore_not_found(fs::remove_dir(&folder)).map_err(failed("remove", &folder))
     }
 
-    /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and that of a replicated
-    /// volume after all replicas have grown.
+    /// Resizes the device and file system of an expanded file. An unmounted file system grows at its next mount, and
+    /// that of a replicated volume after all replicas have grown.
     pub(crate) fn grow_open(
         &self,
         name: &str,
-        found: &VolumeFile,
+        volume_file: &VolumeFile,
         bytes: u64,
     ) -> Result<(), DiskError> {
-        let device = match LoopDevice::of(&found.path)? {
-            Some(_attached) => Some(self.open_device(name, found)?),
+        let device = match LoopDevice::of(&volume_file.path)? {
+            Some(_attached) => Some(self.open_device(name, volume_file)?),
             None => None,
         };
-        match (found.form.purpose, device) {
-            (Purpose::Copy, _) => self.mirror(name)?.follow_file(&found.path),
+        match (volume_file.kind.purpose, device) {
+            (Purpose::Replica, _) => self.mirror(name)?.follow_file(&volume_file.path),
             (_, Some(device)) => self.fit_mounted(name, &device.path, bytes),
             (_, None) => Ok(()),
         }
@@ -148,15 +151,15 @@ impl Disks {
         device: &Path,
         bytes: u64,
     ) -> Result<(), DiskError> {
-        let (folder, blocks) =
-            (self.mount_point(name), (bytes / BLOCK_BYTES).min(ext4::BLOCKS_MAX));
-        let present = || Superblock::read(&open(device)?).map_err(failed("read", device));
-        if !is_mounted(&folder) || present()?.blocks >= blocks {
+        let folder = self.mount_point(name);
+        let blocks = (bytes / BLOCK_BYTES).min(ext4::BLOCKS_MAX);
+        let read_superblock = || Superblock::read(&open(device)?).map_err(failed("read", device));
+        if !is_mounted(&folder) || read_superblock()?.blocks >= blocks {
             return Ok(());
         }
         let root = open(&folder)?;
-        // Under `noinit_itable` a resize writes zeroes over the new inode tables, a 64th of the volume, and a mirror sends them to
-        // every replica. The resize is correct with either flag, so a failure to switch is ignored.
+        // Under `noinit_itable` a resize writes zeroes over the new inode tables, a 64th of the volume, and a mirror
+        // sends them to every replica. The resize is correct with either flag, so a failure to switch is ignored.
         let _ = mount::set_flag(&folder, "init_itable");
         let resized = ext4::resize(&root, blocks);
         let _ = mount::set_flag(&folder, "noinit_itable");
@@ -180,14 +183,15 @@ impl Disks {
         if !is_mounted(&folder) {
             return Ok(());
         }
-        let (root, mark) = (open(&folder)?, folder.with_extension(FROZEN));
-        let was_marked = mark.exists();
-        File::create(&mark).map_err(failed("create", &mark))?;
+        let root = open(&folder)?;
+        let marker = folder.with_extension(FROZEN);
+        let was_marked = marker.exists();
+        File::create(&marker).map_err(failed("create", &marker))?;
         match ext4::freeze(&root) {
             Err(error) if was_marked && error.kind() == ErrorKind::ResourceBusy => Ok(()),
             Err(error) => {
                 // If the file system is frozen, another process froze it and will thaw it.
-                let _ = fs::remove_file(&mark);
+                let _ = fs::remove_file(&marker);
                 // A copy-on-write snapshot is atomic, and has all synced writes, even without a freeze.
                 let is_aborted = error.raw_os_error() == Some(rustix::io::Errno::IO.raw_os_error());
                 if (error.kind() == ErrorKind::ResourceBusy || is_aborted)
@@ -206,17 +210,21 @@ impl Disks {
     }
 
     pub(crate) fn thaw(&self, name: &str) -> Result<(), DiskError> {
-        let mark = self.mount_point(name).with_extension(FROZEN);
-        if mark.exists() { thaw(&mark) } else { Ok(()) }
+        let marker = self.mount_point(name).with_extension(FROZEN);
+        if marker.exists() { thaw(&marker) } else { Ok(()) }
     }
 
-    fn attached(&self, name: &str, block: bool) -> Result<(VolumeFile, VolumeDevice), DiskError> {
-        let found = self.get(name)?;
-        if found.form != (FileKind { block, purpose: Purpose::Volume }) {
+    fn open_volume_device(
+        &self,
+        name: &str,
+        block: bool,
+    ) -> Result<(VolumeFile, VolumeDevice), DiskError> {
+        let volume_file = self.get(name)?;
+        if volume_file.kind != (FileKind { block, purpose: Purpose::Volume }) {
             return Err(DiskError::Mode(name.to_owned()));
         }
-        let device = self.open_device(name, &found)?;
-        Ok((found, device))
+        let device = self.open_device(name, &volume_file)?;
+        Ok((volume_file, device))
     }
 
     fn mount_point(&self, name: &str) -> PathBuf {
@@ -228,39 +236,45 @@ impl Disks {
 /// [`Layout::state`](crate::Layout::state). Tries all volumes and returns the first error.
 pub fn thaw_all(state: &Path) -> Result<(), DiskError> {
     let entries = fs::read_dir(state.join(MOUNTS)).into_iter().flatten().flatten();
-    let marks = entries.map(|it| it.path()).filter(|it| it.extension() == Some(FROZEN.as_ref()));
-    let (mirrored, plain): (Vec<_>, Vec<_>) = marks.partition(|mark| {
-        fs::metadata(mark.with_extension("")).is_ok_and(|it| rustix::fs::major(it.dev()) == MD)
+    let markers =
+        entries.map(|entry| entry.path()).filter(|path| path.extension() == Some(FROZEN.as_ref()));
+    let (mirrored, plain): (Vec<_>, Vec<_>) = markers.partition(|marker| {
+        fs::metadata(marker.with_extension(""))
+            .is_ok_and(|metadata| rustix::fs::major(metadata.dev()) == MD)
     });
-    for mark in mirrored {
+    for marker in mirrored {
         // A thaw blocks while I/O is held, and only the caller can release the hold.
         std::thread::Builder::new()
-            .spawn(move || thaw(&mark))
+            .spawn(move || thaw(&marker))
             .map_err(failed("thaw volumes in", state))?;
     }
-    plain.iter().map(|mark| thaw(mark)).collect::<Vec<_>>().into_iter().collect()
+    plain.iter().map(|marker| thaw(marker)).collect::<Vec<_>>().into_iter().collect()
 }
 
-fn thaw(mark: &Path) -> Result<(), DiskError> {
-    let folder = mark.with_extension("");
+fn thaw(marker: &Path) -> Result<(), DiskError> {
+    let folder = marker.with_extension("");
     if is_mounted(&folder) {
         ext4::thaw(&open(&folder)?).map_err(failed("thaw", &folder))?;
     }
-    fs::remove_file(mark).map_err(failed("remove", mark))
+    fs::remove_file(marker).map_err(failed("remove", marker))
 }
 
 /// Gives a file system that was created from a template or another volume a UUID derived from its name.
 fn assign_uuid(device: &File, folder: &Path, name: &str) -> std::io::Result<()> {
-    let mut own = [0; 16];
-    own.copy_from_slice(&Sha256::digest(name)[..16]);
-    let present = Superblock::read(device)?.uuid;
-    if present == VOLUME_UUID {
+    let mut derived_uuid = [0; 16];
+    derived_uuid.copy_from_slice(&Sha256::digest(name)[..16]);
+    let current_uuid = Superblock::read(device)?.uuid;
+    if current_uuid == VOLUME_UUID {
         // Databases reject a non-empty directory.
         ignore_not_found(fs::remove_dir(folder.join("lost+found")))?;
         // World-writable like an emptyDir, so that any pod user can write.
         fs::set_permissions(folder, Permissions::from_mode(0o777))?;
     }
-    if present == own { Ok(()) } else { ext4::set_uuid(&File::open(folder)?, own) }
+    if current_uuid == derived_uuid {
+        Ok(())
+    } else {
+        ext4::set_uuid(&File::open(folder)?, derived_uuid)
+    }
 }
 
 fn open(folder: &Path) -> Result<File, DiskError> {

@@ -17,10 +17,11 @@ use crate::sparse_copy::{Extent, open_direct};
 pub(super) type BegunSnapshots = BTreeMap<String, Result<VolumeImage, DiskError>>;
 
 impl Disks {
-    /// Fixes the contents of a snapshot. A later [`Disks::make`] writes its file, or returns the reason why it does not fit.
+    /// Fixes the contents of a snapshot. A later [`Disks::make`] writes its file, or returns the reason why it does not
+    /// fit.
     pub fn begin_snapshot(&self, spec: &FileSpec<'_>) -> Result<(), DiskError> {
         let name = spec.name;
-        if self.has_begun_snapshot(name) || self.turns.is_locked(name) || self.find(name)?.is_some()
+        if self.has_begun_snapshot(name) || self.locks.is_locked(name) || self.find(name)?.is_some()
         {
             return Ok(());
         }
@@ -62,13 +63,13 @@ impl Disks {
         if let Some(image) = self.take_begun_snapshot(spec.name) {
             return self.copy_image(spec, &image?);
         }
-        let guard = self.turns.take(spec.source)?;
+        let guard = self.locks.take(spec.source)?;
         let source = self.get(spec.source)?;
-        if source.form.block != spec.block {
+        if source.kind.block != spec.block {
             return Err(DiskError::Mode(spec.source.to_owned()));
         }
         let image = VolumeImage::of_file(&source)?;
-        let is_immutable = source.form.purpose == Purpose::Snapshot;
+        let is_immutable = source.kind.purpose == Purpose::Snapshot;
         if !is_immutable && self.copy_on_write.is_none() {
             let disk = self.create_target(spec, &image)?;
             let file =
@@ -105,12 +106,13 @@ impl Disks {
     /// Creates the unfinished file for a copy, if the copy fits.
     fn create_target(&self, spec: &FileSpec<'_>, image: &VolumeImage) -> Result<Disk, DiskError> {
         let bytes =
-            spec.form().head_bytes().saturating_add(whole_mib(spec.bytes).max(image.bytes()));
-        let (disk, file) = self.begin(spec, bytes, if spec.snapshot { 0 } else { bytes })?;
+            spec.kind().header_bytes().saturating_add(whole_mib(spec.bytes).max(image.bytes()));
+        let (disk, file) =
+            self.create_unfinished(spec, bytes, if spec.snapshot { 0 } else { bytes })?;
         if spec.snapshot {
             image.check_space(&disk)?;
         } else {
-            disk.reserve(&file, &[Extent { at: 0, bytes }])?;
+            disk.reserve(&file, &[Extent { offset: 0, bytes }])?;
         }
         Ok(disk)
     }
@@ -127,8 +129,9 @@ fn write_copy(spec: &FileSpec<'_>, image: &VolumeImage, disk: &Disk) -> Result<F
     if spec.snapshot {
         image.copy_sparsely(disk, &file)?;
     } else {
-        let head_bytes = spec.form().head_bytes();
-        image.scan(|data| data.write_to(&file, head_bytes).map_err(failed("copy into", &path)))?;
+        let header_bytes = spec.kind().header_bytes();
+        image
+            .scan(|data| data.write_to(&file, header_bytes).map_err(failed("copy into", &path)))?;
     }
     file.set_modified(image.captured_at).map_err(failed("set the time of", &path))?;
     Ok(file)

@@ -20,7 +20,7 @@ impl Disks {
     /// Leaves out snapshots and unfinished files.
     pub fn list_volumes(&self) -> Result<Vec<ListedVolume>, DiskError> {
         let mut volumes = Vec::new();
-        for disk in self.all() {
+        for disk in self.mounted_disks() {
             let entries = match fs::read_dir(&disk.folder) {
                 Err(error) if error.kind() == io::ErrorKind::NotFound => continue,
                 entries => entries.map_err(failed("list", &disk.folder))?,
@@ -28,15 +28,12 @@ impl Disks {
             for entry in entries {
                 let path = entry.map_err(failed("list", &disk.folder))?.path();
                 let name = path.file_stem().unwrap_or_default().to_string_lossy().into_owned();
-                if let Some(file) = disk
-                    .find(&name)?
-                    .filter(|file| file.path == path && file.form.purpose != Purpose::Snapshot)
-                {
-                    let is_replica = file.form.purpose == Purpose::Copy;
+                let Some(file) = disk.find(&name)? else { continue };
+                if file.path == path && file.kind.purpose != Purpose::Snapshot {
                     volumes.push(ListedVolume {
                         name,
-                        is_replica,
-                        is_block: file.form.block,
+                        is_replica: file.kind.purpose == Purpose::Replica,
+                        is_block: file.kind.block,
                         bytes: file.bytes,
                     });
                 }

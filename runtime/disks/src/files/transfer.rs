@@ -1,7 +1,7 @@
 //! Export and import of volume files. Only written extents are transferred.
 //!
-//! An unfinished import records its last checkpoint in an extended attribute of its file. It is removed after a day without progress, or
-//! when another import needs its space.
+//! An unfinished import records its last checkpoint in an extended attribute of its file. It is removed after a day
+//! without progress, or when another import needs its space.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -45,13 +45,14 @@ struct UnfinishedImport {
 }
 
 impl Disks {
-    /// Opens a snapshot's file. Fails if it is missing or is not a snapshot, because a volume could change while it is read.
+    /// Opens a snapshot's file. Fails if it is missing or is not a snapshot, because a volume could change while it is
+    /// read.
     pub fn open_snapshot(&self, name: &str) -> Result<VolumeImage, DiskError> {
-        let found = self.get(name)?;
-        if found.form.purpose != Purpose::Snapshot {
+        let volume_file = self.get(name)?;
+        if volume_file.kind.purpose != Purpose::Snapshot {
             return Err(DiskError::InUse(name.to_owned()));
         }
-        VolumeImage::of_file(&found)
+        VolumeImage::of_file(&volume_file)
     }
 
     /// Creates a volume or snapshot of exactly the requested size from chunks, unless it exists. Gaps read as zeroes.
@@ -69,16 +70,17 @@ impl Disks {
         )
     }
 
-    /// Like [`Self::fill`]. With `start`, the parts continue from that checkpoint, and the partial file remains after an error.
+    /// Like [`Self::fill`]. With `start`, the parts continue from that checkpoint, and the partial file remains after
+    /// an error.
     pub fn import<Data: AsRef<[u8]>>(
         &self,
         spec: &FileSpec<'_>,
         start: Option<&Checkpoint>,
         parts: impl Iterator<Item = io::Result<Part<Data>>>,
     ) -> Result<u64, DiskError> {
-        let _turn = self.turns.take(spec.name)?;
-        if let Some(found) = self.find(spec.name)? {
-            return found.disk.sync().map(|()| found.bytes);
+        let _guard = self.locks.take(spec.name)?;
+        if let Some(volume_file) = self.find(spec.name)? {
+            return volume_file.disk.sync().map(|()| volume_file.bytes);
         }
         let version = start.map_or("", |start| &start.version);
         let (disk, file) = match start {
@@ -120,14 +122,11 @@ impl Disks {
 
     fn remove_imports(&self, least_idle: Duration) -> Result<(), DiskError> {
         for import in self.list_imports() {
-            let idle = import
-                .metadata
-                .modified()
-                .ok()
-                .and_then(|time| time.elapsed().ok())
-                .unwrap_or_default();
-            if idle >= least_idle && !self.turns.is_locked(&import.name) {
-                let _turn = self.turns.take(&import.name)?;
+            // An import with an unreadable or future time counts as active.
+            let modified = import.metadata.modified().ok();
+            let idle = modified.and_then(|time| time.elapsed().ok()).unwrap_or_default();
+            if idle >= least_idle && !self.locks.is_locked(&import.name) {
+                let _guard = self.locks.take(&import.name)?;
                 self.remove_partial(&import.name)?;
                 // ext4 frees the blocks with its next commit.
                 import.disk.sync()?;
@@ -137,7 +136,7 @@ impl Disks {
     }
 
     fn list_imports(&self) -> impl Iterator<Item = UnfinishedImport> {
-        self.all().flat_map(|disk| {
+        self.mounted_disks().flat_map(|disk| {
             // A disk without volumes has no directory.
             let entries = fs::read_dir(&disk.folder).into_iter().flatten().flatten();
             entries.filter_map(move |entry| read_import(&disk, &entry))
@@ -164,14 +163,15 @@ impl Disks {
 
     fn begin_import(&self, spec: &FileSpec<'_>, version: &str) -> Result<(Disk, File), DiskError> {
         self.remove_partial(spec.name)?;
-        let bytes = spec.form().head_bytes().saturating_add(spec.bytes);
+        let bytes = spec.kind().header_bytes().saturating_add(spec.bytes);
         if self.choose_disk(spec.disk)?.check_space(bytes).is_err() {
             self.remove_imports(Duration::ZERO)?;
         }
-        let (disk, file) = self.begin(spec, bytes, if spec.snapshot { 0 } else { bytes })?;
+        let (disk, file) =
+            self.create_unfinished(spec, bytes, if spec.snapshot { 0 } else { bytes })?;
         write_checkpoint(&file, version, 0).map_err(failed("mark a file in", &disk.folder))?;
         if !spec.snapshot {
-            disk.reserve(&file, &[Extent { at: 0, bytes }])?;
+            disk.reserve(&file, &[Extent { offset: 0, bytes }])?;
         }
         Ok((disk, file))
     }
@@ -190,8 +190,8 @@ fn write_parts<Data: AsRef<[u8]>>(
             Part::Checkpoint(cursor) => {
                 write_checkpoint(file, version, cursor).map_err(failed("sync", &path))?;
             }
-            Part::Data(at, data) => {
-                let extent = Extent { at, bytes: data.as_ref().len() as u64 };
+            Part::Data(offset, data) => {
+                let extent = Extent { offset, bytes: data.as_ref().len() as u64 };
                 if extent.end() > spec.bytes {
                     return Err(failed("receive", &path)(io::Error::from(
                         io::ErrorKind::FileTooLarge,
@@ -200,7 +200,7 @@ fn write_parts<Data: AsRef<[u8]>>(
                 if spec.snapshot && extent.bytes > 0 {
                     disk.reserve(file, &[extent])?;
                 }
-                file.write_all_at(data.as_ref(), spec.form().head_bytes().saturating_add(at))
+                file.write_all_at(data.as_ref(), spec.kind().header_bytes().saturating_add(offset))
                     .map_err(failed("write", &path))?;
             }
         }
@@ -211,7 +211,7 @@ fn write_parts<Data: AsRef<[u8]>>(
 /// The data is durable before the attribute.
 fn write_checkpoint(file: &File, version: &str, cursor: u64) -> io::Result<()> {
     file.sync_all()?;
-    sparse_copy::forget(file);
+    sparse_copy::drop_cache(file);
     let value = format!("{cursor} {version}");
     rustix::fs::fsetxattr(file, CHECKPOINT, value.as_bytes(), XattrFlags::empty())?;
     file.sync_all()

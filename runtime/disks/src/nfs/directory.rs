@@ -1,7 +1,7 @@
 //! Creation and removal of a volume's directory in an NFS export.
 //!
-//! Pods control the contents and may still be changing them. So symlinks, which could point to this machine's files, are not followed, and
-//! removal uses bounded stack and descriptors at any nesting depth.
+//! Pods control the contents and may still be changing them. So symlinks, which could point to this machine's files,
+//! are not followed, and removal uses bounded stack and descriptors at any nesting depth.
 
 use std::ffi::CStr;
 use std::os::fd::OwnedFd;
@@ -10,7 +10,8 @@ use std::time::SystemTime;
 use rustix::fs::{AtFlags, Dir, Mode, OFlags, fchmod, mkdirat, openat, renameat, unlinkat};
 use rustix::io::Errno;
 
-/// Maximum recursion depth. Deeper directories are first moved to the top directory. Each level holds two descriptors and a stack frame.
+/// Maximum recursion depth. Deeper directories are first moved to the top directory. Each level holds two descriptors
+/// and a stack frame.
 const LEVELS_MAX: usize = 32;
 /// Flags that open only a directory, and never follow a symlink.
 const FOLDER: OFlags = OFlags::DIRECTORY.union(OFlags::NOFOLLOW).union(OFlags::CLOEXEC);

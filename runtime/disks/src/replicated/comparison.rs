@@ -22,7 +22,7 @@ pub enum Comparison {
 impl MirroredVolume<'_> {
     /// Starts comparing the replicas from `offset` in the background, if all are in sync. Returns whether it started.
     pub fn start_comparison(&self, offset: u64) -> Result<bool, DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         let array = self.running()?;
         self.interrupt_comparison()?;
         if array.width() < 2 || array.read("degraded") != "0" || array.read("sync_action") != "idle"

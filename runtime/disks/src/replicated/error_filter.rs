@@ -1,7 +1,8 @@
 //! The error filter, which makes every failed write to a replica end in that replica's I/O hold.
 //!
-//! dm-multipath holds only path errors, such as `EIO`. It passes on medium errors, target errors and `ENOSPC`, and md would then
-//! acknowledge a write that an in-sync replica lacks. Each kind of request is therefore made to end in `EIO`:
+//! dm-multipath holds only path errors, such as `EIO`. It passes on medium errors, target errors and `ENOSPC`, and md
+//! would then acknowledge a write that an in-sync replica lacks. Each kind of request is therefore made to end in
+//! `EIO`:
 //!
 //! ```text
 //! I/O hold ── filter ─┬─ header and flushes ── buffered loop device ── linear ─┬─ replica
@@ -9,10 +10,10 @@
 //! ```
 //!
 //! - A loop device reports every failed flush as `EIO`.
-//! - md flushes each write to the header, and a buffered write fails only in that flush. The linear device keeps its size when the
-//!   replica disappears; otherwise the write would fail at once with `ENOSPC`.
-//! - Before md acknowledges a failed data write, it records it in the replica's bad block log. Writing that log always fails with `EIO`:
-//!   see [`superblock`](super::superblock).
+//! - md flushes each write to the header, and a buffered write fails only in that flush. The linear device keeps its
+//!   size when the replica disappears; otherwise the write would fail at once with `ENOSPC`.
+//! - Before md acknowledges a failed data write, it records it in the replica's bad block log. Writing that log always
+//!   fails with `EIO`: see [`superblock`](super::superblock).
 
 use std::fs::File;
 use std::io;
@@ -20,7 +21,7 @@ use std::path::{Path, PathBuf};
 
 use podium_init::ext4::BLOCK_BYTES;
 
-use super::HEAD_BYTES;
+use super::HEADER_BYTES;
 use crate::error::{DiskError, failed};
 use crate::loop_device::LoopDevice;
 use crate::mapper::{self, MappedDevice, SECTOR_BYTES};
@@ -43,7 +44,8 @@ impl ErrorFilter {
         }
     }
 
-    /// Creates or redirects the filter, covering the first `bytes` of a replica's device. Returns the filter's device number.
+    /// Creates or redirects the filter, covering the first `bytes` of a replica's device. Returns the filter's device
+    /// number.
     pub(super) fn connect(&self, replica: &Path, bytes: u64) -> Result<u64, DiskError> {
         // The kernel's check comes too late, and leaves the device suspended.
         if mapper::read_size(replica)? < bytes {
@@ -52,8 +54,11 @@ impl ErrorFilter {
             )));
         }
         let replica = mapper::read_number(replica)?;
-        let header =
-            mapper::device_path(self.header.activate(&[mapper::linear(replica, 0, HEAD_BYTES)])?);
+        let header = mapper::device_path(self.header.activate(&[mapper::linear(
+            replica,
+            0,
+            HEADER_BYTES,
+        )])?);
         let buffered = match LoopDevice::of(&header)? {
             Some(device) => device,
             None => {
@@ -68,11 +73,11 @@ impl ErrorFilter {
         let data = format!(
             "1 {REGION_SECTORS} 0 {} {}",
             mapper::format_number(replica),
-            HEAD_BYTES / SECTOR_BYTES
+            HEADER_BYTES / SECTOR_BYTES
         );
         self.filter.activate(&[
-            mapper::linear(buffered.number()?, 0, HEAD_BYTES),
-            mapper::target("switch", bytes.saturating_sub(HEAD_BYTES), data),
+            mapper::linear(buffered.number()?, 0, HEADER_BYTES),
+            mapper::target("switch", bytes.saturating_sub(HEADER_BYTES), data),
         ])
     }
 

@@ -1,13 +1,14 @@
 //! Expansion of an open replicated volume, without copying the added range, which is zero on every replica.
 //!
-//! md marks an added range as dirty in its bitmap, and has no call that clears bits. The bitmap is therefore detached while the array
-//! grows, and then loaded again from the replicas. Writes are blocked meanwhile, because nothing would record them.
+//! md marks an added range as dirty in its bitmap, and has no call that clears bits. The bitmap is therefore detached
+//! while the array grows, and then loaded again from the replicas. Writes are blocked meanwhile, because nothing would
+//! record them.
 
 use super::io_hold::HoldState;
 use super::raid::{self, RaidArray};
 use super::runtime_state::Flag;
 use super::superblock::{self, BITMAP_OFFSET_SECTORS};
-use super::{HEAD_BYTES, MirroredVolume, RaidMemberState};
+use super::{HEADER_BYTES, MirroredVolume, RaidMemberState};
 use crate::error::{DiskError, failed};
 use crate::files::whole_mib;
 
@@ -20,7 +21,7 @@ impl MirroredVolume<'_> {
     ///
     /// Fails if a member is held, is resyncing, or does not show the new size yet.
     pub fn grow(&self, bytes: u64) -> Result<(), DiskError> {
-        let _turn = self.lock()?;
+        let _guard = self.lock()?;
         let array = self.running()?;
         let bytes = whole_mib(bytes);
         if bytes > array.bytes() {
@@ -34,7 +35,8 @@ impl MirroredVolume<'_> {
         self.disks.fit_mounted(self.name, &array.device(), array.bytes())
     }
 
-    /// Restores the bitmap and unblocks writes, from any point at which an expansion has stopped. Needs the volume's lock.
+    /// Restores the bitmap and unblocks writes, from any point at which an expansion has stopped. Needs the volume's
+    /// lock.
     pub(super) fn finish_expansion(&self) -> Result<(), DiskError> {
         if !self.runtime_state.has(Flag::Expanding) {
             return Ok(());
@@ -58,32 +60,33 @@ impl MirroredVolume<'_> {
         if members.values().any(|member| member.state != RaidMemberState::InSync) {
             return Err(DiskError::Resyncing(self.name.to_owned()));
         }
-        for leg in members.into_keys() {
-            let gate = self.gate(leg);
-            let turn = self.disks.turns.take(gate.name())?;
-            let seen = gate.extend(HEAD_BYTES.saturating_add(bytes))?;
-            drop(turn);
-            array.use_all_of(&seen)?;
+        for member_id in members.into_keys() {
+            let hold = self.hold(member_id);
+            let guard = self.disks.locks.take(hold.name())?;
+            let status = hold.extend(HEADER_BYTES.saturating_add(bytes))?;
+            drop(guard);
+            array.use_all_of(&status)?;
         }
         Ok(())
     }
 
     /// Gives every member the dirty bits of all, because md loads the bitmap from any one of them.
     fn rewrite_bitmaps(&self, array: &RaidArray) -> Result<(), DiskError> {
-        let shape = self.geometry(array);
+        let geometry = self.geometry(array);
         let mut members = Vec::new();
         let mut merged: Vec<u8> = Vec::new();
-        for leg in self.runtime_state.legs() {
-            let gate = self.gate(leg).look()?.filter(|gate| gate.passage != HoldState::GivenUp);
-            let Some(path) = gate.map(|gate| gate.path()) else { continue };
+        for member_id in self.runtime_state.member_ids() {
+            let hold =
+                self.hold(member_id).status()?.filter(|hold| hold.state != HoldState::GivenUp);
+            let Some(path) = hold.map(|hold| hold.path()) else { continue };
             let member = raid::open(&path).map_err(failed("open", &path))?;
-            let bits = superblock::read_bits(&member, shape).map_err(failed("read", &path))?;
+            let bits = superblock::read_bits(&member, geometry).map_err(failed("read", &path))?;
             merged.resize(bits.len(), 0);
-            merged.iter_mut().zip(bits).for_each(|(merged, own)| *merged |= own);
+            merged.iter_mut().zip(bits).for_each(|(merged, byte)| *merged |= byte);
             members.push((member, path));
         }
         members.iter().try_for_each(|(member, path)| {
-            superblock::write_bitmap(member, shape, &merged).map_err(failed("write", path))
+            superblock::write_bitmap(member, geometry, &merged).map_err(failed("write", path))
         })
     }
 }

@@ -1,7 +1,9 @@
-//! Generation records, which show that a replica has returned to an earlier state, as it does when its VM is restored from a snapshot.
+//! Generation records, which show that a replica has returned to an earlier state, as it does when its VM is restored
+//! from a snapshot.
 //!
-//! The primary writes a record with the next generation number to all members. The record also has the range of generations that each
-//! replica can have. A replica below its range has lost writes that no dirty bit covers. One above it has writes that the primary has lost.
+//! The primary writes a record with the next generation number to all members. The record also has the range of
+//! generations that each replica can have. A replica below its range has lost writes that no dirty bit covers. One
+//! above it has writes that the primary has lost.
 
 use std::collections::BTreeMap;
 
@@ -65,10 +67,10 @@ impl GenerationRecord {
         self.replicas.insert(replica, GenerationRange { lowest: generation, highest: generation });
     }
 
-    pub(super) fn compare(&self, replica: u32, found: Option<&Self>) -> ReplicaAge {
+    pub(super) fn compare(&self, replica: u32, stored: Option<&Self>) -> ReplicaAge {
         let range = self.replicas.get(&replica).copied().unwrap_or_default();
-        let generation = found.map_or(0, |found| found.generation);
-        if generation < range.lowest || found.is_some_and(|found| found.series != self.series) {
+        let generation = stored.map_or(0, |stored| stored.generation);
+        if generation < range.lowest || stored.is_some_and(|stored| stored.series != self.series) {
             ReplicaAge::Older
         } else if generation > range.highest {
             ReplicaAge::Newer
@@ -77,7 +79,8 @@ impl GenerationRecord {
         }
     }
 
-    /// Encodes little-endian 64-bit words. The first is a checksum that includes the volume's ID, so a clone does not inherit the record.
+    /// Encodes little-endian 64-bit words. The first is a checksum that includes the volume's ID, so a clone does not
+    /// inherit the record.
     pub(super) fn encode(&self, volume: [u8; 16]) -> Vec<u8> {
         let mut words = vec![MAGIC, self.series, self.generation, self.replicas.len() as u64];
         for (replica, range) in &self.replicas {

@@ -1,5 +1,5 @@
-//! Inspection of each replica's file system before a repair. e2fsck on the mirror would read one replica and overwrite all, even if only
-//! that one is damaged.
+//! Inspection of each replica's file system before a repair. e2fsck on the mirror would read one replica and overwrite
+//! all, even if only that one is damaged.
 
 use std::fs::File;
 
@@ -7,7 +7,7 @@ use podium_init::device_mapper::SNAPSHOT;
 use podium_init::ext4;
 
 use super::runtime_state::Flag;
-use super::{HEAD_BYTES, MirroredVolume, RaidMemberState};
+use super::{HEADER_BYTES, MirroredVolume, RaidMemberState};
 use crate::error::{DiskError, failed};
 use crate::loop_device::LoopDevice;
 use crate::repair::RepairReport;
@@ -15,8 +15,8 @@ use crate::snapshot::{Snapshot, TemporaryDevice};
 use crate::{mapper, mount};
 
 impl MirroredVolume<'_> {
-    /// Fails if the file system is damaged while a replica is absent, unless a repair was requested. Any write, even that of a refused
-    /// mount, would make the resync copy a whole chunk with the damage to that replica.
+    /// Fails if the file system is damaged while a replica is absent, unless a repair was requested. Any write, even
+    /// that of a refused mount, would make the resync copy a whole chunk with the damage to that replica.
     pub(super) fn protect_absent_replicas(&self) -> Result<(), DiskError> {
         let open = self.observe_open()?;
         let is_requested = self.disks.repairs().requested.contains(self.name);
@@ -27,8 +27,8 @@ impl MirroredVolume<'_> {
             return Ok(());
         }
         if !self.runtime_state.has(Flag::AwaitsReplica) {
-            for leg in self.list_settled_members()? {
-                if self.is_intact(leg)? {
+            for member_id in self.list_settled_members()? {
+                if self.is_intact(member_id)? {
                     return Ok(());
                 }
             }
@@ -52,17 +52,17 @@ impl MirroredVolume<'_> {
         Ok(is_refused || ext4::has_errors(&device).map_err(failed("read", &device))?)
     }
 
-    /// If some replicas are intact and others are not, marks the others as [`RaidMemberState::Damaged`] and fails. The volume must be
-    /// locked and unmounted.
+    /// If some replicas are intact and others are not, marks the others as [`RaidMemberState::Damaged`] and fails. The
+    /// volume must be locked and unmounted.
     pub(super) fn exclude_damaged_replicas(&self) -> Result<(), DiskError> {
         let members = self.list_settled_members()?;
         if members.len() < 2 {
             return Ok(());
         }
         let mut damaged = Vec::new();
-        for &leg in &members {
-            if !self.is_intact(leg)? {
-                damaged.push(leg);
+        for &member_id in &members {
+            if !self.is_intact(member_id)? {
+                damaged.push(member_id);
             }
         }
         // A lost connection looks like damage.
@@ -72,7 +72,9 @@ impl MirroredVolume<'_> {
         if damaged.is_empty() || damaged == members {
             return Ok(());
         }
-        damaged.iter().try_for_each(|leg| self.runtime_state.set(Flag::Damaged(*leg)))?;
+        damaged
+            .iter()
+            .try_for_each(|member_id| self.runtime_state.set(Flag::Damaged(*member_id)))?;
         self.disks
             .repairs()
             .reports
@@ -83,9 +85,9 @@ impl MirroredVolume<'_> {
     /// Lists the in-sync members. Fails while another member, which may be intact, is about to be in sync.
     fn list_settled_members(&self) -> Result<Vec<u32>, DiskError> {
         let mut members = Vec::new();
-        for (leg, member) in self.observe_open()?.legs {
+        for (member_id, member) in self.observe_open()?.legs {
             match member.state {
-                RaidMemberState::InSync => members.push(leg),
+                RaidMemberState::InSync => members.push(member_id),
                 RaidMemberState::Seeding { .. } => {}
                 _ => return Err(DiskError::Resyncing(self.name.to_owned())),
             }
@@ -94,11 +96,11 @@ impl MirroredVolume<'_> {
     }
 
     /// Checks a writable snapshot of the replica, because the journal must be replayed first.
-    fn is_intact(&self, leg: u32) -> Result<bool, DiskError> {
-        let replica = mapper::read_number(&self.gate(leg).find_replica()?)?;
+    fn is_intact(&self, member_id: u32) -> Result<bool, DiskError> {
+        let replica = mapper::read_number(&self.hold(member_id).find_replica()?)?;
         let data = TemporaryDevice::new(SNAPSHOT);
         let number =
-            data.0.activate(&[mapper::linear(replica, HEAD_BYTES, self.array().bytes())])?;
+            data.0.activate(&[mapper::linear(replica, HEADER_BYTES, self.array().bytes())])?;
         let disk = self.disks.choose_repair_disk(self.name)?;
         let snapshot = Snapshot::prepare(SNAPSHOT, &mapper::device_path(number), disk)?;
         snapshot.activate()?;

@@ -1,8 +1,8 @@
-//! The I/O hold: a device between the md RAID array and one replica, which queues I/O instead of failing it when the replica fails. It is a
-//! dm-multipath device with one path and `queue_if_no_path`.
+//! The I/O hold: a device between the md RAID array and one replica, which queues I/O instead of failing it when the
+//! replica fails. It is a dm-multipath device with one path and `queue_if_no_path`.
 //!
-//! md alone is not enough, because it ignores failed flushes and acknowledges a write that only one replica has. To drop a member, the
-//! table is replaced with the error target, and md fails the member at its next I/O.
+//! md alone is not enough, because it ignores failed flushes and acknowledges a write that only one replica has. To
+//! drop a member, the table is replaced with the error target, and md fails the member at its next I/O.
 
 use std::path::{Path, PathBuf};
 
@@ -18,7 +18,8 @@ use crate::mapper::{self, MappedDevice, SECTOR_BYTES};
 
 const MULTIPATH: &str = "multipath";
 
-/// A handle to one RAID member's I/O hold: a dm-multipath device that queues I/O while the replica fails. The device may not exist.
+/// A handle to one RAID member's I/O hold: a dm-multipath device that queues I/O while the replica fails. The device
+/// may not exist.
 #[derive(Debug)]
 pub(super) struct IoHold(MappedDevice);
 
@@ -26,7 +27,7 @@ pub(super) struct IoHold(MappedDevice);
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct HoldStatus {
     pub(super) device: u64,
-    pub(super) passage: HoldState,
+    pub(super) state: HoldState,
     pub(super) bytes: u64,
 }
 
@@ -51,6 +52,7 @@ impl HoldStatus {
     /// The number of completed writes, or 0 if the device is gone.
     pub(super) fn count_writes(&self) -> u64 {
         let statistics = sysfs::read(&mapper::sysfs_directory(self.device).join("stat"));
+        // The statistics are missing only if the device is gone, and then it gets no more writes.
         statistics.split_whitespace().nth(4).and_then(|count| count.parse().ok()).unwrap_or(0)
     }
 
@@ -70,30 +72,31 @@ impl HoldStatus {
 }
 
 impl IoHold {
-    pub(super) fn new(id: [u8; 16], leg: u32) -> Self {
-        Self(MappedDevice(format!("{GATE}{}-{leg}", hex(&id))))
+    pub(super) fn new(id: [u8; 16], member_id: u32) -> Self {
+        Self(MappedDevice(format!("{GATE}{}-{member_id}", hex(&id))))
     }
 
     pub(super) fn name(&self) -> &str {
         &self.0.0
     }
 
-    pub(super) fn look(&self) -> Result<Option<HoldStatus>, DiskError> {
-        Ok(self.0.status()?.map(seen))
+    pub(super) fn status(&self) -> Result<Option<HoldStatus>, DiskError> {
+        Ok(self.0.status()?.map(parse_status))
     }
 
     /// Creates the hold for the first `bytes` of a replica's device, or redirects it and releases its queued I/O.
     pub(super) fn connect(&self, replica: &Path, bytes: u64) -> Result<HoldStatus, DiskError> {
         let filter = self.filter().connect(replica, bytes)?;
         let device = self.0.activate(&[multipath_table(filter, bytes)])?;
-        Ok(HoldStatus { device, passage: HoldState::Open, bytes })
+        Ok(HoldStatus { device, state: HoldState::Open, bytes })
     }
 
-    /// Extends the dm-multipath device to `bytes`. Fails while I/O is queued, because a table reload would resend it to the failed path.
+    /// Extends the dm-multipath device to `bytes`. Fails while I/O is queued, because a table reload would resend it to
+    /// the failed path.
     pub(super) fn extend(&self, bytes: u64) -> Result<HoldStatus, DiskError> {
-        match self.look()? {
-            Some(seen) if seen.bytes >= bytes => Ok(seen),
-            Some(HoldStatus { passage: HoldState::Open, .. }) => {
+        match self.status()? {
+            Some(status) if status.bytes >= bytes => Ok(status),
+            Some(HoldStatus { state: HoldState::Open, .. }) => {
                 self.connect(&self.find_replica()?, bytes)
             }
             _ => Err(DiskError::InUse(self.name().to_owned())),
@@ -102,12 +105,12 @@ impl IoHold {
 
     /// Fails the queued and all future I/O, and releases the replica's device.
     pub(super) fn give_up(&self) -> Result<(), DiskError> {
-        match self.look()? {
+        match self.status()? {
             // Its creation was interrupted, and a table that is not active yet may hold the filter.
             Some(HoldStatus { bytes: 0, .. }) => self.0.remove()?,
-            Some(HoldStatus { passage: HoldState::GivenUp, .. }) | None => {}
-            Some(seen) => {
-                self.0.activate(&[mapper::target("error", seen.bytes, String::new())])?;
+            Some(HoldStatus { state: HoldState::GivenUp, .. }) | None => {}
+            Some(status) => {
+                self.0.activate(&[mapper::target("error", status.bytes, String::new())])?;
             }
         }
         self.filter().remove()
@@ -127,24 +130,24 @@ impl IoHold {
     }
 }
 
-fn multipath_table(behind: u64, bytes: u64) -> Target {
-    let path = mapper::format_number(behind);
+fn multipath_table(lower_device: u64, bytes: u64) -> Target {
+    let path = mapper::format_number(lower_device);
     // Three feature arguments, no hardware handler, one path group (the initial one), and one path with one argument.
     let text = format!("3 queue_if_no_path queue_mode bio 0 1 1 round-robin 0 1 1 {path} 1");
     mapper::target(MULTIPATH, bytes, text)
 }
 
 /// Parses the multipath status. The path is the only word with a colon, and is followed by `A` while it is active.
-fn seen(status: Status) -> HoldStatus {
+fn parse_status(status: Status) -> HoldStatus {
     let mut words = status.target.text.split(' ').skip_while(|word| !word.contains(':'));
-    let passage = match words.nth(1) {
+    let state = match words.nth(1) {
         _ if status.target.kind != MULTIPATH => HoldState::GivenUp,
         Some("A") => HoldState::Open,
         _ => HoldState::Held,
     };
     HoldStatus {
         device: status.device,
-        passage,
+        state,
         bytes: status.target.sectors.saturating_mul(SECTOR_BYTES),
     }
 }

@@ -29,7 +29,8 @@ mod raw {
 pub(super) fn expect_superblocks(array: &File) -> io::Result<()> {
     let mut info = [0; 18];
     info[..2].copy_from_slice(&[1, 2]);
-    // SAFETY: the kernel reads one `mdu_array_info_t`, which is as large as `info`; the descriptor is open for the call.
+    // SAFETY: the kernel reads one `mdu_array_info_t`, which is as large as `info`; the descriptor is open for the
+    // call.
     unsafe { raw::set_array_info(array.as_raw_fd(), &raw const info) }?;
     Ok(())
 }

@@ -19,7 +19,8 @@ use crate::error::{DiskError, check_name, failed};
 const FABRICS: &str = "/dev/nvme-fabrics";
 const CONTROLLERS: &str = "/sys/class/nvme";
 const SUBSYSTEMS: &str = "/sys/class/nvme-subsystem";
-/// Maximum length of an export name. It keeps NVMe qualified names (NQNs) below their limit of 223 bytes with the longest volume name.
+/// Maximum length of an export name. It keeps NVMe qualified names (NQNs) below their limit of 223 bytes with the
+/// longest volume name.
 const OFFER_BYTES_MAX: usize = 64;
 /// The NVMe queue depth. One queue of this depth saturates 10 Gbit/s, and each entry costs memory on both machines.
 const QUEUE_DEPTH: u32 = 32;
@@ -57,11 +58,14 @@ impl Nqns {
 pub(super) struct Connection(pub(super) Nqns);
 
 impl Connection {
-    /// Connects, and returns the device. The connection ends permanently on a keep-alive timeout or when the target closes it.
+    /// Connects, and returns the device. The connection ends permanently on a keep-alive timeout or when the target
+    /// closes it.
     pub(super) fn make(&self, address: Ipv4Addr, patience: Duration) -> Result<PathBuf, DiskError> {
         let Nqns { subsystem, host } = &self.0;
-        let (id, seconds) = (hex(&digest(host)), patience.as_secs().max(1));
-        let id = [&id[..8], &id[8..12], &id[12..16], &id[16..20], &id[20..]].join("-");
+        let seconds = patience.as_secs().max(1);
+        let digits = hex(&digest(host));
+        let id = [&digits[..8], &digits[8..12], &digits[12..16], &digits[16..20], &digits[20..]]
+            .join("-");
         let options = format!(
             "transport=tcp,traddr={address},trsvcid={PORT},nqn={subsystem},hostnqn={host},hostid={id},\
              nr_io_queues=1,queue_size={QUEUE_DEPTH},keep_alive_tmo={seconds},reconnect_delay=1,ctrl_loss_tmo=0"
@@ -81,19 +85,21 @@ impl Connection {
     }
 
     pub(super) fn is_live(&self) -> bool {
-        self.find_in(CONTROLLERS).is_some_and(|it| sysfs::read(&it.join("state")) == "live")
+        self.find_in(CONTROLLERS)
+            .is_some_and(|controller| sysfs::read(&controller.join("state")) == "live")
     }
 
     /// Disconnects on a detached thread, because the kernel waits a minute for a target that has just died.
     pub(super) fn end(&self) {
         let Some(controller) = self.find_in(CONTROLLERS) else { return };
         // Open the file now: the controller number may be reused before the thread runs.
-        let Ok(mut switch) = File::options().write(true).open(controller.join("delete_controller"))
+        let Ok(mut delete_file) =
+            File::options().write(true).open(controller.join("delete_controller"))
         else {
             return;
         };
         // If the thread cannot start, the connection ends when the export is fenced.
-        let _ = std::thread::Builder::new().spawn(move || switch.write_all(b"1"));
+        let _ = std::thread::Builder::new().spawn(move || delete_file.write_all(b"1"));
     }
 
     fn set_request_timeout(&self) -> io::Result<()> {
@@ -107,7 +113,7 @@ impl Connection {
 
     fn device(&self) -> io::Result<PathBuf> {
         let subsystem = self.find_in(SUBSYSTEMS).ok_or(io::ErrorKind::NotFound)?;
-        let name = named(&subsystem, "nvme").into_iter().find(|it| it.ends_with("n1"));
+        let name = named(&subsystem, "nvme").into_iter().find(|name| name.ends_with("n1"));
         let path = Path::new("/dev").join(name.ok_or(io::ErrorKind::NotFound)?);
         // The device node and its size appear shortly before the device can be opened.
         match File::open(&path) {
@@ -119,8 +125,8 @@ impl Connection {
     }
 
     fn find_in(&self, class: &str) -> Option<PathBuf> {
-        let mut all =
-            named(Path::new(class), "nvme").into_iter().map(|it| Path::new(class).join(it));
-        all.find(|it| sysfs::read(&it.join("subsysnqn")) == self.0.subsystem)
+        let mut directories =
+            named(Path::new(class), "nvme").into_iter().map(|name| Path::new(class).join(name));
+        directories.find(|directory| sysfs::read(&directory.join("subsysnqn")) == self.0.subsystem)
     }
 }

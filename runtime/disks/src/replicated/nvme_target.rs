@@ -1,7 +1,8 @@
-//! NVMe/TCP target (nvmet, in configfs), which exports a replica file to the one node that may write to the volume (the primary).
+//! NVMe/TCP target (nvmet, in configfs), which exports a replica file to the one node that may write to the volume (the
+//! primary).
 //!
-//! An export is reachable while its port links to it. Linking is the last step of creation, and unlinking the first step of fencing, which
-//! cuts the primary off from the replica.
+//! An export is reachable while its port links to it. Linking is the last step of creation, and unlinking the first
+//! step of fencing, which cuts the primary off from the replica.
 
 use std::fs;
 use std::io;
@@ -24,17 +25,17 @@ const CONFIGFS: &str = "/sys/kernel/config";
 pub(super) type ReplicaPaths = [PathBuf; 2];
 
 pub(super) fn make(names: &Nqns, file: &Path, address: Ipv4Addr) -> Result<(), DiskError> {
-    let port = port(address)?;
-    let (own, host) =
-        (subsystem(&names.subsystem), Path::new(TARGET).join("hosts").join(&names.host));
+    let port = find_or_create_port(address)?;
+    let subsystem = subsystem_path(&names.subsystem);
+    let host = Path::new(TARGET).join("hosts").join(&names.host);
     let device = namespace(&names.subsystem);
-    for folder in [&own, &device, &host] {
+    for folder in [&subsystem, &device, &host] {
         fs::create_dir(folder).map_err(failed("export", file))?;
     }
     write(&device.join("device_path"), &file.to_string_lossy())?;
     sysfs::put(&device.join("enable"), "1")
-        .and_then(|()| symlink(&host, own.join("allowed_hosts").join(&names.host)))
-        .and_then(|()| symlink(&own, port.join("subsystems").join(&names.subsystem)))
+        .and_then(|()| symlink(&host, subsystem.join("allowed_hosts").join(&names.host)))
+        .and_then(|()| symlink(&subsystem, port.join("subsystems").join(&names.subsystem)))
         .map_err(failed("offer", file))
 }
 
@@ -44,21 +45,23 @@ pub(super) fn active_export(volume: &str, file: &ReplicaPaths) -> Option<String>
     let is_linked = |name: &String| {
         named(&ports, "").iter().any(|port| ports.join(port).join("subsystems").join(name).exists())
     };
-    let name = all(volume, Some(file)).find(is_linked)?;
+    let name = list_exports(volume, Some(file)).find(is_linked)?;
     name.strip_prefix(&Nqns::prefix(volume)).map(str::to_owned)
 }
 
 /// Removes the file's exports, including partly created ones. Without a file, removes all exports of the volume.
 pub(super) fn fence(volume: &str, file: Option<&ReplicaPaths>) -> Result<(), DiskError> {
-    for Nqns { subsystem: name, host } in all(volume, file).map(Nqns::of) {
-        let own = subsystem(&name);
+    for Nqns { subsystem: name, host } in list_exports(volume, file).map(Nqns::of) {
+        let subsystem = subsystem_path(&name);
         close_export(&name)
-            .and_then(|()| ignore_not_found(fs::remove_file(own.join("allowed_hosts").join(&host))))
+            .and_then(|()| {
+                ignore_not_found(fs::remove_file(subsystem.join("allowed_hosts").join(&host)))
+            })
             .and_then(|()| {
                 ignore_not_found(fs::remove_dir(Path::new(TARGET).join("hosts").join(&host)))
             })
             .and_then(|()| ignore_not_found(fs::remove_dir(namespace(&name))))
-            .and_then(|()| ignore_not_found(fs::remove_dir(&own)))
+            .and_then(|()| ignore_not_found(fs::remove_dir(&subsystem)))
             .map_err(failed("fence", Path::new(volume)))?;
     }
     Ok(())
@@ -69,34 +72,36 @@ pub(super) fn follow_size(volume: &str, file: &ReplicaPaths) -> Result<(), DiskE
     write(&namespace(&Nqns::new(volume, &offer)?.subsystem).join("revalidate_size"), "1")
 }
 
-fn all(volume: &str, file: Option<&ReplicaPaths>) -> impl Iterator<Item = String> {
-    let names = named(&subsystem(""), &Nqns::prefix(volume));
+fn list_exports(volume: &str, file: Option<&ReplicaPaths>) -> impl Iterator<Item = String> {
+    let names = named(&subsystem_path(""), &Nqns::prefix(volume));
     names.into_iter().filter(move |name| {
         let path = sysfs::read(&namespace(name).join("device_path"));
         file.is_none_or(|paths| paths.contains(&PathBuf::from(&path))) || !path.starts_with('/')
     })
 }
 
-fn subsystem(name: &str) -> PathBuf {
+fn subsystem_path(name: &str) -> PathBuf {
     Path::new(TARGET).join("subsystems").join(name)
 }
 
 /// Finds or creates the NVMe target (nvmet) port for an address. The port listens while it is linked to an export.
-fn port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
-    static ALONE: Mutex<()> = Mutex::new(());
-    let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
+fn find_or_create_port(address: Ipv4Addr) -> Result<PathBuf, DiskError> {
+    static PORTS_LOCK: Mutex<()> = Mutex::new(());
+    let _guard = PORTS_LOCK.lock().unwrap_or_else(PoisonError::into_inner);
     if !Path::new(TARGET).exists() {
         let flags = MountFlags::NOSUID | MountFlags::NODEV | MountFlags::NOEXEC;
         mount("configfs", CONFIGFS, "configfs", flags, None)
             .map_err(failed("mount", Path::new(CONFIGFS)))?;
     }
-    let (ports, address) = (Path::new(TARGET).join("ports"), address.to_string());
+    let ports = Path::new(TARGET).join("ports");
+    let address = address.to_string();
     let present = named(&ports, "");
     let listens = |port: &PathBuf| sysfs::read(&port.join("addr_traddr")) == address;
-    if let Some(port) = present.iter().map(|it| ports.join(it)).find(listens) {
+    if let Some(port) = present.iter().map(|name| ports.join(name)).find(listens) {
         return Ok(port);
     }
-    let unused = (1..=u16::MAX).map(|it| it.to_string()).find(|it| !present.contains(it));
+    let unused =
+        (1..=u16::MAX).map(|number| number.to_string()).find(|name| !present.contains(name));
     let port =
         ports.join(unused.ok_or(io::ErrorKind::QuotaExceeded).map_err(failed("add to", &ports))?);
     fs::create_dir(&port).map_err(failed("create", &port))?;

@@ -1,8 +1,8 @@
-//! The Linux md RAID 1 array that mirrors a replicated volume. Each member is an I/O hold: a device that queues I/O while its replica is
-//! unreachable.
+//! The Linux md RAID 1 array that mirrors a replicated volume. Each member is an I/O hold: a device that queues I/O
+//! while its replica is unreachable.
 //!
-//! Reading one of the array's sysfs attributes never blocks. Writing one can block, because it takes md's lock, which md keeps while a
-//! superblock write is queued in an I/O hold.
+//! Reading one of the array's sysfs attributes never blocks. Writing one can block, because it takes md's lock, which
+//! md keeps while a superblock write is queued in an I/O hold.
 
 use std::fs::File;
 use std::io::{self, ErrorKind};
@@ -13,13 +13,13 @@ use podium_init::replicated_volumes::{ARRAY, named};
 
 use super::io_hold::HoldStatus;
 use super::ioctl;
-use super::superblock::{self, ArrayGeometry, NUMBERS};
+use super::superblock::{self, ArrayGeometry, MEMBERS_MAX};
 use super::sysfs::{self, retry_on};
 use crate::error::{DiskError, failed};
 
 const NEW_ARRAY: &str = "/sys/module/md_mod/parameters/new_array";
-/// The minimum resync rate while pods use the volume; an idle volume resyncs at full speed. md's default of 1 MB/s would leave 100 GiB
-/// degraded for a day.
+/// The minimum resync rate while pods use the volume; an idle volume resyncs at full speed. md's default of 1 MB/s
+/// would leave 100 GiB degraded for a day.
 const RESYNC_KIB_PER_SECOND: &str = "16384";
 /// The number of chunk ranges that fit into one sysfs write.
 const RANGES_AT_ONCE: usize = 128;
@@ -52,32 +52,37 @@ impl RaidArray {
         !["", "clear", "inactive"].contains(&self.read("array_state").as_str())
     }
 
+    /// Returns 0 if the array does not exist, because its attributes are then empty.
     pub(super) fn width(&self) -> u32 {
         self.read("raid_disks").parse().unwrap_or(0)
     }
 
+    /// Returns 0 if the array does not exist.
     pub(super) fn bytes(&self) -> u64 {
         self.read("component_size").parse().unwrap_or(0_u64).saturating_mul(1024)
     }
 
-    pub(super) fn member(&self, gate: &HoldStatus) -> Option<MemberState> {
-        self.member_in(&format!("dev-{}", gate.name()))
+    pub(super) fn member(&self, hold: &HoldStatus) -> Option<MemberState> {
+        self.member_in(&format!("dev-{}", hold.name()))
     }
 
     /// The bytes that the current resync has not scanned yet.
     pub(super) fn left_bytes(&self) -> u64 {
-        let done = self.read("sync_completed").split(' ').next().and_then(|it| it.parse().ok());
-        self.bytes().saturating_sub(done.unwrap_or(0_u64).saturating_mul(512))
+        // The attribute is `none` or `delayed` until the resync has started.
+        let completed = self.read("sync_completed");
+        let done_sectors = completed.split(' ').next().and_then(|sectors| sectors.parse().ok());
+        self.bytes().saturating_sub(done_sectors.unwrap_or(0_u64).saturating_mul(512))
     }
 
-    /// Whether a member's resynced data is still being flushed. md reports a member as in sync before flushing it. The flush is done when
-    /// the recovery ends or the next one starts.
+    /// Whether a member's resynced data is still being flushed. md reports a member as in sync before flushing it. The
+    /// flush is done when the recovery ends or the next one starts.
     pub(super) fn is_flushing(&self) -> bool {
         let is_written = |folder: &String| {
             self.member_in(folder) == Some(MemberState::Behind)
                 && self.read(&format!("{folder}/slot")) != "none"
         };
-        self.read("sync_action") == "recover" && !named(&self.at(""), "dev-").iter().any(is_written)
+        self.read("sync_action") == "recover"
+            && !named(&self.attribute_path(""), "dev-").iter().any(is_written)
     }
 
     /// md neither resyncs nor reshapes during a check.
@@ -86,14 +91,18 @@ impl RaidArray {
     }
 
     /// Starts the array with one replica.
-    pub(super) fn start(&self, gate: &HoldStatus, shape: ArrayGeometry) -> Result<(), DiskError> {
+    pub(super) fn start(
+        &self,
+        hold: &HoldStatus,
+        geometry: ArrayGeometry,
+    ) -> Result<(), DiskError> {
         let start = || {
-            superblock::write_first(&open(&gate.path())?, shape)?;
+            superblock::write_first(&open(&hold.path())?, geometry)?;
             // A stopped array of the same name disappears asynchronously.
             retry_on(ErrorKind::AlreadyExists, || sysfs::put(Path::new(NEW_ARRAY), &self.0))?;
             let array = open(&self.device())?;
             ioctl::expect_superblocks(&array)?;
-            ioctl::add(&array, gate.device, 0, 0)?;
+            ioctl::add(&array, hold.device, 0, 0)?;
             ioctl::run(&array)
         };
         start().map_err(failed("start", &self.device()))?;
@@ -104,22 +113,23 @@ impl RaidArray {
         self.write("sync_speed_min", RESYNC_KIB_PER_SECOND)
     }
 
-    /// Adds a replica, to which md copies the chunks that are dirty on either side. `far` marks a remote replica. One with
-    /// dirty bits cannot be added while another member is out of sync.
+    /// Adds a replica, to which md copies the chunks that are dirty on either side. One with dirty bits cannot be added
+    /// while another member is out of sync.
     pub(super) fn add(
         &self,
-        gate: &HoldStatus,
-        shape: ArrayGeometry,
-        far: bool,
+        hold: &HoldStatus,
+        geometry: ArrayGeometry,
+        is_remote: bool,
     ) -> Result<(), DiskError> {
-        self.take_dirty_bits(gate, shape)?;
+        self.take_dirty_bits(hold, geometry)?;
         let add = || {
-            let (array, copy) = (open(&self.device())?, open(&gate.path())?);
-            let state = ioctl::RE_ADD | if far { ioctl::WRITE_MOSTLY } else { 0 };
+            let array = open(&self.device())?;
+            let replica = open(&hold.path())?;
+            let state = ioctl::RE_ADD | if is_remote { ioctl::WRITE_MOSTLY } else { 0 };
             // md does not expose which device numbers are in use.
-            for number in 0..NUMBERS {
-                superblock::write_joining(&copy, shape, number)?;
-                match ioctl::add(&array, gate.device, number, state) {
+            for number in 0..MEMBERS_MAX {
+                superblock::write_joining(&replica, geometry, number)?;
+                match ioctl::add(&array, hold.device, number, state) {
                     Err(error) if error.kind() == ErrorKind::ResourceBusy => {}
                     added => return added,
                 }
@@ -130,11 +140,11 @@ impl RaidArray {
     }
 
     /// Removes a dropped member from the RAID array.
-    pub(super) fn remove(&self, gate: &HoldStatus) -> Result<(), DiskError> {
-        if self.member(gate).is_none() {
+    pub(super) fn remove(&self, hold: &HoldStatus) -> Result<(), DiskError> {
+        if self.member(hold).is_none() {
             return Ok(());
         }
-        let state = self.at(&format!("dev-{}/state", gate.name()));
+        let state = self.attribute_path(&format!("dev-{}/state", hold.name()));
         sysfs::write(&state, "faulty")?;
         retry_on(ErrorKind::ResourceBusy, || sysfs::put(&state, "remove"))
             .map_err(failed("remove a replica from", &self.device()))
@@ -149,11 +159,12 @@ impl RaidArray {
     }
 
     /// Makes the RAID array use the full size of a member whose dm-multipath device (I/O hold) has been extended.
-    pub(super) fn use_all_of(&self, gate: &HoldStatus) -> Result<(), DiskError> {
-        self.write(&format!("dev-{}/size", gate.name()), "0")
+    pub(super) fn use_all_of(&self, hold: &HoldStatus) -> Result<(), DiskError> {
+        self.write(&format!("dev-{}/size", hold.name()), "0")
     }
 
-    /// Runs a change that makes md assume that the in-sync members differ, and withdraws that assumption before md acts on it.
+    /// Runs a change that makes md assume that the in-sync members differ, and withdraws that assumption before md acts
+    /// on it.
     pub(super) fn assume_clean(
         &self,
         change: impl FnOnce() -> Result<(), DiskError>,
@@ -166,23 +177,27 @@ impl RaidArray {
     }
 
     pub(super) fn stop(&self) -> Result<(), DiskError> {
-        match retry_on(ErrorKind::ResourceBusy, || sysfs::put(&self.at("array_state"), "clear")) {
-            Err(_) if !self.at("array_state").exists() => Ok(()),
+        match retry_on(ErrorKind::ResourceBusy, || {
+            sysfs::put(&self.attribute_path("array_state"), "clear")
+        }) {
+            Err(_) if !self.attribute_path("array_state").exists() => Ok(()),
             stopped => stopped.map_err(failed("stop", &self.device())),
         }
     }
 
-    /// Merges a joining replica's dirty bits into the array's bitmap before md overwrites them. They cover writes that the primary lacks.
+    /// Merges a joining replica's dirty bits into the array's bitmap before md overwrites them. They cover writes that
+    /// the primary lacks.
     ///
-    /// Setting a bit lowers `resync_start`. Above that offset raid1 reads from the first slot, even if its member is out of sync.
-    fn take_dirty_bits(&self, gate: &HoldStatus, shape: ArrayGeometry) -> Result<(), DiskError> {
-        let dirty = open(&gate.path()).and_then(|copy| superblock::dirty(&copy, shape));
-        let dirty = dirty.map_err(failed("read the bitmap of", &gate.path()))?;
+    /// Setting a bit lowers `resync_start`. Above that offset raid1 reads from the first slot, even if its member is
+    /// out of sync.
+    fn take_dirty_bits(&self, hold: &HoldStatus, geometry: ArrayGeometry) -> Result<(), DiskError> {
+        let dirty = open(&hold.path()).and_then(|replica| superblock::dirty(&replica, geometry));
+        let dirty = dirty.map_err(failed("read the bitmap of", &hold.path()))?;
         // A killed process may have left the array frozen.
         if dirty.is_empty() && self.read("sync_action") != "frozen" {
             return Ok(());
         }
-        let members = named(&self.at(""), "dev-");
+        let members = named(&self.attribute_path(""), "dev-");
         if members.iter().any(|member| self.member_in(member) != Some(MemberState::InSync)) {
             return Err(DiskError::Resyncing(self.0.clone()));
         }
@@ -199,32 +214,37 @@ impl RaidArray {
 
     fn member_in(&self, folder: &str) -> Option<MemberState> {
         let state = self.read(&format!("{folder}/state"));
-        let has = |word| state.split(',').any(|it| it == word);
-        match () {
-            () if state.is_empty() => None,
-            () if has("faulty") => Some(MemberState::Faulty),
-            () if has("write_error") => Some(MemberState::WriteError),
-            () if has("in_sync") => Some(MemberState::InSync),
-            () => Some(MemberState::Behind),
+        let has = |flag| state.split(',').any(|word| word == flag);
+        if state.is_empty() {
+            None
+        } else if has("faulty") {
+            Some(MemberState::Faulty)
+        } else if has("write_error") {
+            Some(MemberState::WriteError)
+        } else if has("in_sync") {
+            Some(MemberState::InSync)
+        } else {
+            Some(MemberState::Behind)
         }
     }
 
-    /// Writes an attribute of the array, with retries. md rejects the write during a resync, or while it checks whether one is needed.
+    /// Writes an attribute of the array, with retries. md rejects the write during a resync, or while it checks whether
+    /// one is needed.
     pub(super) fn write_when_idle(&self, name: &str, value: &str) -> Result<(), DiskError> {
-        let path = self.at(name);
+        let path = self.attribute_path(name);
         retry_on(ErrorKind::ResourceBusy, || sysfs::put(&path, value))
             .map_err(failed("write", &path))
     }
 
     pub(super) fn write(&self, name: &str, text: &str) -> Result<(), DiskError> {
-        sysfs::write(&self.at(name), text)
+        sysfs::write(&self.attribute_path(name), text)
     }
 
     pub(super) fn read(&self, name: &str) -> String {
-        sysfs::read(&self.at(name))
+        sysfs::read(&self.attribute_path(name))
     }
 
-    fn at(&self, name: &str) -> PathBuf {
+    fn attribute_path(&self, name: &str) -> PathBuf {
         Path::new("/sys/block").join(&self.0).join("md").join(name)
     }
 }

@@ -31,8 +31,8 @@ enum OnMemberFailure {
 }
 
 impl MirroredVolume<'_> {
-    /// Marks the writes so far, so that a replica that loses them is recognized. Call it more often than md clears dirty bits.
-    /// Does nothing for an idle volume, and fails while a member does.
+    /// Marks the writes so far, so that a replica that loses them is recognized. Call it more often than md clears
+    /// dirty bits. Does nothing for an idle volume, and fails while a member does.
     pub fn advance_generation(&self) -> Result<(), DiskError> {
         let _generation = self.lock_generation()?;
         self.advance_after_writes()
@@ -44,9 +44,10 @@ impl MirroredVolume<'_> {
         self.runtime_state.has(Flag::Newer(replica))
     }
 
-    /// Keeps the generation from advancing while members are added or closed. With the volume's own lock, slow flushes would hold up mounts.
+    /// Keeps the generation from advancing while members are added or closed. With the volume's own lock, slow flushes
+    /// would hold up mounts.
     pub(super) fn lock_generation(&self) -> Result<VolumeGuard<'_>, DiskError> {
-        self.disks.turns.take(&self.generation_lock)
+        self.disks.locks.take(&self.generation_lock)
     }
 
     pub(super) fn advance_after_writes(&self) -> Result<(), DiskError> {
@@ -63,12 +64,12 @@ impl MirroredVolume<'_> {
     }
 
     /// Continues from the record of the replica that opens the volume.
-    pub(super) fn open_generation(&self, own: u32, hold: &HoldStatus) -> Result<(), DiskError> {
-        let stored = self.read_record(&self.open_replica(own)?, &hold.path())?;
+    pub(super) fn open_generation(&self, own_id: u32, hold: &HoldStatus) -> Result<(), DiskError> {
+        let stored = self.read_record(&self.open_replica(own_id)?, &hold.path())?;
         let record =
             stored.unwrap_or_else(|| GenerationRecord::new(RandomState::new().hash_one(self.id)));
         self.save_record(&record)?;
-        self.write_generation(&[(own, hold.clone())], OnMemberFailure::Wait)
+        self.write_generation(&[(own_id, hold.clone())], OnMemberFailure::Wait)
     }
 
     /// Gives a replica the record before md adds it. It comes last, so that the other members know of its generation.
@@ -88,9 +89,9 @@ impl MirroredVolume<'_> {
         replica: u32,
         hold: &HoldStatus,
     ) -> Result<Resync, DiskError> {
-        let found = self.read_record(&self.open_replica(replica)?, &hold.path())?;
+        let stored = self.read_record(&self.open_replica(replica)?, &hold.path())?;
         let mut record = self.load_record()?;
-        match record.compare(replica, found.as_ref()) {
+        match record.compare(replica, stored.as_ref()) {
             ReplicaAge::Expected => Ok(Resync::Partial),
             ReplicaAge::Older => {
                 tracing::warn!(
@@ -113,8 +114,8 @@ impl MirroredVolume<'_> {
     /// Checks a member before it is reconnected. A snapshot with memory keeps the machine's boot ID.
     pub(super) fn check_generation(&self, replica: u32, device: &Path) -> Result<(), DiskError> {
         let file = open_direct(device, OFlags::RDONLY).map_err(failed("open", device))?;
-        let found = self.read_record(&file, device)?;
-        match self.load_record()?.compare(replica, found.as_ref()) {
+        let stored = self.read_record(&file, device)?;
+        match self.load_record()?.compare(replica, stored.as_ref()) {
             ReplicaAge::Expected => Ok(()),
             ReplicaAge::Older | ReplicaAge::Newer => {
                 Err(DiskError::RolledBack(self.name.to_owned()))
@@ -154,7 +155,7 @@ impl MirroredVolume<'_> {
     /// Lists the replicas that receive the array's writes.
     fn list_members(&self) -> Result<Vec<(u32, HoldStatus)>, DiskError> {
         let mut members = Vec::new();
-        for id in self.runtime_state.legs() {
+        for id in self.runtime_state.member_ids() {
             if let Some(hold) = self.find_hold(id)?
                 && self.array().member(&hold).is_some()
             {
@@ -165,7 +166,7 @@ impl MirroredVolume<'_> {
     }
 
     fn find_hold(&self, member: u32) -> Result<Option<HoldStatus>, DiskError> {
-        Ok(self.gate(member).look()?.filter(|hold| hold.passage != HoldState::GivenUp))
+        Ok(self.hold(member).status()?.filter(|hold| hold.state != HoldState::GivenUp))
     }
 
     /// Ignores the record of a replica that an earlier release has used since.
@@ -175,7 +176,7 @@ impl MirroredVolume<'_> {
         path: &Path,
     ) -> Result<Option<GenerationRecord>, DiskError> {
         let read = |offset| read_block(replica, offset).map_err(failed("read the header of", path));
-        if !superblock::has_bad_block_log(&read(superblock::SUPERBLOCK_AT)?.0) {
+        if !superblock::has_bad_block_log(&read(superblock::SUPERBLOCK_OFFSET)?.0) {
             return Ok(None);
         }
         Ok(GenerationRecord::decode(&read(0)?.0, self.id))

@@ -1,7 +1,7 @@
 //! State of an open replicated volume that the kernel does not track.
 //!
-//! It is on tmpfs, so it ends with the boot like the kernel's state and does not depend on a failing disk. Each entry is written before the
-//! object it describes is created, and removed afterwards.
+//! It is on tmpfs, so it ends with the boot like the kernel's state and does not depend on a failing disk. Each entry
+//! is written before the object it describes is created, and removed afterwards.
 
 use std::fs;
 use std::os::unix::fs::DirBuilderExt as _;
@@ -35,8 +35,8 @@ impl Flag {
             Self::Expanding => "expanding".to_owned(),
             Self::Comparing => "comparing".to_owned(),
             Self::AwaitsReplica => "awaits-replica".to_owned(),
-            Self::Newer(leg) => format!("{leg}.newer"),
-            Self::Damaged(leg) => format!("{leg}.damaged"),
+            Self::Newer(member_id) => format!("{member_id}.newer"),
+            Self::Damaged(member_id) => format!("{member_id}.damaged"),
         }
     }
 }
@@ -52,7 +52,7 @@ impl RuntimeState {
         if block { self.put(BLOCK, "") } else { Ok(()) }
     }
 
-    pub(super) fn exist(&self) -> bool {
+    pub(super) fn exists(&self) -> bool {
         self.0.exists()
     }
 
@@ -64,53 +64,55 @@ impl RuntimeState {
         ignore_not_found(fs::remove_dir_all(&self.0)).map_err(failed("remove", &self.0))
     }
 
-    pub(super) fn legs(&self) -> Vec<u32> {
+    pub(super) fn member_ids(&self) -> Vec<u32> {
         named(&self.0, "").iter().filter_map(|name| name.parse().ok()).collect()
     }
 
     /// Records a new RAID member, which is not known to be in sync until [`RuntimeState::joined`].
-    pub(super) fn add(&self, leg: u32, offer: Option<&str>) -> Result<(), DiskError> {
-        self.end_seeding(leg)?;
-        self.clear(Flag::Damaged(leg))?;
+    pub(super) fn add(&self, member_id: u32, offer: Option<&str>) -> Result<(), DiskError> {
+        self.end_seeding(member_id)?;
+        self.clear(Flag::Damaged(member_id))?;
         self.clear(Flag::AwaitsReplica)?;
-        self.put(&format!("{leg}.{JOINING}"), "")?;
-        self.connect(leg, offer.unwrap_or_default())
+        self.put(&format!("{member_id}.{JOINING}"), "")?;
+        self.connect(member_id, offer.unwrap_or_default())
     }
 
-    pub(super) fn connect(&self, leg: u32, offer: &str) -> Result<(), DiskError> {
-        self.put(&leg.to_string(), offer)
+    pub(super) fn connect(&self, member_id: u32, offer: &str) -> Result<(), DiskError> {
+        self.put(&member_id.to_string(), offer)
     }
 
     /// The member's export name; `None` for the local replica.
-    pub(super) fn offer(&self, leg: u32) -> Option<String> {
-        fs::read_to_string(self.0.join(leg.to_string())).ok().filter(|it| !it.is_empty())
+    pub(super) fn offer(&self, member_id: u32) -> Option<String> {
+        fs::read_to_string(self.0.join(member_id.to_string()))
+            .ok()
+            .filter(|offer| !offer.is_empty())
     }
 
-    pub(super) fn is_joining(&self, leg: u32) -> bool {
-        self.0.join(format!("{leg}.{JOINING}")).exists()
+    pub(super) fn is_joining(&self, member_id: u32) -> bool {
+        self.0.join(format!("{member_id}.{JOINING}")).exists()
     }
 
     /// Records that the member is in sync. If this fails, the next observation repeats it.
-    pub(super) fn joined(&self, leg: u32) {
-        let _ = fs::remove_file(self.0.join(format!("{leg}.{JOINING}")));
+    pub(super) fn joined(&self, member_id: u32) {
+        let _ = fs::remove_file(self.0.join(format!("{member_id}.{JOINING}")));
     }
 
-    pub(super) fn remove(&self, leg: u32) -> Result<(), DiskError> {
-        let path = self.0.join(leg.to_string());
+    pub(super) fn remove(&self, member_id: u32) -> Result<(), DiskError> {
+        let path = self.0.join(member_id.to_string());
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
     /// The offset up to which a RAID member has received its initial copy. `None` unless that copy is in progress.
-    pub(super) fn seeded(&self, leg: u32) -> Option<u64> {
-        fs::read_to_string(self.0.join(format!("{leg}.{SEEDED}"))).ok()?.parse().ok()
+    pub(super) fn seeded(&self, member_id: u32) -> Option<u64> {
+        fs::read_to_string(self.0.join(format!("{member_id}.{SEEDED}"))).ok()?.parse().ok()
     }
 
-    pub(super) fn set_seeded(&self, leg: u32, bytes: u64) -> Result<(), DiskError> {
-        self.put(&format!("{leg}.{SEEDED}"), bytes.to_string())
+    pub(super) fn set_seeded(&self, member_id: u32, bytes: u64) -> Result<(), DiskError> {
+        self.put(&format!("{member_id}.{SEEDED}"), bytes.to_string())
     }
 
-    pub(super) fn end_seeding(&self, leg: u32) -> Result<(), DiskError> {
-        let path = self.0.join(format!("{leg}.{SEEDED}"));
+    pub(super) fn end_seeding(&self, member_id: u32) -> Result<(), DiskError> {
+        let path = self.0.join(format!("{member_id}.{SEEDED}"));
         ignore_not_found(fs::remove_file(&path)).map_err(failed("remove", &path))
     }
 
@@ -132,9 +134,10 @@ impl RuntimeState {
     }
 
     pub(super) fn put(&self, name: &str, content: impl AsRef<[u8]>) -> Result<(), DiskError> {
-        let (path, new) = (self.0.join(name), self.0.join(format!("{name}.new")));
-        fs::write(&new, content)
-            .and_then(|()| fs::rename(&new, &path))
+        let path = self.0.join(name);
+        let temporary = self.0.join(format!("{name}.new"));
+        fs::write(&temporary, content)
+            .and_then(|()| fs::rename(&temporary, &path))
             .map_err(failed("write", &path))
     }
 }

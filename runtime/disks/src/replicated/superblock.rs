@@ -1,5 +1,5 @@
-//! The header of a volume replica's file: the first MiB, with the md RAID superblock (version 1.2), the bitmap superblock and the
-//! write-intent bitmap.
+//! The header of a volume replica's file: the first MiB, with the md RAID superblock (version 1.2), the bitmap
+//! superblock and the write-intent bitmap.
 //!
 //! An all-zero header is valid and has no dirty bits. Layouts: linux/raid/md_p.h and drivers/md/md-bitmap.h.
 
@@ -9,27 +9,27 @@ use std::ops::RangeInclusive;
 use std::os::unix::fs::FileExt as _;
 
 /// The size of a replica's header (RAID superblock and bitmap), and so the offset of the volume data.
-pub(crate) const HEAD_BYTES: u64 = 1 << 20;
-/// The number of volume bytes that one bit of the write-intent bitmap covers. The first write to a clean chunk waits until its bit is set,
-/// and a resync copies whole chunks. The header has bits for 127 TiB.
+pub(crate) const HEADER_BYTES: u64 = 1 << 20;
+/// The number of volume bytes that one bit of the write-intent bitmap covers. The first write to a clean chunk waits
+/// until its bit is set, and a resync copies whole chunks. The header has bits for 127 TiB.
 const CHUNK_BYTES: u32 = 16 << 20;
 /// The period at which md clears bitmap bits. A chunk becomes clean after two to three periods without a write.
 const CLEANING_SECONDS: u32 = 5;
 /// The maximum number of RAID members, including dropped ones that have not been removed.
-pub(super) const NUMBERS: u32 = 16;
+pub(super) const MEMBERS_MAX: u32 = 16;
 
 const SECTOR_BYTES: u64 = 512;
-pub(super) const SUPERBLOCK_AT: u64 = 4096;
-const BITMAP_AT: u64 = 8192;
+pub(super) const SUPERBLOCK_OFFSET: u64 = 4096;
+const BITMAP_OFFSET: u64 = 8192;
 /// The distance from the superblock to the bitmap.
-pub(super) const BITMAP_OFFSET_SECTORS: u64 = (BITMAP_AT - SUPERBLOCK_AT) / SECTOR_BYTES;
-const BITMAP_HEAD_BYTES: usize = 256;
+pub(super) const BITMAP_OFFSET_SECTORS: u64 = (BITMAP_OFFSET - SUPERBLOCK_OFFSET) / SECTOR_BYTES;
+const BITMAP_HEADER_BYTES: usize = 256;
 const SPARE: u16 = 0xffff;
-/// The superblock's event count for the replica that starts the array. It must differ from the count at which the bitmap was last cleared
-/// (0 here), or md ignores the bitmap at assembly.
+/// The superblock's event count for the replica that starts the array. It must differ from the count at which the
+/// bitmap was last cleared (0 here), or md ignores the bitmap at assembly.
 const EVENTS_AT_OPENING: u64 = 2;
-/// The superblock's event count for a joining replica. md fully resyncs a replica whose count predates the last clearing of the bitmap, so
-/// a high count leaves that decision to the caller.
+/// The superblock's event count for a joining replica. md fully resyncs a replica whose count predates the last
+/// clearing of the bitmap, so a high count leaves that decision to the caller.
 const EVENTS_AT_JOINING: u64 = 1 << 62;
 
 /// The parameters that all replicas of an open volume share.
@@ -41,19 +41,27 @@ pub(super) struct ArrayGeometry {
 }
 
 /// Writes the header of the replica that starts the array, and keeps its dirty bits.
-pub(super) fn write_first(copy: &File, shape: ArrayGeometry) -> io::Result<()> {
-    copy.write_all_at(&add_bad_block_log(superblock(shape, 0, EVENTS_AT_OPENING)), SUPERBLOCK_AT)?;
-    copy.write_all_at(&bitmap(shape, EVENTS_AT_OPENING), BITMAP_AT)?;
-    copy.sync_all()
+pub(super) fn write_first(replica: &File, geometry: ArrayGeometry) -> io::Result<()> {
+    replica.write_all_at(
+        &add_bad_block_log(superblock(geometry, 0, EVENTS_AT_OPENING)),
+        SUPERBLOCK_OFFSET,
+    )?;
+    replica.write_all_at(&bitmap(geometry, EVENTS_AT_OPENING), BITMAP_OFFSET)?;
+    replica.sync_all()
 }
 
-/// Writes the superblock of a replica that joins as member `number`. If the RAID slot that it names is taken, md picks an empty one.
-pub(super) fn write_joining(copy: &File, shape: ArrayGeometry, number: u32) -> io::Result<()> {
-    copy.write_all_at(
-        &add_bad_block_log(superblock(shape, number, EVENTS_AT_JOINING)),
-        SUPERBLOCK_AT,
+/// Writes the superblock of a replica that joins as member `number`. If the RAID slot that it names is taken, md picks
+/// an empty one.
+pub(super) fn write_joining(
+    replica: &File,
+    geometry: ArrayGeometry,
+    number: u32,
+) -> io::Result<()> {
+    replica.write_all_at(
+        &add_bad_block_log(superblock(geometry, number, EVENTS_AT_JOINING)),
+        SUPERBLOCK_OFFSET,
     )?;
-    copy.sync_all()
+    replica.sync_all()
 }
 
 /// The number of bitmap chunks in a volume of this size.
@@ -62,22 +70,26 @@ fn chunks(bytes: u64) -> u64 {
 }
 
 /// Reads a replica's dirty chunks.
-pub(super) fn dirty(copy: &File, shape: ArrayGeometry) -> io::Result<Vec<RangeInclusive<usize>>> {
-    let chunks = usize::try_from(chunks(shape.bytes)).map_err(io::Error::other)?;
-    Ok(ranges(&read_bits(copy, shape)?, chunks))
+pub(super) fn dirty(
+    replica: &File,
+    geometry: ArrayGeometry,
+) -> io::Result<Vec<RangeInclusive<usize>>> {
+    let chunks = usize::try_from(chunks(geometry.bytes)).map_err(io::Error::other)?;
+    Ok(ranges(&read_bits(replica, geometry)?, chunks))
 }
 
-pub(super) fn read_bits(copy: &File, shape: ArrayGeometry) -> io::Result<Vec<u8>> {
+pub(super) fn read_bits(replica: &File, geometry: ArrayGeometry) -> io::Result<Vec<u8>> {
     let mut bits =
-        vec![0; usize::try_from(chunks(shape.bytes).div_ceil(8)).map_err(io::Error::other)?];
-    copy.read_exact_at(&mut bits, BITMAP_AT.saturating_add(BITMAP_HEAD_BYTES as u64))?;
+        vec![0; usize::try_from(chunks(geometry.bytes).div_ceil(8)).map_err(io::Error::other)?];
+    replica.read_exact_at(&mut bits, BITMAP_OFFSET.saturating_add(BITMAP_HEADER_BYTES as u64))?;
     Ok(bits)
 }
 
-/// Writes a bitmap for a running array to load. md would replace a bitmap with a lower event count than its own by one that is all dirty.
-pub(super) fn write_bitmap(copy: &File, shape: ArrayGeometry, bits: &[u8]) -> io::Result<()> {
-    copy.write_all_at(&[&bitmap(shape, EVENTS_AT_JOINING), bits].concat(), BITMAP_AT)?;
-    copy.sync_all()
+/// Writes a bitmap for a running array to load. md would replace a bitmap with a lower event count than its own by one
+/// that is all dirty.
+pub(super) fn write_bitmap(replica: &File, geometry: ArrayGeometry, bits: &[u8]) -> io::Result<()> {
+    replica.write_all_at(&[&bitmap(geometry, EVENTS_AT_JOINING), bits].concat(), BITMAP_OFFSET)?;
+    replica.sync_all()
 }
 
 fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
@@ -92,35 +104,40 @@ fn ranges(bits: &[u8], chunks: usize) -> Vec<RangeInclusive<usize>> {
 }
 
 /// Encodes the `struct mdp_superblock_1` of a clean RAID 1 array that has a bitmap and no bad block list.
-fn superblock(shape: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
-    const SLOTS_AT: usize = 256;
+fn superblock(geometry: ArrayGeometry, number: u32, events: u64) -> Vec<u8> {
+    const SLOTS_OFFSET: usize = 256;
     let sectors = |bytes: u64| (bytes / SECTOR_BYTES).to_le_bytes();
     let mut block = vec![0; 4096];
-    let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
+    let mut put =
+        |offset: usize, bytes: &[u8]| block[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, &0xa92b_4efc_u32.to_le_bytes());
     put(4, &[1]); // major_version
     put(8, &[1]); // feature_map: a bitmap
-    put(16, &shape.id);
+    put(16, &geometry.id);
     put(32, b"podium");
     put(72, &[1]); // level
-    put(80, &sectors(shape.bytes));
-    put(92, &shape.width.to_le_bytes());
-    put(96, &sectors(BITMAP_AT - SUPERBLOCK_AT)[..4]);
-    put(128, &sectors(HEAD_BYTES));
-    put(136, &sectors(shape.bytes));
-    put(144, &sectors(SUPERBLOCK_AT));
+    put(80, &sectors(geometry.bytes));
+    put(92, &geometry.width.to_le_bytes());
+    put(96, &sectors(BITMAP_OFFSET - SUPERBLOCK_OFFSET)[..4]);
+    put(128, &sectors(HEADER_BYTES));
+    put(136, &sectors(geometry.bytes));
+    put(144, &sectors(SUPERBLOCK_OFFSET));
     put(160, &number.to_le_bytes());
     put(200, &events.to_le_bytes());
     put(208, &u64::MAX.to_le_bytes()); // resync_offset
-    put(220, &NUMBERS.to_le_bytes());
-    for each in 0..NUMBERS {
-        put(SLOTS_AT + 2 * each as usize, &if each == number { 0 } else { SPARE }.to_le_bytes());
+    put(220, &MEMBERS_MAX.to_le_bytes());
+    for member in 0..MEMBERS_MAX {
+        put(
+            SLOTS_OFFSET + 2 * member as usize,
+            &if member == number { 0 } else { SPARE }.to_le_bytes(),
+        );
     }
     set_checksum(block)
 }
 
-/// Gives a superblock a bad block log that cannot be written: it has 512 bytes, and the replica's sectors have 4096. md writes the log only
-/// after an I/O error, and waits for that before it acknowledges the failed write. The resulting `EIO` closes the replica's I/O hold.
+/// Gives a superblock a bad block log that cannot be written: it has 512 bytes, and the replica's sectors have 4096. md
+/// writes the log only after an I/O error, and waits for that before it acknowledges the failed write. The resulting
+/// `EIO` closes the replica's I/O hold.
 fn add_bad_block_log(mut block: Vec<u8>) -> Vec<u8> {
     block[186..188].copy_from_slice(&1_u16.to_le_bytes()); // bblog_size, in sectors
     block[188..192].copy_from_slice(&(-8_i32).to_le_bytes()); // bblog_offset: the start of the file
@@ -133,27 +150,28 @@ pub(super) fn has_bad_block_log(block: &[u8; 4096]) -> bool {
 }
 
 fn set_checksum(mut block: Vec<u8>) -> Vec<u8> {
-    const SUM_AT: usize = 216;
-    block[SUM_AT..SUM_AT + 4].fill(0);
+    const CHECKSUM_OFFSET: usize = 216;
+    block[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].fill(0);
     let words = block.as_chunks::<4>().0.iter();
     let sum: u64 = words.map(|word| u64::from(u32::from_le_bytes(*word))).sum();
     let folded = (sum & 0xffff_ffff).saturating_add(sum >> 32);
-    block[SUM_AT..SUM_AT + 4].copy_from_slice(&folded.to_le_bytes()[..4]);
+    block[CHECKSUM_OFFSET..CHECKSUM_OFFSET + 4].copy_from_slice(&folded.to_le_bytes()[..4]);
     block
 }
 
 /// Encodes the header of the write-intent bitmap, the kernel's `bitmap_super_t`.
-fn bitmap(shape: ArrayGeometry, events: u64) -> [u8; BITMAP_HEAD_BYTES] {
-    let mut block = [0; BITMAP_HEAD_BYTES];
-    let mut put = |at: usize, bytes: &[u8]| block[at..at + bytes.len()].copy_from_slice(bytes);
+fn bitmap(geometry: ArrayGeometry, events: u64) -> [u8; BITMAP_HEADER_BYTES] {
+    let mut block = [0; BITMAP_HEADER_BYTES];
+    let mut put =
+        |offset: usize, bytes: &[u8]| block[offset..offset + bytes.len()].copy_from_slice(bytes);
     put(0, b"bitm");
     put(4, &[4]); // version
-    put(8, &shape.id);
+    put(8, &geometry.id);
     put(24, &events.to_le_bytes());
-    put(40, &(shape.bytes / SECTOR_BYTES).to_le_bytes());
+    put(40, &(geometry.bytes / SECTOR_BYTES).to_le_bytes());
     put(52, &CHUNK_BYTES.to_le_bytes());
     put(56, &CLEANING_SECONDS.to_le_bytes());
-    put(64, &((HEAD_BYTES - BITMAP_AT) / SECTOR_BYTES).to_le_bytes()[..4]);
+    put(64, &((HEADER_BYTES - BITMAP_OFFSET) / SECTOR_BYTES).to_le_bytes()[..4]);
     block
 }
 
@@ -168,11 +186,11 @@ mod tests {
 
     #[test]
     fn replica_header_format_matches_its_fixtures() {
-        let shape = ArrayGeometry { id: [7; 16], bytes: 1 << 30, width: 3 };
-        let block = superblock(shape, 0, EVENTS_AT_OPENING);
+        let geometry = ArrayGeometry { id: [7; 16], bytes: 1 << 30, width: 3 };
+        let block = superblock(geometry, 0, EVENTS_AT_OPENING);
         podium_formats::Format::new("replica-header", 2)
             .bytes("superblock", &block[..288])
-            .bytes("bitmap", bitmap(shape, EVENTS_AT_OPENING))
+            .bytes("bitmap", bitmap(geometry, EVENTS_AT_OPENING))
             .bytes("superblock-with-bad-block-log", &add_bad_block_log(block.clone())[..288])
             .check();
     }

@@ -7,7 +7,8 @@ use std::time::{Duration, Instant};
 
 use crate::error::{DiskError, failed};
 
-/// How long an operation is retried while the kernel is not ready. The kernel's work takes milliseconds, but the machine may be busy.
+/// How long an operation is retried while the kernel is not ready. The kernel's work takes milliseconds, but the
+/// machine may be busy.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(5);
 const RETRY_INTERVAL: Duration = Duration::from_millis(10);
 
@@ -29,10 +30,10 @@ pub(crate) fn retry_on<T>(
     transient: io::ErrorKind,
     mut attempt: impl FnMut() -> io::Result<T>,
 ) -> io::Result<T> {
-    let began = Instant::now();
+    let started_at = Instant::now();
     loop {
         match attempt() {
-            Err(error) if error.kind() == transient && began.elapsed() < RETRY_TIMEOUT => {
+            Err(error) if error.kind() == transient && started_at.elapsed() < RETRY_TIMEOUT => {
                 std::thread::sleep(RETRY_INTERVAL);
             }
             done => return done,
