@@ -23,24 +23,25 @@ pub struct Identity {
 /// Replication timeouts. Data safety does not depend on them.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Timings {
-    /// Time without a response after which a replica is disconnected and I/O to it is held (queued). This is the shortest timeout that NVMe
-    /// supports.
+    /// Time without a response after which a replica is disconnected and I/O to it is held (queued). This is the
+    /// shortest timeout that NVMe supports.
     pub silence: Duration,
     /// Timeout after which a store call is retried. Longer than a leader election.
     pub call: Duration,
-    /// If I/O has been held (queued) for this long, the primary was partitioned rather than the replica, which would otherwise have been
-    /// marked stale by now. Waiting a little longer is then cheaper than a resync.
+    /// If I/O has been held (queued) for this long, the primary was partitioned rather than the replica, which would
+    /// otherwise have been marked stale by now. Waiting a little longer is then cheaper than a resync.
     pub long_hold: Duration,
-    /// The extra time to wait after I/O has been held for `long_hold`: enough for a store commit, a new export, another commit and a
-    /// reconnect.
+    /// The extra time to wait after I/O has been held for `long_hold`: enough for a store commit, a new export, another
+    /// commit and a reconnect.
     pub reconnect: Duration,
-    /// Time for which a primary's I/O may be held (queued) before it kills its pods, even if it is not partitioned. This spans several
-    /// leader elections, during which the pods have been blocked.
+    /// Time for which a primary's I/O may be held (queued) before it kills its pods, even if it is not partitioned.
+    /// This spans several leader elections, during which the pods have been blocked.
     pub patience: Duration,
-    /// Maximum time that a filesystem stays frozen while waiting for the store commit that detaches a replica for a snapshot.
+    /// Maximum time that a filesystem stays frozen while waiting for the store commit that detaches a replica for a
+    /// snapshot.
     pub freeze: Duration,
-    /// Maximum time that a mount waits for stale replicas on healthy nodes to rejoin. A replica that missed few writes rejoins within a
-    /// second.
+    /// Maximum time that a mount waits for stale replicas on healthy nodes to rejoin. A replica that missed few writes
+    /// rejoins within a second.
     pub rejoin: Duration,
 }
 
@@ -146,8 +147,8 @@ pub enum RaidMemberState {
 /// This node's view of which nodes are down and whether it is itself partitioned. Either may be wrong.
 #[derive(Clone, Copy)]
 pub struct ClusterView<'a> {
-    /// Returns whether this node has lost contact with a majority of the control-plane machines for so long that they would declare it dead
-    /// and reschedule its pods. Called only while I/O is held (queued).
+    /// Returns whether this node has lost contact with a majority of the control-plane machines for so long that they
+    /// would declare it dead and reschedule its pods. Called only while I/O is held (queued).
     pub is_partitioned: &'a dyn Fn() -> bool,
     /// Returns whether the named node is considered dead. Called only while a volume waits for that node.
     pub is_down: &'a dyn Fn(&str) -> bool,
@@ -231,11 +232,12 @@ pub enum DiskOperation {
         leg: CopyId,
         /// The replica's export; `None` for the primary's own replica.
         offer: Option<CopyOffer>,
-        /// True if the dirty bitmap does not cover the blocks in which the replica differs, so that all used blocks must be copied to it
-        /// first.
+        /// True if the dirty bitmap does not cover the blocks in which the replica differs, so that all used blocks
+        /// must be copied to it first.
         whole: bool,
     },
-    /// Copy the next used blocks to a replica that is [`RaidMemberState::Seeding`]. A step is short, so other work can run in between.
+    /// Copy the next used blocks to a replica that is [`RaidMemberState::Seeding`]. A step is short, so other work can
+    /// run in between.
     Seed(CopyId),
     /// Set the number of RAID slots.
     SetWidth(usize),

@@ -1,5 +1,5 @@
-//! Bugs that test builds can switch on in volume replication, to check that the tests detect them (mutation testing); see
-//! [`podium_planted_bugs`].
+//! Bugs that test builds can switch on in volume replication, to check that the tests detect them (mutation testing);
+//! see [`podium_planted_bugs`].
 
 podium_planted_bugs::define! {
     /// A node with a stale replica takes over.

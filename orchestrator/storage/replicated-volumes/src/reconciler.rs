@@ -1,7 +1,7 @@
 //! Replicated volume reconciler: the state kept between reconcile passes, and the structure of a pass.
 //!
-//! In a [`ReconcilePass`], each submodule proposes operations and status changes. An operation starts only if none of its kind is in
-//! flight; the next pass derives the rest again.
+//! In a [`ReconcilePass`], each submodule proposes operations and status changes. An operation starts only if none of
+//! its kind is in flight; the next pass derives the rest again.
 
 mod failover;
 mod hung_disk;
@@ -30,14 +30,14 @@ use crate::interface::{
 use crate::planted_bugs::{self, Bug};
 use self_fencing::SelfFencing;
 
-/// The interval at which the primary checks for I/O that is held (queued) for a failed replica. It adds to the stall caused by a hung
-/// replica, and is an idle volume's only cost.
+/// The interval at which the primary checks for I/O that is held (queued) for a failed replica. It adds to the stall
+/// caused by a hung replica, and is an idle volume's only cost.
 const HOLD_POLL_INTERVAL: Duration = Duration::from_millis(500);
-/// The poll interval while a RAID member is resyncing or its I/O is held (queued), and the retry delay for store calls and I/O hold
-/// operations.
+/// The poll interval while a RAID member is resyncing or its I/O is held (queued), and the retry delay for store calls
+/// and I/O hold operations.
 const SHORT_INTERVAL: Duration = Duration::from_millis(200);
-/// The poll interval for problems that can end without a change to the ReplicatedVolume, such as a node being down. Also the retry delay
-/// for disk operations.
+/// The poll interval for problems that can end without a change to the ReplicatedVolume, such as a node being down.
+/// Also the retry delay for disk operations.
 const LONG_INTERVAL: Duration = Duration::from_secs(2);
 /// The poll interval of an idle replica, which only checks that its file exists.
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
@@ -52,12 +52,18 @@ pub struct VolumeReconciler {
     in_flight: InFlight,
     file: File,
     session: Session,
-    /// The pending mount request, with the volume's epoch at the time it was first processed.
-    request: Option<(MountRequest, Option<u64>)>,
+    request: Option<PendingRequest>,
     answer: Option<Result<(), String>>,
     /// The earliest time at which this node may become the primary. A failed primary lets other nodes try first.
     takeover_at: Duration,
     is_done: bool,
+}
+
+#[derive(Debug, Clone, Copy)]
+struct PendingRequest {
+    kind: MountRequest,
+    /// The volume's epoch at the time the request was first processed.
+    epoch: Option<u64>,
 }
 
 #[derive(Debug, Default)]
@@ -66,10 +72,10 @@ struct Store {
     has_answered: bool,
     /// The newest known revision of the ReplicatedVolume. `None` if the node has no replica.
     record: Option<Record>,
-    /// The last status update attempted against `record`. The store may still apply it until a newer revision exists, so it is retried
-    /// until then.
+    /// The last status update attempted against `record`. The store may still apply it until a newer revision exists,
+    /// so it is retried until then.
     pending: Option<ReplicatedVolumeStatus>,
-    is_called: bool,
+    is_call_in_flight: bool,
     /// True if the ReplicatedVolume must be read from the store again.
     needs_read: bool,
     call_at: Duration,
@@ -95,12 +101,21 @@ struct File {
     is_erased: bool,
     /// The epoch in which the replica was fenced, if it has not been exported since.
     fenced_in: Option<u64>,
-    /// Set while the replica's export is known to be unused. The inner value is the revision at which the export was published, if it was;
-    /// after any later revision it may have been used.
-    fresh_offer: Option<Option<u64>>,
+    export: ExportState,
     snapshot: Option<CopySnapshot>,
     /// The error of the last operation on the file.
     last_error: String,
+}
+
+/// What is known about the use of the replica's export.
+#[derive(Debug, Default, Clone, Copy, PartialEq, Eq)]
+enum ExportState {
+    #[default]
+    MaybeUsed,
+    /// The export is new, and no status update has named it.
+    Unpublished,
+    /// A status update against this revision has named the export. After any later revision it may have been used.
+    PublishedAt(u64),
 }
 
 /// The result of the last [`DiskOperation::Reserve`].
@@ -127,21 +142,21 @@ struct Session {
 /// One reconcile pass over a volume that has a replica on this node.
 struct ReconcilePass<'a> {
     reconciler: &'a mut VolumeReconciler,
-    seen: &'a ObservedVolume,
-    is_away: &'a dyn Fn(&str) -> bool,
+    observed: &'a ObservedVolume,
+    is_down: &'a dyn Fn(&str) -> bool,
     now: Now,
     revision: u64,
     volume: &'a ReplicatedVolume,
     me: &'a CopyOrder,
     /// The desired status.
     next: ReplicatedVolumeStatus,
-    todo: &'a mut PendingOperations,
+    operations: &'a mut PendingOperations,
 }
 
 /// Candidate operations, most urgent first. Each is safe to run without the preceding ones.
 #[derive(Default)]
 struct PendingOperations {
-    works: Vec<DiskOperation>,
+    disk: Vec<DiskOperation>,
     io_holds: Vec<IoHoldOperation>,
 }
 
@@ -163,7 +178,8 @@ impl VolumeReconciler {
         }
     }
 
-    /// Sets [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an unreachable node.
+    /// Sets [`Timings::patience`], which depends on how long the cluster waits before it evicts the pods of an
+    /// unreachable node.
     pub fn set_patience(&mut self, patience: Duration) {
         self.timings.patience = patience;
     }
@@ -176,9 +192,11 @@ impl VolumeReconciler {
         }
     }
 
-    /// Reports that a [`StoreCall`] completed. `record` is the resulting volume, or `None` if the node has no replica of it.
+    /// Reports that a [`StoreCall`] completed. `record` is the resulting volume, or `None` if the node has no replica
+    /// of it.
     pub fn store_call_completed(&mut self, record: Option<Record>, now: Duration) {
-        (self.store.is_called, self.store.has_answered) = (false, true);
+        self.store.is_call_in_flight = false;
+        self.store.has_answered = true;
         if let Some(record) = record {
             self.adopt(record);
         } else {
@@ -192,34 +210,38 @@ impl VolumeReconciler {
 
     /// Reports that a [`StoreCall`] ended with an unknown outcome.
     pub fn store_call_failed(&mut self, now: Duration) {
-        (self.store.is_called, self.store.needs_read) = (false, true);
+        self.store.is_call_in_flight = false;
+        self.store.needs_read = true;
         self.store.call_at = now.saturating_add(SHORT_INTERVAL);
     }
 
     /// Reports that the running [`DiskOperation`] completed.
     pub fn disk_operation_completed(&mut self, outcome: Result<(), String>, now: Duration) {
-        let Some((work, epoch)) = self.in_flight.work.take() else { return };
-        let is_done = outcome.is_ok();
-        if !is_done && !matches!(work, DiskOperation::Join { .. } | DiskOperation::CopyOut { .. }) {
-            let pause = if work == DiskOperation::Close { SHORT_INTERVAL } else { LONG_INTERVAL };
-            self.in_flight.paused.push((discriminant(&work), now.saturating_add(pause)));
+        let Some((operation, epoch)) = self.in_flight.work.take() else { return };
+        let has_succeeded = outcome.is_ok();
+        if !has_succeeded
+            && !matches!(operation, DiskOperation::Join { .. } | DiskOperation::CopyOut { .. })
+        {
+            let backoff =
+                if operation == DiskOperation::Close { SHORT_INTERVAL } else { LONG_INTERVAL };
+            self.in_flight.paused.push((discriminant(&operation), now.saturating_add(backoff)));
         }
-        self.file.note(&work, epoch, &outcome);
-        match (work, self.request) {
-            (DiskOperation::Mount, Some((MountRequest::Mount, _)))
+        self.file.record_outcome(&operation, epoch, &outcome);
+        match (operation, self.request.map(|request| request.kind)) {
+            (DiskOperation::Mount, Some(MountRequest::Mount))
                 if self.session.self_fence.is_none() =>
             {
-                self.settle(outcome);
+                self.finish_request(outcome);
             }
-            (DiskOperation::Unmount, Some((MountRequest::Unmount, _))) => self.settle(outcome),
-            (DiskOperation::Grow(bytes), _) if is_done => self.session.grown_to = bytes,
-            (DiskOperation::Freeze, _) if is_done => {
+            (DiskOperation::Unmount, Some(MountRequest::Unmount)) => self.finish_request(outcome),
+            (DiskOperation::Grow(bytes), _) if has_succeeded => self.session.grown_to = bytes,
+            (DiskOperation::Freeze, _) if has_succeeded => {
                 self.session.freeze_state = primary::FreezeState::Since(now);
             }
-            (DiskOperation::Thaw | DiskOperation::Open { .. }, _) if is_done => {
+            (DiskOperation::Thaw | DiskOperation::Open { .. }, _) if has_succeeded => {
                 self.session.freeze_state = primary::FreezeState::None;
             }
-            (DiskOperation::Close, _) if !is_done => {
+            (DiskOperation::Close, _) if !has_succeeded => {
                 self.self_fence("the volume could not be closed");
             }
             _ => {}
@@ -227,12 +249,12 @@ impl VolumeReconciler {
     }
 
     /// Reports that the running [`IoHoldOperation`] completed.
-    pub fn io_hold_operation_completed(&mut self, is_done: bool, now: Duration) {
-        let Some(work) = self.in_flight.io_hold.take() else { return };
-        if !is_done {
+    pub fn io_hold_operation_completed(&mut self, has_succeeded: bool, now: Duration) {
+        let Some(operation) = self.in_flight.io_hold.take() else { return };
+        if !has_succeeded {
             self.in_flight.io_hold_retry_at = now.saturating_add(SHORT_INTERVAL);
         } else if let Some(self_fence) = &mut self.session.self_fence {
-            self_fence.note(&work, now);
+            self_fence.advance(&operation, now);
         }
     }
 
@@ -241,7 +263,8 @@ impl VolumeReconciler {
         if request == Some(MountRequest::Unmount) {
             self.session.mount.cancel();
         }
-        (self.request, self.answer) = (request.map(|request| (request, None)), None);
+        self.request = request.map(|kind| PendingRequest { kind, epoch: None });
+        self.answer = None;
     }
 
     /// Takes the result of the mount request, if any. Call after each [`Self::plan`].
@@ -253,7 +276,7 @@ impl VolumeReconciler {
     #[must_use]
     pub fn wait_reason(&self) -> String {
         let volume = self.store.record.as_ref().map(|record| &record.volume);
-        let own = volume.and_then(|it| Some((it, it.spec.copy_on(&self.own.node)?.id)));
+        let own = volume.and_then(|volume| Some((volume, volume.spec.copy_on(&self.own.node)?.id)));
         if let Some(reason) = volume.and_then(|volume| volume.describe_suspension()) {
             return reason;
         }
@@ -285,114 +308,133 @@ impl VolumeReconciler {
         self.is_done
     }
 
-    /// Returns the operations to start. `seen` must have been observed after every completion reported so far.
-    pub fn plan(&mut self, seen: &ObservedVolume, around: ClusterView<'_>, now: Now) -> Plan {
-        let ClusterView { is_partitioned: is_cut_off, is_down: is_away } = around;
-        let (mut todo, at) = (PendingOperations::default(), now.monotonic);
-        self.in_flight.paused.retain(|(_, until)| *until > at);
-        self.watch(seen, is_cut_off, at);
+    /// Returns the operations to start. `observed` must have been observed after every completion reported so far.
+    pub fn plan(&mut self, observed: &ObservedVolume, cluster: ClusterView<'_>, now: Now) -> Plan {
+        let ClusterView { is_partitioned, is_down } = cluster;
+        let mut operations = PendingOperations::default();
+        self.in_flight.paused.retain(|(_, until)| *until > now.monotonic);
+        self.track_holds(observed, is_partitioned, now.monotonic);
         let record = self.store.record.clone();
-        let own =
-            record.as_ref().and_then(|it| Some((it, it.volume.spec.copy_on(&self.own.node)?)));
+        let own = record
+            .as_ref()
+            .and_then(|record| Some((record, record.volume.spec.copy_on(&self.own.node)?)));
         let mut commit = None;
         if let Some((record, me)) = own.filter(|(record, _)| self.is_suspended(&record.volume)) {
-            commit = self.suspend(&record.volume, me.id, seen, &mut todo);
+            commit = self.suspend(&record.volume, me.id, observed, &mut operations);
         } else if let Some((Record { revision, volume }, me)) = own {
-            let (revision, next, todo) = (*revision, volume.status.clone(), &mut todo);
-            let round = ReconcilePass {
+            let pass = ReconcilePass {
                 reconciler: self,
-                seen,
-                is_away,
+                observed,
+                is_down,
                 now,
-                revision,
+                revision: *revision,
                 volume,
                 me,
-                next,
-                todo,
+                next: volume.status.clone(),
+                operations: &mut operations,
             };
-            let changed = Some(round.run()).filter(|next| *next != volume.status);
-            commit = changed.map(|next| self.raise_sequence(next, me.id));
+            let next = pass.run();
+            if next != volume.status {
+                commit = Some(self.raise_sequence(next, me.id));
+            }
         } else if self.store.has_answered {
-            self.leave(seen, &mut todo);
+            self.plan_without_replica(observed, &mut operations);
         }
-        self.plan_local(seen, at, &mut todo);
+        self.plan_local(observed, now.monotonic, &mut operations);
         let is_idle =
-            todo.works.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
-        self.is_done = self.store.is_certain() && own.is_none() && seen.open.is_none() && is_idle;
+            operations.disk.is_empty() && self.in_flight.work.is_none() && self.request.is_none();
+        self.is_done =
+            self.store.is_certain() && own.is_none() && observed.open.is_none() && is_idle;
         Plan {
-            call: self.begin_call(commit, at),
-            work: self.begin_work(todo.works),
-            io_hold: self.begin_io_hold_operation(todo.io_holds, at),
-            pause: self.pause(seen.open.as_ref(), is_idle),
+            call: self.begin_call(commit, now.monotonic),
+            work: self.begin_work(operations.disk),
+            io_hold: self.begin_io_hold_operation(operations.io_holds, now.monotonic),
+            pause: self.choose_delay(observed.open.as_ref(), is_idle),
         }
     }
 
     fn adopt(&mut self, record: Record) {
-        let known = self.store.record.as_ref().map(|it| it.revision);
+        let known = self.store.record.as_ref().map(|current| current.revision);
         let goes_back = planted_bugs::active(Bug::RecordGoesBack) && known != Some(record.revision);
         if known.is_none_or(|known| known < record.revision) || goes_back {
             if let Some(own) = record.volume.spec.copy_on(&self.own.node) {
-                let saved = self.history.take().filter(|_| !goes_back);
+                let saved = if goes_back { None } else { self.history.take() };
                 self.history =
                     Some(ReplicaHistory::advance(saved, &record.volume, record.revision, own));
             }
-            (self.store.record, self.store.pending) = (Some(record), None);
+            self.store.record = Some(record);
+            self.store.pending = None;
             self.store.call_at = Duration::ZERO;
         }
     }
 
-    fn settle(&mut self, outcome: Result<(), String>) {
-        (self.request, self.answer) = (None, Some(outcome));
+    fn finish_request(&mut self, outcome: Result<(), String>) {
+        self.request = None;
+        self.answer = Some(outcome);
     }
 
     fn is_requested(&self, request: MountRequest) -> bool {
-        self.request.is_some_and(|(it, _)| it == request)
+        self.request.is_some_and(|pending| pending.kind == request)
     }
 
-    fn work(&self) -> Option<&DiskOperation> {
-        self.in_flight.work.as_ref().map(|(work, _)| work)
+    fn running_operation(&self) -> Option<&DiskOperation> {
+        self.in_flight.work.as_ref().map(|(operation, _)| operation)
     }
 
-    fn paused_until(&self, work: &DiskOperation) -> Option<Duration> {
-        self.in_flight.paused.iter().find(|(kind, _)| *kind == discriminant(work)).map(|it| it.1)
+    /// The end of the backoff after a failure of this kind of operation.
+    fn paused_until(&self, operation: &DiskOperation) -> Option<Duration> {
+        let (_, until) =
+            self.in_flight.paused.iter().find(|(kind, _)| *kind == discriminant(operation))?;
+        Some(*until)
     }
 
-    /// Handles a volume that has no replica on this node. An existing replica file is kept: data is erased only on explicit request.
-    fn leave(&mut self, seen: &ObservedVolume, todo: &mut PendingOperations) {
-        if seen.open.is_some() {
+    /// Handles a volume that has no replica on this node. An existing replica file is kept: data is erased only on
+    /// explicit request.
+    fn plan_without_replica(
+        &mut self,
+        observed: &ObservedVolume,
+        operations: &mut PendingOperations,
+    ) {
+        if observed.open.is_some() {
             self.self_fence("this node no longer has a replica of the volume");
-        } else if seen.offer.is_some() {
-            todo.works.push(DiskOperation::Fence);
+        } else if observed.offer.is_some() {
+            operations.disk.push(DiskOperation::Fence);
         }
         if self.is_requested(MountRequest::Mount) && self.store.is_certain() {
-            self.settle(Err("this node has no replica of the volume".to_owned()));
+            self.finish_request(Err("this node has no replica of the volume".to_owned()));
         }
-        if seen.open.is_none() {
+        if observed.open.is_none() {
             self.file = File::default();
         }
     }
 
-    /// Plans the work that does not depend on the ReplicatedVolume object, so that it continues while the store is unavailable.
-    fn plan_local(&mut self, seen: &ObservedVolume, now: Duration, todo: &mut PendingOperations) {
-        let is_mounted = seen.open.as_ref().is_some_and(|open| open.mounted);
+    /// Plans the work that does not depend on the ReplicatedVolume object, so that it continues while the store is
+    /// unavailable.
+    fn plan_local(
+        &mut self,
+        observed: &ObservedVolume,
+        now: Duration,
+        operations: &mut PendingOperations,
+    ) {
+        let is_mounted = observed.open.as_ref().is_some_and(|open| open.mounted);
         if let Some(self_fence) = &mut self.session.self_fence {
-            *todo = self_fence.next(now);
-            if self.session.freeze_state != primary::FreezeState::None && !todo.works.is_empty() {
-                todo.works.insert(0, DiskOperation::Thaw);
+            *operations = self_fence.next(now);
+            if self.session.freeze_state != primary::FreezeState::None
+                && !operations.disk.is_empty()
+            {
+                operations.disk.insert(0, DiskOperation::Thaw);
             }
         } else if is_mounted && self.request.is_some() {
-            todo.works.insert(
-                0,
-                if self.is_requested(MountRequest::Mount) {
-                    DiskOperation::Mount
-                } else {
-                    DiskOperation::Unmount
-                },
-            );
+            let operation = if self.is_requested(MountRequest::Mount) {
+                DiskOperation::Mount
+            } else {
+                DiskOperation::Unmount
+            };
+            operations.disk.insert(0, operation);
         } else if self.is_requested(MountRequest::Unmount)
-            && self.work() != Some(&DiskOperation::Mount)
+            && self.running_operation() != Some(&DiskOperation::Mount)
         {
-            self.settle(Ok(()));
+            self.finish_request(Ok(()));
         }
     }
 
@@ -402,36 +444,44 @@ impl VolumeReconciler {
         now: Duration,
     ) -> Option<StoreCall> {
         let store = &mut self.store;
-        if store.is_called || now < store.call_at {
+        if store.is_call_in_flight || now < store.call_at {
             return None;
         }
         store.pending = commit.or(store.pending.take());
         let call = match (&store.record, &store.pending) {
             (Some(record), Some(status)) => {
                 store.committed_at = now;
-                if let Some(published_at @ None) = &mut self.file.fresh_offer {
-                    *published_at = Some(record.revision);
+                if self.file.export == ExportState::Unpublished {
+                    self.file.export = ExportState::PublishedAt(record.revision);
                 }
                 StoreCall::Commit(record.clone(), status.clone())
             }
             _ if !store.has_answered || store.needs_read => StoreCall::Read,
             _ => return None,
         };
-        (store.is_called, store.needs_read) = (true, false);
+        store.is_call_in_flight = true;
+        store.needs_read = false;
         Some(call)
     }
 
-    fn begin_work(&mut self, mut works: Vec<DiskOperation>) -> Option<DiskOperation> {
+    fn begin_work(&mut self, mut candidates: Vec<DiskOperation>) -> Option<DiskOperation> {
+        if self.in_flight.work.is_some() {
+            return None;
+        }
         // Seeding always has a next step, and would starve the work behind it.
-        works.sort_by_key(|work| matches!(work, DiskOperation::Seed(_)));
+        candidates.sort_by_key(|operation| matches!(operation, DiskOperation::Seed(_)));
         // Any other operation on a frozen filesystem would prolong the freeze or block on it.
         let is_frozen = matches!(self.session.freeze_state, primary::FreezeState::Since(_));
-        let may = |work: &DiskOperation| {
-            self.paused_until(work).is_none() && (!is_frozen || *work == DiskOperation::Thaw)
+        let may_start = |operation: &DiskOperation| {
+            self.paused_until(operation).is_none()
+                && (!is_frozen || *operation == DiskOperation::Thaw)
         };
-        let work = works.into_iter().find(|work| self.in_flight.work.is_none() && may(work))?;
-        match &work {
-            DiskOperation::Offer => (self.file.fenced_in, self.file.fresh_offer) = (None, None),
+        let operation = candidates.into_iter().find(may_start)?;
+        match &operation {
+            DiskOperation::Offer => {
+                self.file.fenced_in = None;
+                self.file.export = ExportState::MaybeUsed;
+            }
             DiskOperation::Join { leg, .. } => {
                 self.session.peers.entry(*leg).or_default().begin_join();
             }
@@ -440,9 +490,9 @@ impl VolumeReconciler {
             }
             _ => {}
         }
-        let epoch = self.store.record.as_ref().map_or(0, |it| it.volume.status.epoch);
-        self.in_flight.work = Some((work.clone(), epoch));
-        Some(work)
+        let epoch = self.store.record.as_ref().map_or(0, |record| record.volume.status.epoch);
+        self.in_flight.work = Some((operation.clone(), epoch));
+        Some(operation)
     }
 
     fn begin_io_hold_operation(
@@ -450,31 +500,33 @@ impl VolumeReconciler {
         io_holds: Vec<IoHoldOperation>,
         now: Duration,
     ) -> Option<IoHoldOperation> {
-        let is_free = self.in_flight.io_hold.is_none() && now >= self.in_flight.io_hold_retry_at;
-        let work = io_holds.into_iter().next().filter(|_| is_free)?;
-        self.in_flight.io_hold = Some(work.clone());
-        Some(work)
+        if self.in_flight.io_hold.is_some() || now < self.in_flight.io_hold_retry_at {
+            return None;
+        }
+        let operation = io_holds.into_iter().next()?;
+        self.in_flight.io_hold = Some(operation.clone());
+        Some(operation)
     }
 
-    fn pause(&self, open: Option<&OpenVolume>, is_idle: bool) -> Duration {
+    fn choose_delay(&self, open: Option<&OpenVolume>, is_idle: bool) -> Duration {
         let store = &self.store;
-        let calls = store.pending.is_some() || !store.is_certain();
-        let is_calm = |open: &OpenVolume| {
-            open.raid_members.values().all(|it| it.state == RaidMemberState::InSync)
+        let needs_store = store.pending.is_some() || !store.is_certain();
+        let is_in_sync = |open: &OpenVolume| {
+            open.raid_members.values().all(|member| member.state == RaidMemberState::InSync)
         };
-        let is_whole = |record: &Record| {
+        let is_settled = |record: &Record| {
             let volume = &record.volume;
             volume.in_sync().count() == volume.spec.members().count()
                 && volume.spec.snapshot.is_none()
                 && volume.status.bytes >= volume.spec.bytes
         };
         match open {
-            _ if calls || self.request.is_some() || self.session.self_fence.is_some() => {
+            _ if needs_store || self.request.is_some() || self.session.self_fence.is_some() => {
                 SHORT_INTERVAL
             }
-            Some(open) if is_calm(open) => HOLD_POLL_INTERVAL,
+            Some(open) if is_in_sync(open) => HOLD_POLL_INTERVAL,
             Some(_) => SHORT_INTERVAL,
-            None if is_idle && store.record.as_ref().is_none_or(is_whole) => IDLE_INTERVAL,
+            None if is_idle && store.record.as_ref().is_none_or(is_settled) => IDLE_INTERVAL,
             None => LONG_INTERVAL,
         }
     }
@@ -482,13 +534,18 @@ impl VolumeReconciler {
 
 impl Store {
     fn is_certain(&self) -> bool {
-        self.has_answered && !self.needs_read && !self.is_called
+        self.has_answered && !self.needs_read && !self.is_call_in_flight
     }
 }
 
 impl File {
-    fn note(&mut self, work: &DiskOperation, epoch: u64, outcome: &Result<(), String>) {
-        match (work, outcome) {
+    fn record_outcome(
+        &mut self,
+        operation: &DiskOperation,
+        epoch: u64,
+        outcome: &Result<(), String>,
+    ) {
+        match (operation, outcome) {
             (DiskOperation::CopyOut { name, .. }, _) => {
                 let phase =
                     outcome.as_ref().map_or(SnapshotPhase::Failed, |()| SnapshotPhase::Taken);
@@ -498,7 +555,8 @@ impl File {
             }
             // An existing file keeps its size.
             (DiskOperation::Make { .. }, Ok(())) => {
-                (self.sized_for, self.is_erased) = (Some(0), false);
+                self.sized_for = Some(0);
+                self.is_erased = false;
                 self.reservation = Reservation::Unknown;
             }
             (DiskOperation::Enlarge(bytes), Ok(())) => {
@@ -507,10 +565,14 @@ impl File {
             }
             (DiskOperation::Reserve(bytes), Ok(())) => self.reservation = Reservation::Made(*bytes),
             (DiskOperation::Reserve(_), Err(_)) => self.reservation = Reservation::Failed,
-            (DiskOperation::Erase, Ok(())) => (self.sized_for, self.is_erased) = (None, true),
-            (DiskOperation::Offer, Ok(())) => self.fresh_offer = Some(None),
+            (DiskOperation::Erase, Ok(())) => {
+                self.sized_for = None;
+                self.is_erased = true;
+            }
+            (DiskOperation::Offer, Ok(())) => self.export = ExportState::Unpublished,
             (DiskOperation::Fence, Ok(())) => {
-                (self.fenced_in, self.fresh_offer) = (Some(epoch), None);
+                self.fenced_in = Some(epoch);
+                self.export = ExportState::MaybeUsed;
             }
             (DiskOperation::Open { .. } | DiskOperation::Grow(_), _) => {}
             (
@@ -532,45 +594,50 @@ impl ReconcilePass<'_> {
     fn run(mut self) -> ReplicatedVolumeStatus {
         self.check_request();
         self.handle_hung_disk();
-        match &self.seen.open {
-            Some(open) => self.write(open),
-            None => self.take(),
+        match &self.observed.open {
+            Some(open) => self.reconcile_open(open),
+            None => self.reconcile_closed(),
         }
         self.reconcile_replica();
         let (spec, next) = (&self.volume.spec, &mut self.next);
         if *next != self.volume.status {
-            next.copies.retain(|it| spec.copy(it.id).is_some());
+            next.copies.retain(|replica| spec.copy(replica.id).is_some());
             next.in_sync.retain(|id| spec.is_member(*id));
         }
         self.next
     }
 
-    /// Fails an outdated mount request. If another node has since taken over the volume for its pods, that node was authorized more
-    /// recently.
+    /// Fails an outdated mount request. If another node has since taken over the volume for its pods, that node was
+    /// authorized more recently.
     fn check_request(&mut self) {
         let status = &self.volume.status;
-        let Some((MountRequest::Mount, since)) = &mut self.reconciler.request else { return };
-        let is_later = status.epoch > *since.get_or_insert(status.epoch);
+        let Some(PendingRequest { kind: MountRequest::Mount, epoch }) =
+            &mut self.reconciler.request
+        else {
+            return;
+        };
+        let is_later = status.epoch > *epoch.get_or_insert(status.epoch);
         let is_writer = status.writer == Some(self.me.id);
         if is_later && status.serving && !is_writer {
-            self.reconciler
-                .settle(Err("another node has taken over the volume since the request".to_owned()));
+            self.reconciler.finish_request(Err(
+                "another node has taken over the volume since the request".to_owned(),
+            ));
         } else if !self.volume.spec.is_member(self.me.id) && !is_writer {
-            self.reconciler.settle(Err("this node's replica is being erased".to_owned()));
+            self.reconciler.finish_request(Err("this node's replica is being erased".to_owned()));
         }
     }
 
     /// Returns whether local pods use the volume or wait for it.
     fn is_wanted(&self) -> bool {
-        let is_mounted = self.seen.open.as_ref().is_some_and(|open| open.mounted);
+        let is_mounted = self.observed.open.as_ref().is_some_and(|open| open.mounted);
         let has_pods = is_mounted && self.reconciler.session.self_fence.is_none();
         has_pods
             || self.reconciler.is_requested(MountRequest::Mount)
-            || self.reconciler.work() == Some(&DiskOperation::Mount)
+            || self.reconciler.running_operation() == Some(&DiskOperation::Mount)
     }
 
     /// Returns whether a replica is recorded as in sync, or could become so through a commit that was already issued.
-    fn counts(&self, id: CopyId) -> bool {
+    fn is_in_sync_or_joining(&self, id: CopyId) -> bool {
         let status = &self.volume.status;
         self.volume.spec.is_member(id)
             && (status.in_sync.contains(&id) || status.copy(id).lag.joining)
@@ -578,32 +645,40 @@ impl ReconcilePass<'_> {
 
     /// The other replicas that are in sync and remain so after this pass's commit.
     fn others_in_sync(&self, id: CopyId) -> BTreeSet<CopyId> {
-        let all = self.volume.in_sync().map(|it| it.id);
-        all.filter(|other| *other != id && self.next.in_sync.contains(other)).collect()
+        let in_sync = self.volume.in_sync().map(|replica| replica.id);
+        in_sync.filter(|other| *other != id && self.next.in_sync.contains(other)).collect()
     }
 
-    /// Marks a replica stale and clears its export. An abandoned connection may still deliver writes, so an export is never reused.
+    /// Marks a replica stale and clears its export. An abandoned connection may still deliver writes, so an export is
+    /// never reused.
     fn mark_stale(&mut self, id: CopyId) {
         let was_in_sync = self.next.in_sync.remove(&id);
-        let Some(copy) = self.next.copies.iter_mut().find(|it| it.id == id) else { return };
-        (copy.offer, copy.lag.joining, copy.lag.bytes) = (None, false, None);
+        let Some(replica) = self.next.copies.iter_mut().find(|replica| replica.id == id) else {
+            return;
+        };
+        replica.offer = None;
+        replica.lag.joining = false;
+        replica.lag.bytes = None;
         if was_in_sync {
-            copy.lag.since = Some(Time(self.now.wall));
+            replica.lag.since = Some(Time(self.now.wall));
         }
     }
 
     /// The name of the snapshot requested from a replica, unless it has completed or failed.
     fn snapshot_due(&self, id: CopyId) -> Option<&str> {
-        let order = self.volume.spec.snapshot.as_ref().filter(|order| order.copy == id)?;
-        let kept = self.reconciler.file.snapshot.as_ref().filter(|_| id == self.me.id);
-        let mut known = kept.into_iter().chain(&self.volume.status.copy(id).snapshot);
-        let is_over = known.any(|it| it.name == order.name && it.phase != SnapshotPhase::Detached);
-        (!is_over && self.volume.spec.is_member(id)).then_some(&order.name)
+        let request = self.volume.spec.snapshot.as_ref().filter(|request| request.copy == id)?;
+        let local = if id == self.me.id { self.reconciler.file.snapshot.as_ref() } else { None };
+        let mut known = local.into_iter().chain(&self.volume.status.copy(id).snapshot);
+        let is_over = known.any(|snapshot| {
+            snapshot.name == request.name && snapshot.phase != SnapshotPhase::Detached
+        });
+        (!is_over && self.volume.spec.is_member(id)).then_some(&request.name)
     }
 
-    /// Returns whether the primary has detached this replica for a snapshot, in which case the replica must stay unmodified.
+    /// Returns whether the primary has detached this replica for a snapshot, in which case the replica must stay
+    /// unmodified.
     fn is_detached(&self, id: CopyId) -> bool {
         let reported = self.volume.status.copy(id).snapshot.as_ref();
-        reported.is_some_and(|it| self.snapshot_due(id) == Some(&it.name))
+        reported.is_some_and(|snapshot| self.snapshot_due(id) == Some(&snapshot.name))
     }
 }

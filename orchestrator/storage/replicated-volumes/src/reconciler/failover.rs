@@ -1,9 +1,9 @@
-//! Failover of a replicated volume, on a node that does not have it open: decides when the node becomes the primary (the node that writes),
-//! makes the two status updates of a takeover, and decides when to step down.
+//! Failover of a replicated volume, on a node that does not have it open: decides when the node becomes the primary
+//! (the node that writes), makes the two status updates of a takeover, and decides when to step down.
 //!
-//! A mount request on this node takes the volume over from any other node; whether this node may mount it is decided elsewhere. Without a
-//! mount request, the node takes over only to resync replicas, and only if there is no primary, or the primary is down and has no pods that
-//! need the volume.
+//! A mount request on this node takes the volume over from any other node; whether this node may mount it is decided
+//! elsewhere. Without a mount request, the node takes over only to resync replicas, and only if there is no primary, or
+//! the primary is down and has no pods that need the volume.
 
 use podium_types::kinds::podium::allotment::AllotmentPhase;
 use podium_types::kinds::podium::replicated_volume::{CopyLag, CopyOrder};
@@ -13,25 +13,30 @@ use crate::interface::DiskOperation;
 use crate::planted_bugs::{self, Bug};
 
 impl ReconcilePass<'_> {
-    pub(super) fn take(&mut self) {
+    /// Plans a takeover, or the end of this node's primary role, while the volume is not open here.
+    pub(super) fn reconcile_closed(&mut self) {
         let (status, id) = (&self.volume.status, self.me.id);
-        if matches!(self.reconciler.work(), Some(DiskOperation::Open { .. } | DiskOperation::Close))
-        {
+        if matches!(
+            self.reconciler.running_operation(),
+            Some(DiskOperation::Open { .. } | DiskOperation::Close)
+        ) {
             return;
         }
         let is_writer = status.writer == Some(id);
-        let is_able =
-            self.seen.bytes.is_some() && self.now.monotonic >= self.reconciler.takeover_at;
+        let can_take_over =
+            self.observed.bytes.is_some() && self.now.monotonic >= self.reconciler.takeover_at;
         let has_reason = self.is_wanted() || (self.is_vacant() && self.needs_maintenance());
-        let is_whole = self.volume.is_in_sync(id)
+        let is_in_sync = self.volume.is_in_sync(id)
             || (planted_bugs::active(Bug::StaleTakesOver) && status.copy(id).was_in_sync);
-        if self.volume.is_loss_accepted(id) && is_able {
+        if self.volume.is_loss_accepted(id) && can_take_over {
             self.begin_epoch();
             self.mark_others_stale();
-            self.next.copies.iter_mut().for_each(|copy| copy.was_in_sync = copy.id == id);
-        } else if is_able && is_whole && self.has_accepted_loss() {
+            for replica in &mut self.next.copies {
+                replica.was_in_sync = replica.id == id;
+            }
+        } else if can_take_over && is_in_sync && self.has_accepted_loss() {
             self.begin_epoch();
-        } else if !(is_able && has_reason && is_whole) {
+        } else if !(can_take_over && has_reason && is_in_sync) {
             if is_writer {
                 self.step_down();
             }
@@ -44,8 +49,9 @@ impl ReconcilePass<'_> {
         }
     }
 
-    /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. A node could do so at any
-    /// time, so no more writes are allowed in this epoch. An in-sync replica that returns first starts the next epoch.
+    /// Returns whether data loss was accepted in this epoch and no node has resumed from the stale replica yet. A node
+    /// could do so at any time, so no more writes are allowed in this epoch. An in-sync replica that returns first
+    /// starts the next epoch.
     pub(super) fn has_accepted_loss(&self) -> bool {
         self.volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == self.volume.status.epoch)
     }
@@ -53,49 +59,60 @@ impl ReconcilePass<'_> {
     /// Returns whether the volume must be open for a resync or expansion, even without pods.
     pub(super) fn needs_maintenance(&self) -> bool {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
-        let waits = |copy: &CopyOrder| {
-            !status.in_sync.contains(&copy.id)
-                && status.copy(copy.id).phase == Some(AllotmentPhase::Ready)
-                && !(self.is_away)(&copy.node_name)
+        let awaits_resync = |replica: &CopyOrder| {
+            !status.in_sync.contains(&replica.id)
+                && status.copy(replica.id).phase == Some(AllotmentPhase::Ready)
+                && !(self.is_down)(&replica.node_name)
         };
         // With no mounted filesystem to freeze, the local replica is snapshotted while the volume is closed.
         let must_close =
             self.snapshot_due(self.me.id).is_some() && self.volume.is_in_sync(self.me.id);
-        !spec.erase && !must_close && (status.bytes < spec.bytes || spec.members().any(waits))
+        !spec.erase
+            && !must_close
+            && (status.bytes < spec.bytes || spec.members().any(awaits_resync))
     }
 
+    /// Returns whether no other node is a primary that must be left alone.
     fn is_vacant(&self) -> bool {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
-        let Some(writer) = self.volume.writer().filter(|it| it.id != self.me.id) else {
+        let Some(writer) = self.volume.writer().filter(|replica| replica.id != self.me.id) else {
             return true;
         };
-        let is_replaced = writer.erase || spec.members().any(|it| status.copy(it.id).wanted);
+        let is_replaced =
+            writer.erase || spec.members().any(|replica| status.copy(replica.id).wanted);
         let is_hung = status.copy(writer.id).hung && !self.volume.is_in_sync(writer.id);
-        is_hung || ((!status.serving || is_replaced) && (self.is_away)(&writer.node_name))
+        is_hung || ((!status.serving || is_replaced) && (self.is_down)(&writer.node_name))
     }
 
     /// Returns whether no other replica is in sync or joining.
     fn is_alone(&self) -> bool {
-        let mut others = self.volume.spec.members().filter(|it| it.id != self.me.id);
-        !others.any(|it| self.counts(it.id)) || planted_bugs::active(Bug::OthersStayInSync)
+        let mut others = self.volume.spec.members().filter(|replica| replica.id != self.me.id);
+        !others.any(|replica| self.is_in_sync_or_joining(replica.id))
+            || planted_bugs::active(Bug::OthersStayInSync)
     }
 
     fn begin_epoch(&mut self) {
         self.step_down();
         self.next.epoch = self.next.epoch.saturating_add(1);
-        (self.next.writer, self.next.serving) = (Some(self.me.id), self.is_wanted());
+        self.next.writer = Some(self.me.id);
+        self.next.serving = self.is_wanted();
     }
 
-    /// Gives up the primary role. In-sync replicas stay in sync, because an old primary that is still running cannot complete a write
-    /// without all of them.
+    /// Gives up the primary role. In-sync replicas stay in sync, because an old primary that is still running cannot
+    /// complete a write without all of them.
     fn step_down(&mut self) {
-        (self.next.writer, self.next.open, self.next.serving) = (None, false, false);
-        for copy in &mut self.next.copies {
-            (copy.offer, copy.lag.joining, copy.lag.bytes) = (None, false, None);
+        self.next.writer = None;
+        self.next.open = false;
+        self.next.serving = false;
+        for replica in &mut self.next.copies {
+            replica.offer = None;
+            replica.lag.joining = false;
+            replica.lag.bytes = None;
         }
     }
 
-    /// Fences the old primary. A disk that cannot be flushed is detected here, while the other replicas are still in sync.
+    /// Fences the old primary. A disk that cannot be flushed is detected here, while the other replicas are still in
+    /// sync.
     fn fence_predecessor(&mut self) {
         let is_fenced = self.reconciler.file.fenced_in == Some(self.volume.status.epoch);
         if is_fenced || planted_bugs::active(Bug::OpenUnfenced) {
@@ -104,7 +121,7 @@ impl ReconcilePass<'_> {
                 self.mark_others_stale();
             }
         } else {
-            self.do_or_yield(DiskOperation::Fence);
+            self.run_or_step_down(DiskOperation::Fence);
         }
     }
 
@@ -120,22 +137,23 @@ impl ReconcilePass<'_> {
     /// Opens the volume, unless a pending commit could still revoke the primary role.
     fn open(&mut self) {
         if self.reconciler.store.pending.is_none() && !self.yields_to_snapshot() {
-            let width = if planted_bugs::active(Bug::NoSlotsKept) { 1 } else { self.members() };
-            self.do_or_yield(DiskOperation::Open { own: self.me.id, width });
+            let width = if planted_bugs::active(Bug::NoSlotsKept) {
+                1
+            } else {
+                self.volume.spec.members().count()
+            };
+            self.run_or_step_down(DiskOperation::Open { own: self.me.id, width });
         }
     }
 
-    fn do_or_yield(&mut self, work: DiskOperation) {
-        match self.reconciler.paused_until(&work) {
+    /// Plans the operation, unless it has failed recently. Then other nodes get the chance to take over.
+    fn run_or_step_down(&mut self, operation: DiskOperation) {
+        match self.reconciler.paused_until(&operation) {
             Some(until) => {
                 self.reconciler.takeover_at = until;
                 self.step_down();
             }
-            None => self.todo.works.push(work),
+            None => self.operations.disk.push(operation),
         }
-    }
-
-    pub(super) fn members(&self) -> usize {
-        self.volume.spec.members().count()
     }
 }

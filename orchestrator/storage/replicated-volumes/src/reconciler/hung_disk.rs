@@ -1,11 +1,13 @@
-//! Detection of a hung disk on the primary (rule 7 in the crate documentation). Requests to a remote replica have a timeout instead.
+//! Detection of a hung disk on the primary (rule 7 in the crate documentation). Requests to a remote replica have a
+//! timeout instead.
 
 use std::time::Duration;
 
 use super::ReconcilePass;
 use crate::interface::RaidMemberState;
 
-/// The time without a completed request after which a disk counts as hung. It is long, because the volume's pods must then restart.
+/// The time without a completed request after which a disk counts as hung. It is long, because the volume's pods must
+/// then restart.
 const DISK_TIMEOUT: Duration = Duration::from_secs(30);
 /// The most time that one observation adds, so that a pause of the whole machine is not blamed on its disk.
 const STEP_LIMIT: Duration = Duration::from_secs(2);
@@ -36,7 +38,7 @@ impl ReconcilePass<'_> {
     pub(super) fn handle_hung_disk(&mut self) {
         let id = self.me.id;
         let status = &self.volume.status;
-        let Some(open) = &self.seen.open else {
+        let Some(open) = &self.observed.open else {
             if status.copy(id).hung {
                 self.next.copy_mut(id).hung = false;
             }

@@ -1,5 +1,5 @@
-//! Decisions of a replicated volume's primary, the node that has it open: checks whether the node may keep writing, and plans volume-wide
-//! operations such as expansion and snapshots.
+//! Decisions of a replicated volume's primary, the node that has it open: checks whether the node may keep writing, and
+//! plans volume-wide operations such as expansion and snapshots.
 
 use std::time::Duration;
 
@@ -23,7 +23,7 @@ pub(super) enum FreezeState {
 }
 
 impl ReconcilePass<'_> {
-    pub(super) fn write(&mut self, open: &OpenVolume) {
+    pub(super) fn reconcile_open(&mut self, open: &OpenVolume) {
         let status = &self.volume.status;
         let is_writer =
             status.writer == Some(self.me.id) || planted_bugs::active(Bug::IgnoreSuccessor);
@@ -38,7 +38,7 @@ impl ReconcilePass<'_> {
         }
         // Kernel state is unreliable while the volume is opening or closing.
         let is_changing = matches!(
-            self.reconciler.work(),
+            self.reconciler.running_operation(),
             Some(DiskOperation::Open { .. } | DiskOperation::Close)
         );
         if self.reconciler.session.self_fence.is_some() || is_changing {
@@ -48,7 +48,7 @@ impl ReconcilePass<'_> {
         self.mount_when_redundant(open);
         self.reconcile_members(open);
         self.take_snapshot(open);
-        if open.raid_members.values().all(|leg| leg.state == RaidMemberState::InSync) {
+        if open.raid_members.values().all(|member| member.state == RaidMemberState::InSync) {
             self.reshape(open);
         }
     }
@@ -57,67 +57,75 @@ impl ReconcilePass<'_> {
     fn reshape(&mut self, open: &OpenVolume) {
         let (spec, status) = (&self.volume.spec, &self.volume.status);
         if open.width != self.width(open) {
-            self.todo.works.push(DiskOperation::SetWidth(self.width(open)));
+            self.operations.disk.push(DiskOperation::SetWidth(self.width(open)));
         }
         let grown_to = self.reconciler.session.grown_to;
-        let have_capacity = open.raid_members.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
+        let have_grown = open.raid_members.keys().all(|id| status.copy(*id).bytes >= spec.bytes);
         if grown_to > status.bytes {
             self.next.bytes = grown_to;
-        } else if status.bytes < spec.bytes && have_capacity {
-            self.todo.works.push(DiskOperation::Grow(spec.bytes));
+        } else if status.bytes < spec.bytes && have_grown {
+            self.operations.disk.push(DiskOperation::Grow(spec.bytes));
         }
         let is_wanted =
             self.is_wanted() || self.reconciler.session.mount.expects_retry(self.now.monotonic);
         if (!is_wanted && !self.needs_maintenance()) || self.yields_to_snapshot() {
-            self.todo.works.push(DiskOperation::Close);
+            self.operations.disk.push(DiskOperation::Close);
         }
     }
 
-    /// Captures the local replica for a snapshot. A remote replica is detached instead, with the filesystem frozen; the leader chooses one
-    /// only if the local replica is unusable.
+    /// Captures the local replica for a snapshot. A remote replica is detached instead, with the filesystem frozen; the
+    /// leader chooses one only if the local replica is unusable.
     fn take_snapshot(&mut self, open: &OpenVolume) {
-        let (now, freeze) = (self.now.monotonic, self.reconciler.timings.freeze);
-        let order = self.volume.spec.snapshot.as_ref();
+        let now = self.now.monotonic;
+        let freeze = self.reconciler.timings.freeze;
+        let request = self.volume.spec.snapshot.as_ref();
         let is_healthy = |id: CopyId| {
             self.volume.is_in_sync(id)
                 && open
                     .raid_members
                     .get(&id)
-                    .is_some_and(|leg| leg.state == RaidMemberState::InSync)
+                    .is_some_and(|member| member.state == RaidMemberState::InSync)
         };
-        let due = order.filter(|it| self.snapshot_due(it.copy).is_some() && is_healthy(it.copy));
-        let (own, other) =
-            (due.filter(|it| it.copy == self.me.id), due.filter(|it| it.copy != self.me.id));
-        let other = other.filter(|it| {
-            self.count_others(it.copy, open, &[RaidMemberState::InSync]) >= self.required_replicas()
+        let can_detach = |id: CopyId| {
+            self.count_others(id, open, &[RaidMemberState::InSync]) >= self.required_replicas()
+        };
+        let due = request.filter(|request| {
+            self.snapshot_due(request.copy).is_some() && is_healthy(request.copy)
         });
-        let is_leaving = order.is_some_and(|it| {
-            self.is_detached(it.copy) && open.raid_members.contains_key(&it.copy)
+        let local = due.filter(|request| request.copy == self.me.id);
+        let remote = due.filter(|request| request.copy != self.me.id && can_detach(request.copy));
+        let is_leaving = request.is_some_and(|request| {
+            self.is_detached(request.copy) && open.raid_members.contains_key(&request.copy)
         });
-        match (self.reconciler.session.freeze_state, other) {
+        match (self.reconciler.session.freeze_state, remote) {
             (FreezeState::Since(since), _) if now >= since.saturating_add(freeze) => {
                 self.reconciler.session.freeze_at =
                     now.saturating_add(freeze.saturating_mul(THAW_FACTOR));
-                self.todo.works.insert(0, DiskOperation::Thaw);
+                self.operations.disk.insert(0, DiskOperation::Thaw);
             }
-            (FreezeState::Since(_), Some(order)) => {
-                self.mark_stale(order.copy);
-                let (name, phase) = (order.name.clone(), SnapshotPhase::Detached);
-                self.next.copy_mut(order.copy).snapshot =
-                    Some(CopySnapshot { name, phase, message: String::new() });
+            (FreezeState::Since(_), Some(request)) => {
+                self.mark_stale(request.copy);
+                let snapshot = CopySnapshot {
+                    name: request.name.clone(),
+                    phase: SnapshotPhase::Detached,
+                    message: String::new(),
+                };
+                self.next.copy_mut(request.copy).snapshot = Some(snapshot);
             }
             (FreezeState::Since(_), None) if is_leaving => {}
             (FreezeState::Since(_) | FreezeState::Unknown, _) => {
-                self.todo.works.insert(0, DiskOperation::Thaw);
+                self.operations.disk.insert(0, DiskOperation::Thaw);
             }
             (FreezeState::None, Some(_)) if now >= self.reconciler.session.freeze_at => {
-                self.todo.works.push(DiskOperation::Freeze);
+                self.operations.disk.push(DiskOperation::Freeze);
             }
             (FreezeState::None, _) => {}
         }
-        if let Some(order) = own.filter(|_| open.mounted) {
+        if open.mounted
+            && let Some(request) = local
+        {
             let block = self.volume.spec.block;
-            self.todo.works.push(DiskOperation::CopyOut { name: order.name.clone(), block });
+            self.operations.disk.push(DiskOperation::CopyOut { name: request.name.clone(), block });
         }
     }
 }

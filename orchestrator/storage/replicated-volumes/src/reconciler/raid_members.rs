@@ -1,12 +1,13 @@
-//! Manages the members of a replicated volume's RAID 1 array on the primary (the node that writes): drops replicas that have failed and
-//! adds them back (rules 2 and 3 in the crate documentation).
+//! Manages the members of a replicated volume's RAID 1 array on the primary (the node that writes): drops replicas that
+//! have failed and adds them back (rules 2 and 3 in the crate documentation).
 //!
 //! ```text
 //! record:  stale ── invited ──► joining ──────────► in sync ──► stale
 //! kernel:                         └─ join ─ in sync ─┘   held ──┘  └─ drop
 //! ```
 //!
-//! A member is "held" while its I/O is queued after a failure. It can also recover by reconnecting to a new NVMe/TCP export of the replica.
+//! A member is "held" while its I/O is queued after a failure. It can also recover by reconnecting to a new NVMe/TCP
+//! export of the replica.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, IoHoldOperation, OpenVolume, RaidMember, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// Initial backoff before a failed replica may rejoin. It doubles with each failure, because every failure stalls the primary.
+/// Initial backoff before a failed replica may rejoin. It doubles with each failure, because every failure stalls the
+/// primary.
 const INITIAL_BACKOFF: Duration = Duration::from_millis(250);
 /// Maximum number of times that the rejoin backoff doubles, which caps it at about a minute.
 const MAX_DOUBLINGS: u32 = 8;
@@ -44,39 +46,41 @@ struct IoHold {
     /// Whether the replica's I/O is held because of a disk error. Writes lost in a failed flush would not be replayed.
     is_disk_error: bool,
     /// When this reconciler first saw the volume's status request or contain a new export of the replica.
-    heals_since: Option<Duration>,
+    reconnecting_since: Option<Duration>,
 }
 
 impl Peer {
-    /// Returns how long the member's I/O has been held (queued). During a reconnect, the connection comes up before the hold is released.
-    pub(super) fn watch(
+    /// Returns how long the member's I/O has been held (queued). During a reconnect, the connection comes up before the
+    /// hold is released.
+    pub(super) fn track_hold(
         &mut self,
-        leg: Option<&RaidMember>,
-        heals: bool,
+        member: Option<&RaidMember>,
+        is_reconnecting: bool,
         now: Duration,
     ) -> Option<Duration> {
-        self.is_tried |= leg.is_some();
-        let Some(leg) = leg.filter(|leg| leg.state == RaidMemberState::Held) else {
+        self.is_tried |= member.is_some();
+        let Some(member) = member.filter(|member| member.state == RaidMemberState::Held) else {
             self.hold = None;
             return None;
         };
-        let new = IoHold { since: now, is_disk_error: false, heals_since: None };
+        let new = IoHold { since: now, is_disk_error: false, reconnecting_since: None };
         let hold = self.hold.get_or_insert(new);
-        hold.is_disk_error |= leg.connected && !heals;
+        hold.is_disk_error |= member.connected && !is_reconnecting;
         Some(now.saturating_sub(hold.since))
     }
 
     pub(super) fn begin_join(&mut self) {
-        (self.is_invited, self.is_tried) = (false, true);
+        self.is_invited = false;
+        self.is_tried = true;
     }
 
     /// Returns whether the replica's rejoin backoff has elapsed.
     fn backoff_elapsed(&mut self, now: Duration) -> bool {
         if std::mem::take(&mut self.is_tried) {
-            let before =
-                if now >= self.failed_at.saturating_add(BACKOFF_RESET) { 0 } else { self.failures };
-            (self.failures, self.failed_at) =
-                (before.saturating_add(1).min(MAX_DOUBLINGS + 1), now);
+            let has_reset = now >= self.failed_at.saturating_add(BACKOFF_RESET);
+            let earlier_failures = if has_reset { 0 } else { self.failures };
+            self.failures = earlier_failures.saturating_add(1).min(MAX_DOUBLINGS + 1);
+            self.failed_at = now;
         }
         let wait = INITIAL_BACKOFF.saturating_mul(1 << self.failures.saturating_sub(1));
         self.failures == 0 || now >= self.failed_at.saturating_add(wait)
@@ -85,45 +89,54 @@ impl Peer {
 
 impl ReconcilePass<'_> {
     pub(super) fn reconcile_members(&mut self, open: &OpenVolume) {
-        for (&id, leg) in &open.raid_members {
+        for (&id, member) in &open.raid_members {
             let is_in_sync = self.volume.status.in_sync.contains(&id);
-            let hasty = if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
-            let is_held = leg.state == RaidMemberState::Held;
+            let early_release_bug =
+                if is_in_sync { Bug::ReleaseBeforeCommit } else { Bug::ReleaseInDoubt };
+            let is_held = member.state == RaidMemberState::Held;
             // Drop a member only after its join operation ends, unless its hold is blocking that operation.
             let can_drop = is_held || !self.is_being_joined(id);
-            if (!self.counts(id) && can_drop) || (is_held && planted_bugs::active(hasty)) {
-                self.todo.io_holds.insert(0, IoHoldOperation::GiveUp(id));
+            if (!self.is_in_sync_or_joining(id) && can_drop)
+                || (is_held && planted_bugs::active(early_release_bug))
+            {
+                self.operations.io_holds.insert(0, IoHoldOperation::GiveUp(id));
             }
-            match (self.counts(id), is_in_sync) {
-                (true, _) if leg.state == RaidMemberState::Damaged => {
+            match (self.is_in_sync_or_joining(id), is_in_sync) {
+                (true, _) if member.state == RaidMemberState::Damaged => {
                     self.discard_contents(id, open);
                 }
-                (true, true) => self.reconcile_in_sync_member(id, leg, open),
-                (true, false) => self.follow_join(id, leg),
+                (true, true) => self.reconcile_in_sync_member(id, member, open),
+                (true, false) => self.follow_join(id, member),
                 (false, _) => {}
             }
         }
         let volume = self.volume;
-        for copy in volume.spec.members().filter(|it| !open.raid_members.contains_key(&it.id)) {
-            if !volume.status.in_sync.contains(&copy.id) {
-                self.rejoin(copy.id, open);
+        for replica in
+            volume.spec.members().filter(|replica| !open.raid_members.contains_key(&replica.id))
+        {
+            if !volume.status.in_sync.contains(&replica.id) {
+                self.rejoin(replica.id, open);
             } else if !planted_bugs::active(Bug::OthersStayInSync) {
                 self.reconciler.self_fence("the volume was left partially closed");
             }
         }
     }
 
-    /// Makes a damaged replica rejoin with a full resync. The mount that found the damage must end first, or it would count as a writer.
+    /// Makes a damaged replica rejoin with a full resync. The mount that found the damage must end first, or it would
+    /// count as a writer.
     fn discard_contents(&mut self, id: CopyId, open: &OpenVolume) {
         let has_source = self.count_others(id, open, &[RaidMemberState::InSync]) > 0;
-        if has_source && self.reconciler.work() != Some(&DiskOperation::Mount) {
+        if has_source && self.reconciler.running_operation() != Some(&DiskOperation::Mount) {
             self.mark_stale(id);
             self.next.copy_mut(id).was_in_sync = false;
         }
     }
 
     fn is_being_joined(&self, id: CopyId) -> bool {
-        matches!(self.reconciler.work(), Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) if *leg == id)
+        match self.reconciler.running_operation() {
+            Some(DiskOperation::Join { leg, .. } | DiskOperation::Seed(leg)) => *leg == id,
+            Some(_) | None => false,
+        }
     }
 
     /// The number of other replicas that stay in sync and whose RAID member is in one of these states.
@@ -136,32 +149,32 @@ impl ReconcilePass<'_> {
         let others = self.others_in_sync(id);
         others
             .iter()
-            .filter_map(|it| open.raid_members.get(it))
-            .filter(|leg| states.contains(&leg.state))
+            .filter_map(|other| open.raid_members.get(other))
+            .filter(|member| states.contains(&member.state))
             .count()
     }
 
     /// Reconciles the RAID member of an in-sync replica.
-    fn reconcile_in_sync_member(&mut self, id: CopyId, leg: &RaidMember, open: &OpenVolume) {
+    fn reconcile_in_sync_member(&mut self, id: CopyId, member: &RaidMember, open: &OpenVolume) {
         let hold = self.reconciler.session.peers.get(&id).and_then(|peer| peer.hold);
         let is_broken =
-            leg.state == RaidMemberState::Failed || hold.is_some_and(|it| it.is_disk_error);
+            member.state == RaidMemberState::Failed || hold.is_some_and(|hold| hold.is_disk_error);
         // A disconnected replica is preferable to a broken one, but not to another disconnected one.
-        let enough: &[_] = if is_broken {
+        let usable_states: &[_] = if is_broken {
             &[RaidMemberState::InSync, RaidMemberState::Held]
         } else {
             &[RaidMemberState::InSync]
         };
         // Dropping below the minimum kills the pods, so a lost connection gets the time to heal first.
         let required = if is_broken { 1 } else { self.required_replicas() };
-        let is_spare = self.count_others(id, open, enough) >= required
+        let is_spare = self.count_others(id, open, usable_states) >= required
             || planted_bugs::active(Bug::LastCopyStale);
         match hold {
             _ if is_broken && is_spare => self.mark_stale(id),
-            _ if leg.state == RaidMemberState::Failed => {
+            _ if member.state == RaidMemberState::Failed => {
                 self.reconciler.self_fence("the volume's last in-sync replica has failed");
             }
-            Some(hold) if !is_broken => self.reconnect_or_mark_stale(id, leg, hold, is_spare),
+            Some(hold) if !is_broken => self.reconnect_or_mark_stale(id, member, hold, is_spare),
             Some(_) | None => {}
         }
     }
@@ -169,49 +182,51 @@ impl ReconcilePass<'_> {
     fn reconnect_or_mark_stale(
         &mut self,
         id: CopyId,
-        leg: &RaidMember,
+        member: &RaidMember,
         mut hold: IoHold,
         is_spare: bool,
     ) {
         let (timings, now) = (self.reconciler.timings, self.now.monotonic);
         let offer = self.volume.status.copy(id).offer.as_ref();
-        let is_spent = offer.is_some_and(|it| Some(&it.name) == leg.offer.as_ref());
-        if !is_spent {
-            hold.heals_since.get_or_insert(now);
+        let is_offer_used = offer.is_some_and(|offer| Some(&offer.name) == member.offer.as_ref());
+        if !is_offer_used {
+            hold.reconnecting_since.get_or_insert(now);
             self.reconciler.session.peers.entry(id).or_default().hold = Some(hold);
         }
-        let is_worth_it = match hold.heals_since {
+        let should_reconnect = match hold.reconnecting_since {
             Some(since) => now < since.saturating_add(timings.reconnect),
             None => now >= hold.since.saturating_add(timings.long_hold),
         };
-        if is_spare && !is_worth_it {
+        if is_spare && !should_reconnect {
             self.mark_stale(id);
-        } else if is_spent {
+        } else if is_offer_used {
             self.next.copy_mut(id).offer = None;
         } else {
-            self.todo.io_holds.extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
+            self.operations
+                .io_holds
+                .extend(offer.map(|offer| IoHoldOperation::Heal(id, offer.clone())));
         }
     }
 
     /// Reconciles the RAID member of a joining replica.
-    fn follow_join(&mut self, id: CopyId, leg: &RaidMember) {
-        let is_due = self.now.monotonic
+    fn follow_join(&mut self, id: CopyId, member: &RaidMember) {
+        let is_progress_due = self.now.monotonic
             >= self.reconciler.store.committed_at.saturating_add(PROGRESS_INTERVAL);
-        match leg.state {
+        match member.state {
             RaidMemberState::Held => self.mark_stale(id),
             _ if self.is_being_joined(id) => {}
             RaidMemberState::Failed | RaidMemberState::Damaged => self.mark_stale(id),
-            _ if id == self.me.id && self.seen.bytes.is_none() => self.mark_stale(id),
+            _ if id == self.me.id && self.observed.bytes.is_none() => self.mark_stale(id),
             RaidMemberState::Seeding { left_bytes } => {
-                self.todo.works.push(DiskOperation::Seed(id));
-                if is_due {
+                self.operations.disk.push(DiskOperation::Seed(id));
+                if is_progress_due {
                     self.next.copy_mut(id).lag.bytes = Some(left_bytes);
                 }
             }
             RaidMemberState::Syncing { left_bytes }
                 if !planted_bugs::active(Bug::InSyncTooSoon) =>
             {
-                if is_due {
+                if is_progress_due {
                     self.next.copy_mut(id).lag.bytes = Some(left_bytes);
                 }
             }
@@ -221,8 +236,9 @@ impl ReconcilePass<'_> {
                     self.next.comparison = Some(ComparisonProgress::default());
                 }
                 self.next.in_sync.insert(id);
-                let copy = self.next.copy_mut(id);
-                (copy.was_in_sync, copy.lag) = (true, CopyLag::default());
+                let replica = self.next.copy_mut(id);
+                replica.was_in_sync = true;
+                replica.lag = CopyLag::default();
             }
         }
     }
@@ -234,24 +250,26 @@ impl ReconcilePass<'_> {
         {
             return;
         }
-        let (reported, is_own) = (self.volume.status.copy(id), id == self.me.id);
-        let offer = reported.offer.clone().filter(|_| !is_own);
-        let is_there = if is_own { self.seen.bytes.is_some() } else { offer.is_some() };
-        let is_fit = is_there
+        let reported = self.volume.status.copy(id);
+        let is_own = id == self.me.id;
+        let offer = if is_own { None } else { reported.offer.clone() };
+        let is_available = if is_own { self.observed.bytes.is_some() } else { offer.is_some() };
+        let can_join = is_available
             && reported.phase == Some(AllotmentPhase::Ready)
             && reported.bytes >= open.bytes
             && !self.is_detached(id);
         // Requires a slot for each replica, and none left over from a removed one.
-        let has_slot =
-            open.width == self.width(open) && open.raid_members.keys().all(|it| self.counts(*it));
+        let has_slot = open.width == self.width(open)
+            && open.raid_members.keys().all(|member_id| self.is_in_sync_or_joining(*member_id));
         let peer = self.reconciler.session.peers.entry(id).or_default();
         if !reported.lag.joining {
-            peer.is_invited = peer.backoff_elapsed(self.now.monotonic) && is_fit;
+            peer.is_invited = peer.backoff_elapsed(self.now.monotonic) && can_join;
             if peer.is_invited {
                 let lag = &mut self.next.copy_mut(id).lag;
-                (lag.joining, lag.mixed) = (true, true);
+                lag.joining = true;
+                lag.mixed = true;
             }
-        } else if !peer.is_invited || !is_fit {
+        } else if !peer.is_invited || !can_join {
             self.mark_stale(id);
         } else if has_slot {
             let whole = !reported.was_in_sync && !planted_bugs::active(Bug::PartialForNew);
@@ -259,12 +277,13 @@ impl ReconcilePass<'_> {
                 || !self.has_resyncing_member(open)
                 || planted_bugs::active(Bug::JoinDuringResync)
             {
-                self.todo.works.push(DiskOperation::Join { leg: id, offer, whole });
+                self.operations.disk.push(DiskOperation::Join { leg: id, offer, whole });
             }
         }
     }
 
-    /// Whether the array may have a member with old data, from which md would read once a rejoining replica's dirty bits are merged.
+    /// Whether the array may have a member with old data, from which md would read once a rejoining replica's dirty
+    /// bits are merged.
     fn has_resyncing_member(&self, open: &OpenVolume) -> bool {
         open.raid_members.iter().any(|(id, member)| {
             !matches!(member.state, RaidMemberState::InSync | RaidMemberState::Seeding { .. })
@@ -272,12 +291,12 @@ impl ReconcilePass<'_> {
         })
     }
 
-    /// The required number of RAID slots. Absent replicas need a slot too, because the kernel clears its dirty bitmap whenever all slots
-    /// are filled.
+    /// The required number of RAID slots. Absent replicas need a slot too, because the kernel clears its dirty bitmap
+    /// whenever all slots are filled.
     pub(super) fn width(&self, open: &OpenVolume) -> usize {
         let members = self.volume.spec.members();
         if planted_bugs::active(Bug::NoSlotsKept) {
-            return members.filter(|it| self.counts(it.id)).count();
+            return members.filter(|replica| self.is_in_sync_or_joining(replica.id)).count();
         }
         members.count()
             + open.raid_members.keys().filter(|id| !self.volume.spec.is_member(**id)).count()

@@ -17,16 +17,23 @@ use super::ReconcilePass;
 use crate::interface::{DiskOperation, MountRequest, OpenVolume, RaidMemberState};
 use crate::planted_bugs::{self, Bug};
 
-/// How long a volume stays open after a mount request has timed out; the agent retries within half of this time. Reopening the volume would
-/// make the secondary replicas stale again, so a mount would never succeed if their rejoin takes longer than one request.
+/// How long a volume stays open after a mount request has timed out; the agent retries within half of this time.
+/// Reopening the volume would make the secondary replicas stale again, so a mount would never succeed if their rejoin
+/// takes longer than one request.
 const LINGER: Duration = Duration::from_secs(60);
 
 /// Mount requests since the volume was opened.
 #[derive(Debug, Default)]
 pub(super) struct MountState {
     was_mounted: bool,
-    /// The first and the latest time at which a mount request had to wait for more in-sync replicas.
-    waiting: Option<(Duration, Duration)>,
+    waiting: Option<Wait>,
+}
+
+/// The times at which a mount request had to wait for more in-sync replicas.
+#[derive(Debug, Clone, Copy)]
+struct Wait {
+    first: Duration,
+    latest: Duration,
 }
 
 impl MountState {
@@ -39,7 +46,7 @@ impl MountState {
     }
 
     pub(super) fn expects_retry(&self, now: Duration) -> bool {
-        self.waiting.is_some_and(|(_, latest)| now < latest.saturating_add(LINGER))
+        self.waiting.is_some_and(|wait| now < wait.latest.saturating_add(LINGER))
     }
 }
 
@@ -54,15 +61,17 @@ pub(super) fn describe_wait(volume: &ReplicatedVolume) -> String {
 }
 
 impl ReconcilePass<'_> {
-    /// Whether the volume has fewer in-sync replicas than its minimum. The default minimum needs no check, because Linux RAID (md)
-    /// acknowledges no write without a member.
+    /// Whether the volume has fewer in-sync replicas than its minimum. The default minimum needs no check, because
+    /// Linux RAID (md) acknowledges no write without a member.
     pub(super) fn is_below_minimum(&self) -> bool {
         self.volume.in_sync().count().max(1) < self.volume.min_in_sync()
     }
 
-    /// Returns whether pods' writes would reach too few replicas once the I/O that is held (queued) for stale replicas is released.
+    /// Returns whether pods' writes would reach too few replicas once the I/O that is held (queued) for stale replicas
+    /// is released.
     pub(super) fn must_stop_writes(&self, open: &OpenVolume) -> bool {
-        let is_writable = open.mounted || self.reconciler.work() == Some(&DiskOperation::Mount);
+        let is_writable =
+            open.mounted || self.reconciler.running_operation() == Some(&DiskOperation::Mount);
         is_writable && self.is_below_minimum() && !planted_bugs::active(Bug::WriteBelowMinimum)
     }
 
@@ -79,27 +88,27 @@ impl ReconcilePass<'_> {
             return;
         }
         let now = self.now.monotonic;
-        let since = self.reconciler.session.mount.waiting.map_or(now, |(since, _)| since);
+        let since = self.reconciler.session.mount.waiting.map_or(now, |wait| wait.first);
         let has_damage =
             open.raid_members.values().any(|member| member.state == RaidMemberState::Damaged);
         if has_damage || self.is_below_minimum() || self.awaits_rejoin(since) {
-            self.reconciler.session.mount.waiting = Some((since, now));
+            self.reconciler.session.mount.waiting = Some(Wait { first: since, latest: now });
         } else if self.volume.status.serving && self.reconciler.store.pending.is_none() {
             // A pending commit could still clear `serving`, which lets another node take the volume.
-            self.todo.works.push(DiskOperation::Mount);
+            self.operations.disk.push(DiskOperation::Mount);
         }
     }
 
     fn awaits_rejoin(&self, since: Duration) -> bool {
         let volume = self.volume;
-        let can_rejoin = |copy: &CopyOrder| {
-            let status = volume.status.copy(copy.id);
-            !volume.is_in_sync(copy.id)
+        let can_rejoin = |replica: &CopyOrder| {
+            let status = volume.status.copy(replica.id);
+            !volume.is_in_sync(replica.id)
                 && status.was_in_sync
                 && !status.hung
                 && status.phase == Some(AllotmentPhase::Ready)
-                && !self.is_detached(copy.id)
-                && !(self.is_away)(&copy.node_name)
+                && !self.is_detached(replica.id)
+                && !(self.is_down)(&replica.node_name)
         };
         let is_new = volume.status.epoch == 1 && volume.in_sync().count() == 1;
         !self.reconciler.session.mount.was_mounted
@@ -107,8 +116,8 @@ impl ReconcilePass<'_> {
             && volume.spec.members().any(can_rejoin)
     }
 
-    /// Whether the volume must be closed for a snapshot although pods wait for it. The primary's replica is read only while the
-    /// volume is mounted or closed, and a volume that cannot be mounted still needs its backups.
+    /// Whether the volume must be closed for a snapshot although pods wait for it. The primary's replica is read only
+    /// while the volume is mounted or closed, and a volume that cannot be mounted still needs its backups.
     pub(super) fn yields_to_snapshot(&self) -> bool {
         let id = self.me.id;
         self.is_below_minimum() && self.volume.is_in_sync(id) && self.snapshot_due(id).is_some()

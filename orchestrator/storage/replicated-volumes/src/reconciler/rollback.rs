@@ -40,22 +40,24 @@ impl VolumeReconciler {
         volume: &ReplicatedVolume,
         own: CopyId,
         observed: &ObservedVolume,
-        todo: &mut PendingOperations,
+        operations: &mut PendingOperations,
     ) -> Option<ReplicatedVolumeStatus> {
         if observed.open.is_some() {
             self.self_fence("machines were rolled back, so the volume may lack writes");
         } else if observed.offer.is_some() {
-            todo.works.push(DiskOperation::Fence);
+            operations.disk.push(DiskOperation::Fence);
         }
         let reported = volume.report_history(self.history()?);
         if reported != volume.status {
             return Some(reported);
         }
-        let is_closed =
-            observed.open.is_none() && observed.offer.is_none() && self.work().is_none();
-        let bytes =
-            observed.bytes.filter(|_| is_closed && volume.find_replica_to_resume() == Some(own))?;
-        Some(volume.resume_from(own, bytes))
+        let is_closed = observed.open.is_none()
+            && observed.offer.is_none()
+            && self.running_operation().is_none();
+        if !is_closed || volume.find_replica_to_resume() != Some(own) {
+            return None;
+        }
+        Some(volume.resume_from(own, observed.bytes?))
     }
 
     pub(super) fn raise_sequence(
