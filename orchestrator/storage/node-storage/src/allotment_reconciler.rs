@@ -1,8 +1,9 @@
-//! The node side of volume provisioning: creates, expands and erases this node's volumes concurrently, and reports their status. Each
-//! volume is requested by an Allotment, the Podium object that assigns storage to a volume of a built-in driver.
+//! The node side of volume provisioning: creates, expands and erases this node's volumes concurrently, and reports
+//! their status. Each volume is requested by an Allotment, the Podium object that assigns storage to a volume of a
+//! built-in driver.
 //!
-//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from the control plane, and a missing
-//! Allotment never causes an action.
+//! The local cache only triggers work. Every action is based on a fresh read of the Allotment from the control plane,
+//! and a missing Allotment never causes an action.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -33,17 +34,19 @@ use tokio::time::Instant;
 
 use super::{NfsDriver, capacity, driver_error};
 
-/// Resync interval while this node has Allotments (storage requests). A resync retries failures and checks that the volume files exist.
+/// Resync interval while this node has Allotments (storage requests). A resync retries failures and checks that the
+/// volume files exist.
 const RESYNC_INTERVAL: Duration = Duration::from_secs(5);
 /// Resync interval while this node has no Allotments (storage requests). A resync then only measures capacity.
 const IDLE_INTERVAL: Duration = Duration::from_secs(60);
 /// Retry interval until capacity is first reported. No PVC is placed on this node before that.
 const STARTUP_RETRY: Duration = Duration::from_secs(1);
-/// Concurrency limit per work class; each operation uses a thread. Clones and NFS operations can be slow, so they have their own slots and
-/// do not delay empty volumes.
+/// Concurrency limit per work class; each operation uses a thread. Clones and NFS operations can be slow, so they have
+/// their own slots and do not delay empty volumes.
 const CONCURRENCY: usize = 4;
 
-/// Creates, expands and erases volumes as requested by the Allotments (storage requests) that are assigned to this node.
+/// Creates, expands and erases volumes as requested by the Allotments (storage requests) that are assigned to this
+/// node.
 pub struct AllotmentReconciler {
     pub node: String,
     pub state: Arc<dyn StoreHandle>,
@@ -55,21 +58,32 @@ pub struct AllotmentReconciler {
 /// The class of a storage operation, according to what could block its thread for a long time.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum WorkClass {
+    /// Local, and quick.
     Plain,
+    /// Copies a source volume.
     Copy,
+    /// Waits for an NFS server.
     Server,
 }
 
 impl WorkClass {
     fn of(allotment: &Allotment) -> Self {
-        match &allotment.spec {
-            spec if spec.nfs.is_some() => Self::Server,
-            spec if spec.source.is_empty() || spec.erase || allotment.status.was_created() => {
-                Self::Plain
-            }
-            _ => Self::Copy,
+        let spec = &allotment.spec;
+        if spec.nfs.is_some() {
+            Self::Server
+        } else if spec.source.is_empty() || spec.erase || allotment.status.was_created() {
+            Self::Plain
+        } else {
+            Self::Copy
         }
     }
+}
+
+/// The result of a periodic resync.
+struct Resync {
+    /// The Allotments that need work.
+    unsettled: Vec<Id>,
+    is_capacity_reported: bool,
 }
 
 impl AllotmentReconciler {
@@ -77,40 +91,45 @@ impl AllotmentReconciler {
         Box::pin(async move {
             let prefix = ObjectKey::prefix(&resources::ALLOTMENTS, None);
             let mut informer = Informer::new(Arc::clone(&self.state), prefix);
-            let mut own: BTreeMap<Id, Allotment> = BTreeMap::new();
-            let (mut due, mut begun) = (BTreeSet::<Id>::new(), BTreeMap::<Id, WorkClass>::new());
-            let (mut work, mut resyncs) = (FuturesUnordered::new(), FuturesUnordered::new());
+            let mut assigned: BTreeMap<Id, Allotment> = BTreeMap::new();
+            let mut due = BTreeSet::<Id>::new();
+            let mut running = BTreeMap::<Id, WorkClass>::new();
+            let mut work = FuturesUnordered::new();
+            let mut resyncs = FuturesUnordered::new();
             let mut next_resync = Instant::now();
             loop {
                 tokio::select! {
-                    news = informer.next() => {
-                        for (id, allotment) in with_deletions::<Allotment>(&news, own.keys()) {
-                            let before = own.remove(&id).map(|it| (it.metadata.uid, it.spec));
-                            let Some(now) = allotment.filter(|it| it.spec.node_name == self.node) else { continue };
-                            if before.is_none_or(|(uid, spec)| uid != now.metadata.uid || spec != now.spec) {
+                    event = informer.next() => {
+                        for (id, allotment) in with_deletions::<Allotment>(&event, assigned.keys()) {
+                            let previous = assigned.remove(&id);
+                            let current = allotment.filter(|allotment| allotment.spec.node_name == self.node);
+                            let Some(current) = current else { continue };
+                            if previous.is_none_or(|previous| needs_reconcile(&previous, &current)) {
                                 due.insert(id.clone());
                             }
-                            own.insert(id, now);
+                            assigned.insert(id, current);
                             next_resync = next_resync.min(Instant::now().saturating_add(RESYNC_INTERVAL));
                         }
                     }
                     () = tokio::time::sleep_until(next_resync), if resyncs.is_empty() => {
-                        resyncs.push(Arc::clone(&self).resync(own.clone()));
+                        resyncs.push(Arc::clone(&self).resync(assigned.clone()));
                     }
-                    Some((unsettled, said)) = resyncs.next() => {
+                    Some(Resync { unsettled, is_capacity_reported }) = resyncs.next() => {
                         due.extend(unsettled);
-                        let pause = if own.is_empty() { IDLE_INTERVAL } else { RESYNC_INTERVAL };
-                        next_resync = Instant::now().saturating_add(if said { pause } else { STARTUP_RETRY });
+                        let interval = if assigned.is_empty() { IDLE_INTERVAL } else { RESYNC_INTERVAL };
+                        let delay = if is_capacity_reported { interval } else { STARTUP_RETRY };
+                        next_resync = Instant::now().saturating_add(delay);
                     }
-                    Some(id) = work.next() => drop(begun.remove(&id)),
+                    Some(id) = work.next() => drop(running.remove(&id)),
                 }
                 due.retain(|id| {
-                    let Some(lane) = own.get(id).map(WorkClass::of) else { return false };
-                    let is_full = begun.values().filter(|it| **it == lane).count() >= CONCURRENCY;
-                    if is_full || begun.contains_key(id) {
+                    let Some(class) = assigned.get(id).map(WorkClass::of) else { return false };
+                    let is_full =
+                        running.values().filter(|other| **other == class).count() >= CONCURRENCY;
+                    if is_full || running.contains_key(id) {
                         return true;
                     }
-                    begun.insert(id.clone(), lane);
+                    running.insert(id.clone(), class);
                     work.push(Arc::clone(&self).reconcile_logged(id.clone()));
                     false
                 });
@@ -118,32 +137,39 @@ impl AllotmentReconciler {
         })
     }
 
-    /// Checks this node's Allotments (storage requests) and reports its capacity. Returns the Allotments that need work, and whether
-    /// capacity was reported.
-    async fn resync(self: Arc<Self>, own: BTreeMap<Id, Allotment>) -> (Vec<Id>, bool) {
+    /// Checks this node's Allotments (storage requests) and reports its capacity.
+    async fn resync(self: Arc<Self>, assigned: BTreeMap<Id, Allotment>) -> Resync {
         let reconciler = Arc::clone(&self);
         let unsettled = spawn_blocking(move || {
-            if let Err(error) = reconciler.disks.reallocate_holes() {
-                tracing::warn!(
-                    "cannot restore a volume's reserved disk space: {}",
-                    driver_error(error)
-                );
-            }
-            if let Err(error) = reconciler.disks.remove_abandoned_imports() {
-                tracing::warn!(
-                    "cannot remove the file of an abandoned restore: {}",
-                    driver_error(error)
-                );
-            }
-            // An Allotment can be erased while its source is being captured.
-            let view = reconciler.state.local();
-            reconciler.disks.retain_begun_snapshots(|name| {
-                view.get(&ObjectKey::new(resources::ALLOTMENTS, "", name).storage_key()).is_some()
-            });
-            let wanting = own.into_iter().filter(|(_, it)| reconciler.task(it).is_some());
-            wanting.map(|(id, _)| id).collect()
+            reconciler.maintain_disks();
+            let unsettled =
+                assigned.into_iter().filter(|(_, allotment)| reconciler.task(allotment).is_some());
+            unsettled.map(|(id, _)| id).collect()
         });
-        (unsettled.await.unwrap_or_default(), self.report_capacity().await.is_ok())
+        // After a panic, the next resync finds the Allotments.
+        let unsettled = unsettled.await.unwrap_or_default();
+        Resync { unsettled, is_capacity_reported: self.report_capacity().await.is_ok() }
+    }
+
+    /// Restores reserved space and drops the leftovers of restores and snapshots. Blocks.
+    fn maintain_disks(&self) {
+        if let Err(error) = self.disks.reallocate_holes() {
+            tracing::warn!(
+                "cannot restore a volume's reserved disk space: {}",
+                driver_error(error)
+            );
+        }
+        if let Err(error) = self.disks.remove_abandoned_imports() {
+            tracing::warn!(
+                "cannot remove the file of an abandoned restore: {}",
+                driver_error(error)
+            );
+        }
+        // An Allotment can be erased while its source is being captured.
+        let view = self.state.local();
+        self.disks.retain_begun_snapshots(|name| {
+            view.get(&ObjectKey::new(resources::ALLOTMENTS, "", name).storage_key()).is_some()
+        });
     }
 
     async fn reconcile_logged(self: Arc<Self>, id: Id) -> Id {
@@ -160,7 +186,8 @@ impl AllotmentReconciler {
         if allotment.spec.node_name != self.node {
             return Ok(());
         }
-        let (reconciler, uid) = (Arc::clone(self), allotment.metadata.uid.clone());
+        let reconciler = Arc::clone(self);
+        let uid = allotment.metadata.uid.clone();
         let object = key.clone();
         let work =
             move || quarantine::attempt("local-volumes", object, || reconciler.execute(&allotment));
@@ -174,15 +201,16 @@ impl AllotmentReconciler {
         reported
     }
 
-    /// Returns the work that an Allotment (storage request) needs. A file on an unreadable disk does not count as missing.
+    /// Returns the work that an Allotment (storage request) needs. A file on an unreadable disk does not count as
+    /// missing.
     fn task(&self, allotment: &Allotment) -> Option<Task> {
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
-        let missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
-        let task = node_task::task(allotment, !missing)?;
+        let is_missing = allotment.spec.nfs.is_none() && matches!(self.disks.size(name), Ok(None));
+        let task = node_task::task(allotment, !is_missing)?;
         // The reconciler of a replicated source begins the snapshot once its replica is ready.
         if let Some(source) = allotment.spec.source.strip_prefix(SOURCE_PREFIX)
             && task == Task::Create
-            && missing
+            && is_missing
             && !self.is_reported_taken(source, name)
         {
             return None;
@@ -196,8 +224,8 @@ impl AllotmentReconciler {
         let view = self.state.local();
         let volume = view.get(&key).and_then(|record| serde_json::from_slice(&record.value).ok());
         let Some(ReplicatedVolume { spec, status, .. }) = volume else { return false };
-        let order = spec.snapshot.filter(|order| order.name == snapshot);
-        let report = order.and_then(|order| status.copy(order.copy).snapshot.as_ref());
+        let request = spec.snapshot.filter(|request| request.name == snapshot);
+        let report = request.and_then(|request| status.copy(request.copy).snapshot.as_ref());
         report.is_some_and(|report| report.name == snapshot && report.phase == SnapshotPhase::Taken)
     }
 
@@ -233,15 +261,23 @@ impl AllotmentReconciler {
 
     /// Performs the pending work and returns the status if it changed. Blocks.
     fn execute(&self, allotment: &Allotment) -> Option<AllotmentStatus> {
-        let (task, spec) = (self.task(allotment)?, &allotment.spec);
+        let task = self.task(allotment)?;
+        let spec = &allotment.spec;
         let name = allotment.metadata.name.as_deref().unwrap_or_default();
-        let (bytes, block, snapshot) = (spec.bytes, spec.block, spec.snapshot);
-        let (disk, source) = (&*spec.disk, &*spec.source);
-        let file_spec = FileSpec { name, bytes, block, snapshot, copy: false, disk, source };
-        let done = match (task, &spec.nfs) {
+        let file_spec = FileSpec {
+            name,
+            bytes: spec.bytes,
+            block: spec.block,
+            snapshot: spec.snapshot,
+            copy: false,
+            disk: &spec.disk,
+            source: &spec.source,
+        };
+        let bytes = spec.bytes;
+        let result = match (task, &spec.nfs) {
             (Task::MarkLost | Task::MarkFound, _) | (Task::Grow, Some(_)) => Ok(bytes),
             (Task::Create | Task::Erase, Some(server)) => {
-                self.on_server(server, name, task).map(|()| bytes)
+                self.execute_on_server(server, name, task).map(|()| bytes)
             }
             (Task::Create, None) => {
                 let status = self.create(&file_spec, &allotment.status);
@@ -251,15 +287,21 @@ impl AllotmentReconciler {
             (Task::Erase, None) => self.disks.erase(name).map(|()| 0).map_err(driver_error),
         };
         let status =
-            node_task::next_status(&allotment.status, task, done.map_err(|error| error.message));
+            node_task::next_status(&allotment.status, task, result.map_err(|error| error.message));
         (status != allotment.status).then_some(status)
     }
 
-    fn on_server(&self, at: &AllotmentServer, name: &str, task: Task) -> Result<(), DriverError> {
-        let export = self.nfs.export(&at.server, at.share.clone(), vec![at.options.clone()])?;
-        match task == Task::Erase {
-            true => self.nfs.client.erase_folder(&export, name).map_err(driver_error),
-            false => self.nfs.client.make_folder(&export, name).map_err(driver_error),
+    fn execute_on_server(
+        &self,
+        nfs: &AllotmentServer,
+        name: &str,
+        task: Task,
+    ) -> Result<(), DriverError> {
+        let export = self.nfs.export(&nfs.server, nfs.share.clone(), vec![nfs.options.clone()])?;
+        if task == Task::Erase {
+            self.nfs.client.erase_folder(&export, name).map_err(driver_error)
+        } else {
+            self.nfs.client.make_folder(&export, name).map_err(driver_error)
         }
     }
 
@@ -268,18 +310,21 @@ impl AllotmentReconciler {
         let measured = spawn_blocking(move || disks.room()).await?;
         let key = ObjectKey::new(resources::MACHINES, "", self.node.clone());
         let stored = self.state.local().get(&key.storage_key()).cloned();
-        let machine: Machine = serde_json::from_slice(
-            &stored.context("this node's Machine object does not exist yet")?.value,
-        )?;
+        let stored = stored.context("this node's Machine object does not exist yet")?;
+        let machine: Machine = serde_json::from_slice(&stored.value)?;
         let reported = machine.status.unwrap_or_default().room;
-        let room = capacity::to_report(&reported, measured);
-        if room != reported {
+        let current = capacity::to_report(&reported, measured);
+        if current != reported {
             let patch =
-                json!({"metadata": {"uid": machine.metadata.uid}, "status": {"room": room}});
+                json!({"metadata": {"uid": machine.metadata.uid}, "status": {"room": current}});
             self.client.call(Step::Patch { key, subresource: Some("status"), patch }).await?;
         }
         Ok(())
     }
+}
+
+fn needs_reconcile(previous: &Allotment, current: &Allotment) -> bool {
+    previous.metadata.uid != current.metadata.uid || previous.spec != current.spec
 }
 
 /// Whether another attempt would pause and read the source again, most likely with the same result.

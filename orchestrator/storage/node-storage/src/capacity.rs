@@ -1,7 +1,8 @@
-//! Decides how much free volume capacity a machine reports in its Machine object (comparable to CSIStorageCapacity). Does no I/O.
+//! Decides how much free volume capacity a machine reports in its Machine object (comparable to CSIStorageCapacity).
+//! Does no I/O.
 //!
-//! Logs and images change the free space constantly, and every node receives every Machine update. A machine therefore reports slightly
-//! less than it has, and keeps that value until it is too high or far too low.
+//! Logs and images change the free space constantly, and every node receives every Machine update. A machine therefore
+//! reports slightly less than it has, and keeps that value until it is too high or far too low.
 
 use podium_types::kinds::podium::allotment::DiskCapacity;
 
@@ -12,19 +13,23 @@ pub(super) fn to_report(
     reported: &[DiskCapacity],
     measured: Vec<(String, u64)>,
 ) -> Vec<DiskCapacity> {
-    let of_disk = |(disk, left): (String, u64)| {
-        let slack = (left / 32).max(8 * MIB);
-        let before = reported.iter().find(|room| room.disk == disk).map(|room| room.bytes);
-        let still_valid = before
-            .filter(|bytes| (left.saturating_sub(slack.saturating_mul(3))..=left).contains(bytes));
-        DiskCapacity {
-            disk,
-            bytes: still_valid.unwrap_or((left.saturating_sub(slack) / MIB).saturating_mul(MIB)),
-        }
-    };
-    let mut all: Vec<DiskCapacity> = measured.into_iter().map(of_disk).collect();
-    all.sort_by(|one, other| one.disk.cmp(&other.disk));
-    all
+    let mut capacities = Vec::with_capacity(measured.len());
+    for (disk, free_bytes) in measured {
+        let previous =
+            reported.iter().find(|capacity| capacity.disk == disk).map(|capacity| capacity.bytes);
+        capacities.push(DiskCapacity { disk, bytes: choose_bytes(previous, free_bytes) });
+    }
+    capacities.sort_by(|left, right| left.disk.cmp(&right.disk));
+    capacities
+}
+
+fn choose_bytes(previous: Option<u64>, free_bytes: u64) -> u64 {
+    let slack = (free_bytes / 32).max(8 * MIB);
+    let acceptable = free_bytes.saturating_sub(slack.saturating_mul(3))..=free_bytes;
+    match previous {
+        Some(bytes) if acceptable.contains(&bytes) => bytes,
+        Some(_) | None => (free_bytes.saturating_sub(slack) / MIB).saturating_mul(MIB),
+    }
 }
 
 #[cfg(test)]

@@ -1,14 +1,15 @@
-//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): provisions the storage that Allotment objects request,
-//! reports capacity, and mounts volumes for the agent.
+//! Node side of the built-in volume drivers (the counterpart of CSI node plugins): provisions the storage that
+//! Allotment objects request, reports capacity, and mounts volumes for the agent.
 //!
 //! ```text
 //! this node's Allotments ──► reconciler ──► files and directories ◄── local, nfs ◄── agent
 //! ```
 //!
-//! The reconciler writes Allotment statuses and `Machine.status.room`. Replicated volumes have their own objects and reconcile loops:
-//! [`replicated`].
+//! The reconciler writes Allotment statuses and `Machine.status.room`. Replicated volumes have their own objects and
+//! reconcile loops: [`replicated`].
 //!
-//! Provisioning decisions are in `podium_controllers::volumes::volume_drivers`, and disk operations are in `podium_disks`.
+//! Provisioning decisions are in `podium_controllers::volumes::volume_drivers`, and disk operations are in
+//! `podium_disks`.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
@@ -36,10 +37,12 @@ pub use replicated::{
     Reachability, ReplicatedDriver, Replicator, mark_store_rolled_back, read_history,
 };
 
-/// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all volumes.
+/// The directory on the machine's persistent partition (STATE) that holds volume files, and the mount points of all
+/// volumes.
 pub const VOLUMES_DIR: &str = "/var/lib/podium/volumes";
 
-/// Creates the handle for this machine's disks. A native machine has no device mapper, so its snapshots are copied while writes wait.
+/// Creates the handle for this machine's disks. A native machine has no device mapper, so its snapshots are copied
+/// while writes wait.
 #[must_use]
 pub fn open_disks(layout: Layout) -> Disks {
     let disks = Disks::new(layout);
@@ -54,8 +57,8 @@ pub fn open_disks(layout: Layout) -> Disks {
     })
 }
 
-/// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does not wait for the
-/// store or any other component.
+/// Unfreezes the file systems of volumes that a node process left frozen when it was killed while copying them. It does
+/// not wait for the store or any other component.
 pub fn thaw() {
     // A native machine sees the devices of its host.
     if !is_native()

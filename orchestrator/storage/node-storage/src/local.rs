@@ -1,4 +1,5 @@
-//! Local volume driver (`local.podium.dev`) for the node agent. It mounts existing volumes on the node and never creates them.
+//! Local volume driver (`local.podium.dev`) for the node agent. It mounts existing volumes on the node and never
+//! creates them.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -20,29 +21,30 @@ pub struct LocalDriver {
 impl VolumeDriver for LocalDriver {
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         ensure_module("loop")?;
-        let place = &volume.location;
+        let location = &volume.location;
         if volume.block {
-            let device = self.disks.attach(&place.handle).map_err(driver_error)?;
-            return bind_mount(&device, &place.staged_device(), false);
+            let device = self.disks.attach(&location.handle).map_err(driver_error)?;
+            return bind_mount(&device, &location.staged_device(), false);
         }
-        let key = ObjectKey::new(resources::ALLOTMENTS, "", place.handle.as_str());
-        let mount = || self.disks.mount(&place.handle, &volume.mount_options);
-        let folder = self.repairs.mount(key, mount).map_err(driver_error)?;
-        bind_mount(&folder, &place.staging, false)
+        let key = ObjectKey::new(resources::ALLOTMENTS, "", location.handle.as_str());
+        let mount = || self.disks.mount(&location.handle, &volume.mount_options);
+        let directory = self.repairs.mount(key, mount).map_err(driver_error)?;
+        bind_mount(&directory, &location.staging, false)
     }
 
-    /// No-op: a PersistentVolume's capacity is updated only after its storage (the Allotment) has been expanded, whether or not it is
-    /// mounted.
+    /// No-op: a PersistentVolume's capacity is updated only after its storage (the Allotment) has been expanded,
+    /// whether or not it is mounted.
     fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
-    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
+    fn unstage(&self, location: &VolumeLocation) -> Result<(), DriverError> {
         // Unmount the staging directory first: inside a filesystem mounted there, a pod controls the device path.
-        unmount_all(&place.staging)?;
-        unmount_all(&place.staged_device())?;
-        // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not empty.
-        let _ = std::fs::remove_file(place.staged_device());
-        self.disks.close(&place.handle).map_err(driver_error)
+        unmount_all(&location.staging)?;
+        unmount_all(&location.staged_device())?;
+        // Only a block volume has this mount point. If it remains, the agent reports that the staging directory is not
+        // empty.
+        let _ = std::fs::remove_file(location.staged_device());
+        self.disks.close(&location.handle).map_err(driver_error)
     }
 }

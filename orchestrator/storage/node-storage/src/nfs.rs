@@ -1,7 +1,7 @@
 //! NFS volume driver (`nfs.podium.dev`). Also handles the `nfs` volume source of pods and PersistentVolumes.
 //!
-//! Each pod has its own mount. While the server is unreachable, I/O blocks without data loss. Pending calls are failed only after the pod
-//! is deleted and its grace period has expired, so that it can terminate.
+//! Each pod has its own mount. While the server is unreachable, I/O blocks without data loss. Pending calls are failed
+//! only after the pod is deleted and its grace period has expired, so that it can terminate.
 
 use std::net::{IpAddr, ToSocketAddrs as _};
 use std::path::Path;
@@ -27,9 +27,22 @@ use super::{driver_error, ensure_module};
 const POLL_INTERVAL: Duration = Duration::from_secs(2);
 /// Time after the end of a pod's grace period by which the pod is certain to have been killed, allowing for clock skew.
 const KILL_MARGIN: SignedDuration = SignedDuration::from_secs(2);
-/// Time to wait for an unmount. The mount point is released immediately; disconnecting from the server may take minutes and need not be
-/// awaited.
+/// Time to wait for an unmount. The mount point is released immediately; disconnecting from the server may take minutes
+/// and need not be awaited.
 const UNMOUNT_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// The reason why an NFS server's name has no address.
+#[derive(Debug, thiserror::Error)]
+enum ResolveError {
+    #[error("cannot resolve NFS server: there is no Service {0}")]
+    NoService(String),
+    #[error("cannot resolve NFS server: Service {0} has no cluster IP")]
+    NoClusterIp(String),
+    #[error("cannot resolve NFS server {host}: {source}")]
+    Lookup { host: String, source: std::io::Error },
+    #[error("cannot resolve NFS server {0}: no addresses found")]
+    NoAddress(String),
+}
 
 pub struct NfsDriver {
     state: Arc<dyn StoreHandle>,
@@ -48,14 +61,8 @@ impl NfsDriver {
             loop {
                 let (state, pods) = (self.state.local(), agent.residents());
                 let scan = podium_tasks::spawn_blocking(move || {
-                    let (mounts, now) = (MountedExport::all(), Timestamp::now());
-                    for mount in &mounts {
-                        let has_it = |pod: &&PodRef| mount.folder.iter().any(|it| *it == *pod.uid);
-                        if pods.iter().find(has_it).is_some_and(|pod| is_overdue(&state, pod, now))
-                        {
-                            mount.interrupt_if_silent();
-                        }
-                    }
+                    let mounts = MountedExport::all();
+                    interrupt_overdue(&mounts, &pods, &state);
                     mounts.is_empty()
                 });
                 match scan.await {
@@ -73,7 +80,8 @@ impl NfsDriver {
         path: String,
         options: Vec<String>,
     ) -> Result<Export, DriverError> {
-        let address = resolve(&self.state.local(), server).map_err(DriverError::new)?;
+        let address = resolve(&self.state.local(), server)
+            .map_err(|error| DriverError::new(error.to_string()))?;
         nfs::MODULES.into_iter().try_for_each(ensure_module)?;
         Ok(Export { address, path, options })
     }
@@ -85,25 +93,27 @@ impl VolumeDriver for NfsDriver {
         Ok(())
     }
 
-    fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        if is_mount_point(&to.target)? {
+    fn publish(&self, volume: &NodeVolume, request: &PublishRequest) -> Result<(), DriverError> {
+        if is_mount_point(&request.target)? {
             return Ok(());
         }
         let attribute = |name| volume.attributes.get(name).filter(|value| !value.is_empty());
         let (Some(server), Some(share), false) =
             (attribute("server"), attribute("share"), volume.block)
         else {
-            let needs = "the attributes server and share, and volumeMode Filesystem";
-            return Err(DriverError::new(format!("an NFS volume requires {needs}")));
+            let requirements = "the attributes server and share, and volumeMode Filesystem";
+            return Err(DriverError::new(format!("an NFS volume requires {requirements}")));
         };
         let path = match attribute("subDir") {
-            Some(folder) => format!("{}/{folder}", share.trim_end_matches('/')),
+            Some(directory) => format!("{}/{directory}", share.trim_end_matches('/')),
             None => share.clone(),
         };
         let mut options = volume.mount_options.clone();
-        options.extend((to.read_only || volume.read_only).then(|| "ro".to_owned()));
+        if request.read_only || volume.read_only {
+            options.push("ro".to_owned());
+        }
         self.client
-            .mount(&self.export(server, path, options)?, &to.target)
+            .mount(&self.export(server, path, options)?, &request.target)
             .map_err(driver_error)?;
         self.mounted.notify_one();
         Ok(())
@@ -120,9 +130,9 @@ impl VolumeDriver for NfsDriver {
     }
 
     fn unpublish(&self, _: &VolumeLocation, target: &Path) -> Result<(), DriverError> {
-        let folder = target.to_owned();
-        match nfs::within(UNMOUNT_TIMEOUT, move || unmount_all(&folder)) {
-            Some(done) => done,
+        let directory = target.to_owned();
+        match nfs::within(UNMOUNT_TIMEOUT, move || unmount_all(&directory)) {
+            Some(result) => result,
             None if !is_mount_point(target)? => Ok(()),
             None => Err(DriverError::new(format!("{} is still being unmounted", target.display()))),
         }
@@ -133,39 +143,51 @@ impl VolumeDriver for NfsDriver {
     }
 }
 
-fn stored(state: &View, key: &ObjectKey) -> Option<Value> {
+fn read_object(state: &View, key: &ObjectKey) -> Option<Value> {
     serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
 }
 
+fn interrupt_overdue(mounts: &[MountedExport], pods: &[PodRef], state: &View) {
+    let now = Timestamp::now();
+    for mount in mounts {
+        let owner =
+            pods.iter().find(|pod| mount.folder.iter().any(|component| *component == *pod.uid));
+        if owner.is_some_and(|pod| is_overdue(state, pod, now)) {
+            mount.interrupt_if_silent();
+        }
+    }
+}
+
+/// Whether the pod's object is gone, or its grace period has ended.
 fn is_overdue(state: &View, pod: &PodRef, now: Timestamp) -> bool {
     let key = ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone());
-    stored(state, &key).filter(|it| object::uid(it) == pod.uid).is_none_or(|pod| {
+    read_object(state, &key).filter(|current| object::uid(current) == pod.uid).is_none_or(|pod| {
         object::deletion_timestamp(&pod).is_some_and(|end| now.duration_since(end) >= KILL_MARGIN)
     })
 }
 
 /// Resolves a server given as an IP address, a Service name, or a name known to the machine's DNS servers.
-fn resolve(state: &View, server: &str) -> Result<IpAddr, String> {
+fn resolve(state: &View, server: &str) -> Result<IpAddr, ResolveError> {
     let mut host = server.trim_matches(['[', ']']).to_owned();
-    if let Some(key) = service_named(server) {
-        let service = stored(state, &key)
-            .ok_or_else(|| format!("cannot resolve NFS server: there is no Service {server}"))?;
+    if let Some(key) = parse_service_name(server) {
+        let service =
+            read_object(state, &key).ok_or_else(|| ResolveError::NoService(server.to_owned()))?;
         let field = |name| object::str_at(&service, &["spec", name]);
         // Headless Services are rejected, because a pod IP may change while the volume is mounted.
-        let lasting = field("externalName").or(field("clusterIP")).filter(|it| *it != "None");
-        host = lasting
-            .ok_or_else(|| {
-                format!("cannot resolve NFS server: Service {server} has no cluster IP")
-            })?
-            .to_owned();
+        let target =
+            field("externalName").or(field("clusterIP")).filter(|target| *target != "None");
+        host = target.ok_or_else(|| ResolveError::NoClusterIp(server.to_owned()))?.to_owned();
     }
-    let unknown = |why: String| format!("cannot resolve NFS server {host}: {why}");
-    let found = (host.as_str(), 0).to_socket_addrs().map_err(|it| unknown(it.to_string()))?.next();
-    found.map(|found| found.ip()).ok_or_else(|| unknown("no addresses found".to_owned()))
+    match (host.as_str(), 0).to_socket_addrs() {
+        Ok(mut addresses) => {
+            addresses.next().map(|address| address.ip()).ok_or(ResolveError::NoAddress(host))
+        }
+        Err(source) => Err(ResolveError::Lookup { host, source }),
+    }
 }
 
 /// Parses `name.namespace.svc`, with or without the cluster domain.
-fn service_named(server: &str) -> Option<ObjectKey> {
+fn parse_service_name(server: &str) -> Option<ObjectKey> {
     let server = server.trim_end_matches('.');
     let short = server.strip_suffix(".cluster.local").unwrap_or(server).strip_suffix(".svc")?;
     let (name, namespace) = short.split_once('.')?;
@@ -199,7 +221,7 @@ mod tests {
             )
         };
         let state = state(&[service("files", "10.96.0.7"), service("headless", "None")]);
-        let found = |name| resolve(&state, name).map(|address| address.to_string());
+        let found = |name| resolve(&state, name).map(|address| address.to_string()).map_err(drop);
         assert_eq!(found("files.ns.svc.cluster.local").as_deref(), Ok("10.96.0.7"));
         assert_eq!(found("files.ns.svc").as_deref(), Ok("10.96.0.7"));
         assert_eq!(found("[fd00::1]").as_deref(), Ok("fd00::1"));

@@ -15,18 +15,20 @@ use serde_json::Value;
 type VolumeMetric = (&'static str, &'static str, fn(&VolumeUsage) -> u64);
 
 const METRICS: [VolumeMetric; 6] = [
-    ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes.", |it| {
-        it.bytes.total
+    ("kubelet_volume_stats_capacity_bytes", "Capacity of the volume in bytes.", |usage| {
+        usage.bytes.total
     }),
-    ("kubelet_volume_stats_used_bytes", "Used bytes in the volume.", |it| it.bytes.used),
-    ("kubelet_volume_stats_available_bytes", "Available bytes in the volume.", |it| {
-        it.bytes.available
+    ("kubelet_volume_stats_used_bytes", "Used bytes in the volume.", |usage| usage.bytes.used),
+    ("kubelet_volume_stats_available_bytes", "Available bytes in the volume.", |usage| {
+        usage.bytes.available
     }),
-    ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", |it| {
-        it.inodes.total
+    ("kubelet_volume_stats_inodes", "Maximum number of inodes in the volume.", |usage| {
+        usage.inodes.total
     }),
-    ("kubelet_volume_stats_inodes_used", "Used inodes in the volume.", |it| it.inodes.used),
-    ("kubelet_volume_stats_inodes_free", "Free inodes in the volume.", |it| it.inodes.available),
+    ("kubelet_volume_stats_inodes_used", "Used inodes in the volume.", |usage| usage.inodes.used),
+    ("kubelet_volume_stats_inodes_free", "Free inodes in the volume.", |usage| {
+        usage.inodes.available
+    }),
 ];
 
 /// Reads from the local store, and calls the API with this node's identity.
@@ -58,15 +60,15 @@ impl StorageApi for Storage {
         &'a self,
         key: &'a ObjectKey,
     ) -> BoxFuture<'a, Result<Option<Value>, StorageError>> {
-        Box::pin(async move { self.client.get(key).await.map_err(error_of) })
+        Box::pin(async move { self.client.get(key).await.map_err(to_storage_error) })
     }
 
     fn write(&self, step: Step) -> BoxFuture<'_, Result<(), StorageError>> {
-        Box::pin(async move { self.client.call(step).await.map(drop).map_err(error_of) })
+        Box::pin(async move { self.client.call(step).await.map(drop).map_err(to_storage_error) })
     }
 }
 
-fn error_of(error: ApiError) -> StorageError {
+fn to_storage_error(error: ApiError) -> StorageError {
     match error.reason.as_str() {
         "Conflict" | "AlreadyExists" => StorageError::Conflict,
         _ if error.is_transient() => StorageError::Unavailable(error.message),
@@ -78,9 +80,14 @@ fn error_of(error: ApiError) -> StorageError {
 pub fn write_volume_metrics(exposition: &mut Exposition, volumes: &[PodVolumeUsage]) {
     let claims: BTreeMap<(&str, &str), &VolumeUsage> = volumes
         .iter()
-        .filter_map(|it| Some(((it.pod.namespace.as_str(), it.claim.as_deref()?), &it.usage)))
+        .filter_map(|volume| {
+            Some(((volume.pod.namespace.as_str(), volume.claim.as_deref()?), &volume.usage))
+        })
         .collect();
-    for (name, help, getter) in METRICS.into_iter().filter(|_| !claims.is_empty()) {
+    if claims.is_empty() {
+        return;
+    }
+    for (name, help, getter) in METRICS {
         exposition.gauge(name, help);
         for (&(namespace, claim), usage) in &claims {
             exposition.count(

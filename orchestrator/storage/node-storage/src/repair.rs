@@ -1,4 +1,5 @@
-//! Passes repair requests from the API to the disks, and reports each file system repair in the volume's status and as an Event.
+//! Passes repair requests from the API to the disks, and reports each file system repair in the volume's status and as
+//! an Event.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -38,6 +39,7 @@ impl RepairReporter {
         key: ObjectKey,
         mount: impl FnOnce() -> Result<PathBuf, DiskError>,
     ) -> Result<PathBuf, DiskError> {
+        // Null if the object is not cached.
         let storage = self.read_cached(&key).unwrap_or_default();
         self.disks.set_repair_requested(&key.name, pending_repair(&storage).is_some());
         // Without the object, it is unknown whether a repair has stopped halfway.
@@ -47,32 +49,32 @@ impl RepairReporter {
             self.disks.retry_failed_repair(&key.name);
         }
         let mounted = mount();
-        let (failed, outcome, undo) = match self.disks.take_repair_report(&key.name) {
-            Some(RepairReport::Repaired { undo }) => {
-                (false, "has checked the file system and repaired any damage; the machine's log has its report".to_owned(), undo)
-            }
-            Some(RepairReport::Failed { undo, cause }) => {
-                (true, format!("could not repair the file system: {}", driver_error(cause)), undo)
-            }
-            Some(RepairReport::ReplicasDamaged(ids)) => {
-                self.emit_for_volume(
-                    &key,
-                    &storage,
-                    "ReplicaDamaged",
-                    describe_damage(&storage, &ids),
-                );
-                return mounted;
-            }
-            None => return mounted,
+        if let Some(report) = self.disks.take_repair_report(&key.name) {
+            self.publish_report(key, &storage, report);
+        }
+        mounted
+    }
+
+    fn publish_report(&self, key: ObjectKey, storage: &Value, report: RepairReport) {
+        let failed = matches!(report, RepairReport::Failed { .. });
+        let (outcome, undo) = match report {
+        RepairReport::Repaired { undo } => {
+        ("has checked the file system and repaired any damage; the machine's log has its report".to_owned(), undo)
+        }
+        RepairReport::Failed { undo, cause } => {
+        (format!("could not repair the file system: {}", driver_error(cause)), undo)
+        }
+        RepairReport::ReplicasDamaged(ids) => {
+        return self.emit_for_volume(&key, storage, "ReplicaDamaged", describe_damage(storage, &ids));
+        }
         };
         let undo =
             undo.map(|path| format!("; the undo file is {}", path.display())).unwrap_or_default();
         let message = format!("e2fsck on {} {outcome}{undo}", self.node);
         let reason = if failed { "FileSystemRepairFailed" } else { "FileSystemRepaired" };
-        self.emit_for_volume(&key, &storage, reason, message.clone());
-        let request = object::annotation(&storage, REPAIR_REQUEST).unwrap_or_default().to_owned();
+        self.emit_for_volume(&key, storage, reason, message.clone());
+        let request = object::annotation(storage, REPAIR_REQUEST).unwrap_or_default().to_owned();
         self.set_status(key, &RepairStatus { request, failed, message });
-        mounted
     }
 
     /// Reports PID 1's repairs of STATE and data disks as Events of the Node.

@@ -1,12 +1,13 @@
-//! Replicated volume driver (`replicated.podium.dev`), with one reconcile task for each volume that has a replica on this node.
+//! Replicated volume driver (`replicated.podium.dev`), with one reconcile task for each volume that has a replica on
+//! this node.
 //!
 //! ```text
 //! ReplicatedVolumes ──┐                      ┌──► the store
 //! agent calls ────────┴──► task per volume ──┴──► thread per operation ──► disk operations, or pod kills via the agent
 //! ```
 //!
-//! An idle volume costs one sleeping task, and its primary (the node that writes to it) checks twice a second whether I/O is held, that is,
-//! queued because a replica has failed.
+//! An idle volume costs one sleeping task, and its primary (the node that writes to it) checks twice a second whether
+//! I/O is held, that is, queued because a replica has failed.
 //!
 //! All decisions are made in `podium_replicated_volumes`.
 
@@ -76,7 +77,7 @@ impl Replicator {
                 }
                 for ((_, handle), volume) in objects::<ReplicatedVolume>(&event) {
                     let is_here =
-                        volume.is_some_and(|it| it.spec.copy_on(&self.own.node).is_some());
+                        volume.is_some_and(|volume| volume.spec.copy_on(&self.own.node).is_some());
                     if is_here || self.tasks().contains_key(&handle) {
                         self.notify(&handle, TaskMessage::Changed);
                     }
@@ -107,11 +108,9 @@ impl ReplicatedDriver {
     /// Blocks until the request completes or times out. For a mount, returns the path to expose to pods.
     fn request(&self, request: MountRequest, volume: &NodeVolume) -> Result<PathBuf, DriverError> {
         let (reply, replies) = std::sync::mpsc::channel();
-        let (block, options) = (volume.block, volume.mount_options.clone());
-        self.0.notify(
-            &volume.location.handle,
-            TaskMessage::Request(request, MountWaiter { block, options, answer: reply }),
-        );
+        let waiter =
+            MountWaiter { block: volume.block, options: volume.mount_options.clone(), reply };
+        self.0.notify(&volume.location.handle, TaskMessage::Request(request, waiter));
         replies.recv().map_err(|_| {
             DriverError::new("the volume's reconciler dropped the request".to_owned())
         })?
@@ -119,33 +118,33 @@ impl ReplicatedDriver {
 }
 
 impl VolumeDriver for ReplicatedDriver {
-    /// Takes the volume over from its current primary node. Nothing is mounted at the staging path, because such a mount would keep the
-    /// volume from being closed after it is fenced.
+    /// Takes the volume over from its current primary node. Nothing is mounted at the staging path, because such a
+    /// mount would keep the volume from being closed after it is fenced.
     fn stage(&self, volume: &NodeVolume) -> Result<(), DriverError> {
         self.0.disks.mirror(&volume.location.handle).map_err(driver_error)?;
         self.request(MountRequest::Mount, volume).map(drop)
     }
 
-    /// Requests the mount again, since the volume may have been fenced after staging. The agent has just rechecked that this node may use
-    /// it.
-    fn publish(&self, volume: &NodeVolume, to: &PublishRequest) -> Result<(), DriverError> {
-        bind_mount(&self.request(MountRequest::Mount, volume)?, &to.target, to.read_only)
+    /// Requests the mount again, since the volume may have been fenced after staging. The agent has just rechecked that
+    /// this node may use it.
+    fn publish(&self, volume: &NodeVolume, request: &PublishRequest) -> Result<(), DriverError> {
+        bind_mount(&self.request(MountRequest::Mount, volume)?, &request.target, request.read_only)
     }
 
-    /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether or not the volume is
-    /// open.
+    /// No-op: a PersistentVolume's capacity is updated only after the ReplicatedVolume has been expanded, whether or
+    /// not the volume is open.
     fn expand(&self, _: &NodeVolume, _: &Path) -> Result<(), DriverError> {
         Ok(())
     }
 
-    /// Releases the volume. It may stay open on this node for a while to resync replicas, which does not keep another node from taking it
-    /// over.
-    fn unstage(&self, place: &VolumeLocation) -> Result<(), DriverError> {
-        if self.0.disks.mirror(&place.handle).is_err() {
+    /// Releases the volume. It may stay open on this node for a while to resync replicas, which does not keep another
+    /// node from taking it over.
+    fn unstage(&self, location: &VolumeLocation) -> Result<(), DriverError> {
+        if self.0.disks.mirror(&location.handle).is_err() {
             // No volume was ever opened under this handle.
             return Ok(());
         }
-        let volume = NodeVolume { location: place.clone(), ..NodeVolume::default() };
+        let volume = NodeVolume { location: location.clone(), ..NodeVolume::default() };
         self.request(MountRequest::Unmount, &volume).map(drop)
     }
 }

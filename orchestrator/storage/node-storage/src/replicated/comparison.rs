@@ -1,5 +1,5 @@
-//! Compares the replicas of the volumes for which this node is the primary, one volume at a time, and records the results.
-//! The progress is in the status, so that any primary can resume an interrupted comparison.
+//! Compares the replicas of the volumes for which this node is the primary, one volume at a time, and records the
+//! results. The progress is in the status, so that any primary can resume an interrupted comparison.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -28,7 +28,7 @@ impl Replicator {
         loop {
             tokio::time::sleep(POLL_INTERVAL).await;
             for handle in self.disks.open_mirrors() {
-                let Some(record) = self.local(&handle) else { continue };
+                let Some(record) = self.read_cached(&handle) else { continue };
                 let start = record.volume.status.comparison.unwrap_or_default();
                 if is_due(&record.volume, Timestamp::now())
                     && let Err(error) = self.compare(&handle, start).await
@@ -81,19 +81,13 @@ impl Replicator {
 }
 
 fn is_due(volume: &ReplicatedVolume, now: Timestamp) -> bool {
-    let period = volume
-        .metadata
-        .annotations
-        .as_ref()
-        .and_then(|annotations| time::parse_period(annotations.get(COMPARE_EVERY)?));
+    let annotation =
+        volume.metadata.annotations.as_ref().and_then(|annotations| annotations.get(COMPARE_EVERY));
+    // An invalid period must not switch the comparison off, so it counts as the default.
+    let period = annotation.and_then(|text| time::parse_period(text));
     let created = volume.metadata.creation_timestamp.as_ref().map(|time| time.0);
-    let last = volume
-        .status
-        .compared_at
-        .as_deref()
-        .and_then(time::parse_time)
-        .or(created)
-        .unwrap_or_default();
+    let compared_at = volume.status.compared_at.as_deref().and_then(time::parse_time);
+    let last = compared_at.or(created).unwrap_or_default();
     let has_expired = now.duration_since(last).unsigned_abs() >= period.unwrap_or(DEFAULT_PERIOD);
     volume.status.serving && (has_expired || volume.status.comparison.is_some())
 }

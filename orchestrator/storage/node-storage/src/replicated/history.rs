@@ -1,5 +1,5 @@
-//! The files in which a node keeps the [`ReplicaHistory`] of each volume. The file of a replica that has moved away stays, because a
-//! store that is rolled back would look for the data here.
+//! The files in which a node keeps the [`ReplicaHistory`] of each volume. The file of a replica that has moved away
+//! stays, because a store that is rolled back would look for the data here.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -39,18 +39,14 @@ impl HistoryFile {
         self.requested.send_replace(history.clone());
         // Only a primary acknowledges writes.
         if history.as_ref().is_some_and(|history| history.primary) {
-            drop(
-                tokio::time::timeout(
-                    WRITE_TIMEOUT,
-                    self.written.wait_for(|written| *written == history),
-                )
-                .await,
-            );
+            let written = self.written.wait_for(|written| *written == history);
+            drop(tokio::time::timeout(WRITE_TIMEOUT, written).await);
         }
     }
 }
 
-/// Records that the store was rolled back. A volume's object may be unchanged, although a replica on a voter has lost writes. Blocks.
+/// Records that the store was rolled back. A volume's object may be unchanged, although a replica on a voter has lost
+/// writes. Blocks.
 pub fn mark_store_rolled_back() {
     for entry in fs::read_dir(DIRECTORY).into_iter().flatten().flatten() {
         if let Some(history) =

@@ -1,5 +1,5 @@
-//! Executes the disk and kernel operations that the replicated volume reconciler has planned, by calling `podium_disks`. All calls block,
-//! and none makes decisions.
+//! Executes the disk and kernel operations that the replicated volume reconciler has planned, by calling
+//! `podium_disks`. All calls block, and none makes decisions.
 
 use std::fs;
 use std::io::ErrorKind;
@@ -18,11 +18,11 @@ use super::Replicator;
 use super::reconciler::key;
 use crate::{driver_error, ensure_module};
 
-/// The directory with a marker file for each raw block volume that pods may be using. The kernel shows such use only for filesystem
-/// volumes.
+/// The directory with a marker file for each raw block volume that pods may be using. The kernel shows such use only
+/// for filesystem volumes.
 const PUBLISHED_DEVICES_DIR: &str = "/run/podium/given-devices";
-/// The duration of one step in the initial copy of data to a replica (seeding). A mount or a snapshot may have to wait this long during a
-/// rebuild.
+/// The duration of one step in the initial copy of data to a replica (seeding). A mount or a snapshot may have to wait
+/// this long during a rebuild.
 const SEED_STEP: Duration = Duration::from_millis(500);
 
 /// The volume mode and mount options requested for pods.
@@ -35,37 +35,40 @@ pub(super) struct MountOptions {
 impl Replicator {
     pub(super) fn observe(&self, handle: &str) -> Result<ObservedVolume, DriverError> {
         let observed =
-            self.disks.mirror(handle).and_then(|it| it.observe()).map_err(driver_error)?;
+            self.disks.mirror(handle).and_then(|mirror| mirror.observe()).map_err(driver_error)?;
         let open = observed.open.map(|open| OpenVolume {
             width: open.width as usize,
             bytes: open.bytes,
             mounted: open.mounted || Path::new(PUBLISHED_DEVICES_DIR).join(handle).exists(),
-            raid_members: open.legs.into_iter().map(|(id, it)| (id, leg(it))).collect(),
+            raid_members: open
+                .legs
+                .into_iter()
+                .map(|(id, member)| (id, convert_member(member)))
+                .collect(),
         });
         Ok(ObservedVolume { bytes: observed.bytes, offer: observed.offer, open })
     }
 
     /// Runs a disk operation. For [`DiskOperation::Mount`], returns the mount directory or the device.
-    pub(super) fn work(
+    pub(super) fn run_disk_operation(
         &self,
         handle: &str,
-        work: &DiskOperation,
-        mounting: &MountOptions,
+        operation: &DiskOperation,
+        mount_options: &MountOptions,
     ) -> Result<Option<PathBuf>, DriverError> {
-        let (disks, mirror) = (&self.disks, self.disks.mirror(handle).map_err(driver_error)?);
-        if matches!(work, DiskOperation::Offer | DiskOperation::Open { .. }) {
-            MODULES.into_iter().try_for_each(ensure_module)?;
-        }
-        if matches!(
-            work,
-            DiskOperation::Open { .. } | DiskOperation::Unmount | DiskOperation::Close
-        ) {
-            unpublish(handle)?;
-        }
-        let (name, disk, source) = (handle, "", "");
-        let plain =
-            FileSpec { name, bytes: 0, block: false, snapshot: false, copy: false, disk, source };
-        let done = match work {
+        let disks = &self.disks;
+        let mirror = disks.mirror(handle).map_err(driver_error)?;
+        prepare(handle, operation)?;
+        let plain = FileSpec {
+            name: handle,
+            bytes: 0,
+            block: false,
+            snapshot: false,
+            copy: false,
+            disk: "",
+            source: "",
+        };
+        let result = match operation {
             DiskOperation::Make { bytes, block, disk, source } => {
                 let (bytes, block) = (*bytes, *block);
                 disks.make(&FileSpec { bytes, block, copy: true, disk, source, ..plain }).map(drop)
@@ -82,55 +85,56 @@ impl Replicator {
                 disks.reserve_growth(handle, bytes.unwrap_or_default())
             }
             DiskOperation::Erase => disks.erase(handle),
-            DiskOperation::Offer => mirror.offer(self.address, &secret()?),
+            DiskOperation::Offer => mirror.offer(self.address, &generate_export_name()?),
             DiskOperation::Fence => mirror.fence(),
             DiskOperation::Open { own, width } => mirror.open(*own, *width as u32),
             DiskOperation::Join { leg, offer, whole } => {
-                let replica_location = offer
-                    .as_ref()
-                    .map_or(Ok(ReplicaLocation::Own), |offer| self.replica_location(offer))?;
-                mirror.join(
-                    *leg,
-                    &replica_location,
-                    if *whole { Resync::Whole } else { Resync::Partial },
-                )
+                let location = match offer {
+                    Some(offer) => self.replica_location(offer)?,
+                    None => ReplicaLocation::Own,
+                };
+                let resync = if *whole { Resync::Whole } else { Resync::Partial };
+                mirror.join(*leg, &location, resync)
             }
             DiskOperation::Seed(leg) => mirror.seed(*leg, SEED_STEP),
             DiskOperation::SetWidth(width) => mirror.set_width(*width as u32),
             DiskOperation::Grow(bytes) => mirror.grow(*bytes),
             DiskOperation::Freeze => mirror.freeze(),
             DiskOperation::Thaw => mirror.thaw(),
-            DiskOperation::Mount if mounting.block => return publish(&mirror, handle).map(Some),
+            DiskOperation::Mount if mount_options.block => {
+                return publish(&mirror, handle).map(Some);
+            }
             DiskOperation::Mount => {
-                let mounted = self.repairs.mount(key(handle), || mirror.mount(&mounting.options));
+                let mounted =
+                    self.repairs.mount(key(handle), || mirror.mount(&mount_options.options));
                 return mounted.map(Some).map_err(driver_error);
             }
             DiskOperation::Unmount => mirror.unmount(),
             DiskOperation::Close => mirror.close(),
         };
-        done.map(|()| None).map_err(driver_error)
+        result.map(|()| None).map_err(driver_error)
     }
 
     pub(super) fn run_io_hold_operation(
         &self,
         handle: &str,
-        work: &IoHoldOperation,
+        operation: &IoHoldOperation,
     ) -> Result<(), DriverError> {
         let mirror = self.disks.mirror(handle).map_err(driver_error)?;
-        match work {
+        match operation {
             IoHoldOperation::Heal(leg, offer) => {
                 mirror.heal(*leg, &self.replica_location(offer)?).map_err(driver_error)
             }
             IoHoldOperation::GiveUp(leg) => mirror.give_up(*leg).map_err(driver_error),
             IoHoldOperation::Abandon => mirror.abandon().map_err(driver_error),
-            IoHoldOperation::Kill(why) => {
+            IoHoldOperation::Kill(reason) => {
                 let agent = self.agent.get();
                 let agent = agent.ok_or_else(|| {
                     DriverError::new(
                         "cannot stop the volume's pods: the node agent has not started".to_owned(),
                     )
                 })?;
-                agent.fence(REPLICATED_DRIVER, handle, why)
+                agent.fence(REPLICATED_DRIVER, handle, reason)
             }
         }
     }
@@ -148,8 +152,22 @@ impl Replicator {
     }
 }
 
-fn leg(leg: replicated::RaidMember) -> RaidMember {
-    let state = match leg.state {
+/// Loads the kernel modules that the operation needs, and withdraws a published device that it would invalidate.
+fn prepare(handle: &str, operation: &DiskOperation) -> Result<(), DriverError> {
+    if matches!(operation, DiskOperation::Offer | DiskOperation::Open { .. }) {
+        MODULES.into_iter().try_for_each(ensure_module)?;
+    }
+    if matches!(
+        operation,
+        DiskOperation::Open { .. } | DiskOperation::Unmount | DiskOperation::Close
+    ) {
+        unpublish(handle)?;
+    }
+    Ok(())
+}
+
+fn convert_member(member: replicated::RaidMember) -> RaidMember {
+    let state = match member.state {
         replicated::RaidMemberState::Held => RaidMemberState::Held,
         replicated::RaidMemberState::Syncing { left_bytes } => {
             RaidMemberState::Syncing { left_bytes }
@@ -161,11 +179,16 @@ fn leg(leg: replicated::RaidMember) -> RaidMember {
         replicated::RaidMemberState::Damaged => RaidMemberState::Damaged,
         replicated::RaidMemberState::Failed => RaidMemberState::Failed,
     };
-    RaidMember { offer: leg.offer, connected: leg.connected, state, completions: leg.completions }
+    RaidMember {
+        offer: member.offer,
+        connected: member.connected,
+        state,
+        completions: member.completions,
+    }
 }
 
 /// Generates a random name for a replica export. The name is the export's only access credential.
-fn secret() -> Result<String, DriverError> {
+fn generate_export_name() -> Result<String, DriverError> {
     let mut random = [0; 16];
     getrandom::fill(&mut random).map_err(|error| {
         DriverError::new(format!("cannot generate a random replica export name: {error}"))
@@ -174,16 +197,16 @@ fn secret() -> Result<String, DriverError> {
 }
 
 fn publish(mirror: &MirroredVolume<'_>, handle: &str) -> Result<PathBuf, DriverError> {
-    let (device, mark) =
-        (mirror.device().map_err(driver_error)?, Path::new(PUBLISHED_DEVICES_DIR).join(handle));
-    let marked = fs::create_dir_all(PUBLISHED_DEVICES_DIR).and_then(|()| fs::write(&mark, ""));
-    marked.map(|()| device).map_err(DriverError::of("write", &mark))
+    let device = mirror.device().map_err(driver_error)?;
+    let marker = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
+    let marked = fs::create_dir_all(PUBLISHED_DEVICES_DIR).and_then(|()| fs::write(&marker, ""));
+    marked.map(|()| device).map_err(DriverError::of("write", &marker))
 }
 
 fn unpublish(handle: &str) -> Result<(), DriverError> {
-    let mark = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
-    match fs::remove_file(&mark) {
+    let marker = Path::new(PUBLISHED_DEVICES_DIR).join(handle);
+    match fs::remove_file(&marker) {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(()),
-        removed => removed.map_err(DriverError::of("remove", &mark)),
+        removed => removed.map_err(DriverError::of("remove", &marker)),
     }
 }

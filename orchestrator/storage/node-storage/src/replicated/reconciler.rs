@@ -1,5 +1,5 @@
-//! Reconcile loop of one replicated volume: observes the kernel, gets a plan from the state machine in `podium_replicated_volumes`, starts
-//! the planned operations, and reports their results.
+//! Reconcile loop of one replicated volume: observes the kernel, gets a plan from the state machine in
+//! `podium_replicated_volumes`, starts the planned operations, and reports their results.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -29,8 +29,8 @@ use super::history::HistoryFile;
 use super::kernel::MountOptions;
 use crate::driver_error;
 
-/// Timeout of a mount or unmount request from the node agent. On timeout, the agent gets the reason for the delay, rechecks that the node
-/// may use the volume, and retries.
+/// Timeout of a mount or unmount request from the node agent. On timeout, the agent gets the reason for the delay,
+/// rechecks that the node may use the volume, and retries.
 const REQUEST_TIMEOUT: Duration = Duration::from_secs(20);
 /// Retry delay after reading the kernel state fails, which can happen during teardown.
 const OBSERVE_RETRY: Duration = Duration::from_millis(200);
@@ -49,16 +49,22 @@ pub enum TaskMessage {
 pub struct MountWaiter {
     pub(super) block: bool,
     pub(super) options: Vec<String>,
-    pub(super) answer: std::sync::mpsc::Sender<Result<PathBuf, DriverError>>,
+    pub(super) reply: std::sync::mpsc::Sender<Result<PathBuf, DriverError>>,
 }
 
 /// The result of a finished operation.
 enum Completion {
-    /// A store call finished. The outer `None` means that the stored state is unknown.
-    Call(Option<Option<Record>>),
+    Call(CallOutcome),
     Work(DiskOperation, Result<Option<PathBuf>, DriverError>),
     IoHold(IoHoldOperation, Result<(), DriverError>),
     Generation(Result<(), DriverError>),
+}
+
+/// The result of a store call.
+enum CallOutcome {
+    /// The stored volume afterwards; `None` if this node has no replica of it.
+    Known(Option<Record>),
+    Unknown,
 }
 
 /// The reconcile task of one volume.
@@ -66,7 +72,7 @@ pub(super) struct Task {
     shared: Arc<Replicator>,
     handle: Arc<str>,
     reconciler: VolumeReconciler,
-    began: Instant,
+    started: Instant,
     in_flight: FuturesUnordered<BoxFuture<'static, Completion>>,
     /// The waiting caller and its deadline.
     caller: Option<(MountWaiter, Instant)>,
@@ -84,7 +90,7 @@ impl Task {
             reconciler: VolumeReconciler::new(shared.own.clone(), shared.timings),
             shared,
             handle: handle.into(),
-            began: Instant::now(),
+            started: Instant::now(),
             in_flight: FuturesUnordered::new(),
             caller: None,
             mounted: PathBuf::new(),
@@ -97,18 +103,18 @@ impl Task {
         let (mut history_file, history) = HistoryFile::open(&self.handle).await;
         self.reconciler = self.reconciler.with_history(history);
         loop {
-            while let Ok(word) = messages.try_recv() {
-                self.hear(word);
+            while let Ok(message) = messages.try_recv() {
+                self.handle_message(message);
             }
-            let pause = self.reconcile(&mut history_file).await;
-            self.answer();
+            let delay = self.reconcile(&mut history_file).await;
+            self.reply_to_caller();
             if self.reconciler.is_done() && self.in_flight.is_empty() && self.retire(&messages) {
                 return;
             }
             tokio::select! {
-                Some(word) = messages.recv() => self.hear(word),
-                Some(end) = self.in_flight.next() => self.handle_completion(end),
-                () = tokio::time::sleep(pause) => {}
+                Some(message) = messages.recv() => self.handle_message(message),
+                Some(completion) = self.in_flight.next() => self.handle_completion(completion),
+                () = tokio::time::sleep(delay) => {}
             }
         }
     }
@@ -119,9 +125,11 @@ impl Task {
         messages.is_empty() && tasks.remove(&*self.handle).is_some()
     }
 
-    fn hear(&mut self, message: TaskMessage) {
+    fn handle_message(&mut self, message: TaskMessage) {
         match message {
-            TaskMessage::Changed => self.reconciler.observe_cached(self.shared.local(&self.handle)),
+            TaskMessage::Changed => {
+                self.reconciler.observe_cached(self.shared.read_cached(&self.handle));
+            }
             TaskMessage::Request(request, caller) => {
                 self.reconciler.request(Some(request));
                 self.caller = Some((caller, Instant::now().saturating_add(REQUEST_TIMEOUT)));
@@ -165,47 +173,56 @@ impl Task {
     }
 
     fn plan(&mut self, observed: &ObservedVolume) -> Plan {
-        let absence = &self.shared.reachability;
-        let patience = self.shared.timings.patience.saturating_add(absence.eviction_grace());
+        let reachability = &self.shared.reachability;
+        let patience = self.shared.timings.patience.saturating_add(reachability.eviction_grace());
         self.reconciler.set_patience(patience);
-        let is_away = |node: &str| absence.is_down(node);
-        let around =
-            ClusterView { is_partitioned: &|| absence.is_partitioned(), is_down: &is_away };
-        let now = Now { monotonic: self.began.elapsed(), wall: Timestamp::now() };
-        self.reconciler.plan(observed, around, now)
+        let is_down = |node: &str| reachability.is_down(node);
+        let cluster =
+            ClusterView { is_partitioned: &|| reachability.is_partitioned(), is_down: &is_down };
+        let now = Now { monotonic: self.started.elapsed(), wall: Timestamp::now() };
+        self.reconciler.plan(observed, cluster, now)
     }
 
-    fn begin(&mut self, Plan { call, work, io_hold: gate, pause }: Plan) -> Duration {
+    fn begin(&mut self, Plan { call, work, io_hold, pause }: Plan) -> Duration {
         let share = || (Arc::clone(&self.shared), Arc::clone(&self.handle));
         if let Some(call) = call {
             let (shared, handle) = share();
             self.in_flight.push(Box::pin(async move {
-                let answer = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
-                Completion::Call(answer.await.ok().flatten())
+                let outcome = tokio::time::timeout(shared.timings.call, shared.call(&handle, call));
+                Completion::Call(outcome.await.unwrap_or(CallOutcome::Unknown))
             }));
         }
-        if let Some(work) = work {
-            let ((shared, handle), given) = (share(), work.clone());
-            let mounting =
-                self.caller.as_ref().map_or_else(MountOptions::default, |(caller, _)| {
+        if let Some(operation) = work {
+            let (shared, handle) = share();
+            let for_thread = operation.clone();
+            let options = match &self.caller {
+                Some((caller, _)) => {
                     MountOptions { block: caller.block, options: caller.options.clone() }
-                });
-            let outcome = run_on_thread(move || shared.work(&handle, &given, &mounting));
-            self.in_flight.push(outcome.map(|outcome| Completion::Work(work, outcome)).boxed());
+                }
+                None => MountOptions::default(),
+            };
+            let outcome =
+                run_on_thread(move || shared.run_disk_operation(&handle, &for_thread, &options));
+            self.in_flight
+                .push(outcome.map(|outcome| Completion::Work(operation, outcome)).boxed());
         }
-        if let Some(work) = gate {
-            let ((shared, handle), given) = (share(), work.clone());
-            let outcome = run_on_thread(move || shared.run_io_hold_operation(&handle, &given));
-            self.in_flight.push(outcome.map(|outcome| Completion::IoHold(work, outcome)).boxed());
+        if let Some(operation) = io_hold {
+            let (shared, handle) = share();
+            let for_thread = operation.clone();
+            let outcome = run_on_thread(move || shared.run_io_hold_operation(&handle, &for_thread));
+            self.in_flight
+                .push(outcome.map(|outcome| Completion::IoHold(operation, outcome)).boxed());
         }
         pause
     }
 
-    fn handle_completion(&mut self, end: Completion) {
-        let now = self.began.elapsed();
-        match end {
-            Completion::Call(Some(record)) => self.reconciler.store_call_completed(record, now),
-            Completion::Call(None) => self.reconciler.store_call_failed(now),
+    fn handle_completion(&mut self, completion: Completion) {
+        let now = self.started.elapsed();
+        match completion {
+            Completion::Call(CallOutcome::Known(record)) => {
+                self.reconciler.store_call_completed(record, now);
+            }
+            Completion::Call(CallOutcome::Unknown) => self.reconciler.store_call_failed(now),
             // A rebuild has too many steps to log; its progress is in the volume's status.
             Completion::Work(DiskOperation::Seed(_), Ok(_)) => {
                 self.reconciler.disk_operation_completed(Ok(()), now);
@@ -216,17 +233,14 @@ impl Task {
                     self.warn_once(format!("cannot advance the replicas' generation: {error}"));
                 }
             }
-            Completion::Work(work, outcome) => {
-                if let DiskOperation::Join { leg, .. } = work
-                    && self
-                        .shared
-                        .disks
-                        .mirror(&self.handle)
-                        .is_ok_and(|volume| volume.is_replica_newer(leg))
+            Completion::Work(operation, outcome) => {
+                if let DiskOperation::Join { leg, .. } = operation
+                    && let Ok(volume) = self.shared.disks.mirror(&self.handle)
+                    && volume.is_replica_newer(leg)
                 {
                     self.reconciler.report_newer_replica(leg);
                 }
-                self.log(&work.to_string(), outcome.as_ref().err());
+                self.log(&operation.to_string(), outcome.as_ref().err());
                 if let Ok(Some(path)) = &outcome {
                     self.mounted.clone_from(path);
                 }
@@ -235,8 +249,8 @@ impl Task {
                     now,
                 );
             }
-            Completion::IoHold(work, outcome) => {
-                self.log(&work.to_string(), outcome.as_ref().err());
+            Completion::IoHold(operation, outcome) => {
+                self.log(&operation.to_string(), outcome.as_ref().err());
                 self.reconciler.io_hold_operation_completed(outcome.is_ok(), now);
             }
         }
@@ -262,18 +276,19 @@ impl Task {
         }
     }
 
-    fn answer(&mut self) {
-        let is_late = self.caller.as_ref().is_some_and(|(_, until)| *until <= Instant::now());
-        let answer = self
-            .reconciler
-            .answer()
-            .or_else(|| is_late.then(|| Err(self.reconciler.wait_reason())));
-        let Some(answer) = answer else { return };
+    /// Replies to the mount request once it has a result or has timed out.
+    fn reply_to_caller(&mut self) {
+        let is_late = self.caller.as_ref().is_some_and(|(_, deadline)| *deadline <= Instant::now());
+        let result = match self.reconciler.answer() {
+            Some(result) => result,
+            None if is_late => Err(self.reconciler.wait_reason()),
+            None => return,
+        };
         self.reconciler.request(None);
         if let Some((caller, _)) = self.caller.take() {
             // The caller's thread is blocked on this reply.
             drop(
-                caller.answer.send(answer.map(|()| self.mounted.clone()).map_err(DriverError::new)),
+                caller.reply.send(result.map(|()| self.mounted.clone()).map_err(DriverError::new)),
             );
         }
     }
@@ -281,7 +296,7 @@ impl Task {
 
 impl Replicator {
     /// Returns the volume from the node's cache, if the node has a replica of it.
-    pub(super) fn local(&self, handle: &str) -> Option<Record> {
+    pub(super) fn read_cached(&self, handle: &str) -> Option<Record> {
         let stored = self.state.local().get(&key(handle).storage_key()).cloned()?;
         self.record(stored.mod_revision.0, serde_json::from_slice(&stored.value).ok()?)
     }
@@ -293,7 +308,7 @@ impl Replicator {
     }
 
     /// Makes a store call and returns the stored volume afterwards, if known.
-    async fn call(&self, handle: &str, call: StoreCall) -> Option<Option<Record>> {
+    async fn call(&self, handle: &str, call: StoreCall) -> CallOutcome {
         let key = key(handle);
         if let StoreCall::Commit(Record { revision, volume }, status) = call {
             let mut object = json!({
@@ -303,29 +318,41 @@ impl Replicator {
             object["metadata"]["resourceVersion"] = revision.to_string().into();
             let update = Step::Update { key: key.clone(), subresource: Some("status"), object };
             match self.client.call(update).await {
-                Err(refusal) if refusal.is_transient() => return None,
-                Err(refusal) if !refusal.is("Conflict") && !refusal.is("NotFound") => {
-                    tracing::warn!(volume = handle, %refusal, "ReplicatedVolume status update was rejected");
+                Err(error) if error.is_transient() => return CallOutcome::Unknown,
+                Err(error) if !error.is("Conflict") && !error.is("NotFound") => {
+                    tracing::warn!(volume = handle, refusal = %error, "ReplicatedVolume status update was rejected");
                 }
                 Ok(_) | Err(_) => {}
             }
         }
-        // Forbidden can have other causes, and concluding that the replica is gone kills pods. The node's cache must therefore agree.
-        let is_gone = || self.local(handle).is_none().then_some(None);
         match self.client.get(&key).await {
-            Ok(Some(object)) => {
-                let volume: ReplicatedVolume = serde_json::from_value(object).ok()?;
-                Some(self.record(volume.metadata.resource_version.as_ref()?.parse().ok()?, volume))
+            Ok(Some(object)) => match decode_volume(object) {
+                Some((revision, volume)) => CallOutcome::Known(self.record(revision, volume)),
+                None => CallOutcome::Unknown,
+            },
+            Ok(None) => CallOutcome::Known(None),
+            // Forbidden can have other causes, and concluding that the replica is gone kills pods. The node's cache
+            // must therefore agree.
+            Err(error)
+                if error.is("Forbidden")
+                    && self.knows_state()
+                    && self.read_cached(handle).is_none() =>
+            {
+                CallOutcome::Known(None)
             }
-            Ok(None) => Some(None),
-            Err(refusal) if refusal.is("Forbidden") && self.knows_state() => is_gone(),
-            Err(_) => None,
+            Err(_) => CallOutcome::Unknown,
         }
     }
 
     fn knows_state(&self) -> bool {
         self.state.local().revision().0 > 0
     }
+}
+
+/// Returns the volume with its revision.
+fn decode_volume(object: serde_json::Value) -> Option<(u64, ReplicatedVolume)> {
+    let volume: ReplicatedVolume = serde_json::from_value(object).ok()?;
+    Some((volume.metadata.resource_version.as_ref()?.parse().ok()?, volume))
 }
 
 pub(super) fn key(handle: &str) -> ObjectKey {
