@@ -46,7 +46,7 @@ fn metric_names_match_their_snapshot() -> anyhow::Result<()> {
     for (name, _) in text.lines().filter_map(|it| it.strip_prefix("# TYPE ")?.split_once(' ')) {
         surface.add(name, []);
     }
-    for directory in ["netstack", "orchestrator", "runtime"] {
+    for directory in ["common", "netstack", "orchestrator", "runtime"] {
         scan(&mut surface, &repository().join(directory))?;
     }
     surface.check("metrics.txt")

@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 
 use crate::fixture::{self, PAGE};
 
-const SOURCE_ROOTS: [&str; 5] = ["image", "init", "netstack", "orchestrator", "runtime"];
+const SOURCE_ROOTS: [&str; 6] = ["common", "image", "init", "netstack", "orchestrator", "runtime"];
 const TEST_NAMES: [&str; 4] = ["examples", "testing", "tests", "tests.rs"];
 
 /// Packages whose serialized types need no fixture.
