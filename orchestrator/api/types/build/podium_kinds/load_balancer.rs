@@ -25,6 +25,7 @@ fn pool() -> [(&'static str, Value); 3] {
     let spec = json!({
         "addresses": texts("IPv4 or IPv6 ranges (192.0.2.200-192.0.2.249), CIDRs (192.0.2.128/28) or single addresses."),
         "nodeAddresses": flag("Publishes Services on the nodes' own addresses instead of assigning any."),
+        "ports": list(&json!({"type": "integer", "format": "int32"}), "Restricts a pool of node addresses to these ports. Empty allows any."),
         "onRequest": flag("Restricts the pool to Services that request it or one of its addresses."),
         "namespaceSelector": selector("Restricts the pool to Services in matching namespaces."),
         "serviceSelector": selector("Restricts the pool to Services with matching labels."),

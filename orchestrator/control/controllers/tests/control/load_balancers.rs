@@ -291,6 +291,28 @@ fn node_addresses_serve_each_free_port_once() {
 }
 
 #[test]
+fn node_addresses_serve_only_the_ports_of_their_pool() {
+    let mut cluster = crate::cluster(1);
+    cluster.put(own("AddressPool", "nodes", json!({"nodeAddresses": true, "ports": [8080]})));
+    let services = [("a", 8080), ("b", 8081)]
+        .map(|(name, port)| with_port(&mut cluster, name, &json!({}), port));
+    cluster.patch(
+        &node_key("n1"),
+        Some("status"),
+        json!({"status": {"addresses": [{"type": "InternalIP", "address": "192.0.2.1"}]}}),
+    );
+    cluster.settle();
+    assert_eq!(services.each_ref().map(|key| has(&cluster, key)), ["192.0.2.1", ""]);
+    cluster.patch(
+        &services[0],
+        None,
+        json!({"spec": {"ports": [{"port": 8082, "protocol": "TCP"}]}}),
+    );
+    cluster.settle();
+    assert_eq!(has(&cluster, &services[0]), "");
+}
+
+#[test]
 fn allocator_backs_off_from_another_controller_and_resumes() {
     let foreign = json!([{"ip": "203.0.113.1"}]);
     for (annotations, ingress, shown) in

@@ -60,6 +60,8 @@ pub struct AddressPoolSpec {
     pub addresses: Vec<String>,
     /// Whether Services are published on the nodes' own addresses instead.
     pub node_addresses: bool,
+    /// The ports of the nodes that Services may take. Empty allows any.
+    pub ports: Vec<i32>,
     /// If true, the pool serves only Services that request it by name or request one of its addresses.
     pub on_request: bool,
     /// Selects the namespaces of eligible Services.
@@ -157,6 +159,7 @@ impl Rules for PoolRules {
         for field in ["namespaceSelector", "serviceSelector", "nodeSelector"] {
             label_selector(report, &path.child(field), &spec[field]);
         }
+        check_ports(report, &path.child("ports"), spec);
         check_announcement(report, &path, spec);
         let is_own = |address: IpAddr| spans.iter().any(|span| span.contains(address));
         if let Some(api) = spec["apiAddress"].as_str().filter(|it| !it.parse().is_ok_and(is_own)) {
@@ -189,6 +192,19 @@ impl Rules for PoolRules {
             table::number(object, &["status", "size"]),
             since_creation(object, now),
         ]
+    }
+}
+
+fn check_ports(report: &mut Report, path: &Path<'_>, spec: &Value) {
+    let ports = items(spec, "ports");
+    if !ports.is_empty() && spec["nodeAddresses"] != true {
+        report.forbidden(path, "may only be set together with `nodeAddresses`");
+    }
+    for (index, port) in ports.iter().enumerate() {
+        let number = port.as_i64().unwrap_or_default();
+        for problem in crate::names::port_number(number) {
+            report.invalid(&path.index(index), number, &problem);
+        }
     }
 }
 
@@ -251,10 +267,13 @@ mod tests {
             ("addresses", json!(["192.0.2.0/24", "192.0.2.7"]), "addresses[1]"),
             ("apiAddress", json!("192.0.2.7"), "apiAddress"),
             ("announce", json!("OSPF"), "announce"),
+            ("ports", json!([80]), "ports"),
             ("communities", json!(["1:1"]), "communities"),
         ] {
             assert_eq!(refused(place, value), [format!("spec.{field}")]);
         }
+        let nodes = json!({"nodeAddresses": true});
+        assert_eq!(invalid_fields("AddressPool", nodes, "ports", json!([80, 0])), ["spec.ports[1]"]);
     }
 
     #[test]

@@ -89,6 +89,9 @@ pub(super) fn choose_node_addresses(
         if ports::is_reserved(protocol, port) || (30_000..=32_767).contains(&port) {
             return refuse(format!("port {port} of the nodes is reserved"));
         }
+        if !pool.spec.ports.is_empty() && !pool.spec.ports.contains(&port) {
+            return refuse(format!("port {port} is not among the ports of the AddressPool"));
+        }
         if protocol == "TCP" && [80, 443].contains(&port) && !may_replace_gateway {
             return refuse(format!(
                 "port {port} of the nodes serves Ingresses, unless the pool has a namespaceSelector"
