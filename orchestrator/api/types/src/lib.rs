@@ -23,6 +23,7 @@ mod defaults;
 pub mod event_record;
 pub mod feature_annotations;
 pub mod gateway;
+pub mod image_volumes;
 pub mod int_or_string;
 pub mod key;
 pub mod kind;

@@ -34,6 +34,8 @@ pub(crate) enum ContainerConfigError {
     Variable(#[from] VariableError),
     #[error(transparent)]
     Populate(#[from] annotations::PopulateError),
+    #[error(transparent)]
+    ImageVolumes(#[from] annotations::ImageVolumesError),
     #[error("no command specified")]
     NoCommand,
     #[error("cannot find volume \"{0}\" to mount")]
@@ -156,6 +158,7 @@ pub(crate) fn container_config(
     if args.is_empty() {
         return Err(ContainerConfigError::NoCommand);
     }
+    annotations::check_image_volumes(pod, container, &image.volumes)?;
     let text = |path: PathBuf| path.to_string_lossy().into_owned();
     let context = container.security_context.as_ref();
     let pod_context = pod.spec.as_ref().and_then(|spec| spec.security_context.as_ref());

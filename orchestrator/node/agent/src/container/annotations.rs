@@ -2,9 +2,10 @@
 //!
 //! They apply to `spec.containers` only, and allow nothing that the pod's fields forbid.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use podium_shim_protocol::{InitialContent, Population};
+use podium_types::image_volumes::{self, IMAGE_VOLUMES, Mismatch};
 use podium_types::k8s::api::core::v1::{Container, Pod, Volume};
 
 use crate::volumes::PublishedVolumes;
@@ -26,6 +27,14 @@ pub(crate) enum PopulateError {
     Target(String),
     #[error("annotation {POPULATE}: {0} is neither an absolute path nor a projected volume")]
     Source(String),
+}
+
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum ImageVolumesError {
+    #[error("annotation {IMAGE_VOLUMES} must be a JSON list of strings: {0}")]
+    Syntax(#[from] serde_json::Error),
+    #[error(transparent)]
+    Mismatch(Mismatch),
 }
 
 pub(crate) fn find<'a>(pod: &'a Pod, annotation: &str) -> Option<&'a str> {
@@ -76,6 +85,26 @@ pub(crate) fn populations(
         populations.push(Population { volume: name, path, content });
     }
     Ok(populations)
+}
+
+/// Checks [`IMAGE_VOLUMES`], if the pod has it, against the directories that the image has `declared` with `VOLUME`.
+pub(crate) fn check_image_volumes(
+    pod: &Pod,
+    container: &Container,
+    declared: &[String],
+) -> Result<(), ImageVolumesError> {
+    let (Some(text), true) = (find(pod, IMAGE_VOLUMES), is_regular(pod, container)) else {
+        return Ok(());
+    };
+    let listed: BTreeSet<String> = serde_json::from_str(text)?;
+    let mount_paths = container.volume_mounts.iter().flatten().map(|mount| &*mount.mount_path);
+    let (for_image, other_paths): (BTreeSet<&str>, BTreeSet<&str>) =
+        mount_paths.partition(|path| listed.contains(*path));
+    let needed = image_volumes::select_unmounted(declared, other_paths);
+    if needed.iter().eq(for_image) {
+        return Ok(());
+    }
+    Err(ImageVolumesError::Mismatch(Mismatch { needed }))
 }
 
 fn is_regular(pod: &Pod, container: &Container) -> bool {
@@ -146,6 +175,27 @@ mod tests {
                 "{name}"
             );
         }
+    }
+
+    #[test]
+    fn container_waits_until_exactly_the_images_volumes_are_mounted() {
+        let find_needed = |annotation: &str, listed: &str, declared: &[&str]| {
+            let mut pod = pod(annotation, listed);
+            let mounts =
+                json!([{"name": "a", "mountPath": "/a"}, {"name": "b", "mountPath": "/b"}]);
+            let container = &mut pod.spec.as_mut().unwrap().containers[0];
+            container.volume_mounts = serde_json::from_value(mounts).unwrap();
+            let container = container.clone();
+            let declared: Vec<String> = declared.iter().map(ToString::to_string).collect();
+            let error = check_image_volumes(&pod, &container, &declared).err()?;
+            Some(json!(Mismatch::parse(&error.to_string()).unwrap().needed))
+        };
+        assert_eq!(find_needed("other", "", &["/c"]), None);
+        assert_eq!(find_needed(IMAGE_VOLUMES, "[]", &["/a/db"]), None);
+        assert_eq!(find_needed(IMAGE_VOLUMES, r#"["/a"]"#, &["/a", "/b"]), None);
+        assert_eq!(find_needed(IMAGE_VOLUMES, "[]", &["/a", "/c"]), Some(json!(["/c"])));
+        assert_eq!(find_needed(IMAGE_VOLUMES, r#"["/c"]"#, &["/c"]), Some(json!(["/c"])));
+        assert_eq!(find_needed(IMAGE_VOLUMES, r#"["/a"]"#, &[]), Some(json!([])));
     }
 
     #[test]
