@@ -67,7 +67,12 @@ pub enum ErrorKind {
     )]
     Renamed { target: String, claim: String, origin: String },
     #[error(
-        "{target} would no longer have the data in claim {claim}, because it is now only read or has several replicas. To keep using the \
+        "{target} would start with another directory, but has its data in {directory} of claim {claim}. To keep using the data, restore \
+         the earlier path. If you have moved the data within the claim, or want to start empty, pass --empty-volumes"
+    )]
+    Moved { target: String, claim: String, directory: String },
+    #[error(
+        "{target} would no longer have the data in claim {claim}, because it is now only read or has several pods at a time. To keep using the \
          data, mount a volume that has `external: true` and `name: {claim}`. Otherwise pass --empty-volumes, or delete that claim"
     )]
     Abandoned { target: String, claim: String },

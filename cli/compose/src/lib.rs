@@ -17,5 +17,6 @@ pub use error::{Error, ErrorKind, Location, Warning};
 pub use files::{FileInfo, FileKind, Files};
 pub use load::{LoadOptions, Project, load};
 pub use translate::{
-    Build, Condition, Existing, Object, PublishedPort, Settings, Stack, Workload, names, translate,
+    Build, Condition, Existing, ExternalNetwork, Object, PublishedPort, Settings, Stack, Workload,
+    names, translate,
 };

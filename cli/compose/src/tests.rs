@@ -65,19 +65,32 @@ impl Fixture {
         self.translate().unwrap_err()
     }
 
-    /// Translates the project, and records its claims and Secrets as existing.
+    /// Translates the project, and records its claims, Secrets and workloads as existing.
     fn deploy(&mut self) -> Stack {
         let stack = self.translate().unwrap();
+        self.settings.image_volumes.clear();
         let existing = self.settings.existing.as_mut().unwrap();
+        for name in stack.workloads.iter().map(|workload| workload.object.name()) {
+            existing
+                .templates
+                .insert(name.to_owned(), serde_json::from_value(stack.pod(name)).unwrap());
+        }
         for object in &stack.objects {
             match object {
-                Object::PersistentVolumeClaim(claim)
-                    if !existing
+                Object::PersistentVolumeClaim(claim) => {
+                    match existing
                         .claims
-                        .iter()
-                        .any(|old| old.metadata.name == claim.metadata.name) =>
-                {
-                    existing.claims.push((**claim).clone());
+                        .iter_mut()
+                        .find(|old| old.metadata.name == claim.metadata.name)
+                    {
+                        Some(old) => old
+                            .metadata
+                            .annotations
+                            .as_mut()
+                            .unwrap()
+                            .extend(claim.metadata.annotations.clone().unwrap()),
+                        None => existing.claims.push((**claim).clone()),
+                    }
                 }
                 Object::Secret(_) => {
                     drop(existing.secrets.insert(object.name().to_owned(), Vec::new()));
@@ -104,6 +117,14 @@ impl Stack {
         let workload =
             self.workloads.iter().find(|workload| workload.object.name() == name).expect(name);
         workload.object.to_json()["spec"]["template"].take()
+    }
+
+    /// Returns the NetworkPolicy that selects the pods of a service.
+    fn policy(&self, name: &str) -> Value {
+        let label = self.pod(name)["metadata"]["labels"]["podium.dev/stack-policy"].take();
+        let policy = self.find("NetworkPolicy", label.as_str().unwrap());
+        assert_eq!(policy["spec"]["podSelector"]["matchLabels"]["podium.dev/stack-policy"], label);
+        policy
     }
 
     fn container(&self, name: &str) -> Value {

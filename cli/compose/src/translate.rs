@@ -16,6 +16,7 @@ mod claims;
 mod container;
 mod dependencies;
 mod health;
+mod image_volumes;
 mod mounts;
 pub mod names;
 mod network;
@@ -31,12 +32,13 @@ mod workload;
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
 
-use podium_types::k8s::api::core::v1::PersistentVolumeClaim;
+use podium_types::k8s::api::core::v1::{PersistentVolumeClaim, PodTemplateSpec};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 
 pub use self::build::Build;
 use self::claims::Claims;
 pub use self::dependencies::Condition;
+pub use self::network::ExternalNetwork;
 use self::network::Networks;
 pub use self::object::Object;
 use self::pod::PodBuilder;
@@ -63,6 +65,8 @@ pub struct Settings {
     pub prefers_images: bool,
     /// The result of each [`Build`], by its service.
     pub built_images: BTreeMap<String, String>,
+    /// The `VOLUME`s that need a volume, as nodes have reported them in this deployment, by the name of the workload.
+    pub image_volumes: BTreeMap<String, BTreeSet<String>>,
     /// `None` if there is no cluster to ask. External objects are then assumed to exist.
     pub existing: Option<Existing>,
 }
@@ -71,6 +75,8 @@ pub struct Settings {
 #[derive(Clone, Debug, Default)]
 pub struct Existing {
     pub claims: Vec<PersistentVolumeClaim>,
+    /// The pod template of each of the stack's workloads, by its name.
+    pub templates: BTreeMap<String, PodTemplateSpec>,
     /// The keys of each Secret.
     pub secrets: BTreeMap<String, Vec<String>>,
     /// The keys of each ConfigMap.
@@ -85,6 +91,7 @@ pub struct Stack {
     pub workloads: Vec<Workload>,
     pub builds: Vec<Build>,
     pub ports: Vec<PublishedPort>,
+    pub external_networks: Vec<ExternalNetwork>,
     pub warnings: BTreeSet<Warning>,
 }
 
@@ -171,6 +178,7 @@ fn translate_project(context: &Context<'_>) -> Stack {
         container::configure(context, service, &builds, &mut pod);
         health::configure(service, &mut pod);
         pod_volumes::configure(context, service, &mounts[name], &claims, &mut pod);
+        image_volumes::annotate(context, &mounts[name], &mut pod);
         let published = ports::configure(context, service, &networks, &mut pod);
         networks.configure(context, service, &published, &mut pod);
         let inherited: Vec<&String> =
@@ -185,6 +193,7 @@ fn translate_project(context: &Context<'_>) -> Stack {
     }
     ports::check_unique(context, &stack.ports);
     stack.builds = builds;
+    stack.external_networks = networks.external;
     stack
 }
 

@@ -14,6 +14,7 @@ mod deploy;
 mod list;
 mod logs;
 mod namespace;
+mod neighbours;
 mod plan;
 mod ports;
 mod project;

@@ -217,3 +217,94 @@ fn service_cannot_join_volumes_that_are_on_two_machines() {
         assert_eq!(fixture.with("compose.yaml", &joined).translate().is_ok(), is_accepted);
     }
 }
+
+/// Deploys `web` after a node has reported that its image declares `VOLUME /data`.
+fn deploy_with_image_volume(compose: &str) -> Fixture {
+    let mut fixture = Fixture::new(compose);
+    fixture.settings.image_volumes.insert("web".to_owned(), ["/data".to_owned()].into());
+    fixture.deploy();
+    fixture
+}
+
+#[test]
+fn images_volume_keeps_its_claim_until_a_node_reports_otherwise() {
+    let listed = |stack: &Stack| {
+        stack.pod("web")["metadata"]["annotations"]["podium.dev/image-volumes"].take()
+    };
+    let mut fixture = deploy_with_image_volume(&mounting(""));
+    let stack = fixture.deploy();
+    assert_eq!(listed(&stack), r#"["/data"]"#);
+    let claim = find_claim(&stack, "/data").unwrap();
+
+    fixture.settings.image_volumes.insert("web".to_owned(), [].into());
+    assert_eq!(find_claim(&fixture.translate().unwrap(), "/data"), None);
+
+    fixture.settings.image_volumes.clear();
+    let explicit = fixture.with("compose.yaml", &mounting("/data")).deploy();
+    assert_eq!(listed(&explicit), "[]");
+    assert_eq!(find_claim(&explicit, "/data").unwrap(), claim);
+}
+
+#[test]
+fn images_volume_is_not_left_behind_unless_asked() {
+    for compose in [
+        named("db", ""),
+        "services:\n  renamed: {image: app}".to_owned(),
+        "services:\n  web: {image: app, scale: 2}".to_owned(),
+        "services:\n  web: {image: app, deploy: {update_config: {order: start-first}}}".to_owned(),
+    ] {
+        let fixture = deploy_with_image_volume(&mounting("")).with("compose.yaml", &compose);
+        assert!(fixture.error().contains("in claim web--data-"), "{compose}");
+    }
+}
+
+#[test]
+fn volumes_from_shares_the_images_volume() {
+    let compose =
+        "services:\n  web: {image: app}\n  backup: {image: app, volumes_from: ['web:ro']}";
+    let stack = deploy_with_image_volume(compose).deploy();
+    assert_eq!(stack.pod("backup")["spec"]["volumes"], stack.pod("web")["spec"]["volumes"]);
+    assert_eq!(stack.all(CLAIM).len(), 1);
+}
+
+#[test]
+fn other_directory_of_a_claim_does_not_take_the_place_of_data() {
+    for (before, after, is_accepted) in [
+        ("'./var:/all', './var/db:/db'", "'./var:/all', './var/pg:/db'", false),
+        ("'./var:/srv'", "'./var/db:/srv'", false),
+        ("'./db:/var/lib/db'", "'./lib:/var/lib'", false),
+        ("'./var:/srv'", "'./var/db:/srv/db'", true),
+        ("'./var:/all', './var/db:/db'", "'./var:/all', './var/db:/old', './var/pg:/db'", true),
+    ] {
+        let mut fixture = Fixture::new(&mounting(before));
+        fixture.deploy();
+        fixture = fixture.with("compose.yaml", &mounting(after));
+        assert_eq!(fixture.translate().is_ok(), is_accepted, "{after}");
+        fixture.settings.allows_empty_volumes = true;
+        fixture.deploy();
+        fixture.settings.allows_empty_volumes = false;
+        fixture.deploy();
+    }
+}
+
+#[test]
+fn volume_of_an_inactive_service_is_not_taken_for_a_renamed_one() {
+    let compose = "services:\n  a: {image: a, profiles: [a], volumes: ['./a:/data']}\n  b: {image: a, profiles: [b], volumes: ['./b:/data']}";
+    let mut fixture = Fixture::new(compose);
+    for profile in ["a", "b"] {
+        fixture.options.profiles = vec![profile.to_owned()];
+        assert_eq!(fixture.deploy().all(CLAIM).len(), 1);
+    }
+}
+
+#[test]
+fn file_in_a_written_directory_follows_the_writer_until_the_user_edits_it() {
+    let mut fixture = Fixture::new(&mounting("'./certs:/certs', './certs/site.pem:/site.pem:ro'"))
+        .with("certs/site.pem", "first");
+    for _ in 0..2 {
+        assert!(find_claim(&fixture.deploy(), "/site.pem").unwrap().ends_with(" data/site.pem"));
+    }
+    let edited = fixture.with("certs/site.pem", "second").deploy();
+    assert_eq!(find_claim(&edited, "/site.pem"), None);
+    assert!(edited.warnings().contains("comes from the project"));
+}

@@ -67,7 +67,7 @@ fn loopback_port_is_neither_published_nor_admitted() {
     );
     assert_eq!(stack.find("Service", "web-node-ports")["spec"]["ports"][0]["nodePort"], 30001);
     let open = json!({"ports": [{"port": 80, "protocol": "TCP"}, {"port": 81, "protocol": "UDP"}]});
-    assert_eq!(stack.find("NetworkPolicy", "web")["spec"]["ingress"][1], open);
+    assert_eq!(stack.policy("web")["spec"]["ingress"][1], open);
 }
 
 #[test]
@@ -75,14 +75,14 @@ fn policy_admits_only_shared_networks() {
     let compose = "services:\n  db: {image: a, networks: [back], ports: ['1:1']}\n  off: {image: a, network_mode: none}\n\
                    networks: {back: {internal: true, name: back}}";
     let stack = Fixture::new(compose).translate().unwrap();
-    let policy = &stack.find("NetworkPolicy", "db")["spec"];
+    let policy = &stack.policy("db")["spec"];
     assert_eq!(
         policy["ingress"],
         json!([{"from": [{"podSelector": {"matchLabels": {"network.podium.dev/back": "true"}}}]}])
     );
     assert_eq!(policy["policyTypes"], json!(["Ingress", "Egress"]));
     assert_eq!(stack.ports, []);
-    let closed = &stack.find("NetworkPolicy", "off")["spec"];
+    let closed = &stack.policy("off")["spec"];
     assert!(closed["ingress"].is_null() && closed["egress"].is_null());
 }
 
@@ -204,4 +204,17 @@ fn built_image_replaces_the_name_in_every_service() {
     );
     assert_eq!(stack.container("worker")["image"], "localhost/shop/app:1");
     assert_eq!(stack.container("worker")["imagePullPolicy"], "Never");
+}
+
+#[test]
+fn policy_of_old_pods_is_not_replaced_when_networks_change() {
+    let name_policy = |keys: &str, network: &str| {
+        let compose =
+            format!("services:\n  web: {{image: a, {keys}}}\nnetworks: {{default: {network}}}");
+        Fixture::new(&compose).deploy().policy("web")["metadata"]["name"].take()
+    };
+    assert_eq!(name_policy("", "{}"), name_policy("ports: ['80:80']", "{}"));
+    for network in ["{name: other}", "{internal: true}", "{external: true, name: shop_default}"] {
+        assert_ne!(name_policy("", "{}"), name_policy("", network));
+    }
 }

@@ -5,9 +5,11 @@
 //! - The project's files go into a claim only when it is created. Later changes to them are reported, and not applied.
 //! - A path that has a claim keeps it, even when a service starts to mount its parent or child.
 //! - A claim's spec never changes, except to grow to a size that the file asks for.
-//! - No new claim takes the place of one that the project has stopped using, unless the user allows it.
+//! - No new claim or directory takes the place of one that the project has stopped using, unless the user allows it.
 
 mod checks;
+mod shared_files;
+mod targets;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -59,6 +61,8 @@ pub(super) struct Claims {
     /// The claim of each named volume, by its key.
     volumes: BTreeMap<String, String>,
     roots: Vec<Root>,
+    /// The files that read-only mounts take from the project, although their directory has a claim.
+    project_files: BTreeSet<PathBuf>,
     /// Sets of claims that must be on one machine, because services share some of them.
     groups: Vec<BTreeSet<String>>,
 }
@@ -84,6 +88,7 @@ impl Claims {
         claims.keep_existing_roots(context, &all);
         claims.add_new_roots(context, &all);
         claims.record_targets(context, &all);
+        claims.find_project_files(context, &all);
         for mounts in mounts.values() {
             claims.join_group(mounts);
         }
@@ -136,8 +141,8 @@ impl Claims {
         nested
     }
 
-    pub(super) fn is_file_root(&self, path: &Path) -> bool {
-        self.roots.iter().any(|root| root.is_file && root.path == path)
+    pub(super) fn is_project_file(&self, path: &Path) -> bool {
+        self.project_files.contains(path)
     }
 
     /// Lists the claims that must be on the machine of `claim`, including itself.
@@ -364,38 +369,6 @@ impl Claims {
             self.roots.push(Root { path: path.clone(), is_file, claim: name });
         }
     }
-
-    /// Records where each claim is mounted, and reports a new claim at a path where a claim that is now unused was.
-    fn record_targets(&mut self, context: &Context<'_>, mounts: &[&Mount]) {
-        let mut targets: BTreeMap<String, BTreeSet<String>> = BTreeMap::new();
-        for mount in mounts.iter().flat_map(|mount| self.list_claim_mounts(mount)) {
-            targets.entry(mount.claim.name.clone()).or_default().insert(mount.target);
-        }
-        let existing = context.settings.existing.iter().flat_map(|existing| &existing.claims);
-        let unused = existing.filter(|claim| {
-            !claim.metadata.name.as_ref().is_some_and(|name| self.claims.contains_key(name))
-        });
-        let unused: Vec<&PersistentVolumeClaim> = unused.collect();
-        for (name, claim) in &mut self.claims {
-            let own = targets.remove(name).unwrap_or_default();
-            claim.annotate(names::TARGETS, serde_json::json!(own).to_string());
-            if !claim.is_new || context.settings.allows_empty_volumes {
-                continue;
-            }
-            for old in &unused {
-                let earlier = read_annotation(old, names::TARGETS)
-                    .and_then(|text| serde_json::from_str(text).ok());
-                let earlier: BTreeSet<String> = earlier.unwrap_or_default();
-                let Some(target) = own.intersection(&earlier).next().cloned() else { continue };
-                let origin = read_annotation(old, names::SOURCE).unwrap_or_default().to_owned();
-                context.report.fail(claim.location.error(ErrorKind::Renamed {
-                    target,
-                    claim: old.metadata.name.clone().unwrap_or_default(),
-                    origin,
-                }));
-            }
-        }
-    }
 }
 
 impl Root {
@@ -494,7 +467,7 @@ pub(super) fn find_content(
 }
 
 /// Whether a path is a file with text, which the user maintains. An empty or binary file, such as a database, is the service's to write.
-pub(super) fn is_configuration_file(context: &Context<'_>, path: &Path) -> bool {
+fn is_configuration_file(context: &Context<'_>, path: &Path) -> bool {
     let is_small_file = |info: FileInfo| info.kind == FileKind::File && info.size_bytes <= 16 << 20;
     context.files.info(path).is_ok_and(|info| info.is_some_and(is_small_file))
         && context.files.read(path).is_ok_and(|content| {

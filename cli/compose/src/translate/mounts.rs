@@ -3,8 +3,8 @@
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 
-use super::Context;
 use super::section::Section;
+use super::{Context, image_volumes};
 use crate::error::Location;
 use crate::files::clean;
 use crate::load::PORTABLE_SOURCE;
@@ -49,6 +49,8 @@ pub(super) struct Mount {
     pub(super) source: Source,
     pub(super) target: String,
     pub(super) is_read_only: bool,
+    /// The mount exists only because the service's image declares a `VOLUME`.
+    pub(super) is_for_image: bool,
     pub(super) location: Location,
 }
 
@@ -95,27 +97,9 @@ pub(super) fn read_all<'a>(
     let mut all = Mounts::new();
     for (name, service) in services {
         let mut mounts = own[name].clone();
-        for (text, location) in service.located_texts("volumes_from") {
-            let (other, mode) = text.split_once(':').unwrap_or((&text, "rw"));
-            let Some(inherited) =
-                own.get(other).filter(|_| services[other].node.get("volumes_from").is_none())
-            else {
-                context
-                    .report
-                    .refuse(location, "name a service of this stack that has the volumes itself");
-                continue;
-            };
-            context.report.warn(
-                location,
-                "only the service's `volumes` are shared, not those that its image declares",
-            );
-            for mount in inherited {
-                if !mounts.iter().any(|own| own.target == mount.target) {
-                    mounts.push(Mount {
-                        is_read_only: mount.is_read_only || mode == "ro",
-                        ..mount.clone()
-                    });
-                }
+        for inherited in list_inherited(context, service, services, &own) {
+            if !mounts.iter().any(|mount| mount.target == inherited.target) {
+                mounts.push(inherited);
             }
         }
         mounts.extend(read_memory_mounts(service));
@@ -125,17 +109,53 @@ pub(super) fn read_all<'a>(
                 .iter()
                 .filter_map(|device| read_device(service, device)),
         );
+        mounts.extend(image_volumes::list_mounts(context, name, service, &mounts));
         all.insert(name, mounts);
     }
     all
 }
 
-fn read_volumes(name: &str, service: &Section<'_>) -> Vec<Mount> {
+/// Returns the mounts that a service gets through `volumes_from`. `own` has the `volumes` of each service.
+fn list_inherited(
+    context: &Context<'_>,
+    service: &Section<'_>,
+    services: &BTreeMap<&str, Section<'_>>,
+    own: &Mounts<'_>,
+) -> Vec<Mount> {
+    let mut inherited = Vec::new();
+    for (text, location) in service.located_texts("volumes_from") {
+        let (name, mode) = text.split_once(':').unwrap_or((&text, "rw"));
+        let Some(provider) =
+            services.get(name).filter(|provider| provider.node.get("volumes_from").is_none())
+        else {
+            context
+                .report
+                .refuse(location, "name a service of this stack that has the volumes itself");
+            continue;
+        };
+        let for_image = image_volumes::list_mounts(context, name, provider, &own[name]);
+        for mount in own[name].iter().cloned().chain(for_image) {
+            let is_read_only = mount.is_read_only || mode == "ro";
+            inherited.push(Mount { is_read_only, is_for_image: false, ..mount });
+        }
+    }
+    inherited
+}
+
+/// Whether pods of the service run at the same time, if only during an update. They must not share an anonymous volume.
+pub(super) fn has_several_pods(service: &Section<'_>) -> bool {
     let deploy = service.node.get("deploy");
     let replicas =
         deploy.and_then(|deploy| deploy.text_at("replicas")).or(service.node.text_at("scale"));
-    let is_per_pod = replicas.is_some_and(|count| count != "0" && count != "1")
-        || deploy.and_then(|deploy| deploy.text_at("mode")).is_some_and(|mode| mode == "global");
+    let mode = deploy.and_then(|deploy| deploy.text_at("mode"));
+    let order = deploy.and_then(|deploy| deploy.get("update_config")?.text_at("order"));
+    replicas.is_some_and(|count| count != "0" && count != "1")
+        || mode.is_some_and(|mode| mode == "global")
+        || order.is_some_and(|order| order == "start-first")
+}
+
+fn read_volumes(name: &str, service: &Section<'_>) -> Vec<Mount> {
+    let is_per_pod = has_several_pods(service);
     service
         .sections("volumes", "mount")
         .iter()
@@ -175,7 +195,13 @@ fn read_volume(service: &str, is_per_pod: bool, mount: &Section<'_>) -> Option<M
             }
         }
     };
-    Some(Mount { source, target: target?, is_read_only, location: mount.node.location.clone() })
+    Some(Mount {
+        source,
+        target: target?,
+        is_read_only,
+        is_for_image: false,
+        location: mount.node.location.clone(),
+    })
 }
 
 fn read_bind(mount: &Section<'_>, source: &str) -> Option<Source> {
@@ -222,6 +248,7 @@ fn read_memory_mounts(service: &Section<'_>) -> Vec<Mount> {
         source: Source::Memory { size_bytes },
         target: target.to_owned(),
         is_read_only: false,
+        is_for_image: false,
         location: location.clone(),
     };
     let mut mounts = Vec::new();
@@ -254,6 +281,7 @@ fn read_device(service: &Section<'_>, device: &Section<'_>) -> Option<Mount> {
         target: device.text("target").unwrap_or_else(|| path.clone()),
         source: Source::Host { path, propagation: None },
         is_read_only: false,
+        is_for_image: false,
         location: device.node.location.clone(),
     })
 }

@@ -8,12 +8,16 @@ use sha2::{Digest as _, Sha256};
 pub const STACK: &str = "podium.dev/stack";
 /// The label of a service's objects and pods, with its [`service`] name.
 pub const SERVICE: &str = "podium.dev/stack-service";
+/// The label of a pod with the name of its NetworkPolicy.
+pub(super) const POLICY: &str = "podium.dev/stack-policy";
 /// The annotation with the hash of a pod template.
 pub const REVISION: &str = "podium.dev/stack-revision";
 /// The annotation of a claim with what it stands for: `volume NAME`, `directory PATH`, `file PATH` or `anonymous SERVICE:TARGET`.
 pub const SOURCE: &str = "podium.dev/stack-source";
-/// The annotation of a claim with the paths at which it was last mounted, as a JSON list.
+/// The annotation of a claim with the paths at which its directories were last mounted, as a JSON object of lists.
 pub const TARGETS: &str = "podium.dev/stack-targets";
+/// The annotation of a claim with the initial hash of each file that a service mounts read-only, as a JSON object.
+pub(super) const FILES: &str = "podium.dev/stack-files";
 /// The annotation of a claim with the Secrets that hold its initial content, separated by commas.
 pub const SEED: &str = "podium.dev/stack-seed";
 pub const ADDRESS_POOL: &str = "podium.dev/address-pool";

@@ -1,4 +1,7 @@
 //! Networks and names. A network is a pod label, and each service's NetworkPolicy admits the pods that share one of its labels.
+//!
+//! A policy is named after the service's networks, and selects the pods by that name. Old pods therefore keep their own policy during an
+//! update, after a failed one and after a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -32,6 +35,14 @@ struct Network {
     is_internal: bool,
 }
 
+/// A network that the stack expects to share with others.
+#[derive(Clone, Debug, PartialEq, Eq)]
+pub struct ExternalNetwork {
+    /// The label of its pods.
+    pub label: String,
+    pub location: Location,
+}
+
 enum Mode {
     Host,
     /// No networks means `network_mode: none`.
@@ -49,16 +60,22 @@ struct Alias<'a> {
 pub(super) struct Networks<'a> {
     modes: BTreeMap<&'a str, Mode>,
     aliases: Vec<Alias<'a>>,
+    pub(super) external: Vec<ExternalNetwork>,
 }
 
 impl<'a> Networks<'a> {
     pub(super) fn read(context: &Context<'_>, services: &BTreeMap<&'a str, Section<'a>>) -> Self {
-        let definitions = context.project.root.entries_at("networks");
-        let defined = definitions.map(|(key, node)| {
-            (key.as_str(), read_network(&Section::new("network", node, &context.report)))
-        });
-        let defined: BTreeMap<&str, Network> = defined.collect();
-        let mut networks = Self { modes: BTreeMap::new(), aliases: Vec::new() };
+        let mut networks =
+            Self { modes: BTreeMap::new(), aliases: Vec::new(), external: Vec::new() };
+        let mut defined: BTreeMap<&str, Network> = BTreeMap::new();
+        for (key, node) in context.project.root.entries_at("networks") {
+            let network = read_network(&Section::new("network", node, &context.report));
+            if network.is_external {
+                let label = network.label.clone();
+                networks.external.push(ExternalNetwork { label, location: node.location.clone() });
+            }
+            defined.insert(key, network);
+        }
         for (name, service) in services {
             let mut attached = Vec::new();
             for (key, attachment) in service.named_sections("networks", "attachment") {
@@ -174,7 +191,9 @@ impl<'a> Networks<'a> {
                 pod.labels.extend(
                     networks.iter().map(|network| (network.label.clone(), "true".to_owned())),
                 );
-                pod.objects.push(build_policy(context, networks, ports, pod).into());
+                let policy_name = name_policy(&pod.name(), networks);
+                pod.objects.push(build_policy(context, &policy_name, networks, ports, pod).into());
+                pod.labels.insert(names::POLICY.to_owned(), policy_name);
             }
         }
         pod.objects.push(self.build_headless_service(context, service, pod).into());
@@ -282,8 +301,17 @@ fn select(key: &str, value: &str) -> LabelSelector {
     }
 }
 
+fn name_policy(workload: &str, networks: &[Network]) -> String {
+    let mut identity = vec![workload.to_owned()];
+    for Network { label, is_external, is_internal } in networks {
+        identity.push(format!("{label} {is_external} {is_internal}"));
+    }
+    names::hashed(workload, identity.join("\n").as_bytes())
+}
+
 fn build_policy(
     context: &Context<'_>,
+    name: &str,
     networks: &[Network],
     ports: &[PublishedPort],
     pod: &PodBuilder<'_>,
@@ -308,7 +336,7 @@ fn build_policy(
             .map(|ports| NetworkPolicyIngressRule { from: None, ports: Some(ports) }),
     );
     let mut spec = NetworkPolicySpec {
-        pod_selector: Some(pod.selector(context)),
+        pod_selector: Some(select(names::POLICY, name)),
         policy_types: Some(vec!["Ingress".to_owned()]),
         ingress: non_empty(ingress),
         egress: None,
@@ -324,5 +352,5 @@ fn build_policy(
             vec![NetworkPolicyEgressRule { to: Some([peers, vec![dns]].concat()), ports: None }]
         });
     }
-    NetworkPolicy { metadata: context.service_metadata(&pod.name(), pod.service), spec: Some(spec) }
+    NetworkPolicy { metadata: context.service_metadata(name, pod.service), spec: Some(spec) }
 }

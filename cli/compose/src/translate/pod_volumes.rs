@@ -11,7 +11,7 @@ use podium_types::k8s::api::core::v1::{
 };
 
 use super::archive::{self, KEY, Packer};
-use super::claims::{self, ClaimMount, Claims, DATA};
+use super::claims::{ClaimMount, Claims, DATA};
 use super::mounts::{Mount, Source};
 use super::placement::to_quantity;
 use super::pod::PodBuilder;
@@ -104,10 +104,10 @@ impl VolumeBuilder<'_, '_> {
         );
         match (source, self.claims.find(mount)) {
             (Source::Local { path, .. }, found)
-                if found.is_none() || self.is_project_file(mount, path) =>
+                if found.is_none() || (*is_read_only && self.claims.is_project_file(path)) =>
             {
                 if found.is_some() {
-                    let message = "the file comes from the project, and does not follow the service that writes its directory; mount the directory for that";
+                    let message = "you have changed or added this mount's file, so it comes from the project, and does not follow the service that writes its directory; mount the directory for that";
                     self.context.report.warn(&mount.location, message);
                 }
                 self.add_project_files(mount, path);
@@ -148,13 +148,6 @@ impl VolumeBuilder<'_, '_> {
                 unreachable!("the loader defines every named volume")
             }
         }
-    }
-
-    /// Whether a mounted file comes from the project although its directory has a claim.
-    fn is_project_file(&self, mount: &Mount, path: &Path) -> bool {
-        mount.is_read_only
-            && !self.claims.is_file_root(path)
-            && claims::is_configuration_file(self.context, path)
     }
 
     fn mount_claim(

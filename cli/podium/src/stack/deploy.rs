@@ -2,7 +2,7 @@
 //!
 //! Nothing changes until the checks and builds have passed. Every step can be repeated, so an interrupted deployment is finished by the next.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -14,13 +14,14 @@ use serde_json::{Value, json};
 
 use super::build::Builder;
 use super::namespace::{
-    self, CLAIM, CONTENTS, Namespace, WORKLOADS, annotation, describe, if_permitted,
-    is_terminating, kind_of, label, may_create, name_of,
+    self, CLAIM, CONTENTS, KEPT_WHILE_USED, Namespace, WORKLOADS, annotation, describe,
+    if_permitted, is_terminating, kind_of, label, may_create, name_of,
 };
 use super::plan::{Action, Change, Plan, Planner};
 use super::ports::{self, Pool};
-use super::project::{self, HostFiles, ProjectArgs, warn};
-use super::{StackArgs, registry, remove, rollout};
+use super::project::{self, HostFiles, ProjectArgs};
+use super::rollout::{self, Outcome};
+use super::{StackArgs, neighbours, registry, remove};
 use crate::cluster::objects::{MACHINES, text};
 use crate::{duration, output, progress};
 
@@ -34,7 +35,7 @@ pub(crate) struct Options {
     /// Check the stack with the cluster and show the changes, without building or changing anything.
     #[arg(long)]
     dry_run: bool,
-    /// Wait only for `depends_on`, not until all services run.
+    /// Wait only until every service has started, not until it is healthy.
     #[arg(long, short, action = clap::ArgAction::Set, num_args = 0..=1, require_equals = true, default_value = "false", default_missing_value = "true", value_name = "BOOL")]
     detach: bool,
     /// Time limit for the services to start.
@@ -65,6 +66,12 @@ struct Deployment<'a> {
     files: HostFiles,
     namespace: &'a Namespace<'a>,
     pool: Pool<'a>,
+    /// The image of each service with `build`, once it is built.
+    built_images: BTreeMap<String, String>,
+    /// The `VOLUME`s that nodes have reported, by the name of the workload.
+    image_volumes: BTreeMap<String, BTreeSet<String>>,
+    /// The workloads that have been created or updated.
+    applied: BTreeSet<String>,
 }
 
 /// The result of the checks.
@@ -72,6 +79,8 @@ struct Checked {
     stack: Stack,
     plan: Plan,
     has_namespace: bool,
+    /// The objects in the namespace.
+    live: Vec<Value>,
 }
 
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
@@ -80,18 +89,29 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.target.at.api(dir)?;
     api.reuse_connections();
     let namespace = Namespace { api: &api, name };
-    let deployment =
-        Deployment { options, project, files, namespace: &namespace, pool: Pool::new(&namespace)? };
-    let mut checked = deployment.check(&BTreeMap::new()).context("nothing was changed")?;
+    let mut deployment = Deployment {
+        options,
+        project,
+        files,
+        namespace: &namespace,
+        pool: Pool::new(&namespace)?,
+        built_images: BTreeMap::new(),
+        image_volumes: BTreeMap::new(),
+        applied: BTreeSet::new(),
+    };
+    let mut checked = deployment.check().context("nothing was changed")?;
     project::print_warnings(&checked.stack.warnings);
+    neighbours::warn_of_other_policies(&checked.live, &checked.stack, name);
+    neighbours::warn_of_renamed_stack(&namespace, &checked.live, &checked.stack)?;
     if options.dry_run {
         return print_plan(&checked.plan);
     }
     if !checked.stack.builds.is_empty() && !options.no_build {
-        let images = deployment.build(&checked.stack).context("the stack was not changed")?;
-        checked = deployment.check(&images).context("the stack was not changed")?;
+        deployment.built_images =
+            deployment.build(&checked.stack).context("the stack was not changed")?;
+        checked = deployment.check().context("the stack was not changed")?;
     }
-    deployment.apply(&checked)?;
+    let changes = deployment.apply(checked)?;
     let services = if options.detach {
         namespace.list_labelled(&["Service"])?
     } else {
@@ -109,14 +129,14 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         }
     }
     output::print_result(
-        &json!({"stack": name, "changes": list_changes(&checked.plan), "ports": endpoints}),
+        &json!({"stack": name, "changes": changes, "ports": endpoints}),
         lines.join("\n"),
     )
 }
 
 impl Deployment<'_> {
     /// Translates the project for the cluster's current state, and has the cluster check the result.
-    fn check(&self, built_images: &BTreeMap<String, String>) -> anyhow::Result<Checked> {
+    fn check(&self) -> anyhow::Result<Checked> {
         let Namespace { api, name } = self.namespace;
         let found = if_permitted(api.find(&format!("/api/v1/namespaces/{name}")))?;
         let has_namespace = found != Some(None);
@@ -136,24 +156,27 @@ impl Deployment<'_> {
             address_pool: self.pool.choose(&live),
             pull_secret: has_pull_secret.then(|| registry::SECRET.to_owned()),
             prefers_images: self.options.no_build,
-            built_images: built_images.clone(),
+            built_images: self.built_images.clone(),
+            image_volumes: self.image_volumes.clone(),
             existing: Some(namespace::summarize(&live)?),
         };
         let mut stack = project::translate(&self.project, &self.files, &settings)?;
-        if built_images.is_empty() && !stack.builds.is_empty() {
+        if self.built_images.is_empty() && !stack.builds.is_empty() {
             settings.built_images = self.find_running_images(&stack, &live)?;
             stack = project::translate(&self.project, &self.files, &settings)?;
         }
         self.pool.check_conflicts(&stack.ports)?;
+        self.pool.check_new_ports(&live, &stack.ports)?;
+        neighbours::check_external_networks(self.namespace, &stack.external_networks)?;
         let secret = self.options.with_registry_auth.then(|| registry::build_secret(&stack, name));
         let planner = Planner {
             namespace: self.namespace,
             dry_run_namespace: if has_namespace { name } else { "default" },
             live: &live,
+            applied: &self.applied,
         };
         let plan = planner.plan(&stack, secret, &self.project.inactive_services)?;
-        warn_of_other_policies(&live, &stack, name);
-        Ok(Checked { stack, plan, has_namespace })
+        Ok(Checked { stack, plan, has_namespace, live })
     }
 
     /// An older node would ignore the annotations, and start a service as the wrong user or with an empty volume.
@@ -217,17 +240,55 @@ impl Deployment<'_> {
         Ok(images)
     }
 
-    fn apply(&self, Checked { stack, plan, has_namespace }: &Checked) -> anyhow::Result<()> {
-        let namespace = self.namespace;
+    /// Makes the changes, and returns their list. It translates the project again whenever nodes report an image's `VOLUME`s.
+    fn apply(&mut self, mut checked: Checked) -> anyhow::Result<Vec<Value>> {
         let deadline = Instant::now() + self.options.timeout;
+        let mut changes = list_changes(&checked.plan);
+        let mut refused_revisions = BTreeSet::new();
+        while let Outcome::NeedsVolumes { volumes, applied } = self.roll_out(&checked, deadline)? {
+            let waiting = volumes.keys().cloned().collect::<Vec<_>>().join(", ");
+            for workload in &checked.stack.workloads {
+                let name = workload.object.name();
+                let Some(paths) = volumes.get(name) else { continue };
+                ensure!(
+                    refused_revisions.insert(workload.revision.clone()),
+                    "{}: the machines have different images of this name; give `image` a digest, or set `pull_policy: always`",
+                    workload.location
+                );
+                report_image_volumes(name, paths);
+            }
+            self.image_volumes.extend(volumes);
+            self.applied.extend(applied);
+            checked = self.check().with_context(|| {
+                format!("{waiting} cannot start without a volume for the image's VOLUME")
+            })?;
+            for change in list_changes(&checked.plan) {
+                if !changes.iter().any(|earlier| earlier["object"] == change["object"]) {
+                    changes.push(change);
+                }
+            }
+        }
+        for workload in &checked.stack.workloads {
+            refused_revisions.remove(&workload.revision);
+        }
+        remove::prune_revisions(self.namespace, &refused_revisions, deadline)?;
+        self.prune(&checked, deadline)?;
+        Ok(changes)
+    }
+
+    fn roll_out(&self, checked: &Checked, deadline: Instant) -> anyhow::Result<Outcome> {
+        let Checked { stack, plan, has_namespace, .. } = checked;
+        let namespace = self.namespace;
         if !has_namespace {
             let object = json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace.name}});
             namespace.api.send("POST", "/api/v1/namespaces", &object)?;
         }
         // A renamed service must release its volumes and ports before its successor starts.
         remove::delete_in_order(namespace, &plan.obsolete, &[&WORKLOADS, &["Service"]], deadline)?;
-        if stack.ports.iter().any(podium_compose::PublishedPort::needs_load_balancer) {
-            self.pool.create()?;
+        let services = plan.objects.iter().filter(|change| kind_of(&change.desired) == "Service");
+        self.pool.grow(&services.map(|change| change.desired.clone()).collect::<Vec<_>>())?;
+        for claim in &plan.released {
+            namespace.release(claim)?;
         }
         for change in &plan.objects {
             if change.action == Action::Replace {
@@ -235,13 +296,6 @@ impl Deployment<'_> {
             }
             change.apply(namespace)?;
             report_change(change);
-        }
-        for claim in plan.obsolete.iter().filter(|object| kind_of(object) == CLAIM) {
-            progress::note(format!(
-                "kept {}, which the project does not use ({})",
-                describe(claim),
-                annotation(claim, names::SOURCE)
-            ));
         }
         progress::during("waiting for the services", || {
             rollout::run(
@@ -251,27 +305,34 @@ impl Deployment<'_> {
                 deadline,
                 self.options.detach,
             )
-        })?;
-        // Until now, old pods may have needed their isolation.
-        remove::delete_in_order(namespace, &plan.obsolete, &[&["NetworkPolicy"]], deadline)?;
-        remove::prune_unused(namespace, &plan.obsolete, !stack.builds.is_empty(), deadline)?;
-        self.pool.prune()
+        })
+    }
+
+    fn prune(
+        &self,
+        Checked { stack, plan, .. }: &Checked,
+        deadline: Instant,
+    ) -> anyhow::Result<()> {
+        for claim in plan.obsolete.iter().filter(|object| kind_of(object) == CLAIM) {
+            progress::note(format!(
+                "kept {}, which the project does not use ({})",
+                describe(claim),
+                annotation(claim, names::SOURCE)
+            ));
+        }
+        remove::prune_unused(self.namespace, &plan.obsolete, !stack.builds.is_empty(), deadline)?;
+        self.pool.shrink()
     }
 }
 
-/// NetworkPolicies add up, so another one can open what the stack's networks close.
-fn warn_of_other_policies(live: &[Value], stack: &Stack, name: &str) {
-    let others = live.iter().filter(|object| {
-        kind_of(object) == "NetworkPolicy" && !namespace::belongs_to(object, name)
-    });
-    for policy in
-        others.filter(|policy| !policy["spec"]["ingress"].is_null() && stack.workloads.len() > 1)
-    {
-        warn(&format!(
-            "{} also applies, and may connect services that share no network",
-            describe(policy)
-        ));
-    }
+fn report_image_volumes(service: &str, paths: &BTreeSet<String>) {
+    let message = if paths.is_empty() {
+        format!("the image of {service} no longer needs a volume")
+    } else {
+        let paths = paths.iter().cloned().collect::<Vec<_>>().join(", ");
+        format!("the image of {service} needs a volume at {paths}")
+    };
+    progress::note(output::sanitize(&message));
 }
 
 /// Secrets and ConfigMaps are left out: their names are hashes, and the workloads that use them change too.
@@ -288,7 +349,7 @@ fn list_changes(plan: &Plan) -> Vec<Value> {
     let deleted = plan
         .obsolete
         .iter()
-        .filter(|object| kind_of(object) != CLAIM && !CONTENTS.contains(&kind_of(object)));
+        .filter(|object| kind_of(object) != CLAIM && !KEPT_WHILE_USED.contains(&kind_of(object)));
     let deleted = deleted.map(|object| json!({"action": "delete", "object": describe(object)}));
     let changed =
         plan.objects.iter().chain(&plan.workloads).filter(|change| change.action != Action::Keep);

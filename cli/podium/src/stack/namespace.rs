@@ -13,11 +13,14 @@ use crate::connect::api::{self, escaped};
 use crate::progress;
 
 pub(super) const CLAIM: &str = "PersistentVolumeClaim";
+pub(super) const POLICY: &str = "NetworkPolicy";
 pub(super) const WORKLOADS: [&str; 3] = ["Deployment", "DaemonSet", "Job"];
 /// The kinds whose objects pods mount.
 pub(super) const CONTENTS: [&str; 2] = ["Secret", "ConfigMap"];
 /// The other kinds of a stack.
-pub(super) const NETWORKING: [&str; 2] = ["Service", "NetworkPolicy"];
+pub(super) const NETWORKING: [&str; 2] = ["Service", POLICY];
+/// The kinds whose objects stay for as long as a pod or an old revision names them.
+pub(super) const KEPT_WHILE_USED: [&str; 3] = ["Secret", "ConfigMap", POLICY];
 pub(super) const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 pub(super) struct Namespace<'a> {
@@ -33,7 +36,6 @@ pub(super) fn collection_path(kind: &str, namespace: Option<&str>) -> String {
         "HorizontalPodAutoscaler" => "/apis/autoscaling/v2",
         "NetworkPolicy" | "Ingress" => "/apis/networking.k8s.io/v1",
         "Gateway" => "/apis/gateway.networking.k8s.io/v1",
-        "RoleBinding" => "/apis/rbac.authorization.k8s.io/v1",
         "AddressPool" | "Trouble" => "/apis/podium.dev/v1",
         _ => "/api/v1",
     };
@@ -130,6 +132,23 @@ impl Namespace<'_> {
         list_kinds(self.api, kinds, Some(self.name), &query)
     }
 
+    /// Lists the objects of a kind in all other stacks, or none if the user may not.
+    pub(super) fn list_in_other_stacks(&self, kind: &str) -> anyhow::Result<Vec<Value>> {
+        let selector = format!("{0},{0}!={1}", names::STACK, self.name);
+        let query = format!("?labelSelector={}", escaped(&selector));
+        Ok(if_permitted(list_kinds(self.api, &[kind], None, &query))?.unwrap_or_default())
+    }
+
+    /// Removes an object from the stack, and leaves it in the namespace.
+    pub(super) fn release(&self, object: &Value) -> anyhow::Result<()> {
+        let patch = json!({"metadata": {"labels": {names::STACK: null}}}).to_string();
+        let path = self.path(kind_of(object), name_of(object));
+        let response =
+            self.api.request("PATCH", &path, "application/merge-patch+json", patch.as_bytes())?;
+        api::text(&response).with_context(|| format!("cannot update {}", describe(object)))?;
+        Ok(())
+    }
+
     /// Lists all objects of the kinds that a stack has, whether or not they belong to it.
     pub(super) fn list_all(&self) -> anyhow::Result<Vec<Value>> {
         self.list(&[&WORKLOADS[..], &NETWORKING, &CONTENTS, &[CLAIM]].concat())
@@ -200,6 +219,10 @@ pub(super) fn summarize(objects: &[Value]) -> anyhow::Result<Existing> {
             "Secret" => drop(existing.secrets.insert(name_of(object).to_owned(), keys.collect())),
             "ConfigMap" => {
                 drop(existing.config_maps.insert(name_of(object).to_owned(), keys.collect()));
+            }
+            kind if WORKLOADS.contains(&kind) && !label(object, names::STACK).is_empty() => {
+                let template = serde_json::from_value(object["spec"]["template"].clone())?;
+                existing.templates.insert(name_of(object).to_owned(), template);
             }
             _ => {}
         }

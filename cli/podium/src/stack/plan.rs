@@ -44,6 +44,8 @@ pub(super) struct Plan {
     pub(super) workloads: Vec<Change>,
     /// The stack's objects that the project no longer has, including claims.
     pub(super) obsolete: Vec<Value>,
+    /// The stack's claims that the project now declares as external. A removal of the stack must not delete them.
+    pub(super) released: Vec<Value>,
 }
 
 pub(super) struct Planner<'a> {
@@ -51,6 +53,8 @@ pub(super) struct Planner<'a> {
     /// A dry run needs a namespace that exists. This is the stack's, or one that stands in for it.
     pub(super) dry_run_namespace: &'a str,
     pub(super) live: &'a [Value],
+    /// The workloads that this deployment has applied already. One that has exited since then does not run again.
+    pub(super) applied: &'a BTreeSet<String>,
 }
 
 impl Planner<'_> {
@@ -75,10 +79,8 @@ impl Planner<'_> {
             let mut change = self
                 .plan_change(workload.object.to_json(), is_autoscaled)
                 .with_context(|| workload.location.to_string())?;
-            // As in Docker, a service that has exited starts again, unless it is meant to complete.
-            let has_exited =
-                change.live.as_ref().is_some_and(|live| has_condition(live, "Complete"));
-            if has_exited && !workload.must_complete {
+            let is_applied = self.applied.contains(workload.object.name());
+            if must_restart(change.live.as_ref(), workload.must_complete) && !is_applied {
                 change.action = Action::Replace;
             }
             self.check_pod(&change).with_context(|| workload.location.to_string())?;
@@ -87,7 +89,8 @@ impl Planner<'_> {
         let desired: Vec<&Value> =
             objects.iter().chain(&workloads).map(|change| &change.desired).collect();
         let obsolete = find_obsolete(self.live, &desired, self.namespace.name, inactive);
-        Ok(Plan { objects, workloads, obsolete })
+        let released = find_released(self.live, &desired, self.namespace.name);
+        Ok(Plan { objects, workloads, obsolete, released })
     }
 
     fn plan_change(&self, desired: Value, is_autoscaled: bool) -> anyhow::Result<Change> {
@@ -225,6 +228,11 @@ fn choose_action(desired: &Value, live: &Value) -> Action {
     }
 }
 
+/// As in Docker, a service that has exited starts again, unless it is meant to complete.
+fn must_restart(live: Option<&Value>, must_complete: bool) -> bool {
+    !must_complete && live.is_some_and(|live| has_condition(live, "Complete"))
+}
+
 /// Returns the live object with the desired content. Other clients' labels and annotations stay.
 fn merge(desired: &Value, live: &Value, is_autoscaled: bool) -> Value {
     let mut merged = live.clone();
@@ -259,6 +267,23 @@ fn differs(before: &Value, after: &Value) -> bool {
         .any(|field| before.pointer(field) != after.pointer(field))
 }
 
+fn list_mounted_claims<'a>(desired: &[&'a Value]) -> BTreeSet<&'a str> {
+    let volumes = desired.iter().flat_map(|object| list(object, "/spec/template/spec/volumes"));
+    volumes.map(|volume| text(volume, "/persistentVolumeClaim/claimName")).collect()
+}
+
+/// Returns the stack's claims that the project mounts, but does not define.
+fn find_released(live: &[Value], desired: &[&Value], stack: &str) -> Vec<Value> {
+    let mounted = list_mounted_claims(desired);
+    let own_claims =
+        live.iter().filter(|object| kind_of(object) == CLAIM && belongs_to(object, stack));
+    own_claims
+        .filter(|claim| mounted.contains(name_of(claim)))
+        .filter(|claim| !desired.iter().any(|desired| is_same(desired, claim)))
+        .cloned()
+        .collect()
+}
+
 fn find_obsolete(
     live: &[Value],
     desired: &[&Value],
@@ -267,9 +292,7 @@ fn find_obsolete(
 ) -> Vec<Value> {
     let inactive: BTreeSet<String> =
         inactive.iter().map(|service| names::service(service)).collect();
-    let volumes = desired.iter().flat_map(|object| list(object, "/spec/template/spec/volumes"));
-    let mounted: BTreeSet<&str> =
-        volumes.map(|volume| text(volume, "/persistentVolumeClaim/claimName")).collect();
+    let mounted = list_mounted_claims(desired);
     let unmounted =
         live.iter().filter(|object| kind_of(object) != CLAIM || !mounted.contains(name_of(object)));
     let own = unmounted.filter(|object| {
@@ -311,6 +334,23 @@ mod tests {
         assert_eq!(choose_action(&job("a", ""), &job("a", "Complete")), Action::Keep);
         assert_eq!(choose_action(&job("a", ""), &job("a", "Failed")), Action::Replace);
         assert_eq!(choose_action(&job("b", ""), &job("a", "Complete")), Action::Replace);
+    }
+
+    #[test]
+    fn exited_server_starts_again_but_a_finished_task_does_not() {
+        let exited = json!({"status": {"conditions": [{"type": "Complete", "status": "True"}]}});
+        assert!(must_restart(Some(&exited), false));
+        assert!(!must_restart(Some(&exited), true));
+        assert!(!must_restart(Some(&json!({})), false));
+    }
+
+    #[test]
+    fn claim_that_became_external_leaves_the_stack() {
+        let live = ["own", "external", "unused"].map(|name| object(CLAIM, name, "shop"));
+        let volumes =
+            ["own", "external"].map(|name| json!({"persistentVolumeClaim": {"claimName": name}}));
+        let workload = json!({"spec": {"template": {"spec": {"volumes": volumes}}}});
+        assert_eq!(find_released(&live, &[&live[0], &workload], "shop"), [live[1].clone()]);
     }
 
     #[test]

@@ -1,5 +1,6 @@
 //! A stack's published ports: the AddressPool that puts them on every machine, conflicts with other users of a port, and their addresses.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::{bail, ensure};
@@ -18,65 +19,110 @@ use crate::progress;
 const ADDRESS_TIMEOUT: Duration = Duration::from_secs(15);
 const ADDRESSES_SHOWN: usize = 3;
 
-/// The pool of node addresses for one stack. It serves no other namespace, and no Service that does not request it.
+/// The pool of node addresses for one stack. It serves only Services of that namespace that request it, and only on the ports that an
+/// administrator has deployed. Otherwise everyone who can edit the namespace could take any port of the machines.
 pub(super) struct Pool<'a> {
     namespace: &'a Namespace<'a>,
     name: String,
     is_manageable: bool,
-    /// A pool lets everyone who can edit the namespace take any port of the machines, so none is created if it has RoleBindings.
-    is_creatable: bool,
 }
 
 impl<'a> Pool<'a> {
     pub(super) fn new(namespace: &'a Namespace<'a>) -> anyhow::Result<Self> {
         let is_manageable = may_create(namespace.api, "addresspools", "")?;
-        let bindings =
-            if is_manageable { if_permitted(namespace.list(&["RoleBinding"]))? } else { None };
-        Ok(Self {
-            namespace,
-            name: format!("stack-{}", namespace.name),
-            is_manageable,
-            is_creatable: bindings.is_some_and(|bindings| bindings.is_empty()),
-        })
+        Ok(Self { namespace, name: format!("stack-{}", namespace.name), is_manageable })
     }
 
     /// Returns the pool for Services to request. Without one, they get an address from any pool that serves the namespace.
     pub(super) fn choose(&self, live: &[Value]) -> Option<String> {
-        let is_requested =
-            live.iter().any(|object| annotation(object, names::ADDRESS_POOL) == self.name);
-        (self.is_creatable || is_requested).then(|| self.name.clone())
+        let is_requested = live.iter().any(|object| self.is_requested_by(object));
+        let has_other_address = live.iter().any(|object| {
+            belongs_to(object, self.namespace.name)
+                && !list(object, "/status/loadBalancer/ingress").is_empty()
+        });
+        (is_requested || (self.is_manageable && !has_other_address)).then(|| self.name.clone())
+    }
+
+    fn is_requested_by(&self, service: &Value) -> bool {
+        annotation(service, names::ADDRESS_POOL) == self.name
+    }
+
+    /// Lists the ports of the Services that request the pool.
+    fn list_requested_ports(&self, objects: &[Value]) -> BTreeSet<i64> {
+        let services = objects.iter().filter(|object| self.is_requested_by(object));
+        let ports = services.flat_map(|service| list(service, "/spec/ports"));
+        ports.filter_map(|port| port["port"].as_i64()).collect()
     }
 
     fn path(&self) -> String {
         format!("{}/{}", collection_path("AddressPool", None), self.name)
     }
 
-    fn find(&self) -> anyhow::Result<Option<Value>> {
-        if self.is_manageable { self.namespace.api.find(&self.path()) } else { Ok(None) }
-    }
-
-    /// Creates the pool if it is missing. An administrator may have adapted one that exists.
-    pub(super) fn create(&self) -> anyhow::Result<()> {
-        if self.is_creatable && self.find()?.is_none() {
+    /// Creates the pool, or adds the ports that the `desired` Services request. A pool that allows any port stays as it is.
+    pub(super) fn grow(&self, desired: &[Value]) -> anyhow::Result<()> {
+        let requested = self.list_requested_ports(desired);
+        if !self.is_manageable || requested.is_empty() {
+            return Ok(());
+        }
+        let Some(pool) = self.namespace.api.find(&self.path())? else {
             let pool = json!({"apiVersion": "podium.dev/v1", "kind": "AddressPool",
                 "metadata": {"name": self.name, "labels": {names::STACK: self.namespace.name}},
-                "spec": {"nodeAddresses": true, "onRequest": true,
+                "spec": {"nodeAddresses": true, "onRequest": true, "ports": requested,
                     "namespaceSelector": {"matchLabels": {"kubernetes.io/metadata.name": self.namespace.name}}}});
             self.namespace.api.send("POST", &collection_path("AddressPool", None), &pool)?;
+            return Ok(());
+        };
+        let ports = &list_allowed_ports(&pool) | &requested;
+        self.set_ports(pool, &ports)
+    }
+
+    /// Removes the ports that no Service requests any more, and deletes the pool with the last one.
+    pub(super) fn shrink(&self) -> anyhow::Result<()> {
+        if !self.is_manageable {
+            return Ok(());
+        }
+        let Some(pool) = self.namespace.api.find(&self.path())? else { return Ok(()) };
+        if !belongs_to(&pool, self.namespace.name) {
+            return Ok(());
+        }
+        let allowed = list_allowed_ports(&pool);
+        let mut ports = self.list_requested_ports(&self.namespace.list(&["Service"])?);
+        ports.retain(|port| allowed.is_empty() || allowed.contains(port));
+        if ports.is_empty() {
+            self.namespace.api.send("DELETE", &self.path(), &Value::Null)?;
+            return Ok(());
+        }
+        self.set_ports(pool, &ports)
+    }
+
+    fn set_ports(&self, mut pool: Value, ports: &BTreeSet<i64>) -> anyhow::Result<()> {
+        let allowed = list_allowed_ports(&pool);
+        if !allowed.is_empty() && allowed != *ports {
+            pool["spec"]["ports"] = json!(ports);
+            self.namespace.api.send("PUT", &self.path(), &pool)?;
         }
         Ok(())
     }
 
-    /// Deletes the pool, unless a Service still requests it.
-    pub(super) fn prune(&self) -> anyhow::Result<()> {
-        if self.find()?.is_some_and(|pool| belongs_to(&pool, self.namespace.name))
-            && !self
-                .namespace
-                .list(&["Service"])?
-                .iter()
-                .any(|service| annotation(service, names::ADDRESS_POOL) == self.name)
-        {
-            self.namespace.api.send("DELETE", &self.path(), &Value::Null)?;
+    /// Refuses a port that the user cannot add to the pool. Its Service would lose its other ports too.
+    pub(super) fn check_new_ports(
+        &self,
+        live: &[Value],
+        ports: &[PublishedPort],
+    ) -> anyhow::Result<()> {
+        let granted = self.list_requested_ports(live);
+        if self.is_manageable || granted.is_empty() {
+            return Ok(());
+        }
+        for port in ports.iter().filter(|port| port.needs_load_balancer()) {
+            let number = port.published.unwrap_or_default();
+            ensure!(
+                granted.contains(&number.into()),
+                "{}: only an administrator can add port {number} to AddressPool {}; have one deploy this file, or publish a port from \
+                 30000 to 32767",
+                port.location,
+                self.name
+            );
         }
         Ok(())
     }
@@ -126,6 +172,11 @@ impl<'a> Pool<'a> {
         }
         Ok(())
     }
+}
+
+/// Returns the ports to which a pool is restricted. None means any.
+fn list_allowed_ports(pool: &Value) -> BTreeSet<i64> {
+    list(pool, "/spec/ports").iter().filter_map(Value::as_i64).collect()
 }
 
 /// Waits until each of the stack's LoadBalancer Services has an address, and returns all its Services.

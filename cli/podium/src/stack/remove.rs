@@ -1,5 +1,6 @@
 //! `podium stack remove`, and the deletion of what a deployment no longer needs.
 
+use std::collections::BTreeSet;
 use std::path::Path;
 use std::time::{Duration, Instant};
 
@@ -9,8 +10,8 @@ use serde_json::{Value, json};
 
 use super::StackArgs;
 use super::namespace::{
-    CLAIM, CONTENTS, NETWORKING, Namespace, WORKLOADS, annotation, belongs_to, describe, kind_of,
-    may_create, name_of,
+    CLAIM, KEPT_WHILE_USED, NETWORKING, Namespace, WORKLOADS, annotation, belongs_to, describe,
+    kind_of, may_create, name_of,
 };
 use super::ports::Pool;
 use crate::cluster::load_image;
@@ -57,7 +58,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // The policies go after the pods that they protect.
     delete_in_order(&namespace, &objects, &[&WORKLOADS, &NETWORKING, claim_kinds], deadline)?;
     prune_unused(&namespace, &objects, false, deadline)?;
-    Pool::new(&namespace)?.prune()?;
+    Pool::new(&namespace)?.shrink()?;
     let kept: Vec<&str> =
         if options.volumes { Vec::new() } else { claims.into_iter().map(name_of).collect() };
     let mut words = format!("stack {name} is removed");
@@ -88,7 +89,24 @@ pub(super) fn delete_in_order(
     Ok(())
 }
 
-/// Deletes those of the `candidates` that are Secrets or ConfigMaps, and unpins the stack's built images, unless something refers to them.
+/// Deletes the old revisions that a node has refused to run, so that a rollback does not choose one.
+pub(super) fn prune_revisions(
+    namespace: &Namespace<'_>,
+    refused: &BTreeSet<String>,
+    deadline: Instant,
+) -> anyhow::Result<()> {
+    if refused.is_empty() {
+        return Ok(());
+    }
+    let revisions = namespace.list_labelled(&["ReplicaSet", "ControllerRevision"])?;
+    let is_refused = |revision: &&Value| {
+        let workload = revision.get("data").unwrap_or(revision);
+        refused.contains(annotation(&workload["spec"]["template"], names::REVISION))
+    };
+    namespace.delete(&revisions.iter().filter(is_refused).collect::<Vec<_>>(), deadline)
+}
+
+/// Deletes those of the `candidates` that are [`KEPT_WHILE_USED`], and unpins the stack's built images, unless something refers to them.
 ///
 /// That includes the old revisions to which a workload can be rolled back, and the claims that have their initial content in a Secret.
 pub(super) fn prune_unused(
@@ -100,7 +118,7 @@ pub(super) fn prune_unused(
     let users = namespace
         .list(&[&WORKLOADS[..], &["ReplicaSet", "ControllerRevision", "Pod", CLAIM]].concat())?;
     let references = Value::from(users).to_string();
-    let contents = candidates.iter().filter(|object| CONTENTS.contains(&kind_of(object)));
+    let contents = candidates.iter().filter(|object| KEPT_WHILE_USED.contains(&kind_of(object)));
     let unused: Vec<&Value> =
         contents.filter(|object| !references.contains(name_of(object))).collect();
     namespace.delete(&unused, deadline)?;

@@ -1,5 +1,6 @@
 //! Creates or updates each workload once its dependencies are met, and waits until all run.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, Instant};
 
 use podium_client::exit::ExitReason;
@@ -30,16 +31,32 @@ struct Service<'a> {
     blocked_since: Option<Instant>,
     initial_restarts: Option<u64>,
     restarts: u64,
+    /// The paths at which a node needs volumes before it starts the container.
+    needed_volumes: Option<BTreeSet<String>>,
+    has_reported_start: bool,
+    /// The diagnosis and log of the new pods, which a rollback would delete.
+    saved_details: Vec<String>,
 }
 
-/// With `is_detached`, returns as soon as the last workload has been applied.
+pub(super) enum Outcome {
+    Done,
+    /// Nodes have refused to start containers, and the stack must be translated again.
+    NeedsVolumes {
+        /// The `VOLUME`s of the images, by the name of the workload.
+        volumes: BTreeMap<String, BTreeSet<String>>,
+        /// The workloads that have been created or updated so far.
+        applied: BTreeSet<String>,
+    },
+}
+
+/// With `is_detached`, returns as soon as every service has started a container.
 pub(super) fn run(
     namespace: &Namespace<'_>,
     workloads: &[Workload],
     changes: &[Change],
     deadline: Instant,
     is_detached: bool,
-) -> anyhow::Result<()> {
+) -> anyhow::Result<Outcome> {
     let mut services: Vec<Service<'_>> = workloads
         .iter()
         .zip(changes)
@@ -50,9 +67,6 @@ pub(super) fn run(
             if !services[index].is_applied && find_unmet_dependency(&services, index).is_none() {
                 services[index].apply(namespace, deadline)?;
             }
-        }
-        if is_detached && services.iter().all(|service| service.is_applied) {
-            return Ok(());
         }
         let (objects, pods) = match observe(namespace) {
             Ok(observed) => observed,
@@ -70,7 +84,7 @@ pub(super) fn run(
             Err(error) => return Err(error),
         };
         for index in 0..services.len() {
-            if let Some(failure) = services[index].update(&objects, &pods) {
+            if let Some(failure) = services[index].update(namespace, &objects, &pods) {
                 return Err(ExitReason::Trouble.because(explain(
                     namespace,
                     &services,
@@ -80,7 +94,13 @@ pub(super) fn run(
                 )));
             }
         }
-        let Some(slow) = services.iter().find(|service| !service.is_done()) else { return Ok(()) };
+        if let Some(outcome) = collect_needed_volumes(&services) {
+            return Ok(outcome);
+        }
+        let is_awaited = |service: &&Service<'_>| {
+            if is_detached { !service.has_started() } else { !service.is_done() }
+        };
+        let Some(slow) = services.iter().find(is_awaited) else { return Ok(Outcome::Done) };
         if Instant::now() >= deadline {
             return Err(ExitReason::Late.because(explain(
                 namespace,
@@ -93,6 +113,19 @@ pub(super) fn run(
         progress::set_detail("stack", slow.name());
         std::thread::sleep(POLL_INTERVAL);
     }
+}
+
+fn collect_needed_volumes(services: &[Service<'_>]) -> Option<Outcome> {
+    let volumes: BTreeMap<String, BTreeSet<String>> = services
+        .iter()
+        .filter_map(|service| Some((service.name().to_owned(), service.needed_volumes.clone()?)))
+        .collect();
+    if volumes.is_empty() {
+        return None;
+    }
+    let applied = services.iter().filter(|service| service.is_applied);
+    let applied = applied.map(|service| service.name().to_owned()).collect();
+    Some(Outcome::NeedsVolumes { volumes, applied })
 }
 
 fn observe(namespace: &Namespace<'_>) -> anyhow::Result<(Vec<Value>, Vec<Value>)> {
@@ -121,6 +154,9 @@ impl<'a> Service<'a> {
             blocked_since: None,
             initial_restarts: None,
             restarts: 0,
+            needed_volumes: None,
+            has_reported_start: false,
+            saved_details: Vec::new(),
         }
     }
 
@@ -138,6 +174,10 @@ impl<'a> Service<'a> {
         Ok(())
     }
 
+    fn has_started(&self) -> bool {
+        self.restarts > 0 || self.phase.is_some_and(|phase| phase != Phase::Pending)
+    }
+
     fn is_done(&self) -> bool {
         // A pod that has restarted may be between two crashes.
         let is_trusted = self.change.action == Action::Keep && self.restarts == 0;
@@ -152,7 +192,12 @@ impl<'a> Service<'a> {
     }
 
     /// Records the current state, and returns what is wrong if the service has failed.
-    fn update(&mut self, workloads: &[Value], pods: &[Value]) -> Option<&'static str> {
+    fn update(
+        &mut self,
+        namespace: &Namespace<'_>,
+        workloads: &[Value],
+        pods: &[Value],
+    ) -> Option<&'static str> {
         if !self.is_applied {
             return None;
         }
@@ -170,13 +215,22 @@ impl<'a> Service<'a> {
                 "was changed by another client"
             });
         }
+        self.needed_volumes = state.find_mismatch().map(|mismatch| mismatch.needed);
+        if self.needed_volumes.is_some() {
+            return None;
+        }
         let phase = state.phase();
+        if rolls_back && phase != Phase::Healthy {
+            self.save_details(namespace, pods);
+        }
         if self.phase != Some(phase) || self.restarts != state.restarts() {
-            if phase.meets(podium_compose::Condition::Healthy) && self.change.action != Action::Keep
-            {
-                progress::note(format!("{} is {}", self.name(), phase.name()));
-            }
             self.steady_since = Instant::now();
+        }
+        let is_changed = self.change.action != Action::Keep;
+        if phase.meets(podium_compose::Condition::Healthy) && is_changed && !self.has_reported_start
+        {
+            progress::note(format!("{} is {}", self.name(), phase.name()));
+            self.has_reported_start = true;
         }
         self.phase = Some(phase);
         self.restarts = state.restarts();
@@ -203,6 +257,34 @@ impl<'a> Service<'a> {
             _ => None,
         }
     }
+
+    fn save_details(&mut self, namespace: &Namespace<'_>, pods: &[Value]) {
+        let details = self.describe_pods(namespace, pods);
+        if !details.is_empty() {
+            self.saved_details = details;
+        }
+    }
+
+    /// Returns the cluster's diagnosis, and the end of the log of a new pod.
+    fn describe_pods(&self, namespace: &Namespace<'_>, pods: &[Value]) -> Vec<String> {
+        let mut lines =
+            Vec::from_iter(namespace.diagnose(self.workload.object.kind(), self.name()));
+        let is_new = |pod: &&Value| annotation(pod, names::REVISION) == self.workload.revision;
+        let Some(pod) = pods.iter().rfind(is_new) else { return lines };
+        let path = format!("{}/log?tailLines={LOG_LINES}", namespace.path("Pod", name_of(pod)));
+        // A container that has not started has no log.
+        let log =
+            namespace.api.get(&path).and_then(|response| api::text(&response)).unwrap_or_default();
+        lines.extend(log.lines().map(|line| format!("  {} | {line}", name_of(pod))));
+        if container(pod)["lastState"]["terminated"]["exitCode"] == 0
+            && text(pod, "/spec/restartPolicy") == "Always"
+        {
+            lines.push(
+                "  If the service is meant to run once, give it `restart: \"no\"`.".to_owned(),
+            );
+        }
+        lines
+    }
 }
 
 /// Describes a failure with the cluster's diagnosis and the end of the service's log.
@@ -214,21 +296,10 @@ fn explain(
     pods: &[Value],
 ) -> String {
     let mut lines = vec![format!("service {} {failure}", service.name())];
-    lines.extend(namespace.diagnose(service.workload.object.kind(), service.name()));
-    if let Some(pod) =
-        pods.iter().rfind(|pod| annotation(pod, names::REVISION) == service.workload.revision)
-    {
-        let path = format!("{}/log?tailLines={LOG_LINES}", namespace.path("Pod", name_of(pod)));
-        let log =
-            namespace.api.get(&path).and_then(|response| api::text(&response)).unwrap_or_default();
-        lines.extend(log.lines().map(|line| format!("  {} | {line}", name_of(pod))));
-        if container(pod)["lastState"]["terminated"]["exitCode"] == 0
-            && text(pod, "/spec/restartPolicy") == "Always"
-        {
-            lines.push(
-                "  If the service is meant to run once, give it `restart: \"no\"`.".to_owned(),
-            );
-        }
+    if service.saved_details.is_empty() {
+        lines.extend(service.describe_pods(namespace, pods));
+    } else {
+        lines.extend_from_slice(&service.saved_details);
     }
     let waiting: Vec<&str> =
         services.iter().filter(|other| !other.is_applied).map(Service::name).collect();

@@ -1,6 +1,7 @@
 //! The state of a service, from its workload and pods. Does no I/O.
 
 use podium_compose::{Condition, names};
+use podium_types::image_volumes::Mismatch;
 use serde_json::Value;
 
 use super::namespace::{annotation, is_terminating, kind_of, label, name_of};
@@ -115,6 +116,13 @@ impl<'a> ServiceState<'a> {
 
     pub(super) fn restarts(&self) -> u64 {
         self.pods.iter().filter_map(|pod| container(pod)["restartCount"].as_u64()).sum()
+    }
+
+    /// Returns the volumes that the image needs, if a node refuses to start a container without them.
+    pub(super) fn find_mismatch(&self) -> Option<Mismatch> {
+        self.pods
+            .iter()
+            .find_map(|pod| Mismatch::parse(text(container(pod), "/state/waiting/message")))
     }
 
     /// Whether the service makes no progress by itself.

@@ -19,6 +19,8 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ),
     ("deploy places, limits and rolls back", deploy_places_limits_and_rolls_back),
     ("team member deploys", team_member_deploys),
+    ("team member takes no further port", team_member_takes_no_further_port),
+    ("image's VOLUME keeps its data", images_volume_keeps_its_data),
 ];
 
 fn names_resolve_and_networks_isolate(rig: &mut Rig) -> anyhow::Result<()> {
@@ -51,6 +53,19 @@ networks: {front: , back: {internal: true}}",
     let connect = "nc -w 3 kubernetes.default 443 </dev/null && echo open || echo closed";
     project.expect(rig, "app", connect, "open")?;
     project.expect(rig, "my-db", connect, "closed")?;
+    project.run("rm", &[])?;
+
+    project.deploy("services: {db: {<<: *web, volumes: ['./www:/www:ro']}, app: *idle}")?;
+    let failing = "
+services:
+  db: {<<: *web, volumes: ['./www:/www:ro'], depends_on: &after {task: {condition: service_completed_successfully}}}
+  app: {<<: *idle, depends_on: *after}
+  task: {<<: *idle, command: 'false'}
+networks: {default: {name: renamed}}";
+    refused(project.deploy(failing), "service task has failed")?;
+    project.expect(rig, "app", "timeout 3 wget -qO- http://db", "db")?;
+    let joining = "services: {app: *idle}\nnetworks: {default: {name: renamed, external: true}}";
+    refused(Project::new(rig, "joining")?.deploy(joining), "stack names has this network")?;
     project.run("rm", &[]).map(drop)
 }
 
@@ -167,6 +182,44 @@ volumes: {srv: }";
     expect_text(&rig.podium(&["image", "list"])?, "no image is loaded")
 }
 
+fn images_volume_keeps_its_data(rig: &mut Rig) -> anyhow::Result<()> {
+    let compose = "
+services:
+  once: {<<: *idle, restart: 'no', command: sh -c 'echo ran >>/log/runs', volumes: ['log:/log']}
+  app: {build: app, init: true, depends_on: [once], volumes: ['log:/log:ro']}
+volumes: {log: }";
+    let project = Project::new(rig, "declared")?;
+    write_context(rig, &project)?;
+    let dockerfile = fs::read_to_string(project.path("app/Dockerfile"))?;
+    project.write("app/Dockerfile", &format!("{dockerfile}\nVOLUME /srv"))?;
+    expect_text(&project.deploy(compose)?, "the image of app needs a volume at /srv")?;
+    project.expect(rig, "app", "cat /log/runs /srv/version; echo own >/srv/version", "ran\n1")?;
+    ensure!(
+        project.kubectl(rig, "get replicasets -o name")?.lines().count() == 1,
+        "a refused revision remains"
+    );
+
+    project.kubectl(rig, "delete pods -l podium.dev/stack-service=app")?;
+    ensure!(
+        !project.deploy(compose)?.contains("updated"),
+        "a second deployment changes the service"
+    );
+    project.expect(rig, "app", "cat /srv/version", "own")?;
+    project.run("rm", &[])?;
+    project.deploy(compose)?;
+    project.expect(rig, "app", "cat /srv/version", "own")?;
+
+    project.write("app/Dockerfile", &dockerfile)?;
+    expect_text(&project.deploy(compose)?, "kept persistentvolumeclaim/app--srv-")?;
+    project.expect(rig, "app", "cat /srv/version", "1")?;
+
+    project.deploy(&compose.replace("{log: }", "{log: {external: true}}"))?;
+    project.run("rm", &["--volumes", "--yes"])?;
+    let claims = project.kubectl(rig, "get pvc -o name")?;
+    ensure!(claims == "persistentvolumeclaim/log\n", "{claims}");
+    project.kubectl(rig, "delete pvc log").map(drop)
+}
+
 fn deploy_places_limits_and_rolls_back(rig: &mut Rig) -> anyhow::Result<()> {
     let compose = "
 services:
@@ -191,10 +244,11 @@ services:
     );
     expect_text(&project.kubectl(rig, "get pods -o jsonpath={..limits.memory}")?, "64Mi")?;
     project.write(".env", "IMAGE=localhost/missing")?;
-    refused(
+    let failure = refused(
         project.deploy(&compose.replace("    deploy:\n", "    pull_policy: never\n    deploy:\n")),
         "service web failed, and was rolled back",
     )?;
+    expect_text(&failure, "localhost/missing")?;
     project.write(".env", "")?;
     project.deploy(compose)?;
     project.run("rm", &[]).map(drop)
@@ -209,16 +263,7 @@ fn team_member_deploys(rig: &mut Rig) -> anyhow::Result<()> {
         "blue",
         "pod-security.kubernetes.io/enforce=restricted",
     ])?;
-    project.kubeconfig = project.path("kubeconfig");
-    rig.podium(&[
-        "user",
-        "add",
-        "developer",
-        "--role=edit",
-        "--namespace=blue",
-        "--out",
-        &project.kubeconfig.to_string_lossy(),
-    ])?;
+    act_as_member(rig, &mut project)?;
     let compose = "services:\n  web: {<<: *web, user: '1000', volumes: ['www:/www'], ports: ['8082:80']}\nvolumes: {www: }";
     refused(
         project.deploy(&compose.replace("user:", "privileged: true, user:")),
@@ -235,4 +280,45 @@ fn team_member_deploys(rig: &mut Rig) -> anyhow::Result<()> {
     project.expect(rig, "web", "echo blue >/www/index.html; wget -qO- http://web", "blue")?;
     project.run("rm", &["--volumes", "--yes"])?;
     rig.kubectl.run(&["delete", "addresspool", "nodes"]).map(drop)
+}
+
+/// Makes the project's commands run as a new user who may edit its namespace.
+fn act_as_member(rig: &Rig, project: &mut Project) -> anyhow::Result<()> {
+    project.kubeconfig = project.path("kubeconfig");
+    let user = format!("{}-developer", project.stack);
+    let kubeconfig = project.kubeconfig.to_string_lossy();
+    rig.podium(&[
+        "user",
+        "add",
+        &user,
+        "--role=edit",
+        "--namespace",
+        project.stack,
+        "--out",
+        &kubeconfig,
+    ])
+    .map(drop)
+}
+
+fn team_member_takes_no_further_port(rig: &mut Rig) -> anyhow::Result<()> {
+    let compose = "services:\n  web: {<<: *idle, ports: ['8083:80']}";
+    let mut project = Project::new(rig, "green")?;
+    project.deploy(compose)?;
+    act_as_member(rig, &mut project)?;
+    expect_text(&project.deploy(&compose.replace("ports", "tty: true, ports"))?, ":8083")?;
+    refused(
+        project.deploy(&compose.replace("8083", "80")),
+        "only an administrator can add port 80",
+    )?;
+
+    project.kubectl(rig, "create service loadbalancer own --tcp=80")?;
+    project.kubectl(rig, "annotate service own podium.dev/address-pool=stack-green")?;
+    rig.until("the refusal of port 80", |rig| {
+        let status = project.kubectl(rig, "get service own -o jsonpath={.status}")?;
+        Ok(status.contains("port 80 is not among the ports").then_some(()))
+    })?;
+    project.kubeconfig = rig.cluster.layout().kubeconfig();
+    project.run("rm", &[])?;
+    refused(rig.kubectl.run(&["get", "addresspool", "stack-green"]), "not found")?;
+    project.kubectl(rig, "delete service own").map(drop)
 }
