@@ -83,7 +83,7 @@ help:
 	@echo "make down          shut the cluster down"
 	@echo "make image         build the OS image in $(IMAGE) (ARCH=amd64 or ARCH=arm64)"
 	@echo "make production-image  the same, optimised for speed and with the full kernel (HARDWARE=metal or HARDWARE=cloud)"
-	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE or THROW_AWAY=1; ARCHES='amd64 arm64')"
+	@echo "make release       build a signed release in $(RELEASED) (PODIUM_RELEASE_KEY=FILE SOURCE_CONTACT=ADDRESS, or THROW_AWAY=1; ARCHES='amd64 arm64')"
 	@echo "make test          run everything that CI runs; see docs/internals/testing.md"
 	@echo "make test-crate    rebuild and run one crate's tests (CRATE=podium-controllers ONLY=deployment)"
 	@echo "make test-full     test the shipped build, with every QEMU test and seed (PARTS=boot,seeds)"
@@ -122,6 +122,8 @@ build_image = $(PODIUM) image build --arch $(1) --programs $(call binaries,$(1))
 release:
 	@[ -n "$${PODIUM_RELEASE_KEY}$(THROW_AWAY)" ] || { echo "A release is signed: PODIUM_RELEASE_KEY holds a key of 'podium image key'," \
 	"or names its file. To try it without one: make release THROW_AWAY=1" >&2; exit 2; }
+	@[ -n "$${SOURCE_CONTACT}$(THROW_AWAY)" ] || { echo "A release offers the source code of its GPL parts: SOURCE_CONTACT says where to ask." >&2; exit 2; }
+	$(if $(THROW_AWAY),@echo "warning: security advisories are NOT checked for a trial release" >&2,@$(MAKE) advisories)
 	@command -v dpkg-deb >/dev/null || { echo "make release needs Debian or a derivative." >&2; exit 2; }
 	$(call install,$(RELEASE_PACKAGES))
 	@$(MAKE) build-deps $(addprefix toolchain-,$(ARCHES))
@@ -131,7 +133,7 @@ release:
 	{ echo "To release these packages anyway: make release ALLOW_OUTDATED=1" >&2; exit 2; })
 	@$(MAKE) $(addprefix release-images-,$(ARCHES)) BUILD_PROFILE=$(BUILD_PROFILE)
 	rm -rf $(RELEASED)
-	$(PODIUM) release $(RELEASED) $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key) \
+	$(PODIUM) release $(RELEASED) $(if $(URL),--url $(URL)) $(if $(THROW_AWAY),--throw-away-key) $${SOURCE_CONTACT:+--source-contact "$$SOURCE_CONTACT"} \
 	$(foreach arch,$(ARCHES),--image $(call image_of,$(arch)) --image $(RELEASED)-metal-$(arch) --cli $(call binaries,$(arch))/podium)
 
 $(ALL_ARCHES:%=release-images-%): release-images-%: programs-% programs

@@ -1,6 +1,6 @@
 # The Makefile's targets for `make test` and `make test-full`: docs/internals/testing.md.
 
-.PHONY: test test-deps xtask lint lint-scripts deny test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
+.PHONY: test test-deps xtask lint lint-scripts deny advisories test-build test-image test-crate unit e2e vm native sim-sample kube-apiserver
 .PHONY: test-full long random-properties simulator sim-all loss-all planted differential update-snapshots update-schemas
 
 TESTING = $(CARGO_TARGET_DIR)/$(TARGET)/debug
@@ -72,8 +72,15 @@ deny: test-deps
 	@# cargo-deny reads the crates of all platforms, but a build fetches only those of the target.
 	cargo fetch --locked --quiet
 	cargo deny --offline --locked --log-level error check bans licenses sources
-	@# Advisories are checked only if there is a local copy of the database.
-	@if [ -d "$${CARGO_HOME:-$$HOME/.cargo}/advisory-dbs" ]; then cargo deny --offline --locked check advisories; fi
+	@# The tests must pass without a network, so they only use a local copy of the database.
+	@if ls -d "$${CARGO_HOME:-$$HOME/.cargo}"/advisory-dbs/*/crates >/dev/null 2>&1; then cargo deny --offline --locked check advisories; \
+	else echo "warning: security advisories were NOT checked; 'make advisories' downloads their database" >&2; fi
+
+# Downloads the RustSec database, and fails if that is impossible or a crate has an advisory.
+advisories: build-deps
+	$(call install,bzip2 curl unzip zstd)
+	@scripts/fetch-tools.sh cargo-deny
+	cargo deny --locked check advisories
 
 test-build: xtask
 	$(TEST_BUILD)

@@ -7,6 +7,7 @@ mod artifact;
 mod debian_package;
 mod formats;
 mod git_history;
+mod notices;
 mod sbom;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -27,7 +28,8 @@ use crate::sign::SigningKey;
 use crate::{Hardware, checksums, derive, host_tools};
 use debian_package::Package;
 use git_history::Commit;
-use sbom::Components;
+use notices::{NOTICES, SOURCES};
+use sbom::{Component, Components, Origin};
 
 /// File name of the archived image directory in the Debian package.
 pub const IMAGE_ARCHIVE: &str = "image.tar.zst";
@@ -58,6 +60,8 @@ pub struct Options {
     pub is_ephemeral_key: bool,
     /// Base URL at which the release will be published. If set, an upgrade channel file is generated.
     pub url: Option<String>,
+    /// Where to ask for the source code of the GPL and LGPL parts. Without it, the release has no written offer.
+    pub source_contact: Option<String>,
 }
 
 /// One image of the release.
@@ -92,7 +96,15 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     for architecture in architectures {
         components.insert(architecture, Components::collect(project, architecture)?);
     }
+    let shipped = list_components(&components, &images);
+    let targets: Vec<&str> =
+        components.keys().map(|architecture| architecture.rust_target()).collect();
+    let notices = notices::format_notices(project, &targets, &shipped)?;
+    let sources =
+        notices::format_sources(&shipped, &commit.revision, options.source_contact.as_deref());
     create_dir_atomically(out, |out| {
+        fs::write(out.join(NOTICES), &notices)?;
+        fs::write(out.join(SOURCES), &sources)?;
         fs::copy(project.join("CHANGELOG.md"), out.join("CHANGELOG.md"))
             .context("copy CHANGELOG.md")?;
         for image in &images {
@@ -105,7 +117,7 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
         }
         for (architecture, cli) in &clis {
             let name = format!("podium-{version}-linux-{architecture}");
-            let programs = install(cli, options)?;
+            let programs = install(cli, options, out)?;
             let sbom = out.join(format!("{name}.cdx.json"));
             formats::pack(programs.path(), &out.join(format!("{name}.tar.gz")))?;
             fs::write(&sbom, components[architecture].command_line_sbom(&commit)?)?;
@@ -126,6 +138,22 @@ pub fn release(options: &Options, out: &Path) -> anyhow::Result<String> {
     })
 }
 
+fn list_components(
+    linked: &BTreeMap<Architecture, Components>,
+    images: &[OsImage<'_>],
+) -> BTreeSet<Component> {
+    let mut components: BTreeSet<Component> = linked.values().flat_map(Components::list).collect();
+    for (role, input) in images.iter().flat_map(|image| &image.packages.inputs) {
+        components.insert(Component {
+            origin: Origin::ImagePackage,
+            name: input.package.clone(),
+            version: input.version.clone(),
+            licence: role.licence().to_owned(),
+        });
+    }
+    components
+}
+
 fn by_architecture(clis: &[PathBuf]) -> anyhow::Result<BTreeMap<Architecture, &Path>> {
     let mut paths = BTreeMap::new();
     for cli in clis {
@@ -143,11 +171,16 @@ fn by_architecture(clis: &[PathBuf]) -> anyhow::Result<BTreeMap<Architecture, &P
     Ok(paths)
 }
 
-/// Returns a directory laid out like `/usr/local`, with `cli` and its supporting files.
-fn install(cli: &Path, options: &Options) -> anyhow::Result<tempfile::TempDir> {
+/// Returns a directory laid out like `/usr/local`, with `cli`, its supporting files, and the notices of the release in `out`.
+fn install(cli: &Path, options: &Options, out: &Path) -> anyhow::Result<tempfile::TempDir> {
     let root = tempfile::tempdir()?;
     let mut copy = Command::new("cp");
     host_tools::run("coreutils", copy.arg("-rT").arg(&options.support_files).arg(root.path()))?;
+    let documents = root.path().join("share/doc/podium");
+    fs::create_dir_all(&documents)?;
+    for name in [NOTICES, SOURCES] {
+        fs::copy(out.join(name), documents.join(name))?;
+    }
     let program = root.path().join("bin/podium");
     fs::create_dir_all(root.path().join("bin"))?;
     fs::copy(cli, &program)?;

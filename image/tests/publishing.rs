@@ -93,6 +93,7 @@ fn released(folder: &Path, key: &str, umask: &str) -> PathBuf {
         key: SigningKey::read(key).expect("a key"),
         is_ephemeral_key: false,
         url: Some("https://example.com/1.2.3/".to_owned()),
+        source_contact: Some("sources@example.com".to_owned()),
     };
     let out = folder.join("release");
     release(&options, &out).unwrap_or_else(|error| panic!("{error:#}"));
@@ -115,6 +116,26 @@ fn release_is_reproducible_and_verified_by_external_tools() {
     artifact_and_channel_name_the_image(&out);
     bills_have_what_is_linked(&out);
     package_has_the_cli_and_the_image(&out);
+    licences_and_source_offer_are_shipped(&out);
+}
+
+fn licences_and_source_offer_are_shipped(out: &Path) {
+    let notices = fs::read_to_string(out.join("THIRD-PARTY-NOTICES.txt")).expect("notices");
+    for text in
+        ["\nopenraft 0.", "Tokio Contributors", "GNU GENERAL PUBLIC LICENSE", "\nlibseccomp-dev "]
+    {
+        assert!(notices.contains(text), "{text}");
+    }
+    assert!(!notices.contains("podium-init"));
+    let sources = fs::read_to_string(out.join("SOURCES.txt")).expect("an offer");
+    for text in
+        ["\nlinux-image-", "\nsystemd-boot-efi ", "\nlibc6-dev ", "Write to: sources@example.com"]
+    {
+        assert!(sources.contains(text), "{text}");
+    }
+    let copies = "for name in THIRD-PARTY-NOTICES.txt SOURCES.txt; do cmp $name ../deb/usr/share/doc/podium/$name
+        tar -xzOf podium-1.2.3-linux-amd64.tar.gz share/doc/podium/$name | cmp - $name; done";
+    assert!(shell(out, copies).is_some());
 }
 
 fn package_has_the_cli_and_the_image(out: &Path) {

@@ -44,6 +44,9 @@ pub(crate) struct ReleaseArgs {
     /// Public URL of the release directory. Adds an upgrade channel file.
     #[arg(long)]
     url: Option<String>,
+    /// Address at which you offer the source code of the GPL and LGPL parts. A release that you distribute needs one.
+    #[arg(long, value_name = "ADDRESS")]
+    source_contact: Option<String>,
     /// Sign with a temporary key instead of `$PODIUM_RELEASE_KEY`. For testing only.
     #[arg(long)]
     throw_away_key: bool,
@@ -69,7 +72,8 @@ pub(crate) struct BundleArgs {
 }
 
 pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
-    let ReleaseArgs { out, mut image, mut cli, project, url, throw_away_key } = options;
+    let ReleaseArgs { out, mut image, mut cli, project, url, source_contact, throw_away_key } =
+        options;
     let key =
         SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
     if image.is_empty() {
@@ -94,6 +98,7 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         key,
         is_ephemeral_key: throw_away_key,
         url,
+        source_contact,
     };
     let sums = progress::during("building the release", || publish::release(&options, &out))?;
     let last = match throw_away_key {

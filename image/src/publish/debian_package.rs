@@ -7,6 +7,7 @@ use std::process::Command;
 use podium_init::Architecture;
 
 use super::git_history::Commit;
+use super::notices::{NOTICES, SOURCES};
 use super::{IMAGE_ARCHIVE, OsImage, formats};
 use crate::host_tools;
 
@@ -50,7 +51,7 @@ impl Package<'_> {
         fs::copy(out.join("CHANGELOG.md"), documents.join("changelog"))?;
         fs::write(
             documents.join("copyright"),
-            self.copyright(&fs::read_to_string(documents.join("NOTICE"))?),
+            format_copyright(&fs::read_to_string(documents.join("NOTICE"))?),
         )?;
         let kibibytes = host_tools::capture(
             "dash",
@@ -107,14 +108,11 @@ impl Package<'_> {
              that \"podium up\" boots in QEMU. It starts no service on this computer.\n"
         )
     }
+}
 
-    fn copyright(&self, notice: &str) -> String {
-        format!(
-            "{notice}\nOn Debian systems, the texts of Apache-2.0, GPL-2, LGPL-2.1, LGPL-3 and MPL-2.0\n\
-             are in /usr/share/common-licenses.\n\n\
-             The OS image has files of Debian packages, whose source code is at\n\
-             https://snapshot.debian.org/. {} lists their versions.\n",
-            self.image.name(".cdx.json")
-        )
-    }
+fn format_copyright(notice: &str) -> String {
+    format!(
+        "{notice}\nOn Debian systems, the text of Apache-2.0 is in /usr/share/common-licenses.\n\
+         {NOTICES} has the other licences, and {SOURCES} says how to get source code.\n"
+    )
 }

@@ -29,6 +29,25 @@ const LIBRARIES: [(&str, &str, Option<&str>); 4] = [
 /// Licences of crates that have a licence file but declare none to cargo. A test detects new cases.
 const UNDECLARED_LICENCES: [(&str, &str); 1] = [("rust-criu", "MIT")];
 
+/// Where a part of a release comes from.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) enum Origin {
+    ImagePackage,
+    HostLibrary,
+    Toolchain,
+    Crate,
+}
+
+/// A part of a release, for its licence notices.
+#[derive(Clone, PartialEq, Eq, PartialOrd, Ord)]
+pub(super) struct Component {
+    pub(super) origin: Origin,
+    pub(super) name: String,
+    pub(super) version: String,
+    /// An SPDX expression.
+    pub(super) licence: String,
+}
+
 /// Dependency graph of all binaries, with components keyed by package URL.
 #[derive(Clone, Default)]
 pub(super) struct Components {
@@ -90,6 +109,21 @@ impl Components {
             );
         }
         Ok(components)
+    }
+
+    /// Lists what is linked into the binaries.
+    pub(super) fn list(&self) -> impl Iterator<Item = Component> {
+        let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
+        self.by_url.iter().map(move |(url, component)| Component {
+            origin: match url.split('/').next() {
+                Some("pkg:cargo") => Origin::Crate,
+                Some("pkg:deb") => Origin::HostLibrary,
+                Some(_) | None => Origin::Toolchain,
+            },
+            name: text(&component["name"]),
+            version: text(&component["version"]),
+            licence: text(&component["licenses"][0]["expression"]),
+        })
     }
 
     /// Generates the SBOM of an image: the three binaries and the Debian packages.
