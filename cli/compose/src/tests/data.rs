@@ -308,3 +308,12 @@ fn file_in_a_written_directory_follows_the_writer_until_the_user_edits_it() {
     assert_eq!(find_claim(&edited, "/site.pem"), None);
     assert!(edited.warnings().contains("comes from the project"));
 }
+
+#[test]
+fn task_keeps_its_revision_when_a_neighbour_gets_a_volume() {
+    let compose = "volumes: {x: }\nservices:\n  task: {image: a, restart: 'no', volumes: ['x:/x']}\n  web: {image: app, volumes: ['x:/x']}";
+    let before = Fixture::new(compose).deploy();
+    let after = deploy_with_image_volume(compose).deploy();
+    assert_eq!(after.pod("task")["spec"]["volumes"].as_array().unwrap().len(), 2);
+    assert_eq!(after.pod("task")["metadata"], before.pod("task")["metadata"]);
+}

@@ -74,6 +74,19 @@ impl<'a> PodBuilder<'a> {
         }
     }
 
+    /// Leaves out the claims that the pod has only for its placement. A task must not run again because another service got a volume.
+    pub(super) fn template_without_unmounted_volumes(&self) -> PodTemplateSpec {
+        let mounts = self.container.volume_mounts.as_deref().unwrap_or_default();
+        let mut template = self.template();
+        if let Some(volumes) = template.spec.as_mut().and_then(|spec| spec.volumes.as_mut()) {
+            volumes.retain(|volume| {
+                volume.persistent_volume_claim.is_none()
+                    || mounts.iter().any(|mount| mount.name == volume.name)
+            });
+        }
+        template
+    }
+
     pub(super) fn template(&self) -> PodTemplateSpec {
         let metadata = ObjectMeta {
             labels: Some(self.labels.clone()),

@@ -97,7 +97,9 @@ pub(super) fn build(
     }
     let job_spec = matches!(kind, Kind::Job).then(|| build_job_spec(restart, replicas, pod));
     let revision = names::hash(
-        serde_json::json!([pod.template(), job_spec, inherited]).to_string().as_bytes(),
+        serde_json::json!([pod.template_without_unmounted_volumes(), job_spec, inherited])
+            .to_string()
+            .as_bytes(),
     );
     pod.annotate(names::REVISION, revision.clone());
     if update.rolls_back && !matches!(kind, Kind::Deployment) {
