@@ -64,7 +64,7 @@ pub async fn ensure(pipeline: &Pipeline, servers: &[IpAddr], port: u16) -> Resul
             );
             Ok(())
         }
-        done => done,
+        result => result,
     }
 }
 
@@ -87,10 +87,10 @@ pub async fn ensure_dns_service(pipeline: &Pipeline) -> Result<(), Status> {
     let pipeline = &pipeline.without_dynamic_admission();
     let key = |resource| ObjectKey::new(resource, namespace::SYSTEM, DNS_SERVICE);
     let state = pipeline.store().read().await.map_err(|error| Status::from_store(&error))?;
-    let is_missing = state.get(&key(resources::SERVICES).storage_key()).is_none();
-    let Some(address) = pipeline.config().reserved.first().filter(|_| is_missing) else {
+    if state.get(&key(resources::SERVICES).storage_key()).is_some() {
         return Ok(());
-    };
+    }
+    let Some(address) = pipeline.config().reserved.first() else { return Ok(()) };
     // On the first boot, this can run before `ensure`.
     ensure_namespace(pipeline, namespace::SYSTEM).await?;
     let ports = json!([
@@ -123,8 +123,8 @@ async fn ensure_roles(pipeline: &Pipeline) -> Result<(), Status> {
         if steps.is_empty() {
             return Ok(());
         }
-        for made in step_executor::make_all(pipeline, &user(), steps).await {
-            match made {
+        for result in step_executor::make_all(pipeline, &user(), steps).await {
+            match result {
                 Ok(_) => {}
                 // Lost a race with another writer.
                 Err(status)
@@ -143,8 +143,8 @@ async fn ensure_flows(pipeline: &Pipeline) {
         builtin::objects().into_iter().filter(|(key, _)| state.get(&key.storage_key()).is_none());
     let steps =
         missing.map(|(key, object)| Step::Create { resource: key.resource, object }).collect();
-    for made in step_executor::make_all(pipeline, &user(), steps).await {
-        if let Some(status) = made.err().filter(|status| !status.is_already_exists()) {
+    for result in step_executor::make_all(pipeline, &user(), steps).await {
+        if let Some(status) = result.err().filter(|status| !status.is_already_exists()) {
             tracing::warn!(
                 "cannot create a default FlowSchema or priority level: {}",
                 status.message

@@ -33,9 +33,11 @@ const GENERATION: &str = "podium.dev/shipped-generation";
 /// Returns true if creating the object may require a bundled CRD.
 #[must_use]
 pub fn is_needed_by(object: &Value) -> bool {
-    let group = object["apiVersion"].as_str().and_then(|it| it.split_once('/'));
-    let end_of_name = group.filter(|it| it.0.contains('.')).map(|it| format!(".{}\"", it.0));
-    end_of_name.is_some_and(|end| DEFINITIONS.iter().any(|file| file.contains(&end)))
+    let api_version = object["apiVersion"].as_str().unwrap_or_default();
+    let Some((group, _)) = api_version.split_once('/') else { return false };
+    // A CRD's name ends with its group, which has a dot.
+    let name_suffix = format!(".{group}\"");
+    group.contains('.') && DEFINITIONS.iter().any(|file| file.contains(&name_suffix))
 }
 
 /// Creates missing objects and upgrades outdated ones. Idempotent.
@@ -49,9 +51,10 @@ pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     for file in DEFINITIONS {
         for definition in serde_json::from_str::<Vec<Value>>(file).map_err(Status::internal)? {
             let key = object::key_of(resources::CUSTOM_RESOURCE_DEFINITIONS, &definition);
-            let written = match read(&state, &key).map(|present| due(definition, present)) {
-                Ok(Some(due)) => write(pipeline, &key, due).await,
-                unwritten => unwritten.map(drop),
+            let written = match read(&state, &key).map(|stored| plan_write(definition, stored)) {
+                Ok(Some(crd)) => write(pipeline, &key, crd).await,
+                Ok(None) => Ok(()),
+                Err(status) => Err(status),
             };
             outcome = outcome.and(written);
         }
@@ -67,41 +70,42 @@ pub async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
 /// Returns a stored object with its resourceVersion, without which a CRD cannot be updated.
 fn read(state: &View, key: &ObjectKey) -> Result<Option<Value>, Status> {
     let Some(record) = state.get(&key.storage_key()) else { return Ok(None) };
-    let mut present = serde_json::from_slice(&record.value).map_err(Status::internal)?;
-    object::set_resource_version(&mut present, Some(record.mod_revision.0));
-    Ok(Some(present))
+    let mut stored = serde_json::from_slice(&record.value).map_err(Status::internal)?;
+    object::set_resource_version(&mut stored, Some(record.mod_revision.0));
+    Ok(Some(stored))
 }
 
-/// Returns the CRD to write, if a write is needed.
-fn due(mut shipped: Value, present: Option<Value>) -> Option<Value> {
-    let number = |of: &Value, name| object::annotation(of, name)?.parse::<i64>().ok();
-    let Some(mut present) = present else {
-        object::set_annotation(&mut shipped, GENERATION, Some("1"));
-        return Some(shipped);
+/// Returns the CRD to write: the bundled one if none is stored, or an upgrade of a stored one that is older and that no user has changed.
+fn plan_write(mut bundled: Value, stored: Option<Value>) -> Option<Value> {
+    let read_number = |crd: &Value, name| object::annotation(crd, name)?.parse::<i64>().ok();
+    let Some(mut stored) = stored else {
+        object::set_annotation(&mut bundled, GENERATION, Some("1"));
+        return Some(bundled);
     };
-    let generation = object::generation(&present);
-    if generation > number(&present, GENERATION)?
-        || number(&present, NUMBER) >= number(&shipped, NUMBER)
-        || object::deletion_timestamp(&present).is_some()
+    let generation = object::generation(&stored);
+    if generation > read_number(&stored, GENERATION)?
+        || read_number(&stored, NUMBER) >= read_number(&bundled, NUMBER)
+        || object::deletion_timestamp(&stored).is_some()
     {
         return None;
     }
-    for (name, value) in object::annotations(&shipped) {
-        object::set_annotation(&mut present, name, Some(value));
+    for (name, value) in object::annotations(&bundled) {
+        object::set_annotation(&mut stored, name, Some(value));
     }
     object::set_annotation(
-        &mut present,
+        &mut stored,
         GENERATION,
         Some(&generation.saturating_add(1).to_string()),
     );
-    present["spec"] = shipped["spec"].take();
-    Some(present)
+    stored["spec"] = bundled["spec"].take();
+    Some(stored)
 }
 
 /// Returns the built-in IngressClass and GatewayClass. The IngressClass is marked as default unless the cluster already has a default.
 fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
-    let others = state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok());
+    let others =
+        state.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok());
     let is_default = default_among(&others.collect::<Vec<Value>>()).is_none().to_string();
     let for_ingresses = json!({
         "apiVersion": "networking.k8s.io/v1", "kind": "IngressClass",
@@ -120,7 +124,8 @@ fn classes(state: &View) -> [(ObjectKey, Value); 2] {
 
 /// Creates the object, or updates it if it has a UID.
 async fn write(pipeline: &Pipeline, key: &ObjectKey, object: Value) -> Result<(), Status> {
-    let (user, target) = (User::system("bootstrap"), pipeline.target(key)?);
+    let user = User::system("bootstrap");
+    let target = pipeline.target(key)?;
     let options = WriteOptions { manager: IMAGE_MANAGER.to_owned(), ..WriteOptions::default() };
     let written = if object::uid(&object).is_empty() {
         pipeline.create(&user, &Target { name: "", ..target }, object.into(), &options).await
@@ -149,14 +154,14 @@ mod tests {
 
     #[test]
     fn newer_image_upgrades_unmodified_crds() {
-        let first = stored(due(edition("1"), None), 1);
-        assert_eq!(due(edition("1"), first.clone()), None);
-        let second = stored(due(edition("2"), first), 2);
+        let first = stored(plan_write(edition("1"), None), 1);
+        assert_eq!(plan_write(edition("1"), first.clone()), None);
+        let second = stored(plan_write(edition("2"), first), 2);
         assert_eq!(second.as_ref().map(|it| &it["spec"]), Some(&json!({"of": "2"})));
-        assert_eq!(due(edition("1"), second.clone()), None, "an older image leads again");
-        assert!(due(edition("3"), second.clone()).is_some());
-        assert_eq!(due(edition("3"), stored(second, 3)), None, "a user has changed it");
-        assert_eq!(due(edition("3"), Some(json!({"metadata": {"generation": 1}}))), None);
+        assert_eq!(plan_write(edition("1"), second.clone()), None, "an older image leads again");
+        assert!(plan_write(edition("3"), second.clone()).is_some());
+        assert_eq!(plan_write(edition("3"), stored(second, 3)), None, "a user has changed it");
+        assert_eq!(plan_write(edition("3"), Some(json!({"metadata": {"generation": 1}}))), None);
     }
 
     #[test]

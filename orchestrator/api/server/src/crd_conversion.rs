@@ -16,7 +16,7 @@ use sha2::{Digest as _, Sha256};
 use crate::host_traits;
 use crate::registry::RegisteredCrd;
 use crate::status::Status;
-use crate::webhook_client::{CallLimits, WebhookClient, WebhookTarget};
+use crate::webhook_client::{CallError, CallLimits, WebhookClient, WebhookTarget};
 
 /// Conversion webhook timeout, as in Kubernetes.
 const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,6 +24,39 @@ const WEBHOOK_TIMEOUT: Duration = Duration::from_secs(30);
 const BATCH_BYTES: usize = 1 << 20;
 /// The size limit of a conversion response is four times the request's size plus this many bytes.
 const RESPONSE_SLACK_BYTES: usize = 1 << 20;
+
+/// A failed call to a conversion webhook.
+#[derive(Debug, thiserror::Error)]
+enum WebhookError {
+    #[error("the webhook supports no known ConversionReview version")]
+    UnsupportedVersion,
+    #[error(transparent)]
+    Call(#[from] CallError),
+    #[error(transparent)]
+    Malformed(#[from] serde_json::Error),
+    #[error("expected response.uid={expected:?}, got {actual:?}")]
+    WrongUid { expected: String, actual: String },
+    #[error("response.result.status was {status:?}, not \"Success\"")]
+    Unsuccessful { status: String },
+    /// The webhook reported a failure with this message.
+    #[error("{0}")]
+    Reported(String),
+    #[error("returned {actual} objects, expected {expected}")]
+    WrongCount { expected: usize, actual: usize },
+    #[error("returned invalid object at index {index}: {source}")]
+    InvalidObject { index: usize, source: ObjectError },
+}
+
+/// Why an object that a conversion webhook returned is rejected.
+#[derive(Debug, thiserror::Error)]
+enum ObjectError {
+    #[error("invalid groupVersion (expected {expected}, received {actual})")]
+    WrongVersion { expected: String, actual: String },
+    #[error("must have the same {field}: {before} != {after}")]
+    IdentityChanged { field: String, before: String, after: String },
+    #[error("{field}: {message}")]
+    InvalidMetadata { field: String, message: String },
+}
 
 /// Converts a CRD's objects to one version. Cheap to clone.
 #[derive(Clone)]
@@ -36,21 +69,23 @@ pub(crate) struct Converter {
 /// Returns true if a record can be served unchanged. Records written since the last CRD change already match the current schema.
 pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
     resource.definition.custom.as_ref().is_none_or(|version| {
-        let said = record.value.strip_prefix(br#"{"apiVersion":""#);
-        let rest = said.and_then(|it| it.strip_prefix(resource.kind.api_version().as_bytes()));
-        record.mod_revision.0 > version.revision && rest.is_some_and(|it| it.starts_with(b"\""))
+        let from_version = record.value.strip_prefix(br#"{"apiVersion":""#);
+        let rest =
+            from_version.and_then(|text| text.strip_prefix(resource.kind.api_version().as_bytes()));
+        record.mod_revision.0 > version.revision && rest.is_some_and(|rest| rest.starts_with(b"\""))
     })
 }
 
 impl Converter {
     /// Replaces each stored record with one converted to the requested version.
     pub(crate) async fn records(&self, records: &mut [Arc<Record>]) -> Result<(), Status> {
-        let old = records.iter_mut().filter(|record| !is_current(&self.into, record));
-        let mut old = old.collect::<Vec<_>>().into_iter();
+        let outdated = records.iter_mut().filter(|record| !is_current(&self.into, record));
+        let mut outdated = outdated.collect::<Vec<_>>().into_iter();
         loop {
-            let (mut batch, mut bytes) = (Vec::new(), 0);
+            let mut batch = Vec::new();
+            let mut bytes = 0;
             while bytes < BATCH_BYTES
-                && let Some(record) = old.next()
+                && let Some(record) = outdated.next()
             {
                 bytes += record.value.len();
                 batch.push(record);
@@ -83,63 +118,71 @@ impl Converter {
 
     /// Converts the objects that are not in the target version.
     pub(crate) async fn objects(&self, objects: &mut [Value]) -> Result<(), Status> {
-        let wanted = self.into.kind.api_version();
-        let mut others: Vec<&mut Value> =
-            objects.iter_mut().filter(|object| api_version(object) != wanted).collect();
-        let Some(first) = others.first() else { return Ok(()) };
-        let from = format!("{}, Kind={}", api_version(first), self.into.kind.name);
-        let owners: Vec<_> =
-            others.iter_mut().map(|it| object::metadata_mut(it).remove("managedFields")).collect();
+        let target_version = self.into.kind.api_version();
+        let mut unconverted: Vec<&mut Value> =
+            objects.iter_mut().filter(|object| api_version(object) != target_version).collect();
+        let Some(first) = unconverted.first() else { return Ok(()) };
+        let source_kind = format!("{}, Kind={}", api_version(first), self.into.kind.name);
+        let managed_fields: Vec<_> = unconverted
+            .iter_mut()
+            .map(|object| object::metadata_mut(object).remove("managedFields"))
+            .collect();
         if let Some(webhook) =
-            self.into.definition.custom.as_ref().and_then(|it| it.webhook.as_ref())
+            self.into.definition.custom.as_ref().and_then(|version| version.webhook.as_ref())
         {
-            let asked = self.call_webhook(webhook, &mut others).await;
-            asked.map_err(|why| {
-                Status::internal(format!("conversion webhook for {from} failed: {why}"))
+            let result = self.call_webhook(webhook, &mut unconverted).await;
+            result.map_err(|error| {
+                Status::internal(format!("conversion webhook for {source_kind} failed: {error}"))
             })?;
         }
-        for (object, owners) in others.into_iter().zip(owners) {
-            object::map_of(object).insert("apiVersion".to_owned(), wanted.into());
+        for (object, managed_fields) in unconverted.into_iter().zip(managed_fields) {
+            object::map_of(object).insert("apiVersion".to_owned(), target_version.into());
             crd::prune(&self.into.definition, object);
-            object::set_metadata(object, "managedFields", owners.map(|it| relabel(it, wanted)));
+            object::set_metadata(
+                object,
+                "managedFields",
+                managed_fields.map(|entries| relabel(entries, target_version)),
+            );
         }
         Ok(())
     }
 
+    /// Sends the objects to the webhook in one ConversionReview, and replaces them with its validated results.
     async fn call_webhook(
         &self,
         webhook: &Value,
         objects: &mut [&mut Value],
-    ) -> Result<(), String> {
-        let wanted = self.into.kind.api_version();
-        let known = object::list_at(webhook, &["conversionReviewVersions"]).iter();
-        let version = known.filter_map(Value::as_str).find(|it| matches!(*it, "v1" | "v1beta1"));
-        let version = version.ok_or("the webhook supports no known ConversionReview version")?;
+    ) -> Result<(), WebhookError> {
+        let target_version = self.into.kind.api_version();
+        let offered = object::list_at(webhook, &["conversionReviewVersions"]).iter();
+        let version =
+            offered.filter_map(Value::as_str).find(|version| matches!(*version, "v1" | "v1beta1"));
+        let version = version.ok_or(WebhookError::UnsupportedVersion)?;
         let text = json!(objects).to_string();
+        // The UID is derived from the request, so that no source of randomness is needed.
         let digest: [u8; 32] =
-            Sha256::new_with_prefix(wanted).chain_update(&text).finalize().into();
+            Sha256::new_with_prefix(target_version).chain_update(&text).finalize().into();
         let uid =
             host_traits::uid(digest.iter().fold(0, |bits, byte| bits << 8 | u128::from(*byte)));
         let review = format!(
-            r#"{{"apiVersion":"apiextensions.k8s.io/{version}","kind":"ConversionReview","request":{{"uid":"{uid}","desiredAPIVersion":"{wanted}","objects":{text}}}}}"#
+            r#"{{"apiVersion":"apiextensions.k8s.io/{version}","kind":"ConversionReview","request":{{"uid":"{uid}","desiredAPIVersion":"{target_version}","objects":{text}}}}}"#
         );
-        let patience = CallLimits {
+        let limits = CallLimits {
             time: WEBHOOK_TIMEOUT,
             response_bytes_max: 4 * review.len() + RESPONSE_SLACK_BYTES,
         };
         let callee = WebhookTarget::of(&webhook["clientConfig"]);
-        let answer = self.callbacks.post(&callee, review.into(), patience).await;
-        let converted = converted(&answer.map_err(|error| error.to_string())?, &uid)?;
+        let response = self.callbacks.post(&callee, review.into(), limits).await;
+        let converted = parse_response(&response?, &uid)?;
         if converted.len() != objects.len() {
-            return Err(format!(
-                "returned {} objects, expected {}",
-                converted.len(),
-                objects.len()
-            ));
+            return Err(WebhookError::WrongCount {
+                expected: objects.len(),
+                actual: converted.len(),
+            });
         }
-        for (at, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
-            let taken = take(object, converted, wanted);
-            taken.map_err(|why| format!("returned invalid object at index {at}: {why}"))?;
+        for (index, (object, converted)) in objects.iter_mut().zip(converted).enumerate() {
+            accept_converted(object, converted, target_version)
+                .map_err(|source| WebhookError::InvalidObject { index, source })?;
         }
         Ok(())
     }
@@ -156,18 +199,22 @@ pub(crate) fn api_version(object: &Value) -> &str {
 }
 
 /// Extracts the converted objects from a webhook response.
-fn converted(answer: &[u8], uid: &str) -> Result<Vec<Value>, String> {
-    let mut review: Value = serde_json::from_slice(answer).map_err(|error| error.to_string())?;
+fn parse_response(body: &[u8], uid: &str) -> Result<Vec<Value>, WebhookError> {
+    let mut review: Value = serde_json::from_slice(body)?;
     let text = |path: &[&str]| object::str_at(&review, path).unwrap_or_default();
-    if text(&["response", "uid"]) != uid {
-        return Err(format!("expected response.uid={uid:?}, got {:?}", text(&["response", "uid"])));
+    let actual_uid = text(&["response", "uid"]);
+    if actual_uid != uid {
+        return Err(WebhookError::WrongUid {
+            expected: uid.to_owned(),
+            actual: actual_uid.to_owned(),
+        });
     }
     match (text(&["response", "result", "status"]), text(&["response", "result", "message"])) {
         ("Success", _) => {}
         (status, "") => {
-            return Err(format!("response.result.status was {status:?}, not \"Success\""));
+            return Err(WebhookError::Unsuccessful { status: status.to_owned() });
         }
-        (_, message) => return Err(message.to_owned()),
+        (_, message) => return Err(WebhookError::Reported(message.to_owned())),
     }
     match review.pointer_mut("/response/convertedObjects").map(Value::take) {
         Some(Value::Array(objects)) => Ok(objects),
@@ -176,28 +223,40 @@ fn converted(answer: &[u8], uid: &str) -> Result<Vec<Value>, String> {
 }
 
 /// Replaces an object with the webhook's result. Of the metadata, only labels and annotations may change.
-fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), String> {
-    if api_version(&converted) != wanted {
-        return Err(format!(
-            "invalid groupVersion (expected {wanted}, received {})",
-            api_version(&converted)
-        ));
+fn accept_converted(
+    object: &mut Value,
+    mut converted: Value,
+    target_version: &str,
+) -> Result<(), ObjectError> {
+    if api_version(&converted) != target_version {
+        return Err(ObjectError::WrongVersion {
+            expected: target_version.to_owned(),
+            actual: api_version(&converted).to_owned(),
+        });
     }
-    let same: [&[&str]; 4] =
+    let identity_paths: [&[&str]; 4] =
         [&["kind"], &["metadata", "name"], &["metadata", "namespace"], &["metadata", "uid"]];
-    for path in same {
+    for path in identity_paths {
         let text = |object| object::str_at(object, path).unwrap_or_default();
-        let (before, after) = (text(object), text(&converted));
+        let before = text(object);
+        let after = text(&converted);
         if before != after {
-            return Err(format!("must have the same {}: {before} != {after}", path.join(".")));
+            return Err(ObjectError::IdentityChanged {
+                field: path.join("."),
+                before: before.to_owned(),
+                after: after.to_owned(),
+            });
         }
     }
     if let Some(cause) = validation::labels_and_annotations(&converted).first() {
-        return Err(format!("{}: {}", cause.field, cause.message));
+        return Err(ObjectError::InvalidMetadata {
+            field: cause.field.clone(),
+            message: cause.message.clone(),
+        });
     }
     for field in ["labels", "annotations"] {
-        let said = object::metadata_mut(&mut converted).remove(field);
-        object::set_metadata(object, field, said.filter(|it| !it.is_null()));
+        let returned = object::metadata_mut(&mut converted).remove(field);
+        object::set_metadata(object, field, returned.filter(|value| !value.is_null()));
     }
     object::map_of(&mut converted).insert("metadata".to_owned(), object["metadata"].take());
     *object = converted;
@@ -205,8 +264,10 @@ fn take(object: &mut Value, mut converted: Value, wanted: &str) -> Result<(), St
 }
 
 /// Rewrites managed fields for another API version, keeping the same field paths.
-fn relabel(mut owners: Value, api_version: &str) -> Value {
-    let entries = owners.as_array_mut().into_iter().flatten();
-    entries.filter_map(|entry| entry.get_mut("apiVersion")).for_each(|it| *it = api_version.into());
-    owners
+fn relabel(mut managed_fields: Value, api_version: &str) -> Value {
+    let entries = managed_fields.as_array_mut().into_iter().flatten();
+    for version in entries.filter_map(|entry| entry.get_mut("apiVersion")) {
+        *version = api_version.into();
+    }
+    managed_fields
 }

@@ -11,56 +11,54 @@ use podium_store::Record;
 const ENTRIES_MAX: usize = 4096;
 
 #[derive(Debug)]
-pub(crate) struct DecodeCache<Text>(Mutex<BTreeMap<String, CacheEntry<Text>>>);
+pub(crate) struct DecodeCache<Parsed>(Mutex<BTreeMap<String, CacheEntry<Parsed>>>);
 
 #[derive(Debug)]
-struct CacheEntry<Text> {
+struct CacheEntry<Parsed> {
     records: Arc<[Arc<Record>]>,
-    text: Arc<Text>,
+    value: Arc<Parsed>,
 }
 
-impl<Text> Clone for CacheEntry<Text> {
+impl<Parsed> Clone for CacheEntry<Parsed> {
     fn clone(&self) -> Self {
-        Self { records: Arc::clone(&self.records), text: Arc::clone(&self.text) }
+        Self { records: Arc::clone(&self.records), value: Arc::clone(&self.value) }
     }
 }
 
-impl<Text> Default for DecodeCache<Text> {
+impl<Parsed> Default for DecodeCache<Parsed> {
     fn default() -> Self {
         Self(Mutex::default())
     }
 }
 
-impl<Text> DecodeCache<Text> {
+impl<Parsed> DecodeCache<Parsed> {
     /// Returns the parsed value for a cache key, parsing again only if its records changed.
     pub(crate) fn get_or_parse<'a, Records: Iterator<Item = &'a Arc<Record>>>(
         &self,
         cache_key: &str,
         records: impl Fn() -> Records,
-        read: impl FnOnce(&[Arc<Record>]) -> Text,
-    ) -> Arc<Text> {
-        let places = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = places().get(cache_key).cloned();
+        read: impl FnOnce(&[Arc<Record>]) -> Parsed,
+    ) -> Arc<Parsed> {
+        let lock = || self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let cached = lock().get(cache_key).cloned();
         // Records are immutable, so pointer equality is enough.
-        let is_same = |known: &CacheEntry<Text>| {
-            records().map(Arc::as_ptr).eq(known.records.iter().map(Arc::as_ptr))
-        };
-        if let Some(known) = known.filter(is_same) {
-            return known.text;
+        if let Some(cached) = cached
+            && records().map(Arc::as_ptr).eq(cached.records.iter().map(Arc::as_ptr))
+        {
+            return cached.value;
         }
         let records: Arc<[Arc<Record>]> = records().cloned().collect();
-        let text = Arc::new(read(&records));
-        let remembered = CacheEntry { records, text: Arc::clone(&text) };
-        let mut places = places();
-        if remembered.records.is_empty() {
-            places.remove(cache_key);
-            return text;
+        let value = Arc::new(read(&records));
+        let mut entries = lock();
+        if records.is_empty() {
+            entries.remove(cache_key);
+            return value;
         }
-        if places.len() >= ENTRIES_MAX {
-            places.clear();
+        if entries.len() >= ENTRIES_MAX {
+            entries.clear();
         }
-        places.insert(cache_key.to_owned(), remembered);
-        text
+        entries.insert(cache_key.to_owned(), CacheEntry { records, value: Arc::clone(&value) });
+        value
     }
 }
 

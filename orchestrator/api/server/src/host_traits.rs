@@ -104,15 +104,15 @@ pub(crate) fn suffix(random: u128) -> String {
 
 /// Yields to the async executor once. Works on any executor.
 pub async fn yield_now() {
-    let mut has_left = false;
-    let leave = |context: &mut std::task::Context<'_>| {
-        if std::mem::replace(&mut has_left, true) {
+    let mut has_yielded = false;
+    let poll = |context: &mut std::task::Context<'_>| {
+        if std::mem::replace(&mut has_yielded, true) {
             return std::task::Poll::Ready(());
         }
         context.waker().wake_by_ref();
         std::task::Poll::Pending
     };
-    std::future::poll_fn(leave).await;
+    std::future::poll_fn(poll).await;
 }
 
 /// Yields every few milliseconds in a long loop. `done` is the number of objects processed.

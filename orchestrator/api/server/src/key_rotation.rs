@@ -98,6 +98,14 @@ pub enum RotationStep {
 )]
 pub struct RingFull;
 
+/// An announced key's index in [`RotationRing::others`], and the fields of its [`KeyPhase::Announced`].
+struct Announcement {
+    index: usize,
+    since: i64,
+    notice: i64,
+    overlap: i64,
+}
+
 impl<Key> RotationRing<Key> {
     /// Creates a ring with a single key.
     pub fn alone(key: Key, since: Option<i64>) -> Self {
@@ -121,10 +129,10 @@ impl<Key> RotationRing<Key> {
     ) -> Option<RotationStep> {
         // A future timestamp comes from a wrong clock; do not wait for it.
         let has_passed = |since: i64, span: i64| now.abs_diff(since) >= span.unsigned_abs();
-        if let Some((_, since, notice, _)) = self.announced() {
+        if let Some(Announcement { since, notice, .. }) = self.announced() {
             return (has_propagated && has_passed(since, notice)).then_some(RotationStep::Promote);
         }
-        if has_propagated && self.others.iter().any(|it| it.is_expired(now)) {
+        if has_propagated && self.others.iter().any(|entry| entry.is_expired(now)) {
             return Some(RotationStep::Drop);
         }
         match (self.signer.stage, period?) {
@@ -144,18 +152,18 @@ impl<Key> RotationRing<Key> {
     /// `overlap` seconds.
     pub fn take<Error>(
         &mut self,
-        turn: RotationStep,
+        step: RotationStep,
         (now, overlap): (i64, i64),
         make: impl FnOnce(&Key) -> Result<Key, Error>,
     ) -> Result<(), Error> {
-        match turn {
+        match step {
             RotationStep::Date => self.signer.stage = KeyPhase::Signs { since: Some(now) },
             RotationStep::Announce => {
                 let stage = KeyPhase::Announced { since: now, notice: NOTICE_SECONDS, overlap };
                 self.others.insert(0, Entry { key: make(&self.signer.key)?, stage });
             }
             RotationStep::Promote => self.promote(now),
-            RotationStep::Drop => self.others.retain(|it| !it.is_expired(now)),
+            RotationStep::Drop => self.others.retain(|entry| !entry.is_expired(now)),
         }
         Ok(())
     }
@@ -167,7 +175,7 @@ impl<Key> RotationRing<Key> {
     pub fn announce(&mut self, key: Key, now: i64, overlap: i64) -> Result<(), RingFull> {
         let stage = KeyPhase::Announced { since: now, notice: 0, overlap };
         match self.announced() {
-            Some((index, ..)) => self.others[index].stage = stage,
+            Some(Announcement { index, .. }) => self.others[index].stage = stage,
             None if self.is_full() => return Err(RingFull),
             None => self.others.insert(0, Entry { key, stage }),
         }
@@ -175,7 +183,7 @@ impl<Key> RotationRing<Key> {
     }
 
     fn promote(&mut self, now: i64) {
-        let Some((index, since, _, overlap)) = self.announced() else { return };
+        let Some(Announcement { index, since, overlap, .. }) = self.announced() else { return };
         std::mem::swap(&mut self.signer, &mut self.others[index]);
         self.signer.stage = KeyPhase::Signs { since: Some(now) };
         // A leader with a slow clock must not shorten the overlap.
@@ -189,10 +197,12 @@ impl<Key> RotationRing<Key> {
         }
     }
 
-    /// Returns the announced key's index, followed by its `since`, `notice` and `overlap`.
-    fn announced(&self) -> Option<(usize, i64, i64, i64)> {
-        self.others.iter().enumerate().find_map(|(index, it)| match it.stage {
-            KeyPhase::Announced { since, notice, overlap } => Some((index, since, notice, overlap)),
+    /// Returns the key that has been announced but does not sign yet.
+    fn announced(&self) -> Option<Announcement> {
+        self.others.iter().enumerate().find_map(|(index, entry)| match entry.stage {
+            KeyPhase::Announced { since, notice, overlap } => {
+                Some(Announcement { index, since, notice, overlap })
+            }
             KeyPhase::Signs { .. } | KeyPhase::Retired { .. } => None,
         })
     }

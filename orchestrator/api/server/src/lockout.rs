@@ -16,8 +16,7 @@ use serde_json::Value;
 )]
 pub struct UnconfirmedRule;
 
-/// `active` is the machine's report of its config, and `administrator` the address of the confirming client, if there is one.
-/// A rule that a voter has already kept needs none.
+/// Checks that a config which narrows the API's sources is confirmed from an outside address that the new rule admits, unless a voter has already kept that rule. `active` is the machine's report of its config, and `administrator` the address of the confirming client, if there is one.
 pub fn check(
     view: &View,
     active: &Value,
@@ -31,11 +30,12 @@ pub fn check(
         machine["status"]["voter"] == true
             && list_at(machine, &["status", "sharedSettings"]).contains(&rule["setting"])
     };
-    let passes = |address: IpAddr| {
+    let is_admitted_from_outside = |address: IpAddr| {
         contains(list_at(rule, &["sources"]), address) && !is_inside(view, address)
     };
-    let is_confirmed = administrator.map(|address| address.to_canonical()).is_some_and(passes)
-        || has_any(view, &resources::MACHINES, has_rule);
+    let is_confirmed =
+        administrator.map(|address| address.to_canonical()).is_some_and(is_admitted_from_outside)
+            || has_any(view, &resources::MACHINES, has_rule);
     if is_confirmed { Ok(()) } else { Err(UnconfirmedRule) }
 }
 

@@ -24,7 +24,7 @@ pub use managers::{FieldManager, Managers};
 pub use strategic::apply as apply_strategic;
 
 pub(crate) use compare::differ;
-pub(crate) use merge::{added, duplicate, restore_nulls};
+pub(crate) use merge::{MergeError, find_duplicate_key, merge_policy_configuration, restore_nulls};
 
 /// The field manager of objects bundled with the OS image. Other managers can take over its fields without a conflict.
 pub(crate) const IMAGE_MANAGER: &str = "podium-image";
@@ -68,7 +68,7 @@ impl Patch {
     /// # Errors
     /// [`PatchError::Malformed`].
     pub fn merge(patch: Value) -> Result<Self, PatchError> {
-        Ok(Self::Merge(an_object(patch)?))
+        Ok(Self::Merge(require_object(patch)?))
     }
 
     /// Reads a strategic merge patch.
@@ -76,7 +76,7 @@ impl Patch {
     /// # Errors
     /// [`PatchError::Malformed`].
     pub fn strategic(patch: Value) -> Result<Self, PatchError> {
-        Ok(Self::Strategic(an_object(patch)?))
+        Ok(Self::Strategic(require_object(patch)?))
     }
 
     /// Returns true if the patch may read or write `metadata.managedFields`.
@@ -103,7 +103,7 @@ impl Patch {
                 patch.clone(),
                 bounded_json_patch::FailedTest::IsAnError,
             )
-            .map_err(|why| PatchError::Unfit(format!("the patch {why}")))?,
+            .map_err(|error| PatchError::Unfit(format!("the patch {error}")))?,
             Self::Merge(patch) => {
                 let mut patched = object.clone();
                 json_patch::merge(&mut patched, patch);
@@ -128,7 +128,7 @@ impl fmt::Display for Patch {
     }
 }
 
-fn an_object(patch: Value) -> Result<Value, PatchError> {
+fn require_object(patch: Value) -> Result<Value, PatchError> {
     if patch.is_object() {
         Ok(patch)
     } else {

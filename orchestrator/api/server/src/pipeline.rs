@@ -234,7 +234,7 @@ pub struct Pipeline {
     leaders: Option<Arc<dyn LeaderMonitor>>,
     outside: ExternalServices,
     registry: Registry,
-    turns: QuotaLocks,
+    quota_locks: QuotaLocks,
     alarm: CapacityAlarm,
     gateway_certificates: Arc<std::sync::Mutex<podium_gateway_routes::CertificateCache>>,
     largest_namespace: store_share::LargestNamespace,
@@ -265,7 +265,7 @@ impl Pipeline {
             leaders: None,
             outside: ExternalServices::default(),
             registry,
-            turns: QuotaLocks::default(),
+            quota_locks: QuotaLocks::default(),
             alarm: CapacityAlarm::default(),
             gateway_certificates: Arc::default(),
             largest_namespace: Default::default(),
@@ -366,7 +366,7 @@ impl Pipeline {
     /// 404 if the resource is not served.
     pub fn target<'a>(&self, key: &'a ObjectKey) -> Result<Target<'a>, Status> {
         let collection = self.collection(&key.resource, &key.namespace)?;
-        let resource = self.version_of(key).unwrap_or(collection.resource);
+        let resource = self.find_stored_version(key).unwrap_or(collection.resource);
         Ok(Target { name: &key.name, ..Target::collection(resource, &key.namespace) })
     }
 
@@ -454,7 +454,7 @@ impl Pipeline {
         match decision {
             Decision::Allow => Ok(()),
             Decision::Deny(_) if user.is_anonymous() => Err(Status::unauthorized()),
-            Decision::Deny(reason) => Err(refusal(user, verb, subject, &reason)),
+            Decision::Deny(reason) => Err(build_forbidden(user, verb, subject, &reason)),
         }
     }
 
@@ -504,6 +504,7 @@ impl Pipeline {
         self.read_unless_leaderless(self.store.read()).await
     }
 
+    /// Awaits a store read, but fails as soon as the cluster has no leader.
     async fn read_unless_leaderless<T>(
         &self,
         read: futures::future::BoxFuture<'_, Result<T, podium_store::StoreError>>,
@@ -512,7 +513,7 @@ impl Pipeline {
             None => read.await,
             Some(leaders) => match select(read, leaders.leader_lost()).await {
                 Either::Left((view, _)) => view,
-                Either::Right((silence, _)) => return Err(Status::leaderless(&silence)),
+                Either::Right((leaderless, _)) => return Err(Status::leaderless(&leaderless)),
             },
         };
         view.map_err(|error| Status::from_store(&error))
@@ -536,8 +537,9 @@ impl Pipeline {
         basis: &mut read_basis::ReadBasis,
         write: PendingWrite,
     ) -> Result<Outcome, Status> {
-        let PendingWrite { mut guards, operations, limit, turn: _turn, .. } = write;
-        let (quota, others) = (self.store_quota(), guards.len());
+        let PendingWrite { mut guards, operations, limit, quota_lock: _quota_lock, .. } = write;
+        let quota = self.store_quota();
+        let size_guard_index = guards.len();
         if let Some(limit) = limit {
             // Keep writes that are certain to be rejected out of the Raft log.
             let view = self.store.local();
@@ -551,13 +553,14 @@ impl Pipeline {
         let id = TransactionId(self.ids.random());
         let transaction = Transaction { id, guards, operations };
         let Some(outcome) = basis.submit(&*self.store, transaction).await.transpose() else {
+            // The view may have been stale. Report a conflict, so that the caller retries.
             return Ok(Outcome::Refused { guard: 0, current: None });
         };
         let view = self.store.local();
         match (outcome.map_err(|error| Status::from_store(&error))?, limit) {
             // While the trash has entries, the caller's next attempt can make room.
             (Outcome::Refused { guard, .. }, Some(limit))
-                if guard == others && trash::measure_evictable(&view) == 0 =>
+                if guard == size_guard_index && trash::measure_evictable(&view) == 0 =>
             {
                 Err(self.alarm.reject(&view, quota, limit))
             }
@@ -569,14 +572,15 @@ impl Pipeline {
     }
 }
 
-fn refusal(user: &User, verb: &str, subject: Subject<'_>, reason: &str) -> Status {
+/// Builds the 403 response for a denied request, in Kubernetes' wording. `reason` is the authorizer's, and may be empty.
+fn build_forbidden(user: &User, verb: &str, subject: Subject<'_>, reason: &str) -> Status {
     let (resource, subresource, namespace, name) = match subject {
         Subject::Path(path) => return Status::forbidden_path(&user.name, verb, path),
         Subject::Object { resource, subresource, namespace, name } => {
             (resource, subresource, namespace, name)
         }
     };
-    let place = if namespace.is_empty() {
+    let scope = if namespace.is_empty() {
         "at the cluster scope".to_owned()
     } else {
         format!("in the namespace {namespace:?}")
@@ -585,12 +589,12 @@ fn refusal(user: &User, verb: &str, subject: Subject<'_>, reason: &str) -> Statu
     if !subresource.is_empty() {
         plural = format!("{plural}/{subresource}");
     }
-    let mut why = format!(
-        "User {:?} cannot {verb} resource {plural:?} in API group {:?} {place}",
+    let mut message = format!(
+        "User {:?} cannot {verb} resource {plural:?} in API group {:?} {scope}",
         user.name, resource.names.group
     );
     if !reason.is_empty() {
-        why = format!("{why}: {reason}");
+        message = format!("{message}: {reason}");
     }
-    Status::forbidden(&resource.names, name, &why)
+    Status::forbidden(&resource.names, name, &message)
 }

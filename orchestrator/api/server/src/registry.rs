@@ -50,14 +50,16 @@ impl Resources {
     /// Builds a snapshot for these CRDs, reusing unchanged ones.
     fn defined_by<'a>(&self, definitions: impl Iterator<Item = &'a Arc<Record>>) -> Self {
         let read = |record: &Arc<Record>| match self.custom.get(&record.key) {
-            Some(known) if Arc::ptr_eq(&known.record, record) => Arc::clone(known),
-            known => Arc::new(RegisteredCrd::read(record, known.map(AsRef::as_ref))),
+            Some(cached) if Arc::ptr_eq(&cached.record, record) => Arc::clone(cached),
+            cached => Arc::new(RegisteredCrd::read(record, cached.map(AsRef::as_ref))),
         };
         let custom: BTreeMap<_, _> =
-            definitions.map(|it| (Arc::clone(&it.key), read(it))).collect();
+            definitions.map(|record| (Arc::clone(&record.key), read(record))).collect();
         let mut served: Vec<&Arc<Resource>> =
             custom.values().flat_map(|kind| kind.served()).collect();
-        served.sort_by_key(|&it| (&it.kind.group, Reverse(priority(&it.kind.version))));
+        served.sort_by_key(|&resource| {
+            (&resource.kind.group, Reverse(priority(&resource.kind.version)))
+        });
         let all = kinds::served().iter().chain(served).cloned().collect();
         Self { all, custom, documents: OnceLock::new() }
     }
@@ -66,8 +68,8 @@ impl Resources {
     #[must_use]
     pub fn custom(&self, names: &GroupResource) -> Option<&Arc<RegisteredCrd>> {
         // CRD groups always contain a dot.
-        let may_be = !self.custom.is_empty() && names.group.contains('.');
-        may_be.then(|| self.custom.get(&*definition_key(names))).flatten()
+        let may_be_custom = !self.custom.is_empty() && names.group.contains('.');
+        may_be_custom.then(|| self.custom.get(&*definition_key(names))).flatten()
     }
 
     /// Returns all CRDs, including unserved ones.
@@ -89,7 +91,7 @@ impl Resources {
     /// Looks up a resource by the parts of its URL path. The core group is the empty string.
     #[must_use]
     pub fn find(&self, group: &str, version: &str, resource: &str) -> Option<&Arc<Resource>> {
-        self.of_group_version(group, version).find(|it| it.names.resource == resource)
+        self.of_group_version(group, version).find(|candidate| candidate.names.resource == resource)
     }
 
     /// Returns a resource in its storage version.
@@ -101,14 +103,14 @@ impl Resources {
     /// Every group-version; the core group first.
     #[must_use]
     pub fn group_versions(&self) -> Vec<(&str, &str)> {
-        let mut found: Vec<(&str, &str)> = Vec::new();
+        let mut pairs: Vec<(&str, &str)> = Vec::new();
         for resource in &self.all {
             let pair = (&*resource.kind.group, &*resource.kind.version);
-            if !found.contains(&pair) {
-                found.push(pair);
+            if !pairs.contains(&pair) {
+                pairs.push(pair);
             }
         }
-        found
+        pairs
     }
 
     /// The resources of a group-version.
@@ -117,7 +119,9 @@ impl Resources {
         group: &str,
         version: &str,
     ) -> impl Iterator<Item = &Arc<Resource>> {
-        self.all.iter().filter(move |it| it.kind.group == group && it.kind.version == version)
+        self.all.iter().filter(move |resource| {
+            resource.kind.group == group && resource.kind.version == version
+        })
     }
 
     /// Returns the OpenAPI document index, computing it with `make` on first use.

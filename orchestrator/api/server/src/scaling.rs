@@ -15,10 +15,19 @@ pub(crate) fn user() -> User {
 }
 
 /// Maps a kind to its resource.
-pub(crate) fn resource_of(pipeline: &Pipeline, named: &ObjectRef) -> Result<Arc<Resource>, String> {
-    let (resources, ObjectRef { group, kind, .. }) = (pipeline.resources(), named);
-    let mut all = resources.all().filter(|it| it.kind.group == *group && it.kind.name == *kind);
-    all.next().cloned().ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
+pub(crate) fn resource_of(
+    pipeline: &Pipeline,
+    reference: &ObjectRef,
+) -> Result<Arc<Resource>, String> {
+    let resources = pipeline.resources();
+    let ObjectRef { group, kind, .. } = reference;
+    let mut matching = resources
+        .all()
+        .filter(|resource| resource.kind.group == *group && resource.kind.name == *kind);
+    matching
+        .next()
+        .cloned()
+        .ok_or_else(|| format!("no matches for kind {kind:?} in group {group:?}"))
 }
 
 /// Returns the scale of a namespaced object.
@@ -28,9 +37,9 @@ pub(crate) fn resource_of(pipeline: &Pipeline, named: &ObjectRef) -> Result<Arc<
 pub async fn scale_of(
     pipeline: &Pipeline,
     namespace: &str,
-    named: &ObjectRef,
+    reference: &ObjectRef,
 ) -> Result<Scale, String> {
-    let resource = resource_of(pipeline, named)?;
+    let resource = resource_of(pipeline, reference)?;
     // An autoscaler and its creator's permissions are limited to one namespace.
     if !resource.namespaced() || resource.subresource("scale").is_none() {
         return Err(format!(
@@ -39,20 +48,21 @@ pub async fn scale_of(
         ));
     }
     let stored_as = resource.stored_as().clone();
-    let target = Target { name: &named.name, ..Target::collection(resource, namespace) };
-    let (user, options) = (user(), ReadOptions::default());
+    let target = Target { name: &reference.name, ..Target::collection(resource, namespace) };
+    let user = user();
+    let options = ReadOptions::default();
     let read = async {
         // Read the object first, so that the scale is valid as long as its generation is unchanged.
-        let whole = pipeline.get(&user, &target, &options).await?.value();
+        let workload = pipeline.get(&user, &target, &options).await?.value();
         let scale = pipeline.get(&user, &target.clone().part("scale")?, &options).await?.value();
-        Ok::<_, Status>((whole, scale))
+        Ok::<_, Status>((workload, scale))
     };
-    let (whole, scale) = read.await.map_err(|status| status.message)?;
+    let (workload, scale) = read.await.map_err(|status| status.message)?;
     let replicas = object::i64_at(&scale, &["spec", "replicas"]).unwrap_or_default();
     Ok(Scale {
-        key: object::key_of(stored_as, &whole),
-        uid: object::uid(&whole).to_owned(),
-        generation: object::i64_at(&whole, &["metadata", "generation"]),
+        key: object::key_of(stored_as, &workload),
+        uid: object::uid(&workload).to_owned(),
+        generation: object::i64_at(&workload, &["metadata", "generation"]),
         replicas: i32::try_from(replicas.max(0)).unwrap_or(i32::MAX),
         selector: object::str_at(&scale, &["status", "selector"]).unwrap_or_default().to_owned(),
     })

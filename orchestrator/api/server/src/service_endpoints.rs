@@ -14,11 +14,14 @@ pub(crate) struct Endpoint<'a> {
 }
 
 /// Maps a Service port name or number to its EndpointSlice port name, which is empty for an unnamed port.
-pub(crate) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a str, Status> {
-    let Ok(number) = asked.parse::<i64>() else { return Ok(asked) };
+pub(crate) fn port_name<'a>(
+    service: &'a Value,
+    name_or_number: &'a str,
+) -> Result<&'a str, Status> {
+    let Ok(number) = name_or_number.parse::<i64>() else { return Ok(name_or_number) };
     let mut ports = list_at(service, &["spec", "ports"]).iter();
-    let found = ports.find(|port| i64_at(port, &["port"]) == Some(number));
-    let port = found.ok_or_else(|| {
+    let matching = ports.find(|port| i64_at(port, &["port"]) == Some(number));
+    let port = matching.ok_or_else(|| {
         let name = podium_types::object::name(service);
         Status::service_unavailable(format!("no service port {number} found for service {name:?}"))
     })?;
@@ -29,11 +32,11 @@ pub(crate) fn port_name<'a>(service: &'a Value, asked: &'a str) -> Result<&'a st
 pub(crate) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec<Endpoint<'a>> {
     let mut ready = Vec::new();
     for slice in slices {
-        let named = list_at(slice, &["ports"]).iter().find(|found| {
-            let is_tcp = str_at(found, &["protocol"]).is_none_or(|protocol| protocol == "TCP");
-            is_tcp && str_at(found, &["name"]).unwrap_or_default() == port
+        let slice_port = list_at(slice, &["ports"]).iter().find(|candidate| {
+            let is_tcp = str_at(candidate, &["protocol"]).is_none_or(|protocol| protocol == "TCP");
+            is_tcp && str_at(candidate, &["name"]).unwrap_or_default() == port
         });
-        let number = named.and_then(|port| u16::try_from(i64_at(port, &["port"])?).ok());
+        let number = slice_port.and_then(|port| u16::try_from(i64_at(port, &["port"])?).ok());
         let Some(port) = number else { continue };
         ready.extend(list_at(slice, &["endpoints"]).iter().filter_map(|endpoint| {
             let text = |field| str_at(endpoint, &["targetRef", field]).unwrap_or_default();
@@ -49,8 +52,8 @@ pub(crate) fn ready<'a>(slices: &'a [Value], port: &str, namespace: &str) -> Vec
 
 /// Whether a pod has this address.
 pub(crate) fn has_address(pod: &Value, address: &str) -> bool {
-    let all = list_at(pod, &["status", "podIPs"]).iter();
-    all.filter_map(|it| str_at(it, &["ip"])).any(|own| own == address)
+    let entries = list_at(pod, &["status", "podIPs"]).iter();
+    entries.filter_map(|entry| str_at(entry, &["ip"])).any(|ip| ip == address)
         || str_at(pod, &["status", "podIP"]) == Some(address)
 }
 

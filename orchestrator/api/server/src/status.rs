@@ -3,7 +3,6 @@
 //! Clients act on the code and reason, and users read the message; both follow apimachinery's `api/errors`. All verbs share one error type,
 //! as on the wire.
 
-use std::iter;
 use std::time::Duration;
 
 use podium_store::StoreError;
@@ -56,10 +55,12 @@ pub struct Details {
     pub causes: Vec<(String, String, String)>,
     /// Suggested retry delay.
     pub retry_after_seconds: Option<u64>,
+    /// Marks [`Status::redefined`]. Not sent to clients.
+    pub(crate) is_redefined: bool,
 }
 
 impl Details {
-    fn of(resource: &GroupResource, name: &str) -> Self {
+    fn about(resource: &GroupResource, name: &str) -> Self {
         Self {
             name: name.to_owned(),
             group: resource.group.to_string(),
@@ -126,7 +127,7 @@ impl Status {
     }
 
     fn about(mut self, resource: &GroupResource, name: &str) -> Self {
-        self.details = Box::new(Details::of(resource, name));
+        self.details = Box::new(Details::about(resource, name));
         self
     }
 
@@ -147,18 +148,19 @@ impl Status {
         Self::new(401, "Unauthorized", "Unauthorized")
     }
 
-    /// 403 for a resource, with the reason in `why`. An empty name means the collection.
+    /// 403 for a resource, with the reason in `detail`. An empty name means the collection.
     #[must_use]
-    pub fn forbidden(resource: &GroupResource, name: &str, why: &str) -> Self {
+    pub fn forbidden(resource: &GroupResource, name: &str, detail: &str) -> Self {
         let subject =
             if name.is_empty() { resource.to_string() } else { format!("{resource} {name:?}") };
-        Self::new(403, "Forbidden", format!("{subject} is forbidden: {why}")).about(resource, name)
+        Self::new(403, "Forbidden", format!("{subject} is forbidden: {detail}"))
+            .about(resource, name)
     }
 
     /// 403 that no role can override.
     #[must_use]
-    pub fn not_allowed(why: &str) -> Self {
-        Self::new(403, "Forbidden", format!("forbidden: {why}"))
+    pub fn not_allowed(detail: &str) -> Self {
+        Self::new(403, "Forbidden", format!("forbidden: {detail}"))
     }
 
     /// 403 for a non-resource URL.
@@ -170,11 +172,11 @@ impl Status {
     /// 403: the namespace is terminating.
     #[must_use]
     pub fn namespace_terminating(resource: &GroupResource, name: &str, namespace: &str) -> Self {
-        let why = format!(
+        let detail = format!(
             "unable to create new content in namespace {namespace} because it is being terminated"
         );
         let message = format!("namespace {namespace} is being terminated");
-        Self::forbidden(resource, name, &why).cause(
+        Self::forbidden(resource, name, &detail).cause(
             "NamespaceTerminating",
             message,
             "metadata.namespace",
@@ -217,13 +219,15 @@ impl Status {
     /// 429: the CRD changed during the request.
     #[must_use]
     pub fn redefined() -> Self {
-        Self::retry_after(REDEFINED, Duration::ZERO)
+        let mut status = Self::retry_after(REDEFINED, Duration::ZERO);
+        status.details.is_redefined = true;
+        status
     }
 
     /// Whether this is [`Status::redefined`].
     #[must_use]
     pub fn is_redefined(&self) -> bool {
-        self.message == REDEFINED
+        self.details.is_redefined
     }
 
     /// 405: the path does not support the method.
@@ -270,8 +274,8 @@ impl Status {
 
     /// 409: a precondition failed.
     #[must_use]
-    pub fn conflict(resource: &GroupResource, name: &str, why: &str) -> Self {
-        let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {why}");
+    pub fn conflict(resource: &GroupResource, name: &str, detail: &str) -> Self {
+        let message = format!("Operation cannot be fulfilled on {resource} {name:?}: {detail}");
         Self::new(409, "Conflict", message).about(resource, name)
     }
 
@@ -285,17 +289,19 @@ impl Status {
                 format!("Apply failed with 1 conflict: conflict with {manager}: {field}")
             }
             _ => {
-                let lines = conflicts.chunk_by(|a, b| a.manager == b.manager).flat_map(|of_one| {
-                    let first = format!("conflicts with {}:", of_one[0].manager);
-                    iter::once(first).chain(of_one.iter().map(|it| format!("- {}", it.field)))
-                });
-                let lines: Vec<String> = lines.collect();
+                let mut lines = Vec::new();
+                for same_manager in conflicts.chunk_by(|a, b| a.manager == b.manager) {
+                    lines.push(format!("conflicts with {}:", same_manager[0].manager));
+                    lines.extend(
+                        same_manager.iter().map(|conflict| format!("- {}", conflict.field)),
+                    );
+                }
                 format!("Apply failed with {} conflicts: {}", conflicts.len(), lines.join("\n"))
             }
         };
-        conflicts.into_iter().fold(Self::new(409, "Conflict", message), |status, it| {
-            let message = format!("conflict with {}", it.manager);
-            status.cause("FieldManagerConflict", message, &it.field)
+        conflicts.into_iter().fold(Self::new(409, "Conflict", message), |status, conflict| {
+            let message = format!("conflict with {}", conflict.manager);
+            status.cause("FieldManagerConflict", message, &conflict.field)
         })
     }
 
@@ -311,11 +317,16 @@ impl Status {
 
     /// 409: the UID precondition failed.
     #[must_use]
-    pub fn uid_mismatch(resource: &GroupResource, name: &str, wanted: &str, found: &str) -> Self {
-        let why = format!(
-            "Precondition failed: UID in precondition: {wanted}, UID in object meta: {found}"
+    pub fn uid_mismatch(
+        resource: &GroupResource,
+        name: &str,
+        expected: &str,
+        actual: &str,
+    ) -> Self {
+        let detail = format!(
+            "Precondition failed: UID in precondition: {expected}, UID in object meta: {actual}"
         );
-        Self::conflict(resource, name, &why)
+        Self::conflict(resource, name, &detail)
     }
 
     /// 410: the required history was compacted.
@@ -364,22 +375,24 @@ impl Status {
     /// 422: a machine rejected an OS image. Each failed check is a cause, with its name as the reason.
     #[must_use]
     pub fn refused_image(machine: &str, refusals: &[OsRefusal]) -> Self {
-        let lines = refusals.iter().map(|it| format!("{}: {}; {}", it.check, it.found, it.advice));
+        let lines = refusals
+            .iter()
+            .map(|refusal| format!("{}: {}; {}", refusal.check, refusal.found, refusal.advice));
         let message = format!(
             "machine {machine} rejected the OS image: {}",
             lines.collect::<Vec<_>>().join("; ")
         );
         let status = Self::new(422, "Invalid", message).about(&resources::MACHINES, machine);
-        refusals.iter().fold(status, |status, it| {
-            status.cause(&it.check, format!("{}; {}", it.found, it.advice), "")
+        refusals.iter().fold(status, |status, refusal| {
+            status.cause(&refusal.check, format!("{}; {}", refusal.found, refusal.advice), "")
         })
     }
 
     /// 422: a patch cannot be applied to the current object.
     #[must_use]
-    pub fn unprocessable(why: impl Into<String>) -> Self {
+    pub fn unprocessable(detail: impl Into<String>) -> Self {
         let message = "the server rejected our request due to an error in our request";
-        Self::new(422, "Invalid", message).cause("UnexpectedServerResponse", why, "patch")
+        Self::new(422, "Invalid", message).cause("UnexpectedServerResponse", detail, "patch")
     }
 
     /// 422 for a request that the cluster's state does not permit.
@@ -429,10 +442,10 @@ impl Status {
 
     /// 503: the store has no Raft leader, so writes and linearizable reads fail.
     #[must_use]
-    pub fn leaderless(silence: &Leaderless) -> Self {
-        let known = format!("no leader since {}: {}", print_time(silence.since), silence.why);
-        let message = format!("nothing can be written now, {known}");
-        let mut status = Self::service_unavailable(message).cause(LEADERLESS, known, "");
+    pub fn leaderless(period: &Leaderless) -> Self {
+        let description = format!("no leader since {}: {}", print_time(period.since), period.why);
+        let message = format!("nothing can be written now, {description}");
+        let mut status = Self::service_unavailable(message).cause(LEADERLESS, description, "");
         status.details.retry_after_seconds = Some(5);
         status
     }
@@ -457,7 +470,7 @@ impl Status {
     /// If this error reports that there is no Raft leader, returns its description of since when and why.
     pub(crate) fn leaderless_since(&self) -> Option<&str> {
         let cause = self.details.causes.iter().find(|(reason, ..)| reason == LEADERLESS);
-        cause.map(|(_, known, _)| known.as_str())
+        cause.map(|(_, description, _)| description.as_str())
     }
 
     /// 504: the request timed out.
@@ -478,10 +491,11 @@ impl Status {
     /// 507: the storage quota is exceeded. It has no retry delay, because it does not clear by itself.
     #[must_use]
     pub fn store_full(used_bytes: u64, limit_bytes: u64, largest: &str) -> Self {
-        let (used, limit) = (mebibytes(used_bytes), mebibytes(limit_bytes));
-        let most = if largest.is_empty() { "" } else { ", most of it by " };
+        let used = mebibytes(used_bytes);
+        let limit = mebibytes(limit_bytes);
+        let separator = if largest.is_empty() { "" } else { ", most of it by " };
         let detail = &format!(
-            "{used} of {limit} MiB are used{most}{largest}; delete what is not needed any more"
+            "{used} of {limit} MiB are used{separator}{largest}; delete what is not needed any more"
         );
         Self::new(507, "InsufficientStorage", WriteRejection::StoreFull { detail }.to_string())
     }
@@ -566,7 +580,7 @@ impl Status {
 /// Builds the `Success` response for a completed deletion.
 #[must_use]
 pub fn success(resource: &GroupResource, name: &str, uid: &str) -> Value {
-    let details = Details { uid: uid.to_owned(), ..Details::of(resource, name) };
+    let details = Details { uid: uid.to_owned(), ..Details::about(resource, name) };
     json!({
         "kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "details": details.to_json(),
     })

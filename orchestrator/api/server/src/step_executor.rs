@@ -11,7 +11,7 @@ use std::pin::pin;
 use futures::FutureExt as _;
 use futures::stream::{self, StreamExt as _};
 use podium_types::panic_containment::{Panic, contain_future};
-use podium_types::{ObjectKey, Step, object};
+use podium_types::{GroupResource, ObjectKey, Step, object};
 use serde_json::{Value, json};
 
 use crate::authentication::User;
@@ -45,42 +45,48 @@ pub async fn make_all_contained(
     user: &User,
     steps: Vec<Step>,
 ) -> Vec<CallOutcome> {
-    let (mut created, mut calls) = (BTreeMap::<_, CreateBatch>::new(), Vec::new());
-    for (place, step) in steps.into_iter().enumerate() {
+    let mut batches = BTreeMap::<_, CreateBatch>::new();
+    let mut calls = Vec::new();
+    for (index, step) in steps.into_iter().enumerate() {
         match step {
             Step::Create { resource, object } => {
                 let namespace = object::namespace(&object).to_owned();
-                let created = created.entry((resource, namespace)).or_default();
-                created.indices.push(place);
-                created.objects.push(object);
+                let batch = batches.entry((resource, namespace)).or_default();
+                batch.indices.push(index);
+                batch.objects.push(object);
             }
-            step => {
-                calls.push(
-                    async move { vec![(place, attempt(pipeline, user, step).await)] }.boxed(),
-                );
-            }
+            step => calls
+                .push(async move { vec![(index, attempt(pipeline, user, step).await)] }.boxed()),
         }
     }
-    for ((resource, namespace), CreateBatch { indices, objects }) in created {
-        let create = async move {
-            let answers = match pipeline.collection(&resource, &namespace) {
-                Ok(target) => {
-                    let create = pin!(pipeline.create_all(user, &target, &objects));
-                    match contain_future(COMPONENT, create).await {
-                        Ok(answers) => answers.into_iter().map(Ok).collect(),
-                        Err(panic) => vec![Err(panic); indices.len()],
-                    }
-                }
-                Err(status) => vec![Ok(Err(status)); indices.len()],
-            };
-            indices.into_iter().zip(answers).collect()
-        };
-        calls.push(create.boxed());
+    for ((resource, namespace), batch) in batches {
+        calls.push(create_batch(pipeline, user, resource, namespace, batch).boxed());
     }
-    let made: Vec<Vec<_>> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
-    let mut made: Vec<_> = made.into_iter().flatten().collect();
-    made.sort_by_key(|(place, _)| *place);
-    made.into_iter().map(|(_, answer)| answer).collect()
+    let per_call: Vec<Vec<_>> = stream::iter(calls).buffered(CONCURRENCY).collect().await;
+    let mut outcomes: Vec<_> = per_call.into_iter().flatten().collect();
+    outcomes.sort_by_key(|(index, _)| *index);
+    outcomes.into_iter().map(|(_, outcome)| outcome).collect()
+}
+
+/// Creates a batch of objects, and returns each one's outcome with the index of its step.
+async fn create_batch(
+    pipeline: &Pipeline,
+    user: &User,
+    resource: GroupResource,
+    namespace: String,
+    CreateBatch { indices, objects }: CreateBatch,
+) -> Vec<(usize, CallOutcome)> {
+    let outcomes = match pipeline.collection(&resource, &namespace) {
+        Ok(target) => {
+            let create = pin!(pipeline.create_all(user, &target, &objects));
+            match contain_future(COMPONENT, create).await {
+                Ok(results) => results.into_iter().map(Ok).collect(),
+                Err(panic) => vec![Err(panic); indices.len()],
+            }
+        }
+        Err(status) => vec![Ok(Err(status)); indices.len()],
+    };
+    indices.into_iter().zip(outcomes).collect()
 }
 
 /// Objects of one resource to create in one namespace.
@@ -111,12 +117,13 @@ async fn attempt(pipeline: &Pipeline, user: &User, step: Step) -> CallOutcome {
     result.map_err(|panic| Panic { culprit: target.map(Box::new), ..panic })
 }
 
+/// Executes a step with the matching pipeline verb, and returns the revision at which it took effect.
 async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, Status> {
     let options = WriteOptions::default();
     match step {
         Step::Create { resource, object } => {
-            let (namespace, name) =
-                (object::namespace(&object).to_owned(), object::name(&object).to_owned());
+            let namespace = object::namespace(&object).to_owned();
+            let name = object::name(&object).to_owned();
             let key = ObjectKey::new(resource, namespace, name);
             let target = Target { name: "", ..target(pipeline, &key, None)? };
             Ok(pipeline.create_served(user, &target, object.into(), &options).await?.revision)
@@ -146,11 +153,11 @@ async fn dispatch(pipeline: &Pipeline, user: &User, step: Step) -> Result<u64, S
             Ok(pipeline.create(user, &target, eviction.into(), &options).await?.revision)
         }
         Step::Bind { pods } => {
-            let mut last = 0;
+            let mut latest_revision = 0;
             for bound in pipeline.bind_all(user, &pods).await? {
-                last = last.max(bound?);
+                latest_revision = latest_revision.max(bound?);
             }
-            Ok(last)
+            Ok(latest_revision)
         }
     }
 }

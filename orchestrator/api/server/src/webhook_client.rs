@@ -42,7 +42,7 @@ pub trait WebhookClient: Send + Sync {
         &'a self,
         _callee: &'a WebhookTarget,
         _call: WebhookRequest,
-        _patience: CallLimits,
+        _limits: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async { Err(unreachable(CALLS_DISABLED)) })
     }
@@ -51,7 +51,7 @@ pub trait WebhookClient: Send + Sync {
     fn connect<'a>(
         &'a self,
         _callee: &'a WebhookTarget,
-        _manners: &'a TlsOptions,
+        _options: &'a TlsOptions,
         _time: Duration,
     ) -> BoxFuture<'a, Result<Connection, CallError>> {
         Box::pin(async { Err(unreachable(CALLS_DISABLED)) })
@@ -154,6 +154,7 @@ impl WebhookTarget {
                 path: service("path").filter(|path| !path.is_empty()).unwrap_or("/").to_owned(),
             },
         };
+        // The schema accepts only valid base64 here, and stores it without line breaks.
         let bundle = str_at(config, &["caBundle"]).unwrap_or_default();
         Self { place, authorities: STANDARD.decode(bundle).unwrap_or_default() }
     }
@@ -161,8 +162,8 @@ impl WebhookTarget {
 
 const CALLS_DISABLED: &str = "outbound calls are disabled on this server";
 
-fn unreachable(why: impl std::fmt::Display) -> CallError {
-    CallError::Unreachable(why.to_string())
+fn unreachable(detail: impl std::fmt::Display) -> CallError {
+    CallError::Unreachable(detail.to_string())
 }
 
 /// A transport that fails every call, as used in the simulator.

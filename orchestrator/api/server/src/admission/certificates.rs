@@ -16,6 +16,7 @@ use crate::status::Status;
 pub struct CertificateRequests;
 
 impl MutatingPlugin for CertificateRequests {
+    /// Records the requesting user in a new CertificateSigningRequest, and timestamps its conditions.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -43,13 +44,14 @@ impl MutatingPlugin for CertificateRequests {
 
 /// Defaults `lastUpdateTime` and `lastTransitionTime` on each condition.
 fn default_condition_times(request: &mut Value, old: Option<&Value>, now: &Value) {
-    let known = old.map(|old| object::list_at(old, &["status", "conditions"])).unwrap_or_default();
+    let old_conditions =
+        old.map(|old| object::list_at(old, &["status", "conditions"])).unwrap_or_default();
     let conditions = request.pointer_mut("/status/conditions").and_then(Value::as_array_mut);
     for condition in conditions.into_iter().flatten() {
-        let same = known
+        let unchanged = old_conditions
             .iter()
-            .find(|it| it["type"] == condition["type"] && it["status"] == condition["status"]);
-        let since = same.map_or(&Value::Null, |it| &it["lastTransitionTime"]);
+            .find(|old| old["type"] == condition["type"] && old["status"] == condition["status"]);
+        let since = unchanged.map_or(&Value::Null, |old| &old["lastTransitionTime"]);
         let since = if since.is_null() { now } else { since }.clone();
         for (field, time) in [("lastUpdateTime", now.clone()), ("lastTransitionTime", since)] {
             if condition[field].is_null() {
@@ -60,6 +62,7 @@ fn default_condition_times(request: &mut Value, old: Option<&Value>, now: &Value
 }
 
 impl ValidatingPlugin for CertificateRequests {
+    /// Rejects a malformed request, and one for a client certificate in the group `system:masters`.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -71,18 +74,19 @@ impl ValidatingPlugin for CertificateRequests {
             }
             let name = object::name(request);
             let text = object::str_at(request, &["spec", "request"]).unwrap_or_default();
-            let read = CertificateRequest::read(text).map_err(|error| {
+            let parsed = CertificateRequest::read(text).map_err(|error| {
                 let message = format!("Invalid value: {text:?}: {error}");
                 let reason = CauseReason::Invalid;
                 let cause = Cause { reason, field: "spec.request".to_owned(), message };
                 Status::invalid(&review.resource.kind, name, &[cause])
             })?;
             let signer = object::str_at(request, &["spec", "signerName"]);
-            if signer == Some(CLIENT_SIGNER) && read.organizations().iter().any(|it| it == MASTERS)
+            if signer == Some(CLIENT_SIGNER)
+                && parsed.organizations().iter().any(|group| group == MASTERS)
             {
-                let why =
+                let detail =
                     format!("use of {CLIENT_SIGNER} signer with {MASTERS} group is not allowed");
-                return Err(Status::forbidden(&review.resource.names, name, &why));
+                return Err(Status::forbidden(&review.resource.names, name, &detail));
             }
             Ok(())
         })

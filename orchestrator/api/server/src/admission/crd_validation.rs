@@ -20,6 +20,7 @@ const BATCH_SIZE: usize = 16;
 pub struct CrdValidationRules;
 
 impl ValidatingPlugin for CrdValidationRules {
+    /// Evaluates the CEL rules of a custom resource's CRD, or compiles those of a CRD that is being written.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -39,11 +40,13 @@ impl ValidatingPlugin for CrdValidationRules {
                 Ok(causes) => {
                     Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
                 }
-                Err(EvaluationAborted(why)) if version.is_none() => Err(Status::internal(why)),
-                Err(EvaluationAborted(why)) => Err(review.invalid(
+                Err(EvaluationAborted(detail)) if version.is_none() => {
+                    Err(Status::internal(detail))
+                }
+                Err(EvaluationAborted(detail)) => Err(review.invalid(
                     object,
                     "<nil>",
-                    &format!("evaluation of its validation rules was aborted: {why}"),
+                    &format!("evaluation of its validation rules was aborted: {detail}"),
                 )),
             }
         })
@@ -60,21 +63,21 @@ async fn check(
     review: AdmissionRequest<'_>,
     definition: &Value,
 ) -> Result<Vec<Cause>, EvaluationAborted> {
-    let known: BTreeSet<_> =
-        review.old.into_iter().flat_map(crd::expressions).map(|it| it.1).collect();
-    let all = crd::expressions(definition);
-    if all.is_empty() {
+    let old_expressions: BTreeSet<_> =
+        review.old.into_iter().flat_map(crd::expressions).map(|(_, text)| text).collect();
+    let expressions = crd::expressions(definition);
+    if expressions.is_empty() {
         return Ok(Vec::new());
     }
-    let new = all.into_iter().filter(|(_, text)| !known.contains(text));
+    let new = expressions.into_iter().filter(|(_, text)| !old_expressions.contains(text));
     let (fields, texts): (Vec<_>, Vec<_>) = new.unzip();
     let mut causes = Vec::new();
     // The CEL time limit applies per evaluator call.
     for (fields, texts) in fields.chunks(BATCH_SIZE).zip(texts.chunks(BATCH_SIZE)) {
         let errors =
             review.pipeline.outside().expressions.check(texts, &["self", "oldSelf"]).await?;
-        causes.extend(fields.iter().zip(texts).zip(errors).filter_map(|((field, text), flaw)| {
-            let message = format!("Invalid value: {text:?}: {}", flaw?);
+        causes.extend(fields.iter().zip(texts).zip(errors).filter_map(|((field, text), error)| {
+            let message = format!("Invalid value: {text:?}: {}", error?);
             Some(Cause { reason: CauseReason::Invalid, field: field.clone(), message })
         }));
     }
@@ -84,13 +87,13 @@ async fn check(
     let versions = object::list_at(definition, &["spec", "versions"]);
     if versions.iter().all(|version| schema_of(version) == schema_of(&versions[0])) {
         // Kubernetes reports a schema that all versions share once, under this path.
-        let shared = |cause: Cause| {
+        let to_shared_path = |cause: Cause| {
             let rest = cause.field.strip_prefix("spec.versions[0].schema")?;
             Some(Cause { field: format!("spec.validation{rest}"), ..cause })
         };
-        let first: Vec<_> = causes.iter().cloned().filter_map(shared).collect();
-        if !first.is_empty() {
-            causes = first;
+        let shared_causes: Vec<_> = causes.iter().cloned().filter_map(to_shared_path).collect();
+        if !shared_causes.is_empty() {
+            causes = shared_causes;
         }
     }
     Ok(causes)
@@ -106,27 +109,34 @@ async fn check_types_and_costs(
     definition: &Value,
 ) -> Result<Vec<Cause>, EvaluationAborted> {
     let engine = &review.pipeline.outside().expressions;
-    let stored = review.old.map_or(&[][..], |old| object::list_at(old, &["spec", "versions"]));
-    let mut all = Vec::new();
+    let old_versions =
+        review.old.map_or(&[][..], |old| object::list_at(old, &["spec", "versions"]));
+    let mut all_causes = Vec::new();
     for (index, version) in object::list_at(definition, &["spec", "versions"]).iter().enumerate() {
-        let old = stored.iter().find(|old| old["name"] == version["name"]).map(schema_of);
+        let old = old_versions.iter().find(|old| old["name"] == version["name"]).map(schema_of);
         if old == Some(schema_of(version)) {
             continue;
         }
         let mut causes = engine.check_rules(schema_of(version)).await?;
-        if let Some(old) = old.filter(|_| !causes.is_empty()) {
-            let known: BTreeSet<_> = engine
+        if let Some(old) = old
+            && !causes.is_empty()
+        {
+            let old_causes: BTreeSet<_> = engine
                 .check_rules(old)
                 .await?
                 .into_iter()
-                .map(|it| (it.field, it.message))
+                .map(|cause| (cause.field, cause.message))
                 .collect();
-            causes.retain(|it| !known.contains(&(it.field.clone(), it.message.clone())));
+            causes.retain(|cause| {
+                !old_causes.contains(&(cause.field.clone(), cause.message.clone()))
+            });
         }
         let root = format!("spec.versions[{index}].schema.openAPIV3Schema");
-        all.extend(
-            causes.into_iter().map(|it| Cause { field: format!("{root}{}", it.field), ..it }),
+        all_causes.extend(
+            causes
+                .into_iter()
+                .map(|cause| Cause { field: format!("{root}{}", cause.field), ..cause }),
         );
     }
-    Ok(all)
+    Ok(all_causes)
 }

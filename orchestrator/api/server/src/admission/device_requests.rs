@@ -31,30 +31,8 @@ impl ValidatingPlugin for DeviceRequests {
             if !applies || review.operation == Operation::Delete {
                 return Ok(());
             }
-            let mut causes = admin_access(&review, object);
-            let selectors = added(object, review.old, "expression");
-            if !selectors.is_empty() {
-                let texts: Vec<String> = selectors
-                    .iter()
-                    .map(|(_, it)| it.as_str().unwrap_or_default().to_owned())
-                    .collect();
-                let errors = review
-                    .pipeline
-                    .outside()
-                    .expressions
-                    .check_typed(&texts, &["device"], &["bool"])
-                    .await;
-                for ((field, text), error) in
-                    selectors.into_iter().zip(errors.map_err(Status::internal)?)
-                {
-                    let message = error.map(|why| format!("Invalid value: {text}: {why}"));
-                    causes.extend(message.map(|message| Cause {
-                        reason: CauseReason::Invalid,
-                        field,
-                        message,
-                    }));
-                }
-            }
+            let mut causes = check_admin_access(&review, object);
+            causes.extend(check_selectors(&review, object).await?);
             if causes.is_empty() {
                 return Ok(());
             }
@@ -63,40 +41,68 @@ impl ValidatingPlugin for DeviceRequests {
     }
 }
 
-fn admin_access(review: &AdmissionRequest<'_>, object: &Value) -> Vec<Cause> {
+/// Returns the compile errors of the CEL selectors that the request adds or changes.
+async fn check_selectors(
+    review: &AdmissionRequest<'_>,
+    object: &Value,
+) -> Result<Vec<Cause>, Status> {
+    let selectors = find_changed_fields(object, review.old, "expression");
+    if selectors.is_empty() {
+        return Ok(Vec::new());
+    }
+    let texts: Vec<String> =
+        selectors.iter().map(|(_, text)| text.as_str().unwrap_or_default().to_owned()).collect();
+    let engine = &review.pipeline.outside().expressions;
+    let errors =
+        engine.check_typed(&texts, &["device"], &["bool"]).await.map_err(Status::internal)?;
+    let mut causes = Vec::new();
+    for ((field, text), error) in selectors.into_iter().zip(errors) {
+        if let Some(error) = error {
+            let message = format!("Invalid value: {text}: {error}");
+            causes.push(Cause { reason: CauseReason::Invalid, field, message });
+        }
+    }
+    Ok(causes)
+}
+
+/// Rejects each `adminAccess: true` that the request adds, unless the namespace has the label that allows it.
+fn check_admin_access(review: &AdmissionRequest<'_>, object: &Value) -> Vec<Cause> {
     let is_allowed = || {
         let namespace = lookup(review.state)(&ObjectKey::new(NAMESPACES, "", review.namespace));
-        namespace.is_some_and(|it| object::label(&it, ADMIN_ACCESS) == Some("true"))
+        namespace.is_some_and(|namespace| object::label(&namespace, ADMIN_ACCESS) == Some("true"))
     };
-    let forbidden = |(field, _)| Cause {
-        reason: CauseReason::Forbidden,
-        field,
-        message: format!(
-            "Forbidden: admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace"
-        ),
-    };
-    added(object, review.old, "adminAccess")
-        .into_iter()
-        .filter(|(_, it)| **it == true && !is_allowed())
-        .map(forbidden)
-        .collect()
+    let mut causes = Vec::new();
+    for (field, value) in find_changed_fields(object, review.old, "adminAccess") {
+        if *value == true && !is_allowed() {
+            let message = format!(
+                "Forbidden: admin access to devices requires the `{ADMIN_ACCESS}: true` label on the containing namespace"
+            );
+            causes.push(Cause { reason: CauseReason::Forbidden, field, message });
+        }
+    }
+    causes
 }
 
 /// Returns the path and value of each field of this name that the request adds or changes.
-fn added<'a>(object: &'a Value, old: Option<&Value>, name: &str) -> Vec<(String, &'a Value)> {
-    let mut found = Vec::new();
-    collect((object, old.unwrap_or(&Value::Null)), "", name, &mut found);
-    found
+fn find_changed_fields<'a>(
+    object: &'a Value,
+    old: Option<&Value>,
+    name: &str,
+) -> Vec<(String, &'a Value)> {
+    let mut changed = Vec::new();
+    collect_changed((object, old.unwrap_or(&Value::Null)), "", name, &mut changed);
+    changed
 }
 
-fn collect<'a>(
+/// Walks `new`, which is at `path`, and adds each field called `name` that differs from `old` to `changed`.
+fn collect_changed<'a>(
     (new, old): (&'a Value, &Value),
     path: &str,
     name: &str,
-    found: &mut Vec<(String, &'a Value)>,
+    changed: &mut Vec<(String, &'a Value)>,
 ) {
     for (index, item) in new.as_array().into_iter().flatten().enumerate() {
-        collect((item, &old[index]), &format!("{path}[{index}]"), name, found);
+        collect_changed((item, &old[index]), &format!("{path}[{index}]"), name, changed);
     }
     for (field, value) in new.as_object().into_iter().flatten() {
         // Users choose the keys below these fields.
@@ -107,9 +113,9 @@ fn collect<'a>(
         }
         let path = if path.is_empty() { field.clone() } else { format!("{path}.{field}") };
         if field == name {
-            found.push((path, value));
+            changed.push((path, value));
         } else {
-            collect((value, &old[field]), &path, name, found);
+            collect_changed((value, &old[field]), &path, name, changed);
         }
     }
 }

@@ -18,6 +18,7 @@ const MICRO_TIMES: [&[&str]; 2] = [&["eventTime"], &["series", "lastObservedTime
 pub struct EventTimes;
 
 impl MutatingPlugin for EventTimes {
+    /// Replaces an Event's future timestamps with the server's time.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

@@ -16,6 +16,7 @@ use crate::status::Status;
 pub struct ExternalIps;
 
 impl ValidatingPlugin for ExternalIps {
+    /// Requires the permission `use` for each external IP that is added to a Service.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -27,22 +28,23 @@ impl ValidatingPlugin for ExternalIps {
             {
                 return Ok(());
             }
-            let had = review.old.map(addresses).unwrap_or_default();
-            let added = addresses(service).iter().filter(|address| !had.contains(address));
+            let old_addresses = review.old.map(addresses).unwrap_or_default();
+            let added =
+                addresses(service).iter().filter(|address| !old_addresses.contains(address));
             for name in added.filter_map(Value::as_str) {
                 let resource = review.pipeline.resource_of("podium.dev", "externalips");
                 let subject =
                     Subject::Object { resource: &resource, subresource: "", namespace: "", name };
                 let request = Attributes { user: review.user, verb: "use", subject, fields: "" };
                 if review.pipeline.decide(request).await? != Decision::Allow {
-                    let why = format!(
+                    let detail = format!(
                         "spec.externalIPs: requires a ClusterRole that lets you `use` the `externalips.podium.dev` \
                          named {name:?}"
                     );
                     return Err(Status::forbidden(
                         &review.resource.names,
                         object::name(service),
-                        &why,
+                        &detail,
                     ));
                 }
             }

@@ -20,14 +20,15 @@ use crate::stored::parse;
 pub struct IngressAdmission;
 
 impl MutatingPlugin for IngressAdmission {
+    /// Records hostnames and assigns the default IngressClass, then checks Ingresses, IngressClasses and system ConfigMaps.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
         object: &'a mut Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let writes = matches!(review.operation, Operation::Create | Operation::Update);
-            let writes = writes && review.subresource.is_empty();
+            let writes = matches!(review.operation, Operation::Create | Operation::Update)
+                && review.subresource.is_empty();
             if writes && WITH_HOSTS.contains(review.resource.stored_as()) {
                 note_hosts(object, review.old, review.now.wall);
             }
@@ -63,6 +64,7 @@ fn read_all(review: &AdmissionRequest<'_>, resource: &GroupResource) -> Vec<Valu
         .collect()
 }
 
+/// Warns about unsupported annotations and host conflicts of an Ingress that the built-in gateway serves.
 fn warn(review: &AdmissionRequest<'_>, ingress: &Value) {
     let scope = GatewayScope::read(|resource| {
         if *resource == REFERENCE_GRANTS { Vec::new() } else { read_all(review, resource) }
@@ -74,25 +76,32 @@ fn warn(review: &AdmissionRequest<'_>, ingress: &Value) {
     let created = review.old.and_then(object::creation_timestamp).unwrap_or(review.now.wall);
     object::set_metadata(&mut ingress, "creationTimestamp", Some(created.to_string().into()));
     let conflicts = podium_gateway_routes::list_host_conflicts(&ingress, |host| {
-        let finder = memchr::memmem::Finder::new(host);
-        let mut found = Vec::new();
-        for resource in [resources::INGRESSES, GATEWAYS] {
-            let prefix = ObjectKey::prefix(&resource, None);
-            let records =
-                review.state.range(&prefix).filter(|record| finder.find(&record.value).is_some());
-            found.extend(
-                records
-                    .map(|record| parse(record))
-                    .filter(|object| scope.serves(&resource, object)),
-            );
-        }
-        found
+        find_objects_with_host(review, &scope, host)
     });
     for warning in annotations::list_warnings(&ingress).chain(conflicts) {
         review.warnings.say(warning);
     }
 }
 
+/// Returns the served Ingresses and Gateways whose JSON contains the hostname.
+fn find_objects_with_host(
+    review: &AdmissionRequest<'_>,
+    scope: &GatewayScope,
+    host: &str,
+) -> Vec<Value> {
+    let finder = memchr::memmem::Finder::new(host);
+    let mut objects = Vec::new();
+    for resource in [resources::INGRESSES, GATEWAYS] {
+        let prefix = ObjectKey::prefix(&resource, None);
+        let records =
+            review.state.range(&prefix).filter(|record| finder.find(&record.value).is_some());
+        let candidates = records.map(|record| parse(record));
+        objects.extend(candidates.filter(|object| scope.serves(&resource, object)));
+    }
+    objects
+}
+
+/// Validates the gateway's ConfigMap, and warns about problems in the one that configures DNS.
 fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(), Status> {
     match object::name(config_map) {
         SETTINGS => {
@@ -110,6 +119,7 @@ fn check_settings(review: &AdmissionRequest<'_>, config_map: &Value) -> Result<(
     Ok(())
 }
 
+/// Validates the annotations of an IngressClass of the built-in gateway, which are defaults for its Ingresses.
 fn check_class(review: &AdmissionRequest<'_>, class: &Value) -> Result<(), Status> {
     let is_unchanged =
         review.old.is_some_and(|old| object::annotations(old).eq(object::annotations(class)));

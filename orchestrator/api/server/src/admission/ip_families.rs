@@ -26,10 +26,10 @@ impl ValidatingPlugin for IpFamilyProtection {
                 return Ok(());
             }
             let Some(pods) = service_cidr::pod_range(range) else { return Ok(()) };
-            let why = format!(
+            let detail = format!(
                 "this ServiceCIDR provides the pod CIDR {pods}; disabling IPv6 is not supported by Podium yet"
             );
-            Err(Status::forbidden(&review.resource.names, object::name(range), &why))
+            Err(Status::forbidden(&review.resource.names, object::name(range), &detail))
         })
     }
 }

@@ -23,6 +23,7 @@ const CONTAINERS: [(&str, &str); 2] =
 pub struct LimitRanger;
 
 impl MutatingPlugin for LimitRanger {
+    /// Applies the namespace's default requests and limits to a new pod, and lists them in an annotation.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -30,12 +31,12 @@ impl MutatingPlugin for LimitRanger {
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
             if review.creates(&resources::PODS) {
-                let limits = limits(review.state, review.namespace);
-                let of_containers = limits.iter().filter(|limit| limit["type"] == "Container");
-                let given: Vec<String> =
-                    of_containers.flat_map(|it| apply_defaults(pod, it)).collect();
-                if !given.is_empty() {
-                    let note = format!("LimitRanger plugin set: {}", given.join("; "));
+                let limits = read_limits(review.state, review.namespace);
+                let container_limits = limits.iter().filter(|limit| limit["type"] == "Container");
+                let changes: Vec<String> =
+                    container_limits.flat_map(|limit| apply_defaults(pod, limit)).collect();
+                if !changes.is_empty() {
+                    let note = format!("LimitRanger plugin set: {}", changes.join("; "));
                     object::set_annotation(pod, ANNOTATION, Some(&note));
                 }
             }
@@ -45,6 +46,7 @@ impl MutatingPlugin for LimitRanger {
 }
 
 impl ValidatingPlugin for LimitRanger {
+    /// Rejects a new or resized pod or PVC that violates a LimitRange of its namespace.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -64,153 +66,165 @@ impl ValidatingPlugin for LimitRanger {
             } else {
                 return Ok(());
             };
-            let limits = limits(review.state, review.namespace);
+            let limits = read_limits(review.state, review.namespace);
             let violations: Vec<String> =
                 limits.iter().flat_map(|limit| check(incoming, limit)).collect();
-            let why = match violations.as_slice() {
+            let detail = match violations.as_slice() {
                 [] => return Ok(()),
-                [one] => one.clone(),
+                [only] => only.clone(),
                 many => format!("[{}]", many.join(", ")),
             };
-            Err(Status::forbidden(&review.resource.names, object::name(incoming), &why))
+            Err(Status::forbidden(&review.resource.names, object::name(incoming), &detail))
         })
     }
 }
 
 /// The items of all LimitRanges of a namespace.
-fn limits(state: &View, namespace: &str) -> Vec<Value> {
+fn read_limits(state: &View, namespace: &str) -> Vec<Value> {
     let prefix = ObjectKey::prefix(&resources::LIMIT_RANGES, Some(namespace));
     let ranges = state.range(&prefix);
-    let ranges = ranges.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());
+    let ranges = ranges.filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
     ranges.flat_map(|range| object::list_at(&range, &["spec", "limits"]).to_vec()).collect()
 }
 
 /// Applies default requests and limits to containers and returns a description of each change.
 fn apply_defaults(pod: &mut Value, limit: &Value) -> Vec<String> {
-    let mut given = Vec::new();
+    let mut changes = Vec::new();
     let spec = object::child_mut(object::map_of(pod), "spec");
-    for (list, what) in CONTAINERS {
+    for (list, container_noun) in CONTAINERS {
         let containers = spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten();
         for container in containers.filter_map(Value::as_object_mut) {
             let name = container.get("name").and_then(Value::as_str).unwrap_or_default().to_owned();
             let resources = object::child_mut(container, "resources");
-            for (bound, default, word) in
+            for (bound, default_field, bound_noun) in
                 [("requests", "defaultRequest", "request"), ("limits", "default", "limit")]
             {
-                let new = fill(resources, bound, &limit[default]);
-                if !new.is_empty() {
-                    given.push(format!("{} {word} for {what} {name}", new.join(", ")));
+                let filled = fill_missing(resources, bound, &limit[default_field]);
+                if !filled.is_empty() {
+                    changes.push(format!(
+                        "{} {bound_noun} for {container_noun} {name}",
+                        filled.join(", ")
+                    ));
                 }
             }
         }
     }
-    given
+    changes
 }
 
 /// Sets missing quantities and returns their resource names.
-fn fill(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Vec<String> {
-    let mut new = Vec::new();
+fn fill_missing(resources: &mut Map<String, Value>, bound: &str, defaults: &Value) -> Vec<String> {
+    let mut filled = Vec::new();
     for (name, amount) in defaults.as_object().into_iter().flatten() {
-        let present = object::child_mut(resources, bound);
-        if !present.contains_key(name) {
-            present.insert(name.clone(), amount.clone());
-            new.push(name.clone());
+        let amounts = object::child_mut(resources, bound);
+        if !amounts.contains_key(name) {
+            amounts.insert(name.clone(), amount.clone());
+            filled.push(name.clone());
         }
     }
-    new
+    filled
 }
 
 /// Returns a pod's violations of one LimitRange item.
 fn check_pod(pod: &Value, limit: &Value) -> Vec<String> {
     let spec = object::at(pod, &["spec"]);
-    let requested: Vec<(ResourceAmounts, ResourceAmounts)> = match limit["type"].as_str() {
-        Some("Pod") => {
+    match limit["type"].as_str() {
+        Some(scope @ "Pod") => {
             let requests = RequirementKind::Requests.of_pod_without_overhead(spec);
-            vec![(requests, RequirementKind::Limits.of_pod_without_overhead(spec))]
+            let limits = RequirementKind::Limits.of_pod_without_overhead(spec);
+            Requirements { scope, requests: &requests, limits: &limits }.check(limit)
         }
-        Some("Container") => {
-            let containers = CONTAINERS.iter().flat_map(|(list, _)| object::list_at(spec, &[list]));
-            let of = |it| {
-                (
-                    RequirementKind::Requests.of_container(it),
-                    RequirementKind::Limits.of_container(it),
-                )
-            };
-            containers.map(of).collect()
+        Some(scope @ "Container") => {
+            let mut violations = Vec::new();
+            for container in CONTAINERS.iter().flat_map(|(list, _)| object::list_at(spec, &[list]))
+            {
+                let requests = RequirementKind::Requests.of_container(container);
+                let limits = RequirementKind::Limits.of_container(container);
+                violations.extend(
+                    Requirements { scope, requests: &requests, limits: &limits }.check(limit),
+                );
+            }
+            violations
         }
         _ => Vec::new(),
-    };
-    let of = limit["type"].as_str().unwrap_or_default();
-    requested.iter().flat_map(|(requests, limits)| check_one(of, limit, requests, limits)).collect()
+    }
 }
 
 /// Returns a PVC's violations of one LimitRange item. The PVC's request also counts as its limit.
 fn check_claim(claim: &Value, limit: &Value) -> Vec<String> {
-    const OF: &str = "PersistentVolumeClaim";
+    const SCOPE: &str = "PersistentVolumeClaim";
     let requested = amounts(object::at(claim, &["spec", "resources", "requests"]));
-    if limit["type"] == OF { check_one(OF, limit, &requested, &requested) } else { Vec::new() }
+    if limit["type"] != SCOPE {
+        return Vec::new();
+    }
+    Requirements { scope: SCOPE, requests: &requested, limits: &requested }.check(limit)
 }
 
-fn check_one(
-    of: &str,
-    limit: &Value,
-    requests: &ResourceAmounts,
-    limits: &ResourceAmounts,
-) -> Vec<String> {
-    let mut violations = Vec::new();
-    for (name, least) in amounts(&limit["min"]) {
-        let rule = format!(
-            "minimum {name}{}",
-            WriteRejection::LimitRange { scope: of, limit: &least.to_string() }
-        );
-        match (requests.get(&name), limits.get(&name)) {
-            (None, _) => violations.push(format!("{rule}.  No request is specified")),
-            (Some(request), _) if *request < least => {
-                violations.push(format!("{rule}, but request is {request}"));
+/// The resource requests and limits of one pod, container or PVC.
+struct Requirements<'a> {
+    /// The LimitRange item type that applies: `Pod`, `Container` or `PersistentVolumeClaim`.
+    scope: &'a str,
+    requests: &'a ResourceAmounts,
+    limits: &'a ResourceAmounts,
+}
+
+impl Requirements<'_> {
+    /// Returns the violations of one LimitRange item. Each message states the rule, and then how it is broken.
+    fn check(&self, item: &Value) -> Vec<String> {
+        let scope = self.scope;
+        let mut violations = Vec::new();
+        for (name, minimum) in amounts(&item["min"]) {
+            if let Some(breach) = self.check_minimum(&name, minimum) {
+                let rule = WriteRejection::LimitRange { scope, limit: &minimum.to_string() };
+                violations.push(format!("minimum {name}{rule}{breach}"));
             }
-            (_, Some(limit)) if *limit < least => {
-                violations.push(format!("{rule}, but limit is {limit}"));
+        }
+        for (name, maximum) in amounts(&item["max"]) {
+            if let Some(breach) = self.check_maximum(&name, maximum) {
+                let rule = WriteRejection::LimitRange { scope, limit: &maximum.to_string() };
+                violations.push(format!("maximum {name}{rule}{breach}"));
             }
-            _ => {}
+        }
+        for (name, maximum) in amounts(&item["maxLimitRequestRatio"]) {
+            if let Some(breach) = self.check_ratio(&name, maximum) {
+                let rule = WriteRejection::LimitRatio { scope, limit: &maximum.to_string() };
+                violations.push(format!("{name}{rule}{breach}"));
+            }
+        }
+        violations
+    }
+
+    fn check_minimum(&self, resource: &str, minimum: Quantity) -> Option<String> {
+        match (self.requests.get(resource), self.limits.get(resource)) {
+            (None, _) => Some(".  No request is specified".to_owned()),
+            (Some(request), _) if *request < minimum => Some(format!(", but request is {request}")),
+            (_, Some(limit)) if *limit < minimum => Some(format!(", but limit is {limit}")),
+            _ => None,
         }
     }
-    for (name, most) in amounts(&limit["max"]) {
-        let rule = format!(
-            "maximum {name}{}",
-            WriteRejection::LimitRange { scope: of, limit: &most.to_string() }
-        );
-        match (requests.get(&name), limits.get(&name)) {
-            (_, None) => violations.push(format!("{rule}.  No limit is specified")),
-            (_, Some(limit)) if *limit > most => {
-                violations.push(format!("{rule}, but limit is {limit}"));
-            }
-            (Some(request), _) if *request > most => {
-                violations.push(format!("{rule}, but request is {request}"));
-            }
-            _ => {}
+
+    fn check_maximum(&self, resource: &str, maximum: Quantity) -> Option<String> {
+        match (self.requests.get(resource), self.limits.get(resource)) {
+            (_, None) => Some(".  No limit is specified".to_owned()),
+            (_, Some(limit)) if *limit > maximum => Some(format!(", but limit is {limit}")),
+            (Some(request), _) if *request > maximum => Some(format!(", but request is {request}")),
+            _ => None,
         }
     }
-    for (name, most) in amounts(&limit["maxLimitRequestRatio"]) {
-        let rule =
-            format!("{name}{}", WriteRejection::LimitRatio { scope: of, limit: &most.to_string() });
-        let nonzero =
-            |amounts: &ResourceAmounts| amounts.get(&name).copied().filter(|it| !it.is_zero());
-        match (nonzero(requests), nonzero(limits)) {
-            (None, _) => {
-                violations.push(format!("{rule}, but no request is specified or request is 0"));
-            }
-            (_, None) => {
-                violations.push(format!("{rule}, but no limit is specified or limit is 0"));
-            }
+
+    fn check_ratio(&self, resource: &str, maximum: Quantity) -> Option<String> {
+        let nonzero = |amounts: &ResourceAmounts| {
+            amounts.get(resource).copied().filter(|amount| !amount.is_zero())
+        };
+        match (nonzero(self.requests), nonzero(self.limits)) {
+            (None, _) => Some(", but no request is specified or request is 0".to_owned()),
+            (_, None) => Some(", but no limit is specified or limit is 0".to_owned()),
             (Some(request), Some(limit)) => {
                 let ratio = ratio(limit, request);
-                if ratio > ratio_of(most) {
-                    violations.push(format!("{rule}, but provided ratio is {ratio:.6}"));
-                }
+                (ratio > to_float(maximum)).then(|| format!(", but provided ratio is {ratio:.6}"))
             }
         }
     }
-    violations
 }
 
 #[allow(
@@ -221,6 +235,6 @@ fn ratio(limit: Quantity, request: Quantity) -> f64 {
     limit.milli_value() as f64 / request.milli_value().max(1) as f64
 }
 
-fn ratio_of(most: Quantity) -> f64 {
-    ratio(most, Quantity::from_value(1))
+fn to_float(quantity: Quantity) -> f64 {
+    ratio(quantity, Quantity::from_value(1))
 }

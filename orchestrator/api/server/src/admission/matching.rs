@@ -19,7 +19,9 @@ use rule::Rule;
 
 pub use crate::pipeline::admission_chain::Reinvocation;
 pub(super) use versioned_request::all_met;
-pub use versioned_request::{CONDITION_VARIABLES, VersionedRequest, convert};
+pub use versioned_request::{
+    CONDITION_VARIABLES, ExpressionError, MutationError, VersionedRequest, convert,
+};
 
 /// Parsed match rules and selectors.
 #[derive(Debug, Clone)]
@@ -37,7 +39,7 @@ impl MatchCriteria {
     /// Parses a webhook's criteria. A webhook without rules matches nothing.
     #[must_use]
     pub fn of_webhook(webhook: &Value) -> Self {
-        Self { rules: Some(Rule::all(&webhook["rules"])), ..Self::of_resources(webhook) }
+        Self { rules: Some(Rule::parse_all(&webhook["rules"])), ..Self::of_resources(webhook) }
     }
 
     /// Parses a `MatchResources`: a policy's `matchConstraints` or a binding's `matchResources`. Null or omitted fields match everything.
@@ -50,8 +52,8 @@ impl MatchCriteria {
             }
         };
         Self {
-            rules: Some(Rule::all(&spec["resourceRules"])).filter(|rules| !rules.is_empty()),
-            excluded: Rule::all(&spec["excludeResourceRules"]),
+            rules: Some(Rule::parse_all(&spec["resourceRules"])).filter(|rules| !rules.is_empty()),
+            excluded: Rule::parse_all(&spec["excludeResourceRules"]),
             namespaces: selector("namespaceSelector"),
             objects: selector("objectSelector"),
             equivalent: spec["matchPolicy"] != "Exact",
@@ -69,19 +71,20 @@ impl MatchCriteria {
     #[must_use]
     pub fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = match &self.rules {
-            Some(rules) => self.version(rules, review)?,
+            Some(rules) => self.find_version(rules, review)?,
             None => review.resource.clone(),
         };
-        let is_wanted = self.version(&self.excluded, review).is_none()
+        let is_selected = self.find_version(&self.excluded, review).is_none()
             && self.selects_object(review, object)
             && self.selects_namespace(review, object);
-        is_wanted.then_some(version)
+        is_selected.then_some(version)
     }
 
     /// Returns the request's version if a rule lists it, otherwise the first equivalent version that a rule lists.
-    fn version(&self, rules: &[Rule], review: AdmissionRequest<'_>) -> Option<Resource> {
+    fn find_version(&self, rules: &[Rule], review: AdmissionRequest<'_>) -> Option<Resource> {
         let AdmissionRequest { operation, resource, subresource, name, .. } = review;
-        let fits = |rule: &&Rule| rule.is_for(operation, resource, subresource) && rule.names(name);
+        let fits =
+            |rule: &&Rule| rule.is_for(operation, resource, subresource) && rule.is_for_name(name);
         let rules: Vec<&Rule> = rules.iter().filter(fits).collect();
         if rules.iter().any(|rule| rule.is_for_version(resource)) {
             return Some(resource.clone());
@@ -90,12 +93,14 @@ impl MatchCriteria {
             return None;
         }
         let served = review.pipeline.resources();
-        let is_same = |other: &Resource| {
+        let is_equivalent = |other: &Resource| {
             other.stored_as() == resource.stored_as()
                 && (subresource.is_empty() || other.subresource(subresource).is_some())
         };
-        let named = |rule: &&Rule| served.all().find(|it| is_same(it) && rule.is_for_version(it));
-        rules.iter().find_map(named).map(|other| Resource::clone(other))
+        let find_listed = |rule: &&Rule| {
+            served.all().find(|other| is_equivalent(other) && rule.is_for_version(other))
+        };
+        rules.iter().find_map(find_listed).map(|other| Resource::clone(other))
     }
 
     /// Applies the object selector to the old and new labels. A Scale has no labels.
@@ -106,8 +111,9 @@ impl MatchCriteria {
         if review.is_scale() {
             return self.objects.matches(&Value::Null);
         }
-        let new = matches!(review.operation, Operation::Create | Operation::Update);
-        new.then_some(object).into_iter().chain(review.old).any(|it| self.objects.matches(it))
+        let has_new_object = matches!(review.operation, Operation::Create | Operation::Update);
+        (has_new_object && self.objects.matches(object))
+            || review.old.is_some_and(|old| self.objects.matches(old))
     }
 
     /// Applies the namespace selector. A Namespace matches by its own labels; other cluster-scoped objects always match.
@@ -116,8 +122,11 @@ impl MatchCriteria {
             return true;
         }
         if *review.resource.stored_as() == resources::NAMESPACES {
-            let old = review.old.filter(|_| review.operation == Operation::Delete);
-            return self.namespaces.matches(old.unwrap_or(object));
+            let namespace = match review.old {
+                Some(old) if review.operation == Operation::Delete => old,
+                _ => object,
+            };
+            return self.namespaces.matches(namespace);
         }
         !review.resource.namespaced() || self.namespaces.matches(&namespace_of(review))
     }

@@ -37,6 +37,7 @@ impl ValidatingPlugin for NetworkPolicyLimits {
     }
 }
 
+/// Warns about the policies that a node could not fully apply to a pod that the written policy selects.
 fn warn(review: &AdmissionRequest<'_>, written: Policy) {
     let prefix = ObjectKey::prefix(&resources::NETWORK_POLICIES, Some(review.namespace));
     let mut bytes = 0_usize;

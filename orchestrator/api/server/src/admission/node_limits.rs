@@ -38,6 +38,7 @@ pub struct NodeLimits {
 }
 
 impl ValidatingPlugin for NodeLimits {
+    /// Enforces the size and rate limits on a node's write.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -48,9 +49,9 @@ impl ValidatingPlugin for NodeLimits {
             if review.operation == Operation::Delete {
                 return Ok(());
             }
-            check_size(review.resource.stored_as(), review.old, object).map_err(|why| {
-                let why = format!("node {node:?} {why}");
-                Status::forbidden(&review.resource.names, object::name(object), &why)
+            check_size(review.resource.stored_as(), review.old, object).map_err(|error| {
+                let detail = format!("node {node:?} {error}");
+                Status::forbidden(&review.resource.names, object::name(object), &detail)
             })?;
             let creates_event = review.creates(&resources::EVENTS);
             self.spend(node, creates_event, review.now.monotonic).map_err(|wait| {
@@ -64,6 +65,7 @@ impl ValidatingPlugin for NodeLimits {
 }
 
 impl NodeLimits {
+    /// Counts one write against the node's rate limits, or returns the time to wait.
     fn spend(&self, node: &str, creates_event: bool, now: Duration) -> Result<(), Duration> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
@@ -78,12 +80,23 @@ impl NodeLimits {
     }
 }
 
+/// A node's write exceeds the size limit. The text completes a sentence about the node.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("may not write {subject} of {bytes} bytes, the limit is {limit}")]
+struct TooLarge {
+    subject: &'static str,
+    bytes: usize,
+    limit: usize,
+}
+
 /// Rejects a write that exceeds the size limit, unless the object was already at least that large.
-fn check_size(resource: &GroupResource, old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let limit = match resource {
-        it if *it == resources::EVENTS => EVENT_BYTES,
-        it if *it == resources::LEASES => LEASE_BYTES,
-        _ => STATUS_BYTES,
+fn check_size(resource: &GroupResource, old: Option<&Value>, new: &Value) -> Result<(), TooLarge> {
+    let limit = if *resource == resources::EVENTS {
+        EVENT_BYTES
+    } else if *resource == resources::LEASES {
+        LEASE_BYTES
+    } else {
+        STATUS_BYTES
     };
     // A node owns only the status of a pod.
     let is_pod = *resource == resources::PODS;
@@ -95,8 +108,8 @@ fn check_size(resource: &GroupResource, old: Option<&Value>, new: &Value) -> Res
     if bytes <= limit || old.is_some_and(|old| bytes <= size(old)) {
         return Ok(());
     }
-    let what = if is_pod { "a status" } else { "an object" };
-    Err(format!("may not write {what} of {bytes} bytes, the limit is {limit}"))
+    let subject = if is_pod { "a status" } else { "an object" };
+    Err(TooLarge { subject, bytes, limit })
 }
 
 #[derive(Debug, Default)]
@@ -127,12 +140,12 @@ struct TokenBucket {
 impl TokenBucket {
     /// Takes a token, or returns the time until one is available.
     fn spend(&mut self, rate: Rate, now: Duration) -> Result<(), Duration> {
-        let missing = self.full_at.saturating_sub(now).saturating_add(rate.interval);
-        let most = rate.interval.saturating_mul(rate.burst);
-        if missing > most {
-            return Err(missing.saturating_sub(most));
+        let time_to_refill = self.full_at.saturating_sub(now).saturating_add(rate.interval);
+        let capacity = rate.interval.saturating_mul(rate.burst);
+        if time_to_refill > capacity {
+            return Err(time_to_refill.saturating_sub(capacity));
         }
-        self.full_at = now.saturating_add(missing);
+        self.full_at = now.saturating_add(time_to_refill);
         Ok(())
     }
 }
@@ -180,7 +193,7 @@ mod tests {
     fn size_limit_rejects_only_growth_beyond_it() {
         let text = |bytes: usize| "x".repeat(bytes);
         let event = json!({"message": text(EVENT_BYTES)});
-        let why = check_size(&resources::EVENTS, None, &event).expect_err("too large");
+        let why = check_size(&resources::EVENTS, None, &event).expect_err("too large").to_string();
         assert!(why.ends_with("the limit is 8192"), "{why}");
         assert_eq!(check_size(&resources::EVENTS, Some(&event), &event), Ok(()));
         let pod = |spec, status| json!({"spec": text(spec), "status": {"message": text(status)}});

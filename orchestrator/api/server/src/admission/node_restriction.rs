@@ -13,6 +13,7 @@
 //!
 //! The authorizer has already limited each node to the objects with its name. Components that run on control-plane machines are exempt.
 
+mod error;
 mod storage;
 
 use std::collections::BTreeSet;
@@ -31,6 +32,7 @@ use serde_json::Value;
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::authentication::User;
 use crate::status::Status;
+use error::NodeWriteError;
 
 /// Label domains reserved for administrators, because they affect scheduling.
 const RESERVED_DOMAINS: [&str; 2] = ["kubernetes.io", "k8s.io"];
@@ -92,52 +94,53 @@ impl ValidatingPlugin for NodeRestriction {
             } else {
                 Ok(())
             };
-            checked.map_err(|why| {
-                let why = format!("node {node:?} {why}");
-                Status::forbidden(&review.resource.names, object::name(object), &why)
+            checked.map_err(|error| {
+                let detail = format!("node {node:?} {error}");
+                Status::forbidden(&review.resource.names, object::name(object), &detail)
             })
         })
     }
 }
 
 /// Checks a node's write to a pod. A node may only delete its own pods or update their status.
-fn check_pod(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Result<(), String> {
-    let mine =
+fn check_pod(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Result<(), NodeWriteError> {
+    let is_own_pod =
         review.old.is_some_and(|pod| object::str_at(pod, &["spec", "nodeName"]) == Some(node));
-    match (review.operation, mine) {
-        (Operation::Create, _) => Err("can not create pods".into()),
-        (Operation::Connect, _) => Err("can not connect to pods".into()),
+    match (review.operation, is_own_pod) {
+        (Operation::Create, _) => Err(NodeWriteError::Creation("pods")),
+        (Operation::Connect, _) => Err(NodeWriteError::PodConnection),
         (Operation::Delete, true) => Ok(()),
-        (Operation::Update, true) => POD_FIELDS
-            .iter()
-            .try_for_each(|path| unchanged(review.old.unwrap_or(new), new, path, &path.join("."))),
-        (Operation::Update, false) => {
-            Err("can only update pod status for pods with spec.nodeName set to itself".into())
-        }
-        (Operation::Delete, false) => {
-            Err("can only delete pods with spec.nodeName set to itself".into())
-        }
+        (Operation::Update, true) => POD_FIELDS.iter().try_for_each(|path| {
+            check_unchanged(review.old.unwrap_or(new), new, path, &path.join("."))
+        }),
+        (Operation::Update, false) => Err(NodeWriteError::OtherNode("update pod status for pods")),
+        (Operation::Delete, false) => Err(NodeWriteError::OtherNode("delete pods")),
     }
 }
 
 /// Checks a node's deletion of a ResourceSlice, which the authorizer may not have seen yet.
-fn check_slice(node: &str, old: Option<&Value>) -> Result<(), String> {
+fn check_slice(node: &str, old: Option<&Value>) -> Result<(), NodeWriteError> {
     if old.is_some_and(|slice| is_bound_to(slice, node)) {
         return Ok(());
     }
-    Err("can only delete ResourceSlices with spec.nodeName set to itself".into())
+    Err(NodeWriteError::OtherNode("delete ResourceSlices"))
 }
 
 /// Checks a node's TokenRequest. A node may request only the tokens that its own pods declare, so a compromised node gains no more than
 /// those pods' privileges.
-fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Result<(), String> {
+fn check_token(
+    node: &str,
+    review: AdmissionRequest<'_>,
+    request: &Value,
+) -> Result<(), NodeWriteError> {
     let bound = |field| object::str_at(request, &["spec", "boundObjectRef", field]);
-    let (name, uid) = (bound("name").unwrap_or_default(), bound("uid").unwrap_or_default());
+    let name = bound("name").unwrap_or_default();
+    let uid = bound("uid").unwrap_or_default();
     if bound("kind") != Some("Pod") || name.is_empty() {
-        return Err("requested token not bound to a pod".into());
+        return Err(NodeWriteError::TokenWithoutPod);
     }
     if uid.is_empty() {
-        return Err("requested token with a pod binding without a uid".into());
+        return Err(NodeWriteError::TokenWithoutUid);
     }
     let key = ObjectKey::new(resources::PODS, review.namespace, name);
     let pod = review.state.get(&key.storage_key());
@@ -146,104 +149,112 @@ fn check_token(node: &str, review: AdmissionRequest<'_>, request: &Value) -> Res
         .filter(|pod| object::uid(pod) == uid)
         .unwrap_or_default();
     if !is_bound_to(&pod, node) {
-        return Err("requested token bound to a pod scheduled on a different node".into());
+        return Err(NodeWriteError::TokenForOtherNode);
     }
     let volumes = object::list_at(&pod, &["spec", "volumes"]).iter();
-    let sources = volumes.flat_map(|it| object::list_at(it, &["projected", "sources"]));
-    let mut tokens = sources.filter_map(|it| it.get("serviceAccountToken"));
+    let sources = volumes.flat_map(|volume| object::list_at(volume, &["projected", "sources"]));
+    let mut tokens = sources.filter_map(|source| source.get("serviceAccountToken"));
     // The empty audience means the API server.
-    let wanted = match object::list_at(request, &["spec", "audiences"]) {
+    let requested = match object::list_at(request, &["spec", "audiences"]) {
         [] => "",
-        [one] => one.as_str().unwrap_or_default(),
-        _ => return Err("may only request 0 or 1 audiences".into()),
+        [only] => only.as_str().unwrap_or_default(),
+        _ => return Err(NodeWriteError::SeveralAudiences),
     };
     let audience = |token| object::str_at(token, &["audience"]).unwrap_or_default();
-    let in_volume = tokens.any(|token| audience(token) == wanted);
-    match in_volume || storage::driver_wants_token(&pod, wanted, review.state) {
-        true => Ok(()),
-        false => {
-            Err(format!("requested audience {wanted:?}, which is not found in pod spec volume"))
-        }
+    let in_volume = tokens.any(|token| audience(token) == requested);
+    if in_volume || storage::driver_wants_token(&pod, requested, review.state) {
+        return Ok(());
     }
+    Err(NodeWriteError::UndeclaredAudience(requested.to_owned()))
 }
 
-fn check_node(old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let Some(old) = old else { return Err("can not create nodes".into()) };
+/// Checks a node's update of its own Node.
+fn check_node(old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
+    let Some(old) = old else { return Err(NodeWriteError::Creation("nodes")) };
     // Adding a taint only repels pods, and the machine config may require it. Removing one would attract pods meant for other nodes.
     let taints = |node| object::list_at(node, &["spec", "taints"]);
     if !taints(old).iter().all(|taint| taints(new).contains(taint)) {
-        return Err("is not allowed to remove or modify taints".into());
+        return Err(NodeWriteError::TaintRemoved);
     }
     // This taint makes controllers detach volumes that may be in use.
     if taints(new).iter().any(|taint| {
         taint["key"] == "node.kubernetes.io/out-of-service" && !taints(old).contains(taint)
     }) {
-        return Err("is not allowed to mark itself out of service".into());
+        return Err(NodeWriteError::OutOfService);
     }
-    for (path, what) in [
+    for (path, description) in [
         (["spec", "podCIDR"], "pod addresses"),
         (["spec", "podCIDRs"], "pod addresses"),
         (["metadata", "ownerReferences"], "ownerReferences"),
     ] {
-        unchanged(old, new, &path, what)?;
+        check_unchanged(old, new, &path, description)?;
     }
     storage::check_attached(old, new)?;
     storage::check_hostname(old, new)?;
-    let (before, after) =
-        (object::at(old, &["metadata", "labels"]), object::at(new, &["metadata", "labels"]));
-    let names: BTreeSet<&String> =
-        [before, after].into_iter().filter_map(Value::as_object).flat_map(|it| it.keys()).collect();
+    let before = object::at(old, &["metadata", "labels"]);
+    let after = object::at(new, &["metadata", "labels"]);
+    let names: BTreeSet<&String> = [before, after]
+        .into_iter()
+        .filter_map(Value::as_object)
+        .flat_map(|labels| labels.keys())
+        .collect();
     let changed = names.into_iter().filter(|name| before.get(name) != after.get(name));
-    let refused: Vec<&str> = changed.map(String::as_str).filter(|it| !is_own_label(it)).collect();
+    let refused: Vec<&str> =
+        changed.map(String::as_str).filter(|name| !is_own_label(name)).collect();
     match refused.as_slice() {
         [] => Ok(()),
-        refused => Err(format!("is not allowed to modify labels: {}", refused.join(", "))),
+        refused => Err(NodeWriteError::ReservedLabels(refused.join(", "))),
     }
 }
 
 fn is_own_label(label: &str) -> bool {
     let Some((domain, _)) = label.split_once('/') else { return true };
-    let within = |of: &&str| {
-        domain.strip_suffix(*of).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
+    let is_within = |parent: &&str| {
+        domain.strip_suffix(*parent).is_some_and(|rest| rest.is_empty() || rest.ends_with('.'))
     };
     OWN_LABELS.contains(&label)
-        || OWN_LABEL_DOMAINS.iter().any(within)
-        || !RESERVED_DOMAINS.iter().any(within)
+        || OWN_LABEL_DOMAINS.iter().any(is_within)
+        || !RESERVED_DOMAINS.iter().any(is_within)
 }
 
-fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
+fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
     let Some(old) = old.filter(|allotment| is_bound_to(allotment, node)) else {
-        return Err("can only update allotments with spec.nodeName set to itself".into());
+        return Err(NodeWriteError::OtherNode("update allotments"));
     };
     // A dangling owner reference would get the Allotment garbage-collected and its data erased.
     let fixed = ["finalizers", "ownerReferences"];
-    fixed.into_iter().try_for_each(|field| unchanged(old, new, &["metadata", field], field))
+    fixed.into_iter().try_for_each(|field| check_unchanged(old, new, &["metadata", field], field))
 }
 
 /// Checks a node's write to a ReplicatedVolume. Allows only the changes that the replication protocol permits this node to make.
-fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let Some(old) = old else { return Err("can not create replicated volumes".into()) };
+fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
+    let Some(old) = old else { return Err(NodeWriteError::Creation("replicated volumes")) };
     for field in ["finalizers", "ownerReferences"] {
-        unchanged(old, new, &["metadata", field], field)?;
+        check_unchanged(old, new, &["metadata", field], field)?;
     }
-    unchanged(old, new, &["metadata", "annotations", MIN_IN_SYNC], MIN_IN_SYNC)?;
+    check_unchanged(old, new, &["metadata", "annotations", MIN_IN_SYNC], MIN_IN_SYNC)?;
     let read = |volume: &Value| {
-        ReplicatedVolume::deserialize(volume)
-            .map_err(|error| format!("can not write a malformed ReplicatedVolume: {error}"))
+        ReplicatedVolume::deserialize(volume).map_err(NodeWriteError::MalformedVolume)
     };
-    transition::check_status(&read(old)?, node, &read(new)?.status).map_err(str::to_owned)
+    transition::check_status(&read(old)?, node, &read(new)?.status)
+        .map_err(NodeWriteError::VolumeTransition)
 }
 
-fn check_lease(node: &str, lease: &Value) -> Result<(), String> {
+fn check_lease(node: &str, lease: &Value) -> Result<(), NodeWriteError> {
     if object::name(lease) == node {
         return Ok(());
     }
-    Err("can only access node lease with the same name as the requesting node".into())
+    Err(NodeWriteError::OtherName("node lease"))
 }
 
-fn check_machine(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Result<(), String> {
-    let Some(old) = review.old else { return Err("can not create machines".into()) };
-    for (path, what) in [
+/// Checks a node's update of its own Machine.
+fn check_machine(
+    node: &str,
+    review: AdmissionRequest<'_>,
+    new: &Value,
+) -> Result<(), NodeWriteError> {
+    let Some(old) = review.old else { return Err(NodeWriteError::Creation("machines")) };
+    for (path, description) in [
         (["spec", "identityKey"], "its identity"),
         (["spec", "podCIDRs"], "pod addresses"),
         (["spec", "voting"], "its voter eligibility"),
@@ -253,23 +264,28 @@ fn check_machine(node: &str, review: AdmissionRequest<'_>, new: &Value) -> Resul
         (["metadata", "finalizers"], "finalizers"),
         (["metadata", "ownerReferences"], "ownerReferences"),
     ] {
-        unchanged(old, new, &path, what)?;
+        check_unchanged(old, new, &path, description)?;
     }
-    unchanged(old, new, &["metadata", "labels", join_token::LABEL], "its join token label")?;
+    check_unchanged(old, new, &["metadata", "labels", join_token::LABEL], "its join token label")?;
     let proven = ["metadata", "annotations", machine::PROVEN_ADDRESSES];
-    unchanged(old, new, &proven, "its proven addresses")?;
-    let votes = |machine| object::at(machine, &["status", "voter"]).as_bool() == Some(true);
-    if votes(new) && !votes(old) {
-        return Err("is not allowed to call itself a voter".into());
+    check_unchanged(old, new, &proven, "its proven addresses")?;
+    let is_voter = |machine| object::at(machine, &["status", "voter"]).as_bool() == Some(true);
+    if is_voter(new) && !is_voter(old) {
+        return Err(NodeWriteError::ClaimsToVote);
     }
     check_addresses_and_key(node, review.user, review.state, old, new)
 }
 
-fn unchanged(old: &Value, new: &Value, path: &[&str], what: &str) -> Result<(), String> {
+fn check_unchanged(
+    old: &Value,
+    new: &Value,
+    path: &[&str],
+    description: &str,
+) -> Result<(), NodeWriteError> {
     if object::at(old, path) == object::at(new, path) {
         return Ok(());
     }
-    Err(format!("is not allowed to modify {what}"))
+    Err(NodeWriteError::Modified(description.to_owned()))
 }
 
 /// Rejects a node's attempt to claim another Machine's tunnel key or addresses, which determine routing.
@@ -279,12 +295,12 @@ fn check_addresses_and_key(
     state: &View,
     old: &Value,
     new: &Value,
-) -> Result<(), String> {
-    let key = tunnel(new).filter(|key| tunnel(old) != Some(*key));
+) -> Result<(), NodeWriteError> {
+    let new_key = tunnel_key(new).filter(|new_key| tunnel_key(old) != Some(*new_key));
     let mut claimed = addresses(new);
-    let had = addresses(old);
-    claimed.retain(|address| !had.contains(address) && user.address != Some(*address));
-    if key.is_none() && claimed.is_empty() {
+    let old_addresses = addresses(old);
+    claimed.retain(|address| !old_addresses.contains(address) && user.address != Some(*address));
+    if new_key.is_none() && claimed.is_empty() {
         return Ok(());
     }
     for record in state.range(&ObjectKey::prefix(&resources::MACHINES, None)) {
@@ -293,17 +309,20 @@ fn check_addresses_and_key(
         if name == node {
             continue;
         }
-        if key.is_some() && tunnel(&other) == key {
-            return Err(format!("is not allowed to take the public key of machine {name:?}"));
+        if new_key.is_some() && tunnel_key(&other) == new_key {
+            return Err(NodeWriteError::KeyTaken { machine: name.to_owned() });
         }
         if let Some(address) = addresses(&other).intersection(&claimed).next() {
-            return Err(format!("is not allowed to take address {address} of machine {name:?}"));
+            return Err(NodeWriteError::AddressTaken {
+                address: *address,
+                machine: name.to_owned(),
+            });
         }
     }
     Ok(())
 }
 
-fn tunnel(machine: &Value) -> Option<&str> {
+fn tunnel_key(machine: &Value) -> Option<&str> {
     object::str_at(machine, &["spec", "publicKey"])
 }
 
@@ -312,8 +331,8 @@ fn addresses(machine: &Value) -> BTreeSet<IpAddr> {
     let endpoint = object::str_at(machine, &["spec", "endpoint"]);
     let endpoint = endpoint.and_then(|text| text.parse::<SocketAddr>().ok());
     let listed = object::list_at(machine, &["status", "addresses"]).iter();
-    let listed = listed.filter_map(|it| it.get("address")?.as_str()?.parse().ok());
-    listed.chain(endpoint.map(|it| it.ip())).collect()
+    let listed = listed.filter_map(|entry| entry.get("address")?.as_str()?.parse().ok());
+    listed.chain(endpoint.map(|endpoint| endpoint.ip())).collect()
 }
 
 #[cfg(test)]

@@ -14,7 +14,7 @@ use podium_types::object;
 use podium_types::validation::Cause;
 use serde_json::Value;
 
-use super::address_pools::{all, invalid, overlap, owned, pools};
+use super::address_pools::{find_overlap, invalid, list_ranges_of_pools, owned_range, read_all};
 use super::{AdmissionRequest, Operation, ValidatingPlugin};
 use crate::pipeline::PodRange;
 use crate::pipeline::pod_cidrs::allocated;
@@ -26,58 +26,62 @@ const FIELD: &str = "spec.cidr";
 pub struct PodNetworkAdmission;
 
 impl ValidatingPlugin for PodNetworkAdmission {
+    /// Validates a PodNetwork's range. Deleting it requires every node's pod CIDR to be in the configured range.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
         network: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let is_meant = *review.resource.stored_as() == resources::POD_NETWORKS;
-            let Some(pods) = review.pipeline.config().pods.filter(|_| is_meant) else {
+            if *review.resource.stored_as() != resources::POD_NETWORKS {
                 return Ok(());
-            };
+            }
+            let Some(pods) = review.pipeline.config().pods else { return Ok(()) };
             let name = object::name(network);
             if review.operation == Operation::Delete {
-                let refuse = |why: String| Status::forbidden(&review.resource.names, name, &why);
-                return excluded_pod_cidr(review, pods.cidr).map(refuse).map_or(Ok(()), Err);
+                let refuse =
+                    |detail: String| Status::forbidden(&review.resource.names, name, &detail);
+                return find_excluded_pod_cidr(review, pods.cidr).map(refuse).map_or(Ok(()), Err);
             }
             let cause = pod_network::cidr(network).and_then(|cidr| check(review, pods, cidr));
-            cause.map_or(Ok(()), |it| Err(Status::invalid(&review.resource.kind, name, &[it])))
+            cause
+                .map_or(Ok(()), |cause| Err(Status::invalid(&review.resource.kind, name, &[cause])))
         })
     }
 }
 
+/// Validates a new pod network. One that shrinks must keep every node's pod CIDR, and one that grows must not overlap other addresses.
 fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
-    let refuse = |why: String| invalid(FIELD, &format!("\"{cidr}\": {why}"));
+    let refuse = |detail: String| invalid(FIELD, &format!("\"{cidr}\": {detail}"));
     if !cidr.contains(pods.cidr) {
         return Some(refuse(format!("must contain {}, the config's cluster.podCIDR", pods.cidr)));
     }
     if pods.network(review.state).contains(cidr) {
-        return excluded_pod_cidr(review, cidr).map(refuse);
+        return find_excluded_pod_cidr(review, cidr).map(refuse);
     }
-    let ranges = all(review, &resources::SERVICE_CIDRS);
+    let ranges = read_all(review, &resources::SERVICE_CIDRS);
     let services = ranges.iter().flat_map(service_cidr::ranges);
     let services = services.chain([review.pipeline.config().service_cidr]);
-    let mut others = pools(review, "");
-    others.extend(services.filter_map(|range| owned(range, "Services")));
-    overlap(FIELD, &Vec::from_iter(owned(cidr, "pods")), &others)
-        .or_else(|| machine_in(review, cidr).map(refuse))
+    let mut others = list_ranges_of_pools(review, "");
+    others.extend(services.filter_map(|range| owned_range(range, "Services")));
+    find_overlap(FIELD, &Vec::from_iter(owned_range(cidr, "pods")), &others)
+        .or_else(|| find_node_inside(review, cidr).map(refuse))
 }
 
 /// Returns an error message if a node's pod CIDR is outside `network`.
-fn excluded_pod_cidr(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
-    let part = allocated(review.state).find(|part| !network.contains(*part))?;
-    Some(format!("a node has {part} for its pods, which is not in {network}"))
+fn find_excluded_pod_cidr(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
+    let subnet = allocated(review.state).find(|subnet| !network.contains(*subnet))?;
+    Some(format!("a node has {subnet} for its pods, which is not in {network}"))
 }
 
 /// Returns an error message if a node's own address is inside `network`.
-fn machine_in(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
+fn find_node_inside(review: AdmissionRequest<'_>, network: Cidr) -> Option<String> {
     let prefix = podium_types::ObjectKey::prefix(&resources::NODES, None);
     let mut nodes = review.state.range(&prefix);
     nodes.find_map(|record| {
         let node: Value = serde_json::from_slice(&record.value).ok()?;
         let addresses = object::list_at(&node, &["status", "addresses"]).iter();
-        let mut addresses = addresses.filter_map(|it| it["address"].as_str()?.parse().ok());
+        let mut addresses = addresses.filter_map(|entry| entry["address"].as_str()?.parse().ok());
         let address: Ipv4Addr = addresses.find(|address| network.is_allocatable(*address))?;
         Some(format!("contains {address}, the address of node {}", object::name(&node)))
     })

@@ -27,7 +27,7 @@ use crate::status::Status;
 use checks::Pod;
 use level::{Policy, Standard};
 
-pub use level::Level;
+pub use level::{Level, UnknownLevel};
 
 /// Pod subresources that cannot add privileges.
 const EXEMPT_SUBRESOURCES: [&str; 8] =
@@ -63,6 +63,7 @@ impl ValidatingPlugin for PodSecurity {
 }
 
 impl PodSecurity {
+    /// Checks a pod, a workload's pod template or a Namespace's labels. Other objects are admitted.
     fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
         if review.operation == Operation::Delete {
             return Ok(());
@@ -82,8 +83,8 @@ impl PodSecurity {
         if *resource == resources::NAMESPACES {
             return self.check_namespace(review, object);
         }
-        let template = TEMPLATES.into_iter().map(|path| object::at(object, path));
-        match template.into_iter().find(|it| object::at(it, &["spec", "containers"]).is_array()) {
+        let mut candidates = TEMPLATES.into_iter().map(|path| object::at(object, path));
+        match candidates.find(|template| object::at(template, &["spec", "containers"]).is_array()) {
             Some(template) => self.check_pod(review, template, false),
             None => Ok(()),
         }
@@ -101,25 +102,32 @@ impl PodSecurity {
         let (policy, _) = Policy::read(&labels, self.default_level);
         let pod = Pod::of(pod);
         let find = |standard: Standard| checks::find(&pod, standard);
-        if is_pod && let Some(found) = find(policy.enforce) {
-            let why = WriteRejection::PodSecurity {
+        if is_pod && let Some(violations) = find(policy.enforce) {
+            let detail = WriteRejection::PodSecurity {
                 level: &policy.enforce.to_string(),
-                detail: &found.in_detail(),
+                detail: &violations.in_detail(),
             }
             .to_string();
-            return Err(Status::forbidden(&review.resource.names, pod.name(), &why));
+            return Err(Status::forbidden(&review.resource.names, pod.name(), &detail));
         }
-        if let Some(found) = find(policy.audit) {
-            let (resource, namespace) = (&review.resource.names, review.namespace);
-            let (standard, found) = (policy.audit, found.in_detail());
-            let found = format!("would violate PodSecurity \"{standard}\": {found}");
-            if !review.annotate("pod-security.kubernetes.io/audit-violations", &found) {
-                tracing::info!(user = review.user.name, %resource, namespace, name = pod.name(), "{found}");
+        if let Some(violations) = find(policy.audit) {
+            let resource = &review.resource.names;
+            let namespace = review.namespace;
+            let message = format!(
+                "would violate PodSecurity \"{}\": {}",
+                policy.audit,
+                violations.in_detail()
+            );
+            if !review.annotate("pod-security.kubernetes.io/audit-violations", &message) {
+                tracing::info!(user = review.user.name, %resource, namespace, name = pod.name(), "{message}");
             }
         }
-        if let Some(found) = find(policy.warn) {
-            let (standard, found) = (policy.warn, found.in_detail());
-            review.warnings.say(format!("would violate PodSecurity \"{standard}\": {found}"));
+        if let Some(violations) = find(policy.warn) {
+            review.warnings.say(format!(
+                "would violate PodSecurity \"{}\": {}",
+                policy.warn,
+                violations.in_detail()
+            ));
         }
         Ok(())
     }
@@ -130,18 +138,19 @@ impl PodSecurity {
         review: AdmissionRequest<'_>,
         namespace: &Value,
     ) -> Result<(), Status> {
-        let labels = |of: &Value| -> BTreeMap<String, String> {
-            object::labels(of).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
+        let labels = |object: &Value| -> BTreeMap<String, String> {
+            object::labels(object).map(|(key, value)| (key.to_owned(), value.to_owned())).collect()
         };
         let name = object::name(namespace);
         let (policy, causes) = Policy::read(&labels(namespace), self.default_level);
         let before = review.old.map(|old| Policy::read(&labels(old), self.default_level));
-        let is_known = before.as_ref().is_some_and(|(_, before)| *before == causes);
-        if !causes.is_empty() && !is_known {
+        let were_already_invalid =
+            before.as_ref().is_some_and(|(_, old_causes)| *old_causes == causes);
+        if !causes.is_empty() && !were_already_invalid {
             return Err(Status::invalid(&review.resource.kind, name, &causes));
         }
-        if let Some((before, _)) = before
-            && policy.enforce.may_refuse_more_than(before.enforce)
+        if let Some((old_policy, _)) = before
+            && policy.enforce.may_refuse_more_than(old_policy.enforce)
         {
             warn_of_pods(review, name, policy.enforce);
         }
@@ -151,27 +160,30 @@ impl PodSecurity {
 
 /// Warns about pods that violate the namespace's new standard. The pods keep running.
 fn warn_of_pods(review: AdmissionRequest<'_>, namespace: &str, standard: Standard) {
-    let mut violating = BTreeMap::<String, Vec<String>>::new();
+    let mut pods_by_violations = BTreeMap::<String, Vec<String>>::new();
     for pod in pods_of(review.state, namespace) {
         let pod = Pod::of(&pod);
-        if let Some(found) = checks::find(&pod, standard) {
-            violating.entry(found.in_short()).or_default().push(pod.name().to_owned());
+        if let Some(violations) = checks::find(&pod, standard) {
+            pods_by_violations
+                .entry(violations.in_short())
+                .or_default()
+                .push(pod.name().to_owned());
         }
     }
-    if violating.is_empty() {
+    if pods_by_violations.is_empty() {
         return;
     }
     review.warnings.say(format!(
         "existing pods in namespace {namespace:?} violate the new PodSecurity enforce level \"{standard}\""
     ));
-    let mut lines: Vec<String> = violating
+    let mut lines: Vec<String> = pods_by_violations
         .iter()
-        .map(|(found, pods)| {
+        .map(|(violations, pods)| {
             let first = pods.first().map_or("", String::as_str);
             match pods.len() {
-                0 | 1 => format!("{first}: {found}"),
-                2 => format!("{first} (and 1 other pod): {found}"),
-                several => format!("{first} (and {} other pods): {found}", several - 1),
+                0 | 1 => format!("{first}: {violations}"),
+                2 => format!("{first} (and 1 other pod): {violations}"),
+                several => format!("{first} (and {} other pods): {violations}", several - 1),
             }
         })
         .collect();
@@ -216,7 +228,10 @@ fn is_significant_update(old: Option<&Value>, new: &Value) -> bool {
         let text = |container: &Value, field: &str| {
             object::str_at(container, &[field]).unwrap_or_default().to_owned()
         };
-        Pod::of(pod).containers().map(|it| (text(it, "name"), text(it, "image"))).collect()
+        Pod::of(pod)
+            .containers()
+            .map(|container| (text(container, "name"), text(container, "image")))
+            .collect()
     };
     images(old) != images(new)
 }

@@ -23,19 +23,57 @@ use podium_types::problem::WriteRejection;
 use podium_types::{GroupResource, ObjectKey, Resource, object};
 use serde_json::Value;
 
-use super::matching::{MatchCriteria, Reinvocation, VersionedRequest, all_met, namespace_of};
+use super::matching::{
+    ExpressionError, MatchCriteria, MutationError, Reinvocation, VersionedRequest, all_met,
+    namespace_of,
+};
 use super::{AdmissionRequest, DynamicPlugin, Operation};
 use crate::decode_cache::DecodeCache;
+use crate::patch::bounded_json_patch::JsonPatchError;
 use crate::status::Status;
+use mutation::ApplyConfigurationError;
+use parameters::ParameterError;
 
 pub use policy_validation::PolicyValidator;
 
-/// The API resource of a policy kind, and that of its bindings.
-type Kinds = (GroupResource, GroupResource);
-const MUTATING: Kinds =
-    (resources::MUTATING_ADMISSION_POLICIES, resources::MUTATING_ADMISSION_POLICY_BINDINGS);
-const VALIDATING: Kinds =
-    (resources::VALIDATING_ADMISSION_POLICIES, resources::VALIDATING_ADMISSION_POLICY_BINDINGS);
+/// The API resources of one kind of policy.
+struct Kinds {
+    policies: GroupResource,
+    bindings: GroupResource,
+}
+
+const MUTATING: Kinds = Kinds {
+    policies: resources::MUTATING_ADMISSION_POLICIES,
+    bindings: resources::MUTATING_ADMISSION_POLICY_BINDINGS,
+};
+const VALIDATING: Kinds = Kinds {
+    policies: resources::VALIDATING_ADMISSION_POLICIES,
+    bindings: resources::VALIDATING_ADMISSION_POLICY_BINDINGS,
+};
+
+/// A failure to evaluate a policy, which its `failurePolicy` handles.
+#[derive(Debug, thiserror::Error)]
+enum PolicyError {
+    #[error(transparent)]
+    Expression(#[from] ExpressionError),
+    /// The object cannot be converted to the matched API version.
+    #[error(transparent)]
+    Conversion(Status),
+    #[error(
+        "failed to configure policy: failed to find resource referenced by paramKind: '{api_version}, Kind={kind}'"
+    )]
+    UnknownParameterKind { api_version: String, kind: String },
+    #[error("failed to configure binding: {0}")]
+    Parameters(#[from] ParameterError),
+    #[error("JSON Patch: {0}")]
+    MalformedPatch(#[source] serde_json::Error),
+    #[error("JSON Patch: the patch {0}")]
+    Patch(#[from] JsonPatchError),
+    #[error("invalid ApplyConfiguration: {0}")]
+    ApplyConfiguration(#[from] ApplyConfigurationError),
+    #[error(transparent)]
+    Mutation(#[from] MutationError),
+}
 
 #[derive(Debug, Default)]
 pub struct Policies(DecodeCache<Vec<BoundPolicy>>);
@@ -56,24 +94,39 @@ struct BoundPolicy {
 }
 
 impl Policies {
-    fn bound(&self, state: &View, (policies, bindings): &Kinds) -> Option<Arc<Vec<BoundPolicy>>> {
-        let bindings = ObjectKey::prefix(bindings, None);
-        state.range(&bindings).next()?;
-        let policies = ObjectKey::prefix(policies, None);
-        let records = || state.range(&policies).chain(state.range(&bindings));
-        Some(self.0.get_or_parse(&policies, records, |_| {
-            let read = |it: &Arc<Record>| Arc::new(PolicyObject::read(it, "matchConstraints"));
-            let known: Vec<_> = state.range(&policies).map(read).collect();
-            let bind = |record: &Arc<Record>| {
-                let binding = PolicyObject::read(record, "matchResources");
-                let policy = known.iter().find(|it| binding.spec["policyName"] == it.name)?;
-                Some(BoundPolicy { policy: Arc::clone(policy), binding })
-            };
-            let mut all: Vec<BoundPolicy> = state.range(&bindings).filter_map(bind).collect();
-            all.sort_by(|a, b| a.policy.name.cmp(&b.policy.name));
-            all
+    /// Returns the policies of one kind with their bindings, or `None` if there is no binding.
+    fn list_bound(&self, state: &View, kinds: &Kinds) -> Option<Arc<Vec<BoundPolicy>>> {
+        let binding_prefix = ObjectKey::prefix(&kinds.bindings, None);
+        state.range(&binding_prefix).next()?;
+        let policy_prefix = ObjectKey::prefix(&kinds.policies, None);
+        let records = || state.range(&policy_prefix).chain(state.range(&binding_prefix));
+        Some(self.0.get_or_parse(&policy_prefix, records, |_| {
+            read_bound_policies(state, &policy_prefix, &binding_prefix)
         }))
     }
+}
+
+/// Pairs each stored binding with its policy, ordered by policy name. Bindings without a policy are ignored.
+fn read_bound_policies(
+    state: &View,
+    policy_prefix: &str,
+    binding_prefix: &str,
+) -> Vec<BoundPolicy> {
+    let policies: Vec<_> = state
+        .range(policy_prefix)
+        .map(|record| Arc::new(PolicyObject::read(record, "matchConstraints")))
+        .collect();
+    let mut bound = Vec::new();
+    for record in state.range(binding_prefix) {
+        let binding = PolicyObject::read(record, "matchResources");
+        if let Some(policy) =
+            policies.iter().find(|policy| binding.spec["policyName"] == policy.name)
+        {
+            bound.push(BoundPolicy { policy: Arc::clone(policy), binding });
+        }
+    }
+    bound.sort_by(|a, b| a.policy.name.cmp(&b.policy.name));
+    bound
 }
 
 impl DynamicPlugin for Policies {
@@ -83,12 +136,12 @@ impl DynamicPlugin for Policies {
         object: &'a mut Value,
         rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let all = self.bound(review.state, &MUTATING);
-        let Some(all) = all.filter(|_| review.operation != Operation::Delete) else {
-            return Box::pin(std::future::ready(Ok(())));
+        let policies = match self.list_bound(review.state, &MUTATING) {
+            Some(policies) if review.operation != Operation::Delete => policies,
+            _ => return Box::pin(std::future::ready(Ok(()))),
         };
         Box::pin(async move {
-            for bound in all.iter() {
+            for bound in policies.iter() {
                 mutation::mutate(bound, review, object, rounds).await?;
             }
             Ok(())
@@ -100,19 +153,20 @@ impl DynamicPlugin for Policies {
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
-        let Some(all) = self.bound(review.state, &VALIDATING) else {
+        let Some(policies) = self.list_bound(review.state, &VALIDATING) else {
             return Box::pin(std::future::ready(Ok(())));
         };
-        Box::pin(async move { validation::validate(&all, review, object).await })
+        Box::pin(async move { validation::validate(&policies, review, object).await })
     }
 
     fn may_block(&self, state: &View, resource: &Resource) -> bool {
-        let may_match = |it: &BoundPolicy| {
-            it.policy.criteria.may_match_new(resource)
-                && it.binding.criteria.may_match_new(resource)
+        let may_match = |bound: &BoundPolicy| {
+            bound.policy.criteria.may_match_new(resource)
+                && bound.binding.criteria.may_match_new(resource)
         };
-        let mut all = [MUTATING, VALIDATING].into_iter().filter_map(|it| self.bound(state, &it));
-        all.any(|bound| bound.iter().any(may_match))
+        let mut lists =
+            [MUTATING, VALIDATING].into_iter().filter_map(|kinds| self.list_bound(state, &kinds));
+        lists.any(|bound| bound.iter().any(may_match))
     }
 }
 
@@ -140,18 +194,26 @@ impl BoundPolicy {
         self.policy.spec["failurePolicy"] == "Ignore"
     }
 
-    /// Builds the denial. `what` is the name that Kubernetes' messages use for this kind of policy.
-    fn denial(&self, review: AdmissionRequest<'_>, what: &str, reason: &str, why: &str) -> Status {
-        let (policy, binding) = (&self.policy.name, &self.binding.name);
-        let why = format!("{what}{}", WriteRejection::Policy { policy, binding, detail: why });
+    /// Builds the denial. `policy_noun` is the name that Kubernetes' messages use for this kind of policy.
+    fn denial(
+        &self,
+        review: AdmissionRequest<'_>,
+        policy_noun: &str,
+        reason: &str,
+        detail: &str,
+    ) -> Status {
+        let policy = &self.policy.name;
+        let binding = &self.binding.name;
+        let message =
+            format!("{policy_noun}{}", WriteRejection::Policy { policy, binding, detail });
         let (code, reason) = match reason {
             "Unauthorized" => (401, "Unauthorized"),
             "Forbidden" => (403, "Forbidden"),
             "RequestEntityTooLarge" => (413, "RequestEntityTooLarge"),
             _ => (422, "Invalid"),
         };
-        let forbidden = Status::forbidden(&review.resource.names, review.name, &why);
-        Status { code, reason, ..forbidden }.cause("", why, "")
+        let forbidden = Status::forbidden(&review.resource.names, review.name, &message);
+        Status { code, reason, ..forbidden }.cause("", message, "")
     }
 }
 
@@ -163,17 +225,20 @@ struct PolicyEvaluation<'a> {
 }
 
 impl<'a> PolicyEvaluation<'a> {
+    /// Binds the CEL variables of the request and the parameter, and declares the policy's own variables.
     fn new(
         review: AdmissionRequest<'a>,
         policy: &'a PolicyObject,
-        seen: &VersionedRequest,
+        versioned: &VersionedRequest,
         parameter: &Value,
     ) -> Self {
-        let mut bindings = seen.bindings();
+        let mut bindings = versioned.bindings();
         bindings.insert("params".to_owned(), parameter.clone());
         bindings.insert("namespaceObject".to_owned(), namespace_of(review));
-        let named = |it: &Value| (text(it, "name").to_owned(), text(it, "expression").to_owned());
-        let variables = policy.list("variables").iter().map(named).collect();
+        let read_variable = |variable: &Value| {
+            (text(variable, "name").to_owned(), text(variable, "expression").to_owned())
+        };
+        let variables = policy.list("variables").iter().map(read_variable).collect();
         Self {
             review,
             policy,
@@ -181,30 +246,28 @@ impl<'a> PolicyEvaluation<'a> {
         }
     }
 
-    async fn meets_conditions(&mut self) -> Result<bool, String> {
+    async fn meets_conditions(&mut self) -> Result<bool, ExpressionError> {
         let conditions = self.policy.list("matchConditions").iter();
-        let values = self.values(conditions.map(|it| text(it, "expression")).collect()).await?;
+        let values = self
+            .evaluate(conditions.map(|condition| text(condition, "expression")).collect())
+            .await?;
         all_met(&self.evaluation.expressions, values)
     }
 
     /// Returns each expression's result, or an error if the whole evaluation was aborted.
-    async fn values(
+    async fn evaluate(
         &mut self,
         expressions: Vec<&str>,
-    ) -> Result<Vec<Result<Value, String>>, String> {
+    ) -> Result<Vec<Result<Value, String>>, ExpressionError> {
         self.evaluation.expressions = expressions.into_iter().map(str::to_owned).collect();
         if self.evaluation.expressions.is_empty() {
             return Ok(Vec::new());
         }
         let runner = &self.review.pipeline.outside().expressions;
-        runner.evaluate_with(&self.evaluation, &self.review).await.map_err(|stopped| stopped.0)
+        Ok(runner.evaluate_with(&self.evaluation, &self.review).await?)
     }
 }
 
 fn text<'a>(owner: &'a Value, field: &str) -> &'a str {
     owner[field].as_str().unwrap_or_default()
-}
-
-fn failed(expression: &str, why: &str) -> String {
-    format!("expression '{expression}' resulted in error: {why}")
 }

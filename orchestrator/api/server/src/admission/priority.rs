@@ -14,6 +14,7 @@ use crate::status::Status;
 pub struct Priority;
 
 impl MutatingPlugin for Priority {
+    /// Sets a new pod's priority and preemption policy from its PriorityClass, and rejects conflicting values.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -23,12 +24,13 @@ impl MutatingPlugin for Priority {
             if !review.creates(&resources::PODS) {
                 return Ok(());
             }
-            let named = object::str_at(pod, &["spec", "priorityClassName"]).unwrap_or_default();
-            let class = match named {
+            let class_name =
+                object::str_at(pod, &["spec", "priorityClassName"]).unwrap_or_default();
+            let class = match class_name {
                 "" => default_class(review.state),
                 name => Some(class(name, review.state).ok_or_else(|| {
-                    let why = format!("no PriorityClass with name {name} was found");
-                    Status::forbidden(&review.resource.names, object::name(pod), &why)
+                    let detail = format!("no PriorityClass with name {name} was found");
+                    Status::forbidden(&review.resource.names, object::name(pod), &detail)
                 })?),
             };
             let class = class.unwrap_or_default();
@@ -38,13 +40,17 @@ impl MutatingPlugin for Priority {
             for (field, value) in
                 [("priority", json!(priority)), ("preemptionPolicy", json!(policy))]
             {
-                let given = &pod["spec"][field];
+                let specified = &pod["spec"][field];
                 // A stored template may have other values, and must still yield pods.
-                if !given.is_null() && *given != value && !review.user.is_cluster() {
-                    let why = format!(
-                        "spec.{field} is {given}, but the pod's PriorityClass sets {value}"
+                if !specified.is_null() && *specified != value && !review.user.is_cluster() {
+                    let detail = format!(
+                        "spec.{field} is {specified}, but the pod's PriorityClass sets {value}"
                     );
-                    return Err(Status::forbidden(&review.resource.names, object::name(pod), &why));
+                    return Err(Status::forbidden(
+                        &review.resource.names,
+                        object::name(pod),
+                        &detail,
+                    ));
                 }
                 pod["spec"][field] = value;
             }
@@ -57,26 +63,27 @@ impl MutatingPlugin for Priority {
 }
 
 impl ValidatingPlugin for Priority {
+    /// Rejects a second default PriorityClass.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let classes = *review.resource.stored_as() == resources::PRIORITY_CLASSES;
-            let default = object::bool_at(object, &["globalDefault"]);
-            if !classes || !default || review.operation == Operation::Delete {
+            let is_class = *review.resource.stored_as() == resources::PRIORITY_CLASSES;
+            let is_default = object::bool_at(object, &["globalDefault"]);
+            if !is_class || !is_default || review.operation == Operation::Delete {
                 return Ok(());
             }
-            let present = default_class(review.state);
-            let name = present.as_ref().map_or("", object::name);
+            let current_default = default_class(review.state);
+            let name = current_default.as_ref().map_or("", object::name);
             if name.is_empty() || name == object::name(object) {
                 return Ok(());
             }
-            let why = format!(
+            let detail = format!(
                 "PriorityClass {name} is already marked as default. Only one default can exist"
             );
-            Err(Status::forbidden(&review.resource.names, object::name(object), &why))
+            Err(Status::forbidden(&review.resource.names, object::name(object), &detail))
         })
     }
 }

@@ -50,28 +50,34 @@ impl NoEscalation {
         if is_role { self.check_role(review, object) } else { self.check_binding(review, object) }
     }
 
+    /// Requires permission to impersonate each group that a Person is added to.
     fn check_groups(&self, review: AdmissionRequest<'_>, member: &Value) -> Result<(), Status> {
         if is_superuser(review.user) {
             return Ok(());
         }
-        let before: Vec<&str> = review.old.into_iter().flat_map(person::groups).collect();
-        for group in person::groups(member).filter(|group| !before.contains(group)) {
+        let old_groups: Vec<&str> = review.old.into_iter().flat_map(person::groups).collect();
+        for group in person::groups(member).filter(|group| !old_groups.contains(group)) {
             let rule = json!({"verbs": ["impersonate"], "apiGroups": [""], "resources": ["groups"], "resourceNames": [group]});
             let rule = serde_json::from_value(rule).map_err(Status::internal)?;
-            if !self.lacks(review, &[rule]).is_empty() {
-                let why = format!(
+            if !self.find_missing(review, &[rule]).is_empty() {
+                let detail = format!(
                     "adding the group {group:?} requires permission to impersonate that group"
                 );
-                return Err(Status::forbidden(&review.resource.names, object::name(member), &why));
+                return Err(Status::forbidden(
+                    &review.resource.names,
+                    object::name(member),
+                    &detail,
+                ));
             }
         }
         Ok(())
     }
 
+    /// Requires `escalate`, or every permission that the role grants.
     fn check_role(&self, review: AdmissionRequest<'_>, role: &Value) -> Result<(), Status> {
         // A create request is authorized without an object name.
         let name = review.old.map_or("", object::name);
-        if self.may(review, "escalate", review.resource.stored_as(), name) {
+        if self.is_allowed(review, "escalate", review.resource.stored_as(), name) {
             return Ok(());
         }
         let rules: Option<Vec<PolicyRule>> = serde_json::from_value(role["rules"].clone())
@@ -79,15 +85,16 @@ impl NoEscalation {
         self.check_rules(review, role, &rules.unwrap_or_default())?;
         let is_aggregated = |role: &Value| !role["aggregationRule"].is_null();
         if (is_aggregated(role) || review.old.is_some_and(is_aggregated))
-            && !self.lacks(review, &everything()).is_empty()
+            && !self.find_missing(review, &everything()).is_empty()
         {
             // The future rules of an aggregated role are unpredictable.
-            let why = "must have cluster-admin privileges to use the aggregationRule";
-            return Err(Status::forbidden(&review.resource.names, object::name(role), why));
+            let detail = "must have cluster-admin privileges to use the aggregationRule";
+            return Err(Status::forbidden(&review.resource.names, object::name(role), detail));
         }
         Ok(())
     }
 
+    /// Requires `bind` on the role, or every permission that it grants.
     fn check_binding(&self, review: AdmissionRequest<'_>, binding: &Value) -> Result<(), Status> {
         let role: RoleRef = serde_json::from_value(binding["roleRef"].clone())
             .map_err(|error| Status::bad_request(format!("roleRef: {error}")))?;
@@ -95,7 +102,7 @@ impl NoEscalation {
             "Role" => (resources::ROLES, "role"),
             _ => (resources::CLUSTER_ROLES, "clusterrole"),
         };
-        if self.may(review, "bind", &resource, &role.name) {
+        if self.is_allowed(review, "bind", &resource, &role.name) {
             return Ok(());
         }
         let Some(rules) = self.roles.rules_for_role_ref(&role, review.namespace, review.state)
@@ -106,7 +113,7 @@ impl NoEscalation {
         self.check_rules(review, binding, &rules)
     }
 
-    fn may(
+    fn is_allowed(
         &self,
         review: AdmissionRequest<'_>,
         verb: &str,
@@ -121,11 +128,12 @@ impl NoEscalation {
     }
 
     /// Returns the permissions in `rules` that the user does not hold.
-    fn lacks(&self, review: AdmissionRequest<'_>, rules: &[PolicyRule]) -> Vec<PolicyRule> {
+    fn find_missing(&self, review: AdmissionRequest<'_>, rules: &[PolicyRule]) -> Vec<PolicyRule> {
         let (held, _) = self.roles.rules_of(review.user, review.namespace, review.state);
         rule::missing(&held, rules)
     }
 
+    /// Rejects the object if `rules` grant a permission that the user does not hold.
     fn check_rules(
         &self,
         review: AdmissionRequest<'_>,
@@ -135,46 +143,50 @@ impl NoEscalation {
         if rules.iter().map(rule::bytes_to_compare).fold(0, usize::saturating_add)
             > COMPARED_BYTES_MAX
         {
-            let why =
+            let detail =
                 "rules: too many permissions to check for privilege escalation; split the role";
-            return Err(Status::forbidden(&review.resource.names, object::name(object), why));
+            return Err(Status::forbidden(&review.resource.names, object::name(object), detail));
         }
-        let mut lacks: Vec<String> = self.lacks(review, rules).iter().map(rule::print).collect();
-        if lacks.is_empty() {
+        let mut missing: Vec<String> =
+            self.find_missing(review, rules).iter().map(rule::print).collect();
+        if missing.is_empty() {
             return Ok(());
         }
-        lacks.sort();
-        let why = format!(
+        missing.sort();
+        let detail = format!(
             "user {:?} (groups={}) is attempting to grant RBAC permissions not currently held:\n{}",
             review.user.name,
             quoted(&review.user.groups),
-            lacks.join("\n")
+            missing.join("\n")
         );
-        Err(Status::forbidden(&review.resource.names, object::name(object), &why))
+        Err(Status::forbidden(&review.resource.names, object::name(object), &detail))
     }
 }
 
 fn everything() -> [PolicyRule; 2] {
-    let all = || vec!["*".to_owned()];
+    let wildcard = || vec!["*".to_owned()];
     let on_objects = PolicyRule {
-        verbs: all(),
-        api_groups: Some(all()),
-        resources: Some(all()),
+        verbs: wildcard(),
+        api_groups: Some(wildcard()),
+        resources: Some(wildcard()),
         ..PolicyRule::default()
     };
-    let on_paths =
-        PolicyRule { verbs: all(), non_resource_urls: Some(all()), ..PolicyRule::default() };
+    let on_paths = PolicyRule {
+        verbs: wildcard(),
+        non_resource_urls: Some(wildcard()),
+        ..PolicyRule::default()
+    };
     [on_objects, on_paths]
 }
 
 /// Returns true if only garbage collection fields changed: owner references and finalizers.
 fn only_gc_fields_changed(old: Option<&Value>, new: &Value) -> bool {
-    let rest = |object: &Value| {
+    let without_gc_fields = |object: &Value| {
         let mut object = object.clone();
         for field in ["finalizers", "ownerReferences", "managedFields", "resourceVersion"] {
             object::set_metadata(&mut object, field, None);
         }
         object
     };
-    old.is_some_and(|old| rest(old) == rest(new))
+    old.is_some_and(|old| without_gc_fields(old) == without_gc_fields(new))
 }

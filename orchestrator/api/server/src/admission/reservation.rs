@@ -23,20 +23,12 @@ impl MutatingPlugin for Reservations {
     }
 }
 
+/// Rejects the creation of an object that a restore has reserved, and keeps a new pod that needs one from being scheduled.
 fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Status> {
     let resource = review.resource.stored_as();
     if let Some(old) = review.old {
-        // A manifest that replaces the Namespace does not end a restore. An empty value does.
         if *resource == resources::NAMESPACES {
-            let value = object::annotation(object, reservation::NAME)
-                .or(object::annotation(old, reservation::NAME));
-            if let Some(value) = value.map(str::to_owned) {
-                object::set_annotation(
-                    object,
-                    reservation::NAME,
-                    (!value.is_empty()).then_some(&value),
-                );
-            }
+            keep_reservations(old, object);
         }
         return Ok(());
     }
@@ -72,4 +64,13 @@ fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Statu
         object["spec"]["schedulingGates"] = gates.into();
     }
     Ok(())
+}
+
+/// A manifest that replaces the Namespace without the annotation does not end a restore. An empty value does.
+fn keep_reservations(old: &Value, new: &mut Value) {
+    let value =
+        object::annotation(new, reservation::NAME).or(object::annotation(old, reservation::NAME));
+    if let Some(value) = value.map(str::to_owned) {
+        object::set_annotation(new, reservation::NAME, (!value.is_empty()).then_some(&value));
+    }
 }

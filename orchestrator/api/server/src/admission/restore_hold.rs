@@ -17,6 +17,7 @@ use crate::status::Status;
 pub struct RestoreHold;
 
 impl MutatingPlugin for RestoreHold {
+    /// While the cluster is on hold, puts the hold on a new or already held object that uses external storage or addresses.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -25,9 +26,11 @@ impl MutatingPlugin for RestoreHold {
         let resource = review.resource.stored_as();
         let is_cluster_held = || {
             let key = ObjectKey::new(resources::NAMESPACES, "", namespace::SYSTEM).storage_key();
-            let stored =
-                review.state.get(&key).and_then(|it| serde_json::from_slice(&it.value).ok());
-            stored.is_some_and(|it: Value| restore_hold::is_held(&it))
+            let stored = review
+                .state
+                .get(&key)
+                .and_then(|record| serde_json::from_slice(&record.value).ok());
+            stored.is_some_and(|namespace: Value| restore_hold::is_held(&namespace))
         };
         if review.subresource.is_empty()
             && review.old.is_none_or(restore_hold::is_held)

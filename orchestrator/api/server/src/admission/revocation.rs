@@ -42,6 +42,7 @@ enum RevocationError {
 
 /// A Machine that is created as expelled stands for the deleted one of that name, which may still be a voter.
 impl MutatingPlugin for Revocations {
+    /// Gives a Machine that is created as expelled the key of the deleted one of that name, and keeps [`WAS_ELIGIBLE`] on a Machine whose `spec.voting` was unset.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -85,6 +86,7 @@ impl ValidatingPlugin for Revocations {
     }
 }
 
+/// Rejects undoing an expulsion, expelling a voter that the quorum needs, and deleting an expelled Machine that is still a store member.
 fn check_machine(review: AdmissionRequest<'_>, machine: &Value) -> Result<(), RevocationError> {
     if review.operation == Operation::Delete {
         let is_leaving =
@@ -106,28 +108,30 @@ fn check_machine(review: AdmissionRequest<'_>, machine: &Value) -> Result<(), Re
     }
 }
 
+/// Checks that a majority of the other voters is Ready, if the machine to be expelled is a voter.
 fn check_quorum(review: AdmissionRequest<'_>, leaving: &Value) -> Result<(), RevocationError> {
     let membership = review.pipeline.store().status().membership;
     let voters = membership.members.values().filter(|member| membership.is_voter(member.id));
-    let (own, mut others): (Vec<_>, Vec<_>) = voters
+    let (leaving_keys, mut other_keys): (Vec<_>, Vec<_>) = voters
         .map(|voter| &voter.public_key)
         .partition(|key| revocations::has_identity(leaving, key));
-    if own.is_empty() {
+    if leaving_keys.is_empty() {
         return Ok(());
     }
-    others.retain(|key| !revocations::is_key_expelled(review.state, key));
+    other_keys.retain(|key| !revocations::is_key_expelled(review.state, key));
     let mut available = revocations::list_machines(review.state);
     available.retain(|machine| {
-        others.iter().any(|key| revocations::has_identity(machine, key))
+        other_keys.iter().any(|key| revocations::has_identity(machine, key))
             && revocations::is_node_ready(review.state, object::name(machine))
     });
-    match others.len() {
+    match other_keys.len() {
         0 => Err(RevocationError::OnlyVoter),
         count if available.len() <= count / 2 => Err(RevocationError::NoQuorum),
         _ => Ok(()),
     }
 }
 
+/// Rejects making a join token valid that is on the disk of an expelled machine.
 fn check_token(review: AdmissionRequest<'_>, token: &Value) -> Result<(), RevocationError> {
     if review.operation == Operation::Delete
         || token["spec"]["revoked"].is_string()

@@ -19,6 +19,22 @@ const HANDLERS: [&str; 4] = ["crun", "podium", "runc", "youki"];
 #[derive(Debug)]
 pub struct RuntimeClasses;
 
+/// Why a pod cannot use its RuntimeClass.
+#[derive(Debug, thiserror::Error)]
+enum RuntimeClassError {
+    #[error("pod rejected: RuntimeClass {0:?} not found")]
+    NotFound(String),
+    /// A machine's release does not support the handler. The text is the version gate's.
+    #[error("{0}")]
+    UnsupportedHandler(String),
+    #[error("spec.overhead does not match the overhead of its RuntimeClass")]
+    OverheadConflict,
+    #[error(
+        "spec.nodeSelector[{label}] is {specified}, but the pod's RuntimeClass requires {required}"
+    )]
+    SelectorConflict { label: String, specified: Value, required: Value },
+}
+
 impl MutatingPlugin for RuntimeClasses {
     fn admit<'a>(
         &'a self,
@@ -30,9 +46,11 @@ impl MutatingPlugin for RuntimeClasses {
             if !review.creates(&resources::PODS) || name.is_empty() {
                 return Ok(());
             }
-            class(name, review.state)
+            find_class(name, review.state)
                 .and_then(|class| apply_class(&class, &mut pod["spec"]))
-                .map_err(|why| Status::forbidden(&review.resource.names, object::name(pod), &why))
+                .map_err(|error| {
+                    Status::forbidden(&review.resource.names, object::name(pod), &error.to_string())
+                })
         })
     }
 }
@@ -52,16 +70,17 @@ impl ValidatingPlugin for RuntimeClasses {
             if !name.is_empty() || amounts(&pod["spec"]["overhead"]).is_empty() {
                 return Ok(());
             }
-            let why = "spec.overhead may only be set by a RuntimeClass";
-            Err(Status::forbidden(&review.resource.names, object::name(pod), why))
+            let detail = "spec.overhead may only be set by a RuntimeClass";
+            Err(Status::forbidden(&review.resource.names, object::name(pod), detail))
         })
     }
 }
 
-fn class(name: &str, state: &View) -> Result<Value, String> {
+/// Returns the RuntimeClass, provided that every machine supports its handler.
+fn find_class(name: &str, state: &View) -> Result<Value, RuntimeClassError> {
     let record = state.get(&ObjectKey::new(resources::RUNTIME_CLASSES, "", name).storage_key());
     let class = record.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    let class = class.ok_or_else(|| format!("pod rejected: RuntimeClass {name:?} not found"))?;
+    let class = class.ok_or_else(|| RuntimeClassError::NotFound(name.to_owned()))?;
     let handler = str_at(&class, &["handler"]).unwrap_or_default();
     if HANDLERS.contains(&handler) {
         return Ok(class);
@@ -69,30 +88,38 @@ fn class(name: &str, state: &View) -> Result<Value, String> {
     // Unlike other gates, this one also stops controllers: an older node would run the pod without its sandbox.
     let subject = format!("the handler {handler:?} of RuntimeClass {name:?}");
     let requirement = Requirement { subject, since: Version::RUNTIME_HANDLERS };
-    VersionGate::default().unmet(state, &[requirement]).map_or(Ok(class), Err)
+    match VersionGate::default().describe_unmet(state, &[requirement]) {
+        Some(message) => Err(RuntimeClassError::UnsupportedHandler(message)),
+        None => Ok(class),
+    }
 }
 
-fn apply_class(class: &Value, spec: &mut Value) -> Result<(), String> {
+/// Merges a RuntimeClass's overhead, node selector and tolerations into a pod spec.
+fn apply_class(class: &Value, spec: &mut Value) -> Result<(), RuntimeClassError> {
     let overhead = &class["overhead"]["podFixed"];
-    if spec.get("overhead").is_some_and(|own| amounts(own) != amounts(overhead)) {
-        return Err("spec.overhead does not match the overhead of its RuntimeClass".to_owned());
+    if spec.get("overhead").is_some_and(|specified| amounts(specified) != amounts(overhead)) {
+        return Err(RuntimeClassError::OverheadConflict);
     }
     if !overhead.is_null() {
         spec["overhead"] = overhead.clone();
     }
     for (label, value) in class["scheduling"]["nodeSelector"].as_object().into_iter().flatten() {
-        let own = std::mem::replace(&mut spec["nodeSelector"][label], value.clone());
-        if !own.is_null() && own != *value {
-            return Err(format!(
-                "spec.nodeSelector[{label}] is {own}, but the pod's RuntimeClass requires {value}"
-            ));
+        let specified = std::mem::replace(&mut spec["nodeSelector"][label], value.clone());
+        if !specified.is_null() && specified != *value {
+            return Err(RuntimeClassError::SelectorConflict {
+                label: label.clone(),
+                specified,
+                required: value.clone(),
+            });
         }
     }
-    let own = list_at(spec, &["tolerations"]);
-    let more = list_at(class, &["scheduling", "tolerations"]).iter().filter(|it| !own.contains(it));
-    let all: Vec<Value> = own.iter().chain(more).cloned().collect();
-    if !all.is_empty() {
-        spec["tolerations"] = all.into();
+    let specified = list_at(spec, &["tolerations"]);
+    let added = list_at(class, &["scheduling", "tolerations"])
+        .iter()
+        .filter(|toleration| !specified.contains(toleration));
+    let tolerations: Vec<Value> = specified.iter().chain(added).cloned().collect();
+    if !tolerations.is_empty() {
+        spec["tolerations"] = tolerations.into();
     }
     Ok(())
 }

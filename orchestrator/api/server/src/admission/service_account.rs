@@ -26,6 +26,7 @@ const VOLUME: &str = "kube-api-access-token";
 pub struct ServiceAccounts;
 
 impl MutatingPlugin for ServiceAccounts {
+    /// Defaults a new pod's ServiceAccount, and adds the account's token volume and image pull secrets.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -41,23 +42,24 @@ impl MutatingPlugin for ServiceAccounts {
                 // The default account is created a few milliseconds after its namespace.
                 None if name == DEFAULT => Value::Null,
                 None => {
-                    let why = format!(
+                    let detail = format!(
                         "error looking up service account {}/{name}: serviceaccount {name:?} not found",
                         review.namespace
                     );
                     let pods = &review.resource.names;
-                    return Err(Status::forbidden(pods, object::name(pod), &why));
+                    return Err(Status::forbidden(pods, object::name(pod), &detail));
                 }
             };
-            let wanted = |object| object::at(object, &["automountServiceAccountToken"]).as_bool();
-            let is_wanted = wanted(&pod["spec"]).or(wanted(&account)).unwrap_or(true);
+            let automount =
+                |object| object::at(object, &["automountServiceAccountToken"]).as_bool();
+            let should_mount = automount(&pod["spec"]).or(automount(&account)).unwrap_or(true);
             let spec = object::child_mut(object::map_of(pod), "spec");
-            if is_wanted && tokens::are_enabled(review.state) {
+            if should_mount && tokens::are_enabled(review.state) {
                 mount_token_volume(spec);
             }
             let secrets = object::list_at(&account, &["imagePullSecrets"]);
-            let has = spec.get("imagePullSecrets").and_then(Value::as_array);
-            if has.is_none_or(Vec::is_empty) && !secrets.is_empty() {
+            let pod_secrets = spec.get("imagePullSecrets").and_then(Value::as_array);
+            if pod_secrets.is_none_or(Vec::is_empty) && !secrets.is_empty() {
                 spec.insert("imagePullSecrets".to_owned(), secrets.into());
             }
             Ok(())
@@ -82,11 +84,12 @@ fn account(state: &View, namespace: &str, name: &str) -> Option<Value> {
     serde_json::from_slice(&state.get(&key.storage_key())?.value).ok()
 }
 
+/// Mounts the API access volume in each container that has no mount at its path, and adds the volume if needed.
 fn mount_token_volume(spec: &mut Map<String, Value>) {
     let volumes = spec.get("volumes").and_then(Value::as_array).into_iter().flatten();
     let mut names = volumes.filter_map(|volume| object::str_at(volume, &["name"]));
-    let present = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
-    let name = present.as_deref().unwrap_or(VOLUME);
+    let existing_name = names.find(|name| name.starts_with(VOLUME_PREFIX)).map(str::to_owned);
+    let name = existing_name.as_deref().unwrap_or(VOLUME);
     let mut is_mounted = false;
     for list in ["initContainers", "containers"] {
         for container in spec.get_mut(list).and_then(Value::as_array_mut).into_iter().flatten() {
@@ -99,7 +102,7 @@ fn mount_token_volume(spec: &mut Map<String, Value>) {
             is_mounted = true;
         }
     }
-    if is_mounted && present.is_none() {
+    if is_mounted && existing_name.is_none() {
         push(spec, "volumes", volume());
     }
 }

@@ -48,8 +48,8 @@ impl ValidatingPlugin for StorageClassAdmission {
             if !grows || allows_expansion(review.state, storage::class_of(claim)) {
                 return Ok(());
             }
-            let why = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
-            Err(Status::forbidden(&review.resource.names, object::name(claim), why))
+            let detail = "only dynamically provisioned pvc can be resized and the storageclass that provisions the pvc must support resize";
+            Err(Status::forbidden(&review.resource.names, object::name(claim), detail))
         })
     }
 }
@@ -57,12 +57,16 @@ impl ValidatingPlugin for StorageClassAdmission {
 /// Returns the newest StorageClass that is marked as default.
 fn default_class(state: &View) -> Option<Value> {
     let prefix = ObjectKey::prefix(&resources::STORAGE_CLASSES, None);
-    let classes = state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok());
-    classes.filter(storage::is_default).min_by_key(|it| Reverse(object::creation_timestamp(it)))
+    let classes =
+        state.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok());
+    classes
+        .filter(storage::is_default)
+        .min_by_key(|class| Reverse(object::creation_timestamp(class)))
 }
 
 fn allows_expansion(state: &View, class: &str) -> bool {
     let key = ObjectKey::new(resources::STORAGE_CLASSES, "", class).storage_key();
-    let class = state.get(&key).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
+    let class =
+        state.get(&key).and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
     class.is_some_and(|class| object::bool_at(&class, &["allowVolumeExpansion"]))
 }

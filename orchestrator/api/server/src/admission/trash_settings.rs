@@ -32,6 +32,7 @@ impl MutatingPlugin for TrashSettings {
     }
 }
 
+/// Keeps the trash settings that an update of `kube-system` omits, and lets only administrators weaken them.
 fn protect(request: &AdmissionRequest<'_>, old: &Value, new: &mut Value) -> Result<(), Status> {
     let refuse =
         |cause: &str| Err(Status::forbidden(&resources::NAMESPACES, namespace::SYSTEM, cause));

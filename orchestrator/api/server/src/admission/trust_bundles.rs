@@ -14,6 +14,16 @@ use crate::status::Status;
 #[derive(Debug)]
 pub struct TrustBundles;
 
+#[derive(Debug, thiserror::Error)]
+enum BundleError {
+    #[error(transparent)]
+    Pem(#[from] pem::PemError),
+    #[error("block {0} is not an X.509 certificate")]
+    NotACertificate(usize),
+    #[error("block {0} is not a CA certificate")]
+    NotACa(usize),
+}
+
 impl ValidatingPlugin for TrustBundles {
     fn admit<'a>(
         &'a self,
@@ -21,7 +31,8 @@ impl ValidatingPlugin for TrustBundles {
         bundle: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let text = |of| object::str_at(of, &["spec", "trustBundle"]).unwrap_or_default();
+            let text =
+                |bundle| object::str_at(bundle, &["spec", "trustBundle"]).unwrap_or_default();
             // Unchanged bundles are not revalidated, since a later release may be stricter.
             if *review.resource.stored_as() != resources::CLUSTER_TRUST_BUNDLES
                 || review.operation == Operation::Delete
@@ -29,18 +40,19 @@ impl ValidatingPlugin for TrustBundles {
             {
                 return Ok(());
             }
-            check(text(bundle)).map_err(|why| review.invalid(bundle, "spec.trustBundle", &why))
+            check(text(bundle))
+                .map_err(|error| review.invalid(bundle, "spec.trustBundle", &error.to_string()))
         })
     }
 }
 
-fn check(bundle: &str) -> Result<(), String> {
-    for (index, der) in pem::read(bundle).map_err(|error| error.to_string())?.iter().enumerate() {
+fn check(bundle: &str) -> Result<(), BundleError> {
+    for (index, der) in pem::read(bundle)?.iter().enumerate() {
         let Ok(([], certificate)) = parse_x509_certificate(der) else {
-            return Err(format!("block {index} is not an X.509 certificate"));
+            return Err(BundleError::NotACertificate(index));
         };
         if !certificate.is_ca() {
-            return Err(format!("block {index} is not a CA certificate"));
+            return Err(BundleError::NotACa(index));
         }
     }
     Ok(())

@@ -1,7 +1,9 @@
 //! Admission for mixed-version clusters: rejects kinds and fields that a machine is too old for ([`podium_types::version_gate`]).
 
+use std::sync::Arc;
+
 use futures::future::{BoxFuture, FutureExt as _, ready};
-use podium_store::View;
+use podium_store::{Record, View};
 use podium_types::kind::resources;
 use podium_types::kinds::core::namespace::NODE_EVICTION_SECONDS;
 use podium_types::version_gate::{MachineVersion, Requirement, Table};
@@ -41,23 +43,26 @@ impl VersionGate {
         let delay = object::annotation(&system, NODE_EVICTION_SECONDS);
         let in_effect = json!({"cluster": {"nodeEvictionSeconds": delay}});
         let requirements = Table::built_in().config_requirements(config, &in_effect);
-        match Self::default().unmet(state, &requirements) {
+        match Self::default().describe_unmet(state, &requirements) {
             Some(message) => Err(rejection(&resources::MACHINES, machine, &message)),
             None => Ok(()),
         }
     }
 
+    /// Rejects a write that uses a kind or field which some machine is too old for. A controller-owned workload gets only a warning.
     fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
         if review.operation != Operation::Update && !review.is_creation() {
             return Ok(());
         }
-        let (table, kind) = (Table::built_in(), &review.resource.definition.forms[0].kind);
+        let table = Table::built_in();
+        let kind = &review.resource.definition.forms[0].kind;
         let requirements = match review.user.is_cluster() {
             true => table.strict_requirements(kind, object, review.old),
             false => table.requirements(kind, object, review.old),
         };
-        let Some(message) = self.unmet(review.state, &requirements) else { return Ok(()) };
-        if TEMPLATED.iter().any(|it| review.creates(it)) && object::controller_of(object).is_some()
+        let Some(message) = self.describe_unmet(review.state, &requirements) else { return Ok(()) };
+        if TEMPLATED.iter().any(|resource| review.creates(resource))
+            && object::controller_of(object).is_some()
         {
             review.warnings.say(message);
             return Ok(());
@@ -66,29 +71,35 @@ impl VersionGate {
     }
 
     /// Describes the requirements that a machine does not meet, if there are any.
-    pub(super) fn unmet(&self, state: &View, requirements: &[Requirement]) -> Option<String> {
+    pub(super) fn describe_unmet(
+        &self,
+        state: &View,
+        requirements: &[Requirement],
+    ) -> Option<String> {
         if requirements.is_empty() {
             return None;
         }
         let prefix = ObjectKey::prefix(&resources::MACHINES, None);
-        let machines = self.machines.get_or_parse(
-            &prefix,
-            || state.range(&prefix),
-            |records| {
-                records
-                    .iter()
-                    .filter_map(|it| {
-                        Some((ObjectKey::parse(&it.key)?.name, MachineVersion::of(&it.value)?))
-                    })
-                    .collect()
-            },
-        );
-        let messages: Vec<_> =
-            requirements.iter().filter_map(|it| describe(it, &machines)).collect();
+        let machines = self.machines.get_or_parse(&prefix, || state.range(&prefix), read_versions);
+        let messages: Vec<_> = requirements
+            .iter()
+            .filter_map(|requirement| describe(requirement, &machines))
+            .collect();
         (!messages.is_empty()).then(|| messages.join("; "))
     }
 }
 
+/// Returns the name and version of each of these Machines.
+fn read_versions(records: &[Arc<Record>]) -> Vec<(String, MachineVersion)> {
+    records
+        .iter()
+        .filter_map(|record| {
+            Some((ObjectKey::parse(&record.key)?.name, MachineVersion::of(&record.value)?))
+        })
+        .collect()
+}
+
+/// Describes the machines that are too old for a requirement, if there are any.
 fn describe(requirement: &Requirement, machines: &[(String, MachineVersion)]) -> Option<String> {
     let Requirement { subject, since } = requirement;
     let mut older = machines.iter().filter(|(_, version)| version.supported < *since).peekable();

@@ -28,12 +28,14 @@ use crate::patch::bounded_json_patch::{self, FailedTest};
 use crate::pipeline::admission_chain::WebhookResult;
 use crate::status::Status;
 use crate::webhook_client::{CallError, CallLimits, ServerLocation, WebhookTarget};
-use response::{ExpectedResponse, Verdict};
+use response::{ExpectedResponse, ResponseError, Verdict};
 
 const MUTATING: GroupResource = resources::MUTATING_WEBHOOK_CONFIGURATIONS;
 const VALIDATING: GroupResource = resources::VALIDATING_WEBHOOK_CONFIGURATIONS;
 /// Response size limit: fits a base64 patch that replaces the largest possible object.
 const RESPONSE_BYTES_MAX: usize = 3 * 1024 * 1024;
+/// The start of the message for a failed call. Some [`CallError`] messages already have it.
+const CALL_FAILED: &str = "failed to call webhook: ";
 
 #[derive(Debug, Default)]
 pub struct Webhooks(DecodeCache<Vec<Webhook>>);
@@ -54,20 +56,38 @@ struct Webhook {
     reinvokes: bool,
 }
 
+/// A failed webhook call, which the webhook's `failurePolicy` handles.
+#[derive(Debug, thiserror::Error)]
+enum WebhookError {
+    #[error(transparent)]
+    Encoding(serde_json::Error),
+    /// The message has the URL, as in Go's HTTP client.
+    #[error("{CALL_FAILED}Post {url:?}: {}", .source.to_string().trim_start_matches(CALL_FAILED))]
+    Call { url: String, source: CallError },
+    #[error("received invalid webhook response: {0}")]
+    Response(#[from] ResponseError),
+}
+
 impl Webhooks {
-    fn all(&self, state: &View, resource: &GroupResource) -> Arc<Vec<Webhook>> {
+    /// Returns the webhooks of all mutating or all validating configurations, ordered by configuration name.
+    fn list(&self, state: &View, resource: &GroupResource) -> Arc<Vec<Webhook>> {
         let prefix = ObjectKey::prefix(resource, None);
-        let read = |records: &[Arc<Record>]| {
-            let mut all = Vec::new();
-            for record in records {
-                let config: Value = crate::stored::parse(record);
-                let read = |webhook| Webhook::read(&record.key, webhook, *resource == MUTATING);
-                all.extend(object::list_at(&config, &["webhooks"]).iter().map(read));
-            }
-            all
-        };
-        self.0.get_or_parse(&prefix, || state.range(&prefix), read)
+        self.0.get_or_parse(
+            &prefix,
+            || state.range(&prefix),
+            |records| read_webhooks(records, *resource == MUTATING),
+        )
     }
+}
+
+fn read_webhooks(configurations: &[Arc<Record>], mutates: bool) -> Vec<Webhook> {
+    let mut webhooks = Vec::new();
+    for record in configurations {
+        for webhook in object::list_at(&crate::stored::parse(record), &["webhooks"]) {
+            webhooks.push(Webhook::read(&record.key, webhook, mutates));
+        }
+    }
+    webhooks
 }
 
 impl DynamicPlugin for Webhooks {
@@ -78,7 +98,7 @@ impl DynamicPlugin for Webhooks {
         rounds: &'a mut Reinvocation,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            for webhook in &*self.all(review.state, &MUTATING) {
+            for webhook in &*self.list(review.state, &MUTATING) {
                 if rounds.is_due(&webhook.full_name, object) {
                     webhook.mutate(review, object, rounds).await?;
                 }
@@ -93,8 +113,9 @@ impl DynamicPlugin for Webhooks {
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let (all, mut calls) = (self.all(review.state, &VALIDATING), Vec::new());
-            for webhook in &*all {
+            let webhooks = self.list(review.state, &VALIDATING);
+            let mut calls = Vec::new();
+            for webhook in &*webhooks {
                 if let Some(version) = webhook.criteria.matches(review, object) {
                     calls.push(webhook.validate(review, version, object));
                 }
@@ -104,24 +125,25 @@ impl DynamicPlugin for Webhooks {
     }
 
     fn may_block(&self, state: &View, resource: &Resource) -> bool {
-        let is_for_it = |webhook: &Webhook| webhook.criteria.may_match_new(resource);
-        [MUTATING, VALIDATING].iter().any(|kind| self.all(state, kind).iter().any(is_for_it))
+        let may_match = |webhook: &Webhook| webhook.criteria.may_match_new(resource);
+        [MUTATING, VALIDATING].iter().any(|kind| self.list(state, kind).iter().any(may_match))
     }
 }
 
 impl Webhook {
-    fn read(configuration: &str, config: &Value, mutates: bool) -> Self {
+    /// Parses one entry of a webhook configuration's `webhooks`.
+    fn read(configuration_key: &str, config: &Value, mutates: bool) -> Self {
         let name = config["name"].as_str().unwrap_or_default().to_owned();
         let seconds = config["timeoutSeconds"].as_u64().unwrap_or(10);
         let mut callee = WebhookTarget::of(&config["clientConfig"]);
-        let (ServerLocation::Service { path: end, .. } | ServerLocation::Url(end)) =
+        let (ServerLocation::Service { path: location, .. } | ServerLocation::Url(location)) =
             &mut callee.place;
-        *end = format!("{end}?timeout={seconds}s");
+        *location = format!("{location}?timeout={seconds}s");
         let mut versions = object::list_at(config, &["admissionReviewVersions"]).iter();
-        let version =
-            versions.find_map(|config| REVIEW_VERSIONS.into_iter().find(|it| config == it));
+        let version = versions
+            .find_map(|listed| REVIEW_VERSIONS.into_iter().find(|supported| listed == supported));
         Self {
-            full_name: format!("{configuration}/{name}"),
+            full_name: format!("{configuration_key}/{name}"),
             name,
             criteria: MatchCriteria::of_webhook(config),
             conditions: object::list_at(config, &["matchConditions"]).to_vec(),
@@ -134,6 +156,7 @@ impl Webhook {
         }
     }
 
+    /// Calls a mutating webhook if it matches the request, and applies its patch.
     async fn mutate(
         &self,
         review: AdmissionRequest<'_>,
@@ -141,12 +164,22 @@ impl Webhook {
         rounds: &mut Reinvocation,
     ) -> Result<(), Status> {
         let Some(version) = self.criteria.matches(review, object) else { return Ok(()) };
-        let Some(seen) = self.versioned_view(review, version, object).await? else { return Ok(()) };
-        if let Some(patch) = self.invoke(review, &seen).await? {
-            let unfit = |why| Status::internal(format!("admission webhook {:?} {why}", self.name));
-            let changed = bounded_json_patch::apply(&seen.object, patch, FailedTest::IsAnError);
-            let changed = changed.map_err(|why| unfit(format!("returned a patch that {why}")))?;
-            seen.apply_mutation(review, changed, object, rounds).await.map_err(unfit)?;
+        let Some(versioned) = self.versioned_view(review, version, object).await? else {
+            return Ok(());
+        };
+        if let Some(patch) = self.invoke(review, &versioned).await? {
+            let name = &self.name;
+            let changed =
+                bounded_json_patch::apply(&versioned.object, patch, FailedTest::IsAnError)
+                    .map_err(|error| {
+                        Status::internal(format!(
+                            "admission webhook {name:?} returned a patch that {error}"
+                        ))
+                    })?;
+            versioned
+                .apply_mutation(review, changed, object, rounds)
+                .await
+                .map_err(|error| Status::internal(format!("admission webhook {name:?} {error}")))?;
         }
         if self.reinvokes {
             rounds.record_output(&self.full_name, object);
@@ -160,8 +193,10 @@ impl Webhook {
         version: Resource,
         object: &Value,
     ) -> Result<(), Status> {
-        let Some(seen) = self.versioned_view(review, version, object).await? else { return Ok(()) };
-        self.invoke(review, &seen).await.map(drop)
+        let Some(versioned) = self.versioned_view(review, version, object).await? else {
+            return Ok(());
+        };
+        self.invoke(review, &versioned).await.map(drop)
     }
 
     /// Returns the webhook's view of a matched request, or `None` if its match conditions exclude it.
@@ -171,23 +206,26 @@ impl Webhook {
         version: Resource,
         object: &Value,
     ) -> Result<Option<VersionedRequest>, Status> {
-        let seen = VersionedRequest::of(review, version, object).await?;
-        match seen.matches_conditions(review, &self.conditions).await {
-            Ok(met) => Ok(met.then_some(seen)),
+        let versioned = VersionedRequest::build(review, version, object).await?;
+        match versioned.matches_conditions(review, &self.conditions).await {
+            Ok(met) => Ok(met.then_some(versioned)),
             Err(_) if self.fails_open => Ok(None),
-            Err(why) => Err(Status::forbidden(&review.resource.names, review.name, &why)),
+            Err(error) => {
+                Err(Status::forbidden(&review.resource.names, review.name, &error.to_string()))
+            }
         }
     }
 
-    /// Calls the webhook and returns its patch, if any.
+    /// Calls the webhook, records its metrics, warnings and audit annotations, and applies its failure policy. Returns its patch, if any.
     async fn invoke(
         &self,
         review: AdmissionRequest<'_>,
-        seen: &VersionedRequest,
+        versioned: &VersionedRequest,
     ) -> Result<Option<json_patch::Patch>, Status> {
-        let (name, began) = (&self.name, review.pipeline.now().monotonic);
-        let called = self.call(review, seen).await;
-        let time = review.pipeline.now().monotonic.saturating_sub(began);
+        let name = &self.name;
+        let began = review.pipeline.now().monotonic;
+        let called = self.call(review, versioned).await;
+        let latency = review.pipeline.now().monotonic.saturating_sub(began);
         let result = match &called {
             Ok(verdict) if verdict.outcome.is_ok() => WebhookResult::Allowed,
             Ok(_) => WebhookResult::Denied,
@@ -195,7 +233,7 @@ impl Webhook {
             Err(_) => WebhookResult::FailedClosed,
         };
         let metrics = &review.pipeline.outside().webhook_calls;
-        metrics.note(name, self.mutates, review.operation, result, time);
+        metrics.note(name, self.mutates, review.operation, result, latency);
         match called {
             Ok(Verdict { warnings, annotations, outcome }) => {
                 for (key, value) in annotations {
@@ -206,50 +244,55 @@ impl Webhook {
                 }
                 outcome
             }
-            Err(why) if self.fails_open => {
+            Err(error) if self.fails_open => {
+                let why = error.to_string();
                 tracing::debug!(webhook = name, why, "admission webhook call failed; failing open");
                 review.annotate(&format!("failed-open.webhook.podium.dev/{name}"), &why);
                 Ok(None)
             }
-            Err(why) => {
-                Err(Status::internal(WriteRejection::WebhookDown { webhook: name, error: &why }))
-            }
+            Err(error) => Err(Status::internal(WriteRejection::WebhookDown {
+                webhook: name,
+                error: &error.to_string(),
+            })),
         }
     }
 
+    /// Sends an AdmissionReview to the webhook and validates its response.
     async fn call(
         &self,
         review: AdmissionRequest<'_>,
-        seen: &VersionedRequest,
-    ) -> Result<Verdict, String> {
-        let (uid, api_version) =
-            (review.pipeline.new_uid(), format!("admission.k8s.io/{}", self.version));
-        let request =
-            Request { uid: &uid, rest: &seen.request, object: &seen.object, old_object: &seen.old };
+        versioned: &VersionedRequest,
+    ) -> Result<Verdict, WebhookError> {
+        let uid = review.pipeline.new_uid();
+        let api_version = format!("admission.k8s.io/{}", self.version);
+        let request = Request {
+            uid: &uid,
+            rest: &versioned.request,
+            object: &versioned.object,
+            old_object: &versioned.old,
+        };
         let body = AdmissionReview { kind: "AdmissionReview", api_version: &api_version, request };
-        let body = serde_json::to_vec(&body).map_err(|error| error.to_string())?;
+        let body = serde_json::to_vec(&body).map_err(WebhookError::Encoding)?;
         let limits = CallLimits { time: self.time, response_bytes_max: RESPONSE_BYTES_MAX };
-        let answer = review.pipeline.outside().callbacks.post(&self.callee, body.into(), limits);
-        let answer = answer.await.map_err(|error| self.failure(&error))?;
-        let question = ExpectedResponse {
+        let response = review.pipeline.outside().callbacks.post(&self.callee, body.into(), limits);
+        let response =
+            response.await.map_err(|source| WebhookError::Call { url: self.url(), source })?;
+        let expected = ExpectedResponse {
             name: &self.name,
             api_version: &api_version,
             uid: &uid,
             mutates: self.mutates,
         };
-        question.verdict(&answer).map_err(|why| format!("received invalid webhook response: {why}"))
+        Ok(expected.parse(&response)?)
     }
 
-    /// Formats a call error with the URL, as Go's HTTP client does.
-    fn failure(&self, error: &CallError) -> String {
-        const BEGINNING: &str = "failed to call webhook: ";
-        let url = match &self.callee.place {
+    fn url(&self) -> String {
+        match &self.callee.place {
             ServerLocation::Url(url) => url.clone(),
             ServerLocation::Service { namespace, name, port, path } => {
                 format!("https://{name}.{namespace}.svc:{port}{path}")
             }
-        };
-        format!("{BEGINNING}Post {url:?}: {}", error.to_string().trim_start_matches(BEGINNING))
+        }
     }
 }
 
@@ -276,18 +319,20 @@ struct Request<'a> {
 pub struct WebhookConditions;
 
 impl ValidatingPlugin for WebhookConditions {
+    /// Compiles the match conditions that a webhook configuration adds.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
         object: &'a Value,
     ) -> BoxFuture<'a, Result<(), Status>> {
         Box::pin(async move {
-            let is_one = [MUTATING, VALIDATING].contains(review.resource.stored_as());
-            if !is_one || review.operation == Operation::Delete {
+            let is_configuration = [MUTATING, VALIDATING].contains(review.resource.stored_as());
+            if !is_configuration || review.operation == Operation::Delete {
                 return Ok(());
             }
-            let (mut new, old) = (conditions(object), review.old.map(conditions));
-            new.retain(|(_, text)| !old.iter().flatten().any(|(_, known)| known == text));
+            let mut new = conditions(object);
+            let old = review.old.map(conditions);
+            new.retain(|(_, text)| !old.iter().flatten().any(|(_, old_text)| old_text == text));
             if new.is_empty() {
                 return Ok(());
             }
@@ -298,12 +343,12 @@ impl ValidatingPlugin for WebhookConditions {
                 &["bool"],
             );
             let mut causes = Vec::new();
-            for ((field, text), why) in
+            for ((field, text), error) in
                 new.into_iter().zip(checked.await.map_err(Status::internal)?)
             {
-                let Some(why) = why else { continue };
-                let why = why.trim_start_matches("compilation failed: ");
-                let message = format!("Invalid value: {text:?}: compilation failed: {why}");
+                let Some(error) = error else { continue };
+                let error = error.trim_start_matches("compilation failed: ");
+                let message = format!("Invalid value: {text:?}: compilation failed: {error}");
                 causes.push(Cause { reason: CauseReason::Invalid, field, message });
             }
             if causes.is_empty() {
@@ -316,13 +361,15 @@ impl ValidatingPlugin for WebhookConditions {
 
 /// Returns the field path and expression of each match condition.
 fn conditions(configuration: &Value) -> Vec<(String, String)> {
-    let mut found = Vec::new();
-    for (hook, webhook) in object::list_at(configuration, &["webhooks"]).iter().enumerate() {
+    let mut expressions = Vec::new();
+    for (webhook_index, webhook) in object::list_at(configuration, &["webhooks"]).iter().enumerate()
+    {
         for (index, condition) in object::list_at(webhook, &["matchConditions"]).iter().enumerate()
         {
-            let field = format!("webhooks[{hook}].matchConditions[{index}].expression");
-            found.push((field, condition["expression"].as_str().unwrap_or_default().to_owned()));
+            let field = format!("webhooks[{webhook_index}].matchConditions[{index}].expression");
+            expressions
+                .push((field, condition["expression"].as_str().unwrap_or_default().to_owned()));
         }
     }
-    found
+    expressions
 }

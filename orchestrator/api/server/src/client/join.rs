@@ -64,15 +64,17 @@ impl JoinRequest {
         let read = |key: &ObjectKey| -> Option<Value> {
             serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()
         };
-        let machine = read(&self.object(resources::MACHINES))?;
-        (identity(&machine) == Some(self.identity().as_str())).then_some(())?;
-        range(&read(&self.object(resources::NODES))?)
+        let machine = read(&self.object_key(resources::MACHINES))?;
+        if identity(&machine) != Some(self.identity().as_str()) {
+            return None;
+        }
+        range(&read(&self.object_key(resources::NODES))?)
     }
 
     /// Makes one attempt to claim the name and obtain a pod CIDR. Needs no join token, because the machine is already a store member.
     pub async fn attempt(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
-        let key = self.object(resources::MACHINES);
-        let machine = match client.get(&key).await? {
+        let key = self.object_key(resources::MACHINES);
+        let mut machine = match client.get(&key).await? {
             Some(machine) => machine,
             None => {
                 let mut object = json!({
@@ -86,23 +88,23 @@ impl JoinRequest {
             }
         };
         if identity(&machine).is_some() {
-            return self.place(client, machine).await;
+            return self.ensure_node(client, machine).await;
         }
-        let mut taken = machine;
-        self.take(&mut taken);
-        client.call(update(&key, taken)).await?;
+        self.take_over(&mut machine);
+        client.call(update(&key, machine)).await?;
         self.complete(client).await
     }
 
     /// Makes one attempt to obtain the pod CIDR of an admitted machine, whose Machine already exists.
     pub async fn complete(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
-        let key = self.object(resources::MACHINES);
+        let key = self.object_key(resources::MACHINES);
         let gone = || ApiError::from(Status::not_found(&key.resource, &key.name));
         let machine = client.get(&key).await?.ok_or_else(gone)?;
-        self.place(client, machine).await
+        self.ensure_node(client, machine).await
     }
 
-    async fn place(
+    /// Checks that the Machine is this machine's, creates its Node if needed, and records and returns the Node's pod CIDR.
+    async fn ensure_node(
         &self,
         client: &SharedClient,
         mut machine: Value,
@@ -113,7 +115,7 @@ impl JoinRequest {
         if machine.pointer("/spec/voting") == Some(&json!(VoterEligibility::Expelled)) {
             return Err(EnrolmentError::Expelled { name: self.name.clone() });
         }
-        let key = self.object(resources::NODES);
+        let key = self.object_key(resources::NODES);
         let node = match client.get(&key).await? {
             Some(node) => node,
             None => self.create_node(client, &machine).await?,
@@ -122,18 +124,18 @@ impl JoinRequest {
         let ranges = json!([range]);
         if machine.pointer("/spec/podCIDRs") != Some(&ranges) {
             set_spec(&mut machine, "podCIDRs", ranges);
-            client.call(update(&self.object(resources::MACHINES), machine)).await?;
+            client.call(update(&self.object_key(resources::MACHINES), machine)).await?;
         }
         Ok(range)
     }
 
-    /// A machine whose Node was deleted keeps its pod CIDR, if that is still free.
+    /// Creates the Node. A machine whose Node was deleted keeps its pod CIDR, if that is still free.
     async fn create_node(
         &self,
         client: &SharedClient,
         machine: &Value,
     ) -> Result<Value, EnrolmentError> {
-        let key = self.object(resources::NODES);
+        let key = self.object_key(resources::NODES);
         if let Some(range) = machine.pointer("/spec/podCIDRs/0") {
             let mut node = self.node();
             set_spec(&mut node, "podCIDR", range.clone());
@@ -147,11 +149,11 @@ impl JoinRequest {
     }
 
     /// Takes over a Machine object that has no key yet, overriding any unauthenticated join request for the name.
-    fn take(&self, machine: &mut Value) {
+    fn take_over(&self, machine: &mut Value) {
         set_spec(machine, "identityKey", self.identity().into());
         let newcomer = machine.pointer("/spec/newcomer");
-        if newcomer.is_some_and(|it| it["approved"] != true) {
-            machine["spec"].as_object_mut().map(|spec| spec.remove("newcomer"));
+        if newcomer.is_some_and(|newcomer| newcomer["approved"] != true) {
+            object::child_mut(object::map_of(machine), "spec").remove("newcomer");
             if self.may_vote && machine.pointer("/spec/voting").is_none() {
                 set_spec(machine, "voting", json!(VoterEligibility::Allowed));
             }
@@ -193,7 +195,7 @@ impl JoinRequest {
         STANDARD.encode(&self.key)
     }
 
-    fn object(&self, resource: podium_types::GroupResource) -> ObjectKey {
+    fn object_key(&self, resource: podium_types::GroupResource) -> ObjectKey {
         ObjectKey::new(resource, "", self.name.clone())
     }
 }
@@ -229,7 +231,7 @@ mod tests {
         };
         let taken = |approved: bool| {
             let mut machine = json!({"spec": {"newcomer": {"approved": approved}}});
-            enrolment.take(&mut machine);
+            enrolment.take_over(&mut machine);
             machine["spec"].take()
         };
         assert_eq!(taken(false), json!({"identityKey": "CQ==", "voting": "Allowed"}));

@@ -12,7 +12,7 @@ use serde_json::Value;
 
 use super::compare::Changes;
 use super::field_set::FieldSet;
-use super::field_set::serialize::{ManagerOperation, tell};
+use super::field_set::serialize::{ManagerOperation, serialize_field_sets};
 use super::managers::{Entry, FieldManager, Managers};
 use super::merge::{merge, prune};
 
@@ -54,16 +54,18 @@ pub fn apply(
     request: &ApplyRequest<'_>,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
     let kind = &definition.forms[0].kind;
-    let before = managers.is_empty().then(|| before_first(definition, live, &request.author));
-    let managers = before.as_ref().unwrap_or(managers);
-    let (mut applied, managers) = match put(kind, live, managers, request, &FieldSet::default()) {
-        Err(_) if request.author.name == KUBECTL => {
-            // kubectl owns the unchanged fields of its last client-side apply.
-            let own = last_applied(kind, live).unwrap_or_default();
-            put(kind, live, managers, request, &own)?
-        }
-        done => done?,
-    };
+    let placeholder =
+        managers.is_empty().then(|| build_placeholder_managers(definition, live, &request.author));
+    let managers = placeholder.as_ref().unwrap_or(managers);
+    let (mut applied, managers) =
+        match apply_configuration(kind, live, managers, request, &FieldSet::default()) {
+            Err(_) if request.author.name == KUBECTL => {
+                // kubectl owns the unchanged fields of its last client-side apply.
+                let client_side_fields = last_applied(kind, live).unwrap_or_default();
+                apply_configuration(kind, live, managers, request, &client_side_fields)?
+            }
+            result => result?,
+        };
     if request.author.name == KUBECTL
         && object::annotation(&applied, LAST_APPLIED).is_some_and(|text| !text.is_empty())
     {
@@ -89,67 +91,71 @@ pub fn owner_of_new(
 }
 
 /// Assigns all fields of an object without `managedFields` to a placeholder manager.
-fn before_first(
+fn build_placeholder_managers(
     definition: &ResourceDefinition,
     live: &Value,
     author: &FieldManager<'_>,
 ) -> Managers {
-    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
+    let kind = &definition.forms[0].kind;
+    let has_status_subresource = definition.has_status();
     let field_sets =
-        tell(kind, has_status_subresource, ManagerOperation::Written, live).unwrap_or_default();
+        serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, live)
+            .unwrap_or_default();
     let field_sets = if author.part == "status" { field_sets.status } else { field_sets.main };
     let author = FieldManager { name: BEFORE_FIRST, ..*author };
-    Managers(vec![Entry::new(&author, false, FieldSet::of_told(&field_sets))])
+    Managers(vec![Entry::new(&author, false, FieldSet::from_generated(&field_sets))])
 }
 
 /// Returns the field set of an applied configuration. Traversing an in-memory value cannot fail.
 fn fields_of(kind: &Kind, configuration: &Value) -> FieldSet {
-    let field_sets = tell(kind, false, ManagerOperation::Applied, configuration);
-    field_sets.map(|field_sets| FieldSet::of_told(&field_sets.main)).unwrap_or_default()
+    let field_sets = serialize_field_sets(kind, false, ManagerOperation::Applied, configuration);
+    field_sets.map(|field_sets| FieldSet::from_generated(&field_sets.main)).unwrap_or_default()
 }
 
-/// Applies a configuration, ignoring conflicts on the fields in `own`.
-fn put(
+/// Applies a configuration, ignoring conflicts on the fields in `exempt`.
+fn apply_configuration(
     kind: &Kind,
     live: &Value,
     managers: &Managers,
     request: &ApplyRequest<'_>,
-    own: &FieldSet,
+    exempt: &FieldSet,
 ) -> Result<(Value, Managers), Vec<Conflict>> {
     let ApplyRequest { author, configuration, force } = request;
     let mut managers = managers.clone();
     let fields = fields_of(kind, configuration);
-    let last = managers.applied_by(author);
+    let previous = managers.take_apply_entry(author);
 
     let cursor = Cursor::root(&kind.schema);
     let mut applied = merge(cursor, live, configuration);
-    if let Some(last) = &last {
+    if let Some(previous) = &previous {
         let mut owned = fields.clone();
-        managers.0.iter().for_each(|entry| owned.unite(&entry.fields));
+        for entry in &managers.0 {
+            owned.unite(&entry.fields);
+        }
         // Keep `metadata` even if no manager owns it.
-        owned.put("f:metadata".to_owned(), FieldSet::this());
-        prune(cursor, &mut applied, &last.fields, &owned);
+        owned.put("f:metadata".to_owned(), FieldSet::member());
+        prune(cursor, &mut applied, &previous.fields, &owned);
         // Pruning also removed containers that were applied as empty, so merge again.
         applied = merge(cursor, &applied, configuration);
     }
 
-    let changes = Changes::of(kind, live, &applied);
+    let changes = Changes::between(kind, live, &applied);
     let mut conflicts = Vec::new();
     for entry in managers.0.iter().filter(|entry| entry.manager != super::IMAGE_MANAGER) {
-        let mut common = entry.fields.common(&changes.written);
-        common.subtract(own);
+        let mut contested = entry.fields.common(&changes.written);
+        contested.subtract(exempt);
         let manager = entry.display(kind.api_version());
         let conflict = |field| Conflict { manager: manager.clone(), field };
-        conflicts.extend(common.paths().into_iter().map(conflict));
+        conflicts.extend(contested.paths().into_iter().map(conflict));
     }
     if !force && !conflicts.is_empty() {
         return Err(conflicts);
     }
-    managers.take(&changes);
+    managers.disown(&changes);
     let mut entry = Entry::new(author, true, fields);
     if changes.is_empty() {
         // The time is that of the manager's last change to the object.
-        entry.time = last.map(|last| last.time).unwrap_or_default();
+        entry.time = previous.map(|entry| entry.time).unwrap_or_default();
     }
     if !entry.fields.is_empty() {
         managers.0.push(entry);
@@ -166,9 +172,9 @@ fn last_applied(kind: &Kind, live: &Value) -> Option<FieldSet> {
     }
     let configuration = check(kind, configuration, FieldValidation::Ignore).ok()?.object;
     let mut fields = fields_of(kind, &configuration);
-    let since = Changes::of(kind, &configuration, live);
-    fields.subtract(&since.written);
-    fields.forget(&since.removed);
+    let later_changes = Changes::between(kind, &configuration, live);
+    fields.subtract(&later_changes.written);
+    fields.forget(&later_changes.removed);
     Some(fields)
 }
 

@@ -7,7 +7,7 @@ use serde_json::Value;
 /// Maximum number of operations, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
 /// Limit on the bytes that a patch copies or moves. It exceeds the size of the largest object, as counted by [`measure`].
-const CARRIED_BYTES: usize = 8 * 1024 * 1024;
+const COPIED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Depth limit. Stored objects must stay within the parser's 128 levels, even inside a list.
 const DEPTH_MAX: usize = 100;
 
@@ -19,75 +19,90 @@ pub(crate) enum FailedTest {
     ChangesNothing,
 }
 
-/// Applies a patch. The error completes a sentence that starts with "the patch".
+/// Why a patch cannot be applied. The text completes a sentence that starts with "the patch".
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum JsonPatchError {
+    #[error("modifies the object, which is not supported for this operation")]
+    NoObject,
+    #[error("has more than {OPERATIONS_MAX} operations")]
+    TooManyOperations,
+    #[error("makes the object too large or too deep")]
+    TooLarge,
+    #[error("does not apply: {path:.256}: {}", .source.kind)]
+    Operation { path: String, source: json_patch::PatchError },
+}
+
+/// Applies a patch, one operation at a time, checking the limits before each.
 pub(crate) fn apply(
     before: &Value,
     patch: Patch,
     failed_test: FailedTest,
-) -> Result<Value, String> {
+) -> Result<Value, JsonPatchError> {
     if before.is_null() {
-        return Err("modifies the object, which is not supported for this operation".into());
+        return Err(JsonPatchError::NoObject);
     }
     if patch.0.len() > OPERATIONS_MAX {
-        return Err(format!("has more than {OPERATIONS_MAX} operations"));
+        return Err(JsonPatchError::TooManyOperations);
     }
-    let (mut object, mut carried) = (before.clone(), 0);
-    for step in patch.0 {
-        let Some(step) = lenient(step, &object) else { continue };
-        let (put, is_carried) = match &step {
-            PatchOperation::Add(step) => (Some(&step.value), false),
-            PatchOperation::Replace(step) => (Some(&step.value), false),
-            PatchOperation::Copy(step) => (object.pointer(step.from.as_str()), true),
-            PatchOperation::Move(step) => (object.pointer(step.from.as_str()), true),
+    let mut object = before.clone();
+    let mut copied_bytes = 0;
+    for operation in patch.0 {
+        let Some(operation) = treat_missing_as_null(operation, &object) else { continue };
+        let (inserted, is_copied) = match &operation {
+            PatchOperation::Add(operation) => (Some(&operation.value), false),
+            PatchOperation::Replace(operation) => (Some(&operation.value), false),
+            PatchOperation::Copy(operation) => (object.pointer(operation.from.as_str()), true),
+            PatchOperation::Move(operation) => (object.pointer(operation.from.as_str()), true),
             PatchOperation::Remove(_) | PatchOperation::Test(_) => (None, false),
         };
-        let (bytes, levels) = put.map(measure).unwrap_or_default();
-        carried += if is_carried { bytes } else { 0 };
-        let path = step.path().as_str();
-        if carried > CARRIED_BYTES || levels + path.matches('/').count() > DEPTH_MAX {
-            return Err("makes the object too large or too deep".into());
+        let (bytes, depth) = inserted.map(measure).unwrap_or_default();
+        copied_bytes += if is_copied { bytes } else { 0 };
+        let path = operation.path().as_str();
+        if copied_bytes > COPIED_BYTES_MAX || depth + path.matches('/').count() > DEPTH_MAX {
+            return Err(JsonPatchError::TooLarge);
         }
-        let done = json_patch::patch(&mut object, std::slice::from_ref(&step));
+        let result = json_patch::patch(&mut object, std::slice::from_ref(&operation));
         if failed_test == FailedTest::ChangesNothing
-            && done.is_err()
-            && matches!(step, PatchOperation::Test(_))
+            && result.is_err()
+            && matches!(operation, PatchOperation::Test(_))
         {
             return Ok(before.clone());
         }
-        done.map_err(|error| format!("does not apply: {path:.256}: {}", error.kind))?;
+        result.map_err(|source| JsonPatchError::Operation { path: path.to_owned(), source })?;
     }
     Ok(object)
 }
 
 /// Adapts an operation to treat a missing field as null, as Kubernetes does. Webhooks rely on `replace` for missing fields, and the `kube`
 /// crate uses `test` on one before adding the first finalizer. Returns `None` if the operation is already satisfied.
-fn lenient(step: PatchOperation, object: &Value) -> Option<PatchOperation> {
+fn treat_missing_as_null(operation: PatchOperation, object: &Value) -> Option<PatchOperation> {
     let is_absent = |path: &str| {
-        let above = path.rsplit_once('/').and_then(|(above, _)| object.pointer(above));
-        above.is_some_and(Value::is_object) && object.pointer(path).is_none()
+        let parent = path.rsplit_once('/').and_then(|(parent, _)| object.pointer(parent));
+        parent.is_some_and(Value::is_object) && object.pointer(path).is_none()
     };
-    match step {
-        PatchOperation::Replace(it) if is_absent(it.path.as_str()) => {
-            Some(PatchOperation::Add(AddOperation { path: it.path, value: it.value }))
+    match operation {
+        PatchOperation::Replace(replace) if is_absent(replace.path.as_str()) => {
+            Some(PatchOperation::Add(AddOperation { path: replace.path, value: replace.value }))
         }
-        PatchOperation::Test(it) if it.value.is_null() && is_absent(it.path.as_str()) => None,
-        step => Some(step),
+        PatchOperation::Test(test) if test.value.is_null() && is_absent(test.path.as_str()) => None,
+        operation => Some(operation),
     }
 }
 
 /// Returns a value's approximate memory size and depth.
 fn measure(value: &Value) -> (usize, usize) {
-    let with = |(bytes, levels): (usize, usize), (name, part): (usize, &Value)| {
-        let (more, below) = measure(part);
-        (bytes + name + more, levels.max(below + 1))
+    const NODE_BYTES: usize = size_of::<Value>();
+    let add_child = |(bytes, depth): (usize, usize), (key_bytes, child): (usize, &Value)| {
+        let (child_bytes, child_depth) = measure(child);
+        (bytes + key_bytes + child_bytes, depth.max(child_depth + 1))
     };
-    let own = size_of::<Value>();
     match value {
-        Value::Array(items) => items.iter().map(|item| (0, item)).fold((own, 1), with),
-        Value::Object(map) => {
-            map.iter().map(|(name, it)| (own + name.len(), it)).fold((own, 1), with)
-        }
-        other => (own + other.as_str().map_or(0, str::len), 0),
+        Value::Array(items) => items.iter().map(|item| (0, item)).fold((NODE_BYTES, 1), add_child),
+        Value::Object(map) => map
+            .iter()
+            .map(|(key, child)| (NODE_BYTES + key.len(), child))
+            .fold((NODE_BYTES, 1), add_child),
+        scalar => (NODE_BYTES + scalar.as_str().map_or(0, str::len), 0),
     }
 }
 
@@ -100,6 +115,7 @@ mod tests {
     fn patched(steps: Vec<Value>) -> Result<Value, String> {
         let patch = serde_json::from_value(steps.into()).expect("a patch");
         apply(&json!({"a": {"b": [1]}}), patch, FailedTest::IsAnError)
+            .map_err(|error| error.to_string())
     }
 
     #[test]

@@ -16,7 +16,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use super::field_set::FieldSet;
-use super::field_set::serialize::{ManagerOperation, SerializedFields, tell};
+use super::field_set::serialize::{ManagerOperation, SerializedFields, serialize_field_sets};
 use super::managers::{Entry, FieldManager, Managers};
 
 /// Prefix that identifies serialized `managedFields` in compact form. Full entries start with their API version instead.
@@ -50,20 +50,21 @@ fn is_compact(entries: &Value) -> bool {
 
 /// Updates compact `managedFields` without comparing objects, if the writer already owns the subresource or is its first owner. This covers
 /// the cluster's own writes. Returns `None` if a full comparison is needed.
-pub(crate) fn touched(
+pub(crate) fn update_in_place(
     entries: &Value,
     author: &FieldManager<'_>,
-    changed: impl FnOnce() -> bool,
+    has_changed: impl FnOnce() -> bool,
 ) -> Option<Value> {
     if !is_compact(entries) || !matches!(author.part, "" | STATUS) {
         return None;
     }
     let mut list = entries.as_array()?.clone();
-    let part = |entry: &Value| entry["subresource"].as_str().unwrap_or_default() == author.part;
-    match list.iter_mut().find(|entry| part(entry)) {
+    let is_same_subresource =
+        |entry: &Value| entry["subresource"].as_str().unwrap_or_default() == author.part;
+    match list.iter_mut().find(|entry| is_same_subresource(entry)) {
         Some(entry) if entry["manager"] != author.name => return None,
         Some(entry) => {
-            if changed() {
+            if has_changed() {
                 entry["time"] = json!(author.time);
             }
         }
@@ -78,22 +79,30 @@ pub(crate) fn touched(
 /// Returns the field managers of a stored object.
 #[must_use]
 pub fn managers_of(definition: &ResourceDefinition, object: &Value) -> Managers {
-    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
+    let kind = &definition.forms[0].kind;
+    let has_status_subresource = definition.has_status();
     let entries = object::at(object, &["metadata", "managedFields"]);
     if !is_compact(entries) {
         return Managers::read(kind.api_version(), entries).unwrap_or_default();
     }
-    let told =
-        tell(kind, has_status_subresource, ManagerOperation::Written, object).unwrap_or_default();
+    let field_sets =
+        serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, object)
+            .unwrap_or_default();
     let created = object::str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
-    let entry = |entry: &Value| {
-        let CompactEntry { manager, subresource, time } = CompactEntry::deserialize(entry).ok()?;
+    let mut expanded = Vec::new();
+    for entry in entries.as_array().into_iter().flatten() {
+        let Ok(CompactEntry { manager, subresource, time }) = CompactEntry::deserialize(entry)
+        else {
+            continue;
+        };
         let time = if time.is_empty() { created } else { &*time };
         let author = FieldManager { name: &manager, part: &subresource, time };
-        let entry = Entry::new(&author, false, FieldSet::of_told(of_part(&told, &subresource)));
-        (!entry.fields.is_empty()).then_some(entry)
-    };
-    Managers(entries.as_array().into_iter().flatten().filter_map(entry).collect())
+        let fields = FieldSet::from_generated(select_field_set(&field_sets, &subresource));
+        if !fields.is_empty() {
+            expanded.push(Entry::new(&author, false, fields));
+        }
+    }
+    Managers(expanded)
 }
 
 /// Returns the `metadata.managedFields` to store, in compact form if that loses no information.
@@ -103,65 +112,78 @@ pub(crate) fn to_stored(
     managers: &Managers,
     object: &Value,
 ) -> Option<Value> {
-    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
-    let in_full = || managers.to_json(kind.api_version());
-    let of = |part: &str| managers.0.iter().filter(|entry| entry.part == part).count() <= 1;
-    let plain = |entry: &Entry| {
+    let kind = &definition.forms[0].kind;
+    let has_status_subresource = definition.has_status();
+    let full_form = || managers.to_json(kind.api_version());
+    let is_unshared =
+        |part: &str| managers.0.iter().filter(|entry| entry.part == part).count() <= 1;
+    let is_compactable = |entry: &Entry| {
         !entry.applies && (entry.part.is_empty() || has_status_subresource && entry.part == STATUS)
     };
-    if managers.is_empty() || !managers.0.iter().all(plain) || !of("") || !of(STATUS) {
-        return in_full();
+    if managers.is_empty()
+        || !managers.0.iter().all(is_compactable)
+        || !is_unshared("")
+        || !is_unshared(STATUS)
+    {
+        return full_form();
     }
-    let Ok(told) = tell(kind, has_status_subresource, ManagerOperation::Written, object) else {
-        return in_full();
+    let Ok(field_sets) =
+        serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, object)
+    else {
+        return full_form();
     };
-    let all = |entry: &Entry| FieldSet::of_told(of_part(&told, &entry.part)) == entry.fields;
-    if !managers.0.iter().all(all) {
-        return in_full();
+    let owns_whole_subresource = |entry: &Entry| {
+        FieldSet::from_generated(select_field_set(&field_sets, &entry.part)) == entry.fields
+    };
+    if !managers.0.iter().all(owns_whole_subresource) {
+        return full_form();
     }
     let created = object::str_at(object, &["metadata", "creationTimestamp"]).unwrap_or_default();
     let mut entries: Vec<&Entry> = managers.0.iter().collect();
     entries.sort_by_key(|entry| &entry.part);
-    let brief = |entry: &Entry| {
-        let mut brief = json!({"manager": entry.manager});
-        if !entry.part.is_empty() {
-            brief["subresource"] = json!(entry.part);
-        }
-        if entry.time != created {
-            brief["time"] = json!(entry.time);
-        }
-        brief
-    };
-    Some(entries.into_iter().map(brief).collect())
+    Some(entries.into_iter().map(|entry| to_compact_json(entry, created)).collect())
 }
 
-/// Returns the `managedFields` to store for a new object. `asked` is the submitted object and `object` the server's result.
+/// Serializes an entry in compact form. Its time is omitted if it is `created`, the object's creation time.
+fn to_compact_json(entry: &Entry, created: &str) -> Value {
+    let mut compact = json!({"manager": entry.manager});
+    if !entry.part.is_empty() {
+        compact["subresource"] = json!(entry.part);
+    }
+    if entry.time != created {
+        compact["time"] = json!(entry.time);
+    }
+    compact
+}
+
+/// Returns the `managedFields` to store for a new object. `requested` is the submitted object and `object` the server's result.
 #[must_use]
 pub(crate) fn stored_for_new(
     definition: &ResourceDefinition,
     author: &FieldManager<'_>,
-    asked: &Value,
+    requested: &Value,
     object: &Value,
 ) -> Option<Value> {
-    let (kind, has_status_subresource) = (&definition.forms[0].kind, definition.has_status());
-    let told = |object: &Value| {
-        tell(kind, has_status_subresource, ManagerOperation::Written, object)
+    let kind = &definition.forms[0].kind;
+    let has_status_subresource = definition.has_status();
+    let main_fields = |object: &Value| {
+        serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, object)
             .unwrap_or_default()
             .main
     };
-    let fields = told(asked);
+    let fields = main_fields(requested);
     if fields == "{}" {
         return None;
     }
-    if fields == told(object) {
+    if fields == main_fields(object) {
         return Some(made_by(author.name));
     }
-    let entry = Entry::new(author, false, FieldSet::of_told(&fields));
+    let entry = Entry::new(author, false, FieldSet::from_generated(&fields));
     Managers(vec![entry]).to_json(kind.api_version())
 }
 
 /// Expands compact entries to full JSON for the serialized object in `bytes`.
-pub(crate) fn in_full(
+pub(crate) fn expand_to_json(
     kind: &Kind,
     has_status_subresource: bool,
     entries: &[u8],
@@ -170,18 +192,21 @@ pub(crate) fn in_full(
 ) -> Option<String> {
     let entries: Vec<CompactEntry<'_>> = serde_json::from_slice(entries).ok()?;
     let object = &mut serde_json::Deserializer::from_str(str::from_utf8(bytes).ok()?);
-    let told = tell(kind, has_status_subresource, ManagerOperation::Written, object).ok()?;
-    let mut text = String::with_capacity(told.main.len() + told.status.len() + 384);
+    let field_sets =
+        serialize_field_sets(kind, has_status_subresource, ManagerOperation::Written, object)
+            .ok()?;
+    let mut text = String::with_capacity(field_sets.main.len() + field_sets.status.len() + 384);
     text.push('[');
     for CompactEntry { manager, subresource, time } in &entries {
-        let fields = of_part(&told, subresource);
+        let fields = select_field_set(&field_sets, subresource);
         if fields == "{}" {
             continue;
         }
         if text.len() > 1 {
             text.push(',');
         }
-        let (version, manager) = (kind.api_version(), Value::from(&**manager));
+        let version = kind.api_version();
+        let manager = Value::from(&**manager);
         let time = if time.is_empty() { created } else { &**time };
         let part = if subresource.is_empty() { "" } else { r#""subresource":"status","# };
         write!(text,
@@ -192,6 +217,6 @@ pub(crate) fn in_full(
     Some(text)
 }
 
-fn of_part<'t>(told: &'t SerializedFields, part: &str) -> &'t str {
-    if part == STATUS { &told.status } else { &told.main }
+fn select_field_set<'t>(field_sets: &'t SerializedFields, part: &str) -> &'t str {
+    if part == STATUS { &field_sets.status } else { &field_sets.main }
 }

@@ -23,30 +23,32 @@ pub(super) struct Changes {
 /// Returns true if two objects differ in any field that a field manager can own.
 pub(crate) fn differ(old: &Value, new: &Value) -> bool {
     let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else { return old != new };
-    let same = |old: &Map<String, Value>, new: &Map<String, Value>, except: &[&str]| {
-        let ours = |name: &str| !except.contains(&name);
-        new.iter().all(|(name, value)| !ours(name) || old.get(name) == Some(value))
-            && old.keys().all(|name| !ours(name) || new.contains_key(name))
+    let are_equal = |old: &Map<String, Value>, new: &Map<String, Value>, except: &[&str]| {
+        let is_compared = |name: &str| !except.contains(&name);
+        new.iter().all(|(name, value)| !is_compared(name) || old.get(name) == Some(value))
+            && old.keys().all(|name| !is_compared(name) || new.contains_key(name))
     };
-    let none = Map::new();
-    let metadata = |object| metadata_of(object).unwrap_or(&none);
-    !same(metadata(old), metadata(new), &UNOWNED_METADATA) || !same(old, new, &["metadata"])
+    let empty = Map::new();
+    let metadata = |object| metadata_of(object).unwrap_or(&empty);
+    !are_equal(metadata(old), metadata(new), &UNOWNED_METADATA)
+        || !are_equal(old, new, &["metadata"])
 }
 
 impl Changes {
     /// Diffs two versions of an object, ignoring fields that cannot be owned.
-    pub(super) fn of(kind: &Kind, old: &Value, new: &Value) -> Self {
+    pub(super) fn between(kind: &Kind, old: &Value, new: &Value) -> Self {
         let (Some(old), Some(new)) = (old.as_object(), new.as_object()) else {
             return Self::default();
         };
-        let (root, mut changes) = (Cursor::root(&kind.schema), Self::default());
+        let root = Cursor::root(&kind.schema);
+        let mut changes = Self::default();
         changes.compare_fields(root, old, new, &["apiVersion", "kind", "metadata"]);
-        let none = Map::new();
+        let empty = Map::new();
         if let Some(cursor) = root.field("metadata") {
-            let mut below = Self::default();
-            let metadata = |object| metadata_of(object).unwrap_or(&none);
-            below.compare_fields(cursor, metadata(old), metadata(new), &UNOWNED_METADATA);
-            changes.put(path_element::field("metadata"), below);
+            let mut in_metadata = Self::default();
+            let metadata = |object| metadata_of(object).unwrap_or(&empty);
+            in_metadata.compare_fields(cursor, metadata(old), metadata(new), &UNOWNED_METADATA);
+            changes.put(path_element::field("metadata"), in_metadata);
         }
         changes
     }
@@ -56,13 +58,14 @@ impl Changes {
         self.written.is_empty() && self.removed.is_empty()
     }
 
-    fn put(&mut self, step: String, below: Self) {
+    fn put(&mut self, element: String, below: Self) {
         if !below.removed.is_empty() {
-            self.removed.put(step.clone(), below.removed);
+            self.removed.put(element.clone(), below.removed);
         }
-        self.written.put(step, below.written);
+        self.written.put(element, below.written);
     }
 
+    /// Records the differences between two values at the schema position `cursor`.
     fn compare(&mut self, cursor: Cursor<'_>, old: &Value, new: &Value) {
         if old == new {
             return;
@@ -75,20 +78,25 @@ impl Changes {
             ) => self.compare_fields(cursor, old, new, &[]),
             (Granularity::Values, Value::Array(old), Value::Array(new)) => {
                 for value in new.iter().filter(|value| !old.contains(value)) {
-                    self.written.put(path_element::value(value), FieldSet::this());
+                    self.written.put(path_element::value(value), FieldSet::member());
                 }
                 for value in old.iter().filter(|value| !new.contains(value)) {
-                    self.removed.put(path_element::value(value), FieldSet::this());
+                    self.removed.put(path_element::value(value), FieldSet::member());
                 }
             }
             (Granularity::Items(keys), Value::Array(old), Value::Array(new)) => {
-                let step = |item: &Value| path_element::item(keys, item);
-                self.compare_items(cursor, &by_step(old, step), &by_step(new, step));
+                let element = |item: &Value| path_element::item(keys, item);
+                self.compare_items(
+                    cursor,
+                    &group_by_element(old, element),
+                    &group_by_element(new, element),
+                );
             }
-            _ => self.written.unite(&FieldSet::this()),
+            _ => self.written.unite(&FieldSet::member()),
         }
     }
 
+    /// Records the differences between the fields of two maps, other than those in `except`.
     fn compare_fields(
         &mut self,
         cursor: Cursor<'_>,
@@ -96,36 +104,37 @@ impl Changes {
         new: &Map<String, Value>,
         except: &[&str],
     ) {
-        let parts = cursor.parts();
-        let below = |name: &str| match parts {
+        let granularity = cursor.parts();
+        let child_cursor = |name: &str| match granularity {
             Granularity::Any => Some(cursor),
             _ => cursor.field(name),
         };
-        let ours = |name: &str| !except.contains(&name);
-        for (name, value) in new.iter().filter(|(name, _)| ours(name)) {
+        let is_compared = |name: &str| !except.contains(&name);
+        for (name, value) in new.iter().filter(|(name, _)| is_compared(name)) {
             // Fields unknown to this release have no owner.
-            let Some(cursor) = below(name) else { continue };
+            let Some(cursor) = child_cursor(name) else { continue };
             let mut changes = Self::default();
             match old.get(name) {
                 Some(before) => changes.compare(cursor, before, value),
                 None => {
                     changes.written =
-                        FieldSet::of_value(cursor, parts != Granularity::Fields, value);
+                        FieldSet::of_value(cursor, granularity != Granularity::Fields, value);
                 }
             }
             self.put(path_element::field(name), changes);
         }
-        for name in old.keys().filter(|name| ours(name) && !new.contains_key(*name)) {
+        for name in old.keys().filter(|name| is_compared(name) && !new.contains_key(*name)) {
             // Kubernetes sees an unset field that Go always serializes as a new value, null or zero.
             let is_reset = old[name] != 0
-                && below(name).is_some_and(|field| {
+                && child_cursor(name).is_some_and(|field| {
                     field.is_always_serialized() && field.parts() == Granularity::Atomic
                 });
             let changes = if is_reset { &mut self.written } else { &mut self.removed };
-            changes.put(path_element::field(name), FieldSet::this());
+            changes.put(path_element::field(name), FieldSet::member());
         }
     }
 
+    /// Records the differences between two keyed lists, whose items are grouped by path element.
     fn compare_items(
         &mut self,
         cursor: Cursor<'_>,
@@ -133,21 +142,21 @@ impl Changes {
         new: &BTreeMap<String, Vec<&Value>>,
     ) {
         let Some(cursor) = cursor.item() else { return };
-        for (step, items) in new {
+        for (element, items) in new {
             let mut changes = Self::default();
-            match (old.get(step).map(Vec::as_slice), &items[..]) {
+            match (old.get(element).map(Vec::as_slice), &items[..]) {
                 (Some([old]), [new]) => changes.compare(cursor, old, new),
                 // Items with duplicate keys are treated as one.
-                (Some(old), new) if old != new => changes.written = FieldSet::this(),
+                (Some(old), new) if old != new => changes.written = FieldSet::member(),
                 (Some(_), _) => {}
-                (None, [_, _, ..]) => changes.written = FieldSet::this(),
+                (None, [_, _, ..]) => changes.written = FieldSet::member(),
                 (None, [new]) => changes.written = FieldSet::of_value(cursor, true, new),
                 (None, []) => {}
             }
-            self.put(step.clone(), changes);
+            self.put(element.clone(), changes);
         }
-        for step in old.keys().filter(|step| !new.contains_key(*step)) {
-            self.removed.put(step.clone(), FieldSet::this());
+        for element in old.keys().filter(|element| !new.contains_key(*element)) {
+            self.removed.put(element.clone(), FieldSet::member());
         }
     }
 }
@@ -156,10 +165,13 @@ fn metadata_of(object: &Map<String, Value>) -> Option<&Map<String, Value>> {
     object.get("metadata")?.as_object()
 }
 
-fn by_step(items: &[Value], step: impl Fn(&Value) -> String) -> BTreeMap<String, Vec<&Value>> {
-    let mut by_step = BTreeMap::<_, Vec<_>>::new();
+fn group_by_element(
+    items: &[Value],
+    element: impl Fn(&Value) -> String,
+) -> BTreeMap<String, Vec<&Value>> {
+    let mut group_by_element = BTreeMap::<_, Vec<_>>::new();
     for item in items {
-        by_step.entry(step(item)).or_default().push(item);
+        group_by_element.entry(element(item)).or_default().push(item);
     }
-    by_step
+    group_by_element
 }

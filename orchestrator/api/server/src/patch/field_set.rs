@@ -28,7 +28,7 @@ pub(super) static NONE: FieldSet = FieldSet { is_member: false, children: BTreeM
 
 impl FieldSet {
     /// Returns the set that contains only the path of this tree node.
-    pub(super) fn this() -> Self {
+    pub(super) fn member() -> Self {
         Self { is_member: true, children: BTreeMap::new() }
     }
 
@@ -38,23 +38,23 @@ impl FieldSet {
     }
 
     /// Returns true if the path of this tree node is itself in the set.
-    pub(super) fn has_this(&self) -> bool {
+    pub(super) fn is_member(&self) -> bool {
         self.is_member
     }
 
     /// Returns the subset under a path element.
-    pub(super) fn child(&self, step: &str) -> &Self {
-        self.children.get(step).unwrap_or(&NONE)
+    pub(super) fn child(&self, element: &str) -> &Self {
+        self.children.get(element).unwrap_or(&NONE)
     }
 
     /// Adds a subset under a path element.
-    pub(super) fn put(&mut self, step: String, fields: Self) {
+    pub(super) fn put(&mut self, element: String, fields: Self) {
         if fields.is_empty() {
             return;
         }
-        match self.children.entry(step) {
-            Entry::Vacant(cursor) => {
-                cursor.insert(fields);
+        match self.children.entry(element) {
+            Entry::Vacant(vacant) => {
+                vacant.insert(fields);
             }
             Entry::Occupied(mut present) => present.get_mut().unite(&fields),
         }
@@ -63,10 +63,10 @@ impl FieldSet {
     /// Set union, in place.
     pub fn unite(&mut self, other: &Self) {
         self.is_member |= other.is_member;
-        for (step, fields) in &other.children {
-            match self.children.get_mut(step) {
+        for (element, fields) in &other.children {
+            match self.children.get_mut(element) {
                 Some(present) => present.unite(fields),
-                None => drop(self.children.insert(step.clone(), fields.clone())),
+                None => drop(self.children.insert(element.clone(), fields.clone())),
             }
         }
     }
@@ -74,8 +74,8 @@ impl FieldSet {
     /// Set difference, in place.
     pub fn subtract(&mut self, other: &Self) {
         self.is_member &= !other.is_member;
-        self.children.retain(|step, fields| {
-            if let Some(other) = other.children.get(step) {
+        self.children.retain(|element, fields| {
+            if let Some(other) = other.children.get(element) {
                 fields.subtract(other);
             }
             !fields.is_empty()
@@ -83,11 +83,11 @@ impl FieldSet {
     }
 
     /// Removes the given paths and all their descendants.
-    pub(super) fn forget(&mut self, gone: &Self) {
-        self.children.retain(|step, fields| match gone.children.get(step) {
-            Some(gone) if gone.is_member => false,
-            Some(gone) => {
-                fields.forget(gone);
+    pub(super) fn forget(&mut self, removed: &Self) {
+        self.children.retain(|element, fields| match removed.children.get(element) {
+            Some(removed) if removed.is_member => false,
+            Some(removed) => {
+                fields.forget(removed);
                 !fields.is_empty()
             }
             None => true,
@@ -97,9 +97,9 @@ impl FieldSet {
     /// Returns the intersection.
     #[must_use]
     pub fn common(&self, other: &Self) -> Self {
-        let both = |(step, fields): (&String, &Self)| {
-            let common = fields.common(other.children.get(step)?);
-            (!common.is_empty()).then(|| (step.clone(), common))
+        let both = |(element, fields): (&String, &Self)| {
+            let common = fields.common(other.children.get(element)?);
+            (!common.is_empty()).then(|| (element.clone(), common))
         };
         Self {
             is_member: self.is_member && other.is_member,
@@ -115,12 +115,12 @@ impl FieldSet {
         paths
     }
 
-    fn add_paths(&self, way: &str, paths: &mut Vec<String>) {
+    fn add_paths(&self, prefix: &str, paths: &mut Vec<String>) {
         if self.is_member {
-            paths.push(way.to_owned());
+            paths.push(prefix.to_owned());
         }
-        for (step, fields) in &self.children {
-            fields.add_paths(&format!("{way}{}", path_element::display(step)), paths);
+        for (element, fields) in &self.children {
+            fields.add_paths(&format!("{prefix}{}", path_element::display(element)), paths);
         }
     }
 
@@ -131,7 +131,9 @@ impl FieldSet {
         if self.is_member && !self.children.is_empty() {
             map.insert(".".to_owned(), Value::Object(Map::new()));
         }
-        map.extend(self.children.iter().map(|(step, fields)| (step.clone(), fields.to_json())));
+        map.extend(
+            self.children.iter().map(|(element, fields)| (element.clone(), fields.to_json())),
+        );
         Value::Object(map)
     }
 
@@ -142,14 +144,15 @@ impl FieldSet {
     }
 
     /// Parses an object's FieldsV1 text that this crate generated.
-    pub(super) fn of_told(text: &str) -> Self {
+    pub(super) fn from_generated(text: &str) -> Self {
         serde_json::from_str(text).map(Self::of_root).unwrap_or_default()
     }
 
-    /// Returns the fields of a written value. `entry` is true inside a list or map.
-    pub(super) fn of_value(cursor: Cursor<'_>, entry: bool, value: &Value) -> Self {
-        let told = serialize::value_field_set(cursor, entry, value);
-        told.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
+    /// Returns the fields of a written value. `is_entry` is true inside a list or map.
+    pub(super) fn of_value(cursor: Cursor<'_>, is_entry: bool, value: &Value) -> Self {
+        let text = serialize::value_field_set(cursor, is_entry, value);
+        // This crate has just generated the text, so it parses. No text means that the value has no fields to own.
+        text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
     /// Converts the set into that of a top-level object. The root path is never in the set, so a top-level `{}` is the empty set.
@@ -181,10 +184,10 @@ impl<'de> Visitor<'de> for Tree {
                 fields.is_member = true;
                 continue;
             }
-            let step = path_element::read(text).ok_or_else(|| {
+            let element = path_element::read(text).ok_or_else(|| {
                 A::Error::custom("a path element must start with f:, k:, v: or i:")
             })?;
-            fields.put(step, map.next_value()?);
+            fields.put(element, map.next_value()?);
         }
         fields.is_member |= fields.children.is_empty();
         Ok(fields)
@@ -240,7 +243,7 @@ mod tests {
         places.prop_map(|places| {
             let mut set = FieldSet::default();
             for cursor in places {
-                let at_end = FieldSet::this();
+                let at_end = FieldSet::member();
                 let whole = cursor.iter().rev().fold(at_end, |children, name| {
                     let mut fields = FieldSet::default();
                     fields.put(format!("f:{name}"), children);

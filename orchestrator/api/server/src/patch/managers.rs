@@ -130,8 +130,9 @@ impl Managers {
     #[must_use]
     pub fn to_json(&self, api_version: &str) -> Option<Value> {
         let mut entries: Vec<&Entry> = self.0.iter().collect();
-        entries.sort_by_key(|it| (!it.applies, &it.time, &it.manager, &it.part));
-        let entries: Vec<Value> = entries.into_iter().map(|it| it.to_json(api_version)).collect();
+        entries.sort_by_key(|entry| (!entry.applies, &entry.time, &entry.manager, &entry.part));
+        let entries: Vec<Value> =
+            entries.into_iter().map(|entry| entry.to_json(api_version)).collect();
         (!entries.is_empty()).then(|| entries.into())
     }
 
@@ -148,7 +149,7 @@ impl Managers {
         old: &Value,
         new: &Value,
     ) -> bool {
-        let changes = Changes::of(kind, old, new);
+        let changes = Changes::between(kind, old, new);
         let changed = !changes.is_empty();
         self.write(author, changes);
         changed
@@ -156,7 +157,7 @@ impl Managers {
 
     /// Makes `author` the sole owner of the written fields.
     fn write(&mut self, author: &FieldManager<'_>, changes: Changes) {
-        self.take(&changes);
+        self.disown(&changes);
         if !changes.written.is_empty() {
             match self.0.iter_mut().find(|entry| entry.is_of(author, false)) {
                 Some(entry) => {
@@ -166,11 +167,11 @@ impl Managers {
                 None => self.0.push(Entry::new(author, false, changes.written)),
             }
         }
-        self.forget_ancient();
+        self.merge_oldest_updates();
     }
 
     /// Removes written and deleted fields from all entries.
-    pub(super) fn take(&mut self, changes: &Changes) {
+    pub(super) fn disown(&mut self, changes: &Changes) {
         for entry in &mut self.0 {
             entry.fields.subtract(&changes.written);
             entry.fields.forget(&changes.removed);
@@ -179,12 +180,13 @@ impl Managers {
     }
 
     /// Removes and returns the Apply entry of the manager `author`.
-    pub(super) fn applied_by(&mut self, author: &FieldManager<'_>) -> Option<Entry> {
-        let place = self.0.iter().position(|entry| entry.is_of(author, true))?;
-        Some(self.0.remove(place))
+    pub(super) fn take_apply_entry(&mut self, author: &FieldManager<'_>) -> Option<Entry> {
+        let index = self.0.iter().position(|entry| entry.is_of(author, true))?;
+        Some(self.0.remove(index))
     }
 
-    fn forget_ancient(&mut self) {
+    /// Merges the oldest Update entries into the one of [`ANCIENT`], until at most [`UPDATE_ENTRIES_MAX`] remain.
+    fn merge_oldest_updates(&mut self) {
         while self.0.iter().filter(|entry| !entry.applies).count() > UPDATE_ENTRIES_MAX {
             let by_age = |entry: &Entry| (entry.applies, entry.time.clone(), entry.manager.clone());
             self.0.sort_by_key(by_age);

@@ -9,6 +9,23 @@ use serde_json::Value;
 use super::field_set::serialize::UNOWNED_METADATA;
 use super::field_set::{FieldSet, path_element};
 
+/// Why an admission policy's ApplyConfiguration cannot be merged.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum MergeError {
+    #[error("may not mutate atomic arrays, maps or structs: {path}")]
+    ReplacesAtomic { path: String },
+    #[error(transparent)]
+    Duplicate(#[from] DuplicateKey),
+}
+
+/// A non-atomic list has two items with the same key.
+#[derive(Debug, thiserror::Error)]
+#[error("{path}: duplicate entries for key {key}")]
+pub(crate) struct DuplicateKey {
+    path: String,
+    key: String,
+}
+
 /// Merges an applied value into a live one. Structs, maps and non-atomic lists are merged; everything else is replaced.
 pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value {
     match (cursor.parts(), live, applied) {
@@ -19,9 +36,9 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
         ) => {
             let mut merged = live.clone();
             for (name, applied) in applied {
-                let below =
+                let child_cursor =
                     if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
-                let value = match (below, live.get(name)) {
+                let value = match (child_cursor, live.get(name)) {
                     (Some(cursor), Some(live)) => merge(cursor, live, applied),
                     (_, None)
                         if applied.is_null()
@@ -48,11 +65,16 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
             }))
         }
         (Granularity::Items(keys), Value::Array(live), Value::Array(applied)) => {
-            let both = |live: &Value, applied: &Value| match cursor.item() {
+            let merge_item = |live: &Value, applied: &Value| match cursor.item() {
                 Some(cursor) => merge(cursor, live, applied),
                 None => applied.clone(),
             };
-            Value::Array(merge_lists(live, applied, |item| path_element::item(keys, item), both))
+            Value::Array(merge_lists(
+                live,
+                applied,
+                |item| path_element::item(keys, item),
+                merge_item,
+            ))
         }
         _ => applied.clone(),
     }
@@ -85,14 +107,22 @@ pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value
 
 /// Merges an admission policy's ApplyConfiguration into an object. It may not replace atomic lists or maps, because a policy knows too
 /// little about the object.
-pub(crate) fn added(kind: &Kind, live: &Value, applied: &Value) -> Result<Value, String> {
+pub(crate) fn merge_policy_configuration(
+    kind: &Kind,
+    live: &Value,
+    applied: &Value,
+) -> Result<Value, MergeError> {
     let root = Cursor::root(&kind.schema);
     if let Some(path) = find_replaced(root, live, applied) {
-        return Err(format!("may not mutate atomic arrays, maps or structs: {path}"));
+        return Err(MergeError::ReplacesAtomic { path });
     }
-    duplicate(kind, applied).map_or_else(|| Ok(merge(root, live, applied)), Err)
+    match find_duplicate_key(kind, applied) {
+        Some(error) => Err(error.into()),
+        None => Ok(merge(root, live, applied)),
+    }
 }
 
+/// Returns the path of an atomic list or map that `applied` would replace with a different value.
 fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<String> {
     match (cursor.parts(), live, applied) {
         (
@@ -100,16 +130,16 @@ fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<St
             _,
             Value::Object(applied),
         ) => applied.iter().find_map(|(name, applied)| {
-            let below = if parts == Granularity::Any { cursor } else { cursor.field(name)? };
-            Some(format!(".{name}{}", find_replaced(below, live.get(name)?, applied)?))
+            let child = if parts == Granularity::Any { cursor } else { cursor.field(name)? };
+            Some(format!(".{name}{}", find_replaced(child, live.get(name)?, applied)?))
         }),
         (Granularity::Items(keys), Value::Array(live), Value::Array(applied)) => {
             let live: BTreeMap<_, _> =
-                live.iter().map(|it| (path_element::item(keys, it), it)).collect();
+                live.iter().map(|item| (path_element::item(keys, item), item)).collect();
             applied.iter().find_map(|applied| {
-                let step = path_element::item(keys, applied);
-                let below = find_replaced(cursor.item()?, live.get(&step)?, applied)?;
-                Some(format!("{}{below}", path_element::display(&step)))
+                let element = path_element::item(keys, applied);
+                let child = find_replaced(cursor.item()?, live.get(&element)?, applied)?;
+                Some(format!("{}{child}", path_element::display(&element)))
             })
         }
         (Granularity::Values, ..) => None,
@@ -122,84 +152,102 @@ fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<St
 fn merge_lists(
     live: &[Value],
     applied: &[Value],
-    step: impl Fn(&Value) -> String,
-    both: impl Fn(&Value, &Value) -> Value,
+    key_of: impl Fn(&Value) -> String,
+    merge_item: impl Fn(&Value, &Value) -> Value,
 ) -> Vec<Value> {
-    let applied_steps: Vec<String> = applied.iter().map(&step).collect();
-    let mut places = BTreeMap::new();
-    for (cursor, item) in live.iter().enumerate() {
-        places.entry(step(item)).or_insert(cursor);
+    let applied_keys: Vec<String> = applied.iter().map(&key_of).collect();
+    let mut live_index_by_key = BTreeMap::new();
+    for (live_index, item) in live.iter().enumerate() {
+        live_index_by_key.entry(key_of(item)).or_insert(live_index);
     }
-    let all_said: BTreeSet<&String> = applied_steps.iter().collect();
-    let is_said = |item: &Value| all_said.contains(&step(item));
+    let applied_key_set: BTreeSet<&String> = applied_keys.iter().collect();
     // For each applied item, the live index of the first shared item at or after it.
-    let mut ends = vec![live.len(); applied.len() + 1];
-    for (index, step) in applied_steps.iter().enumerate().rev() {
-        ends[index] = places.get(step).copied().unwrap_or(ends[index + 1]);
+    let mut next_shared = vec![live.len(); applied.len() + 1];
+    for (index, key) in applied_keys.iter().enumerate().rev() {
+        next_shared[index] = live_index_by_key.get(key).copied().unwrap_or(next_shared[index + 1]);
     }
-    let mut others = live.iter().enumerate().filter(|(_, item)| !is_said(item)).peekable();
-    let mut merge_lists = Vec::with_capacity(live.len() + applied.len());
+    let mut live_only = live
+        .iter()
+        .enumerate()
+        .filter(|(_, item)| !applied_key_set.contains(&key_of(item)))
+        .peekable();
+    let mut merged = Vec::with_capacity(live.len() + applied.len());
     for (index, item) in applied.iter().enumerate() {
-        while let Some((_, other)) = others.next_if(|(cursor, _)| *cursor < ends[index]) {
-            merge_lists.push(other.clone());
+        while let Some((_, live_item)) =
+            live_only.next_if(|(live_index, _)| *live_index < next_shared[index])
+        {
+            merged.push(live_item.clone());
         }
-        merge_lists.push(match places.get(&applied_steps[index]) {
-            Some(cursor) => both(&live[*cursor], item),
+        merged.push(match live_index_by_key.get(&applied_keys[index]) {
+            Some(live_index) => merge_item(&live[*live_index], item),
             None => item.clone(),
         });
     }
-    merge_lists.extend(others.map(|(_, other)| other.clone()));
-    merge_lists
+    merged.extend(live_only.map(|(_, live_item)| live_item.clone()));
+    merged
 }
 
-/// Removes fields that are in `last` but not in `owned`, and containers that become empty. Owning a field keeps its parent struct. A list
+/// Removes fields that are in `previous` but not in `owned`, and containers that become empty. Owning a field keeps its parent struct. A list
 /// item is removed entirely unless the item itself is owned.
-pub(super) fn prune(cursor: Cursor<'_>, value: &mut Value, last: &FieldSet, owned: &FieldSet) {
+pub(super) fn prune(cursor: Cursor<'_>, value: &mut Value, previous: &FieldSet, owned: &FieldSet) {
     let parts = cursor.parts();
     match (parts, value) {
         (Granularity::Fields | Granularity::Entries | Granularity::Any, Value::Object(map)) => {
             let is_struct = parts == Granularity::Fields;
             map.retain(|name, value| {
-                let step = path_element::field(name);
-                let (last, owned) = (last.child(&step), owned.child(&step));
-                let is_in = |set: &FieldSet| set.has_this() || is_struct && !set.is_empty();
-                let below =
+                let element = path_element::field(name);
+                let previous = previous.child(&element);
+                let owned = owned.child(&element);
+                let is_in = |set: &FieldSet| set.is_member() || is_struct && !set.is_empty();
+                let child_cursor =
                     if parts == Granularity::Any { Some(cursor) } else { cursor.field(name) };
-                (!is_in(last) || is_in(owned)) && keeps(below, value, last, owned)
+                (!is_in(previous) || is_in(owned))
+                    && prune_child(child_cursor, value, previous, owned)
             });
         }
         (Granularity::Values, Value::Array(items)) => items.retain(|value| {
-            let step = path_element::value(value);
-            !last.child(&step).has_this() || owned.child(&step).has_this()
+            let element = path_element::value(value);
+            !previous.child(&element).is_member() || owned.child(&element).is_member()
         }),
         (Granularity::Items(keys), Value::Array(items)) => items.retain_mut(|item| {
-            let step = path_element::item(keys, item);
-            let (last, owned) = (last.child(&step), owned.child(&step));
-            (!last.has_this() || owned.has_this()) && keeps(cursor.item(), item, last, owned)
+            let element = path_element::item(keys, item);
+            let previous = previous.child(&element);
+            let owned = owned.child(&element);
+            (!previous.is_member() || owned.is_member())
+                && prune_child(cursor.item(), item, previous, owned)
         }),
         _ => {}
     }
 }
 
 /// Prunes a value and returns whether anything remains.
-fn keeps(cursor: Option<Cursor<'_>>, value: &mut Value, last: &FieldSet, owned: &FieldSet) -> bool {
-    let Some(cursor) = cursor.filter(|_| !last.is_empty()) else { return true };
+fn prune_child(
+    cursor: Option<Cursor<'_>>,
+    value: &mut Value,
+    previous: &FieldSet,
+    owned: &FieldSet,
+) -> bool {
+    let Some(cursor) = cursor else { return true };
+    if previous.is_empty() {
+        return true;
+    }
     let is_empty = |value: &Value| match value {
         Value::Object(map) => map.is_empty(),
         Value::Array(items) => items.is_empty(),
         _ => false,
     };
     let was_empty = is_empty(value);
-    prune(cursor, value, last, owned);
+    prune(cursor, value, previous, owned);
     was_empty || !is_empty(value)
 }
 
 /// Reports duplicate keys in a non-atomic list, which would make ownership ambiguous.
-pub(crate) fn duplicate(kind: &Kind, applied: &Value) -> Option<String> {
+pub(crate) fn find_duplicate_key(kind: &Kind, applied: &Value) -> Option<DuplicateKey> {
     find_duplicate(Cursor::root(&kind.schema), applied, "")
 }
 
-fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<String> {
+/// Searches `value`, which is at `path`, for a non-atomic list with two items of the same key.
+fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<DuplicateKey> {
     let parts = cursor.parts();
     let items = match value {
         Value::Object(map) if !matches!(parts, Granularity::Atomic | Granularity::Any) => {
@@ -212,14 +260,14 @@ fn find_duplicate(cursor: Cursor<'_>, value: &Value, path: &str) -> Option<Strin
     };
     let mut seen = BTreeSet::new();
     items.iter().find_map(|item| {
-        let step = match parts {
+        let element = match parts {
             Granularity::Values => path_element::value(item),
             Granularity::Items(keys) => path_element::item(keys, item),
             _ => return None,
         };
-        let shown = path_element::display(&step);
-        if !seen.insert(step) {
-            return Some(format!("{path}: duplicate entries for key {shown}"));
+        let shown = path_element::display(&element);
+        if !seen.insert(element) {
+            return Some(DuplicateKey { path: path.to_owned(), key: shown });
         }
         find_duplicate(cursor.item()?, item, &format!("{path}{shown}"))
     })

@@ -33,10 +33,11 @@ pub fn apply(kind: &Kind, object: &Value, patch: &Value) -> Result<Value, PatchE
     Ok(Value::Object(merge_objects(Some(Cursor::root(&kind.schema)), object, patch)?))
 }
 
-fn malformed(why: impl Into<String>) -> PatchError {
-    PatchError::Malformed(why.into())
+fn malformed(detail: impl Into<String>) -> PatchError {
+    PatchError::Malformed(detail.into())
 }
 
+/// Merges a patch into an object, following its `$patch` directive. `cursor` is `None` outside the schema.
 fn merge_objects(
     cursor: Option<Cursor<'_>>,
     object: &Map<String, Value>,
@@ -56,6 +57,7 @@ fn merge_objects(
     merge_fields(cursor, object, patch)
 }
 
+/// Merges a patch into an object field by field, applying `$retainKeys`, `$deleteFromPrimitiveList` and `$setElementOrder`.
 fn merge_fields(
     cursor: Option<Cursor<'_>>,
     object: &Map<String, Value>,
@@ -75,13 +77,8 @@ fn merge_fields(
             continue;
         }
         let cursor = cursor.and_then(|cursor| cursor.field(field));
-        match merge_value(
-            cursor,
-            object.get(field),
-            merged.get(field),
-            value,
-            order_of(patch, field)?,
-        )? {
+        let order = order_of(patch, field)?;
+        match merge_value(cursor, object.get(field), merged.get(field), value, order)? {
             Some(value) => merged.insert(field.clone(), value),
             None => merged.remove(field),
         };
@@ -95,7 +92,7 @@ fn merge_fields(
         {
             let key = cursor.and_then(|cursor| cursor.field(field)).and_then(Cursor::merge_key);
             let live = object.get(field).and_then(Value::as_array).map_or(&[][..], Vec::as_slice);
-            let sorted = in_order(list.clone(), order, live, key);
+            let sorted = sort_items(list.clone(), order, live, key);
             merged.insert(field.to_owned(), Value::Array(sorted));
         }
     }
@@ -151,6 +148,7 @@ fn without_directives(patch: &[Value]) -> Vec<Value> {
     patch.iter().filter(|item| item.get(DIRECTIVE).is_none()).cloned().collect()
 }
 
+/// Merges a patch into a list, by merge key or else as a set, and sorts the result. `live` is the list before the patch, and `present` the list after the patch's deletions.
 fn merge_lists(
     cursor: Cursor<'_>,
     present: &[Value],
@@ -163,7 +161,7 @@ fn merge_lists(
         let new: Vec<_> = patch.iter().filter(|item| !merged.contains(item)).cloned().collect();
         merged.extend(new);
         return Ok(match order {
-            Some(order) => in_order(merged, order, live, None),
+            Some(order) => sort_items(merged, order, live, None),
             None => merged,
         });
     };
@@ -181,8 +179,8 @@ fn merge_lists(
                 "map: {item} does not contain declared merge key: {key}"
             )));
         };
-        let at = merged.iter().position(|present| present.get(key) == Some(id));
-        match (directive(item).as_deref(), at) {
+        let index = merged.iter().position(|present| present.get(key) == Some(id));
+        match (directive(item).as_deref(), index) {
             (Some("delete"), Some(_)) => merged.retain(|present| present.get(key) != Some(id)),
             (Some("delete"), None) => {}
             (Some("merge"), _) => {
@@ -191,23 +189,23 @@ fn merge_lists(
             (Some(other), _) => {
                 return Err(malformed(format!("Unknown patch type found: {other}")));
             }
-            (None, Some(at)) => {
+            (None, Some(index)) => {
                 let empty = Map::new();
-                let object = merged[at].as_object().unwrap_or(&empty);
-                merged[at] = Value::Object(merge_objects(cursor.item(), object, fields)?);
+                let object = merged[index].as_object().unwrap_or(&empty);
+                merged[index] = Value::Object(merge_objects(cursor.item(), object, fields)?);
             }
             (None, None) => {
                 merged.push(Value::Object(merge_objects(cursor.item(), &Map::new(), fields)?));
             }
         }
     }
-    let deletes = |item: &&Value| item.get(DIRECTIVE).is_none();
-    let by_patch: Vec<Value> = patch.iter().filter(deletes).cloned().collect();
-    Ok(in_order(merged, order.unwrap_or(&by_patch), live, Some(key)))
+    let is_plain_item = |item: &&Value| item.get(DIRECTIVE).is_none();
+    let patch_order: Vec<Value> = patch.iter().filter(is_plain_item).cloned().collect();
+    Ok(sort_items(merged, order.unwrap_or(&patch_order), live, Some(key)))
 }
 
 /// Returns true if two list items have the same merge key or, without a merge key, are equal.
-fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
+fn is_same_item(a: &Value, b: &Value, key: Option<&str>) -> bool {
     match key {
         Some(key) => a.get(key).is_some() && a.get(key) == b.get(key),
         None => a == b,
@@ -216,33 +214,36 @@ fn same(a: &Value, b: &Value, key: Option<&str>) -> bool {
 
 /// Sorts the items that appear in `order` by their position there, and the others by their position in `live`. An item that is not in
 /// `order` stays before the next one that is.
-fn in_order(list: Vec<Value>, order: &[Value], live: &[Value], key: Option<&str>) -> Vec<Value> {
-    let at = |among: &[Value], item: &Value| among.iter().position(|other| same(other, item, key));
+fn sort_items(list: Vec<Value>, order: &[Value], live: &[Value], key: Option<&str>) -> Vec<Value> {
+    let position = |items: &[Value], item: &Value| {
+        items.iter().position(|other| is_same_item(other, item, key))
+    };
     let (mut ordered, mut others): (Vec<Value>, Vec<Value>) =
-        list.into_iter().partition(|item| at(order, item).is_some());
-    ordered.sort_by_key(|item| at(order, item));
-    others.sort_by(|a, b| match (at(live, a), at(live, b)) {
+        list.into_iter().partition(|item| position(order, item).is_some());
+    ordered.sort_by_key(|item| position(order, item));
+    others.sort_by(|a, b| match (position(live, a), position(live, b)) {
         (Some(a), Some(b)) => a.cmp(&b),
         (Some(_), None) => Ordering::Less,
         (None, Some(_)) => Ordering::Greater,
         (None, None) => Ordering::Equal,
     });
-    let mut woven = Vec::with_capacity(ordered.len() + others.len());
+    let mut interleaved = Vec::with_capacity(ordered.len() + others.len());
     let mut others = others.into_iter().peekable();
     for item in ordered {
-        let before = |other: &Value| match (at(live, other), at(live, &item)) {
+        let precedes = |other: &Value| match (position(live, other), position(live, &item)) {
             (Some(other), Some(item)) => other < item,
             _ => false,
         };
-        while let Some(other) = others.next_if(|other| before(other)) {
-            woven.push(other);
+        while let Some(other) = others.next_if(|other| precedes(other)) {
+            interleaved.push(other);
         }
-        woven.push(item);
+        interleaved.push(item);
     }
-    woven.extend(others);
-    woven
+    interleaved.extend(others);
+    interleaved
 }
 
+/// Applies `$retainKeys`, which must name every field that the patch sets.
 fn retain_keys(
     object: &mut Map<String, Value>,
     patch: &Map<String, Value>,
@@ -251,13 +252,14 @@ fn retain_keys(
     let Value::Array(retain) = retain else {
         return Err(malformed(format!("{RETAIN} has to be a list")));
     };
-    let named = |field: &str| retain.iter().any(|name| name == field);
-    let stray =
-        |field: &&String| !field.starts_with('$') && !patch[*field].is_null() && !named(field);
-    if let Some(field) = patch.keys().find(stray) {
+    let is_retained = |field: &str| retain.iter().any(|name| name == field);
+    let is_set_but_not_retained = |field: &&String| {
+        !field.starts_with('$') && !patch[*field].is_null() && !is_retained(field)
+    };
+    if let Some(field) = patch.keys().find(is_set_but_not_retained) {
         return Err(malformed(format!("{RETAIN} does not name {field:?}, which the patch sets")));
     }
-    object.retain(|field, _| named(field));
+    object.retain(|field, _| is_retained(field));
     Ok(())
 }
 

@@ -21,7 +21,7 @@ use crate::pipeline::{DeleteOptions, Pipeline, WriteOptions};
 use crate::status::Status;
 
 pub(crate) use exemptions::is_exempt;
-pub use pod_security_level::Level;
+pub use pod_security_level::{Level, UnknownLevel};
 pub use reinvocation::Reinvocation;
 pub use webhook_metrics::WebhookMetrics;
 pub(crate) use webhook_metrics::WebhookResult;
@@ -122,7 +122,9 @@ impl AdmissionRequest<'_> {
 
     /// Returns true for the scale subresource. Plugins still receive the full object.
     pub(crate) fn is_scale(&self) -> bool {
-        self.resource.subresource(self.subresource).is_some_and(|it| it.action == Action::Scale)
+        self.resource
+            .subresource(self.subresource)
+            .is_some_and(|subresource| subresource.action == Action::Scale)
     }
 
     /// Adds an audit annotation, which is kept even if the request is rejected. Returns false if the request is not audited.
@@ -131,8 +133,8 @@ impl AdmissionRequest<'_> {
     }
 
     /// Builds an Invalid error that omits the field's value.
-    pub(crate) fn invalid(&self, object: &Value, field: &str, why: &str) -> Status {
-        let message = format!("Invalid value: {OMITTED:?}: {why}");
+    pub(crate) fn invalid(&self, object: &Value, field: &str, detail: &str) -> Status {
+        let message = format!("Invalid value: {OMITTED:?}: {detail}");
         let cause = Cause { reason: CauseReason::Invalid, field: field.to_owned(), message };
         Status::invalid(&self.resource.kind, object::name(object), &[cause])
     }

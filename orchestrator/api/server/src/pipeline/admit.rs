@@ -37,15 +37,15 @@ impl Pipeline {
         loop {
             // Built-in plugins handle only objects that are being stored.
             if review.operation == Operation::Update || review.is_creation() {
-                for stage in &self.admission.mutating {
-                    stage
+                for plugin in &self.admission.mutating {
+                    plugin
                         .admit(review, object)
                         .await
                         .map_err(|status| review.warnings.attach(status))?;
                 }
             }
-            for stage in self.configured(review) {
-                stage
+            for plugin in self.configured(review) {
+                plugin
                     .mutate(review, object, &mut rounds)
                     .await
                     .map_err(|status| review.warnings.attach(status))?;
@@ -71,8 +71,8 @@ impl Pipeline {
         review: AdmissionRequest<'_>,
         object: &Value,
     ) -> Result<(), Status> {
-        for stage in &self.admission.validating {
-            stage.admit(review, object).await.map_err(|status| review.warnings.attach(status))?;
+        for plugin in &self.admission.validating {
+            plugin.admit(review, object).await.map_err(|status| review.warnings.attach(status))?;
         }
         Ok(())
     }
@@ -82,8 +82,8 @@ impl Pipeline {
         review: AdmissionRequest<'_>,
         object: &Value,
     ) -> Result<(), Status> {
-        for stage in self.configured(review) {
-            stage
+        for plugin in self.configured(review) {
+            plugin
                 .validate(review, object)
                 .await
                 .map_err(|status| review.warnings.attach(status))?;
@@ -125,7 +125,7 @@ impl Pipeline {
 
     /// Returns true if creating this resource may block on an external call.
     pub(super) fn admission_may_block(&self, state: &View, resource: &Resource) -> bool {
-        self.admission.configured.iter().any(|stage| stage.may_block(state, resource))
+        self.admission.configured.iter().any(|plugin| plugin.may_block(state, resource))
     }
 
     fn configured(&self, review: AdmissionRequest<'_>) -> &[std::sync::Arc<dyn DynamicPlugin>] {

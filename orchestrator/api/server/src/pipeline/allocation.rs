@@ -23,7 +23,7 @@ use crate::status::Status;
 
 /// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`] handles the
 /// reservations of an IPAddress.
-pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
+pub(super) fn list_claims(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();
         return ranges.filter_map(Value::as_str).map(pod_cidrs::claim).collect();
@@ -36,14 +36,14 @@ pub(super) fn of(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     }
     let spec = object::at(object, &["spec"]);
     let addresses = object::list_at(spec, &["clusterIPs"]).iter().filter_map(Value::as_str);
-    let one = object::str_at(spec, &["clusterIP"]);
-    let addresses = addresses.chain(one).filter_map(|text| text.parse::<IpAddr>().ok());
+    let primary_address = object::str_at(spec, &["clusterIP"]);
+    let addresses = addresses.chain(primary_address).filter_map(|text| text.parse::<IpAddr>().ok());
     let addresses = addresses.map(|address| cluster_ips::claim(&address.to_string()));
-    addresses.chain(node_ports::of(spec).map(node_ports::key)).collect()
+    addresses.chain(node_ports::list_node_ports(spec).map(node_ports::key)).collect()
 }
 
 /// Allocates the addresses, ports and CIDRs that an object leaves unspecified, and validates those that it specifies.
-pub(super) fn fill(
+pub(super) fn allocate(
     resource: &Resource,
     object: &mut Value,
     config: &Config,
@@ -52,10 +52,11 @@ pub(super) fn fill(
 ) -> Result<(), Status> {
     let stored_as = resource.stored_as();
     let causes = if *stored_as == resources::NODES {
-        let cause = config.pods.and_then(|pods| pod_cidrs::fill(object, pods, view, random).err());
+        let cause =
+            config.pods.and_then(|pods| pod_cidrs::assign(object, pods, view, random).err());
         cause.into_iter().collect()
     } else if *stored_as == resources::SERVICES {
-        fill_service(object, config, view, random)
+        allocate_for_service(object, config, view, random)
     } else if *stored_as == resources::SERVICE_CIDRS {
         let cause = cluster_ips::check_range(object, config, view);
         cause.or_else(|| ip_families::check_range(object, view)).into_iter().collect()
@@ -70,42 +71,50 @@ pub(super) fn fill(
     }
 }
 
-fn fill_service(service: &mut Value, config: &Config, view: &View, random: u128) -> Vec<Cause> {
-    let stored = stored(resources::SERVICES, service, view);
-    let mut owned = of(&resources::SERVICES, &stored);
-    if (object::namespace(service), object::name(service))
-        == (podium_types::namespace::SYSTEM, "kube-dns")
-    {
-        let reserved = config.reserved.iter().map(|it| cluster_ips::claim(&it.to_string()));
-        owned.extend(reserved.filter(|claim| view.get(claim).is_none()));
+/// Allocates a Service's cluster IPs and node ports, and returns the validation errors of those that it specifies.
+fn allocate_for_service(
+    service: &mut Value,
+    config: &Config,
+    view: &View,
+    random: u128,
+) -> Vec<Cause> {
+    let stored = find_stored(resources::SERVICES, service, view);
+    let mut own_claims = list_claims(&resources::SERVICES, &stored);
+    let is_dns_service = object::namespace(service) == podium_types::namespace::SYSTEM
+        && object::name(service) == "kube-dns";
+    if is_dns_service {
+        // Only this Service may use the reserved addresses.
+        let reserved =
+            config.reserved.iter().map(|address| cluster_ips::claim(&address.to_string()));
+        own_claims.extend(reserved.filter(|claim| view.get(claim).is_none()));
     }
-    let allocator = Allocator::new(config, view, random, &owned);
-    let mut causes = allocator.fill(service, &stored["spec"]);
-    let free = |port| allocator.is_unclaimed(&node_ports::key(u64::from(port)));
+    let allocator = Allocator::new(config, view, random, &own_claims);
+    let mut causes = allocator.assign(service, &stored["spec"]);
+    let is_free = |port| allocator.is_unclaimed(&node_ports::key(u64::from(port)));
     if let Some(spec) = service.get_mut("spec") {
-        causes.extend(node_ports::fill(spec, random >> 32, free));
+        causes.extend(node_ports::assign(spec, random >> 32, is_free));
     }
     causes
 }
 
 /// Returns the stored object with the same name as `object`, or null if there is none.
-pub(super) fn stored(resource: GroupResource, object: &Value, view: &View) -> Value {
+pub(super) fn find_stored(resource: GroupResource, object: &Value, view: &View) -> Value {
     let record = view.get(&object::key_of(resource, object).storage_key());
     record.map(|record| super::served_object::parse(record)).unwrap_or_default()
 }
 
 /// Builds a validation error for a value.
-pub(super) fn invalid(field: &str, value: &Value, why: &str) -> Cause {
+pub(super) fn invalid(field: &str, value: &Value, detail: &str) -> Cause {
     let message = match value {
-        Value::Null => format!("Internal error: {why}"),
-        value => format!("Invalid value: {value}: {why}"),
+        Value::Null => format!("Internal error: {detail}"),
+        value => format!("Invalid value: {value}: {detail}"),
     };
     Cause { reason: CauseReason::Invalid, field: field.to_owned(), message }
 }
 
 impl Pipeline {
     /// Adds store operations that reserve the allocations of `new` for `owner`, and release those that only `old` has.
-    pub(super) fn settle_claims(
+    pub(super) fn update_claims(
         &self,
         resource: &GroupResource,
         owner: &Arc<str>,
@@ -113,16 +122,22 @@ impl Pipeline {
         view: &View,
         write: &mut PendingWrite,
     ) {
-        super::join::settle(resource, (old, new), view, write);
+        super::join::add_revocations(resource, (old, new), view, write);
         if *resource == resources::IP_ADDRESSES {
-            return cluster_ips::settle_holder(owner, (old, new), view, write);
+            return cluster_ips::update_ip_address_claim(owner, (old, new), view, write);
         }
-        let keys = |object: Option<&Value>| object.map(|it| of(resource, it)).unwrap_or_default();
-        let (had, has) = (keys(old), keys(new));
+        let old_claims = old.map(|old| list_claims(resource, old)).unwrap_or_default();
+        let new_claims = new.map(|new| list_claims(resource, new)).unwrap_or_default();
         if let Some(pods) = self.config.pods {
-            pod_cidrs::settle(pods, (resource, owner), has.difference(&had), view, write);
+            pod_cidrs::guard_pod_network(
+                pods,
+                (resource, owner),
+                new_claims.difference(&old_claims),
+                view,
+                write,
+            );
         }
-        for key in has.difference(&had) {
+        for key in new_claims.difference(&old_claims) {
             let key: Arc<str> = key.as_str().into();
             write.put(key.clone(), owner.as_bytes().to_vec());
             if planted_bugs::active(Bug::AddressReused) {
@@ -130,10 +145,10 @@ impl Pipeline {
             }
             write.guard(Guard::Absent(key.clone()));
             if let (Some(address), Some(service)) = (cluster_ips::address_of(&key), new) {
-                self.announce(address, service, view, write);
+                self.put_ip_address(address, service, view, write);
             }
         }
-        for key in had.difference(&has) {
+        for key in old_claims.difference(&new_claims) {
             write.delete(key.as_str().into());
             if let Some(address) = cluster_ips::address_of(key) {
                 write.delete(cluster_ips::record_key(address));

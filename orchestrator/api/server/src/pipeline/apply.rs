@@ -5,7 +5,7 @@ use podium_types::schema::{Cursor, Decoded, FieldValidation};
 use podium_types::{Kind, object};
 use serde_json::{Value, json};
 
-use super::create::{complete, other_name};
+use super::create::{name_mismatch, normalize};
 use super::read::check_verb;
 use super::update::UpdatedObject;
 use super::{
@@ -31,30 +31,31 @@ impl Pipeline {
     ) -> Result<(WriteResult, bool), Status> {
         self.authorize_target(user, "patch", target).await?;
         check_verb(target, Verb::Patch)?;
-        let said = configuration(user, target, input, options)?;
-        let mut refused = Status::modified(&target.resource.names, target.name);
+        let configuration = decode_configuration(user, target, input, options)?;
+        let mut last_error = Status::modified(&target.resource.names, target.name);
         for _ in 0..ATTEMPTS_MAX {
             // An update finds out by itself if the object has gone.
-            let present = self.store.local().get(&target.key()).is_some()
+            let exists = self.store.local().get(&target.key()).is_some()
                 || self.view().await?.get(&target.key()).is_some();
-            if present {
-                match self.apply_to_present(user, target, &said, force, options).await {
-                    Err(status) if status.is_not_found() => refused = status,
-                    done => return done.map(|written| (written, false)),
+            if exists {
+                match self.apply_to_existing(user, target, &configuration, force, options).await {
+                    Err(status) if status.is_not_found() => last_error = status,
+                    result => return result.map(|written| (written, false)),
                 }
             } else if target.subresource.is_some() {
                 return Err(Status::not_found(&target.resource.names, target.name));
             } else {
-                match self.apply_as_new(user, target, &said, options).await {
-                    Err(status) if status.is_already_exists() => refused = status,
-                    done => return done.map(|written| (written, true)),
+                match self.apply_as_new(user, target, &configuration, options).await {
+                    Err(status) if status.is_already_exists() => last_error = status,
+                    result => return result.map(|written| (written, true)),
                 }
             }
         }
-        Err(refused)
+        Err(last_error)
     }
 
-    async fn apply_to_present(
+    /// Merges an applied configuration into the stored object, and updates the field managers.
+    async fn apply_to_existing(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -63,21 +64,23 @@ impl Pipeline {
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
         let definition = &target.resource.definition;
-        let (configuration, warnings) =
-            (of_part(target, &configuration.object), &configuration.warnings);
-        let (name, time) = (managed_fields::name(user, options), self.now().time());
+        let warnings = &configuration.warnings;
+        let configuration = restrict_to_subresource(target, &configuration.object);
+        let name = managed_fields::name(user, options);
+        let time = self.now().time();
         let author = FieldManager { name, part: target.subresource_name(), time: &time };
-        let saying = ApplyRequest { author, configuration: &configuration, force };
-        let wanted = |stored: &Value, _: &Value| {
+        let request = ApplyRequest { author, configuration: &configuration, force };
+        let merge = |stored: &Value, _: &Value| {
             let managers = patch::managers_of(definition, stored);
-            let applied = patch::apply(definition, stored, &managers, &saying);
+            let applied = patch::apply(definition, stored, &managers, &request);
             let (object, managers) =
                 applied.map_err(|conflicts| Status::apply_conflict(&conflicts))?;
             Ok(UpdatedObject { object, warnings: warnings.clone(), managers: Some(managers) })
         };
-        self.change(user, "patch", target, options, &wanted, &|_| None).await
+        self.read_modify_write(user, "patch", target, options, &merge, &|_| None).await
     }
 
+    /// Creates the object from an applied configuration. The client's field manager owns the fields that it specified.
     async fn apply_as_new(
         &self,
         user: &User,
@@ -87,29 +90,32 @@ impl Pipeline {
     ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
-        let (names, definition) = (&target.resource.names, &target.resource.definition);
+        let names = &target.resource.names;
+        let definition = &target.resource.definition;
         let uid = object::uid(&configuration.object);
         if !uid.is_empty() {
-            let why = format!(
+            let detail = format!(
                 "uid mismatch: the provided object specified uid {uid}, and no existing object was found"
             );
-            return Err(Status::conflict(names, target.name, &why));
+            return Err(Status::conflict(names, target.name, &detail));
         }
         let time = self.now().time();
         let author =
             FieldManager { name: managed_fields::name(user, options), part: "", time: &time };
-        let owners =
-            patch::owner_of_new(definition, &author, &of_part(target, &configuration.object));
-        let mut wanted = configuration.clone();
-        complete(user, target, &mut wanted.object)?;
-        let noted = owners.to_json(definition.forms[0].kind.api_version());
-        managed_fields::note(&mut wanted.object, Some(noted.unwrap_or_else(|| json!([]))));
-        self.make_object(user, target, wanted, options).await.map(WriteResult::from)
+        let applied_fields = restrict_to_subresource(target, &configuration.object);
+        let managers = patch::owner_of_new(definition, &author, &applied_fields);
+        let mut requested = configuration.clone();
+        normalize(user, target, &mut requested.object)?;
+        // An empty list, unlike a missing one, keeps the create verb from computing the managers again.
+        let entries =
+            managers.to_json(definition.forms[0].kind.api_version()).unwrap_or_else(|| json!([]));
+        managed_fields::set(&mut requested.object, Some(entries));
+        self.create_decoded(user, target, requested, options).await.map(WriteResult::from)
     }
 }
 
 /// Decodes the applied configuration. Unknown fields cannot be owned, so they are always rejected.
-fn configuration(
+fn decode_configuration(
     user: &User,
     target: &Target<'_>,
     input: Input,
@@ -117,22 +123,23 @@ fn configuration(
 ) -> Result<Decoded, Status> {
     let kind = target.kind();
     let raw = match &input {
+        // `decode` rejects invalid JSON below.
         Input::Json(bytes) => serde_json::from_slice(bytes).unwrap_or_default(),
         Input::Object(object) => object.clone(),
     };
     let Decoded { mut object, warnings } = decode::decode(kind, input, FieldValidation::Warn)?;
-    let unknown: Vec<String> = warnings
+    let unknown_fields: Vec<String> = warnings
         .iter()
         .filter_map(|warning| warning.strip_prefix("unknown field "))
         .map(|field| format!(".{}: field not declared in schema", field.trim_matches('"')))
         .collect();
-    if !unknown.is_empty() {
-        return Err(untyped(target, kind, &unknown.join(", ")));
+    if !unknown_fields.is_empty() {
+        return Err(schema_violation(target, kind, &unknown_fields.join(", ")));
     }
     let warnings = match options.field_validation {
         FieldValidation::Strict if !warnings.is_empty() => {
-            let why = warnings.join(", ");
-            return Err(Status::bad_request(format!("error strict decoding patch: {why}")));
+            let detail = warnings.join(", ");
+            return Err(Status::bad_request(format!("error strict decoding patch: {detail}")));
         }
         FieldValidation::Warn => warnings,
         FieldValidation::Strict | FieldValidation::Ignore => Vec::new(),
@@ -143,10 +150,10 @@ fn configuration(
     match object::name(&object) {
         "" => object::set_metadata(&mut object, "name", Some(target.name.into())),
         name if name == target.name => {}
-        other => return Err(other_name(other, target.name)),
+        other => return Err(name_mismatch(other, target.name)),
     }
-    if let Some(twice) = patch::duplicate(kind, &object) {
-        return Err(untyped(target, kind, &twice));
+    if let Some(duplicate) = patch::find_duplicate_key(kind, &object) {
+        return Err(schema_violation(target, kind, &duplicate.to_string()));
     }
     // Nulls claim their fields. Defaulting removes them, but only from built-in objects that a user writes.
     let is_converted =
@@ -157,37 +164,40 @@ fn configuration(
     Ok(Decoded { object, warnings })
 }
 
-fn untyped(target: &Target<'_>, kind: &Kind, why: &str) -> Status {
-    let (namespace, name) = (target.namespace, target.name);
-    let (version, kind) = (kind.api_version(), &kind.name);
+fn schema_violation(target: &Target<'_>, kind: &Kind, detail: &str) -> Status {
+    let namespace = target.namespace;
+    let name = target.name;
+    let version = kind.api_version();
+    let kind = &kind.name;
     Status::bad_request(format!(
-        "failed to create typed patch object ({namespace}/{name}; {version}, Kind={kind}): {why}"
+        "failed to create typed patch object ({namespace}/{name}; {version}, Kind={kind}): {detail}"
     ))
 }
 
 /// Restricts an applied configuration to the target subresource, as a full object in storage version.
-fn of_part(target: &Target<'_>, configuration: &Value) -> Value {
+fn restrict_to_subresource(target: &Target<'_>, configuration: &Value) -> Value {
     let kind = &target.resource.definition.forms[0].kind;
-    let status = target.subresource_name() == "status";
-    let mut part = match (target.action(), target.resource.conversion()) {
+    let is_status = target.subresource_name() == "status";
+    let mut restricted = match (target.action(), target.resource.conversion()) {
         (Some(Action::Scale), _) => {
             scale::applied_configuration(&target.resource.definition, configuration)
         }
         (_, Some(conversion)) => (conversion.to_storage)(configuration),
         (_, None) => configuration.clone(),
     };
-    let map = object::map_of(&mut part);
-    if status {
+    let map = object::map_of(&mut restricted);
+    if is_status {
         map.retain(|field, _| matches!(field.as_str(), "metadata" | "status"));
     } else if target.resource.definition.has_status() {
         map.remove("status");
     }
     if target.subresource.is_some() {
         // Keep the identity fields, and annotations for a status.
-        let kept = ["name", "namespace", "uid", "resourceVersion"];
-        let keeps = |field: &str| kept.contains(&field) || status && field == "annotations";
-        object::metadata_mut(&mut part).retain(|field, _| keeps(field));
+        let identity_fields = ["name", "namespace", "uid", "resourceVersion"];
+        let is_kept =
+            |field: &str| identity_fields.contains(&field) || is_status && field == "annotations";
+        object::metadata_mut(&mut restricted).retain(|field, _| is_kept(field));
     }
-    decode::set_header(kind, &mut part);
-    part
+    decode::set_header(kind, &mut restricted);
+    restricted
 }

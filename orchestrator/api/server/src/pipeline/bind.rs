@@ -40,57 +40,59 @@ impl Pipeline {
         user: &User,
         bindings: &[Binding],
     ) -> Result<Vec<Result<u64, Status>>, Status> {
-        let pods_of_all = self.collection(&resources::PODS, "")?.part("binding")?;
-        self.authorize_target(user, "create", &pods_of_all).await?;
-        let mut answers = Vec::with_capacity(bindings.len());
-        while answers.len() < bindings.len() {
-            answers.extend(self.bind_some(&bindings[answers.len()..]).await);
+        let all_pods = self.collection(&resources::PODS, "")?.part("binding")?;
+        self.authorize_target(user, "create", &all_pods).await?;
+        let mut results = Vec::with_capacity(bindings.len());
+        while results.len() < bindings.len() {
+            results.extend(self.commit_binding_batch(&bindings[results.len()..]).await);
         }
-        Ok(answers)
+        Ok(results)
     }
 
     /// Binds as many pods from the start of the list as fit in one transaction, and returns their results.
-    async fn bind_some(&self, bindings: &[Binding]) -> Vec<Result<u64, Status>> {
+    async fn commit_binding_batch(&self, bindings: &[Binding]) -> Vec<Result<u64, Status>> {
         for _ in 0..ATTEMPTS_MAX {
             let view = match self.view().await {
                 Ok(view) => view,
                 Err(status) => return vec![Err(status); bindings.len()],
             };
-            let (answers, write) = self.bind_first(bindings, &view).await;
+            let (results, write) = self.stage_bindings(bindings, &view).await;
             if write.operations.is_empty() {
-                return answers;
+                return results;
             }
-            let bound = match self.commit(write).await {
+            let committed = match self.commit(write).await {
                 Ok(Outcome::Refused { .. }) => continue,
                 Ok(Outcome::Committed { revision }) => Ok(revision.0),
                 Err(status) => Err(status),
             };
-            return answers.into_iter().map(|answer| answer.and(bound.clone())).collect();
+            return results.into_iter().map(|result| result.and(committed.clone())).collect();
         }
-        let busy =
+        let conflict =
             |binding: &Binding| Err(Status::modified(&binding.pod.resource, &binding.pod.name));
-        bindings.iter().map(busy).collect()
+        bindings.iter().map(conflict).collect()
     }
 
-    /// Adds bindings until the transaction is full. Returns an error or a pending result for each pod examined.
-    async fn bind_first(
+    /// Adds bindings until the transaction is full. Returns a result for each pod examined, with 0 in place of the revision.
+    async fn stage_bindings(
         &self,
         bindings: &[Binding],
         view: &View,
     ) -> (Vec<Result<u64, Status>>, PendingWrite) {
-        let (mut answers, mut write) = (Vec::new(), PendingWrite::default());
+        let mut results = Vec::new();
+        let mut write = PendingWrite::default();
         for binding in bindings {
             if write.is_full() {
                 break;
             }
-            host_traits::yield_periodically(answers.len()).await;
+            host_traits::yield_periodically(results.len()).await;
             let _blame = panic_containment::blame(&binding.pod);
-            let bound = self.put_on_node(binding, &Value::Null, view, &mut write);
-            answers.push(bound.map(|()| 0));
+            let staged = self.stage_binding(binding, &Value::Null, view, &mut write);
+            results.push(staged.map(|()| 0));
         }
-        (answers, write)
+        (results, write)
     }
 
+    /// Handles a POST to a pod's `binding` subresource.
     pub(super) async fn create_binding(
         &self,
         user: &User,
@@ -99,8 +101,9 @@ impl Pipeline {
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
         let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
-        let said = self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
-        decoded.warnings.extend(said);
+        let admission_warnings =
+            self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
+        decoded.warnings.extend(admission_warnings);
         let object = decoded.object;
         let node = object::str_at(&object, &["target", "name"]).unwrap_or_default();
         let node_kind = object::str_at(&object, &["target", "kind"]).unwrap_or("Node");
@@ -116,25 +119,25 @@ impl Pipeline {
         for _ in 0..ATTEMPTS_MAX {
             let view = self.view().await?;
             let mut write = PendingWrite::default();
-            self.put_on_node(&binding, annotations, &view, &mut write)?;
-            let done = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
-            let written = |revision| WriteResult {
-                object: done,
+            self.stage_binding(&binding, annotations, &view, &mut write)?;
+            let success = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
+            let build_result = |revision| WriteResult {
+                object: success,
                 revision,
                 warnings: decoded.warnings.clone(),
             };
             if options.dry_run {
-                return Ok(written(0));
+                return Ok(build_result(0));
             }
             if let Outcome::Committed { revision } = self.commit(write).await? {
-                return Ok(written(revision.0));
+                return Ok(build_result(revision.0));
             }
         }
         Err(Status::modified(&resources::PODS, target.name))
     }
 
     /// Adds the bound pod to the transaction.
-    fn put_on_node(
+    fn stage_binding(
         &self,
         binding: &Binding,
         annotations: &Value,
@@ -142,27 +145,28 @@ impl Pipeline {
         write: &mut PendingWrite,
     ) -> Result<(), Status> {
         let Binding { pod: key, uid, node } = binding;
-        let conflict = |why: String| {
+        let conflict = |detail: String| {
             let binding = podium_types::GroupResource::new("", "pods/binding");
-            Err(Status::conflict(&binding, &key.name, &why))
+            Err(Status::conflict(&binding, &key.name, &detail))
         };
         let Some(record) = view.get(&key.storage_key()) else {
             return Err(Status::not_found(&key.resource, &key.name));
         };
         let mut pod = parse(record);
-        let (name, present) = (&key.name, object::uid(&pod));
-        if !uid.is_empty() && uid != present {
-            return Err(Status::uid_mismatch(&key.resource, name, uid, present));
+        let name = &key.name;
+        let stored_uid = object::uid(&pod);
+        if !uid.is_empty() && uid != stored_uid {
+            return Err(Status::uid_mismatch(&key.resource, name, uid, stored_uid));
         }
         if object::deletion_timestamp(&pod).is_some() {
             return conflict(format!("pod {name} is being deleted, cannot be assigned to a host"));
         }
         let overwrites = planted_bugs::active(Bug::BindOverwrites);
-        if let Some(taken) =
-            object::str_at(&pod, &["spec", "nodeName"]).filter(|taken| !taken.is_empty())
+        if let Some(current_node) = object::str_at(&pod, &["spec", "nodeName"])
+            .filter(|current_node| !current_node.is_empty())
             && !overwrites
         {
-            return conflict(format!("pod {name} is already assigned to node {taken:?}"));
+            return conflict(format!("pod {name} is already assigned to node {current_node:?}"));
         }
         for (annotation, text) in annotations.as_object().into_iter().flatten() {
             object::set_annotation(&mut pod, annotation, text.as_str());

@@ -27,7 +27,8 @@ impl Pipeline {
         if *resource.stored_as() != resources::RESOURCE_CLAIMS || target.subresource.is_none() {
             return Ok(());
         }
-        let (old, new) = (&old["status"], &new["status"]);
+        let old = &old["status"];
+        let new = &new["status"];
         let reject = |field: &str, detail: String| {
             let cause = Cause {
                 reason: CauseReason::Forbidden,

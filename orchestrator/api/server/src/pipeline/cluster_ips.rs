@@ -59,28 +59,50 @@ pub(super) fn record_key(address: &str) -> Arc<str> {
 }
 
 /// Returns the size of a range's static band: its first addresses, which are preferred for explicit requests.
-fn static_count(range: Cidr) -> u32 {
+fn static_band_size(range: Cidr) -> u32 {
     let size = range.last_offset();
     (size / 16).clamp(STATIC_BAND_MIN, STATIC_BAND_MAX).min(size / 2)
 }
 
-/// An active range and its ServiceCIDR record.
-type Range = (Cidr, Option<Arc<Record>>);
+/// Returns the number of addresses that follow a range's static band.
+#[allow(clippy::arithmetic_side_effects, reason = "the static band is at most half of the range")]
+fn dynamic_band_size(range: Cidr) -> u128 {
+    u128::from(range.last_offset() - static_band_size(range))
+}
+
+/// Returns the address at `index` in the concatenated dynamic bands of these ranges.
+#[allow(clippy::arithmetic_side_effects, reason = "the offset is within the range")]
+fn find_dynamic_address(ranges: &[Cidr], mut index: u128) -> Option<IpAddr> {
+    for range in ranges {
+        match index.checked_sub(dynamic_band_size(*range)) {
+            Some(remainder) => index = remainder,
+            None => return Some(range.at(static_band_size(*range) + 1 + index as u32)),
+        }
+    }
+    None
+}
+
+/// A range from which cluster IPs may be allocated.
+struct ActiveRange {
+    cidr: Cidr,
+    /// The ServiceCIDR. `None` for the configured range while it has no object.
+    record: Option<Arc<Record>>,
+}
 
 /// Returns the ranges of all non-terminating ServiceCIDRs. The configured range applies even without an object, since older releases create
 /// none.
-fn ranges(config: &Config, view: &View) -> Vec<Range> {
+fn list_active_ranges(config: &Config, view: &View) -> Vec<ActiveRange> {
     let default = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT).storage_key();
     let mut ranges = Vec::new();
     if view.get(&default).is_none() {
-        ranges.push((config.service_cidr, None));
+        ranges.push(ActiveRange { cidr: config.service_cidr, record: None });
     }
     for record in view.range(&ObjectKey::prefix(&resources::SERVICE_CIDRS, None)) {
         let object = parse(record);
         if object::deletion_timestamp(&object).is_none() {
-            ranges.extend(
-                service_cidr::ranges(&object).map(|range| (range, Some(Arc::clone(record)))),
-            );
+            for cidr in service_cidr::ranges(&object) {
+                ranges.push(ActiveRange { cidr, record: Some(Arc::clone(record)) });
+            }
         }
     }
     ranges
@@ -103,12 +125,12 @@ impl<'a> Allocator<'a> {
         random: u128,
         owned: &'a BTreeSet<String>,
     ) -> Self {
-        let ranges = ranges(config, view).into_iter().map(|(range, _)| range).collect();
+        let ranges = list_active_ranges(config, view).into_iter().map(|range| range.cidr).collect();
         Self { config, view, random, owned, ranges }
     }
 
     /// Allocates or validates the cluster IPs. `old` is the stored spec, or null.
-    pub(super) fn fill(&self, service: &mut Value, old: &Value) -> Vec<Cause> {
+    pub(super) fn assign(&self, service: &mut Value, old: &Value) -> Vec<Cause> {
         let Some(spec) = service.get_mut("spec").filter(|spec| spec.is_object()) else {
             return Vec::new();
         };
@@ -116,21 +138,21 @@ impl<'a> Allocator<'a> {
             object::map_of(spec).retain(|field, _| !field.starts_with("ipFamil"));
             return Vec::new();
         }
-        if let Err(cause) =
-            ip_families::settle(spec, old, self.view.get(ip_families::CLAIM).is_some())
-        {
+        let is_dual_stack = self.view.get(ip_families::CLAIM).is_some();
+        if let Err(cause) = ip_families::assign(spec, old, is_dual_stack) {
             return vec![cause];
         }
         if spec["clusterIP"] == "None" {
             return Vec::new();
         }
         let mut addresses = object::list_at(spec, &["clusterIPs"]).to_vec();
-        let given = addresses.iter().filter_map(Value::as_str);
-        let mut causes: Vec<Cause> = given.filter_map(|it| self.check_address(it)).collect();
+        let requested = addresses.iter().filter_map(Value::as_str);
+        let mut causes: Vec<Cause> =
+            requested.filter_map(|address| self.check_address(address)).collect();
         for family in object::list_at(spec, &["ipFamilies"]).iter().skip(addresses.len()) {
-            let Some(address) = self.free_address(family == ip_families::IPV6) else {
-                let why = "failed to allocate a serviceIP: range is full";
-                causes.push(invalid("spec.clusterIPs", &Value::Null, why));
+            let Some(address) = self.find_free_address(family == ip_families::IPV6) else {
+                let detail = "failed to allocate a serviceIP: range is full";
+                causes.push(invalid("spec.clusterIPs", &Value::Null, detail));
                 return causes;
             };
             addresses.push(json!(address));
@@ -147,37 +169,29 @@ impl<'a> Allocator<'a> {
         self.ranges.iter().copied().filter(|range| range.is_ipv6() == ipv6).collect()
     }
 
+    /// Picks a free address: at random from the dynamic bands, then by scanning them, and last from the static bands.
     #[allow(clippy::arithmetic_side_effects, reason = "offsets have 32 bits, and `size` is not 0")]
-    fn free_address(&self, ipv6: bool) -> Option<IpAddr> {
+    fn find_free_address(&self, ipv6: bool) -> Option<IpAddr> {
         let ranges = self.ranges_of(ipv6);
         if planted_bugs::active(Bug::AddressReused) {
-            return ranges.first().map(|range| range.at(static_count(*range) + 1));
+            return ranges.first().map(|range| range.at(static_band_size(*range) + 1));
         }
-        let dynamic = |range: Cidr| u128::from(range.last_offset() - static_count(range));
-        let size: u128 = ranges.iter().map(|range| dynamic(*range)).sum();
+        let size: u128 = ranges.iter().map(|range| dynamic_band_size(*range)).sum();
         if size == 0 {
             return None;
         }
-        let nth = |number: u128| {
-            let mut number = number % size;
-            ranges.iter().find_map(|range| {
-                if let Some(beyond) = number.checked_sub(dynamic(*range)) {
-                    number = beyond;
-                    return None;
-                }
-                Some(range.at(static_count(*range) + 1 + number as u32))
-            })
-        };
-        let guesses = std::iter::successors(Some(self.random), |before| {
-            Some(before.rotate_left(64).wrapping_mul(MIX_MULTIPLIER))
+        let random_indexes = std::iter::successors(Some(self.random), |previous| {
+            Some(previous.rotate_left(64).wrapping_mul(MIX_MULTIPLIER))
         });
-        let all = (0..size).map(|step| self.random % size + step);
+        let all_indexes = (0..size).map(|step| self.random % size + step);
+        let indexes = random_indexes.take(RANDOM_PROBES).chain(all_indexes);
+        let dynamic_addresses =
+            indexes.filter_map(|index| find_dynamic_address(&ranges, index % size));
         // Use the static band last, to keep it for explicit requests.
-        let named = ranges
+        let static_addresses = ranges
             .iter()
-            .flat_map(|range| (1..=static_count(*range)).map(|offset| range.at(offset)));
-        let mut candidates = guesses.take(RANDOM_PROBES).chain(all).filter_map(nth).chain(named);
-        candidates.find(|address| self.is_free(*address))
+            .flat_map(|range| (1..=static_band_size(*range)).map(|offset| range.at(offset)));
+        dynamic_addresses.chain(static_addresses).find(|address| self.is_free(*address))
     }
 
     fn is_free(&self, address: IpAddr) -> bool {
@@ -190,44 +204,46 @@ impl<'a> Allocator<'a> {
         self.owned.contains(key) || self.view.get(key).is_none()
     }
 
-    fn check_address(&self, given: &str) -> Option<Cause> {
-        let address: IpAddr = given.parse().ok()?;
-        if self.owned.contains(&claim(given)) {
+    /// Checks that a requested cluster IP is in range, and free or already this Service's. Validation reports malformed ones.
+    fn check_address(&self, requested: &str) -> Option<Cause> {
+        let address: IpAddr = requested.parse().ok()?;
+        if self.owned.contains(&claim(requested)) {
             return None;
         }
-        let why = if !self.ranges.iter().any(|range| range.is_allocatable(address)) {
+        let detail = if !self.ranges.iter().any(|range| range.is_allocatable(address)) {
             let ranges: Vec<String> =
                 self.ranges_of(address.is_ipv6()).iter().map(Cidr::to_string).collect();
             format!(
-                "failed to allocate IP {given}: the provided IP ({given}) is not in the valid range. The range of valid IPs is {}",
+                "failed to allocate IP {requested}: the provided IP ({requested}) is not in the valid range. The range of valid IPs is {}",
                 ranges.join(", ")
             )
         } else if self.is_free(address) {
             return None;
         } else {
-            format!("failed to allocate IP {given}: provided IP is already allocated")
+            format!("failed to allocate IP {requested}: provided IP is already allocated")
         };
-        Some(invalid("spec.clusterIPs", &json!([given]), &why))
+        Some(invalid("spec.clusterIPs", &json!([requested]), &detail))
     }
 }
 
 impl Pipeline {
     /// Adds an IPAddress for a newly allocated address to the transaction, with a precondition on its ServiceCIDR.
-    pub(super) fn announce(
+    pub(super) fn put_ip_address(
         &self,
         address: &str,
         service: &Value,
         view: &View,
         write: &mut PendingWrite,
     ) {
-        let gives = |range: Cidr| {
-            address.parse::<IpAddr>().is_ok_and(|address| range.is_allocatable(address))
-        };
-        let ranges = ranges(&self.config, view);
-        if let Some((_, Some(record))) = ranges.into_iter().find(|(range, _)| gives(*range)) {
-            write.guard_unchanged(&record);
+        let ranges = list_active_ranges(&self.config, view);
+        if let Ok(ip) = address.parse::<IpAddr>()
+            && let Some(range) = ranges.iter().find(|range| range.cidr.is_allocatable(ip))
+            && let Some(record) = &range.record
+        {
+            write.guard_unchanged(record);
         }
-        let (namespace, name) = (object::namespace(service), object::name(service));
+        let namespace = object::namespace(service);
+        let name = object::name(service);
         let mut ip_address = ip_address::of_service(address, namespace, name);
         object::set_metadata(
             &mut ip_address,
@@ -243,9 +259,9 @@ impl Pipeline {
 /// Rejects a ServiceCIDR that overlaps the pod network.
 pub(super) fn check_range(object: &Value, config: &Config, view: &View) -> Option<Cause> {
     let pods = config.pods?.network(view);
-    let range = service_cidr::ranges(object).find(|it| it.overlaps(pods))?;
-    let why = format!("overlaps the pods' addresses {pods}");
-    Some(invalid("spec.cidrs", &json!([range.to_string()]), &why))
+    let range = service_cidr::ranges(object).find(|range| range.overlaps(pods))?;
+    let detail = format!("overlaps the pods' addresses {pods}");
+    Some(invalid("spec.cidrs", &json!([range.to_string()]), &detail))
 }
 
 /// Checks that an IPAddress's address is unallocated or belongs to the Service that the IPAddress references.
@@ -253,18 +269,19 @@ pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     let name = object::name(object);
     let Some(holder) = view.get(&claim(name)) else { return Ok(()) };
     let parent = object::at(object, &["spec", "parentRef"]);
-    let part = |field| object::str_at(parent, &[field]).unwrap_or_default();
-    let service = ObjectKey::new(resources::SERVICES, part("namespace"), part("name"));
-    let is_named = (part("group"), part("resource")) == ("", "services")
+    let parent_field = |field| object::str_at(parent, &[field]).unwrap_or_default();
+    let service =
+        ObjectKey::new(resources::SERVICES, parent_field("namespace"), parent_field("name"));
+    let is_held_by_parent = (parent_field("group"), parent_field("resource")) == ("", "services")
         && holder.value == service.storage_key().as_bytes();
-    if is_named || holder.value == record_key(name).as_bytes() {
+    if is_held_by_parent || holder.value == record_key(name).as_bytes() {
         return Ok(());
     }
     Err(Status::already_exists(&resources::IP_ADDRESSES, name))
 }
 
 /// Reserves the address when an IPAddress is created, unless a Service already holds it. Releases it when the IPAddress is deleted.
-pub(super) fn settle_holder(
+pub(super) fn update_ip_address_claim(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),
     view: &View,
@@ -292,7 +309,7 @@ mod tests {
         for (range, count) in
             [("10.96.0.0/24", 16), ("10.96.0.0/16", 256), ("10.96.0.0/28", 7), ("10.96.0.0/30", 1)]
         {
-            assert_eq!(static_count(range.parse().expect("a range")), count, "{range}");
+            assert_eq!(static_band_size(range.parse().expect("a range")), count, "{range}");
         }
     }
 }

@@ -35,15 +35,16 @@ impl ContinueToken {
     }
 
     pub(super) fn parse(token: &str) -> Result<Self, Status> {
-        let invalid = |why: &str| Status::bad_request(format!("continue key is not valid: {why}"));
+        let invalid =
+            |detail: &str| Status::bad_request(format!("continue key is not valid: {detail}"));
         let bytes = URL_SAFE_NO_PAD
             .decode(token.trim_end_matches('='))
             .map_err(|error| invalid(&error.to_string()))?;
         let wire: EncodedToken =
             serde_json::from_slice(&bytes).map_err(|error| invalid(&error.to_string()))?;
         if wire.v != VERSION {
-            let why = format!("server does not recognize this encoded version {:?}", wire.v);
-            return Err(invalid(&why));
+            let detail = format!("server does not recognize this encoded version {:?}", wire.v);
+            return Err(invalid(&detail));
         }
         let Some(after) = wire.start.strip_suffix('\0').filter(|after| !after.is_empty()) else {
             return Err(invalid("encoded start key empty"));

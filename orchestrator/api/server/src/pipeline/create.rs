@@ -100,10 +100,12 @@ impl Pipeline {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let result = match (target.resource.definition.question, target.action()) {
-            (Some(question), _) => self.answer(user, target, question, input, options).await,
+            (Some(review_kind), _) => {
+                self.create_review(user, target, review_kind, input, options).await
+            }
             (None, None) => {
-                let wanted = self.decode_new(user, target, input, options)?;
-                return self.make_object(user, target, wanted, options).await;
+                let requested = self.decode_new(user, target, input, options)?;
+                return self.create_decoded(user, target, requested, options).await;
             }
             (None, Some(Action::Bind)) => self.create_binding(user, target, input, options).await,
             (None, Some(Action::Evict)) => self.create_eviction(user, target, input, options).await,
@@ -116,54 +118,59 @@ impl Pipeline {
     }
 
     /// Creates a decoded object. Any managed fields in it are kept.
-    pub(super) async fn make_object(
+    pub(super) async fn create_decoded(
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: Decoded,
+        requested: Decoded,
         options: &WriteOptions,
     ) -> Result<ServedWrite, Status> {
         let mut basis = ReadBasis::default();
         loop {
-            let result = self.try_make_object(user, target, &wanted, options, &mut basis).await;
+            let result =
+                self.try_create_decoded(user, target, &requested, options, &mut basis).await;
             if basis.confirm(self).await {
                 return result;
             }
         }
     }
 
-    async fn try_make_object(
+    /// Admits and commits a new object. Retries after a conflicting write, or if a generated name is taken.
+    async fn try_create_decoded(
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: &Decoded,
+        requested: &Decoded,
         options: &WriteOptions,
         basis: &mut ReadBasis,
     ) -> Result<ServedWrite, Status> {
-        let (wanted, mut warnings) = (&wanted.object, wanted.warnings.clone());
-        let generated = object::name(wanted).is_empty();
-        let (names, name) = (&target.resource.names, object::name(wanted));
-        let mut busy = Status::conflict(names, name, "too many concurrent writes; try again");
+        let mut warnings = requested.warnings.clone();
+        let requested = &requested.object;
+        let is_name_generated = object::name(requested).is_empty();
+        let names = &target.resource.names;
+        let name = object::name(requested);
+        let mut last_error = Status::conflict(names, name, "too many concurrent writes; try again");
         for _ in 0..ATTEMPTS_MAX {
             let view = basis.read(self).await?;
             let mut write = PendingWrite::default();
-            let drafted = self.draft_new(user, target, wanted, &view, options, &mut write).await;
-            let object = match drafted {
-                Err(status) if generated && status.is_already_exists() => {
-                    busy = Status::no_unique_name(names, &status.details.name);
+            let staged =
+                self.admit_and_stage(user, target, requested, &view, options, &mut write).await;
+            let object = match staged {
+                Err(status) if is_name_generated && status.is_already_exists() => {
+                    last_error = Status::no_unique_name(names, &status.details.name);
                     continue;
                 }
                 Err(status) => return Err(write.warnings.attach(status).with_warnings(&warnings)),
                 Ok(object) => object,
             };
-            let said = write.warnings.take();
+            let admission_warnings = write.warnings.take();
             if options.dry_run {
-                warnings.extend(said);
-                let mut result = self.written(target, object, None, warnings);
+                warnings.extend(admission_warnings);
+                let mut result = self.build_result(target, object, None, warnings);
                 object::set_metadata(
                     &mut result.object,
                     "resourceVersion",
-                    object::resource_version(wanted).map(Value::from),
+                    object::resource_version(requested).map(Value::from),
                 );
                 return Ok(result.into_served(target));
             }
@@ -173,15 +180,15 @@ impl Pipeline {
             // The response is built from the stored bytes, unless a webhook may have converted them. The next request reuses the tree's memory.
             let is_converted =
                 target.resource.definition.custom.is_some() && !target.resource.is_stored_form();
-            let unconverted = is_converted.then_some(object);
+            let response_object = is_converted.then_some(object);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
-                warnings.extend(said);
+                warnings.extend(admission_warnings);
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;
                 }
-                if let Some(object) = unconverted {
+                if let Some(object) = response_object {
                     return Ok(self
-                        .written(target, object, Some(revision.0), warnings)
+                        .build_result(target, object, Some(revision.0), warnings)
                         .into_served(target));
                 }
                 let record = Record {
@@ -195,7 +202,7 @@ impl Pipeline {
                 return Ok(ServedWrite { object, revision: revision.0, warnings });
             }
         }
-        Err(busy)
+        Err(last_error)
     }
 
     /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns, per object, an error or
@@ -209,22 +216,22 @@ impl Pipeline {
         target: &Target<'_>,
         objects: &[Value],
     ) -> Vec<Result<u64, Status>> {
-        let mut answers = Vec::with_capacity(objects.len());
-        while answers.len() < objects.len() {
-            let together = (2 * answers.len()).clamp(ADMISSION_BATCH_MIN, ADMISSION_BATCH_MAX);
-            let rest = &objects[answers.len()..];
-            answers.extend(self.create_first(user, target, rest, together).await);
+        let mut results = Vec::with_capacity(objects.len());
+        while results.len() < objects.len() {
+            let batch_size = (2 * results.len()).clamp(ADMISSION_BATCH_MIN, ADMISSION_BATCH_MAX);
+            let remaining = &objects[results.len()..];
+            results.extend(self.commit_creation_batch(user, target, remaining, batch_size).await);
         }
-        answers
+        results
     }
 
     /// Creates as many objects from the start of the list as fit in one transaction, and returns their results.
-    async fn create_first(
+    async fn commit_creation_batch(
         &self,
         user: &User,
         target: &Target<'_>,
         objects: &[Value],
-        together: usize,
+        batch_size: usize,
     ) -> Vec<Result<u64, Status>> {
         for _ in 0..ATTEMPTS_MAX {
             let view = match self.view().await {
@@ -232,27 +239,28 @@ impl Pipeline {
                 Err(status) => return vec![Err(status); objects.len()],
             };
             let mut write = PendingWrite::default();
-            let answers = if self.admission_may_block(&view, &target.resource) {
-                self.add_admitted_batch(user, target, (objects, together), &view, &mut write).await
+            let results = if self.admission_may_block(&view, &target.resource) {
+                self.admit_batch_then_stage(user, target, (objects, batch_size), &view, &mut write)
+                    .await
             } else {
-                self.add_each(user, target, objects, &view, &mut write).await
+                self.stage_each(user, target, objects, &view, &mut write).await
             };
             if write.operations.is_empty() {
-                return answers;
+                return results;
             }
-            let created = match self.commit(write).await {
+            let committed = match self.commit(write).await {
                 Ok(Outcome::Refused { .. }) => continue,
                 Ok(Outcome::Committed { revision }) => Ok(revision.0),
                 Err(status) => Err(status),
             };
-            return answers.into_iter().map(|answer| answer.and(created.clone())).collect();
+            return results.into_iter().map(|result| result.and(committed.clone())).collect();
         }
-        let busy = |it: &Value| Err(Status::modified(&target.resource.names, object::name(it)));
-        objects.iter().map(busy).collect()
+        let names = &target.resource.names;
+        objects.iter().map(|object| Err(Status::modified(names, object::name(object)))).collect()
     }
 
-    /// Adds objects until the transaction is full.
-    async fn add_each(
+    /// Admits objects one by one and adds them to the transaction until it is full. Returns a result for each object examined, with 0 in place of the revision.
+    async fn stage_each(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -260,57 +268,58 @@ impl Pipeline {
         view: &View,
         write: &mut PendingWrite,
     ) -> Vec<Result<u64, Status>> {
-        let mut answers = Vec::new();
+        let mut results = Vec::new();
         for object in objects {
             if write.is_full() {
                 break;
             }
-            host_traits::yield_periodically(answers.len()).await;
-            answers.push(match self.admit_one(user, target, object, view).await {
+            host_traits::yield_periodically(results.len()).await;
+            results.push(match self.decode_and_admit(user, target, object, view).await {
                 Ok(admitted) => {
                     self.stage_creation(user, target, admitted, view, write).await.map(|_| 0)
                 }
                 Err(status) => Err(status),
             });
         }
-        answers
+        results
     }
 
     /// Runs admission for a group of objects before charging any to a ResourceQuota, so that the quota lock is not held during webhook
     /// calls.
-    async fn add_admitted_batch(
+    async fn admit_batch_then_stage(
         &self,
         user: &User,
         target: &Target<'_>,
-        (objects, together): (&[Value], usize),
+        (objects, batch_size): (&[Value], usize),
         view: &View,
         write: &mut PendingWrite,
     ) -> Vec<Result<u64, Status>> {
-        let (mut asked, mut answers) = (Vec::new(), Vec::new());
-        for object in objects.iter().take(together) {
-            asked.push(self.admit_one(user, target, object, view));
+        let mut pending = Vec::new();
+        let mut results = Vec::new();
+        for object in objects.iter().take(batch_size) {
+            pending.push(self.decode_and_admit(user, target, object, view));
         }
-        let verdicts = join_all(asked).await;
+        let admissions = join_all(pending).await;
         // As in Kubernetes' slow start, a round that fails entirely ends the batch. Each further round could wait for another timeout.
-        let all_rejected = verdicts.iter().all(Result::is_err);
-        for admitted in verdicts {
+        let all_rejected = admissions.iter().all(Result::is_err);
+        for admitted in admissions {
             if write.is_full() {
                 break;
             }
-            answers.push(match admitted {
+            results.push(match admitted {
                 Ok(admitted) => {
                     self.stage_creation(user, target, admitted, view, write).await.map(|_| 0)
                 }
                 Err(status) => Err(status),
             });
         }
-        if all_rejected && let Some(last) = answers.last().cloned() {
-            answers.resize(objects.len(), last);
+        if all_rejected && let Some(last) = results.last().cloned() {
+            results.resize(objects.len(), last);
         }
-        answers
+        results
     }
 
-    async fn admit_one<'a>(
+    async fn decode_and_admit<'a>(
         &self,
         user: &User,
         target: &Target<'_>,
@@ -320,8 +329,8 @@ impl Pipeline {
         self.authorize_target(user, "create", target).await?;
         check_verb(target, Verb::Create)?;
         let options = WriteOptions::default();
-        let wanted = self.decode_new(user, target, object.clone().into(), &options)?;
-        self.admit_new(user, target, &wanted.object, view, &options).await
+        let requested = self.decode_new(user, target, object.clone().into(), &options)?;
+        self.admit_new(user, target, &requested.object, view, &options).await
     }
 
     /// Decodes the request, converts it to storage version and applies defaults.
@@ -335,25 +344,33 @@ impl Pipeline {
         let resource = &target.resource;
         let mut decoded = decode::decode(&resource.kind, input, options.field_validation)?;
         metadata::check(target, &decoded.object, None)?;
-        let sent = managed_fields::take(&mut decoded.object);
-        complete(user, target, &mut decoded.object)?;
-        if let Some(sent) = sent.filter(|_| !user.is_cluster()) {
-            self.adopt_managers(user, options, &resource.definition, &sent, &mut decoded.object);
+        let client_entries = managed_fields::take(&mut decoded.object);
+        normalize(user, target, &mut decoded.object)?;
+        if let Some(client_entries) = client_entries
+            && !user.is_cluster()
+        {
+            self.adopt_managers(
+                user,
+                options,
+                &resource.definition,
+                &client_entries,
+                &mut decoded.object,
+            );
         }
         Ok(decoded)
     }
 
     /// Defaults, admits, validates and quota-checks a new object, and adds it to a transaction.
-    pub(super) async fn draft_new(
+    pub(super) async fn admit_and_stage(
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: &Value,
+        requested: &Value,
         view: &View,
         options: &WriteOptions,
         write: &mut PendingWrite,
     ) -> Result<Value, Status> {
-        let admitted = self.admit_new(user, target, wanted, view, options).await?;
+        let admitted = self.admit_new(user, target, requested, view, options).await?;
         self.stage_creation(user, target, admitted, view, write).await
     }
 
@@ -362,14 +379,15 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: &Value,
+        requested: &Value,
         view: &'a View,
         options: &WriteOptions,
     ) -> Result<AdmittedObject<'a>, Status> {
-        let (resource, warnings) = (&target.resource, Warnings::default());
-        let mut object = wanted.clone();
-        let namespace = self.namespace_of_new(target, object::name(&object), view)?;
-        self.settle_name(&mut object);
+        let resource = &target.resource;
+        let warnings = Warnings::default();
+        let mut object = requested.clone();
+        let namespace = self.find_active_namespace(target, object::name(&object), view)?;
+        self.generate_name_if_missing(&mut object);
         if *resource.stored_as() == resources::NAMESPACES {
             // The name label needs the generated name.
             resource.rules().set_defaults(&mut object);
@@ -383,7 +401,7 @@ impl Pipeline {
             resource,
             subresource: "",
             namespace: target.namespace,
-            name: object::name(wanted),
+            name: object::name(requested),
             options: Options::Write(options),
             old: None,
             state: view,
@@ -394,15 +412,15 @@ impl Pipeline {
         };
         self.mutate(review, &mut object).await?;
         if !target.name.is_empty() && object::name(&object) != target.name {
-            return Err(other_name(object::name(&object), target.name));
+            return Err(name_mismatch(object::name(&object), target.name));
         }
-        self.stamp(resource, &mut object);
+        self.set_server_fields(resource, &mut object);
         if options.restores {
-            self.keep_status(user, target, wanted, &mut object).await?;
+            self.keep_status(user, target, requested, &mut object).await?;
         }
         self.accept_crd_names(target, &mut object);
-        allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
-        let write = validation::Write {
+        allocation::allocate(resource, &mut object, &self.config, view, self.ids.random())?;
+        let validator = validation::Write {
             resource,
             part: None,
             old: None,
@@ -411,16 +429,19 @@ impl Pipeline {
         let invalid = |causes: Vec<_>| {
             warnings.attach(Status::invalid(&resource.kind, object::name(&object), &causes))
         };
-        for warning in write.validate(&object).map_err(invalid)? {
+        for warning in validator.validate(&object).map_err(invalid)? {
             warnings.say(warning);
         }
         self.authorize_signer(user, target, None, &object).await?;
         self.admit(AdmissionRequest { name: object::name(&object), ..review }, &object).await?;
-        let owners = match managed_fields::noted(wanted) {
-            Some(owners) => Some(owners.clone()).filter(|owners| *owners != json!([])),
-            None => self.owners_of_new(user, options, &resource.definition, (wanted, &object)),
+        let owners = match managed_fields::get(requested) {
+            Some(owners) if *owners == json!([]) => None,
+            Some(owners) => Some(owners.clone()),
+            None => {
+                self.compute_new_owners(user, options, &resource.definition, (requested, &object))
+            }
         };
-        managed_fields::note(&mut object, owners);
+        managed_fields::set(&mut object, owners);
         Ok(AdmittedObject { object, namespace, warnings: warnings.take() })
     }
 
@@ -433,9 +454,11 @@ impl Pipeline {
         view: &View,
         write: &mut PendingWrite,
     ) -> Result<Value, Status> {
-        let (resource, AdmittedObject { mut object, namespace, warnings }) =
-            (&target.resource, admitted);
-        if object::resource_version(&object).is_some_and(|it| it.parse::<NonZeroU64>().is_ok()) {
+        let resource = &target.resource;
+        let AdmittedObject { mut object, namespace, warnings } = admitted;
+        if object::resource_version(&object)
+            .is_some_and(|version| version.parse::<NonZeroU64>().is_ok())
+        {
             return Err(Status::bad_request(
                 "resourceVersion should not be set on objects to be created",
             ));
@@ -445,13 +468,13 @@ impl Pipeline {
             write.warnings.say(warning);
         }
         let key: Arc<str> = target.key_of(object::name(&object)).into();
-        let allocated = allocation::of(resource.stored_as(), &object);
-        let mut keys = allocated.iter().map(String::as_str).chain([&*key]);
+        let claims = allocation::list_claims(resource.stored_as(), &object);
+        let mut keys = claims.iter().map(String::as_str).chain([&*key]);
         if view.get(&key).is_some() || keys.any(|key| write.value(key).is_some()) {
             return Err(Status::already_exists(&resource.names, object::name(&object)));
         }
         let encoded = self.encode(user, target, (view, &object), write).await?;
-        self.charge(target, view, (None, Some(&object)), write).await?;
+        self.charge_quotas(target, view, (None, Some(&object)), write).await?;
 
         write.limit_store_size(self.check_store_share(view, user, target, Growth::New)?);
         write.guard(Guard::Absent(key.clone()));
@@ -460,12 +483,12 @@ impl Pipeline {
         }
         write.put(key.clone(), encoded);
         let created = (None, Some(&object));
-        self.settle_claims(resource.stored_as(), &key, created, view, write);
+        self.update_claims(resource.stored_as(), &key, created, view, write);
         Ok(object)
     }
 
     /// Sets the server-owned metadata of a new object.
-    fn stamp(&self, resource: &Resource, object: &mut Value) {
+    fn set_server_fields(&self, resource: &Resource, object: &mut Value) {
         for field in SERVER_FIELDS {
             object::set_metadata(object, field, None);
         }
@@ -479,26 +502,30 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: &Value,
+        requested: &Value,
         object: &mut Value,
     ) -> Result<(), Status> {
         let definition = &target.resource.definition;
         // Other built-in statuses are recomputed, and some have their own authorization.
         let is_kept = definition.custom.is_some()
             || [resources::JOBS, resources::STATEFUL_SETS].contains(target.resource.stored_as());
-        if !is_kept || wanted["status"].is_null() {
+        if !is_kept || requested["status"].is_null() {
             return Ok(());
         }
         if definition.has_status() {
             self.authorize_target(user, "update", &target.clone().part("status")?).await?;
-            object["status"] = wanted["status"].clone();
+            object["status"] = requested["status"].clone();
         }
-        object::set_metadata(object, "generation", Some(object::generation(wanted).max(1).into()));
+        object::set_metadata(
+            object,
+            "generation",
+            Some(object::generation(requested).max(1).into()),
+        );
         Ok(())
     }
 
     /// Returns the object's Namespace, which must exist and not be terminating until the write commits.
-    fn namespace_of_new<'a>(
+    fn find_active_namespace<'a>(
         &self,
         target: &Target<'_>,
         name: &str,
@@ -524,7 +551,8 @@ impl Pipeline {
         Ok(Some(record))
     }
 
-    fn settle_name(&self, object: &mut Value) {
+    /// Names an unnamed object after its `generateName` prefix.
+    fn generate_name_if_missing(&self, object: &mut Value) {
         if !object::name(object).is_empty() {
             return;
         }
@@ -539,7 +567,7 @@ impl Pipeline {
     }
 
     /// Builds the result for a stored object.
-    pub(super) fn written(
+    pub(super) fn build_result(
         &self,
         target: &Target<'_>,
         mut object: Value,
@@ -555,7 +583,11 @@ impl Pipeline {
 }
 
 /// Sets the namespace from the path, converts to storage version and applies defaults.
-pub(super) fn complete(user: &User, target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+pub(super) fn normalize(
+    user: &User,
+    target: &Target<'_>,
+    object: &mut Value,
+) -> Result<(), Status> {
     reconcile_with_path(target, object)?;
     if let Some(conversion) = target.resource.conversion() {
         *object = (conversion.to_storage)(object);
@@ -576,19 +608,19 @@ pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value,
 /// Rejects an object whose name or namespace differs from the path.
 fn reconcile_with_path(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     if !target.name.is_empty() && object::name(object) != target.name {
-        return Err(other_name(object::name(object), target.name));
+        return Err(name_mismatch(object::name(object), target.name));
     }
-    settle_namespace(target, object)
+    set_namespace(target, object)
 }
 
-pub(super) fn other_name(object: &str, path: &str) -> Status {
+pub(super) fn name_mismatch(object: &str, path: &str) -> Status {
     Status::bad_request(format!(
         "the name of the object ({object}) does not match the name on the URL ({path})"
     ))
 }
 
 /// Sets the namespace from the path, rejecting a conflicting one.
-pub(super) fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
+pub(super) fn set_namespace(target: &Target<'_>, object: &mut Value) -> Result<(), Status> {
     check_namespace(target, object)?;
     if !target.resource.namespaced() {
         object::set_metadata(object, "namespace", None);
@@ -600,8 +632,8 @@ pub(super) fn settle_namespace(target: &Target<'_>, object: &mut Value) -> Resul
 
 /// Rejects an object whose namespace differs from the path.
 pub(super) fn check_namespace(target: &Target<'_>, object: &Value) -> Result<(), Status> {
-    let given = object::namespace(object);
-    if target.resource.namespaced() && !given.is_empty() && given != target.namespace {
+    let specified = object::namespace(object);
+    if target.resource.namespaced() && !specified.is_empty() && specified != target.namespace {
         return Err(Status::bad_request(
             "the namespace of the provided object does not match the namespace sent on the request",
         ));

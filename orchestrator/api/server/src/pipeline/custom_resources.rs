@@ -33,7 +33,7 @@ impl Pipeline {
     }
 
     /// Returns a record's object in the version that the request works with.
-    pub(super) async fn current(
+    pub(super) async fn convert_record(
         &self,
         resource: &Arc<Resource>,
         record: &Arc<Record>,
@@ -47,7 +47,7 @@ impl Pipeline {
 
     /// Returns the API version in which an object is stored. Internal components use it because they need only metadata, so a namespace can
     /// be emptied even after a conversion webhook is gone.
-    pub(super) fn version_of(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
+    pub(super) fn find_stored_version(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
         if podium_types::kinds::stored(&key.resource).is_some() {
             return None;
         }
@@ -73,11 +73,11 @@ impl Pipeline {
         if resource.definition.custom.is_none() {
             return Ok(canonical::encode(object));
         }
-        let definition = view.get(&definition_key(resource.stored_as()));
-        write.guard_unchanged(definition.ok_or_else(Status::no_such_resource)?);
+        let crd = view.get(&definition_key(resource.stored_as()));
+        write.guard_unchanged(crd.ok_or_else(Status::no_such_resource)?);
         let mut converter = self.converter(resource)?;
-        let (kind, is_new) =
-            (&converter.kind, view.get(&target.key_of(object::name(object))).is_none());
+        let kind = &converter.kind;
+        let is_new = view.get(&target.key_of(object::name(object))).is_none();
         if is_new && kind.is_terminating {
             return Err(Status::crd_terminating(&resource.names));
         }
@@ -102,11 +102,11 @@ impl Pipeline {
             return;
         }
         let resources = self.resources();
-        let all = resources.custom_kinds().map(|kind| &kind.outline);
-        let standing = CrdSummary::read(object).compute_status(all, &self.now().time());
+        let other_crds = resources.custom_kinds().map(|kind| &kind.outline);
+        let computed = CrdSummary::read(object).compute_status(other_crds, &self.now().time());
         let status = object::child_mut(object::map_of(object), "status");
-        status.insert("acceptedNames".to_owned(), json!(standing.accepted_names));
-        status.insert("conditions".to_owned(), standing.conditions.into());
+        status.insert("acceptedNames".to_owned(), json!(computed.accepted_names));
+        status.insert("conditions".to_owned(), computed.conditions.into());
     }
 }
 
@@ -116,21 +116,21 @@ pub(super) fn check_crd_removal(
     view: &View,
     object: &Value,
 ) -> Result<(), Status> {
-    let is_held = object::finalizers(object).any(|finalizer| finalizer == FINALIZER);
-    let is_definition = *target.resource.stored_as() == CUSTOM_RESOURCE_DEFINITIONS;
-    if !is_definition || is_held || object::deletion_timestamp(object).is_none() {
+    let has_finalizer = object::finalizers(object).any(|finalizer| finalizer == FINALIZER);
+    let is_crd = *target.resource.stored_as() == CUSTOM_RESOURCE_DEFINITIONS;
+    if !is_crd || has_finalizer || object::deletion_timestamp(object).is_none() {
         return Ok(());
     }
     let resource = CrdSummary::read(object).resource();
-    let prefix = ObjectKey::prefix(&resource, None);
-    let left = view.range(&prefix).next().and_then(|record| ObjectKey::parse(&record.key));
-    match left.filter(|_| podium_types::kinds::stored(&resource).is_none()) {
-        None => Ok(()),
-        Some(left) => {
-            let why = format!(
-                "the finalizer {FINALIZER} cannot be removed while custom resources exist: remove the finalizers of {left}"
-            );
-            Err(Status::forbidden(&target.resource.names, target.name, &why))
-        }
+    if podium_types::kinds::stored(&resource).is_some() {
+        // The objects belong to a built-in kind of the same name, which outlives the CRD.
+        return Ok(());
     }
+    let prefix = ObjectKey::prefix(&resource, None);
+    let remaining = view.range(&prefix).next().and_then(|record| ObjectKey::parse(&record.key));
+    let Some(remaining) = remaining else { return Ok(()) };
+    let detail = format!(
+        "the finalizer {FINALIZER} cannot be removed while custom resources exist: remove the finalizers of {remaining}"
+    );
+    Err(Status::forbidden(&target.resource.names, target.name, &detail))
 }

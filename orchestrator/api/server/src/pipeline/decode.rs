@@ -70,20 +70,21 @@ fn unrecognized(kind: &Kind, error: &serde_json::Error) -> Status {
     ))
 }
 
+/// Rejects an `apiVersion` or `kind` that differs from the expected one. Either may be omitted.
 fn check_header(kind: &Kind, header: &Header) -> Result<(), Status> {
-    let given = |value: &Option<Value>| {
+    let read_non_empty = |value: &Option<Value>| {
         value.as_ref().and_then(Value::as_str).filter(|text| !text.is_empty()).map(str::to_owned)
     };
-    let api_version = given(&header.api_version);
-    if let Some(found) = api_version.as_deref().filter(|found| *found != kind.api_version()) {
+    let api_version = read_non_empty(&header.api_version);
+    if let Some(actual) = api_version.as_deref().filter(|actual| *actual != kind.api_version()) {
         return Err(Status::bad_request(format!(
-            "the API version in the data ({found}) does not match the expected API version ({})",
+            "the API version in the data ({actual}) does not match the expected API version ({})",
             kind.api_version()
         )));
     }
-    if let Some(found) = given(&header.kind).filter(|found| *found != kind.name) {
+    if let Some(actual) = read_non_empty(&header.kind).filter(|actual| *actual != kind.name) {
         return Err(Status::bad_request(format!(
-            "{found} in version {:?} cannot be handled as a {}: the kind in the data does not match the path",
+            "{actual} in version {:?} cannot be handled as a {}: the kind in the data does not match the path",
             kind.version, kind.name
         )));
     }

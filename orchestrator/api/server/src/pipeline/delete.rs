@@ -37,7 +37,7 @@ const FOREGROUND: &str = "foregroundDeletion";
 /// Default pod termination grace period.
 const DEFAULT_GRACE_SECONDS: i64 = 30;
 /// Namespaces that cannot be deleted.
-const IMMORTAL: [&str; 3] = [namespace::DEFAULT, namespace::SYSTEM, namespace::PUBLIC];
+const PROTECTED_NAMESPACES: [&str; 3] = [namespace::DEFAULT, namespace::SYSTEM, namespace::PUBLIC];
 const ORPHANED_PODS: &str = "child pods are preserved by default when jobs are deleted; set propagationPolicy=Background to remove them \
                              or set propagationPolicy=Orphan to suppress this warning";
 
@@ -58,7 +58,8 @@ impl DeleteResult {
     #[must_use]
     pub fn answer(&self, resource: &Arc<Resource>) -> Value {
         if self.gone && !resource.definition.returns_deleted {
-            let (name, uid) = (object::name(&self.object), object::uid(&self.object));
+            let name = object::name(&self.object);
+            let uid = object::uid(&self.object);
             return status::success(&resource.names, name, uid);
         }
         self.shown(resource)
@@ -70,6 +71,7 @@ impl DeleteResult {
         let served = ServedObject::made(Arc::clone(resource), self.object.clone());
         let json = served.json();
         let completed = podium_types::schema::add_zero_values(&resource.kind.schema, &json);
+        // This JSON was just serialized, so it parses.
         serde_json::from_slice(completed.as_deref().unwrap_or(&json)).unwrap_or_default()
     }
 }
@@ -108,22 +110,22 @@ impl Pipeline {
         &self,
         user: &User,
         target: &Target<'_>,
-        which: &ListOptions,
+        selection: &ListOptions,
         options: &DeleteOptions,
     ) -> Result<Vec<DeleteResult>, Status> {
         self.authorize_target(user, "deletecollection", target).await?;
         check_verb(target, Verb::DeleteCollection)?;
-        let listing = self.list(&User::system("delete-collection"), target, which).await?;
+        let listing = self.list(&User::system("delete-collection"), target, selection).await?;
         let mut deleted = Vec::with_capacity(listing.items.len());
         for item in listing.items {
             let object = item.value();
-            let one = Target {
+            let item_target = Target {
                 namespace: object::namespace(&object),
                 name: object::name(&object),
                 ..target.clone()
             };
-            match self.delete_object(user, &one, options).await {
-                Ok(one) => deleted.push(one),
+            match self.delete_object(user, &item_target, options).await {
+                Ok(result) => deleted.push(result),
                 Err(status) if status.is_not_found() => {}
                 Err(status) => return Err(status),
             }
@@ -137,62 +139,66 @@ impl Pipeline {
         target: &Target<'_>,
         options: &DeleteOptions,
     ) -> Result<DeleteResult, Status> {
-        self.delete_disrupting(user, target, options, None).await
+        self.delete_with_check(user, target, options, None).await
     }
 
-    /// Deletes an object, in one transaction with the writes that `disrupt` adds. If `disrupt` is given, this is an eviction that webhooks
+    /// Deletes an object, in one transaction with the writes that `check_disruption` adds. If `check_disruption` is given, this is an eviction that webhooks
     /// and policies have already admitted.
-    pub(super) async fn delete_disrupting(
+    pub(super) async fn delete_with_check(
         &self,
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-        disrupt: Option<&DisruptionCheck<'_>>,
+        check_disruption: Option<&DisruptionCheck<'_>>,
     ) -> Result<DeleteResult, Status> {
         let mut basis = ReadBasis::default();
         loop {
-            let result =
-                self.try_delete_disrupting(user, target, options, disrupt, &mut basis).await;
+            let result = self
+                .try_delete_with_check(user, target, options, check_disruption, &mut basis)
+                .await;
             if basis.confirm(self).await {
                 return result;
             }
         }
     }
 
-    async fn try_delete_disrupting(
+    /// Admits and commits a deletion, with a copy of the object for the trash. Retries after a conflicting write.
+    async fn try_delete_with_check(
         &self,
         user: &User,
         target: &Target<'_>,
         options: &DeleteOptions,
-        disrupt: Option<&DisruptionCheck<'_>>,
+        check_disruption: Option<&DisruptionCheck<'_>>,
         basis: &mut ReadBasis,
     ) -> Result<DeleteResult, Status> {
         let resource = &target.resource;
-        if resource.definition.deletion == Deletion::Namespace && IMMORTAL.contains(&target.name) {
-            let why = "this namespace may not be deleted";
-            return Err(Status::forbidden(&resource.names, target.name, why));
+        if resource.definition.deletion == Deletion::Namespace
+            && PROTECTED_NAMESPACES.contains(&target.name)
+        {
+            let detail = "this namespace may not be deleted";
+            return Err(Status::forbidden(&resource.names, target.name, detail));
         }
         for _ in 0..ATTEMPTS_MAX {
             let view = basis.read(self).await?;
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&resource.names, target.name));
             };
-            let mut stored = parse(&*self.current(resource, &record).await?);
+            let mut stored = parse(&*self.convert_record(resource, &record).await?);
             self.check_preconditions(target, options, &stored, &record)?;
             object::set_resource_version(&mut stored, Some(record.mod_revision.0));
-            let evicts = disrupt.is_some();
+            let is_eviction = check_disruption.is_some();
             let warnings =
-                self.admit_deletion(user, target, (options, evicts), &stored, &view).await?;
+                self.admit_deletion(user, target, (options, is_eviction), &stored, &view).await?;
             object::set_resource_version(&mut stored, None);
-            let deleted = |stored, revision, gone| {
-                let object = self.written(target, stored, Some(revision), Vec::new()).object;
+            let to_result = |stored, revision, gone| {
+                let object = self.build_result(target, stored, Some(revision), Vec::new()).object;
                 DeleteResult { object, gone, revision, warnings }
             };
 
             let mut write = PendingWrite::default();
             write.guard_unchanged(&record);
-            if let Some(disrupt) = disrupt {
-                disrupt(&view, &mut stored, &mut write)?;
+            if let Some(check_disruption) = check_disruption {
+                check_disruption(&view, &mut stored, &mut write)?;
             }
             let capture = Capture {
                 pipeline: self,
@@ -206,18 +212,18 @@ impl Pipeline {
                 Some(entry) => capture.keep_replaced(entry, &mut write)?,
                 None => capture.keep_deleted(&mut write),
             }
-            let present = record.mod_revision.0;
+            let stored_revision = record.mod_revision.0;
             let step = plan(resource, &stored, options, self.now().wall);
             let gone = match step {
                 Step::Nothing => {
-                    return Ok(deleted(stored, present, false));
+                    return Ok(to_result(stored, stored_revision, false));
                 }
                 Step::Remove => {
                     write.delete(record.key.clone());
                     let change = (Some(&stored), None);
                     let stored_as = resource.stored_as();
-                    self.settle_claims(stored_as, &record.key, change, &view, &mut write);
-                    self.charge(target, &view, change, &mut write).await?;
+                    self.update_claims(stored_as, &record.key, change, &view, &mut write);
+                    self.charge_quotas(target, &view, change, &mut write).await?;
                     if resource.definition.deletion == Deletion::Grace {
                         // The response shows a pod as terminating, even if it is removed at once.
                         mark_removed(&mut stored, self.now().wall);
@@ -236,24 +242,24 @@ impl Pipeline {
                 }
             };
             if options.dry_run {
-                return Ok(deleted(stored, present, gone));
+                return Ok(to_result(stored, stored_revision, gone));
             }
             write.finish_with(&record.key);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
-                let shown = if gone { present } else { revision.0 };
-                let deleted = deleted(stored, shown, gone);
+                let reported_revision = if gone { stored_revision } else { revision.0 };
+                let deleted = to_result(stored, reported_revision, gone);
                 return Ok(DeleteResult { revision: revision.0, ..deleted });
             }
         }
         Err(Status::modified(&resource.names, target.name))
     }
 
-    /// Runs admission for a delete and returns the warnings.
+    /// Runs admission for a delete and returns the warnings. For an eviction, webhooks and policies have already run.
     async fn admit_deletion(
         &self,
         user: &User,
         target: &Target<'_>,
-        (options, evicts): (&DeleteOptions, bool),
+        (options, is_eviction): (&DeleteOptions, bool),
         stored: &Value,
         view: &View,
     ) -> Result<Vec<String>, Status> {
@@ -273,7 +279,7 @@ impl Pipeline {
             warnings: &warnings,
             pipeline: self,
         };
-        if evicts {
+        if is_eviction {
             self.admit_built_in(review, stored).await?;
         } else {
             self.mutate(review, &mut Value::Null).await?;
@@ -282,6 +288,7 @@ impl Pipeline {
         Ok(warnings.take())
     }
 
+    /// Checks the UID and resourceVersion preconditions of the DeleteOptions.
     fn check_preconditions(
         &self,
         target: &Target<'_>,
@@ -299,11 +306,11 @@ impl Pipeline {
         if let Some(version) = &options.resource_version
             && *version != record.mod_revision.to_string()
         {
-            let why = format!(
+            let detail = format!(
                 "Precondition failed: ResourceVersion in precondition: {version}, ResourceVersion in object meta: {}",
                 record.mod_revision
             );
-            return Err(Status::conflict(names, target.name, &why));
+            return Err(Status::conflict(names, target.name, &detail));
         }
         Ok(())
     }
@@ -372,6 +379,7 @@ fn has_finalizers(resource: &Resource, object: &Value) -> bool {
     emptying || object::finalizers(object).next().is_some()
 }
 
+/// Decides whether a delete request removes the object, marks it as terminating, or changes nothing.
 fn plan(
     resource: &Resource,
     stored: &Value,
@@ -379,13 +387,13 @@ fn plan(
     now: jiff::Timestamp,
 ) -> Step {
     let mut object = stored.clone();
-    let orphans = resource.definition.deletion == Deletion::Orphaning
+    let orphans_by_default = resource.definition.deletion == Deletion::Orphaning
         && object::finalizers(stored).all(|finalizer| finalizer != FOREGROUND);
     // As in Kubernetes, the garbage collector's finalizers do not apply to Events.
     if *resource.stored_as() != podium_types::kind::resources::EVENTS {
-        settle_finalizers(
+        set_propagation_finalizer(
             &mut object,
-            options.propagation.or(orphans.then_some(Propagation::Orphan)),
+            options.propagation.or(orphans_by_default.then_some(Propagation::Orphan)),
         );
     }
     if resource.definition.deletion == Deletion::Definition
@@ -393,30 +401,32 @@ fn plan(
     {
         object::add_finalizer(&mut object, naming::FINALIZER);
     }
-    let waits = has_finalizers(resource, &object);
+    let is_blocked = has_finalizers(resource, &object);
     let grace = grace_seconds(resource, &object, options);
     match object::deletion_timestamp(stored) {
-        Some(when) => {
-            let before = object::deletion_grace_period_seconds(stored).unwrap_or_default();
-            let asked = options.grace_period_seconds.map(|_| grace).filter(|grace| *grace < before);
-            match asked {
-                Some(0) if !waits => Step::Remove,
-                Some(shorter) => {
-                    mark(&mut object, requested_at(stored, when, before).unwrap_or(now), shorter);
-                    Step::Mark(object)
-                }
-                None if before == 0 && !waits => Step::Remove,
-                None => Step::Nothing,
+        Some(deadline) => {
+            let current_grace = object::deletion_grace_period_seconds(stored).unwrap_or_default();
+            // A repeated request can only shorten the grace period.
+            let is_shortened = options.grace_period_seconds.is_some() && grace < current_grace;
+            let remaining_grace = if is_shortened { grace } else { current_grace };
+            if remaining_grace == 0 && !is_blocked {
+                Step::Remove
+            } else if is_shortened {
+                let start = requested_at(stored, deadline, current_grace).unwrap_or(now);
+                set_deletion_deadline(&mut object, start, grace);
+                Step::Mark(object)
+            } else {
+                Step::Nothing
             }
         }
-        None if grace == 0 && !waits => Step::Remove,
+        None if grace == 0 && !is_blocked => Step::Remove,
         None => {
             advance_generation(&mut object);
             if resource.definition.deletion == Deletion::Namespace {
                 object::child_mut(object::map_of(&mut object), "status")
                     .insert("phase".to_owned(), json!("Terminating"));
             }
-            mark(&mut object, now, grace);
+            set_deletion_deadline(&mut object, now, grace);
             if matches!(resource.definition.deletion, Deletion::Namespace | Deletion::Definition) {
                 object::set_metadata(&mut object, "deletionGracePeriodSeconds", None);
             }
@@ -435,12 +445,12 @@ fn advance_generation(object: &mut Value) {
 fn mark_removed(pod: &mut Value, now: jiff::Timestamp) {
     if object::deletion_timestamp(pod).is_none() {
         advance_generation(pod);
-        mark(pod, now, 0);
+        set_deletion_deadline(pod, now, 0);
     }
 }
 
 /// Sets the finalizer for the propagation policy.
-fn settle_finalizers(object: &mut Value, propagation: Option<Propagation>) {
+fn set_propagation_finalizer(object: &mut Value, propagation: Option<Propagation>) {
     let Some(propagation) = propagation else { return };
     if object::deletion_timestamp(object).is_some() {
         return;
@@ -461,13 +471,14 @@ fn grace_seconds(resource: &Resource, object: &Value, options: &DeleteOptions) -
     if resource.definition.deletion != Deletion::Grace {
         return 0;
     }
-    let nowhere = object::str_at(object, &["spec", "nodeName"]).unwrap_or_default().is_empty();
+    let is_unscheduled =
+        object::str_at(object, &["spec", "nodeName"]).unwrap_or_default().is_empty();
     let phase = object::str_at(object, &["status", "phase"]);
-    if nowhere || matches!(phase, Some("Failed" | "Succeeded")) {
+    if is_unscheduled || matches!(phase, Some("Failed" | "Succeeded")) {
         return 0;
     }
-    let own = object::i64_at(object, &["spec", "terminationGracePeriodSeconds"]);
-    let seconds = options.grace_period_seconds.or(own).unwrap_or(DEFAULT_GRACE_SECONDS);
+    let from_spec = object::i64_at(object, &["spec", "terminationGracePeriodSeconds"]);
+    let seconds = options.grace_period_seconds.or(from_spec).unwrap_or(DEFAULT_GRACE_SECONDS);
     if seconds < 0 { 1 } else { seconds }
 }
 
@@ -483,9 +494,9 @@ fn requested_at(
     fits.then(|| time::add_seconds(deadline, grace_seconds.saturating_neg()))
 }
 
-fn mark(object: &mut Value, from: jiff::Timestamp, grace_seconds: i64) {
-    let when = time::add_seconds(from, grace_seconds);
-    object::set_metadata(object, "deletionTimestamp", Some(json!(time::print_time(when))));
+fn set_deletion_deadline(object: &mut Value, from: jiff::Timestamp, grace_seconds: i64) {
+    let deadline = time::add_seconds(from, grace_seconds);
+    object::set_metadata(object, "deletionTimestamp", Some(json!(time::print_time(deadline))));
     object::set_metadata(object, "deletionGracePeriodSeconds", Some(json!(grace_seconds)));
 }
 

@@ -39,7 +39,7 @@ pub(crate) type PendingDiagnosis<T> = Box<dyn FnOnce() -> Result<T, Status> + Se
 /// The inputs of a diagnosis.
 struct DiagnosisInputs {
     view: View,
-    silence: Option<Leaderless>,
+    leaderless: Option<Leaderless>,
     conflicts: Vec<PeerConflict>,
     sees_all: bool,
     now: Timestamp,
@@ -111,9 +111,9 @@ impl ClusterState for DiagnosisInputs {
         self.view.get(key).map(|record| &*record.value)
     }
 
-    fn under(&self, prefix: &str, most: usize) -> Vec<&[u8]> {
+    fn under(&self, prefix: &str, limit: usize) -> Vec<&[u8]> {
         // Items from a range borrow the prefix, so look each one up again.
-        self.view.range(prefix).take(most).filter_map(|record| self.get(&record.key)).collect()
+        self.view.range(prefix).take(limit).filter_map(|record| self.get(&record.key)).collect()
     }
 }
 
@@ -125,16 +125,17 @@ impl Pipeline {
         target: &Target<'_>,
     ) -> Result<PendingDiagnosis<ServedObject>, Status> {
         self.authorize_target(user, "get", target).await?;
-        let mut snapshot = self.snapshot(user, target).await?;
-        snapshot.rehearsal.webhook_subject = target.name.split(':').next().map(str::to_owned);
+        let mut inputs = self.gather_inputs_for_user(user, target).await?;
+        inputs.rehearsal.webhook_subject = target.name.split(':').next().map(str::to_owned);
         let resource = Arc::clone(&target.resource);
-        let (namespace, name) = (target.namespace.to_owned(), target.name.to_owned());
-        Ok(Box::new(move || match snapshot.look().at(&namespace, &name) {
-            Ok(trouble) => Ok(ServedObject::made(resource, snapshot.present(trouble))),
+        let namespace = target.namespace.to_owned();
+        let name = target.name.to_owned();
+        Ok(Box::new(move || match inputs.context().at(&namespace, &name) {
+            Ok(trouble) => Ok(ServedObject::made(resource, inputs.to_object(trouble))),
             Err(LookupError::NotFound) => Err(Status::not_found(&resource.names, &name)),
             Err(LookupError::Hidden) => {
-                let why = "cluster-level troubles require permission to list the troubles of all namespaces";
-                Err(Status::forbidden(&resource.names, &name, why))
+                let detail = "cluster-level troubles require permission to list the troubles of all namespaces";
+                Err(Status::forbidden(&resource.names, &name, detail))
             }
         }))
     }
@@ -151,29 +152,39 @@ impl Pipeline {
         let labels = labels.map_err(|error| Status::bad_request(error.to_string()))?;
         let fields = FieldSelector::parse(&target.resource, &options.field_selector);
         let fields = fields.map_err(|error| Status::bad_request(error.to_string()))?;
-        let snapshot = self.snapshot(user, target).await?;
-        let (resource, namespace) = (Arc::clone(&target.resource), target.namespace.to_owned());
+        let inputs = self.gather_inputs_for_user(user, target).await?;
+        let resource = Arc::clone(&target.resource);
+        let namespace = target.namespace.to_owned();
         Ok(Box::new(move || {
-            let survey = snapshot.look().survey(&namespace);
-            let objects = survey.troubles.into_iter().map(|trouble| snapshot.present(trouble));
-            let selected = objects.filter(|it| labels.matches(it) && fields.matches(it));
+            let survey = inputs.context().survey(&namespace);
+            let objects = survey.troubles.into_iter().map(|trouble| inputs.to_object(trouble));
+            let selected =
+                objects.filter(|trouble| labels.matches(trouble) && fields.matches(trouble));
             Ok(Listing {
-                items: selected.map(|it| ServedObject::made(Arc::clone(&resource), it)).collect(),
-                revision: snapshot.view.revision().0,
+                items: selected
+                    .map(|trouble| ServedObject::made(Arc::clone(&resource), trouble))
+                    .collect(),
+                revision: inputs.view.revision().0,
                 continue_token: None,
                 remaining: (survey.more > 0).then_some(survey.more as u64),
             })
         }))
     }
 
-    async fn snapshot(&self, user: &User, target: &Target<'_>) -> Result<DiagnosisInputs, Status> {
+    /// Reads the state to diagnose, and determines how much of it the user may see. Without a leader, uses the last known state.
+    async fn gather_inputs_for_user(
+        &self,
+        user: &User,
+        target: &Target<'_>,
+    ) -> Result<DiagnosisInputs, Status> {
         let subject = Subject::Object {
             resource: &target.resource,
             subresource: "",
             namespace: "",
             name: "",
         };
-        let decision = self.decide(Attributes { user, verb: "list", subject, fields: "" }).await?;
+        let cluster_wide_decision =
+            self.decide(Attributes { user, verb: "list", subject, fields: "" }).await?;
         let pods = self.collection(&resources::PODS, target.namespace)?.resource;
         let subject = Subject::Object {
             resource: &pods,
@@ -187,19 +198,19 @@ impl Pipeline {
             None => Ok(self.store.read().await),
             Some(leaders) => match select(self.store.read(), leaders.leader_lost()).await {
                 Either::Left((view, _)) => Ok(view),
-                Either::Right((silence, _)) => Err(silence),
+                Either::Right((leaderless, _)) => Err(leaderless),
             },
         };
         // The store may time out before the missing voters are known.
-        let given_up =
+        let describe_failure =
             |error| Leaderless { since: self.now().wall, why: Status::from_store(&error).message };
-        let (view, silence) = match read.and_then(|view| view.map_err(given_up)) {
+        let (view, leaderless) = match read.and_then(|view| view.map_err(describe_failure)) {
             Ok(view) => (view, None),
-            Err(silence) => (self.store.local(), Some(silence)),
+            Err(leaderless) => (self.store.local(), Some(leaderless)),
         };
         Ok(DiagnosisInputs {
-            silence,
-            sees_all: decision == Decision::Allow,
+            leaderless,
+            sees_all: cluster_wide_decision == Decision::Allow,
             may_read_pods: pod_decision == Decision::Allow,
             ..self.gather_inputs(view)
         })
@@ -208,13 +219,13 @@ impl Pipeline {
     /// Lists all problems of a state, as `podium why` shows them to an administrator. Blocks.
     #[must_use]
     pub fn diagnose(&self, view: View) -> TroubleReport {
-        self.gather_inputs(view).look().survey("")
+        self.gather_inputs(view).context().survey("")
     }
 
     /// Lists the problems of one namespace, as `podium why` shows them to a user who may see no other. Blocks.
     #[must_use]
     pub fn diagnose_namespace(&self, view: View, namespace: &str) -> TroubleReport {
-        DiagnosisInputs { sees_all: false, ..self.gather_inputs(view) }.look().survey(namespace)
+        DiagnosisInputs { sees_all: false, ..self.gather_inputs(view) }.context().survey(namespace)
     }
 
     /// Runs the gateway's route builder, and returns the status updates and Events that the leader would write.
@@ -234,10 +245,10 @@ impl Pipeline {
         let mut names = Vec::new();
         for member in membership.members.values().filter(|member| membership.is_voter(member.id)) {
             let key = STANDARD.encode(&member.public_key);
-            let candidates = view.range(&prefix).filter(|record| {
+            let mentioning_key = view.range(&prefix).filter(|record| {
                 str::from_utf8(&record.value).is_ok_and(|text| text.contains(&key))
             });
-            let machine = candidates
+            let machine = mentioning_key
                 .map(|record| crate::stored::parse(record))
                 .find(|machine| machine["spec"]["identityKey"] == key);
             names.push(machine.map_or_else(
@@ -249,9 +260,10 @@ impl Pipeline {
         (!names.is_empty()).then_some(names)
     }
 
+    /// Collects the inputs of a diagnosis for a user who may see everything.
     fn gather_inputs(&self, view: View) -> DiagnosisInputs {
         DiagnosisInputs {
-            silence: self.leaderless(),
+            leaderless: self.leaderless(),
             conflicts: self.leaders.iter().flat_map(|leaders| leaders.list_conflicts()).collect(),
             sees_all: true,
             now: self.now().wall,
@@ -273,19 +285,19 @@ impl Pipeline {
 }
 
 impl DiagnosisInputs {
-    fn present(&self, mut trouble: Trouble) -> Value {
+    fn to_object(&self, mut trouble: Trouble) -> Value {
         if !self.may_read_pods {
             trouble.changes.clear();
         }
         trouble.to_object()
     }
 
-    fn look(&self) -> DiagnosisContext<'_> {
+    fn context(&self) -> DiagnosisContext<'_> {
         DiagnosisContext {
             state: self,
             now: self.now,
             sees_all: self.sees_all,
-            leaderless: self.silence.as_ref().map(|it| (it.since, &*it.why)),
+            leaderless: self.leaderless.as_ref().map(|period| (period.since, &*period.why)),
             store_is_full: self.store_is_full,
             store_percent: self.store_percent,
             voters: self.voters.as_deref(),

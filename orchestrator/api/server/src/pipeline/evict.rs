@@ -26,6 +26,7 @@ pub(super) type DisruptionCheck<'a> =
     dyn Fn(&View, &mut Value, &mut PendingWrite) -> Result<(), Status> + Send + Sync + 'a;
 
 impl Pipeline {
+    /// Handles a POST to a pod's `eviction` subresource.
     pub(super) async fn create_eviction(
         &self,
         user: &User,
@@ -34,23 +35,24 @@ impl Pipeline {
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
         let mut decoded = decode::decode(target.kind(), input, options.field_validation)?;
-        let named = object::name(&decoded.object);
-        if !named.is_empty() && named != target.name {
+        let name = object::name(&decoded.object);
+        if !name.is_empty() && name != target.name {
             return Err(Status::bad_request("name in URL does not match name in Eviction object"));
         }
         let admission_warnings =
             self.admit_action(user, target, &mut decoded.object, Some(options)).await?;
         decoded.warnings.extend(admission_warnings);
-        let wanted = object::at(&decoded.object, &["deleteOptions"]);
-        let mut delete = DeleteOptions::from_object(wanted)?;
-        delete.dry_run |= options.dry_run;
+        let requested_options = object::at(&decoded.object, &["deleteOptions"]);
+        let mut delete_options = DeleteOptions::from_object(requested_options)?;
+        delete_options.dry_run |= options.dry_run;
         let pod = Target { subresource: None, ..target.clone() };
         let now = self.now().time();
-        let disrupt = |view: &View, pod: &mut Value, write: &mut PendingWrite| {
+        let check_disruption = |view: &View, pod: &mut Value, write: &mut PendingWrite| {
             mark_disruption_target(pod, &now);
-            disrupt(view, pod, &now, write)
+            charge_budget(view, pod, &now, write)
         };
-        let deleted = self.delete_disrupting(user, &pod, &delete, Some(&disrupt)).await?;
+        let deleted =
+            self.delete_with_check(user, &pod, &delete_options, Some(&check_disruption)).await?;
         let object = json!({"kind": "Status", "apiVersion": "v1", "metadata": {}, "status": "Success", "code": 201});
         Ok(WriteResult { object, revision: deleted.revision, warnings: decoded.warnings })
     }
@@ -58,9 +60,10 @@ impl Pipeline {
 
 /// Sets the DisruptionTarget condition, which a Job's pod failure policy may match.
 fn mark_disruption_target(pod: &mut Value, now: &str) {
-    let is_over = matches!(object::str_at(pod, &["status", "phase"]), Some("Succeeded" | "Failed"));
+    let has_terminated =
+        matches!(object::str_at(pod, &["status", "phase"]), Some("Succeeded" | "Failed"));
     let mut conditions = object::list_at(pod, &["status", "conditions"]).to_vec();
-    if is_over || conditions.iter().any(|condition| condition["type"] == DISRUPTED) {
+    if has_terminated || conditions.iter().any(|condition| condition["type"] == DISRUPTED) {
         return;
     }
     conditions.push(json!({
@@ -71,79 +74,88 @@ fn mark_disruption_target(pod: &mut Value, now: &str) {
 }
 
 /// Counts a pod's eviction against its PodDisruptionBudget.
-fn disrupt(view: &View, pod: &Value, now: &str, write: &mut PendingWrite) -> Result<(), Status> {
+fn charge_budget(
+    view: &View,
+    pod: &Value,
+    now: &str,
+    write: &mut PendingWrite,
+) -> Result<(), Status> {
     let phase = object::str_at(pod, &["status", "phase"]);
-    let runs = phase == Some("Running") && object::deletion_timestamp(pod).is_none();
-    if !runs {
+    let is_running = phase == Some("Running") && object::deletion_timestamp(pod).is_none();
+    if !is_running {
         // Evicting a pod that is not running disrupts nothing.
         return Ok(());
     }
-    let mut budgets = budgets_of(view, pod);
+    let mut budgets = find_budgets(view, pod);
     let Some((record, budget)) = budgets.pop() else { return Ok(()) };
     if !budgets.is_empty() {
         return Err(Status::internal(
             "This pod has more than one PodDisruptionBudget, which the eviction subresource does not support.",
         ));
     }
-    let count = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();
+    let read_status = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();
     if !is_ready(pod) {
-        let always = object::str_at(&budget, &["spec", "unhealthyPodEvictionPolicy"]);
-        let healthy = count("currentHealthy") >= count("desiredHealthy");
-        if always == Some("AlwaysAllow") || (healthy && count("desiredHealthy") > 0) {
+        let policy = object::str_at(&budget, &["spec", "unhealthyPodEvictionPolicy"]);
+        let is_budget_met = read_status("currentHealthy") >= read_status("desiredHealthy");
+        if policy == Some("AlwaysAllow") || (is_budget_met && read_status("desiredHealthy") > 0) {
             return Ok(());
         }
     }
-    spend(&record, budget, object::name(pod), now, write)
+    use_disruption(&record, budget, object::name(pod), now, write)
 }
 
-fn budgets_of(view: &View, pod: &Value) -> Vec<(Arc<Record>, Value)> {
+fn find_budgets(view: &View, pod: &Value) -> Vec<(Arc<Record>, Value)> {
     let prefix =
         ObjectKey::prefix(&resources::POD_DISRUPTION_BUDGETS, Some(object::namespace(pod)));
     let budgets = view.range(&prefix).map(|record| (Arc::clone(record), parse(record)));
-    let selects = |budget: &Value| {
-        let selector = object::at(budget, &["spec", "selector"]);
-        let selector = LabelSelector::from_object(selector).ok().filter(|_| !selector.is_null());
-        selector.is_some_and(|selector| selector.matches(pod))
-    };
-    budgets.filter(|(_, budget)| selects(budget)).collect()
+    budgets.filter(|(_, budget)| selects_pod(budget, pod)).collect()
+}
+
+/// Whether a PodDisruptionBudget applies to the pod. A missing or invalid selector matches no pod.
+fn selects_pod(budget: &Value, pod: &Value) -> bool {
+    let selector = object::at(budget, &["spec", "selector"]);
+    !selector.is_null()
+        && LabelSelector::from_object(selector).is_ok_and(|selector| selector.matches(pod))
 }
 
 fn is_ready(pod: &Value) -> bool {
     let conditions = object::list_at(pod, &["status", "conditions"]);
-    conditions.iter().any(|it| it["type"] == "Ready" && it["status"] == "True")
+    conditions.iter().any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }
 
 /// Uses up one of a PodDisruptionBudget's allowed disruptions.
-fn spend(
+fn use_disruption(
     record: &Record,
     mut budget: Value,
-    pod: &str,
+    pod_name: &str,
     now: &str,
     write: &mut PendingWrite,
 ) -> Result<(), Status> {
     let name = object::name(&budget).to_owned();
-    let count = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();
-    if count("observedGeneration") < object::generation(&budget) {
-        let why = format!("The disruption budget {name} is still being processed by the server.");
-        return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &why, ""));
+    let read_status = |field| object::i64_at(&budget, &["status", field]).unwrap_or_default();
+    if read_status("observedGeneration") < object::generation(&budget) {
+        let detail =
+            format!("The disruption budget {name} is still being processed by the server.");
+        return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &detail, ""));
     }
-    if count("disruptionsAllowed") <= 0 {
-        let why = format!(
+    if read_status("disruptionsAllowed") <= 0 {
+        let detail = format!(
             "The disruption budget {name} needs {} healthy pods and has {} currently",
-            count("desiredHealthy"),
-            count("currentHealthy")
+            read_status("desiredHealthy"),
+            read_status("currentHealthy")
         );
-        return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &why, ""));
+        return Err(Status::too_many_requests(REFUSED).cause("DisruptionBudget", &detail, ""));
     }
-    let left = count("disruptionsAllowed").saturating_sub(1);
+    let remaining = read_status("disruptionsAllowed").saturating_sub(1);
     let status = object::child_mut(object::map_of(&mut budget), "status");
     let disrupted = object::child_mut(status, "disruptedPods");
     if disrupted.len() >= UNCONFIRMED_MAX {
-        let why = "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
-        return Err(Status::forbidden(&resources::POD_DISRUPTION_BUDGETS, &name, why));
+        let detail =
+            "DisruptedPods map too big - too many evictions not confirmed by PDB controller";
+        return Err(Status::forbidden(&resources::POD_DISRUPTION_BUDGETS, &name, detail));
     }
-    disrupted.insert(pod.to_owned(), json!(now));
-    status.insert("disruptionsAllowed".to_owned(), json!(left));
+    disrupted.insert(pod_name.to_owned(), json!(now));
+    status.insert("disruptionsAllowed".to_owned(), json!(remaining));
     write.guard_unchanged(record);
     write.put(record.key.clone(), canonical::encode(&budget));
     Ok(())

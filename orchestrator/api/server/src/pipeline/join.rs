@@ -97,7 +97,7 @@ enum Step {
     /// The machine has already joined; the earlier response was lost.
     Nothing,
     /// Store this Machine, which then waits for an administrator's approval.
-    Note(Value),
+    AwaitApproval(Value),
     /// Store this Machine as a member, and count one use of this JoinToken.
     Admit(Value, Arc<Record>),
 }
@@ -110,20 +110,22 @@ impl Pipeline {
     pub async fn ensure_founding_token(&self) -> Result<(), Status> {
         let target = self.collection(&resources::JOIN_TOKENS, "")?;
         while self.store.local().get(FOUNDED).is_none() {
-            let (view, mut write) = (self.view().await?, PendingWrite::default());
+            let view = self.view().await?;
+            let mut write = PendingWrite::default();
             if view.get(FOUNDED).is_some() {
                 break;
             }
             write.guard(Guard::Absent(FOUNDED.into()));
             write.put(FOUNDED.into(), "{}");
             if view.get(&token_key(FOUNDING)).is_none() {
-                let end = self.now().wall.checked_add(FOUNDING_LIFE).unwrap_or(Timestamp::MAX);
+                let expiry = self.now().wall.checked_add(FOUNDING_LIFE).unwrap_or(Timestamp::MAX);
                 let token = json!({
                     "apiVersion": "podium.dev/v1", "kind": "JoinToken", "metadata": {"name": FOUNDING},
-                    "spec": {"right": VOTER, "expires": time::print_time(end)},
+                    "spec": {"right": VOTER, "expires": time::print_time(expiry)},
                 });
                 let options = WriteOptions::default();
-                self.draft_new(&join_user(), &target, &token, &view, &options, &mut write).await?;
+                self.admit_and_stage(&join_user(), &target, &token, &view, &options, &mut write)
+                    .await?;
             }
             self.commit(write).await?;
         }
@@ -135,67 +137,73 @@ impl Pipeline {
     ///
     /// # Errors
     /// Fails if the machine is rejected or pending approval.
-    pub async fn admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
-        let result = self.try_admit_machine(application).await;
-        if let Err(status) = self.report_join(application, result.as_ref().err()).await {
+    pub async fn admit_machine(&self, attempt: &JoinAttempt) -> Result<(), JoinError> {
+        let result = self.try_admit_machine(attempt).await;
+        if let Err(status) = self.report_join(attempt, result.as_ref().err()).await {
             tracing::debug!(%status, "cannot record the outcome of a join");
         }
         result
     }
 
-    async fn try_admit_machine(&self, application: &JoinAttempt) -> Result<(), JoinError> {
+    /// Decides on a join request and commits the Machine with the use of its token. Retries after a conflicting write.
+    async fn try_admit_machine(&self, attempt: &JoinAttempt) -> Result<(), JoinError> {
         self.ensure_founding_token().await?;
         let target = self.collection(&resources::MACHINES, "")?;
         for _ in 0..ATTEMPTS_MAX {
-            let (view, mut write) = (self.view().await?, PendingWrite::default());
-            let present = view.get(&target.key_of(&application.name));
-            let machine = present.map(|record| parse(record));
-            let (machine, outcome) = match decide(application, machine, &view, self.now().wall)? {
+            let view = self.view().await?;
+            let mut write = PendingWrite::default();
+            let existing = view.get(&target.key_of(&attempt.name));
+            let machine = existing.map(|record| parse(record));
+            let (machine, outcome) = match decide(attempt, machine, &view, self.now().wall)? {
                 Step::Nothing => return Ok(()),
-                Step::Note(machine) => (machine, Err(waits(application))),
+                Step::AwaitApproval(machine) => (machine, Err(pending_approval(attempt))),
                 Step::Admit(machine, token) => {
-                    write.guard(Guard::Absent(removed_key(&STANDARD.encode(&application.key))));
-                    spend(&token, &mut write);
+                    write.guard(Guard::Absent(removed_key(&STANDARD.encode(&attempt.key))));
+                    count_token_use(&token, &mut write);
                     (machine, Ok(()))
                 }
             };
-            if let Some(record) = present {
+            if let Some(record) = existing {
                 write.guard_unchanged(record);
                 write.put(record.key.clone(), canonical::encode(&machine));
             } else {
-                let (user, options) = (join_user(), WriteOptions::default());
-                self.draft_new(&user, &target, &machine, &view, &options, &mut write).await?;
+                let user = join_user();
+                let options = WriteOptions::default();
+                self.admit_and_stage(&user, &target, &machine, &view, &options, &mut write).await?;
             }
             if let Outcome::Committed { .. } = self.commit(write).await? {
                 return outcome;
             }
         }
-        Err(Status::modified(&resources::MACHINES, &application.name).into())
+        Err(Status::modified(&resources::MACHINES, &attempt.name).into())
     }
 }
 
-/// Decides how to handle a join request. `present` is the existing Machine with the requested name.
+/// Decides how to handle a join request. `existing` is the existing Machine with the requested name.
 fn decide(
-    application: &JoinAttempt,
-    present: Option<Value>,
+    attempt: &JoinAttempt,
+    existing: Option<Value>,
     view: &View,
     now: Timestamp,
 ) -> Result<Step, JoinError> {
-    let (name, key) = (&application.name, STANDARD.encode(&application.key));
+    let name = &attempt.name;
+    let key = STANDARD.encode(&attempt.key);
     if view.get(&removed_key(&key)).is_some() {
         return Err(JoinError::Removed);
     }
-    let is_new = present.is_none();
-    let mut machine = present.unwrap_or_else(
+    let is_new = existing.is_none();
+    let mut machine = existing.unwrap_or_else(
         || json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name}}),
     );
     match identity(&machine) {
-        Some(known) if known == key && is_expelled(&machine) => return Err(JoinError::Removed),
-        Some(known) if known == key => return Ok(Step::Nothing),
+        Some(recorded) if recorded == key && is_expelled(&machine) => {
+            return Err(JoinError::Removed);
+        }
+        Some(recorded) if recorded == key => return Ok(Step::Nothing),
         Some(_) => return Err(JoinError::Taken(name.clone())),
         None => {}
     }
-    let (record, token) = find_token(application, view).ok_or(JoinError::Unknown)?;
+    let (record, token) = find_token(attempt, view).ok_or(JoinError::Unknown)?;
     let exposure = Revocation::of_join_token(&token)
         .is_in(view)
         .then(|| InactiveReason::Revoked("it is on an expelled machine".to_owned()));
@@ -203,21 +211,22 @@ fn decide(
         return Err(JoinError::Closed { name: object::name(&token).to_owned(), why });
     }
     let newcomer = at(&machine, &["spec", "newcomer"]);
-    let (has_asked, is_approved) = (newcomer.is_object(), bool_at(newcomer, &["approved"]));
+    let was_pending = newcomer.is_object();
+    let is_approved = bool_at(newcomer, &["approved"]);
     if bool_at(&token, &["spec", "approval"]) {
         match str_at(newcomer, &["fingerprint"]) {
-            Some(known) if known != application.fingerprint => {
+            Some(recorded) if recorded != attempt.fingerprint => {
                 return Err(JoinError::Taken(name.clone()));
             }
             Some(_) if is_approved => {}
-            Some(_) => return Err(waits(application)),
+            Some(_) => return Err(pending_approval(attempt)),
             None if waiting(view) >= WAITING_MAX => return Err(JoinError::TooManyPending),
             None => {
-                let JoinAttempt { fingerprint, address, .. } = application;
+                let JoinAttempt { fingerprint, address, .. } = attempt;
                 let hardware = format!("a machine with the token {}", object::name(&token));
                 let newcomer = json!({"address": address, "fingerprint": fingerprint, "hardware": hardware, "approved": false});
                 spec(&mut machine).insert("newcomer".to_owned(), newcomer);
-                return Ok(Step::Note(machine));
+                return Ok(Step::AwaitApproval(machine));
             }
         }
     }
@@ -226,28 +235,29 @@ fn decide(
         spec(&mut machine).remove("newcomer");
     }
     // If an administrator pre-created the Machine, its voting setting stands.
-    let votes = application.may_vote && str_at(&token, &["spec", "right"]) == Some(VOTER);
-    if votes && (is_new || has_asked) {
+    let may_vote = attempt.may_vote && str_at(&token, &["spec", "right"]) == Some(VOTER);
+    if may_vote && (is_new || was_pending) {
         spec(&mut machine).entry("voting").or_insert_with(|| json!(VoterEligibility::Allowed));
     }
     spec(&mut machine).insert("identityKey".to_owned(), key.into());
     object::set_label(&mut machine, LABEL, Some(object::name(&token)));
-    object::set_annotation(&mut machine, PROVEN_ADDRESSES, Some(&application.address.to_string()));
+    object::set_annotation(&mut machine, PROVEN_ADDRESSES, Some(&attempt.address.to_string()));
     Ok(Step::Admit(machine, record))
 }
 
-fn find_token(application: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Value)> {
-    let Some(key) = &application.token else {
+fn find_token(attempt: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Value)> {
+    let Some(key) = &attempt.token else {
         return view.get(&token_key(FOUNDING)).map(|record| (Arc::clone(record), parse(record)));
     };
-    let (key, prefix) = (STANDARD.encode(key), ObjectKey::prefix(&resources::JOIN_TOKENS, None));
-    let likely = view.range(&prefix).filter(|record| mentions(record, &key));
-    let mut tokens = likely.map(|record| (Arc::clone(record), parse(record)));
+    let key = STANDARD.encode(key);
+    let prefix = ObjectKey::prefix(&resources::JOIN_TOKENS, None);
+    let candidates = view.range(&prefix).filter(|record| mentions(record, &key));
+    let mut tokens = candidates.map(|record| (Arc::clone(record), parse(record)));
     tokens.find(|(_, token)| str_at(token, &["spec", "publicKey"]) == Some(&key))
 }
 
 /// Counts one use of a join token. Tokens with unlimited uses are not updated, so that thousands of machines can join concurrently.
-fn spend(record: &Record, write: &mut PendingWrite) {
+fn count_token_use(record: &Record, write: &mut PendingWrite) {
     write.guard_unchanged(record);
     let mut token = parse(record);
     if join_token::uses_left(&token).is_some() {
@@ -258,12 +268,13 @@ fn spend(record: &Record, write: &mut PendingWrite) {
 }
 
 /// Adds the revocations that follow from removing a user, or from removing or expelling a machine.
-pub(super) fn settle(
+pub(super) fn add_revocations(
     resource: &GroupResource,
     (old, new): (Option<&Value>, Option<&Value>),
     view: &View,
     write: &mut PendingWrite,
 ) {
+    // On creation, the new object stands in for the old one.
     let Some(old) = old.or(new) else { return };
     if *resource == resources::PEOPLE && new.is_none() {
         revoke(Revocation::Person(object::uid(old)), write);
@@ -273,17 +284,17 @@ pub(super) fn settle(
     }
     let Some(key) = identity(old) else { return };
     let name = object::name(old);
-    let expels = is_expelled(new.unwrap_or(old));
+    let is_expulsion = is_expelled(new.unwrap_or(old));
     let is_stolen =
         |machine: &Value| is_expelled(machine) && object::annotation(machine, REINSTALL).is_none();
     let exposes_tokens = is_stolen(new.unwrap_or(old));
     // Any later write completes the records of an expulsion by an earlier release.
     let is_recorded = Revocation::ExpelledMachine(key).is_in(view)
         && (!exposes_tokens || (is_stolen(old) && Revocation::JoinToken(FOUNDING).is_in(view)));
-    if is_recorded || (!expels && new.is_some()) {
+    if is_recorded || (!is_expulsion && new.is_some()) {
         return;
     }
-    if expels {
+    if is_expulsion {
         revoke(Revocation::ExpelledMachine(key), write);
     }
     let mut reason = join_token::describe_removal(name);
@@ -295,21 +306,30 @@ pub(super) fn settle(
     if view.get(FOUNDED).is_none() {
         write.put(FOUNDED.into(), "{}");
     }
-    let own = object::label(old, LABEL).filter(|own| *own != FOUNDING);
-    for key in own.into_iter().chain([FOUNDING]).map(token_key) {
-        let Some(record) = view.get(&key) else {
-            write.guard(Guard::Absent(key));
-            continue;
-        };
-        write.guard_unchanged(record);
-        let mut token = parse(record);
-        if exposes_tokens && object::name(&token) != FOUNDING {
-            revoke(Revocation::of_join_token(&token), write);
-        }
-        if str_at(&token, &["spec", "revoked"]).is_none() {
-            spec(&mut token).insert("revoked".to_owned(), reason.clone().into());
-            write.put(key, canonical::encode(&token));
-        }
+    let own_token = object::label(old, LABEL).filter(|token| *token != FOUNDING);
+    for token_name in own_token.into_iter().chain([FOUNDING]) {
+        revoke_join_token(token_name, &reason, exposes_tokens, view, write);
+    }
+}
+
+/// Marks a JoinToken as revoked, if it exists. The revocation of an exposed token is also recorded apart from the object, so that it is permanent.
+fn revoke_join_token(
+    name: &str,
+    reason: &str,
+    is_exposed: bool,
+    view: &View,
+    write: &mut PendingWrite,
+) {
+    let key = token_key(name);
+    let Some(record) = view.get(&key) else { return write.guard(Guard::Absent(key)) };
+    write.guard_unchanged(record);
+    let mut token = parse(record);
+    if is_exposed && object::name(&token) != FOUNDING {
+        revoke(Revocation::of_join_token(&token), write);
+    }
+    if str_at(&token, &["spec", "revoked"]).is_none() {
+        spec(&mut token).insert("revoked".to_owned(), reason.into());
+        write.put(key, canonical::encode(&token));
     }
 }
 
@@ -321,9 +341,11 @@ fn revoke(revocation: Revocation<'_>, write: &mut PendingWrite) {
 #[must_use]
 pub fn waiting(view: &View) -> usize {
     let prefix = ObjectKey::prefix(&resources::MACHINES, None);
-    let likely = view.range(&prefix).filter(|record| mentions(record, "\"newcomer\""));
-    let waits = |it: &Value| at(it, &["spec", "newcomer"]).is_object() && identity(it).is_none();
-    likely.map(|record| parse(record)).filter(waits).count()
+    let candidates = view.range(&prefix).filter(|record| mentions(record, "\"newcomer\""));
+    let is_pending = |machine: &Value| {
+        at(machine, &["spec", "newcomer"]).is_object() && identity(machine).is_none()
+    };
+    candidates.map(|record| parse(record)).filter(is_pending).count()
 }
 
 /// Whether a record's JSON contains `words`. As a prefilter, this is much cheaper than parsing thousands of records.
@@ -331,8 +353,8 @@ fn mentions(record: &Record, words: &str) -> bool {
     str::from_utf8(&record.value).is_ok_and(|text| text.contains(words))
 }
 
-fn waits(application: &JoinAttempt) -> JoinError {
-    let JoinAttempt { name, fingerprint, .. } = application.clone();
+fn pending_approval(attempt: &JoinAttempt) -> JoinError {
+    let JoinAttempt { name, fingerprint, .. } = attempt.clone();
     JoinError::PendingApproval { name, fingerprint }
 }
 

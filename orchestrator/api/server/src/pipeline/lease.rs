@@ -13,19 +13,22 @@ use super::{Pipeline, ServedObject};
 
 impl Pipeline {
     /// Sets a node Lease's renew time to the last heartbeat. Other objects are unchanged.
-    pub(super) fn renewed(&self, resource: &Arc<Resource>, served: ServedObject) -> ServedObject {
-        let Some(beats) =
-            self.heartbeats.as_ref().filter(|_| *resource.stored_as() == resources::LEASES)
-        else {
+    pub(super) fn set_renew_time(
+        &self,
+        resource: &Arc<Resource>,
+        served: ServedObject,
+    ) -> ServedObject {
+        let Some(heartbeats) = &self.heartbeats else { return served };
+        if *resource.stored_as() != resources::LEASES {
             return served;
-        };
+        }
         let mut lease = served.value();
         if object::namespace(&lease) != namespace::NODE_LEASES {
             return served;
         }
-        let Some(heard) = beats.last(object::name(&lease)) else { return served };
+        let Some(last_heartbeat) = heartbeats.last(object::name(&lease)) else { return served };
         if let Some(spec) = lease.get_mut("spec").and_then(Value::as_object_mut) {
-            spec.insert("renewTime".to_owned(), format!("{heard:.6}").into());
+            spec.insert("renewTime".to_owned(), format!("{last_heartbeat:.6}").into());
         }
         ServedObject::made(Arc::clone(resource), lease)
     }

@@ -18,41 +18,41 @@ const FIELD: &str = "managedFields";
 /// Field ownership of an object being written.
 pub(super) enum Owners {
     /// `managedFields` entries that are ready to store.
-    Noted(Option<Value>),
+    Serialized(Option<Value>),
     /// Parsed `managedFields` entries, to be stored in the most compact lossless form.
-    Known(Managers),
+    Parsed(Managers),
 }
 
 impl Owners {
     /// Expands compact `managedFields` after an admission plugin mutated the object. Compact entries would also own the fields that the
     /// plugin added.
-    pub(super) fn of_mutated(
+    pub(super) fn expand_after_mutation(
         self,
         user: &User,
         definition: &ResourceDefinition,
         stored: &Value,
     ) -> Self {
         match self {
-            Self::Noted(Some(_)) if !user.is_cluster() => {
-                Self::Known(compact_managers::managers_of(definition, stored))
+            Self::Serialized(Some(_)) if !user.is_cluster() => {
+                Self::Parsed(compact_managers::managers_of(definition, stored))
             }
             owners => owners,
         }
     }
 
     /// Writes the entries into the final object.
-    pub(super) fn note(self, definition: &ResourceDefinition, object: &mut Value) {
-        let noted = match self {
-            Self::Noted(noted) => noted,
-            Self::Known(managers) => compact_managers::to_stored(definition, &managers, object),
+    pub(super) fn write_to(self, definition: &ResourceDefinition, object: &mut Value) {
+        let entries = match self {
+            Self::Serialized(entries) => entries,
+            Self::Parsed(managers) => compact_managers::to_stored(definition, &managers, object),
         };
-        note(object, noted);
+        set(object, entries);
     }
 }
 
 /// Sets an object's managed fields.
-pub(super) fn note(object: &mut Value, noted: Option<Value>) {
-    object::set_metadata(object, FIELD, noted);
+pub(super) fn set(object: &mut Value, entries: Option<Value>) {
+    object::set_metadata(object, FIELD, entries);
 }
 
 /// Removes and returns client-supplied managed fields.
@@ -60,16 +60,16 @@ pub(super) fn take(object: &mut Value) -> Option<Value> {
     object::metadata_mut(object).remove(FIELD)
 }
 
-/// Sets the expanded `managedFields` of `stored` on `present`, the object as clients see it.
-pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, present: &mut Value) {
+/// Sets the expanded `managedFields` of `stored` on `served`, the object as clients see it.
+pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, served: &mut Value) {
     let managers = compact_managers::managers_of(definition, stored);
-    note(present, managers.to_json(definition.forms[0].kind.api_version()));
+    set(served, managers.to_json(definition.forms[0].kind.api_version()));
 }
 
 /// Restores the stored `managedFields` if only their timestamps changed. This happens when an applied value is dropped or replaced by the
 /// default again.
 pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
-    let untimed = |object: &Value| {
+    let entries_without_times = |object: &Value| {
         let mut entries = object::list_at(object, &["metadata", FIELD]).to_vec();
         for entry in &mut entries {
             object::map_of(entry).remove("time");
@@ -77,16 +77,16 @@ pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
         entries.sort_by_cached_key(Value::to_string);
         entries
     };
-    if noted(object) != noted(stored)
+    if get(object) != get(stored)
         && !differ(stored, object)
-        && untimed(object) == untimed(stored)
+        && entries_without_times(object) == entries_without_times(stored)
     {
-        note(object, noted(stored).cloned());
+        set(object, get(stored).cloned());
     }
 }
 
 /// Returns an object's raw managed fields.
-pub(super) fn noted(object: &Value) -> Option<&Value> {
+pub(super) fn get(object: &Value) -> Option<&Value> {
     object.get("metadata")?.get(FIELD)
 }
 
@@ -107,32 +107,36 @@ impl Pipeline {
         user: &User,
         options: &WriteOptions,
         definition: &ResourceDefinition,
-        sent: &Value,
+        client_entries: &Value,
         object: &mut Value,
     ) {
         if options.restores {
             // The trash and backups have the entries in their stored form, which may be compact.
-            note(object, Some(sent.clone()));
+            set(object, Some(client_entries.clone()));
             let managers = compact_managers::managers_of(definition, object);
-            return Owners::Known(managers).note(definition, object);
+            return Owners::Parsed(managers).write_to(definition, object);
         }
         let kind = &definition.forms[0].kind;
-        let Some(mut managers) =
-            Managers::read(kind.api_version(), sent).filter(|it| !it.is_empty())
+        let Some(mut managers) = Managers::read(kind.api_version(), client_entries)
+            .filter(|managers| !managers.is_empty())
         else {
             return;
         };
-        let (time, mut before) = (self.now().time(), Map::new());
-        if let Some(status) = object.get("status").filter(|_| definition.has_status()) {
+        let time = self.now().time();
+        let mut before = Map::new();
+        // A create request cannot write a status subresource, so those fields keep their managers.
+        if definition.has_status()
+            && let Some(status) = object.get("status")
+        {
             before.insert("status".to_owned(), status.clone());
         }
         let author = FieldManager { name: name(user, options), part: "", time: &time };
         managers.record_update(kind, &author, &before.into(), object);
-        note(object, managers.to_json(kind.api_version()));
+        set(object, managers.to_json(kind.api_version()));
     }
 
     /// Returns the managers of a new object. `requested` is the defaulted request and `object` the result.
-    pub(super) fn owners_of_new(
+    pub(super) fn compute_new_owners(
         &self,
         user: &User,
         options: &WriteOptions,
@@ -148,17 +152,18 @@ impl Pipeline {
         compact_managers::stored_for_new(definition, &author, requested, object)
     }
 
-    /// Returns the managers after a change from `stored` to `object`. `sent` holds client-supplied managed fields.
-    pub(super) fn owners_of_change(
+    /// Returns the managers after a change from `stored` to `object`. `client_entries` holds client-supplied managed fields.
+    pub(super) fn compute_changed_owners(
         &self,
         user: &User,
         target: &Target<'_>,
         options: &WriteOptions,
-        sent: Option<Value>,
+        client_entries: Option<Value>,
         (stored, object): (&Value, &Value),
     ) -> Owners {
         let definition = &target.resource.definition;
-        let (present, time) = (noted(stored), self.now().time());
+        let stored_entries = get(stored);
+        let time = self.now().time();
         let author = FieldManager {
             name: name(user, options),
             part: target.subresource_name(),
@@ -167,49 +172,52 @@ impl Pipeline {
         // A status update can change annotations, which a compact status entry cannot own.
         let annotations = |object| object::at(object, &["metadata", "annotations"]);
         if user.is_cluster()
-            && let Some(present) = present
+            && let Some(stored_entries) = stored_entries
             && (author.part.is_empty() || annotations(stored) == annotations(object))
-            && let Some(touched) =
-                compact_managers::touched(present, &author, || differ(stored, object))
+            && let Some(entries) =
+                compact_managers::update_in_place(stored_entries, &author, || {
+                    differ(stored, object)
+                })
         {
-            return Owners::Noted(Some(touched));
+            return Owners::Serialized(Some(entries));
         }
         // Client-supplied managed fields apply only on the main resource.
-        let sent = sent
-            .filter(|sent| author.part.is_empty() && !user.is_cluster() && Some(sent) != present);
-        if sent.as_ref().is_some_and(is_reset) {
-            return Owners::Noted(None);
+        let client_entries = client_entries.filter(|client_entries| {
+            author.part.is_empty() && !user.is_cluster() && Some(client_entries) != stored_entries
+        });
+        if client_entries.as_ref().is_some_and(is_reset) {
+            return Owners::Serialized(None);
         }
         let kind = &definition.forms[0].kind;
         let is_restore = user.is_in(MASTERS)
             && object::annotation(stored, RESTORED_FROM)
                 != object::annotation(object, RESTORED_FROM);
-        let said = sent.and_then(|sent| {
+        let client_managers = client_entries.and_then(|client_entries| {
             if !is_restore {
-                return Managers::read(kind.api_version(), &sent);
+                return Managers::read(kind.api_version(), &client_entries);
             }
             // The trash and backups have the entries in their stored form, which may be compact.
             let mut original = object.clone();
-            note(&mut original, Some(sent));
+            set(&mut original, Some(client_entries));
             Some(compact_managers::managers_of(definition, &original))
         });
-        let said = said.filter(|managers| !managers.is_empty());
-        if said.is_none() && !differ(stored, object) {
-            return Owners::Noted(present.cloned());
+        let client_managers = client_managers.filter(|managers| !managers.is_empty());
+        if client_managers.is_none() && !differ(stored, object) {
+            return Owners::Serialized(stored_entries.cloned());
         }
         let mut managers =
-            said.unwrap_or_else(|| compact_managers::managers_of(definition, stored));
+            client_managers.unwrap_or_else(|| compact_managers::managers_of(definition, stored));
         if managers.is_empty() {
-            return Owners::Noted(None);
+            return Owners::Serialized(None);
         }
         managers.record_update(kind, &author, stored, object);
-        Owners::Known(managers)
+        Owners::Parsed(managers)
     }
 }
 
 /// Returns true if the client clears the managed fields, with no entries or one empty entry.
-fn is_reset(sent: &Value) -> bool {
-    match sent.as_array().map(Vec::as_slice) {
+fn is_reset(client_entries: &Value) -> bool {
+    match client_entries.as_array().map(Vec::as_slice) {
         Some([]) => true,
         Some([only]) => only.as_object().is_some_and(Map::is_empty),
         _ => false,
@@ -217,8 +225,11 @@ fn is_reset(sent: &Value) -> bool {
 }
 
 /// Returns by how many bytes an object grows, excluding managed fields.
-pub(super) fn growth(encoded: &[u8], before: &[u8], draft: &Value, stored: &Value) -> usize {
-    let more = encoded.len().saturating_sub(before.len());
-    let notes = |object| noted(object).map_or(0, |noted| noted.to_string().len());
-    if more == 0 { 0 } else { more.saturating_sub(notes(draft).saturating_sub(notes(stored))) }
+pub(super) fn growth(new_bytes: &[u8], old_bytes: &[u8], new: &Value, old: &Value) -> usize {
+    let total_growth = new_bytes.len().saturating_sub(old_bytes.len());
+    if total_growth == 0 {
+        return 0;
+    }
+    let measure_entries = |object| get(object).map_or(0, |entries| entries.to_string().len());
+    total_growth.saturating_sub(measure_entries(new).saturating_sub(measure_entries(old)))
 }

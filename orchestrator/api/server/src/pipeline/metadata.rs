@@ -17,7 +17,8 @@ pub(super) fn check(
     object: &Value,
     stored: Option<&Value>,
 ) -> Result<(), Status> {
-    let (metadata, mut causes) = (&object["metadata"], Vec::new());
+    let metadata = &object["metadata"];
+    let mut causes = Vec::new();
     if let Some(stored) = stored {
         for field in ["deletionTimestamp", "deletionGracePeriodSeconds"] {
             if !metadata[field].is_null() && stored["metadata"][field].is_null() {
@@ -35,14 +36,17 @@ pub(super) fn check(
             "must be greater than or equal to 0",
         ));
     }
-    let is_changed =
-        stored.is_none_or(|it| it["metadata"]["managedFields"] != metadata["managedFields"]);
+    let are_entries_changed = stored
+        .is_none_or(|stored| stored["metadata"]["managedFields"] != metadata["managedFields"]);
     for (index, entry) in object::list_at(metadata, &["managedFields"]).iter().enumerate() {
         // Entries of other API versions are dropped.
         let is_kept =
             entry["apiVersion"] == *target.resource.definition.forms[0].kind.api_version();
         for (field, limit) in [("manager", 128), ("subresource", 256)] {
-            if is_changed && is_kept && entry[field].as_str().is_some_and(|it| it.len() > limit) {
+            if are_entries_changed
+                && is_kept
+                && entry[field].as_str().is_some_and(|text| text.len() > limit)
+            {
                 causes.push(Cause {
                     reason: CauseReason::TooLong,
                     field: format!("metadata.managedFields[{index}].{field}"),
@@ -61,7 +65,8 @@ pub(super) fn check(
 pub(super) fn dedupe_owners(object: &mut Value) -> Option<String> {
     let owners = object.pointer_mut("/metadata/ownerReferences").and_then(Value::as_array_mut);
     let owners = owners.filter(|owners| owners.len() > 1)?;
-    let (mut seen, mut duplicates) = (BTreeSet::new(), Vec::new());
+    let mut seen = BTreeSet::new();
+    let mut duplicates = Vec::new();
     owners.retain(|owner| {
         let is_new = seen.insert(owner.to_string());
         if !is_new {

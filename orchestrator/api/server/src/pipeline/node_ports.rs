@@ -27,98 +27,112 @@ pub(super) fn key(port: u64) -> String {
 }
 
 /// Whether the Service's type allows node ports.
-fn may_have(spec: &Value) -> bool {
+fn allows_node_ports(spec: &Value) -> bool {
     matches!(object::str_at(spec, &["type"]), Some("NodePort" | "LoadBalancer"))
 }
 
 /// Returns a Service's node ports.
-pub(super) fn of(spec: &Value) -> impl Iterator<Item = u64> {
-    let ports = if may_have(spec) { object::list_at(spec, &["ports"]) } else { &[] };
-    let health = spec[HEALTH_PORT].as_u64().filter(|_| needs_health_port(spec));
-    ports.iter().map(number).chain(health).filter(|number| *number > 0)
+pub(super) fn list_node_ports(spec: &Value) -> impl Iterator<Item = u64> {
+    let ports = if allows_node_ports(spec) { object::list_at(spec, &["ports"]) } else { &[] };
+    let health_port = if needs_health_port(spec) { spec[HEALTH_PORT].as_u64() } else { None };
+    ports.iter().map(read_node_port).chain(health_port).filter(|node_port| *node_port > 0)
 }
 
-fn number(port: &Value) -> u64 {
+/// Returns a Service port's `nodePort`, or 0 if it has none.
+fn read_node_port(port: &Value) -> u64 {
     port.get("nodePort").and_then(Value::as_u64).unwrap_or_default()
 }
 
 /// Allocates missing node ports and validates specified ones. `is_free` tests that no other Service has a port.
-pub(super) fn fill(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
-    let mut causes = fill_ports(spec, random, &is_free);
+pub(super) fn assign(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
+    let mut causes = assign_service_ports(spec, random, &is_free);
     if needs_health_port(spec) {
-        causes.extend(fill_health_port(spec, random, &is_free));
+        causes.extend(assign_health_port(spec, random, &is_free));
     }
     causes
 }
 
-fn fill_health_port(
+/// Allocates or validates the health check node port, which must differ from the Service's other node ports.
+fn assign_health_port(
     spec: &mut Value,
     random: u128,
     is_free: impl Fn(u16) -> bool,
 ) -> Option<Cause> {
     let field = format!("spec.{HEALTH_PORT}");
-    let taken: BTreeSet<u64> = object::list_at(spec, &["ports"]).iter().map(number).collect();
+    let taken: BTreeSet<u64> =
+        object::list_at(spec, &["ports"]).iter().map(read_node_port).collect();
     let is_free = |port: u16| !taken.contains(&u64::from(port)) && is_free(port);
-    let given = &spec[HEALTH_PORT];
-    if !given.is_null() && given != 0 {
-        let why = refusal(given.as_u64().unwrap_or_default(), is_free)?;
-        return Some(invalid(&field, given, &why));
+    let requested = &spec[HEALTH_PORT];
+    if !requested.is_null() && requested != 0 {
+        let reason = check_requested(requested.as_u64().unwrap_or_default(), is_free)?;
+        return Some(invalid(&field, requested, &reason));
     }
-    let Some(number) = numbers(random).find(|port| is_free(*port)) else {
+    let Some(node_port) = list_candidates(random).find(|port| is_free(*port)) else {
         return Some(invalid(&field, &Value::Null, FULL));
     };
-    object::map_of(spec).insert(HEALTH_PORT.to_owned(), json!(number));
+    object::map_of(spec).insert(HEALTH_PORT.to_owned(), json!(node_port));
     None
 }
 
-fn fill_ports(spec: &mut Value, random: u128, is_free: impl Fn(u16) -> bool) -> Vec<Cause> {
+/// Allocates a node port for each Service port that lacks one, and validates the others. Service ports with the same number share one.
+fn assign_service_ports(
+    spec: &mut Value,
+    random: u128,
+    is_free: impl Fn(u16) -> bool,
+) -> Vec<Cause> {
     let mut causes = Vec::new();
-    if !may_have(spec) {
+    if !allows_node_ports(spec) {
         return causes;
     }
-    let wants = spec.get("allocateLoadBalancerNodePorts") != Some(&json!(false));
-    let mut taken: BTreeSet<u64> = of(spec).collect();
+    let should_allocate = spec.get("allocateLoadBalancerNodePorts") != Some(&json!(false));
+    let mut taken: BTreeSet<u64> = list_node_ports(spec).collect();
     let Some(ports) = spec.get_mut("ports").and_then(Value::as_array_mut) else { return causes };
-    let mut by_port: BTreeMap<u64, u64> = BTreeMap::new();
-    for port in ports.iter().filter(|port| number(port) > 0) {
-        by_port.entry(own_port(port)).or_insert(number(port));
+    let mut node_port_by_service_port: BTreeMap<u64, u64> = BTreeMap::new();
+    for port in ports.iter().filter(|port| read_node_port(port) > 0) {
+        node_port_by_service_port.entry(read_service_port(port)).or_insert(read_node_port(port));
     }
     for (index, port) in ports.iter_mut().enumerate() {
         let field = format!("spec.ports[{index}].nodePort");
-        let given = number(port);
-        if given > 0 {
-            causes.extend(refusal(given, &is_free).map(|why| invalid(&field, &json!(given), &why)));
+        let requested = read_node_port(port);
+        if requested > 0 {
+            if let Some(reason) = check_requested(requested, &is_free) {
+                causes.push(invalid(&field, &json!(requested), &reason));
+            }
             continue;
         }
-        if !wants {
+        if !should_allocate {
             continue;
         }
-        let shared = by_port.get(&own_port(port)).copied();
-        let free = |number: &u16| !taken.contains(&u64::from(*number)) && is_free(*number);
-        let Some(number) = shared.or_else(|| numbers(random).find(free).map(u64::from)) else {
+        let shared = node_port_by_service_port.get(&read_service_port(port)).copied();
+        let is_available =
+            |candidate: &u16| !taken.contains(&u64::from(*candidate)) && is_free(*candidate);
+        let Some(node_port) =
+            shared.or_else(|| list_candidates(random).find(is_available).map(u64::from))
+        else {
             causes.push(invalid(&field, &Value::Null, FULL));
             break;
         };
-        taken.insert(number);
-        by_port.insert(own_port(port), number);
-        object::map_of(port).insert("nodePort".to_owned(), json!(number));
+        taken.insert(node_port);
+        node_port_by_service_port.insert(read_service_port(port), node_port);
+        object::map_of(port).insert("nodePort".to_owned(), json!(node_port));
     }
     causes
 }
 
-fn own_port(port: &Value) -> u64 {
+fn read_service_port(port: &Value) -> u64 {
     port.get("port").and_then(Value::as_u64).unwrap_or_default()
 }
 
 /// Returns all node port numbers in the order in which allocation tries them.
 #[allow(clippy::arithmetic_side_effects, reason = "the offset is within the constant range")]
-fn numbers(random: u128) -> impl Iterator<Item = u16> {
+fn list_candidates(random: u128) -> impl Iterator<Item = u16> {
     let start = FIRST_DYNAMIC + (random % u128::from(LAST - FIRST_DYNAMIC + 1)) as u16;
     (start..=LAST).chain(FIRST_DYNAMIC..start).chain(FIRST..FIRST_DYNAMIC)
 }
 
-fn refusal(given: u64, is_free: impl Fn(u16) -> bool) -> Option<String> {
-    match u16::try_from(given) {
+/// Returns why a requested node port cannot be used, if it cannot.
+fn check_requested(requested: u64, is_free: impl Fn(u16) -> bool) -> Option<String> {
+    match u16::try_from(requested) {
         Ok(port @ FIRST..=LAST) if is_free(port) => None,
         Ok(FIRST..=LAST) => Some("provided port is already allocated".to_owned()),
         _ => Some(format!(
@@ -138,26 +152,26 @@ mod tests {
     #[test]
     fn each_port_gets_a_distinct_node_port() {
         let mut spec = service("NodePort", json!([{"port": 80}, {"port": 81}, {"port": 82}]));
-        assert!(fill(&mut spec, 2681, |port| port != 32_767).is_empty());
-        let numbers: Vec<u64> = of(&spec).collect();
-        assert_eq!(numbers, [30_086, 30_087, 30_088]);
-        assert!(fill(&mut spec, 7, |_| true).is_empty());
-        assert_eq!(of(&spec).collect::<Vec<_>>(), numbers, "they stay");
+        assert!(assign(&mut spec, 2681, |port| port != 32_767).is_empty());
+        let list_candidates: Vec<u64> = list_node_ports(&spec).collect();
+        assert_eq!(list_candidates, [30_086, 30_087, 30_088]);
+        assert!(assign(&mut spec, 7, |_| true).is_empty());
+        assert_eq!(list_node_ports(&spec).collect::<Vec<_>>(), list_candidates, "they stay");
     }
 
     #[test]
     fn tcp_and_udp_entries_of_one_service_port_share_a_node_port() {
         let ports = json!([{"port": 53, "protocol": "UDP"}, {"port": 53, "protocol": "TCP", "nodePort": 30_053}]);
         let mut spec = service("NodePort", ports);
-        assert!(fill(&mut spec, 0, |_| true).is_empty());
-        assert_eq!(of(&spec).collect::<Vec<_>>(), [30_053, 30_053]);
+        assert!(assign(&mut spec, 0, |_| true).is_empty());
+        assert_eq!(list_node_ports(&spec).collect::<Vec<_>>(), [30_053, 30_053]);
     }
 
     #[test]
     fn explicit_ports_are_validated_and_static_band_is_used_last() {
         let message = |number: u64, free: bool| {
             let mut spec = service("NodePort", json!([{"port": 80, "nodePort": number}]));
-            fill(&mut spec, 0, |_| free)
+            assign(&mut spec, 0, |_| free)
                 .pop()
                 .map(|cause| format!("{}: {}", cause.field, cause.message))
         };
@@ -171,10 +185,10 @@ mod tests {
         assert!(message(80, true).is_some_and(|message| message.ends_with("30000-32767")));
         assert!(message(99_999, true).is_some_and(|message| message.ends_with("30000-32767")));
         let mut spec = service("NodePort", json!([{"port": 80}]));
-        assert!(fill(&mut spec, 5, |port| port < FIRST_DYNAMIC).is_empty());
-        assert_eq!(of(&spec).collect::<Vec<_>>(), [30_000]);
+        assert!(assign(&mut spec, 5, |port| port < FIRST_DYNAMIC).is_empty());
+        assert_eq!(list_node_ports(&spec).collect::<Vec<_>>(), [30_000]);
         let mut spec = service("NodePort", json!([{"port": 80}]));
-        assert!(fill(&mut spec, 5, |_| false)[0].message.contains("range is full"));
+        assert!(assign(&mut spec, 5, |_| false)[0].message.contains("range is full"));
     }
 
     #[test]
@@ -182,12 +196,12 @@ mod tests {
         let mut spec = service("LoadBalancer", json!([{"port": 80}]));
         spec["externalTrafficPolicy"] = json!("Local");
         for _ in 0..2 {
-            assert!(fill(&mut spec, 0, |_| true).is_empty());
-            assert_eq!(of(&spec).collect::<Vec<_>>(), [30_086, 30_087]);
+            assert!(assign(&mut spec, 0, |_| true).is_empty());
+            assert_eq!(list_node_ports(&spec).collect::<Vec<_>>(), [30_086, 30_087]);
         }
         for refused in [30_086, 30_500, 80, -1] {
             spec[HEALTH_PORT] = json!(refused);
-            let causes = fill(&mut spec, 0, |port| port != 30_500);
+            let causes = assign(&mut spec, 0, |port| port != 30_500);
             assert_eq!(causes[0].field, "spec.healthCheckNodePort");
         }
     }
@@ -197,8 +211,8 @@ mod tests {
         let mut balanced = service("LoadBalancer", json!([{"port": 80}]));
         balanced["allocateLoadBalancerNodePorts"] = json!(false);
         for mut spec in [service("ClusterIP", json!([{"port": 80}])), balanced] {
-            assert!(fill(&mut spec, 0, |_| true).is_empty());
-            assert_eq!(of(&spec).count(), 0);
+            assert!(assign(&mut spec, 0, |_| true).is_empty());
+            assert_eq!(list_node_ports(&spec).count(), 0);
         }
     }
 }

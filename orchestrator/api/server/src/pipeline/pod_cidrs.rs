@@ -17,7 +17,7 @@ use podium_types::validation::Cause;
 use podium_types::{GroupResource, object};
 use serde_json::{Value, json};
 
-use super::allocation::{invalid, stored};
+use super::allocation::{find_stored, invalid};
 use super::ip_families;
 use super::write::PendingWrite;
 
@@ -52,73 +52,78 @@ impl PodRange {
         let count = 1u64 << self.node_prefix.saturating_sub(network.prefix()).min(31);
         let size = 1u32.checked_shl(32 - u32::from(self.node_prefix)).unwrap_or_default();
         let from = (from % u128::from(count)) as u64;
-        let places = (from..count).chain(0..from);
-        places.map(move |place| Cidr::new(network.at(place as u32 * size), self.node_prefix))
+        let indexes = (from..count).chain(0..from);
+        indexes.map(move |index| Cidr::new(network.at(index as u32 * size), self.node_prefix))
     }
 
     /// Returns node subnets in the order in which allocation tries them. `taken` is the number already allocated, capped at [`FEW`].
     fn candidates(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
-        let (first, from) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
-        self.subnets(self.cidr, 0).take(first).chain(self.subnets(network, from))
+        let (configured_count, start) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
+        self.subnets(self.cidr, 0).take(configured_count).chain(self.subnets(network, start))
     }
 
-    fn free(self, view: &View, random: u128) -> Result<Cidr, Cause> {
-        let (network, taken) = (self.network(view), allocated(view).take(FEW).count());
-        let is_free = |part: &Cidr| view.get(&claim(&part.to_string())).is_none();
+    fn find_free_subnet(self, view: &View, random: u128) -> Result<Cidr, Cause> {
+        let network = self.network(view);
+        let taken = allocated(view).take(FEW).count();
+        let is_free = |subnet: &Cidr| view.get(&claim(&subnet.to_string())).is_none();
         self.candidates(network, taken, random).find(is_free).ok_or_else(|| {
-            let why = format!(
+            let detail = format!(
                 "cannot allocate a pod CIDR: {network} is full; a PodNetwork makes it larger, see `podium why pod-network`"
             );
-            invalid("spec.podCIDRs", &Value::Null, &why)
+            invalid("spec.podCIDRs", &Value::Null, &detail)
         })
     }
 }
 
 /// Returns the store key that reserves a node subnet.
-pub(super) fn claim(part: &str) -> String {
-    format!("{CLAIMS}{part}")
+pub(super) fn claim(subnet: &str) -> String {
+    format!("{CLAIMS}{subnet}")
 }
 
 /// Returns the allocated IPv4 subnets.
 pub(crate) fn allocated(view: &View) -> impl Iterator<Item = Cidr> {
-    view.range(CLAIMS).filter_map(|record| part_of(&record.key))
+    view.range(CLAIMS).filter_map(|record| parse_claim(&record.key))
 }
 
-fn part_of(claim: &str) -> Option<Cidr> {
-    claim.strip_prefix(CLAIMS)?.parse().ok().filter(|part: &Cidr| !part.is_ipv6())
+fn parse_claim(claim: &str) -> Option<Cidr> {
+    claim.strip_prefix(CLAIMS)?.parse().ok().filter(|subnet: &Cidr| !subnet.is_ipv6())
 }
 
 /// Allocates a Node's pod CIDR, or checks that no other Node has the specified one. The IPv6 CIDR is derived from the IPv4 one.
-pub(super) fn fill(
+pub(super) fn assign(
     node: &mut Value,
     pods: PodRange,
     view: &View,
     random: u128,
 ) -> Result<(), Cause> {
-    let stored = stored(resources::NODES, node, view);
-    let owned = object::list_at(&stored, &["spec", "podCIDRs"]).to_vec();
-    let named = object::list_at(node, &["spec", "podCIDRs"]).to_vec();
-    if named.is_empty() {
-        let ranges = if owned.is_empty() {
-            vec![json!(pods.free(view, random)?.to_string())]
+    let stored = find_stored(resources::NODES, node, view);
+    let current = object::list_at(&stored, &["spec", "podCIDRs"]).to_vec();
+    let requested = object::list_at(node, &["spec", "podCIDRs"]).to_vec();
+    if requested.is_empty() {
+        let ranges = if current.is_empty() {
+            vec![json!(pods.find_free_subnet(view, random)?.to_string())]
         } else {
-            owned
+            current
         };
         let spec = object::child_mut(object::map_of(node), "spec");
         spec.insert("podCIDR".to_owned(), ranges[0].clone());
         spec.insert("podCIDRs".to_owned(), ranges.into());
         return Ok(());
     }
-    for range in named.iter().filter(|range| !owned.contains(range)) {
+    for range in requested.iter().filter(|range| !current.contains(range)) {
         let text = range.as_str().unwrap_or_default();
-        if named.get(1) == Some(range) && twin(&named[0], view).as_deref() == Some(text) {
+        let is_derived_ipv6 = requested.get(1) == Some(range)
+            && derive_ipv6_cidr(&requested[0], view).as_deref() == Some(text);
+        if is_derived_ipv6 {
             continue;
         }
         let network = pods.network(view);
-        let part = text.parse::<Cidr>().ok().filter(|part| network.contains(*part));
-        if part.is_none_or(|part| part.prefix() != pods.node_prefix || part.to_string() != text) {
-            let why = format!("must be a /{} of {network}", pods.node_prefix);
-            return Err(invalid("spec.podCIDRs", range, &why));
+        let subnet = text.parse::<Cidr>().ok().filter(|subnet| network.contains(*subnet));
+        if subnet
+            .is_none_or(|subnet| subnet.prefix() != pods.node_prefix || subnet.to_string() != text)
+        {
+            let detail = format!("must be a /{} of {network}", pods.node_prefix);
+            return Err(invalid("spec.podCIDRs", range, &detail));
         }
         if view.get(&claim(text)).is_some() {
             return Err(invalid("spec.podCIDRs", range, "is already allocated to another node"));
@@ -127,26 +132,28 @@ pub(super) fn fill(
     Ok(())
 }
 
-fn twin(part: &Value, view: &View) -> Option<String> {
-    Some(ip_families::ipv6_pods(view)?.embed_ipv4(part.as_str()?.parse().ok()?)?.to_string())
+fn derive_ipv6_cidr(subnet: &Value, view: &View) -> Option<String> {
+    Some(ip_families::ipv6_pods(view)?.embed_ipv4(subnet.as_str()?.parse().ok()?)?.to_string())
 }
 
 /// Adds transaction preconditions, so that a PodNetwork change cannot race with an allocation outside the configured cluster CIDR.
-pub(super) fn settle<'a>(
+pub(super) fn guard_pod_network<'a>(
     pods: PodRange,
     (resource, owner): (&GroupResource, &Arc<str>),
-    mut claimed: impl Iterator<Item = &'a String>,
+    mut new_claims: impl Iterator<Item = &'a String>,
     view: &View,
     write: &mut PendingWrite,
 ) {
-    let mut rest_on = |key: &str| match view.get(key) {
+    let mut require_unchanged = |key: &str| match view.get(key) {
         Some(record) => write.guard_unchanged(record),
         None => write.guard(Guard::Absent(key.into())),
     };
     if *resource == resources::POD_NETWORKS {
-        rest_on(LAST_BEYOND);
-    } else if claimed.any(|claim| part_of(claim).is_some_and(|part| !pods.cidr.contains(part))) {
-        rest_on(&pod_network::key().storage_key());
+        require_unchanged(LAST_BEYOND);
+    } else if new_claims
+        .any(|claim| parse_claim(claim).is_some_and(|subnet| !pods.cidr.contains(subnet)))
+    {
+        require_unchanged(&pod_network::key().storage_key());
         write.put(LAST_BEYOND.into(), owner.as_bytes().to_vec());
     }
 }
@@ -182,12 +189,13 @@ mod tests {
         for node in 0..1 << 14 {
             random = random.wrapping_mul(0x2360_ed05_1fc6_5da4_4385_df64_9fcc_f645).wrapping_add(1);
             let mut candidates = pods.candidates(network, node.min(FEW), random >> 64).enumerate();
-            let (tried, part) = candidates.find(|(_, part)| !taken.contains(part)).expect("a part");
-            assert!(if node < FEW { pods.cidr } else { network }.contains(part), "{part}");
+            let (tried, subnet) =
+                candidates.find(|(_, subnet)| !taken.contains(subnet)).expect("a part");
+            assert!(if node < FEW { pods.cidr } else { network }.contains(subnet), "{subnet}");
             looks += if (FEW..10_000).contains(&node) { tried + 1 } else { 0 };
-            taken.insert(part);
+            taken.insert(subnet);
         }
         assert!(looks < 100_000, "{looks}");
-        assert!(pods.candidates(network, FEW, 7).all(|part| taken.contains(&part)));
+        assert!(pods.candidates(network, FEW, 7).all(|subnet| taken.contains(&subnet)));
     }
 }

@@ -35,7 +35,7 @@ impl PodRehearsal {
         Self { pipeline, without_webhooks: OnceLock::new(), webhook_subject: None }
     }
 
-    /// Blocks.
+    /// Runs admission for a candidate pod, with webhooks only if its workload is the subject of the diagnosis. Blocks.
     pub(super) fn admit(&self, view: &View, candidate: &PodCandidate<'_>) -> Admission {
         let subject =
             format!("{}.{}", candidate.workload.kind.to_lowercase(), candidate.workload.name);

@@ -76,25 +76,26 @@ impl Selection {
         self.evaluate(record, is_current(&self.resource, record))
     }
 
-    fn evaluate(&self, record: &Arc<Record>, fields: bool) -> bool {
+    /// Matches a record against the selectors. Unless `check_fields` is set, the only field that counts is the name.
+    fn evaluate(&self, record: &Arc<Record>, check_fields: bool) -> bool {
         if self.is_everything() {
             return true;
         }
         // Fast path: single-object watches are common, and most events are for other objects.
         let name = record.key.rsplit('/').next();
-        if self.fields.exact("metadata.name").is_some_and(|wanted| Some(wanted) != name) {
+        if self.fields.exact("metadata.name").is_some_and(|selected| Some(selected) != name) {
             return false;
         }
         // Valid labels and node names have no JSON escapes, so they are compared as stored, without parsing the object.
         if !self.labels.is_everything() {
             let labels = splice::labels(&record.value).unwrap_or_default();
-            let label =
-                |key: &str| canonical::pick(labels, [key])[0].map(|it| it.trim_matches('"'));
-            if !self.labels.matches_labels(label) {
+            let read_label =
+                |key: &str| canonical::pick(labels, [key])[0].map(|value| value.trim_matches('"'));
+            if !self.labels.matches_labels(read_label) {
                 return false;
             }
         }
-        if !fields || self.fields.is_empty() {
+        if !check_fields || self.fields.is_empty() {
             return true;
         }
         if *self.resource.stored_as() == resources::PODS
@@ -109,16 +110,17 @@ impl Selection {
 
     /// Returns the store key prefix to scan.
     pub(super) fn prefix(&self, namespace: &str) -> String {
-        let all = self.resource.namespaced() && namespace.is_empty();
-        let namespace = if all { self.fields.exact("metadata.namespace") } else { Some(namespace) };
-        ObjectKey::prefix(
-            self.resource.stored_as(),
-            namespace.filter(|name| !name.is_empty() || !all),
-        )
+        let namespace = if self.resource.namespaced() && namespace.is_empty() {
+            // A field selector can narrow a request for all namespaces to one.
+            self.fields.exact("metadata.namespace").filter(|name| !name.is_empty())
+        } else {
+            Some(namespace)
+        };
+        ObjectKey::prefix(self.resource.stored_as(), namespace)
     }
 
     /// Returns the store key if the selection can match only one object.
-    fn only(&self, prefix: &str) -> Option<String> {
+    fn single_key(&self, prefix: &str) -> Option<String> {
         let name = self.fields.exact("metadata.name")?;
         let whole_namespace = prefix.split('/').filter(|part| !part.is_empty()).count() == 4;
         whole_namespace.then(|| format!("{prefix}{name}"))
@@ -142,11 +144,11 @@ impl Pipeline {
         let Some(record) = view.get(&target.key()) else {
             return Err(Status::not_found(&target.resource.names, target.name));
         };
-        let record = &self.current(&target.resource, record).await?;
+        let record = &self.convert_record(&target.resource, record).await?;
         match target.action() {
             None | Some(Action::Part) => {
                 let served = ServedObject::record(Arc::clone(&target.resource), record.clone());
-                Ok(self.renewed(&target.resource, served))
+                Ok(self.set_renew_time(&target.resource, served))
             }
             Some(Action::Scale) => {
                 let mut object = served_object::parse(record);
@@ -154,7 +156,7 @@ impl Pipeline {
                     &mut object,
                     Some(record.mod_revision.0),
                 );
-                let scale = scale::shown(&target.resource.definition, &object)?;
+                let scale = scale::read_scale(&target.resource.definition, &object)?;
                 Ok(ServedObject::made(Arc::clone(&target.resource), scale))
             }
             Some(_) => Err(Status::method_not_allowed(&target.names(), "get")),
@@ -209,18 +211,20 @@ impl Pipeline {
         let view = self.view_of_list(&prefix, options, continuation.as_ref()).await?;
         let after = continuation.map(|continuation| format!("{prefix}{}", continuation.after));
         let Page { mut records, continue_token, remaining } =
-            page(&view, &selection, &prefix, after.as_deref(), options.limit);
+            read_page(&view, &selection, &prefix, after.as_deref(), options.limit);
         let resource = &target.resource;
         if !records.iter().all(|record| is_current(resource, record)) {
             self.converter(resource)?.records(&mut records).await?;
             records.retain(|record| selection.matches(record));
         }
-        let serve =
-            |record| self.renewed(resource, ServedObject::record(Arc::clone(resource), record));
+        let serve = |record| {
+            self.set_renew_time(resource, ServedObject::record(Arc::clone(resource), record))
+        };
         let items = records.into_iter().map(serve).collect();
         Ok(Listing { items, revision: view.revision().0, continue_token, remaining })
     }
 
+    /// Returns the view from which a list is served: the continue token's revision, or the one that the options select.
     async fn view_of_list(
         &self,
         prefix: &str,
@@ -250,7 +254,7 @@ impl Pipeline {
             None => self.view().await,
             Some(revision) => match self.view_of_revision(prefix, revision).await {
                 Err(status) if status.reason == "Expired" => Err(expired_page(continuation)),
-                answer => answer,
+                result => result,
             },
         }
     }
@@ -260,9 +264,9 @@ impl Pipeline {
         &self,
         prefix: &str,
         version: Option<u64>,
-        meant: Option<ResourceVersionMatch>,
+        version_match: Option<ResourceVersionMatch>,
     ) -> Result<View, Status> {
-        match (version, meant) {
+        match (version, version_match) {
             (None, Some(_)) => Err(forbidden_match("unless resourceVersion is provided")),
             (Some(0), Some(ResourceVersionMatch::Exact)) => {
                 Err(forbidden_match("\"Exact\" for resourceVersion \"0\""))
@@ -277,9 +281,9 @@ impl Pipeline {
                     return Ok(local);
                 }
                 let view = self.view().await?;
-                let current = view.revision();
-                if current < Revision(version) {
-                    return Err(Status::resource_version_too_large(version, current.0));
+                let convert_record = view.revision();
+                if convert_record < Revision(version) {
+                    return Err(Status::resource_version_too_large(version, convert_record.0));
                 }
                 Ok(view)
             }
@@ -288,24 +292,28 @@ impl Pipeline {
 
     /// Returns the store's state at exactly this revision. This server may have to catch up first.
     async fn view_of_revision(&self, prefix: &str, revision: u64) -> Result<View, Status> {
-        let answer = match self.store.view_at(prefix, Revision(revision)) {
+        let result = match self.store.view_at(prefix, Revision(revision)) {
             Err(StoreError::Future { .. }) => {
                 self.view().await?;
                 self.store.view_at(prefix, Revision(revision))
             }
-            answer => answer,
+            result => result,
         };
-        answer.map_err(|error| Status::from_store(&error))
+        result.map_err(|error| Status::from_store(&error))
     }
 }
 
 /// Rejects verbs that the resource or subresource does not support.
 pub(super) fn check_verb(target: &Target<'_>, verb: Verb) -> Result<(), Status> {
-    let has = match &target.subresource {
+    let is_supported = match &target.subresource {
         None => target.resource.has(verb),
         Some(part) => part.verbs.contains(&verb),
     };
-    if has { Ok(()) } else { Err(Status::method_not_allowed(&target.names(), verb.as_str())) }
+    if is_supported {
+        Ok(())
+    } else {
+        Err(Status::method_not_allowed(&target.names(), verb.as_str()))
+    }
 }
 
 /// The records of a [`Listing`].
@@ -315,7 +323,8 @@ struct Page {
     remaining: Option<u64>,
 }
 
-fn page(
+/// Reads up to `limit` records that may match the selection, starting after the key `after`. A limit of 0 means no limit.
+fn read_page(
     view: &View,
     selection: &Selection,
     prefix: &str,
@@ -323,20 +332,21 @@ fn page(
     limit: Option<usize>,
 ) -> Page {
     let mut page = Page { records: Vec::new(), continue_token: None, remaining: None };
-    if let Some(only) = selection.only(prefix) {
-        page.records.extend(view.get(&only).filter(|record| selection.may_match(record)).cloned());
+    if let Some(key) = selection.single_key(prefix) {
+        page.records.extend(view.get(&key).filter(|record| selection.may_match(record)).cloned());
         return page;
     }
     let limit = limit.filter(|limit| *limit > 0).unwrap_or(usize::MAX);
-    let mut meant =
-        view.range_after(prefix, after.unwrap_or_default()).filter(|it| selection.may_match(it));
-    page.records.extend(meant.by_ref().take(limit).cloned());
-    if let (Some(last), Some(_)) = (page.records.last(), meant.next()) {
+    let mut matching = view
+        .range_after(prefix, after.unwrap_or_default())
+        .filter(|record| selection.may_match(record));
+    page.records.extend(matching.by_ref().take(limit).cloned());
+    if let (Some(last), Some(_)) = (page.records.last(), matching.next()) {
         let after = last.key[prefix.len()..].to_owned();
         page.continue_token =
             Some(ContinueToken { revision: Some(view.revision().0), after }.print());
         page.remaining =
-            selection.is_everything().then(|| (meant.count() as u64).saturating_add(1));
+            selection.is_everything().then(|| (matching.count() as u64).saturating_add(1));
     }
     page
 }
@@ -354,11 +364,11 @@ fn expired_page(continuation: &ContinueToken) -> Status {
     status
 }
 
-fn forbidden_match(why: &str) -> Status {
+fn forbidden_match(detail: &str) -> Status {
     Status::invalid_field(
         "ListOptions.meta.k8s.io \"\"",
         "resourceVersionMatch",
         "FieldValueForbidden",
-        &format!("Forbidden: resourceVersionMatch is forbidden {why}"),
+        &format!("Forbidden: resourceVersionMatch is forbidden {detail}"),
     )
 }

@@ -39,13 +39,22 @@ impl QuotaLocks {
         if namespace.is_empty() || state.range(&quota::prefix(namespace)).next().is_none() {
             return None;
         }
-        let queue = {
-            let mut queues = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-            queues.retain(|_, queue| Arc::strong_count(queue) > 1);
-            Arc::clone(queues.entry(namespace.to_owned()).or_default())
+        let lock = {
+            let mut locks = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+            locks.retain(|_, lock| Arc::strong_count(lock) > 1);
+            Arc::clone(locks.entry(namespace.to_owned()).or_default())
         };
-        Some(queue.lock_owned().await)
+        Some(lock.lock_owned().await)
     }
+}
+
+/// Why a ResourceQuota rejects a write.
+#[derive(Debug, thiserror::Error)]
+enum QuotaError {
+    #[error("{}", WriteRejection::QuotaUnspecified { quota, missing })]
+    Unspecified { quota: String, missing: String },
+    #[error("{}", WriteRejection::QuotaExceeded { quota, usage })]
+    Exceeded { quota: String, usage: String },
 }
 
 /// A ResourceQuota, together with the changes that one transaction makes to its usage.
@@ -60,7 +69,7 @@ impl Pipeline {
     ///
     /// # Errors
     /// 403 if usage increases beyond a limit.
-    pub(super) async fn charge(
+    pub(super) async fn charge_quotas(
         &self,
         target: &Target<'_>,
         view: &View,
@@ -68,12 +77,14 @@ impl Pipeline {
         write: &mut PendingWrite,
     ) -> Result<(), Status> {
         let resource = target.resource.stored_as();
-        let namespace = ObjectKey::of_namespace(target.namespace).storage_key();
-        let Some(namespace) = view.get(&namespace).filter(|_| target.resource.namespaced()) else {
+        if !target.resource.namespaced() {
             return Ok(());
-        };
+        }
+        let namespace_key = ObjectKey::of_namespace(target.namespace).storage_key();
+        let Some(namespace) = view.get(&namespace_key) else { return Ok(()) };
         let is_quota = *resource == resources::RESOURCE_QUOTAS;
         if is_quota && new.is_some_and(|quota| !is_counted(quota)) {
+            // Rewriting the Namespace makes concurrent writes that have not seen this quota retry.
             write.guard_unchanged(namespace);
             write.put(namespace.key.clone(), namespace.value.clone());
         }
@@ -83,33 +94,45 @@ impl Pipeline {
             return Ok(());
         }
         write.guard_unchanged(namespace);
-        if write.turn.is_none() {
-            write.turn = self.turns.take(view, target.namespace).await;
+        if write.quota_lock.is_none() {
+            write.quota_lock = self.quota_locks.take(view, target.namespace).await;
         }
-        let careless = planted_bugs::active(Bug::QuotaWithoutGuard);
-        let newest =
-            if write.turn.is_some() && !careless { self.view().await? } else { view.clone() };
-        let itself =
-            new.or(old).filter(|_| is_quota).map(|quota| target.key_of(object::name(quota)));
+        let skips_guard = planted_bugs::active(Bug::QuotaWithoutGuard);
+        let newest = if write.quota_lock.is_some() && !skips_guard {
+            self.view().await?
+        } else {
+            view.clone()
+        };
+        // A ResourceQuota is not charged to itself.
+        let own_key = match new.or(old) {
+            Some(quota) if is_quota => Some(target.key_of(object::name(quota))),
+            _ => None,
+        };
         let mut changed = Vec::new();
-        let quotas = quota::prefix(target.namespace);
-        for record in newest.range(&quotas).filter(|it| itself.as_deref() != Some(&*it.key)) {
-            let mut quota = self.quota(record, write, &newest);
+        let prefix = quota::prefix(target.namespace);
+        for record in
+            newest.range(&prefix).filter(|record| own_key.as_deref() != Some(&*record.key))
+        {
+            let mut quota = self.read_quota(record, write, &newest);
             if quota::needs_recount(&quota.object["spec"], resource)
                 && write.value(&record.key).is_none()
             {
-                self.count(&newest, &mut quota.object);
+                self.compute_status(&newest, &mut quota.object);
                 quota.used = amounts(&quota.object["status"]["used"]);
             }
-            quota.change(resource, old, new).map_err(|why| {
-                Status::forbidden(&target.resource.names, new.map_or("", object::name), &why)
+            quota.change(resource, old, new).map_err(|error| {
+                Status::forbidden(
+                    &target.resource.names,
+                    new.map_or("", object::name),
+                    &error.to_string(),
+                )
             })?;
             if quota.changed {
                 changed.push((record, quota));
             }
         }
         for (record, quota) in changed {
-            if !careless {
+            if !skips_guard {
                 write.guard_unchanged(record);
             }
             write.put(record.key.clone(), quota.encode());
@@ -126,9 +149,12 @@ impl Pipeline {
     ) -> Option<String> {
         let prefix = quota::prefix(object::namespace(pod));
         view.range(&prefix).find_map(|record| {
-            let mut quota = self.quota(record, &PendingWrite::default(), view);
+            let mut quota = self.read_quota(record, &PendingWrite::default(), view);
             let released = quota.change(&resources::PODS, replaced, None);
-            released.and_then(|()| quota.change(&resources::PODS, None, Some(pod))).err()
+            released
+                .and_then(|()| quota.change(&resources::PODS, None, Some(pod)))
+                .err()
+                .map(|error| error.to_string())
         })
     }
 
@@ -136,10 +162,10 @@ impl Pipeline {
     pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
         for _ in 0..ATTEMPTS_MAX {
             let mut write = PendingWrite::default();
-            write.turn = self.turns.take(&self.view().await?, namespace).await;
+            write.quota_lock = self.quota_locks.take(&self.view().await?, namespace).await;
             let view = self.view().await?;
             for record in view.range(&quota::prefix(namespace)) {
-                let quota = self.quota(record, &write, &view);
+                let quota = self.read_quota(record, &write, &view);
                 if quota.changed {
                     write.guard_unchanged(record);
                     write.put(record.key.clone(), quota.encode());
@@ -156,25 +182,25 @@ impl Pipeline {
     }
 
     /// Returns a quota including this transaction's changes, computing its usage if missing.
-    fn quota(&self, record: &Record, write: &PendingWrite, view: &View) -> Quota {
+    fn read_quota(&self, record: &Record, write: &PendingWrite, view: &View) -> Quota {
         let written = write.value(&record.key).and_then(|value| serde_json::from_slice(value).ok());
         let mut object = written.unwrap_or_else(|| parse(record));
         let changed = !is_counted(&object);
         if changed {
-            self.count(view, &mut object);
+            self.compute_status(view, &mut object);
         }
         let used = amounts(object::at(&object, &["status", "used"]));
         Quota { object, used, changed }
     }
 
     /// Computes a quota's status from all existing objects.
-    fn count(&self, view: &View, quota: &mut Value) {
+    fn compute_status(&self, view: &View, quota: &mut Value) {
         let spec = object::at(quota, &["spec"]);
         let limits = object::at(spec, &["hard"]);
         let hard = amounts(limits);
         let mut used: ResourceAmounts =
             hard.keys().map(|name| (name.clone(), Quantity::ZERO)).collect();
-        for resource in self.resources().all_stored().filter(|it| it.namespaced()) {
+        for resource in self.resources().all_stored().filter(|resource| resource.namespaced()) {
             if quota::concerns(&hard, &resource.names) {
                 let prefix = ObjectKey::prefix(&resource.names, Some(object::namespace(quota)));
                 for object in view.range(&prefix).map(|record| parse(record)) {
@@ -182,7 +208,7 @@ impl Pipeline {
                 }
             }
         }
-        let mut status = json!({"used": printed(&used)});
+        let mut status = json!({"used": format_amounts(&used)});
         if !limits.is_null() {
             status["hard"] = limits.clone();
         }
@@ -210,7 +236,7 @@ fn is_counted(quota: &Value) -> bool {
 
 impl Quota {
     fn encode(mut self) -> Vec<u8> {
-        self.object["status"]["used"] = printed(&self.used);
+        self.object["status"]["used"] = format_amounts(&self.used);
         canonical::encode(&self.object)
     }
 
@@ -220,52 +246,64 @@ impl Quota {
         resource: &GroupResource,
         old: Option<&Value>,
         new: Option<&Value>,
-    ) -> Result<(), String> {
+    ) -> Result<(), QuotaError> {
         let spec = object::at(&self.object, &["spec"]);
-        let taken = |object| quota::charged(spec, resource, object);
-        let (before, after) =
-            (old.map(taken).unwrap_or_default(), new.map(taken).unwrap_or_default());
+        let charge_for = |object| quota::charged(spec, resource, object);
+        let old_charge = old.map(charge_for).unwrap_or_default();
+        let new_charge = new.map(charge_for).unwrap_or_default();
 
         let name = object::name(&self.object);
         let hard = amounts(object::at(spec, &["hard"]));
         let is_in_scope = |pod| quota::is_in_scope(spec, resource, pod);
         let enters_scope = new.is_some_and(is_in_scope) && !old.is_some_and(is_in_scope);
-        if let Some(pod) = new.filter(|_| enters_scope && *resource == resources::PODS)
+        if enters_scope
+            && *resource == resources::PODS
+            && let Some(pod) = new
             && let Some(missing) = quota::unspecified(&hard, object::at(pod, &["spec"]))
         {
-            return Err(
-                WriteRejection::QuotaUnspecified { quota: name, missing: &missing }.to_string()
-            );
+            return Err(QuotaError::Unspecified { quota: name.to_owned(), missing });
         }
-        if before == after {
+        if old_charge == new_charge {
             return Ok(());
         }
-        let mut more = ResourceAmounts::new();
-        let had = self.used.clone();
-        for name in before.keys().chain(after.keys()) {
-            let of = |amounts: &ResourceAmounts| amounts.get(name).copied().unwrap_or_default();
-            let sum = of(&had) + of(&after) - of(&before);
-            self.used.insert(name.clone(), sum.max(Quantity::ZERO));
-            if of(&after) > of(&before) && sum > of(&hard) {
-                more.insert(name.clone(), of(&after) - of(&before));
+        // The increases that take a resource beyond its limit.
+        let mut exceeding = ResourceAmounts::new();
+        let used_before = self.used.clone();
+        for name in old_charge.keys().chain(new_charge.keys()) {
+            let amount_in =
+                |amounts: &ResourceAmounts| amounts.get(name).copied().unwrap_or_default();
+            let old_amount = amount_in(&old_charge);
+            let new_amount = amount_in(&new_charge);
+            let total = amount_in(&used_before) + new_amount - old_amount;
+            self.used.insert(name.clone(), total.max(Quantity::ZERO));
+            if new_amount > old_amount && total > amount_in(&hard) {
+                exceeding.insert(name.clone(), new_amount - old_amount);
             }
         }
         // A status update that raises usage reports a size that was admitted earlier and that the pod already has.
-        let is_asked_for = old.zip(new).is_none_or(|(old, new)| old["spec"] != new["spec"]);
-        if !more.is_empty() && is_asked_for {
-            let of = |amounts: &ResourceAmounts| {
-                quota::list(&more.keys().map(|name| (name.clone(), amounts[name])).collect())
-            };
-            let usage =
-                &format!("requested: {}, used: {}, limited: {}", of(&more), of(&had), of(&hard));
-            return Err(WriteRejection::QuotaExceeded { quota: name, usage }.to_string());
+        let changes_spec = old.zip(new).is_none_or(|(old, new)| old["spec"] != new["spec"]);
+        if !exceeding.is_empty() && changes_spec {
+            let usage = describe_excess(&exceeding, &used_before, &hard);
+            return Err(QuotaError::Exceeded { quota: name.to_owned(), usage });
         }
         self.changed = true;
         Ok(())
     }
 }
 
-fn printed(amounts: &ResourceAmounts) -> Value {
-    let each = amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string()));
-    json!(each.collect::<BTreeMap<_, _>>())
+fn format_amounts(amounts: &ResourceAmounts) -> Value {
+    let entries = amounts.iter().map(|(name, amount)| (name.clone(), amount.to_string()));
+    json!(entries.collect::<BTreeMap<_, _>>())
+}
+
+/// Lists the requested, used and limited amounts of the resources in `requested`.
+fn describe_excess(
+    requested: &ResourceAmounts,
+    used: &ResourceAmounts,
+    hard: &ResourceAmounts,
+) -> String {
+    let list = |amounts: &ResourceAmounts| {
+        quota::list(&requested.keys().map(|name| (name.clone(), amounts[name])).collect())
+    };
+    format!("requested: {}, used: {}, limited: {}", list(requested), list(used), list(hard))
 }

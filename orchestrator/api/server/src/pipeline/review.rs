@@ -13,7 +13,7 @@ use podium_types::schema::{Decoded, Schema, omit_empty};
 use podium_types::{GroupResource, Kind, Resource, object};
 use serde_json::{Value, json};
 
-use super::create::{SERVER_FIELDS, settle_namespace};
+use super::create::{SERVER_FIELDS, set_namespace};
 use super::{Input, Pipeline, Target, WriteOptions, WriteResult, decode};
 use crate::authentication::{User, user_info};
 use crate::authorization::{Attributes, Decision, Subject};
@@ -21,11 +21,12 @@ use crate::pipeline::admission_chain::AdmissionRequest;
 use crate::status::Status;
 
 impl Pipeline {
-    pub(super) async fn answer(
+    /// Evaluates a review, and returns it with the result in its status.
+    pub(super) async fn create_review(
         &self,
         user: &User,
         target: &Target<'_>,
-        question: ReviewKind,
+        review_kind: ReviewKind,
         input: Input,
         options: &WriteOptions,
     ) -> Result<WriteResult, Status> {
@@ -33,15 +34,15 @@ impl Pipeline {
             decode::decode(target.kind(), input, options.field_validation)?;
         warnings.extend(super::metadata::dedupe_owners(&mut object));
         omit_empty(&target.kind().schema, &mut object, &Value::Null);
-        settle_namespace(target, &mut object)?;
+        set_namespace(target, &mut object)?;
         for field in SERVER_FIELDS {
             object::set_metadata(&mut object, field, None);
         }
-        match question {
+        match review_kind {
             ReviewKind::Access | ReviewKind::AccessOf => {
                 let causes = validation::access_review(
                     &object,
-                    question == ReviewKind::AccessOf,
+                    review_kind == ReviewKind::AccessOf,
                     target.namespace,
                 );
                 if !causes.is_empty() {
@@ -54,16 +55,16 @@ impl Pipeline {
             _ => {}
         }
         let spec = object::at(&object, &["spec"]);
-        let status = match question {
+        let status = match review_kind {
             ReviewKind::Identity => json!({"userInfo": user_info(user)}),
             ReviewKind::Usage | ReviewKind::Trouble | ReviewKind::Components => {
                 return Err(Status::method_not_allowed(&target.names(), "create"));
             }
             ReviewKind::Token => self.review_token(spec).await?,
-            ReviewKind::Access => self.access(user, spec, target.kind()).await?,
+            ReviewKind::Access => self.review_access(user, spec, target.kind()).await?,
             ReviewKind::AccessOf => {
-                let asked = subject_of(spec);
-                self.access(&asked, spec, target.kind()).await?
+                let subject = subject_of(spec);
+                self.review_access(&subject, spec, target.kind()).await?
             }
             ReviewKind::Rules => {
                 let namespace = object::str_at(spec, &["namespace"]).unwrap_or_default();
@@ -79,29 +80,24 @@ impl Pipeline {
         Ok(WriteResult { object, revision: 0, warnings })
     }
 
-    async fn access(&self, user: &User, spec: &Value, kind: &Kind) -> Result<Value, Status> {
+    /// Authorizes the request that the spec of an access review describes, and returns the review's status.
+    async fn review_access(&self, user: &User, spec: &Value, kind: &Kind) -> Result<Value, Status> {
         let resource = object::at(spec, &["resourceAttributes"]);
         let path = object::at(spec, &["nonResourceAttributes"]);
         if resource.is_null() == path.is_null() {
-            let why =
+            let detail =
                 "exactly one of nonResourceAttributes or resourceAttributes must be specified";
-            return Err(invalid(kind, "spec.resourceAttributes", why));
+            return Err(invalid(kind, "spec.resourceAttributes", detail));
         }
-        let text = |path: &[&str]| {
-            let part = if resource.is_null() {
-                object::at(spec, &["nonResourceAttributes"])
-            } else {
-                resource
-            };
-            object::str_at(part, path).unwrap_or_default()
-        };
-        let asked;
+        let attributes = if resource.is_null() { path } else { resource };
+        let text = |field: &[&str]| object::str_at(attributes, field).unwrap_or_default();
+        let named_resource;
         let subject = if resource.is_null() {
             Subject::Path(text(&["path"]))
         } else {
-            asked = self.resource_of(text(&["group"]), text(&["resource"]));
+            named_resource = self.resource_of(text(&["group"]), text(&["resource"]));
             Subject::Object {
-                resource: &asked,
+                resource: &named_resource,
                 subresource: text(&["subresource"]),
                 namespace: text(&["namespace"]),
                 name: text(&["name"]),
@@ -125,9 +121,10 @@ impl Pipeline {
     pub(crate) fn resource_of(&self, group: &str, name: &str) -> Arc<Resource> {
         let served = self.resources();
         let mut served = served.all();
-        if let Some(found) = served.find(|it| it.names.group == group && it.names.resource == name)
+        if let Some(resource) =
+            served.find(|resource| resource.names.group == group && resource.names.resource == name)
         {
-            return Arc::clone(found);
+            return Arc::clone(resource);
         }
         let names =
             GroupResource { group: group.to_owned().into(), resource: name.to_owned().into() };
@@ -143,8 +140,9 @@ impl CelAuthorizer for AdmissionRequest<'_> {
             let other = spec["user"].as_str();
             let other = other.map(|name| User::authenticated(name, groups.map(str::to_owned)));
             let user = other.as_ref().unwrap_or(self.user);
-            let status = self.pipeline.access(user, spec, &self.resource.kind).await;
-            status.unwrap_or_else(|why| json!({"allowed": false, "evaluationError": why.message}))
+            let status = self.pipeline.review_access(user, spec, &self.resource.kind).await;
+            status
+                .unwrap_or_else(|error| json!({"allowed": false, "evaluationError": error.message}))
         })
     }
 }
@@ -165,7 +163,7 @@ fn subject_of(spec: &Value) -> User {
     }
 }
 
-fn invalid(kind: &Kind, field: &str, why: &str) -> Status {
+fn invalid(kind: &Kind, field: &str, detail: &str) -> Status {
     let subject = format!("{}.{} \"\"", kind.name, kind.group);
-    Status::invalid_field(&subject, field, "FieldValueInvalid", &format!("Invalid value: {why}"))
+    Status::invalid_field(&subject, field, "FieldValueInvalid", &format!("Invalid value: {detail}"))
 }

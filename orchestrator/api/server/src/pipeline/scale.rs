@@ -9,7 +9,7 @@ use serde_json::{Value, json};
 use crate::status::Status;
 
 /// Builds the Scale of a stored object, including the object's resourceVersion.
-pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
+pub(crate) fn from_object(definition: &ResourceDefinition, object: &Value) -> Value {
     let mut metadata = json!({});
     for field in ["name", "namespace", "uid", "resourceVersion", "creationTimestamp"] {
         let value = object::at(object, &["metadata", field]);
@@ -17,7 +17,7 @@ pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
             metadata[field] = value.clone();
         }
     }
-    let (wanted, present, selector) = match paths(definition) {
+    let (desired, current, selector) = match paths(definition) {
         Some(paths) => (
             Scale::read(object, &paths.spec_replicas_path),
             Scale::read(object, &paths.status_replicas_path),
@@ -25,25 +25,25 @@ pub(crate) fn of(definition: &ResourceDefinition, object: &Value) -> Value {
         ),
         None => (&object["spec"]["replicas"], &object["status"]["replicas"], selector(object)),
     };
-    let [wanted, present] = [wanted, present].map(|count| count.as_i64().unwrap_or_default());
+    let [desired, current] = [desired, current].map(|count| count.as_i64().unwrap_or_default());
     json!({
         "kind": "Scale", "apiVersion": "autoscaling/v1", "metadata": metadata,
-        "spec": {"replicas": wanted}, "status": {"replicas": present, "selector": selector},
+        "spec": {"replicas": desired}, "status": {"replicas": current, "selector": selector},
     })
 }
 
 /// Returns the Scale for a read. A missing replicas field is an error, not zero.
-pub(super) fn shown(definition: &ResourceDefinition, object: &Value) -> Result<Value, Status> {
+pub(super) fn read_scale(definition: &ResourceDefinition, object: &Value) -> Result<Value, Status> {
     match paths(definition).map(|paths| &paths.spec_replicas_path) {
         Some(path) if Scale::read(object, path).is_null() => {
             Err(Status::internal(format!("the spec replicas field {path:?} does not exist")))
         }
-        _ => Ok(of(definition, object)),
+        _ => Ok(from_object(definition, object)),
     }
 }
 
 /// Returns the stored object with its replica count set to that of `scale`.
-pub(crate) fn put(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
+pub(crate) fn apply_to(definition: &ResourceDefinition, stored: &Value, scale: &Value) -> Value {
     let mut object = stored.clone();
     let replicas = object::i64_at(scale, &["spec", "replicas"]).unwrap_or_default();
     set_replicas(definition, &mut object, replicas.into());

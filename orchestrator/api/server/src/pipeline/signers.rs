@@ -20,21 +20,23 @@ impl Pipeline {
         stored: Option<&Value>,
         new: &Value,
     ) -> Result<(), Status> {
-        let Some((verb, what)) = signer_verb(target, stored, new) else { return Ok(()) };
+        let Some((verb, noun)) = signer_verb(target, stored, new) else { return Ok(()) };
         let signer = object::str_at(stored.unwrap_or(new), &["spec", "signerName"]);
         let Some(signer) = signer.filter(|signer| !signer.is_empty()) else { return Ok(()) };
         let domain = signer.split('/').next().unwrap_or_default();
         let signers = self.resource_of("certificates.k8s.io", "signers");
         for name in [signer, &format!("{domain}/*")] {
-            let (resource, subresource, namespace) = (&*signers, "", "");
+            let resource = &*signers;
+            let subresource = "";
+            let namespace = "";
             let subject = Subject::Object { resource, subresource, namespace, name };
             if self.decide(Attributes { user, verb, subject, fields: "" }).await? == Decision::Allow
             {
                 return Ok(());
             }
         }
-        let why = format!("user not permitted to {verb} {what} with signerName {signer:?}");
-        Err(Status::forbidden(&target.resource.names, object::name(new), &why))
+        let detail = format!("user not permitted to {verb} {noun} with signerName {signer:?}");
+        Err(Status::forbidden(&target.resource.names, object::name(new), &detail))
     }
 }
 

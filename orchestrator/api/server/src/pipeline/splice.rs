@@ -11,37 +11,44 @@ use crate::patch::compact_managers;
 /// Inserts `"resourceVersion"` (if given) at the start of the top-level `metadata` and expands managed fields. Returns `None` if there is
 /// no metadata.
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
-    let (mut out, metadata) = up_to_version(bytes, revision)?;
-    let mut rest = metadata;
-    if let Some(list) = offset_after(bytes, metadata, b"\"managedFields\":")
-        && bytes[list..].starts_with(compact_managers::COMPACT_PREFIX)
+    let (mut out, metadata_start) = copy_through_version(bytes, revision)?;
+    let mut resume_at = metadata_start;
+    if let Some(entries_start) = offset_after(bytes, metadata_start, b"\"managedFields\":")
+        && bytes[entries_start..].starts_with(compact_managers::COMPACT_PREFIX)
     {
-        let end = list + value_length(&bytes[list..])?;
+        let entries_end = entries_start + value_length(&bytes[entries_start..])?;
         let created =
-            offset_after(bytes, metadata, b"\"creationTimestamp\":\"").and_then(|start| {
+            offset_after(bytes, metadata_start, b"\"creationTimestamp\":\"").and_then(|start| {
                 std::str::from_utf8(bytes[start..].split(|byte| *byte == b'"').next()?).ok()
             });
-        let (kind, apart) = (&resource.kind, resource.definition.has_status());
+        let kind = &resource.kind;
+        let has_status = resource.definition.has_status();
         let created = created.unwrap_or_default();
-        let managers = compact_managers::in_full(kind, apart, &bytes[list..end], bytes, created)?;
-        out.reserve_exact(bytes.len() - metadata + managers.len());
-        out.extend_from_slice(&bytes[metadata..list]);
+        let managers = compact_managers::expand_to_json(
+            kind,
+            has_status,
+            &bytes[entries_start..entries_end],
+            bytes,
+            created,
+        )?;
+        out.reserve_exact(bytes.len() - metadata_start + managers.len());
+        out.extend_from_slice(&bytes[metadata_start..entries_start]);
         out.extend_from_slice(managers.as_bytes());
-        rest = end;
+        resume_at = entries_end;
     }
-    out.extend_from_slice(&bytes[rest..]);
+    out.extend_from_slice(&bytes[resume_at..]);
     Some(out)
 }
 
 /// Inserts the resourceVersion and leaves managed fields as stored.
 pub(super) fn in_brief(bytes: &[u8], revision: u64) -> Option<Vec<u8>> {
-    let (mut out, rest) = up_to_version(bytes, Some(revision))?;
+    let (mut out, rest) = copy_through_version(bytes, Some(revision))?;
     out.extend_from_slice(&bytes[rest..]);
     Some(out)
 }
 
 /// Returns the output up to the resourceVersion, and the input offset to continue from.
-fn up_to_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)> {
+fn copy_through_version(bytes: &[u8], revision: Option<u64>) -> Option<(Vec<u8>, usize)> {
     let metadata = offset_after(bytes, 1, b"\"metadata\":{")?;
     let version =
         revision.map(|revision| format!("\"resourceVersion\":\"{revision}\"")).unwrap_or_default();

@@ -38,9 +38,9 @@ pub(super) fn limit(
 ) -> Option<u64> {
     // The reserve has four parts. The more directly a user controls the size of a write, the fewer of them it may use.
     let with_reserve = |parts: u64| Some(quota.saturating_add((quota / 16).saturating_mul(parts)));
-    let is_own = user.is_cluster();
+    let is_from_cluster = user.is_cluster();
     // Controllers create these on behalf of users.
-    let is_wanted = [
+    let is_workload = [
         resources::PODS,
         resources::REPLICA_SETS,
         resources::CONTROLLER_REVISIONS,
@@ -57,14 +57,14 @@ pub(super) fn limit(
         Growth::New if *resource == resources::POD_CERTIFICATE_REQUESTS => {
             Some((quota / 8).saturating_mul(7))
         }
-        _ if *resource == resources::LEASES && is_own => None,
-        Growth::New if is_wanted => Some(quota),
-        Growth::By(..=SMALL_BYTES) if is_own => with_reserve(4),
+        _ if *resource == resources::LEASES && is_from_cluster => None,
+        Growth::New if is_workload => Some(quota),
+        Growth::By(..=SMALL_BYTES) if is_from_cluster => with_reserve(4),
         Growth::By(..=SMALL_BYTES) if user.is_in(MASTERS) => with_reserve(3),
-        _ if is_own && reports_health => with_reserve(3),
-        _ if is_own && !is_wanted => with_reserve(2),
+        _ if is_from_cluster && reports_health => with_reserve(3),
+        _ if is_from_cluster && !is_workload => with_reserve(2),
         Growth::By(0) => with_reserve(2),
-        Growth::By(bytes) if is_own || bytes <= SMALL_BYTES => with_reserve(1),
+        Growth::By(bytes) if is_from_cluster || bytes <= SMALL_BYTES => with_reserve(1),
         Growth::New | Growth::By(_) => Some(quota),
     }
 }
@@ -113,36 +113,38 @@ impl CapacityAlarm {
 
     /// Updates the alarm after a write and logs transitions.
     pub(super) fn observe(&self, view: &View, quota: u64) {
-        self.settle(view, quota, false);
+        self.update_level(view, quota, false);
     }
 
     /// Builds the error for a write that exceeds its limit.
     pub(super) fn reject(&self, view: &View, quota: u64, limit: u64) -> Status {
         podium_limits::sizing::STORE_BYTES.report();
-        let largest = self.settle(view, quota, limit >= quota);
+        let largest = self.update_level(view, quota, limit >= quota);
         Status::store_full(view.bytes() as u64, limit, &largest)
     }
 
-    fn settle(&self, view: &View, quota: u64, is_refused: bool) -> String {
+    /// Updates the alarm level and logs a change. `is_refused` forces it to full. Returns a description of the largest resources.
+    fn update_level(&self, view: &View, quota: u64, is_refused: bool) -> String {
         let used = view.bytes() as u64;
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         let level = if is_refused { Level::Full } else { state.level.next(used, quota) };
-        let before = std::mem::replace(&mut state.level, level);
+        let previous_level = std::mem::replace(&mut state.level, level);
         // This scans all keys, so recompute only after a significant change.
         if level > Level::Ample && used.abs_diff(state.counted_at) > quota / 16 {
             state.largest = largest(view);
             state.counted_at = used;
         }
-        let (used, largest) = (mebibytes(used), state.largest.clone());
+        let used = mebibytes(used);
+        let largest = state.largest.clone();
         let quota = mebibytes(quota);
         match level {
-            _ if level == before => {}
+            _ if level == previous_level => {}
             Level::Full => {
                 tracing::warn!(
                     "the store is full and rejects new objects: {used} of {quota} MiB used, mostly by {largest}"
                 );
             }
-            Level::Scarce if before == Level::Ample => {
+            Level::Scarce if previous_level == Level::Ample => {
                 tracing::warn!(
                     "the store is nearly full: {used} of {quota} MiB used, mostly by {largest}"
                 );

@@ -53,7 +53,7 @@ fn size_quota(memory_bytes: u64) -> u64 {
 
 fn voter_memory_bytes(stored: &[u8]) -> Option<u64> {
     // The text search avoids parsing thousands of workers.
-    let text = std::str::from_utf8(stored).ok().filter(|it| it.contains(VOTER_LABEL))?;
+    let text = std::str::from_utf8(stored).ok().filter(|text| text.contains(VOTER_LABEL))?;
     let node: Value = serde_json::from_str(text).ok()?;
     object::label(&node, VOTER_LABEL)?;
     u64::try_from(quantity::of(&node["status"]["capacity"]["memory"])?.value()).ok()

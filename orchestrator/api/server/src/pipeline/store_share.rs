@@ -63,13 +63,15 @@ impl Pipeline {
         let quota = self.store_quota();
         let limit = store_capacity::limit(quota, user, target.resource.stored_as(), growth);
         let user_limits = quota..=quota.saturating_add(quota / 16);
-        let share_limit = limit
-            .filter(|limit| user_limits.contains(limit) && !user.is_in(MASTERS))
-            .map(|limit| limit.saturating_sub(quota / 8));
-        if share_limit.is_some_and(|limit| {
-            view.bytes() as u64 > limit && Self::measure_live_bytes(view) > limit
-        }) && self.largest_namespace.holds_majority(view, quota, target.namespace)
-        {
+        let Some(store_limit) = limit else { return Ok(None) };
+        if !user_limits.contains(&store_limit) || user.is_in(MASTERS) {
+            return Ok(limit);
+        }
+        let share_limit = store_limit.saturating_sub(quota / 8);
+        // Measuring the live bytes scans the trash, so check the total first.
+        let is_nearly_full =
+            view.bytes() as u64 > share_limit && Self::measure_live_bytes(view) > share_limit;
+        if is_nearly_full && self.largest_namespace.holds_majority(view, quota, target.namespace) {
             podium_limits::sizing::STORE_BYTES.report();
             return Err(Status::namespace_full(target.namespace, quota));
         }

@@ -28,6 +28,15 @@ use crate::status::Status;
 /// Default token lifetime in seconds.
 const DEFAULT_SECONDS: i64 = 3600;
 
+/// Why a TokenReview rejects a token that is not a service account's.
+#[derive(Debug, thiserror::Error)]
+enum OidcReviewError {
+    #[error(transparent)]
+    Unverified(#[from] SignInError),
+    #[error(transparent)]
+    WrongAudience(#[from] TokenError),
+}
+
 impl Pipeline {
     /// Handles a TokenRequest.
     pub(super) async fn create_token(
@@ -63,13 +72,14 @@ impl Pipeline {
         self.mutate(review, &mut request).await?;
         self.admit(review, &request).await?;
         warnings.extend(admission_warnings.take());
-        self.settle_request(target, &mut request)?;
-        let claims = self.claims(target, &request, &account, &view)?;
-        let asked = object::i64_at(&request, &["spec", "expirationSeconds"]).unwrap_or_default();
-        let seconds = asked.min(SECONDS_MAX);
-        if seconds < asked {
+        self.prepare_request(target, &mut request)?;
+        let claims = self.build_claims(target, &request, &account, &view)?;
+        let requested_seconds =
+            object::i64_at(&request, &["spec", "expirationSeconds"]).unwrap_or_default();
+        let seconds = requested_seconds.min(SECONDS_MAX);
+        if seconds < requested_seconds {
             warnings.push(format!(
-                "requested expiration of {asked} seconds shortened to {seconds} seconds"
+                "requested expiration of {requested_seconds} seconds shortened to {seconds} seconds"
             ));
             request["spec"]["expirationSeconds"] = json!(seconds);
         }
@@ -79,23 +89,24 @@ impl Pipeline {
             )
         })?;
         let token = keys.sign(&claims).map_err(Status::internal)?;
-        let end = Timestamp::from_second(claims.iat).unwrap_or_default();
-        let end = end.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(end);
-        let status = json!({"token": token, "expirationTimestamp": time::print_time(end)});
+        let expiry = Timestamp::from_second(claims.iat).unwrap_or_default();
+        let expiry = expiry.saturating_add(SignedDuration::from_secs(seconds)).unwrap_or(expiry);
+        let status = json!({"token": token, "expirationTimestamp": time::print_time(expiry)});
         object::map_of(&mut request).insert("status".to_owned(), status);
         Ok(WriteResult { object: request, revision: 0, warnings })
     }
 
     /// Defaults and validates a TokenRequest, and checks that it matches the request path.
-    fn settle_request(&self, target: &Target<'_>, request: &mut Value) -> Result<(), Status> {
-        for (field, wanted) in [("name", target.name), ("namespace", target.namespace)] {
-            let given = object::str_at(request, &["metadata", field]).unwrap_or_default();
-            if !given.is_empty() && given != wanted {
-                let why = format!("must match the service account {field} if specified");
-                let cause = allocation::invalid(&format!("metadata.{field}"), &given.into(), &why);
+    fn prepare_request(&self, target: &Target<'_>, request: &mut Value) -> Result<(), Status> {
+        for (field, expected) in [("name", target.name), ("namespace", target.namespace)] {
+            let specified = object::str_at(request, &["metadata", field]).unwrap_or_default();
+            if !specified.is_empty() && specified != expected {
+                let detail = format!("must match the service account {field} if specified");
+                let cause =
+                    allocation::invalid(&format!("metadata.{field}"), &specified.into(), &detail);
                 return Err(Status::invalid(target.kind(), target.name, &[cause]));
             }
-            object::set_metadata(request, field, Some(wanted.into()));
+            object::set_metadata(request, field, Some(expected.into()));
         }
         object::set_metadata(request, "creationTimestamp", Some(json!(self.now().time())));
         let spec = object::child_mut(object::map_of(request), "spec");
@@ -110,7 +121,8 @@ impl Pipeline {
         if causes.is_empty() { Ok(()) } else { Err(Status::invalid(target.kind(), "", &causes)) }
     }
 
-    fn claims(
+    /// Builds the claims of the token that a validated TokenRequest asks for.
+    fn build_claims(
         &self,
         target: &Target<'_>,
         request: &Value,
@@ -122,7 +134,7 @@ impl Pipeline {
         let audiences = audiences.filter_map(Value::as_str).map(str::to_owned);
         let now = self.now().wall.as_second();
         let seconds = object::i64_at(spec, &["expirationSeconds"]).unwrap_or_default();
-        let serviceaccount = named(account);
+        let serviceaccount = reference_to(account);
         let mut claims = Claims {
             aud: audiences.collect(),
             exp: now.saturating_add(seconds.min(SECONDS_MAX)),
@@ -182,25 +194,21 @@ impl Pipeline {
         if token.is_empty() {
             return Err(Status::bad_request("token is required for TokenReview in authentication"));
         }
-        let wanted = object::list_at(spec, &["audiences"]).iter();
-        let wanted: Vec<String> = wanted.filter_map(Value::as_str).map(str::to_owned).collect();
-        let opened = self.token_keys().and_then(|keys| keys.open(token));
-        let checked = match &opened {
-            None => self.review_oidc_token(token, wanted).await,
-            Some(claims) => match audiences(claims, &wanted) {
-                Ok(audiences) => self
-                    .check_token_fresh(claims)
-                    .await?
-                    .map(|()| (service_account::user(claims), audiences)),
-                Err(error) => Err(error),
-            }
-            .map_err(|error| error.to_string()),
+        let requested = object::list_at(spec, &["audiences"]).iter();
+        let requested: Vec<String> =
+            requested.filter_map(Value::as_str).map(str::to_owned).collect();
+        let Some(claims) = self.token_keys().and_then(|keys| keys.open(token)) else {
+            return Ok(match self.review_oidc_token(token, requested).await {
+                Ok(user) => authenticated_status(&user, std::slice::from_ref(&self.config.issuer)),
+                Err(error) => json!({"user": {}, "error": error.to_string()}),
+            });
         };
-        Ok(match checked {
-            Ok((user, audiences)) => json!({
-                "authenticated": true, "user": user_info(&user), "audiences": audiences,
-            }),
-            Err(error) if opened.is_none() => json!({"user": {}, "error": error}),
+        let audiences = match intersect_audiences(&claims, &requested) {
+            Ok(audiences) => self.check_token_fresh(&claims).await?.map(|()| audiences),
+            Err(error) => Err(error),
+        };
+        Ok(match audiences {
+            Ok(audiences) => authenticated_status(&service_account::user(&claims), &audiences),
             Err(error) => json!({"user": {}, "error": format!("[{error}]")}),
         })
     }
@@ -215,33 +223,35 @@ impl Pipeline {
     async fn review_oidc_token(
         &self,
         token: &str,
-        wanted: Vec<String>,
-    ) -> Result<(User, Vec<String>), String> {
-        let opened = match &self.providers {
-            Some(providers) => providers.verify_with_refresh(token).await,
-            None => Err(SignInError::Unknown),
-        };
-        let user = opened.map_err(|error| error.to_string())?.user;
-        let api = vec![self.config.issuer.clone()];
-        if wanted.is_empty() || wanted.contains(&self.config.issuer) {
-            return Ok((user, api));
+        audiences: Vec<String>,
+    ) -> Result<User, OidcReviewError> {
+        let providers = self.providers.as_ref().ok_or(SignInError::Unknown)?;
+        let user = providers.verify_with_refresh(token).await?.user;
+        if audiences.is_empty() || audiences.contains(&self.config.issuer) {
+            return Ok(user);
         }
-        Err(TokenError::Audience(api, wanted).to_string())
+        Err(TokenError::Audience(vec![self.config.issuer.clone()], audiences).into())
     }
 }
 
 /// Returns the requested audiences that the token has. The default is the API audience.
-fn audiences(claims: &Claims, wanted: &[String]) -> Result<Vec<String>, TokenError> {
+fn intersect_audiences(claims: &Claims, requested: &[String]) -> Result<Vec<String>, TokenError> {
     let api = std::slice::from_ref(&claims.iss);
-    let wanted = if wanted.is_empty() { api } else { wanted };
-    let both: Vec<String> = wanted.iter().filter(|it| claims.aud.contains(it)).cloned().collect();
-    if both.is_empty() {
-        return Err(TokenError::Audience(claims.aud.clone(), wanted.to_vec()));
+    let requested = if requested.is_empty() { api } else { requested };
+    let common: Vec<String> =
+        requested.iter().filter(|audience| claims.aud.contains(audience)).cloned().collect();
+    if common.is_empty() {
+        return Err(TokenError::Audience(claims.aud.clone(), requested.to_vec()));
     }
-    Ok(both)
+    Ok(common)
 }
 
-fn named(object: &Value) -> ObjectRef {
+/// Builds the status of a successful TokenReview.
+fn authenticated_status(user: &User, audiences: &[String]) -> Value {
+    json!({"authenticated": true, "user": user_info(user), "audiences": audiences})
+}
+
+fn reference_to(object: &Value) -> ObjectRef {
     ObjectRef { name: object::name(object).to_owned(), uid: object::uid(object).to_owned() }
 }
 
@@ -258,8 +268,8 @@ fn bind(
     let text = |field| object::str_at(reference, &[field]).unwrap_or_default();
     let get = |resource: &GroupResource, namespace: &str, name: &str| {
         let key = ObjectKey::new(resource.clone(), namespace, name);
-        let found = view.get(&key.storage_key()).map(|record| parse(record));
-        found.ok_or_else(|| Status::not_found(resource, name))
+        let object = view.get(&key.storage_key()).map(|record| parse(record));
+        object.ok_or_else(|| Status::not_found(resource, name))
     };
     let name = text("name");
     let object = match (text("apiVersion"), text("kind")) {
@@ -273,35 +283,35 @@ fn bind(
                 )));
             }
             if let Some(node) = object::str_at(&pod, &["spec", "nodeName"]) {
-                let absent = ObjectRef { name: node.to_owned(), uid: String::new() };
+                let missing_node = ObjectRef { name: node.to_owned(), uid: String::new() };
                 let node = get(&resources::NODES, "", node);
-                bound.node = Some(node.map_or(absent, |node| named(&node)));
+                bound.node = Some(node.map_or(missing_node, |node| reference_to(&node)));
             }
-            bound.pod = Some(named(&pod));
+            bound.pod = Some(reference_to(&pod));
             pod
         }
         ("v1" | "", "Secret") => {
             let secret = get(&resources::SECRETS, target.namespace, name)?;
-            bound.secret = Some(named(&secret));
+            bound.secret = Some(reference_to(&secret));
             secret
         }
         ("v1" | "", "Node") => {
             let node = get(&resources::NODES, "", name)?;
-            bound.node = Some(named(&node));
+            bound.node = Some(reference_to(&node));
             node
         }
         (version, kind) => {
-            let what = format!("cannot bind token to object of type {version}, Kind={kind}");
-            return Err(Status::bad_request(what));
+            let message = format!("cannot bind token to object of type {version}, Kind={kind}");
+            return Err(Status::bad_request(message));
         }
     };
-    let (wanted, found) = (text("uid"), object::uid(&object));
-    if !wanted.is_empty() && wanted != found {
+    let requested_uid = text("uid");
+    if !requested_uid.is_empty() && requested_uid != object::uid(&object) {
         return Err(Status::conflict(
             &GroupResource::named("", text("kind")),
             name,
             &format!(
-                "the UID in the bound object reference ({wanted}) does not match the UID in record. The object might have been deleted and then recreated"
+                "the UID in the bound object reference ({requested_uid}) does not match the UID in record. The object might have been deleted and then recreated"
             ),
         ));
     }

@@ -115,6 +115,27 @@ impl Entry<'_> {
     fn read_header(&self) -> Option<EntryHeader> {
         serde_json::from_slice(&self.header?.value).ok()
     }
+
+    /// Returns the entry as it appears in the list of the trash.
+    fn describe(&self) -> Value {
+        let header = self.read_header();
+        let root =
+            self.members.iter().find(|member| member.uid == self.id).or(self.members.first());
+        json!({
+            "id": self.id,
+            "deletedBy": header.as_ref().map(|header| &header.user),
+            "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
+            "partial": header.as_ref().is_some_and(|header| header.partial),
+            "replaced": header.as_ref().is_some_and(|header| header.replaced),
+            "key": root.map(|member| member.storage_key),
+            "objects": self.members.iter().map(|member| member.storage_key).collect::<Value>(),
+        })
+    }
+
+    /// Returns the entry's objects by store key.
+    fn read_objects(&self) -> Value {
+        self.members.iter().map(|member| (member.storage_key, parse(member.record))).collect()
+    }
 }
 
 fn measure(record: &Arc<Record>) -> u64 {
@@ -142,19 +163,23 @@ struct KeptVolume {
 fn list_kept_volumes(view: &View) -> Vec<KeptVolume> {
     let prefixes = [resources::ALLOTMENTS, resources::REPLICATED_VOLUMES]
         .map(|resource| ObjectKey::prefix(&resource, None));
-    let read = |record: &Arc<Record>| {
-        memchr::memmem::find(&record.value, trash::VOLUME_LABEL.as_bytes())?;
-        let object = parse(record);
-        let claim_uid = object::label(&object, trash::VOLUME_LABEL)?.to_owned();
-        Some(KeptVolume {
-            key: ObjectKey::parse(&record.key)?,
-            revision: record.mod_revision.to_string(),
-            claim_uid,
-            object,
-        })
-    };
-    let labelled = prefixes.iter().flat_map(|prefix| view.range(prefix)).filter_map(read);
+    let records = prefixes.iter().flat_map(|prefix| view.range(prefix));
+    let labelled = records.filter_map(|record| read_kept_volume(record));
     labelled.filter(|volume| object::deletion_timestamp(&volume.object).is_none()).collect()
+}
+
+/// Parses an Allotment or ReplicatedVolume if it is labelled with a deleted claim.
+fn read_kept_volume(record: &Record) -> Option<KeptVolume> {
+    // The search avoids parsing unlabelled objects.
+    memchr::memmem::find(&record.value, trash::VOLUME_LABEL.as_bytes())?;
+    let object = parse(record);
+    let claim_uid = object::label(&object, trash::VOLUME_LABEL)?.to_owned();
+    Some(KeptVolume {
+        key: ObjectKey::parse(&record.key)?,
+        revision: record.mod_revision.to_string(),
+        claim_uid,
+        object,
+    })
 }
 
 /// Returns the entries, oldest first.
@@ -167,13 +192,13 @@ fn list_entries(view: &View) -> Vec<Entry<'_>> {
         .iter()
         .filter_map(|volume| find_entry(view, &volume.claim_uid))
         .collect();
-    let complete = |(id, members)| Entry {
+    let build_entry = |(id, members)| Entry {
         id,
         header: view.get(&format!("{ENTRIES}{id}")),
         members,
         has_volume: with_volume.contains(id),
     };
-    let mut entries: Vec<Entry<'_>> = members.into_iter().map(complete).collect();
+    let mut entries: Vec<Entry<'_>> = members.into_iter().map(build_entry).collect();
     entries.sort_by_key(|entry| entry.header.map(|header| header.create_revision));
     entries
 }
@@ -197,28 +222,11 @@ impl Pipeline {
     /// Lists the entries, newest first, with the keys of their objects. The caller authorizes the request.
     pub async fn list_trash(&self) -> Result<Value, Status> {
         let view = self.view().await?;
-        let describe = |entry: &Entry<'_>| {
-            let header = entry.read_header();
-            let root = entry
-                .members
-                .iter()
-                .find(|member| member.uid == entry.id)
-                .or(entry.members.first());
-            json!({
-                "id": entry.id,
-                "deletedBy": header.as_ref().map(|header| &header.user),
-                "deletedAt": header.as_ref().and_then(|header| Timestamp::from_second(header.time).ok()),
-                "partial": header.as_ref().is_some_and(|header| header.partial),
-                "replaced": header.as_ref().is_some_and(|header| header.replaced),
-                "key": root.map(|member| member.storage_key),
-                "objects": entry.members.iter().map(|member| member.storage_key).collect::<Value>(),
-            })
-        };
         let entries: Value = list_entries(&view)
             .iter()
             .rev()
             .filter(|entry| entry.header.is_some())
-            .map(describe)
+            .map(Entry::describe)
             .collect();
         Ok(json!({"retentionSeconds": read_retention(&view).as_secs(), "entries": entries}))
     }
@@ -249,15 +257,9 @@ impl Pipeline {
             .iter()
             .find_map(|entry| find_terminating(&view, entry))
             .map(|key| key.to_string());
-        let read = |entry: &Entry<'_>| {
-            entry
-                .members
-                .iter()
-                .map(|member| (member.storage_key, parse(member.record)))
-                .collect::<Value>()
-        };
         let mut contents = json!({"waitsFor": terminating.or(missing.clone()), "missing": missing});
-        contents["entries"] = entries.iter().map(|entry| (entry.id, read(entry))).collect();
+        contents["entries"] =
+            entries.iter().map(|entry| (entry.id, entry.read_objects())).collect();
         Ok(contents)
     }
 }
@@ -272,7 +274,9 @@ fn find_content(view: &View, entries: &[Entry<'_>]) -> Option<ObjectKey> {
                 .is_some_and(|live| object::uid(&parse(live)) == member.uid)
     });
     let terminating: BTreeSet<&str> = roots.map(|member| member.storage_key).collect();
-    terminating.first()?;
+    if terminating.is_empty() {
+        return None;
+    }
     view.range("/registry/").find_map(|record| {
         let key = ObjectKey::parse(&record.key)?;
         let containers =

@@ -9,7 +9,7 @@ use podium_types::resource::{Action, Verb};
 use podium_types::{GroupResource, Kind, object, schema, strategy, validation};
 use serde_json::Value;
 
-use super::create::{check_namespace, complete, other_name, set_defaults, settle_namespace};
+use super::create::{check_namespace, name_mismatch, normalize, set_defaults, set_namespace};
 use super::managed_fields::Owners;
 use super::read::check_verb;
 use super::read_basis::ReadBasis;
@@ -76,8 +76,9 @@ impl Pipeline {
         let names = &target.resource.names;
         for _ in 0..ATTEMPTS_MAX {
             match self.update(user, target, input.clone(), options).await {
+                // Only a missing object leads to creation, not any other 404.
                 Err(status) if status == Status::not_found(names, target.name) => {}
-                done => return Ok((done?, false)),
+                result => return Ok((result?, false)),
             }
             self.authorize_target(user, "create", target).await?;
             let mut new = decode::decode(target.kind(), input.clone(), options.field_validation)?;
@@ -87,10 +88,10 @@ impl Pipeline {
             }
             object::set_resource_version(&mut new.object, None);
             managed_fields::take(&mut new.object);
-            complete(user, target, &mut new.object)?;
-            match self.make_object(user, target, new, options).await {
+            normalize(user, target, &mut new.object)?;
+            match self.create_decoded(user, target, new, options).await {
                 Err(status) if status.is_already_exists() => {}
-                done => return Ok((done?.into(), true)),
+                result => return Ok((result?.into(), true)),
             }
         }
         Err(Status::modified(names, target.name))
@@ -109,14 +110,15 @@ impl Pipeline {
     ) -> Result<WriteResult, Status> {
         self.authorize_target(user, "update", target).await?;
         check_verb(target, Verb::Update)?;
-        let read = || decode::decode(target.kind(), input.clone(), options.field_validation);
+        let decode_input =
+            || decode::decode(target.kind(), input.clone(), options.field_validation);
         // Few writes take a second attempt. They read the body again, so that the others need no copy of the object.
-        let first = Mutex::new(Some(read()?));
-        let wanted = |_: &Value, _: &Value| -> Result<UpdatedObject, Status> {
-            let unused = first.lock().unwrap_or_else(PoisonError::into_inner).take();
+        let first_decoded = Mutex::new(Some(decode_input()?));
+        let update = |_: &Value, _: &Value| -> Result<UpdatedObject, Status> {
+            let unused = first_decoded.lock().unwrap_or_else(PoisonError::into_inner).take();
             let decoded = match unused {
                 Some(decoded) => decoded,
-                None => read()?,
+                None => decode_input()?,
             };
             Ok(UpdatedObject { object: decoded.object, warnings: decoded.warnings, managers: None })
         };
@@ -124,7 +126,7 @@ impl Pipeline {
             Input::Json(bytes) => serde_json::from_slice(bytes).ok(),
             Input::Object(object) => Some(object.clone()),
         };
-        self.change(user, "update", target, options, &wanted, &undecoded).await
+        self.read_modify_write(user, "update", target, options, &update, &undecoded).await
     }
 
     /// Patches an object or subresource, reapplying the patch on conflict.
@@ -142,45 +144,47 @@ impl Pipeline {
         check_verb(target, Verb::Patch)?;
         let kind = target.kind();
         let validation = options.field_validation;
-        let wanted = |stored: &Value, present: &Value| {
+        let update = |stored: &Value, served: &Value| {
             if !patch.touches_managed_fields() {
-                return apply_patch(kind, present, patch, validation);
+                return apply_patch(kind, served, patch, validation);
             }
-            let mut present = present.clone();
-            managed_fields::expand(&target.resource.definition, stored, &mut present);
-            apply_patch(kind, &present, patch, validation)
+            let mut served = served.clone();
+            managed_fields::expand(&target.resource.definition, stored, &mut served);
+            apply_patch(kind, &served, patch, validation)
         };
-        let undecoded = |present: &Value| patch.apply(kind, present).ok();
-        self.change(user, "patch", target, options, &wanted, &undecoded).await
+        let undecoded = |served: &Value| patch.apply(kind, served).ok();
+        self.read_modify_write(user, "patch", target, options, &update, &undecoded).await
     }
 
-    /// Applies `wanted` to the current object, retrying on conflict.
-    pub(super) async fn change(
+    /// Applies `update` to the current object, retrying on conflict.
+    pub(super) async fn read_modify_write(
         &self,
         user: &User,
         verb: &str,
         target: &Target<'_>,
         options: &WriteOptions,
-        wanted: &UpdateFn<'_>,
+        update: &UpdateFn<'_>,
         undecoded: &Undecoded<'_>,
     ) -> Result<WriteResult, Status> {
         let mut basis = ReadBasis::default();
         loop {
-            let result =
-                self.try_change(user, target, verb, options, (wanted, undecoded), &mut basis).await;
+            let result = self
+                .try_read_modify_write(user, target, verb, options, (update, undecoded), &mut basis)
+                .await;
             if basis.confirm(self).await {
                 return result;
             }
         }
     }
 
-    async fn try_change(
+    /// Computes, admits and commits an update of the stored object. Retries after a conflicting write, and writes nothing if the object is unchanged.
+    async fn try_read_modify_write(
         &self,
         user: &User,
         target: &Target<'_>,
         verb: &str,
         options: &WriteOptions,
-        (wanted, undecoded): (&UpdateFn<'_>, &Undecoded<'_>),
+        (update, undecoded): (&UpdateFn<'_>, &Undecoded<'_>),
         basis: &mut ReadBasis,
     ) -> Result<WriteResult, Status> {
         for _ in 0..ATTEMPTS_MAX {
@@ -188,41 +192,48 @@ impl Pipeline {
             let Some(record) = view.get(&target.key()).cloned() else {
                 return Err(Status::not_found(&target.resource.names, target.name));
             };
-            let mut stored = parse(&*self.current(&target.resource, &record).await?);
+            let mut stored = parse(&*self.convert_record(&target.resource, &record).await?);
             object::set_resource_version(&mut stored, Some(record.mod_revision.0));
-            let present = present(target, &stored);
-            let mut wanted = wanted(&stored, &present)?;
-            let mut warnings = std::mem::take(&mut wanted.warnings);
-            self.check_identity(target, &wanted.object, &present)
+            let served = to_served(target, &stored);
+            let mut requested = update(&stored, &served)?;
+            let mut warnings = std::mem::take(&mut requested.warnings);
+            self.check_identity(target, &requested.object, &served)
                 .map_err(|status| status.with_warnings(&warnings))?;
-            settle_namespace(target, &mut wanted.object)?;
-            if wanted.managers.is_none() {
-                wanted.object = whole(target, wanted.object, &stored);
+            set_namespace(target, &mut requested.object)?;
+            if requested.managers.is_none() {
+                requested.object = to_storage_object(target, requested.object, &stored);
             }
-            let skew = Skew::of(user, target, &view);
-            skew.preserve(target, &mut wanted.object, &stored, || undecoded(&present));
-            let drafted = self.draft(user, target, wanted, &stored, &view, options).await;
-            let (mut draft, said) = drafted.map_err(|status| status.with_warnings(&warnings))?;
-            warnings.extend(said);
-            self.authorize_claim_status(user, verb, target, (&stored, &draft)).await?;
+            let skew = Skew::detect(user, target, &view);
+            skew.preserve(target, &mut requested.object, &stored, || undecoded(&served));
+            let admitted =
+                self.admit_update(user, target, requested, &stored, &view, options).await;
+            let (mut updated, admission_warnings) =
+                admitted.map_err(|status| status.with_warnings(&warnings))?;
+            warnings.extend(admission_warnings);
+            self.authorize_claim_status(user, verb, target, (&stored, &updated)).await?;
             if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
-                resource_quota::keep_status(&mut draft, &stored, part_of(target) == Some("status"));
+                resource_quota::keep_status(
+                    &mut updated,
+                    &stored,
+                    strategy_subresource(target) == Some("status"),
+                );
             }
-            let answer = |pipeline: &Self, draft: Value, revision: u64| {
-                let mut written = pipeline.written(target, draft, Some(revision), warnings.clone());
+            let respond = |updated: Value, revision: u64| {
+                let mut result =
+                    self.build_result(target, updated, Some(revision), warnings.clone());
                 if is_scale(target) {
-                    written.object = scale::of(&target.resource.definition, &written.object);
+                    result.object = scale::from_object(&target.resource.definition, &result.object);
                 }
-                written
+                result
             };
             let mut write = PendingWrite::default();
-            let encoded = self.encode(user, target, (&view, &draft), &mut write).await?;
+            let encoded = self.encode(user, target, (&view, &updated), &mut write).await?;
             if encoded.as_slice() == &record.value[..] {
-                return Ok(answer(self, draft, record.mod_revision.0));
+                return Ok(respond(updated, record.mod_revision.0));
             }
             let growth =
-                Growth::By(managed_fields::growth(&encoded, &record.value, &draft, &stored));
-            self.write(target, (&draft, encoded), (&stored, &record), &view, &mut write);
+                Growth::By(managed_fields::growth(&encoded, &record.value, &updated, &stored));
+            self.stage_update(target, (&updated, encoded), (&stored, &record), &view, &mut write);
             if let Some(entry) = &options.trash_entry {
                 let capture = Capture {
                     pipeline: self,
@@ -235,19 +246,19 @@ impl Pipeline {
                 capture.keep_overwritten(entry, &mut write)?;
             }
             write.limit_store_size(self.check_store_share(&view, user, target, growth)?);
-            let stays = !delete::is_finished(&target.resource, &draft);
-            let change = (Some(&stored), stays.then_some(&draft));
-            let charged = self.charge(target, &view, change, &mut write).await;
+            let is_kept = !delete::is_finished(&target.resource, &updated);
+            let change = (Some(&stored), is_kept.then_some(&updated));
+            let charged = self.charge_quotas(target, &view, change, &mut write).await;
             charged.map_err(|status| status.with_warnings(&warnings))?;
             if options.dry_run {
-                return Ok(answer(self, draft, record.mod_revision.0));
+                return Ok(respond(updated, record.mod_revision.0));
             }
             write.finish_with(&record.key);
             if let Outcome::Committed { revision } = self.commit_on(basis, write).await? {
                 if *target.resource.stored_as() == resources::RESOURCE_QUOTAS {
                     let _ = self.count_quotas(target.namespace).await;
                 }
-                return Ok(answer(self, draft, revision.0));
+                return Ok(respond(updated, revision.0));
             }
         }
         Err(Status::modified(&target.resource.names, target.name))
@@ -258,17 +269,18 @@ impl Pipeline {
         &self,
         target: &Target<'_>,
         object: &Value,
-        present: &Value,
+        current: &Value,
     ) -> Result<(), Status> {
         let names = &target.resource.names;
         let name = object::name(object);
         if name != target.name && !(name.is_empty() && is_scale(target)) {
-            return Err(other_name(name, target.name));
+            return Err(name_mismatch(name, target.name));
         }
         check_namespace(target, object)?;
-        let (uid, present_uid) = (object::uid(object), object::uid(present));
-        if !uid.is_empty() && uid != present_uid {
-            return Err(Status::uid_mismatch(names, target.name, uid, present_uid));
+        let uid = object::uid(object);
+        let current_uid = object::uid(current);
+        if !uid.is_empty() && uid != current_uid {
+            return Err(Status::uid_mismatch(names, target.name, uid, current_uid));
         }
         // Clients send 0, which no object has, to mean unset.
         match object::resource_version(object).filter(|version| *version != "0") {
@@ -286,31 +298,33 @@ impl Pipeline {
                     "must be specified for an update",
                 )],
             )),
-            version if version == object::resource_version(present) => Ok(()),
+            version if version == object::resource_version(current) => Ok(()),
             Some(_) if planted_bugs::active(Bug::UpdateIgnoresResourceVersion) => Ok(()),
             Some(_) => Err(Status::modified(names, target.name)),
         }
     }
 
     /// Returns the defaulted, admitted and validated object, and the warnings.
-    async fn draft(
+    async fn admit_update(
         &self,
         user: &User,
         target: &Target<'_>,
-        wanted: UpdatedObject,
+        requested: UpdatedObject,
         stored: &Value,
         view: &View,
         options: &WriteOptions,
     ) -> Result<(Value, Vec<String>), Status> {
-        let (resource, warnings) = (&target.resource, Warnings::default());
-        let (part, mut object) = (part_of(target), wanted.object);
+        let resource = &target.resource;
+        let warnings = Warnings::default();
+        let subresource = strategy_subresource(target);
+        let mut object = requested.object;
         if target.subresource.is_none() && !user.is_cluster() {
             metadata::check(target, &object, Some(stored))?;
             if let Some(warning) = metadata::dedupe_owners(&mut object) {
                 warnings.say(warning);
             }
         }
-        let sent = managed_fields::take(&mut object);
+        let client_entries = managed_fields::take(&mut object);
         set_defaults(user, resource, &mut object, stored);
         for field in ["uid", "creationTimestamp", "deletionTimestamp", "deletionGracePeriodSeconds"]
         {
@@ -319,12 +333,18 @@ impl Pipeline {
         }
         object::set_metadata(&mut object, "selfLink", None);
 
-        strategy::prepare_update(&resource.definition, &mut object, stored, part);
+        strategy::prepare_update(&resource.definition, &mut object, stored, subresource);
         self.authorize_signer(user, target, Some(stored), &object).await?;
-        let is_apply = wanted.managers.is_some();
-        let mut owners = match wanted.managers {
-            Some(managers) => Owners::Known(managers),
-            None => self.owners_of_change(user, target, options, sent, (stored, &object)),
+        let is_apply = requested.managers.is_some();
+        let mut owners = match requested.managers {
+            Some(managers) => Owners::Parsed(managers),
+            None => self.compute_changed_owners(
+                user,
+                target,
+                options,
+                client_entries,
+                (stored, &object),
+            ),
         };
         let review = AdmissionRequest {
             user,
@@ -343,26 +363,26 @@ impl Pipeline {
         };
         if self.mutate(review, &mut object).await? {
             // A webhook may write no more than the client.
-            strategy::prepare_update(&resource.definition, &mut object, stored, part);
+            strategy::prepare_update(&resource.definition, &mut object, stored, subresource);
             self.authorize_signer(user, target, Some(stored), &object).await?;
-            owners = owners.of_mutated(user, &resource.definition, stored);
+            owners = owners.expand_after_mutation(user, &resource.definition, stored);
         }
         self.accept_crd_names(target, &mut object);
         custom_resources::check_crd_removal(target, view, &object)?;
-        allocation::fill(resource, &mut object, &self.config, view, self.ids.random())?;
-        let write = validation::Write {
+        allocation::allocate(resource, &mut object, &self.config, view, self.ids.random())?;
+        let validator = validation::Write {
             resource,
-            part,
+            part: subresource,
             old: Some(stored),
             is_from_cluster: user.is_cluster(),
         };
         let invalid =
             |causes: Vec<_>| warnings.attach(Status::invalid(&resource.kind, target.name, &causes));
-        for warning in write.validate(&object).map_err(invalid)? {
+        for warning in validator.validate(&object).map_err(invalid)? {
             warnings.say(warning);
         }
         self.admit(review, &object).await?;
-        owners.note(&resource.definition, &mut object);
+        owners.write_to(&resource.definition, &mut object);
         if is_apply {
             managed_fields::keep_times_if_unchanged(&mut object, stored);
         }
@@ -371,10 +391,11 @@ impl Pipeline {
         Ok((object, warnings.take()))
     }
 
-    fn write(
+    /// Adds the updated object and its allocations to the transaction, or removes the object if the update finishes its deletion.
+    fn stage_update(
         &self,
         target: &Target<'_>,
-        (draft, encoded): (&Value, Vec<u8>),
+        (updated, encoded): (&Value, Vec<u8>),
         (stored, record): (&Value, &Arc<Record>),
         view: &View,
         write: &mut PendingWrite,
@@ -386,9 +407,15 @@ impl Pipeline {
         } else {
             write.guard_unchanged(record);
         }
-        let stays = !delete::is_finished(&target.resource, draft);
-        self.settle_claims(stored_as, &key, (Some(stored), stays.then_some(draft)), view, write);
-        if stays {
+        let is_kept = !delete::is_finished(&target.resource, updated);
+        self.update_claims(
+            stored_as,
+            &key,
+            (Some(stored), is_kept.then_some(updated)),
+            view,
+            write,
+        );
+        if is_kept {
             write.put(key, encoded);
         } else {
             write.delete(key);
@@ -401,33 +428,35 @@ fn is_scale(target: &Target<'_>) -> bool {
 }
 
 /// Returns the subresource for the kind's update strategy. Scaling counts as a main resource update.
-fn part_of(target: &Target<'_>) -> Option<&'static str> {
+fn strategy_subresource(target: &Target<'_>) -> Option<&'static str> {
     let part = target.subresource.as_ref().filter(|part| part.action == Action::Part);
     part.map(|part| part.name)
 }
 
 /// Returns a stored object as clients of this target see it.
-fn present<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
+fn to_served<'a>(target: &Target<'_>, stored: &'a Value) -> Cow<'a, Value> {
     match target.resource.conversion() {
-        _ if is_scale(target) => Cow::Owned(scale::of(&target.resource.definition, stored)),
+        _ if is_scale(target) => {
+            Cow::Owned(scale::from_object(&target.resource.definition, stored))
+        }
         Some(conversion) => Cow::Owned((conversion.from_storage)(stored)),
         None => Cow::Borrowed(stored),
     }
 }
 
 /// Converts the request to a full object in storage version.
-fn whole(target: &Target<'_>, object: Value, stored: &Value) -> Value {
+fn to_storage_object(target: &Target<'_>, object: Value, stored: &Value) -> Value {
     if is_scale(target) {
-        return scale::put(&target.resource.definition, stored, &object);
+        return scale::apply_to(&target.resource.definition, stored, &object);
     }
-    if part_of(target) == Some("finalize") {
-        let mut whole = stored.clone();
+    if strategy_subresource(target) == Some("finalize") {
+        let mut namespace = stored.clone();
         let finalizers = object::at(&object, &["spec", "finalizers"]);
         let finalizers =
             if finalizers.is_null() { Value::Array(Vec::new()) } else { finalizers.clone() };
-        object::child_mut(object::map_of(&mut whole), "spec")
+        object::child_mut(object::map_of(&mut namespace), "spec")
             .insert("finalizers".to_owned(), finalizers);
-        return whole;
+        return namespace;
     }
     match target.resource.conversion() {
         Some(conversion) => (conversion.to_storage)(&object),
@@ -435,29 +464,31 @@ fn whole(target: &Target<'_>, object: Value, stored: &Value) -> Value {
     }
 }
 
+/// Applies a patch to the object as clients see it, and decodes the result.
 fn apply_patch(
     kind: &Kind,
-    present: &Value,
+    served: &Value,
     patch: &Patch,
     validation: FieldValidation,
 ) -> Result<UpdatedObject, Status> {
     // Strict validation must not blame the client for fields that a newer release has stored.
     let is_strict = validation == FieldValidation::Strict;
-    let pruned = (is_strict && schema::UnknownFields::of(&kind.schema).occur_in(present))
-        .then(|| schema::check(kind, present.clone(), FieldValidation::Ignore).ok())
-        .flatten();
-    let present = pruned.as_ref().map_or(present, |it| &it.object);
+    let pruned = if is_strict && schema::UnknownFields::of(&kind.schema).occur_in(served) {
+        schema::check(kind, served.clone(), FieldValidation::Ignore).ok()
+    } else {
+        None
+    };
+    let served = pruned.as_ref().map_or(served, |decoded| &decoded.object);
     // A JSON patch may address the zero values that responses show.
-    let applied = patch.apply(kind, present).or_else(|error| {
-        let completed = schema::add_zero_values(&kind.schema, present.to_string().as_bytes());
-        patch.apply(
-            kind,
-            &completed.and_then(|json| serde_json::from_slice(&json).ok()).ok_or(error)?,
-        )
+    let applied = patch.apply(kind, served).or_else(|error| {
+        let completed = schema::add_zero_values(&kind.schema, served.to_string().as_bytes());
+        let completed =
+            completed.and_then(|json| serde_json::from_slice(&json).ok()).ok_or(error)?;
+        patch.apply(kind, &completed)
     });
     let mut patched = applied.map_err(|error| match error {
-        PatchError::Malformed(why) => Status::bad_request(why),
-        PatchError::Unfit(why) => Status::unprocessable(why),
+        PatchError::Malformed(detail) => Status::bad_request(detail),
+        PatchError::Unfit(detail) => Status::unprocessable(detail),
     })?;
     let invalid = |error: &str| {
         let message = format!("Invalid value: {:?}: {error}", patch.to_string());
@@ -465,12 +496,14 @@ fn apply_patch(
     };
     for (field, expected) in [("apiVersion", kind.api_version()), ("kind", &*kind.name)] {
         match patched[field].as_str().unwrap_or_default() {
-            found if found == expected || patched[field] == present[field] => {}
+            actual if actual == expected || patched[field] == served[field] => {}
             // The target of a strategic merge patch has a fixed type.
             _ if matches!(patch, Patch::Strategic(_)) => {}
             "" if field == "kind" => {}
             "" => return Err(Status::bad_request("a patch may not remove apiVersion")),
-            found => return Err(invalid(&format!("{field} must be {expected:?}, not {found:?}"))),
+            actual => {
+                return Err(invalid(&format!("{field} must be {expected:?}, not {actual:?}")));
+            }
         }
     }
     decode::set_header(kind, &mut patched);

@@ -25,20 +25,21 @@ pub(super) enum Skew {
 impl Skew {
     /// Determines the writer's version skew. Only nodes report their release, and only `podium.dev` kinds have a recorded release for every
     /// field.
-    pub(super) fn of(user: &User, target: &Target<'_>, state: &View) -> Self {
-        let version = user
-            .as_node()
-            .filter(|_| target.resource.stored_as().group == resources::MACHINES.group)
-            .and_then(|node| {
-                state.get(&ObjectKey::new(resources::MACHINES, "", node).storage_key())
-            })
-            .and_then(|record| MachineVersion::of(&record.value));
-        match version.map(|it| it.reported) {
-            Some(it) if it < Version::current() => Self::Older(it),
-            Some(it) if it > Version::current() && target.subresource_name() == "status" => {
-                Self::Newer
-            }
-            _ => Self::None,
+    pub(super) fn detect(user: &User, target: &Target<'_>, state: &View) -> Self {
+        let Some(node) = user.as_node() else { return Self::None };
+        if target.resource.stored_as().group != resources::MACHINES.group {
+            return Self::None;
+        }
+        let machine = state.get(&ObjectKey::new(resources::MACHINES, "", node).storage_key());
+        let Some(version) = machine.and_then(|record| MachineVersion::of(&record.value)) else {
+            return Self::None;
+        };
+        if version.reported < Version::current() {
+            Self::Older(version.reported)
+        } else if version.reported > Version::current() && target.subresource_name() == "status" {
+            Self::Newer
+        } else {
+            Self::None
         }
     }
 

@@ -57,7 +57,7 @@ pub struct WatchEvent {
 pub struct Watcher {
     changes: Changes,
     /// Conversion state, for custom resources only.
-    following: Option<Box<CustomResourceWatch>>,
+    custom_watch: Option<Box<CustomResourceWatch>>,
     is_over: bool,
 }
 
@@ -66,7 +66,7 @@ struct Changes {
     selection: Selection,
     initial: VecDeque<Arc<Record>>,
     /// The revision of the initial events, while their end bookmark is pending.
-    announce: Option<Revision>,
+    pending_bookmark: Option<Revision>,
     start: Revision,
     /// The store watch, or the error if its start revision was compacted.
     watch: Result<Watch, Status>,
@@ -96,18 +96,22 @@ impl Pipeline {
         let selection =
             Selection::parse(&target.resource, &options.label_selector, &options.field_selector)?;
         let prefix = selection.prefix(target.namespace);
-        let (mut initial, mut announce) = (VecDeque::new(), None);
+        let mut initial = VecDeque::new();
+        let mut pending_bookmark = None;
         let mut start = Revision(options.resource_version.unwrap_or_default());
         let is_watch_list = options.send_initial_events == Some(true);
         let resumes = !is_watch_list && start != Revision(0);
         if !resumes {
             let view = self.view_for(&prefix, options.resource_version, None).await?;
             if options.send_initial_events != Some(false) {
-                initial =
-                    view.range(&prefix).filter(|it| selection.may_match(it)).cloned().collect();
+                initial = view
+                    .range(&prefix)
+                    .filter(|record| selection.may_match(record))
+                    .cloned()
+                    .collect();
             }
             start = view.revision();
-            announce = (is_watch_list && options.allow_bookmarks).then_some(start);
+            pending_bookmark = (is_watch_list && options.allow_bookmarks).then_some(start);
         }
         let watch = match self.store.watch(&prefix, start) {
             Ok(watch) if resumes && self.may_skip_events(&watch, start).await? => {
@@ -117,12 +121,13 @@ impl Pipeline {
             Err(StoreError::TooOld { oldest }) => Err(Status::too_old(start.0, oldest.0)),
             Err(error) => return Err(Status::from_store(&error)),
         };
-        let custom = target.resource.definition.custom.as_ref();
-        let following = custom
-            .map(|_| CustomResourceWatch::begin(self, &selection).map(Box::new))
-            .transpose()?;
-        let changes = Changes { selection, initial, announce, start, watch };
-        Ok(Watcher { changes, following, is_over: false })
+        let custom_watch = if target.resource.definition.custom.is_some() {
+            Some(Box::new(CustomResourceWatch::begin(self, &selection)?))
+        } else {
+            None
+        };
+        let changes = Changes { selection, initial, pending_bookmark, start, watch };
+        Ok(Watcher { changes, custom_watch, is_over: false })
     }
 
     /// Whether the client may have seen only some of the events at `start`, in a store whose transactions share a revision.
@@ -149,18 +154,18 @@ impl Watcher {
     /// 410 if the watcher fell behind the history or [is over](Self::is_over), 503 if the store stops. Errors are final.
     pub async fn next(&mut self) -> Result<WatchEvent, Status> {
         while !self.is_over {
-            if let Some(following) = &mut self.following
-                && let Some(event) = following.due().await?
+            if let Some(custom_watch) = &mut self.custom_watch
+                && let Some(event) = custom_watch.next_converted().await?
             {
                 return Ok(event);
             }
-            if let Some(revision) =
-                self.changes.announce.take_if(|_| self.changes.initial.is_empty())
+            if self.changes.initial.is_empty()
+                && let Some(revision) = self.changes.pending_bookmark.take()
             {
                 return Ok(self.bookmark_at(revision, true));
             }
-            if let Some(following) = &mut self.following {
-                self.is_over = !following.take(&mut self.changes).await?;
+            if let Some(custom_watch) = &mut self.custom_watch {
+                self.is_over = !custom_watch.collect_changes(&mut self.changes).await?;
             } else if let Some(event) =
                 self.changes.next().await?.event(self.changes.selection.resource())
             {
@@ -179,9 +184,10 @@ impl Watcher {
     /// Returns a bookmark for resuming, or `None` while initial events are pending.
     #[must_use]
     pub fn bookmark(&self) -> Option<WatchEvent> {
-        let Changes { initial, announce, start, watch, .. } = &self.changes;
-        let is_behind = self.following.as_ref().is_some_and(|it| it.is_behind());
-        if is_behind || !initial.is_empty() || announce.is_some() {
+        let Changes { initial, pending_bookmark, start, watch, .. } = &self.changes;
+        let is_behind =
+            self.custom_watch.as_ref().is_some_and(|custom_watch| custom_watch.is_behind());
+        if is_behind || !initial.is_empty() || pending_bookmark.is_some() {
             return None;
         }
         Some(self.bookmark_at(watch.as_ref().ok()?.progress().max(*start), false))
@@ -212,8 +218,8 @@ impl fmt::Debug for Watcher {
 
 impl Changes {
     /// Returns true if the initial-events bookmark is due.
-    fn must_announce(&self) -> bool {
-        self.initial.is_empty() && self.announce.is_some()
+    fn is_bookmark_due(&self) -> bool {
+        self.initial.is_empty() && self.pending_bookmark.is_some()
     }
 
     /// Returns the next change. Cancel-safe.
@@ -223,7 +229,7 @@ impl Changes {
         }
         // Free the buffer: watches are long-lived, and a client may have thousands.
         self.initial.shrink_to_fit();
-        let watch = self.watch.as_mut().map_err(|refused| refused.clone())?;
+        let watch = self.watch.as_mut().map_err(|error| error.clone())?;
         loop {
             let event = match watch.next().await {
                 Ok(event) => event,
@@ -234,10 +240,11 @@ impl Changes {
                     return Err(Status::service_unavailable("the store is shutting down"));
                 }
             };
-            let seen = |record: &Option<Arc<Record>>| {
+            let keep_if_selected = |record: &Option<Arc<Record>>| {
                 record.clone().filter(|record| self.selection.may_match(record))
             };
-            let (before, after) = (seen(&event.previous), seen(&event.record));
+            let before = keep_if_selected(&event.previous);
+            let after = keep_if_selected(&event.record);
             debug_assert!(
                 event.kind == EventKind::Put || after.is_none(),
                 "a deletion leaves nothing"

@@ -18,7 +18,7 @@ pub(super) struct PendingWrite {
     pub(super) guards: Vec<Guard>,
     pub(super) operations: Vec<Operation>,
     /// The namespace's ResourceQuota lock, held until the transaction commits.
-    pub(super) turn: QuotaGuard,
+    pub(super) quota_lock: QuotaGuard,
     /// Maximum store size after the transaction.
     pub(super) limit: Option<u64>,
     pub(super) warnings: Warnings,
@@ -48,8 +48,8 @@ impl PendingWrite {
         let value = value.into();
         self.bytes += value.len();
         let put = Operation::Put { key, value };
-        match self.operations.iter_mut().find(|it| it.key() == put.key()) {
-            Some(present) => *present = put,
+        match self.operations.iter_mut().find(|operation| operation.key() == put.key()) {
+            Some(pending) => *pending = put,
             None => self.operations.push(put),
         }
     }

@@ -22,12 +22,12 @@ pub struct RegisteredCrd {
 }
 
 impl RegisteredCrd {
-    /// Parses a CRD. If its definition equals that of `before`, reuses the existing versions, so that their watches continue.
-    pub(super) fn read(record: &Arc<Record>, before: Option<&Self>) -> Self {
+    /// Parses a CRD. If its definition equals that of `previous`, reuses the existing versions, so that their watches continue.
+    pub(super) fn read(record: &Arc<Record>, previous: Option<&Self>) -> Self {
         let mut definition: Value = crate::stored::parse(record);
         let outline = CrdSummary::read(&definition);
         let is_terminating = object::deletion_timestamp(&definition).is_some();
-        let mut kind = Self {
+        let mut registered = Self {
             record: Arc::clone(record),
             outline,
             is_terminating,
@@ -35,25 +35,31 @@ impl RegisteredCrd {
             versions: Vec::new(),
         };
         // A later version of Podium may have the kind built in.
-        if !kind.outline.is_established() || kinds::stored(&kind.outline.resource()).is_some() {
-            return kind;
+        if !registered.outline.is_established()
+            || kinds::stored(&registered.outline.resource()).is_some()
+        {
+            return registered;
         }
-        definition["spec"]["names"] = json!(kind.outline.status.accepted_names);
+        definition["spec"]["names"] = json!(registered.outline.status.accepted_names);
         let digest = Sha256::new_with_prefix(object::uid(&definition));
-        kind.digest = digest.chain_update(canonical::encode(&definition["spec"])).finalize().into();
-        kind.versions = match before.filter(|before| before.digest == kind.digest) {
-            Some(before) => before.versions.clone(),
+        registered.digest =
+            digest.chain_update(canonical::encode(&definition["spec"])).finalize().into();
+        registered.versions = match previous.filter(|previous| previous.digest == registered.digest)
+        {
+            Some(previous) => previous.versions.clone(),
             None => {
                 let versions = crd::definitions(&definition, record.mod_revision.0).into_iter();
                 versions.flat_map(|version| Resource::all_of(&Arc::new(version))).collect()
             }
         };
-        kind
+        registered
     }
 
     /// Returns the served versions.
     pub(super) fn served(&self) -> impl Iterator<Item = &Arc<Resource>> {
-        self.versions.iter().filter(|it| it.definition.custom.as_ref().is_some_and(|it| it.served))
+        self.versions.iter().filter(|version| {
+            version.definition.custom.as_ref().is_some_and(|custom| custom.served)
+        })
     }
 
     /// Returns the storage version.
@@ -71,6 +77,6 @@ impl RegisteredCrd {
     /// Returns true if `resource` is a current version of this CRD.
     #[must_use]
     pub fn has(&self, resource: &Resource) -> bool {
-        self.versions.iter().any(|it| Arc::ptr_eq(&it.definition, &resource.definition))
+        self.versions.iter().any(|version| Arc::ptr_eq(&version.definition, &resource.definition))
     }
 }

@@ -74,7 +74,8 @@ fn renew(
     key: &ObjectKey,
     message: String,
 ) -> Option<Step> {
-    let (view, now) = (pipeline.store().local(), pipeline.now());
+    let view = pipeline.store().local();
+    let now = pipeline.now();
     let read = |key: &ObjectKey| {
         serde_json::from_slice::<Value>(&view.get(&key.storage_key())?.value).ok()
     };
@@ -108,21 +109,24 @@ fn renew(
 
 /// Returns the calls that delete a component's Events about refused writes to an object.
 fn withdraw(pipeline: &Pipeline, component: &str, key: &ObjectKey) -> Vec<Step> {
-    let home = if key.namespace.is_empty() { namespace::DEFAULT } else { &key.namespace };
+    let event_namespace =
+        if key.namespace.is_empty() { namespace::DEFAULT } else { &key.namespace };
     let name = key.name.get(..NAME_BYTES).unwrap_or(&key.name);
-    let prefix = ObjectKey::prefix(&resources::EVENTS, Some(home)) + REFUSAL_PREFIX + name;
+    let prefix =
+        ObjectKey::prefix(&resources::EVENTS, Some(event_namespace)) + REFUSAL_PREFIX + name;
     let view = pipeline.store().local();
     let events = view
         .range(&prefix)
         .filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
-    let own = events.filter(|event| {
+    let matching = events.filter(|event| {
         event["reportingComponent"] == component && event["involvedObject"]["name"] == *key.name
     });
-    own.map(|event| Step::Delete {
-        key: object::key_of(resources::EVENTS, &event),
-        uid: object::uid(&event).to_owned(),
-        grace_seconds: None,
-        propagation: Propagation::Background,
-    })
-    .collect()
+    matching
+        .map(|event| Step::Delete {
+            key: object::key_of(resources::EVENTS, &event),
+            uid: object::uid(&event).to_owned(),
+            grace_seconds: None,
+            propagation: Propagation::Background,
+        })
+        .collect()
 }

@@ -17,12 +17,12 @@ impl KeyedSemaphore {
 
     /// Waits for a permit for `name`. Dropping the result releases it.
     pub(crate) async fn acquire(&self, name: &str) -> Option<OwnedSemaphorePermit> {
-        let gate = {
-            let mut gates = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
-            gates.retain(|_, gate| Arc::strong_count(gate) > 1);
+        let semaphore = {
+            let mut semaphores = self.semaphores.lock().unwrap_or_else(PoisonError::into_inner);
+            semaphores.retain(|_, semaphore| Arc::strong_count(semaphore) > 1);
             let new = || Arc::new(Semaphore::new(self.permits));
-            Arc::clone(gates.entry(name.to_owned()).or_insert_with(new))
+            Arc::clone(semaphores.entry(name.to_owned()).or_insert_with(new))
         };
-        gate.acquire_owned().await.ok()
+        semaphore.acquire_owned().await.ok()
     }
 }

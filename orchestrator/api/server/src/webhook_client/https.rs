@@ -29,6 +29,7 @@ use podium_tls::{Proxy, Url};
 use podium_types::object::str_at;
 use tokio::sync::OwnedSemaphorePermit;
 use tokio::time::{sleep, timeout};
+use tokio_rustls::TlsConnector;
 
 use super::concurrency::KeyedSemaphore;
 use super::pool::{ConnectionPool, PooledConnection};
@@ -52,23 +53,27 @@ const REDIRECTS_MAX: usize = 10;
 const ENDPOINTS_TRIED_MAX: usize = 8;
 
 pub struct HttpsClient {
-    doors: EndpointResolver,
+    resolver: EndpointResolver,
     streams: OnceLock<Arc<dyn PodStreams>>,
     /// Additional trusted CAs, in PEM.
     own_authorities: String,
     proxy: Proxy,
     pool: ConnectionPool,
-    answers: ResponseBudget,
+    response_budget: ResponseBudget,
+    /// Limits the concurrent calls to each server.
     calls: KeyedSemaphore,
-    lines: KeyedSemaphore,
-    openings: KeyedSemaphore,
+    /// Limits the pooled and active connections to each node.
+    connections: KeyedSemaphore,
+    /// Limits the concurrent dials to each node.
+    dials: KeyedSemaphore,
 }
 
 /// A connection to a verified server.
 struct OpenConnection {
     destination: Destination,
     connection: Connection,
-    place: Option<OwnedSemaphorePermit>,
+    /// The connection's slot in its node's limit.
+    permit: Option<OwnedSemaphorePermit>,
 }
 
 enum Reply {
@@ -81,15 +86,15 @@ impl HttpsClient {
     #[must_use]
     pub fn new(store: Arc<dyn StoreHandle>) -> Self {
         Self {
-            doors: EndpointResolver::new(store),
+            resolver: EndpointResolver::new(store),
             streams: OnceLock::new(),
             own_authorities: String::new(),
             proxy: Proxy::from_env(),
             pool: ConnectionPool::default(),
-            answers: ResponseBudget::default(),
+            response_budget: ResponseBudget::default(),
             calls: KeyedSemaphore::new(sizing::WEBHOOK_CALLS.get()),
-            lines: KeyedSemaphore::new(sizing::WEBHOOK_CONNECTIONS.get()),
-            openings: KeyedSemaphore::new(DIALS_PER_NODE),
+            connections: KeyedSemaphore::new(sizing::WEBHOOK_CONNECTIONS.get()),
+            dials: KeyedSemaphore::new(DIALS_PER_NODE),
         }
     }
 
@@ -114,11 +119,11 @@ impl HttpsClient {
         &self,
         callee: &WebhookTarget,
         call: &WebhookRequest,
-        most_bytes: usize,
+        response_bytes_max: usize,
     ) -> Result<Bytes, CallError> {
         let mut callee = Cow::Borrowed(callee);
         for _ in 0..=REDIRECTS_MAX {
-            match self.exchange_once(&callee, call, most_bytes).await? {
+            match self.exchange_once(&callee, call, response_bytes_max).await? {
                 Reply::Body(body) => return Ok(body),
                 Reply::Redirect(url) => callee.to_mut().place = ServerLocation::Url(url.into()),
             }
@@ -129,43 +134,50 @@ impl HttpsClient {
     /// The routes to a server, in the order to try them.
     fn routes(
         &self,
-        place: &ServerLocation,
+        location: &ServerLocation,
         address: &Address,
     ) -> Result<Vec<Destination>, CallError> {
-        let mut doors = self.doors.of(place, address)?;
-        if let Some(url) = join_url(place, "/").filter(|url| self.proxy.intercept(url).is_some()) {
-            doors.insert(0, Destination::Proxied(url));
+        let mut destinations = self.resolver.resolve(location, address)?;
+        if let Some(url) = join_url(location, "/").filter(|url| self.proxy.intercept(url).is_some())
+        {
+            destinations.insert(0, Destination::Proxied(url));
         }
-        Ok(doors)
+        Ok(destinations)
     }
 
+    /// Sends one request, on a pooled connection if that works and otherwise on a new one, and reads the response or its redirect.
     async fn exchange_once(
         &self,
         callee: &WebhookTarget,
         call: &WebhookRequest,
-        most_bytes: usize,
+        response_bytes_max: usize,
     ) -> Result<Reply, CallError> {
-        let address = Address::of(&callee.place)?;
-        let _turn = self.calls.acquire(&address.authority).await;
-        let doors = self.routes(&callee.place, &address)?;
-        let server = ConnectionPool::server(&address, callee, &call.tls_options);
-        let mut answered = None;
-        if let Some(mut line) = self.pool.take(&server, &doors) {
+        let address = Address::from_location(&callee.place)?;
+        let _call_permit = self.calls.acquire(&address.authority).await;
+        let destinations = self.routes(&callee.place, &address)?;
+        let pool_key = ConnectionPool::key(&address, callee, &call.tls_options);
+        let mut reused = None;
+        if let Some(mut connection) = self.pool.take(&pool_key, &destinations) {
             // The server may have closed the pooled connection.
-            answered = ask(&mut line, request(&address, call)?).await.ok().map(|it| (line, it));
+            reused = send_request(&mut connection, request(&address, call)?)
+                .await
+                .ok()
+                .map(|response| (connection, response));
         }
-        let (line, response) = match answered {
-            Some(answered) => answered,
+        let (connection, response) = match reused {
+            Some(reused) => reused,
             None => {
-                let opened = self.open(&address, &doors, callee, (&call.tls_options, true)).await?;
-                let mut line = start_http(opened).await?;
-                let response = ask(&mut line, request(&address, call)?).await?;
-                (line, response)
+                let opened =
+                    self.open(&address, &destinations, callee, (&call.tls_options, true)).await?;
+                let mut connection = start_http(opened).await?;
+                let response = send_request(&mut connection, request(&address, call)?).await?;
+                (connection, response)
             }
         };
         if call.follow_redirects
             && response.status().is_redirection()
-            && let Some(location) = response.headers().get(LOCATION).and_then(|it| it.to_str().ok())
+            && let Some(location) =
+                response.headers().get(LOCATION).and_then(|value| value.to_str().ok())
             && let Some(url) = join_url(&callee.place, location)
         {
             return Ok(Reply::Redirect(url));
@@ -173,59 +185,75 @@ impl HttpsClient {
         if !response.status().is_success() {
             return Err(CallError::Refused(response.status().as_u16()));
         }
-        let body = self.answers.read(response.into_body(), most_bytes).await?;
-        self.pool.keep(server, line);
+        let body = self.response_budget.read(response.into_body(), response_bytes_max).await?;
+        self.pool.keep(pool_key, connection);
         Ok(Reply::Body(body))
     }
 
-    /// Connects to the first endpoint that responds. `counted` connections use a slot of the per-node limit.
+    /// Connects to the first endpoint that responds, starting the next attempt after a delay or a failure. If `is_counted` is set, the connection uses a slot of the per-node limit.
     async fn open(
         &self,
         address: &Address,
-        doors: &[Destination],
+        destinations: &[Destination],
         callee: &WebhookTarget,
-        (manners, counted): (&TlsOptions, bool),
+        (tls_options, is_counted): (&TlsOptions, bool),
     ) -> Result<OpenConnection, CallError> {
-        let connector = tls::connector(&callee.authorities, &self.own_authorities, manners)?;
-        let attempt = |destination: Destination| {
-            let connector = &connector;
-            async move {
-                let (connection, place) = self.reach(&destination, counted).await?;
-                let connection = tls::secure(connector, &address.host, connection).await?;
-                Ok::<_, CallError>(OpenConnection { destination, connection, place })
-            }
-        };
-        let (mut tried, mut attempts) = (0, FuturesUnordered::new());
-        let doors = &doors[..doors.len().min(ENDPOINTS_TRIED_MAX)];
-        let is_proxied = matches!(doors.first(), Some(Destination::Proxied(_)));
+        let connector = tls::connector(&callee.authorities, &self.own_authorities, tls_options)?;
+        let mut tried = 0;
+        let mut attempts = FuturesUnordered::new();
+        let destinations = &destinations[..destinations.len().min(ENDPOINTS_TRIED_MAX)];
+        let is_proxied = matches!(destinations.first(), Some(Destination::Proxied(_)));
         let head_start = if is_proxied { PROXY_HEAD_START } else { HEAD_START };
         let mut failure = None;
         loop {
-            if let Some(destination) = doors.get(tried) {
-                attempts.push(attempt(destination.clone()));
+            if let Some(destination) = destinations.get(tried) {
+                attempts.push(self.dial(
+                    destination.clone(),
+                    &connector,
+                    &address.host,
+                    is_counted,
+                ));
                 tried += 1;
             }
             tokio::select! {
                 ended = attempts.next() => match ended {
                     Some(Ok(opened)) => return Ok(opened),
-                    Some(Err(error)) => failure = Some(combine(failure.filter(|_| is_proxied), error)),
+                    // Report why the proxy failed as well as the direct connection.
+                    Some(Err(error)) if is_proxied => failure = Some(combine(failure, error)),
+                    Some(Err(error)) => failure = Some(error),
                     None => return Err(failure.unwrap_or_else(|| unreachable("no endpoints"))),
                 },
-                () = sleep(head_start), if tried < doors.len() => {}
+                () = sleep(head_start), if tried < destinations.len() => {}
             }
         }
     }
 
+    /// Connects to one endpoint, and verifies that it is the server `host`.
+    async fn dial(
+        &self,
+        destination: Destination,
+        connector: &TlsConnector,
+        host: &str,
+        is_counted: bool,
+    ) -> Result<OpenConnection, CallError> {
+        let (connection, permit) = self.reach(&destination, is_counted).await?;
+        let connection = tls::secure(connector, host, connection).await?;
+        Ok(OpenConnection { destination, connection, permit })
+    }
+
+    /// Opens a plain connection to an endpoint. If `is_counted` is set, one to a pod comes with its slot of the per-node limit.
     async fn reach(
         &self,
         destination: &Destination,
-        counted: bool,
+        is_counted: bool,
     ) -> Result<(Connection, Option<OwnedSemaphorePermit>), CallError> {
         match destination {
             Destination::Host { host, port } => Ok((tunnel::direct(host, *port).await?, None)),
             Destination::Proxied(url) => {
                 match tunnel::through_proxy(&self.proxy, &self.own_authorities, url).await {
-                    Err(CallError::Unreachable(why)) => Err(unreachable(format!("proxy: {why}"))),
+                    Err(CallError::Unreachable(detail)) => {
+                        Err(unreachable(format!("proxy: {detail}")))
+                    }
                     connection => Ok((connection?, None)),
                 }
             }
@@ -233,12 +261,12 @@ impl HttpsClient {
                 let streams = self.streams.get();
                 let streams =
                     streams.ok_or_else(|| unreachable("this server cannot connect to pods"))?;
-                let pod = self.doors.pod(namespace, name, address)?;
+                let pod = self.resolver.pod(namespace, name, address)?;
                 let node = str_at(&pod, &["spec", "nodeName"]).unwrap_or_default();
-                let place = if counted { self.lines.acquire(node).await } else { None };
-                let _opening = self.openings.acquire(node).await;
+                let permit = if is_counted { self.connections.acquire(node).await } else { None };
+                let _dial_permit = self.dials.acquire(node).await;
                 let reached = streams.reach(&pod, *port).await;
-                Ok((reached.map_err(unreachable)?, place))
+                Ok((reached.map_err(unreachable)?, permit))
             }
         }
     }
@@ -249,45 +277,47 @@ impl WebhookClient for HttpsClient {
         &'a self,
         callee: &'a WebhookTarget,
         body: Bytes,
-        patience: CallLimits,
+        limits: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
-        self.send(callee, WebhookRequest::post(body), patience)
+        self.send(callee, WebhookRequest::post(body), limits)
     }
 
     fn send<'a>(
         &'a self,
         callee: &'a WebhookTarget,
         call: WebhookRequest,
-        patience: CallLimits,
+        limits: CallLimits,
     ) -> BoxFuture<'a, Result<Bytes, CallError>> {
         Box::pin(async move {
-            let answer = self.exchange(callee, &call, patience.response_bytes_max);
-            timeout(patience.time, answer).await.map_err(|_| CallError::TooSlow(patience.time))?
+            let exchange = self.exchange(callee, &call, limits.response_bytes_max);
+            timeout(limits.time, exchange).await.map_err(|_| CallError::TooSlow(limits.time))?
         })
     }
 
     fn connect<'a>(
         &'a self,
         callee: &'a WebhookTarget,
-        manners: &'a TlsOptions,
+        tls_options: &'a TlsOptions,
         time: Duration,
     ) -> BoxFuture<'a, Result<Connection, CallError>> {
-        let found = Address::of(&callee.place)
+        let resolved = Address::from_location(&callee.place)
             .and_then(|address| Ok((self.routes(&callee.place, &address)?, address)));
-        let (doors, address) = match found {
-            Ok(found) => found,
+        let (destinations, address) = match resolved {
+            Ok(resolved) => resolved,
             Err(error) => return Box::pin(ready(Err(error))),
         };
         Box::pin(async move {
-            let opened = timeout(time, self.open(&address, &doors, callee, (manners, false))).await;
+            let opened =
+                timeout(time, self.open(&address, &destinations, callee, (tls_options, false)))
+                    .await;
             Ok(opened.map_err(|_| CallError::TooSlow(time))??.connection)
         })
     }
 }
 
 /// Resolves a relative URL against the server's URL. Returns `None` if the server is a Service.
-fn join_url(place: &ServerLocation, reference: &str) -> Option<Url> {
-    let ServerLocation::Url(url) = place else { return None };
+fn join_url(location: &ServerLocation, reference: &str) -> Option<Url> {
+    let ServerLocation::Url(url) = location else { return None };
     Url::parse(url).ok()?.join(reference).ok()
 }
 
@@ -302,32 +332,33 @@ fn combine(earlier: Option<CallError>, later: CallError) -> CallError {
 
 /// Starts HTTP on a connection. The connection closes when its sender is dropped.
 async fn start_http(
-    OpenConnection { destination, connection, place }: OpenConnection,
+    OpenConnection { destination, connection, permit }: OpenConnection,
 ) -> Result<PooledConnection, CallError> {
     let stream = TokioIo::new(tokio::io::join(connection.reader, connection.writer));
-    let (sender, spoken) =
+    let (sender, driver) =
         hyper::client::conn::http1::handshake(stream).await.map_err(unreachable)?;
     Ok(PooledConnection::new(
         destination,
         sender,
-        podium_tasks::spawn(spoken).abort_handle(),
-        place,
+        podium_tasks::spawn(driver).abort_handle(),
+        permit,
     ))
 }
 
-async fn ask(
-    line: &mut PooledConnection,
+async fn send_request(
+    connection: &mut PooledConnection,
     request: Request<Full<Bytes>>,
 ) -> Result<Response<Incoming>, CallError> {
-    line.sender.ready().await.map_err(unreachable)?;
-    line.sender.send_request(request).await.map_err(unreachable)
+    connection.sender.ready().await.map_err(unreachable)?;
+    connection.sender.send_request(request).await.map_err(unreachable)
 }
 
 fn request(address: &Address, call: &WebhookRequest) -> Result<Request<Full<Bytes>>, CallError> {
     let request = Request::builder().method(call.method.clone()).uri(&address.path);
     let request = request.header(HOST, &address.authority).body(Full::new(call.body.clone()));
     let mut request = request.map_err(unreachable)?;
-    let (headers, json) = (request.headers_mut(), HeaderValue::from_static("application/json"));
+    let headers = request.headers_mut();
+    let json = HeaderValue::from_static("application/json");
     headers.insert(USER_AGENT, HeaderValue::from_static("podium"));
     if !call.body.is_empty() {
         headers.insert(CONTENT_TYPE, json.clone());

@@ -26,7 +26,7 @@ pub(super) struct PooledConnection {
     pub(super) sender: SendRequest<Full<Bytes>>,
     destination: Destination,
     task: AbortHandle,
-    _place: Option<OwnedSemaphorePermit>,
+    _permit: Option<OwnedSemaphorePermit>,
 }
 
 impl PooledConnection {
@@ -34,9 +34,9 @@ impl PooledConnection {
         destination: Destination,
         sender: SendRequest<Full<Bytes>>,
         task: AbortHandle,
-        place: Option<OwnedSemaphorePermit>,
+        permit: Option<OwnedSemaphorePermit>,
     ) -> Self {
-        Self { sender, destination, task, _place: place }
+        Self { sender, destination, task, _permit: permit }
     }
 }
 
@@ -56,22 +56,33 @@ pub(super) struct ConnectionPool(Arc<Mutex<IdleConnections>>);
 
 #[derive(Default)]
 struct IdleConnections {
-    /// Idle connections with their expiry times, earliest first.
-    lines: Vec<(PoolKey, PooledConnection, Instant)>,
+    /// Ordered by expiry, earliest first.
+    entries: Vec<IdleConnection>,
+    /// Whether the task that closes expired connections is running.
     is_swept: bool,
 }
 
+struct IdleConnection {
+    key: PoolKey,
+    connection: PooledConnection,
+    expiry: Instant,
+}
+
 impl ConnectionPool {
-    pub(super) fn server(
+    /// Hashes the server name and the TLS settings of a call.
+    pub(super) fn key(
         address: &Address,
         callee: &WebhookTarget,
-        manners: &TlsOptions,
+        tls_options: &TlsOptions,
     ) -> PoolKey {
-        let shown = manners.certificate.as_ref().and_then(|it| it.cert.first());
-        let shown: &[u8] = shown.map_or(&[], |certificate| certificate);
+        let client_certificate =
+            tls_options.certificate.as_ref().and_then(|certified| certified.cert.first());
+        let client_certificate: &[u8] = client_certificate.map_or(&[], |certificate| certificate);
         let mut hash = Sha256::new();
-        let any = [u8::from(manners.insecure_skip_verify)];
-        for part in [address.host.as_bytes(), &callee.authorities, shown, &any] {
+        let skips_verification = [u8::from(tls_options.insecure_skip_verify)];
+        for part in
+            [address.host.as_bytes(), &callee.authorities, client_certificate, &skips_verification]
+        {
             hash.update(part.len().to_le_bytes());
             hash.update(part);
         }
@@ -79,21 +90,29 @@ impl ConnectionPool {
     }
 
     /// Takes the most recently used connection to one of these endpoints.
-    pub(super) fn take(&self, server: &PoolKey, doors: &[Destination]) -> Option<PooledConnection> {
-        let lines = &mut lock(&self.0).lines;
-        lines.retain(|(_, line, _)| !line.sender.is_closed());
-        let fits = lines
-            .iter()
-            .rposition(|(of, line, _)| of == server && doors.contains(&line.destination));
-        Some(lines.remove(fits?).1)
+    pub(super) fn take(
+        &self,
+        key: &PoolKey,
+        destinations: &[Destination],
+    ) -> Option<PooledConnection> {
+        let entries = &mut lock(&self.0).entries;
+        entries.retain(|entry| !entry.connection.sender.is_closed());
+        let index = entries.iter().rposition(|entry| {
+            entry.key == *key && destinations.contains(&entry.connection.destination)
+        })?;
+        Some(entries.remove(index).connection)
     }
 
-    pub(super) fn keep(&self, server: PoolKey, line: PooledConnection) {
+    pub(super) fn keep(&self, key: PoolKey, connection: PooledConnection) {
         let mut idle = lock(&self.0);
-        if idle.lines.len() >= IDLE_CONNECTIONS_MAX {
-            idle.lines.remove(0);
+        if idle.entries.len() >= IDLE_CONNECTIONS_MAX {
+            idle.entries.remove(0);
         }
-        idle.lines.push((server, line, Instant::now().saturating_add(IDLE_TIMEOUT)));
+        idle.entries.push(IdleConnection {
+            key,
+            connection,
+            expiry: Instant::now().saturating_add(IDLE_TIMEOUT),
+        });
         if !std::mem::replace(&mut idle.is_swept, true) {
             podium_tasks::spawn(sweep(Arc::downgrade(&self.0)));
         }
@@ -107,12 +126,13 @@ fn lock(idle: &Mutex<IdleConnections>) -> MutexGuard<'_, IdleConnections> {
 /// Closes expired connections until the pool is empty.
 async fn sweep(idle: Weak<Mutex<IdleConnections>>) {
     let next_expiry = |idle: Arc<Mutex<IdleConnections>>| {
-        let (mut idle, now) = (lock(&idle), Instant::now());
-        idle.lines.retain(|(.., end)| *end > now);
-        idle.is_swept = !idle.lines.is_empty();
-        idle.lines.first().map(|(.., end)| *end)
+        let mut idle = lock(&idle);
+        let now = Instant::now();
+        idle.entries.retain(|entry| entry.expiry > now);
+        idle.is_swept = !idle.entries.is_empty();
+        idle.entries.first().map(|entry| entry.expiry)
     };
-    while let Some(end) = idle.upgrade().and_then(next_expiry) {
-        sleep_until(end).await;
+    while let Some(expiry) = idle.upgrade().and_then(next_expiry) {
+        sleep_until(expiry).await;
     }
 }

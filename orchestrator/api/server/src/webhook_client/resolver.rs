@@ -27,8 +27,9 @@ pub(super) struct Address {
 }
 
 impl Address {
-    pub(super) fn of(place: &ServerLocation) -> Result<Self, CallError> {
-        let url = match place {
+    /// Derives the server name and path from a Service reference or an `https` URL.
+    pub(super) fn from_location(location: &ServerLocation) -> Result<Self, CallError> {
+        let url = match location {
             ServerLocation::Url(url) => url.parse::<Uri>().map_err(unreachable)?,
             ServerLocation::Service { namespace, name, port, path } => {
                 let host = format!("{name}.{namespace}.svc");
@@ -36,7 +37,7 @@ impl Address {
                 return Ok(Self { host, authority, port: *port, path: path.clone() });
             }
         };
-        let Some(authority) = url.authority().filter(|_| url.scheme_str() == Some("https")) else {
+        let (Some("https"), Some(authority)) = (url.scheme_str(), url.authority()) else {
             return Err(unreachable("'https' is the only allowed URL scheme"));
         };
         let query = url.query().map(|query| format!("?{query}")).unwrap_or_default();
@@ -60,22 +61,22 @@ pub(super) enum Destination {
 /// Resolves call targets to endpoints.
 pub(super) struct EndpointResolver {
     store: Arc<dyn StoreHandle>,
-    memory: DecodeCache<Result<Vec<Destination>, String>>,
-    turn: AtomicUsize,
+    cache: DecodeCache<Result<Vec<Destination>, CallError>>,
+    rotation: AtomicUsize,
 }
 
 impl EndpointResolver {
     pub(super) fn new(store: Arc<dyn StoreHandle>) -> Self {
-        Self { store, memory: DecodeCache::default(), turn: AtomicUsize::new(0) }
+        Self { store, cache: DecodeCache::default(), rotation: AtomicUsize::new(0) }
     }
 
     /// Returns at least one endpoint, in round-robin order.
-    pub(super) fn of(
+    pub(super) fn resolve(
         &self,
-        place: &ServerLocation,
+        location: &ServerLocation,
         address: &Address,
     ) -> Result<Vec<Destination>, CallError> {
-        let ServerLocation::Service { namespace, name, port, .. } = place else {
+        let ServerLocation::Service { namespace, name, port, .. } = location else {
             return Ok(vec![Destination::Host { host: address.host.clone(), port: address.port }]);
         };
         let state = self.store.local();
@@ -85,37 +86,46 @@ impl EndpointResolver {
         };
         let slices = ObjectKey::prefix(&resources::ENDPOINT_SLICES, Some(namespace));
         let records = || std::iter::once(service).chain(state.range(&slices));
-        let endpoints =
-            self.memory.get_or_parse(&address.authority, records, |it| ready(it, *port));
-        let mut endpoints = Result::clone(&endpoints).map_err(unreachable)?;
-        let first = self.turn.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len());
+        let endpoints = self.cache.get_or_parse(&address.authority, records, |records| {
+            list_ready_endpoints(records, *port)
+        });
+        let mut endpoints = Result::clone(&endpoints)?;
+        let first = self.rotation.fetch_add(1, Ordering::Relaxed).checked_rem(endpoints.len());
         let no_endpoints = || unreachable(format!("no endpoints available for service {name:?}"));
         endpoints.rotate_left(first.ok_or_else(no_endpoints)?);
         Ok(endpoints)
     }
 
     /// Returns an endpoint's pod, if it has the address that the EndpointSlice lists.
-    pub(super) fn pod(&self, namespace: &str, name: &str, at: &str) -> Result<Value, CallError> {
+    pub(super) fn pod(
+        &self,
+        namespace: &str,
+        name: &str,
+        address: &str,
+    ) -> Result<Value, CallError> {
         let key = ObjectKey::new(resources::PODS, namespace, name).storage_key();
         let pod = self.store.local().get(&key).map(|record| parse(record));
-        let gone = || unreachable(format!("pod {name} does not have the endpoint address {at}"));
-        pod.filter(|pod| service_endpoints::has_address(pod, at)).ok_or_else(gone)
+        let gone =
+            || unreachable(format!("pod {name} does not have the endpoint address {address}"));
+        pod.filter(|pod| service_endpoints::has_address(pod, address)).ok_or_else(gone)
     }
 }
 
 /// Returns the ready endpoints of a Service port. The first record is the Service; the rest are its namespace's EndpointSlices.
-fn ready(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, String> {
+fn list_ready_endpoints(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, CallError> {
     let mut objects = records.iter().map(|record| parse(record));
     let service = objects.next().unwrap_or_default();
-    let (namespace, name) = (object::namespace(&service), object::name(&service));
+    let namespace = object::namespace(&service);
+    let name = object::name(&service);
     if object::str_at(&service, &["spec", "type"]) == Some("ExternalName") {
-        return Err(format!(
+        return Err(unreachable(format!(
             "cannot call service {name:?}: Services of type ExternalName are not supported"
-        ));
+        )));
     }
     let is_own = |slice: &Value| object::label(slice, "kubernetes.io/service-name") == Some(name);
-    let (slices, port): (Vec<Value>, _) = (objects.filter(is_own).collect(), port.to_string());
-    let port = service_endpoints::port_name(&service, &port).map_err(|status| status.message)?;
+    let slices: Vec<Value> = objects.filter(is_own).collect();
+    let port = port.to_string();
+    let port = service_endpoints::port_name(&service, &port).map_err(unreachable)?;
     let destination = |endpoint: service_endpoints::Endpoint<'_>| Destination::Pod {
         namespace: namespace.to_owned(),
         name: endpoint.pod.to_owned(),

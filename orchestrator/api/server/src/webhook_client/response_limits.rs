@@ -20,35 +20,41 @@ pub(super) struct ResponseBudget(AtomicUsize);
 
 /// One response's reservation in the shared budget.
 struct BudgetPermit<'a> {
-    of: &'a AtomicUsize,
+    budget: &'a AtomicUsize,
     bytes: usize,
 }
 
 impl Drop for BudgetPermit<'_> {
     fn drop(&mut self) {
-        self.of.fetch_sub(self.bytes, Ordering::Relaxed);
+        self.budget.fetch_sub(self.bytes, Ordering::Relaxed);
     }
 }
 
 impl ResponseBudget {
-    pub(super) async fn read(&self, mut body: Incoming, most: usize) -> Result<Bytes, CallError> {
-        if body.size_hint().lower() > most as u64 {
-            return Err(CallError::TooLarge(most));
+    /// Reads a response body of at most `bytes_max` bytes. Fails if it would exceed the shared budget.
+    pub(super) async fn read(
+        &self,
+        mut body: Incoming,
+        bytes_max: usize,
+    ) -> Result<Bytes, CallError> {
+        if body.size_hint().lower() > bytes_max as u64 {
+            return Err(CallError::TooLarge(bytes_max));
         }
-        let (mut bytes, mut share) = (Vec::new(), BudgetPermit { of: &self.0, bytes: 0 });
+        let mut bytes = Vec::new();
+        let mut permit = BudgetPermit { budget: &self.0, bytes: 0 };
         while let Some(frame) = body.frame().await {
-            let Ok(part) = frame.map_err(unreachable)?.into_data() else { continue };
-            let length = bytes.len() + part.len();
-            if length > most {
-                return Err(CallError::TooLarge(most));
+            let Ok(chunk) = frame.map_err(unreachable)?.into_data() else { continue };
+            let length = bytes.len() + chunk.len();
+            if length > bytes_max {
+                return Err(CallError::TooLarge(bytes_max));
             }
-            let more = length.saturating_sub(OWN_BYTES) - share.bytes;
-            share.bytes += more;
-            let taken = self.0.fetch_add(more, Ordering::Relaxed) + more;
-            if more > 0 && taken > SHARED_BYTES.max(most) {
+            let additional = length.saturating_sub(OWN_BYTES) - permit.bytes;
+            permit.bytes += additional;
+            let in_use = self.0.fetch_add(additional, Ordering::Relaxed) + additional;
+            if additional > 0 && in_use > SHARED_BYTES.max(bytes_max) {
                 return Err(unreachable("too many large responses are being read at once"));
             }
-            bytes.extend_from_slice(&part);
+            bytes.extend_from_slice(&chunk);
         }
         Ok(bytes.into())
     }

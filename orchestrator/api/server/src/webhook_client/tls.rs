@@ -10,22 +10,24 @@ use tokio_rustls::{TlsConnector, rustls};
 use super::{CallError, TlsOptions, unreachable};
 use crate::streams::Connection;
 
-/// Builds a TLS connector that trusts `authorities` or, if that is empty, the system's CAs and `own`. Both are PEM bundles.
+/// Builds a TLS connector that trusts `authorities` or, if that is empty, the system's CAs and `extra_authorities`. Both are PEM bundles.
 pub(crate) fn connector(
     authorities: &[u8],
-    own: &str,
-    manners: &TlsOptions,
+    extra_authorities: &str,
+    options: &TlsOptions,
 ) -> Result<TlsConnector, CallError> {
     let trust = match authorities {
-        _ if manners.insecure_skip_verify => TrustStore::skip_verify(),
-        [] => TrustStore::system().and(own),
+        _ if options.insecure_skip_verify => TrustStore::skip_verify(),
+        [] => TrustStore::system().and(extra_authorities),
         pem => TrustStore::only(pem).map_err(|_| {
             unreachable("unable to load root certificates: unable to parse bytes as PEM block")
         })?,
     };
     let config = trust.builder();
-    let config = match manners.certificate.clone() {
-        Some(own) => config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(own))),
+    let config = match options.certificate.clone() {
+        Some(certificate) => {
+            config.with_client_cert_resolver(Arc::new(SingleCertAndKey::from(certificate)))
+        }
         None => config.with_no_client_auth(),
     };
     Ok(TlsConnector::from(Arc::new(config)))

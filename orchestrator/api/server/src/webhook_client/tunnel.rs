@@ -28,7 +28,8 @@ pub(super) async fn through_proxy(
     let proxy = proxy
         .intercept(destination)
         .ok_or_else(|| unreachable("no HTTP proxy is configured for this host"))?;
-    let (uri, is_tls) = (proxy.uri(), proxy.uri().scheme_str() == Some("https"));
+    let uri = proxy.uri();
+    let is_tls = proxy.uri().scheme_str() == Some("https");
     let host = uri.host().unwrap_or_default().trim_matches(['[', ']']);
     let mut connection =
         direct(host, uri.port_u16().unwrap_or(if is_tls { 443 } else { 80 })).await?;

@@ -19,16 +19,17 @@ pub(super) struct Rule {
 }
 
 impl Rule {
-    pub(super) fn all(rules: &Value) -> Vec<Self> {
+    /// Parses a list of rules. Unreadable rules match every request, so that no webhook or policy is bypassed.
+    pub(super) fn parse_all(rules: &Value) -> Vec<Self> {
         match Option::<Vec<Self>>::deserialize(rules) {
             Ok(rules) => rules.unwrap_or_default(),
             Err(error) => {
                 tracing::error!(%error, "cannot read admission rules; they match every request");
-                let all = vec!["*".to_owned()];
+                let wildcard = vec!["*".to_owned()];
                 vec![Self {
-                    operations: all.clone(),
-                    api_groups: all.clone(),
-                    api_versions: all,
+                    operations: wildcard.clone(),
+                    api_groups: wildcard.clone(),
+                    api_versions: wildcard,
                     resources: vec!["*/*".to_owned()],
                     ..Self::default()
                 }]
@@ -44,14 +45,14 @@ impl Rule {
         resource: &Resource,
         subresource: &str,
     ) -> bool {
-        let is_named = |named: &String| {
-            let (plural, below) = named.split_once('/').unwrap_or((named, ""));
-            fits(plural, &resource.names.resource) && fits(below, subresource)
+        let is_listed = |pattern: &String| {
+            let (plural, subresource_pattern) = pattern.split_once('/').unwrap_or((pattern, ""));
+            fits(plural, &resource.names.resource) && fits(subresource_pattern, subresource)
         };
         let other_scope = if resource.namespaced() { "Cluster" } else { "Namespaced" };
         has(&self.operations, operation.as_str())
             && self.scope != other_scope
-            && self.resources.iter().any(is_named)
+            && self.resources.iter().any(is_listed)
     }
 
     pub(super) fn is_for_version(&self, resource: &Resource) -> bool {
@@ -59,8 +60,8 @@ impl Rule {
             && has(&self.api_versions, &resource.kind.version)
     }
 
-    pub(super) fn names(&self, name: &str) -> bool {
-        self.resource_names.is_empty() || self.resource_names.iter().any(|it| it == name)
+    pub(super) fn is_for_name(&self, name: &str) -> bool {
+        self.resource_names.is_empty() || self.resource_names.iter().any(|listed| listed == name)
     }
 }
 
@@ -92,7 +93,7 @@ mod tests {
             ("*/*", "Namespaced", [true, true, false, false]),
         ] {
             let rule = json!([{"operations": ["UPDATE"], "resources": [named], "scope": scope}]);
-            let rule = &Rule::all(&rule)[0];
+            let rule = &Rule::parse_all(&rule)[0];
             let is_for = |operation, resource, subresource| {
                 rule.is_for(operation, kinds::stored(&resource).expect("served"), subresource)
             };

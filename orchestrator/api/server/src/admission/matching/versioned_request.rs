@@ -3,9 +3,9 @@
 
 use std::sync::Arc;
 
-use podium_cel::expressions::Evaluation;
+use podium_cel::expressions::{Evaluation, EvaluationAborted};
 use podium_types::resource::Action;
-use podium_types::schema::{self, FieldValidation};
+use podium_types::schema::{self, DecodeError, FieldValidation};
 use podium_types::{Kind, Resource, object};
 use serde_json::{Map, Value, json};
 
@@ -27,6 +27,34 @@ const SERVER_OWNED_FIELDS: [&str; 7] = [
     "managedFields",
     "selfLink",
 ];
+
+/// A CEL expression of a webhook or policy gave no usable result.
+#[derive(Debug, thiserror::Error)]
+pub enum ExpressionError {
+    #[error(transparent)]
+    Aborted(#[from] EvaluationAborted),
+    #[error("expression '{expression}' resulted in error: {detail}")]
+    Failed { expression: String, detail: String },
+}
+
+impl ExpressionError {
+    pub(in crate::admission) fn failed(expression: &str, detail: impl ToString) -> Self {
+        Self::Failed { expression: expression.to_owned(), detail: detail.to_string() }
+    }
+}
+
+/// Why the result of a mutating webhook or policy is rejected. The text completes a sentence about the webhook.
+#[derive(Debug, thiserror::Error)]
+pub enum MutationError {
+    #[error("attempted to modify the object of a {}", .0.as_str())]
+    UnsupportedOperation(Operation),
+    #[error("attempted to modify {field}")]
+    IdentityChanged { field: String },
+    #[error("produced an object that cannot be decoded: {message}")]
+    Undecodable { message: String, source: DecodeError },
+    #[error("produced an object that cannot be converted: {0}")]
+    Unconvertible(#[source] Status),
+}
 
 #[derive(Debug, Clone)]
 pub struct VersionedRequest {
@@ -72,15 +100,15 @@ impl VersionedRequest {
     ///
     /// # Errors
     /// Fails if [`convert`] fails.
-    pub async fn of(
+    pub async fn build(
         review: AdmissionRequest<'_>,
         resource: Resource,
         object: &Value,
     ) -> Result<Self, Status> {
         let new = (review.operation != Operation::Delete).then_some(object);
-        let (object, old) =
-            (show(review, &resource, new).await?, show(review, &resource, review.old).await?);
-        let request = request(review, &resource, &object);
+        let object = to_client_form(review, &resource, new).await?;
+        let old = to_client_form(review, &resource, review.old).await?;
+        let request = build_request(review, &resource, &object);
         Ok(Self { resource, object, old, request })
     }
 
@@ -99,17 +127,18 @@ impl VersionedRequest {
         &self,
         review: AdmissionRequest<'_>,
         conditions: &[Value],
-    ) -> Result<bool, String> {
+    ) -> Result<bool, ExpressionError> {
         if conditions.is_empty() {
             return Ok(true);
         }
-        let text = |it: &Value| it["expression"].as_str().unwrap_or_default().to_owned();
+        let text =
+            |condition: &Value| condition["expression"].as_str().unwrap_or_default().to_owned();
         let expressions = conditions.iter().map(text).collect();
         let evaluation =
             Evaluation { bindings: self.bindings(), expressions, ..Evaluation::default() };
         let values =
             review.pipeline.outside().expressions.evaluate_with(&evaluation, &review).await;
-        all_met(&evaluation.expressions, values.map_err(|it| it.0)?)
+        all_met(&evaluation.expressions, values?)
     }
 
     /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and applying defaults.
@@ -122,37 +151,32 @@ impl VersionedRequest {
         mut changed: Value,
         object: &mut Value,
         rounds: &mut Reinvocation,
-    ) -> Result<(), String> {
+    ) -> Result<(), MutationError> {
         if changed == self.object {
             return Ok(());
         }
         if !matches!(review.operation, Operation::Create | Operation::Update) {
-            let operation = review.operation.as_str();
-            return Err(format!("attempted to modify the object of a {operation}"));
+            return Err(MutationError::UnsupportedOperation(review.operation));
         }
         if !review.resource.namespaced() && !object::namespace(&changed).is_empty() {
             object::set_metadata(&mut changed, "namespace", None);
         }
         self.check_identity(review, &changed)?;
         let kind = kind_of(review, &self.resource);
-        let read = schema::check(kind, changed, FieldValidation::Ignore);
-        let mut changed = read
-            .map_err(|error| {
-                format!("produced an object that cannot be decoded: {}", error.message(kind))
-            })?
-            .object;
+        let decoded = schema::check(kind, changed, FieldValidation::Ignore).map_err(|source| {
+            MutationError::Undecodable { message: source.message(kind), source }
+        })?;
+        let mut changed = decoded.object;
         decode::set_header(kind, &mut changed);
         if review.is_scale() {
-            changed = scale::put(&review.resource.definition, object, &changed);
+            changed = scale::apply_to(&review.resource.definition, object, &changed);
         } else if !is_transient(review) {
-            let working = working(review.resource);
+            let working = working_version(review.resource);
             if self.resource != working && self.resource.is_stored_form() {
                 self.resource.rules().set_defaults(&mut changed);
             }
             let converted = convert(review.pipeline, changed, &self.resource, &working).await;
-            changed = converted.map_err(|status| {
-                format!("produced an object that cannot be converted: {status}")
-            })?;
+            changed = converted.map_err(MutationError::Unconvertible)?;
             schema::omit_empty(
                 &review.resource.definition.forms[0].kind.schema,
                 &mut changed,
@@ -162,7 +186,7 @@ impl VersionedRequest {
         }
         for field in SERVER_OWNED_FIELDS {
             let value = Some(object::at(object, &["metadata", field]).clone());
-            object::set_metadata(&mut changed, field, value.filter(|it| !it.is_null()));
+            object::set_metadata(&mut changed, field, value.filter(|value| !value.is_null()));
         }
         if changed != *object {
             *object = changed;
@@ -172,43 +196,43 @@ impl VersionedRequest {
     }
 
     /// Rejects changes to the object's identity. A new object may be renamed, because create is authorized per namespace.
-    fn check_identity(&self, review: AdmissionRequest<'_>, changed: &Value) -> Result<(), String> {
-        let fixed: [&[&str]; 5] = [
-            &["apiVersion"],
-            &["kind"],
-            &["metadata", "namespace"],
-            &["metadata", "name"],
-            &["metadata", "uid"],
-        ];
-        let fixed = &fixed[..if review.is_creation() { 3 } else { fixed.len() }];
-        let differs = |path: &&&[&str]| object::at(changed, path) != object::at(&self.object, path);
-        match fixed.iter().find(differs) {
-            Some(path) => Err(format!("attempted to modify {}", path.join("."))),
-            None => Ok(()),
+    fn check_identity(
+        &self,
+        review: AdmissionRequest<'_>,
+        changed: &Value,
+    ) -> Result<(), MutationError> {
+        const ALWAYS_FIXED: [&[&str]; 3] = [&["apiVersion"], &["kind"], &["metadata", "namespace"]];
+        const FIXED_AFTER_CREATION: [&[&str]; 2] = [&["metadata", "name"], &["metadata", "uid"]];
+        let also_fixed: &[&[&str]] = if review.is_creation() { &[] } else { &FIXED_AFTER_CREATION };
+        for path in ALWAYS_FIXED.iter().chain(also_fixed) {
+            if object::at(changed, path) != object::at(&self.object, path) {
+                return Err(MutationError::IdentityChanged { field: path.join(".") });
+            }
         }
+        Ok(())
     }
 }
 
-/// Combines the results of match conditions.
+/// Combines the results of match conditions: false if any is false, otherwise the first error, otherwise true.
 pub(in crate::admission) fn all_met(
     expressions: &[String],
     values: Vec<Result<Value, String>>,
-) -> Result<bool, String> {
-    let mut met = Ok(true);
+) -> Result<bool, ExpressionError> {
+    let mut outcome = Ok(true);
     for (expression, value) in expressions.iter().zip(values) {
-        let why = match value {
+        let detail = match value {
             Ok(Value::Bool(false)) => return Ok(false),
             Ok(Value::Bool(true)) => continue,
             Ok(_) => "must evaluate to bool".to_owned(),
-            Err(why) => why,
+            Err(detail) => detail,
         };
-        met = met.and(Err(format!("expression '{expression}' resulted in error: {why}")));
+        outcome = outcome.and(Err(ExpressionError::failed(expression, detail)));
     }
-    met
+    outcome
 }
 
 /// Returns the version in which admission plugins receive a resource's objects.
-fn working(resource: &Resource) -> Resource {
+fn working_version(resource: &Resource) -> Resource {
     Resource::clone(&Resource::all_of(&resource.definition)[0])
 }
 
@@ -223,28 +247,31 @@ fn kind_of<'a>(review: AdmissionRequest<'_>, resource: &'a Resource) -> &'a Kind
     part.unwrap_or(&resource.kind)
 }
 
-async fn show(
+/// Converts an object under admission to the form that clients get in the API version `to`. Null if there is no object.
+async fn to_client_form(
     review: AdmissionRequest<'_>,
     to: &Resource,
     object: Option<&Value>,
 ) -> Result<Value, Status> {
     let Some(object) = object else { return Ok(Value::Null) };
     if review.is_scale() {
-        return Ok(scale::of(&review.resource.definition, object));
+        return Ok(scale::from_object(&review.resource.definition, object));
     }
     if is_transient(review) {
         return Ok(object.clone());
     }
-    let shown = convert(review.pipeline, object.clone(), &working(review.resource), to).await?;
-    if object::at(&shown, &["metadata", "managedFields"]).is_null() {
-        return Ok(shown);
+    let converted =
+        convert(review.pipeline, object.clone(), &working_version(review.resource), to).await?;
+    if object::at(&converted, &["metadata", "managedFields"]).is_null() {
+        return Ok(converted);
     }
     // The managed fields may be in compact form.
-    let in_full = ServedObject::made(Arc::new(to.clone()), shown).json();
-    serde_json::from_slice(&in_full).map_err(Status::internal)
+    let expanded = ServedObject::made(Arc::new(to.clone()), converted).json();
+    serde_json::from_slice(&expanded).map_err(Status::internal)
 }
 
-fn request(review: AdmissionRequest<'_>, seen_as: &Resource, object: &Value) -> Value {
+/// Builds [`VersionedRequest::request`] for the API version `matched`.
+fn build_request(review: AdmissionRequest<'_>, matched: &Resource, object: &Value) -> Value {
     let kind = |resource: &Resource| {
         if review.operation == Operation::Connect {
             return json!({"group": "", "version": "v1", "kind": object["kind"]});
@@ -254,10 +281,10 @@ fn request(review: AdmissionRequest<'_>, seen_as: &Resource, object: &Value) -> 
     };
     let resource = |Resource { names, kind, .. }: &Resource| json!({"group": names.group, "version": kind.version, "resource": names.resource});
     let mut request = json!({
-        "kind": kind(seen_as), "resource": resource(seen_as),
+        "kind": kind(matched), "resource": resource(matched),
         "requestKind": kind(review.resource), "requestResource": resource(review.resource),
         "operation": review.operation.as_str(), "userInfo": user_info(review.user),
-        "dryRun": review.dry_run, "options": options(review),
+        "dryRun": review.dry_run, "options": build_options(review),
     });
     let is_namespace = *review.resource.stored_as() == podium_types::kind::resources::NAMESPACES;
     for (field, text) in [
@@ -273,17 +300,18 @@ fn request(review: AdmissionRequest<'_>, seen_as: &Resource, object: &Value) -> 
     request
 }
 
-fn options(review: AdmissionRequest<'_>) -> Value {
+/// Builds the request's CreateOptions, UpdateOptions or DeleteOptions, without the fields that have their defaults.
+fn build_options(review: AdmissionRequest<'_>) -> Value {
     let mut options = match review.options {
         Options::None => return Value::Null,
         Options::Write(options) => {
             let creates = review.operation == Operation::Create;
             let validation =
-                Some(options.field_validation).filter(|it| *it != FieldValidation::Warn);
+                Some(options.field_validation).filter(|mode| *mode != FieldValidation::Warn);
             json!({
                 "kind": if creates { "CreateOptions" } else { "UpdateOptions" },
                 "fieldManager": Some(&options.manager).filter(|name| !name.is_empty()),
-                "fieldValidation": validation.map(|it| format!("{it:?}")),
+                "fieldValidation": validation.map(|mode| format!("{mode:?}")),
             })
         }
         Options::Delete(options) => {
@@ -292,8 +320,8 @@ fn options(review: AdmissionRequest<'_>) -> Value {
             object::map_of(&mut preconditions).retain(|_, value| !value.is_null());
             json!({
                 "kind": "DeleteOptions", "gracePeriodSeconds": options.grace_period_seconds,
-                "propagationPolicy": options.propagation.map(|it| format!("{it:?}")),
-                "preconditions": Some(preconditions).filter(|it| *it != json!({})),
+                "propagationPolicy": options.propagation.map(|policy| format!("{policy:?}")),
+                "preconditions": Some(preconditions).filter(|fields| *fields != json!({})),
             })
         }
     };

@@ -7,7 +7,7 @@ use podium_types::node_scope::pvcs;
 use podium_types::object::{self, list_at, str_at};
 use serde_json::Value;
 
-use super::unchanged;
+use super::{NodeWriteError, check_unchanged};
 use crate::stored_objects::lookup;
 
 /// PVC status fields that node-side expansion changes.
@@ -15,43 +15,48 @@ const EXPANSION_FIELDS: [&str; 4] =
     ["capacity", "conditions", "allocatedResources", "allocatedResourceStatuses"];
 
 /// Checks a PVC update. The authorizer has already limited it to the status of a PVC used by one of the node's pods.
-pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), String> {
-    let Some(old) = old else { return Err("can not create PersistentVolumeClaims".into()) };
+pub(super) fn check_claim(old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
+    let Some(old) = old else { return Err(NodeWriteError::Creation("PersistentVolumeClaims")) };
     for field in ["labels", "annotations", "finalizers", "ownerReferences"] {
-        unchanged(old, new, &["metadata", field], field)?;
+        check_unchanged(old, new, &["metadata", field], field)?;
     }
     let statuses = [old, new].into_iter().filter_map(|claim| claim["status"].as_object());
-    let mut others =
-        statuses.flat_map(|it| it.keys()).filter(|it| !EXPANSION_FIELDS.contains(&it.as_str()));
-    others.try_for_each(|field| unchanged(old, new, &["status", field], field))
+    let mut other_fields = statuses
+        .flat_map(|status| status.keys())
+        .filter(|field| !EXPANSION_FIELDS.contains(&field.as_str()));
+    other_fields.try_for_each(|field| check_unchanged(old, new, &["status", field], field))
 }
 
 /// Rejects a node's attempt to list additional volumes as attached, which would keep all other nodes from using them.
-pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), String> {
+pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), NodeWriteError> {
     let attached = |node| list_at(node, &["status", "volumesAttached"]);
     if attached(new).iter().all(|volume| attached(old).contains(volume)) {
         return Ok(());
     }
-    Err("is not allowed to add to status.volumesAttached".into())
+    Err(NodeWriteError::VolumeAttached)
 }
 
 /// Allows a node to set its hostname label only to its own name. Local volumes select their node by this label, so with another node's
 /// value a node would receive that node's pods and their Secrets.
-pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), String> {
+pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), NodeWriteError> {
     let [before, after] = [old, new].map(|node| object::label(node, "kubernetes.io/hostname"));
     if after == before || after.is_none_or(|name| name == object::name(old)) {
         return Ok(());
     }
-    Err("can only have its own name in the label kubernetes.io/hostname".into())
+    Err(NodeWriteError::OtherHostname)
 }
 
 /// Checks a node's write to a CSINode. A node may write only its own, and its Node must be the only owner.
-pub(super) fn check_drivers(node: &str, old: Option<&Value>, new: &Value) -> Result<(), String> {
+pub(super) fn check_drivers(
+    node: &str,
+    old: Option<&Value>,
+    new: &Value,
+) -> Result<(), NodeWriteError> {
     if object::name(old.unwrap_or(new)) != node {
-        return Err("can only access CSINode with the same name as the requesting node".into());
+        return Err(NodeWriteError::OtherName("CSINode"));
     }
     if object::owner_references(new).any(|owner| (owner.kind, owner.name) != ("Node", node)) {
-        return Err("can only name its Node as the owner of its CSINode".into());
+        return Err(NodeWriteError::OtherOwner);
     }
     Ok(())
 }
@@ -59,16 +64,17 @@ pub(super) fn check_drivers(node: &str, old: Option<&Value>, new: &Value) -> Res
 /// Whether the CSIDriver of one of a pod's volumes asks for tokens of this audience.
 pub(super) fn driver_wants_token(pod: &Value, audience: &str, state: &View) -> bool {
     let get = lookup(state);
-    let own = list_at(pod, &["spec", "volumes"]).iter().map(|volume| volume["csi"].clone());
-    let claimed = pvcs::of(pod)
+    let inline_sources =
+        list_at(pod, &["spec", "volumes"]).iter().map(|volume| volume["csi"].clone());
+    let claimed_sources = pvcs::of(pod)
         .into_iter()
         .filter_map(|claim| Some(pvcs::volume_of(&get(&claim)?, &get)?["spec"]["csi"].clone()));
-    let driver = |source: Value| {
+    let find_driver = |source: Value| {
         get(&ObjectKey::new(resources::CSI_DRIVERS, "", source["driver"].as_str()?))
     };
-    own.chain(claimed).filter_map(driver).any(|driver| {
+    inline_sources.chain(claimed_sources).filter_map(find_driver).any(|driver| {
         let mut token_requests = list_at(&driver, &["spec", "tokenRequests"]).iter();
-        token_requests.any(|wish| str_at(wish, &["audience"]).unwrap_or_default() == audience)
+        token_requests.any(|request| str_at(request, &["audience"]).unwrap_or_default() == audience)
     })
 }
 
@@ -79,16 +85,20 @@ mod tests {
     use super::*;
     use crate::authorization::node::storage::tests::{claiming_pod, state};
 
+    fn as_text(result: Result<(), NodeWriteError>) -> Result<(), String> {
+        result.map_err(|error| error.to_string())
+    }
+
     #[test]
     fn node_may_update_only_pvc_expansion_status() {
         let claim = |status: Value| json!({"metadata": {"name": "c"}, "status": status});
         let pending = json!([{"type": "FileSystemResizePending"}]);
         let old = claim(json!({"phase": "Bound", "conditions": pending}));
         let grown = claim(json!({"phase": "Bound", "capacity": {"storage": "2Gi"}}));
-        assert_eq!(check_claim(Some(&old), &grown), Ok(()));
+        assert_eq!(as_text(check_claim(Some(&old), &grown)), Ok(()));
         let refused = Err("is not allowed to modify phase".to_owned());
-        assert_eq!(check_claim(Some(&old), &claim(json!({"phase": "Lost"}))), refused);
-        assert_eq!(check_claim(Some(&old), &claim(json!({}))), refused);
+        assert_eq!(as_text(check_claim(Some(&old), &claim(json!({"phase": "Lost"})))), refused);
+        assert_eq!(as_text(check_claim(Some(&old), &claim(json!({})))), refused);
         let mut owned = grown;
         owned["metadata"]["ownerReferences"] = json!([{"uid": "of something that is gone"}]);
         assert!(check_claim(Some(&old), &owned).is_err());
@@ -97,7 +107,7 @@ mod tests {
     #[test]
     fn node_cannot_mark_volumes_attached() {
         let (with, without) = (json!({"status": {"volumesAttached": [{"name": "v"}]}}), json!({}));
-        assert_eq!(check_attached(&with, &with), Ok(()));
+        assert_eq!(as_text(check_attached(&with, &with)), Ok(()));
         assert!(check_attached(&without, &with).is_err());
     }
 
@@ -105,8 +115,8 @@ mod tests {
     fn node_cannot_use_another_nodes_hostname_label() {
         let n1 = |host: &str| json!({"metadata": {"name": "n1", "labels": {"kubernetes.io/hostname": host}}});
         assert!(check_hostname(&n1("n1"), &n1("n2")).is_err());
-        assert_eq!(check_hostname(&n1("n2"), &n1("n2")), Ok(()));
-        assert_eq!(check_hostname(&n1("n2"), &n1("n1")), Ok(()));
+        assert_eq!(as_text(check_hostname(&n1("n2"), &n1("n2"))), Ok(()));
+        assert_eq!(as_text(check_hostname(&n1("n2"), &n1("n1"))), Ok(()));
     }
 
     #[test]
@@ -115,7 +125,7 @@ mod tests {
             let owners = json!([{"kind": "Node", "name": owner}]);
             json!({"metadata": {"name": name, "ownerReferences": owners}})
         };
-        assert_eq!(check_drivers("n1", None, &of("n1", "n1")), Ok(()));
+        assert_eq!(as_text(check_drivers("n1", None, &of("n1", "n1"))), Ok(()));
         assert!(check_drivers("n1", None, &of("n2", "n1")).is_err());
         assert!(check_drivers("n1", None, &of("n1", "n2")).is_err());
     }

@@ -1,7 +1,5 @@
 //! Registry of Pod Security checks, and helpers that format violations in Kubernetes' wording.
 
-use std::collections::BTreeSet;
-
 use podium_types::object;
 use serde_json::Value;
 
@@ -79,32 +77,32 @@ pub(super) fn find(pod: &Pod<'_>, standard: Standard) -> Option<Violations> {
         Version::Minor(minor) => minor,
         Version::Latest => u32::MAX,
     };
-    let counts = |check: &&Check| {
+    let applies = |check: &&Check| {
         let is_replaced = standard.level == Level::Restricted
             && check.until_restricted.is_some_and(|since| minor >= since);
         check.level <= standard.level && minor >= check.since && !is_replaced
     };
-    let found: Vec<Violation> =
-        CHECKS.iter().filter(counts).filter_map(|check| (check.find)(pod, minor)).collect();
-    (!found.is_empty()).then_some(Violations(found))
+    let violations: Vec<Violation> =
+        CHECKS.iter().filter(applies).filter_map(|check| (check.find)(pod, minor)).collect();
+    (!violations.is_empty()).then_some(Violations(violations))
 }
 
 impl Violations {
     /// Formats the violations with details: `host namespaces (hostNetwork=true), privileged (container "a" must not …)`.
     pub(super) fn in_detail(&self) -> String {
-        self.print(|it| match it.detail.as_str() {
-            "" => it.reason.clone(),
-            detail => format!("{} ({detail})", it.reason),
+        self.print(|violation| match violation.detail.as_str() {
+            "" => violation.reason.clone(),
+            detail => format!("{} ({detail})", violation.reason),
         })
     }
 
     /// Formats the violations without details: `host namespaces, privileged`.
     pub(super) fn in_short(&self) -> String {
-        self.print(|it| it.reason.clone())
+        self.print(|violation| violation.reason.clone())
     }
 
-    fn print(&self, one: impl Fn(&Violation) -> String) -> String {
-        self.0.iter().map(one).collect::<Vec<_>>().join(", ")
+    fn print(&self, format_violation: impl Fn(&Violation) -> String) -> String {
+        self.0.iter().map(format_violation).collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -130,8 +128,8 @@ impl<'a> Pod<'a> {
 
     /// Returns the names of the containers that match the predicate.
     pub(super) fn containers_that(&self, predicate: impl Fn(&Value) -> bool) -> Vec<&'a str> {
-        let those = self.containers().filter(|container| predicate(container));
-        those.map(|it| object::str_at(it, &["name"]).unwrap_or_default()).collect()
+        let matching = self.containers().filter(|container| predicate(container));
+        matching.map(|container| object::str_at(container, &["name"]).unwrap_or_default()).collect()
     }
 
     /// Returns true if the pod runs in its own user namespace.
@@ -144,9 +142,9 @@ impl<'a> Pod<'a> {
     }
 }
 
-/// Returns the `securityContext` field at `path`. `of` is a pod spec or a container.
-pub(super) fn context<'a>(of: &'a Value, path: &[&str]) -> &'a Value {
-    object::at(object::at(of, &["securityContext"]), path)
+/// Returns the `securityContext` field at `path`. `owner` is a pod spec or a container.
+pub(super) fn context<'a>(owner: &'a Value, path: &[&str]) -> &'a Value {
+    object::at(object::at(owner, &["securityContext"]), path)
 }
 
 pub(super) fn violation(reason: impl Into<String>, detail: impl Into<String>) -> Violation {
@@ -174,27 +172,22 @@ pub(super) fn containers(names: &[&str]) -> String {
 }
 
 /// Describes where a field is set, such as `pod and container "a"`. `None` if it is set nowhere.
-pub(super) fn setters(pod: bool, of: &[&str]) -> Option<String> {
-    match (pod, of) {
+pub(super) fn describe_setters(is_on_pod: bool, names: &[&str]) -> Option<String> {
+    match (is_on_pod, names) {
         (false, []) => None,
         (true, []) => Some("pod".to_owned()),
-        (false, of) => Some(containers(of)),
-        (true, of) => Some(format!("pod and {}", containers(of))),
+        (false, names) => Some(containers(names)),
+        (true, names) => Some(format!("pod and {}", containers(names))),
     }
 }
 
-/// Returns true if the security context has a profile type outside `allowed`, and adds that type to `found`.
-pub(super) fn has_other_type(
-    of: &Value,
+/// Returns the type in the security context field `profile` of a pod spec or container, if it is set and not in `allowed`.
+pub(super) fn find_forbidden_profile<'a>(
+    owner: &'a Value,
     profile: &str,
     allowed: &[&str],
-    found: &mut BTreeSet<String>,
-) -> bool {
-    let profile = context(of, &[profile]);
-    let given = object::str_at(profile, &["type"]).unwrap_or_default();
-    let is_other = !profile.is_null() && !allowed.contains(&given);
-    if is_other {
-        found.insert(given.to_owned());
-    }
-    is_other
+) -> Option<&'a str> {
+    let profile = context(owner, &[profile]);
+    let profile_type = object::str_at(profile, &["type"]).unwrap_or_default();
+    (!profile.is_null() && !allowed.contains(&profile_type)).then_some(profile_type)
 }

@@ -6,7 +6,7 @@ use std::str::FromStr;
 
 use podium_types::validation::{Cause, CauseReason};
 
-pub use crate::pipeline::admission_chain::Level;
+pub use crate::pipeline::admission_chain::{Level, UnknownLevel};
 
 const LABEL: &str = "pod-security.kubernetes.io/";
 
@@ -35,25 +35,27 @@ pub(super) struct Policy {
     pub(super) warn: Standard,
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be \"latest\" or \"v1.x\"")]
+pub(super) struct InvalidVersion;
+
 impl FromStr for Version {
-    type Err = &'static str;
+    type Err = InvalidVersion;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
         if text == "latest" {
             return Ok(Self::Latest);
         }
-        let minor = text.strip_prefix("v1.").filter(|it| it.bytes().all(|it| it.is_ascii_digit()));
+        let minor = text
+            .strip_prefix("v1.")
+            .filter(|minor| minor.bytes().all(|byte| byte.is_ascii_digit()));
         let minor = minor.filter(|minor| *minor == "0" || !minor.starts_with('0'));
         let minor = minor.and_then(|minor| minor.parse().ok()).map(Self::Minor);
-        minor.ok_or("must be \"latest\" or \"v1.x\"")
+        minor.ok_or(InvalidVersion)
     }
 }
 
 impl Standard {
-    fn latest(level: Level) -> Self {
-        Self { level, version: Version::Latest }
-    }
-
     /// Returns true if this standard may reject pods that `other` admits.
     pub(super) fn may_refuse_more_than(self, other: Self) -> bool {
         let is_laxer = self.version == other.version && self.level <= other.level;
@@ -80,27 +82,15 @@ impl Policy {
         default_level: Level,
     ) -> (Self, Vec<Cause>) {
         let mut causes = Vec::new();
-        let mut policy = Self {
-            enforce: Standard::latest(default_level),
-            audit: Standard::latest(Level::Privileged),
-            warn: Standard::latest(Level::Privileged),
-        };
-        let mut levels = [None; 3];
-        let modes = [
-            ("enforce", &mut policy.enforce, Level::Restricted),
-            ("audit", &mut policy.audit, Level::Privileged),
-            ("warn", &mut policy.warn, Level::Privileged),
-        ];
-        for ((mode, standard, fallback), level) in modes.into_iter().zip(&mut levels) {
-            *level = read::<Level>(labels, mode, &mut causes);
-            if let Some(level) = *level {
-                standard.level = level.unwrap_or(fallback);
-            }
-            let version = read::<Version>(labels, &format!("{mode}-version"), &mut causes);
-            standard.version = version.flatten().unwrap_or(Version::Latest);
-        }
+        let (enforce_label, enforce) =
+            read_mode(labels, "enforce", default_level, Level::Restricted, &mut causes);
+        let (_, audit) =
+            read_mode(labels, "audit", Level::Privileged, Level::Privileged, &mut causes);
+        let (warn_label, warn) =
+            read_mode(labels, "warn", Level::Privileged, Level::Privileged, &mut causes);
+        let mut policy = Self { enforce, audit, warn };
         // `warn` defaults to the enforced level, so that violating templates are reported.
-        if let [Some(Some(enforced)), _, None] = levels
+        if let (Label::Valid(enforced), Label::Absent) = (enforce_label, warn_label)
             && enforced > policy.warn.level
         {
             policy.warn.level = enforced;
@@ -112,20 +102,52 @@ impl Policy {
     }
 }
 
-/// Parses a label: `None` if it is absent, `Some(None)` if it is invalid.
-fn read<Meant: FromStr<Err = &'static str>>(
+/// The state of a namespace label.
+#[derive(Clone, Copy)]
+enum Label<T> {
+    Absent,
+    Invalid,
+    Valid(T),
+}
+
+/// Parses the level and version labels of one mode, such as `enforce`. Returns the level label and the resulting standard.
+fn read_mode(
     labels: &BTreeMap<String, String>,
-    label: &str,
+    mode: &str,
+    if_absent: Level,
+    if_invalid: Level,
     causes: &mut Vec<Cause>,
-) -> Option<Option<Meant>> {
-    let label = format!("{LABEL}{label}");
-    let text = labels.get(&label)?;
-    let report_invalid = |why: &'static str| {
-        causes.push(Cause {
-            reason: CauseReason::Invalid,
-            field: format!("metadata.labels[{label}]"),
-            message: format!("Invalid value: {text:?}: {why}"),
-        });
+) -> (Label<Level>, Standard) {
+    let level_label = read_label(labels, mode, causes);
+    let level = match level_label {
+        Label::Absent => if_absent,
+        Label::Invalid => if_invalid,
+        Label::Valid(level) => level,
     };
-    Some(text.parse().map_err(report_invalid).ok())
+    let version = match read_label(labels, &format!("{mode}-version"), causes) {
+        Label::Absent | Label::Invalid => Version::Latest,
+        Label::Valid(version) => version,
+    };
+    (level_label, Standard { level, version })
+}
+
+/// Parses a Pod Security label, and adds a cause if it is invalid.
+fn read_label<T: FromStr<Err: fmt::Display>>(
+    labels: &BTreeMap<String, String>,
+    name: &str,
+    causes: &mut Vec<Cause>,
+) -> Label<T> {
+    let label = format!("{LABEL}{name}");
+    let Some(text) = labels.get(&label) else { return Label::Absent };
+    match text.parse() {
+        Ok(value) => Label::Valid(value),
+        Err(error) => {
+            causes.push(Cause {
+                reason: CauseReason::Invalid,
+                field: format!("metadata.labels[{label}]"),
+                message: format!("Invalid value: {text:?}: {error}"),
+            });
+            Label::Invalid
+        }
+    }
 }

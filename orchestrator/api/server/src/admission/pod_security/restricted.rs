@@ -7,8 +7,8 @@ use serde_json::Value;
 
 use super::baseline::{PROFILES, disallowed_capabilities, unmasked_proc};
 use super::checks::{
-    Pod, Violation, containers, context, counted, has_other_type, plural, quoted, setters,
-    violation,
+    Pod, Violation, containers, context, counted, describe_setters, find_forbidden_profile, plural,
+    quoted, violation,
 };
 
 /// The Kubernetes minor version from which Windows pods are exempt from Linux-only settings.
@@ -32,36 +32,40 @@ pub(super) fn privilege_escalation(pod: &Pod<'_>, minor: u32) -> Option<Violatio
     if minor >= WINDOWS_SINCE && pod.is_windows() {
         return None;
     }
-    let may = |container: &Value| *context(container, &["allowPrivilegeEscalation"]) != false;
-    let those = pod.containers_that(may);
-    (!those.is_empty()).then(|| {
-        let those = containers(&those);
-        let detail = format!("{those} must set securityContext.allowPrivilegeEscalation=false");
+    let may_escalate =
+        |container: &Value| *context(container, &["allowPrivilegeEscalation"]) != false;
+    let offenders = pod.containers_that(may_escalate);
+    (!offenders.is_empty()).then(|| {
+        let offenders = containers(&offenders);
+        let detail = format!("{offenders} must set securityContext.allowPrivilegeEscalation=false");
         violation("allowPrivilegeEscalation != false", detail)
     })
 }
 
+/// Requires every container to drop all capabilities, and to add none but `NET_BIND_SERVICE`.
 pub(super) fn capabilities(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= WINDOWS_SINCE && pod.is_windows() {
         return None;
     }
-    let drops = |container: &Value| {
-        list_at(context(container, &["capabilities"]), &["drop"]).iter().any(|it| it == "ALL")
+    let drops_all = |container: &Value| {
+        list_at(context(container, &["capabilities"]), &["drop"])
+            .iter()
+            .any(|capability| capability == "ALL")
     };
-    let others = |container: &Value| disallowed_capabilities(container, &["NET_BIND_SERVICE"]);
-    let (keeping, adding) =
-        (pod.containers_that(|it| !drops(it)), pod.containers_that(|it| !others(it).is_empty()));
+    let disallowed = |container: &Value| disallowed_capabilities(container, &["NET_BIND_SERVICE"]);
+    let keeping = pod.containers_that(|container| !drops_all(container));
+    let adding = pod.containers_that(|container| !disallowed(container).is_empty());
     let mut details = Vec::new();
     if !keeping.is_empty() {
         let keeping = containers(&keeping);
         details.push(format!(r#"{keeping} must set securityContext.capabilities.drop=["ALL"]"#));
     }
     if !adding.is_empty() {
-        let found: BTreeSet<String> = pod.containers().flat_map(others).collect();
+        let added: BTreeSet<String> = pod.containers().flat_map(disallowed).collect();
         details.push(format!(
             "{} must not include {} in securityContext.capabilities.add",
             containers(&adding),
-            quoted(found)
+            quoted(added)
         ));
     }
     (!details.is_empty()).then(|| violation("unrestricted capabilities", details.join("; ")))
@@ -71,39 +75,42 @@ pub(super) fn proc_mount(pod: &Pod<'_>, _: u32) -> Option<Violation> {
     unmasked_proc(pod)
 }
 
+/// Forbids the volume types that are not in [`VOLUMES`].
 pub(super) fn volumes(pod: &Pod<'_>, _: u32) -> Option<Violation> {
     let source = |volume: &Value| -> String {
         let mut fields = volume.as_object().into_iter().flatten();
         let source = fields.find(|(field, value)| *field != "name" && !value.is_null());
         source.map_or_else(|| "unknown".to_owned(), |(field, _)| field.clone())
     };
-    let all = list_at(pod.spec, &["volumes"])
+    let volumes = list_at(pod.spec, &["volumes"])
         .iter()
         .map(|volume| (str_at(volume, &["name"]).unwrap_or_default(), source(volume)));
     let (names, sources): (Vec<&str>, BTreeSet<String>) =
-        all.filter(|(_, source)| !VOLUMES.contains(&source.as_str())).unzip();
+        volumes.filter(|(_, source)| !VOLUMES.contains(&source.as_str())).unzip();
     (!names.is_empty()).then(|| {
-        let (uses, what) = (
-            plural("uses", "use", names.len()),
-            plural("restricted volume type", "restricted volume types", sources.len()),
-        );
-        let those = counted("volume", "volumes", &names);
-        violation("restricted volume types", format!("{those} {uses} {what} {}", quoted(sources)))
+        let uses = plural("uses", "use", names.len());
+        let noun = plural("restricted volume type", "restricted volume types", sources.len());
+        let offenders = counted("volume", "volumes", &names);
+        violation(
+            "restricted volume types",
+            format!("{offenders} {uses} {noun} {}", quoted(sources)),
+        )
     })
 }
 
+/// Requires `runAsNonRoot: true` for every container, set on it or inherited from the pod.
 pub(super) fn run_as_non_root(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= USER_NAMESPACES_SINCE && pod.has_user_namespace() {
         return None;
     }
-    let setting = |of: &Value| context(of, &["runAsNonRoot"]).as_bool();
+    let setting = |owner: &Value| context(owner, &["runAsNonRoot"]).as_bool();
     let reason = "runAsNonRoot != true";
-    let denying = pod.containers_that(|it| setting(it) == Some(false));
-    if let Some(who) = setters(setting(pod.spec) == Some(false), &denying) {
-        let detail = format!("{who} must not set securityContext.runAsNonRoot=false");
+    let set_to_false = pod.containers_that(|container| setting(container) == Some(false));
+    if let Some(setters) = describe_setters(setting(pod.spec) == Some(false), &set_to_false) {
+        let detail = format!("{setters} must not set securityContext.runAsNonRoot=false");
         return Some(violation(reason, detail));
     }
-    let unset = pod.containers_that(|it| setting(it).is_none());
+    let unset = pod.containers_that(|container| setting(container).is_none());
     (setting(pod.spec).is_none() && !unset.is_empty()).then(|| {
         let unset = containers(&unset);
         violation(reason, format!("pod or {unset} must set securityContext.runAsNonRoot=true"))
@@ -114,23 +121,24 @@ pub(super) fn run_as_user(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= USER_NAMESPACES_SINCE && pod.has_user_namespace() {
         return None;
     }
-    let is_root = |of: &Value| context(of, &["runAsUser"]).as_i64() == Some(0);
-    let who = setters(is_root(pod.spec), &pod.containers_that(is_root))?;
-    Some(violation("runAsUser=0", format!("{who} must not set runAsUser=0")))
+    let is_root = |owner: &Value| context(owner, &["runAsUser"]).as_i64() == Some(0);
+    let setters = describe_setters(is_root(pod.spec), &pod.containers_that(is_root))?;
+    Some(violation("runAsUser=0", format!("{setters} must not set runAsUser=0")))
 }
 
+/// Requires an allowed seccomp profile for every container, set on it or inherited from the pod.
 pub(super) fn seccomp(pod: &Pod<'_>, minor: u32) -> Option<Violation> {
     if minor >= WINDOWS_SINCE && pod.is_windows() {
         return None;
     }
-    if let Some(found) = super::baseline::seccomp(pod, minor) {
-        return Some(found);
+    if let Some(forbidden) = super::baseline::seccomp(pod, minor) {
+        return Some(forbidden);
     }
-    let has_profile = |of: &Value| {
-        let profile = context(of, &["seccompProfile"]);
-        !profile.is_null() && !has_other_type(of, "seccompProfile", &PROFILES, &mut BTreeSet::new())
+    let has_profile = |owner: &Value| {
+        let profile = context(owner, &["seccompProfile"]);
+        !profile.is_null() && find_forbidden_profile(owner, "seccompProfile", &PROFILES).is_none()
     };
-    let unset = pod.containers_that(|it| !has_profile(it));
+    let unset = pod.containers_that(|container| !has_profile(container));
     (!has_profile(pod.spec) && !unset.is_empty()).then(|| {
         let detail = format!(
             r#"pod or {} must set securityContext.seccompProfile.type to "RuntimeDefault" or "Localhost""#,

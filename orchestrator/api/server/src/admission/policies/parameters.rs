@@ -6,7 +6,7 @@ use podium_types::resource::Verb;
 use podium_types::{LabelSelector, Resource};
 use serde_json::Value;
 
-use super::{BoundPolicy, text};
+use super::{BoundPolicy, PolicyError, text};
 use crate::admission::AdmissionRequest;
 use crate::authentication::{MASTERS, User};
 use crate::pipeline::{ListOptions, Pipeline, ReadOptions, ServedObject, Target};
@@ -15,66 +15,81 @@ use crate::status::Status;
 /// Maximum number of parameter objects. The policy runs once for each, and tenants may be able to create them.
 const PARAMETERS_MAX: usize = 256;
 
+/// Why a binding's `paramRef` cannot be resolved.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ParameterError {
+    #[error(
+        "cannot use namespaced paramRef in policy binding that matches cluster-scoped resources"
+    )]
+    MissingNamespace,
+    #[error("paramRef.namespace must not be provided for a cluster-scoped `paramKind`")]
+    UnexpectedNamespace,
+    #[error(transparent)]
+    Unreadable(#[from] Status),
+    #[error("paramRef selects more than {PARAMETERS_MAX} objects")]
+    TooMany,
+    #[error("no params found for policy binding with `Deny` parameterNotFoundAction")]
+    NotFound,
+}
+
 /// Returns the stored resource that a `paramKind` refers to.
 pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resource>> {
-    let is_named = |it: &&Arc<Resource>| {
-        it.kind.api_version() == text(kind, "apiVersion")
-            && it.kind.name == text(kind, "kind")
-            && it.has(Verb::Watch)
+    let is_named = |resource: &&Arc<Resource>| {
+        resource.kind.api_version() == text(kind, "apiVersion")
+            && resource.kind.name == text(kind, "kind")
+            && resource.has(Verb::Watch)
     };
     pipeline.resources().all().find(is_named).cloned()
 }
 
 /// Returns the parameters to evaluate the policy with: a single null if it takes none, or an empty list if optional parameters are missing.
-pub(super) async fn of(
+pub(super) async fn resolve(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
-) -> Result<Vec<Value>, String> {
-    let (kind, reference) = (&bound.policy.spec["paramKind"], &bound.binding.spec["paramRef"]);
+) -> Result<Vec<Value>, PolicyError> {
+    let kind = &bound.policy.spec["paramKind"];
+    let reference = &bound.binding.spec["paramRef"];
     if kind.is_null() {
         return Ok(vec![Value::Null]);
     }
     let Some(resource) = resource_of(review.pipeline, kind) else {
-        let kind = format!("{}, Kind={}", text(kind, "apiVersion"), text(kind, "kind"));
-        return Err(format!(
-            "failed to configure policy: failed to find resource referenced by paramKind: '{kind}'"
-        ));
+        return Err(PolicyError::UnknownParameterKind {
+            api_version: text(kind, "apiVersion").to_owned(),
+            kind: text(kind, "kind").to_owned(),
+        });
     };
     if reference.is_null() {
         return Ok(vec![Value::Null]);
     }
-    let found = referred(review, resource, reference).await;
-    found.map_err(|why| format!("failed to configure binding: {why}"))
+    Ok(read_referenced(review, resource, reference).await?)
 }
 
-async fn referred(
+/// Reads the objects that a `paramRef` names or selects. Its namespace defaults to that of the request.
+async fn read_referenced(
     review: AdmissionRequest<'_>,
     resource: Arc<Resource>,
     reference: &Value,
-) -> Result<Vec<Value>, String> {
+) -> Result<Vec<Value>, ParameterError> {
     let namespace = match (resource.namespaced(), text(reference, "namespace")) {
         (true, "") if review.namespace.is_empty() => {
-            return Err("cannot use namespaced paramRef in policy binding that matches cluster-scoped resources".into());
+            return Err(ParameterError::MissingNamespace);
         }
         (true, "") => review.namespace,
         (true, named) | (false, named @ "") => named,
         (false, _) => {
-            return Err(
-                "paramRef.namespace must not be provided for a cluster-scoped `paramKind`".into()
-            );
+            return Err(ParameterError::UnexpectedNamespace);
         }
     };
     let target =
         Target { name: text(reference, "name"), ..Target::collection(resource, namespace) };
-    let found = read(review.pipeline, &target, &reference["selector"]).await;
-    let found = found.map_err(|status| status.message)?;
-    if found.len() > PARAMETERS_MAX {
-        return Err(format!("paramRef selects more than {PARAMETERS_MAX} objects"));
+    let objects = read(review.pipeline, &target, &reference["selector"]).await?;
+    if objects.len() > PARAMETERS_MAX {
+        return Err(ParameterError::TooMany);
     }
-    if found.is_empty() && reference["parameterNotFoundAction"] != "Allow" {
-        return Err("no params found for policy binding with `Deny` parameterNotFoundAction".into());
+    if objects.is_empty() && reference["parameterNotFoundAction"] != "Allow" {
+        return Err(ParameterError::NotFound);
     }
-    Ok(found.iter().map(ServedObject::value).collect())
+    Ok(objects.iter().map(ServedObject::value).collect())
 }
 
 /// Reads parameters through the pipeline, which converts them to the requested version. Like the request itself, reads this server's local
@@ -90,7 +105,7 @@ async fn read(
     if !target.name.is_empty() {
         return match pipeline.get(&reader, target, &ReadOptions { resource_version }).await {
             Err(status) if status.code == 404 => Ok(Vec::new()),
-            found => found.map(|it| vec![it]),
+            result => result.map(|object| vec![object]),
         };
     }
     let label_selector =

@@ -35,6 +35,7 @@ impl Pipeline {
         result
     }
 
+    /// Writes a policy's `status.typeChecking`, unless its generation has been checked.
     async fn update_policy_status(&self, record: &Record) -> Result<(), Status> {
         let policy = crate::stored::parse(record);
         let generation = &policy["metadata"]["generation"];
@@ -56,20 +57,23 @@ impl Pipeline {
         results.into_iter().try_for_each(|result| result.map(drop))
     }
 
+    /// Type-checks a policy's expressions against each matched kind, and returns one warning per failing expression.
     async fn find_warnings(&self, spec: &Value) -> Result<Vec<Value>, EvaluationAborted> {
         let (fields, expressions): (Vec<_>, Vec<_>) = list_expressions(spec).into_iter().unzip();
         let parameters = parameters::resource_of(self, &spec["paramKind"]);
         let parameters = parameters.map(|resource| resource.kind.schema.outline());
         let mut messages = vec![String::new(); expressions.len()];
         for resource in self.find_matched_resources(spec) {
-            let (kind, outline) = (&resource.kind, resource.kind.schema.outline());
+            let kind = &resource.kind;
+            let outline = resource.kind.schema.outline();
             let variables = json!({"object": outline, "oldObject": outline, "params": parameters});
             let errors =
                 self.outside().expressions.find_type_errors(&expressions, &variables).await?;
             for (message, error) in messages.iter_mut().zip(errors) {
-                message.extend(error.map(|error| {
-                    format!("{}/{}, Kind={}: {error}\n", kind.group, kind.version, kind.name)
-                }));
+                if let Some(error) = error {
+                    *message +=
+                        &format!("{}/{}, Kind={}: {error}\n", kind.group, kind.version, kind.name);
+                }
             }
         }
         let failed = fields.into_iter().zip(messages).filter(|(_, message)| !message.is_empty());

@@ -2,12 +2,12 @@
 
 use serde_json::{Value, json};
 
-use super::{BoundPolicy, PolicyEvaluation, failed, parameters, text};
+use super::{BoundPolicy, PolicyError, PolicyEvaluation, parameters, text};
 use crate::admission::AdmissionRequest;
-use crate::admission::matching::VersionedRequest;
+use crate::admission::matching::{ExpressionError, VersionedRequest};
 use crate::status::Status;
 
-const WHAT: &str = "ValidatingAdmissionPolicy";
+const KIND: &str = "ValidatingAdmissionPolicy";
 const FAILURES: &str = "validation.policy.admission.k8s.io/validation_failure";
 /// Kubernetes' size limit for the result of a `messageExpression`.
 const MESSAGE_BYTES_MAX: usize = 5 << 10;
@@ -25,34 +25,36 @@ struct PolicyViolation<'a> {
 struct Annotations {
     failures: Vec<Value>,
     /// The values of each annotation key. Several bindings or parameters can each add a value to one key.
-    own: std::collections::BTreeMap<String, Vec<String>>,
+    values_by_key: std::collections::BTreeMap<String, Vec<String>>,
 }
 
 /// Evaluates all policies, so that each adds its warnings and audit annotations. Returns the first denial.
 pub(super) async fn validate(
-    all: &[BoundPolicy],
+    policies: &[BoundPolicy],
     review: AdmissionRequest<'_>,
     object: &Value,
 ) -> Result<(), Status> {
-    let (mut annotations, mut outcome) = (Annotations::default(), Ok(()));
-    for bound in all {
+    let mut annotations = Annotations::default();
+    let mut outcome = Ok(());
+    for bound in policies {
         let verdict = evaluate_binding(bound, review, object, &mut annotations).await;
         outcome = outcome.and(verdict);
     }
-    let note = |key: &str, value: &str| {
+    let annotate = |key: &str, value: &str| {
         if !review.annotate(key, value) {
             tracing::info!("audit: {key}: {value}");
         }
     };
     if !annotations.failures.is_empty() {
-        note(FAILURES, &json!(annotations.failures).to_string());
+        annotate(FAILURES, &json!(annotations.failures).to_string());
     }
-    for (key, values) in &annotations.own {
-        note(key, &values.join(", "));
+    for (key, values) in &annotations.values_by_key {
+        annotate(key, &values.join(", "));
     }
     outcome
 }
 
+/// Evaluates one bound policy for each of its parameters, if it matches the request.
 async fn evaluate_binding(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
@@ -61,52 +63,63 @@ async fn evaluate_binding(
 ) -> Result<(), Status> {
     let Some(version) = bound.matches(review, object) else { return Ok(()) };
     let prepared = async {
-        let parameters = parameters::of(bound, review).await?;
-        let seen =
-            VersionedRequest::of(review, version, object).await.map_err(|status| status.message)?;
-        Ok::<_, String>((parameters, seen))
+        let parameters = parameters::resolve(bound, review).await?;
+        let versioned = VersionedRequest::build(review, version, object)
+            .await
+            .map_err(PolicyError::Conversion)?;
+        Ok::<_, PolicyError>((parameters, versioned))
     };
-    let (parameters, seen) = match prepared.await {
+    let (parameters, versioned) = match prepared.await {
         Ok(prepared) => prepared,
         Err(_) if bound.ignores_failures() => return Ok(()),
-        Err(why) => return Err(bound.denial(review, WHAT, "", &why)),
+        Err(error) => return Err(bound.denial(review, KIND, "", &error.to_string())),
     };
     for parameter in &parameters {
-        let trial = PolicyEvaluation::new(review, &bound.policy, &seen, parameter);
-        let objections = match objections(bound, trial, annotations).await {
-            Ok(objections) => objections,
-            Err(why) => Vec::from_iter(failure(bound, 0, why)),
+        let evaluation = PolicyEvaluation::new(review, &bound.policy, &versioned, parameter);
+        let violations = match find_violations(bound, evaluation, annotations).await {
+            Ok(violations) => violations,
+            Err(error) => Vec::from_iter(apply_failure_policy(bound, 0, &error)),
         };
-        apply_actions(bound, review, &objections, annotations)?;
+        apply_actions(bound, review, &violations, annotations)?;
     }
     Ok(())
 }
 
-fn failure(bound: &BoundPolicy, index: usize, message: String) -> Option<PolicyViolation<'static>> {
-    (!bound.ignores_failures()).then_some(PolicyViolation { index, reason: "", message })
+/// Turns an evaluation error into a violation, unless the policy's `failurePolicy` is `Ignore`.
+fn apply_failure_policy(
+    bound: &BoundPolicy,
+    index: usize,
+    error: &ExpressionError,
+) -> Option<PolicyViolation<'static>> {
+    (!bound.ignores_failures()).then(|| PolicyViolation {
+        index,
+        reason: "",
+        message: error.to_string(),
+    })
 }
 
-async fn objections<'a>(
+/// Evaluates a policy for one parameter, if its match conditions hold. Returns the violations, and adds its audit annotations.
+async fn find_violations<'a>(
     bound: &'a BoundPolicy,
-    mut trial: PolicyEvaluation<'_>,
+    mut evaluation: PolicyEvaluation<'_>,
     annotations: &mut Annotations,
-) -> Result<Vec<PolicyViolation<'a>>, String> {
-    if !trial.meets_conditions().await? {
+) -> Result<Vec<PolicyViolation<'a>>, ExpressionError> {
+    if !evaluation.meets_conditions().await? {
         return Ok(Vec::new());
     }
-    let (validations, audit_annotations) =
-        (bound.policy.list("validations"), bound.policy.list("auditAnnotations"));
-    let expressions = validations.iter().map(|it| text(it, "expression"));
-    let expressions =
-        expressions.chain(audit_annotations.iter().map(|it| text(it, "valueExpression")));
-    let mut values = trial.values(expressions.collect()).await?.into_iter();
-    let mut objections = Vec::new();
+    let validations = bound.policy.list("validations");
+    let audit_annotations = bound.policy.list("auditAnnotations");
+    let expressions = validations.iter().map(|validation| text(validation, "expression"));
+    let expressions = expressions
+        .chain(audit_annotations.iter().map(|annotation| text(annotation, "valueExpression")));
+    let mut values = evaluation.evaluate(expressions.collect()).await?.into_iter();
+    let mut violations = Vec::new();
     for ((index, validation), value) in validations.iter().enumerate().zip(values.by_ref()) {
-        let why = match value {
+        let detail = match value {
             Ok(Value::Bool(true)) => continue,
             Ok(Value::Bool(false)) => {
-                let message = message(&mut trial, validation).await;
-                objections.push(PolicyViolation {
+                let message = compute_message(&mut evaluation, validation).await;
+                violations.push(PolicyViolation {
                     index,
                     reason: text(validation, "reason"),
                     message,
@@ -114,12 +127,13 @@ async fn objections<'a>(
                 continue;
             }
             Ok(_) => "must evaluate to bool".to_owned(),
-            Err(why) => why,
+            Err(detail) => detail,
         };
-        objections.extend(failure(bound, index, failed(text(validation, "expression"), &why)));
+        let error = ExpressionError::failed(text(validation, "expression"), detail);
+        violations.extend(apply_failure_policy(bound, index, &error));
     }
     for (annotation, value) in audit_annotations.iter().zip(values) {
-        let why = match value {
+        let detail = match value {
             Ok(Value::Null) => continue,
             Ok(Value::String(value)) => {
                 annotations
@@ -127,52 +141,58 @@ async fn objections<'a>(
                 continue;
             }
             Ok(_) => "must evaluate to a string or to null".to_owned(),
-            Err(why) => why,
+            Err(detail) => detail,
         };
-        objections.extend(failure(bound, 0, failed(text(annotation, "valueExpression"), &why)));
+        let error = ExpressionError::failed(text(annotation, "valueExpression"), detail);
+        violations.extend(apply_failure_policy(bound, 0, &error));
     }
-    Ok(objections)
+    Ok(violations)
 }
 
 /// Returns the message of a failed validation. An error in `messageExpression` does not affect the decision.
-async fn message(trial: &mut PolicyEvaluation<'_>, validation: &Value) -> String {
-    let expression = Some(text(validation, "messageExpression")).filter(|it| !it.trim().is_empty());
-    let computed = trial.values(Vec::from_iter(expression)).await.unwrap_or_default();
+async fn compute_message(evaluation: &mut PolicyEvaluation<'_>, validation: &Value) -> String {
+    let expression = Some(text(validation, "messageExpression"))
+        .filter(|expression| !expression.trim().is_empty());
+    let computed = evaluation.evaluate(Vec::from_iter(expression)).await.unwrap_or_default();
     let computed = computed.iter().flatten().filter_map(Value::as_str);
     let mut candidates = computed.chain([text(validation, "message")]).map(str::trim);
-    match candidates
-        .find(|it| !it.is_empty() && it.len() <= MESSAGE_BYTES_MAX && !it.contains('\n'))
-    {
+    match candidates.find(|message| {
+        !message.is_empty() && message.len() <= MESSAGE_BYTES_MAX && !message.contains('\n')
+    }) {
         Some(message) => message.to_owned(),
         None => format!("failed expression: {}", text(validation, "expression").trim()),
     }
 }
 
+/// Applies the binding's `validationActions`: audits and warns about each violation, and denies with the first.
 fn apply_actions(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
-    objections: &[PolicyViolation<'_>],
+    violations: &[PolicyViolation<'_>],
     annotations: &mut Annotations,
 ) -> Result<(), Status> {
-    let (policy, binding) = (&bound.policy.name, &bound.binding.name);
+    let policy = &bound.policy.name;
+    let binding = &bound.binding.name;
     let actions = bound.binding.list("validationActions");
-    let does = |action: &str| actions.iter().any(|it| it == action);
-    for PolicyViolation { index, message, .. } in objections {
-        if does("Audit") {
+    let has_action = |action: &str| actions.iter().any(|listed| listed == action);
+    for PolicyViolation { index, message, .. } in violations {
+        if has_action("Audit") {
             annotations.failures.push(json!({
                 "message": message, "policy": policy, "binding": binding,
                 "expressionIndex": index, "validationActions": actions,
             }));
         }
-        if does("Warn") {
+        if has_action("Warn") {
             let line = message.replace(char::is_control, " ");
-            let who = format!("{WHAT} '{policy}' with binding '{binding}'");
-            review.warnings.say(format!("Validation failed for {who}: {line}"));
+            let source = format!("{KIND} '{policy}' with binding '{binding}'");
+            review.warnings.say(format!("Validation failed for {source}: {line}"));
         }
     }
-    match objections.first().filter(|_| does("Deny")) {
-        Some(first) => Err(bound.denial(review, WHAT, first.reason, &first.message)),
-        None => Ok(()),
+    match violations.first() {
+        Some(first) if has_action("Deny") => {
+            Err(bound.denial(review, KIND, first.reason, &first.message))
+        }
+        _ => Ok(()),
     }
 }
 
@@ -182,7 +202,7 @@ impl Annotations {
         const VALUE_BYTES_MAX: usize = 10 << 10;
         let value = value[..value.floor_char_boundary(VALUE_BYTES_MAX)].trim().to_owned();
         if !value.is_empty() {
-            let values = self.own.entry(key).or_default();
+            let values = self.values_by_key.entry(key).or_default();
             if !values.contains(&value) {
                 values.push(value);
             }

@@ -38,6 +38,35 @@ const REASONS: [&str; 18] = [
     "UnsupportedMediaType",
 ];
 
+/// Why a webhook's response is invalid. Text from the webhook is truncated.
+#[derive(Debug, thiserror::Error)]
+pub(super) enum ResponseError {
+    #[error("{}", truncate(Some(.0.to_string()), 256))]
+    Malformed(#[source] serde_json::Error),
+    #[error("webhook response was absent")]
+    Absent,
+    #[error(
+        "expected webhook response of {expected}, Kind=AdmissionReview, got {version}, Kind={kind}"
+    )]
+    WrongKind { expected: String, version: String, kind: String },
+    #[error("expected response.uid={expected:?}, got {actual:?}")]
+    WrongUid { expected: String, actual: String },
+    #[error("patch: {0}")]
+    PatchEncoding(#[source] base64::DecodeError),
+    #[error("{}", truncate(Some(format!("patch: {source}")), 256))]
+    MalformedPatch { source: serde_json::Error },
+    #[error("validating webhook may not return response.patch")]
+    UnexpectedPatch,
+    #[error("validating webhook may not return response.patchType")]
+    UnexpectedPatchType,
+    #[error("webhook returned response.patch but not response.patchType")]
+    MissingPatchType,
+    #[error("webhook returned response.patchType but not response.patch")]
+    MissingPatch,
+    #[error("webhook returned a response.patchType other than JSONPatch")]
+    UnsupportedPatchType,
+}
+
 /// Details of an admission request, used to validate the webhook's response.
 pub(super) struct ExpectedResponse<'a> {
     /// The webhook's name.
@@ -104,31 +133,31 @@ struct Cause {
 
 impl ExpectedResponse<'_> {
     /// Parses the response and validates it against the request.
-    pub(super) fn verdict(&self, body: &[u8]) -> Result<Verdict, String> {
-        let review: Review =
-            serde_json::from_slice(body).map_err(|error| truncate(Some(error.to_string()), 256))?;
-        let response = review.response.ok_or("webhook response was absent")?;
+    pub(super) fn parse(&self, body: &[u8]) -> Result<Verdict, ResponseError> {
+        let review: Review = serde_json::from_slice(body).map_err(ResponseError::Malformed)?;
+        let response = review.response.ok_or(ResponseError::Absent)?;
         // These checks do not apply to v1beta1.
         if self.api_version.ends_with("/v1") {
-            let (version, kind) = (truncate(review.api_version, 64), truncate(review.kind, 64));
+            let version = truncate(review.api_version, 64);
+            let kind = truncate(review.kind, 64);
             if version != self.api_version || kind != "AdmissionReview" {
-                let expected = format!("{}, Kind=AdmissionReview", self.api_version);
-                return Err(format!(
-                    "expected webhook response of {expected}, got {version}, Kind={kind}"
-                ));
+                return Err(ResponseError::WrongKind {
+                    expected: self.api_version.to_owned(),
+                    version,
+                    kind,
+                });
             }
             self.check(&response)?;
         }
         let outcome = match (response.allowed, response.patch) {
             (Some(true), Some(patch)) if self.mutates && !patch.is_empty() => {
-                let text = STANDARD.decode(patch).map_err(|error| format!("patch: {error}"))?;
+                let text = STANDARD.decode(patch).map_err(ResponseError::PatchEncoding)?;
                 let patch = serde_json::from_slice::<Option<json_patch::Patch>>(&text);
-                let patch =
-                    patch.map_err(|error| truncate(Some(format!("patch: {error}")), 256))?;
+                let patch = patch.map_err(|source| ResponseError::MalformedPatch { source })?;
                 Ok(patch.filter(|patch| !patch.0.is_empty()))
             }
             (Some(true), _) => Ok(None),
-            _ => Err(response.status.unwrap_or_default().status(self.name)),
+            _ => Err(response.status.unwrap_or_default().into_denial(self.name)),
         };
         let annotations = response.audit_annotations.into_iter().flatten().take(ANNOTATIONS_MAX);
         let annotations =
@@ -140,44 +169,51 @@ impl ExpectedResponse<'_> {
         })
     }
 
-    fn check(&self, response: &Response) -> Result<(), String> {
+    /// Checks that the response has the request's UID, and a patch only with its type and from a mutating webhook.
+    fn check(&self, response: &Response) -> Result<(), ResponseError> {
         if response.uid.as_deref() != Some(self.uid) {
-            let found = truncate(response.uid.clone(), 64);
-            return Err(format!("expected response.uid={:?}, got {found:?}", self.uid));
+            let actual = truncate(response.uid.clone(), 64);
+            return Err(ResponseError::WrongUid { expected: self.uid.to_owned(), actual });
         }
         let has_patch = response.patch.as_ref().is_some_and(|patch| !patch.is_empty());
-        let why = match (self.mutates, has_patch, response.patch_type.as_deref()) {
-            (_, false, None) | (true, true, Some("JSONPatch")) => return Ok(()),
-            (false, true, _) => "validating webhook may not return response.patch",
-            (false, false, Some(_)) => "validating webhook may not return response.patchType",
-            (true, true, None) => "webhook returned response.patch but not response.patchType",
-            (true, false, Some(_)) => "webhook returned response.patchType but not response.patch",
-            (true, true, Some(_)) => "webhook returned a response.patchType other than JSONPatch",
-        };
-        Err(why.to_owned())
+        match (self.mutates, has_patch, response.patch_type.as_deref()) {
+            (_, false, None) | (true, true, Some("JSONPatch")) => Ok(()),
+            (false, true, _) => Err(ResponseError::UnexpectedPatch),
+            (false, false, Some(_)) => Err(ResponseError::UnexpectedPatchType),
+            (true, true, None) => Err(ResponseError::MissingPatchType),
+            (true, false, Some(_)) => Err(ResponseError::MissingPatch),
+            (true, true, Some(_)) => Err(ResponseError::UnsupportedPatchType),
+        }
     }
 }
 
 impl ResponseStatus {
-    fn status(self, webhook: &str) -> Status {
-        let (message, reason) =
-            (truncate(self.message, MESSAGE_BYTES), truncate(self.reason, MESSAGE_BYTES));
+    /// Builds the error for a request that the named webhook denied, with each of its texts limited in size.
+    fn into_denial(self, webhook: &str) -> Status {
+        let message = truncate(self.message, MESSAGE_BYTES);
+        let reason = truncate(self.reason, MESSAGE_BYTES);
         let denied = WriteRejection::Webhook { webhook };
-        let message = match [&message, &reason].into_iter().find(|it| !it.is_empty()) {
-            Some(why) => format!("{denied}: {why}"),
+        let message = match [&message, &reason].into_iter().find(|text| !text.is_empty()) {
+            Some(explanation) => format!("{denied}: {explanation}"),
             None => format!("{denied} without explanation"),
         };
         let code = self.code.and_then(|code| u16::try_from(code).ok());
-        let about = self.details.unwrap_or_default();
-        let cause = |it: Cause| {
-            (truncate(it.reason, 64), truncate(it.message, 1024), truncate(it.field, 1024))
+        let reported = self.details.unwrap_or_default();
+        let truncate_cause = |cause: Cause| {
+            (truncate(cause.reason, 64), truncate(cause.message, 1024), truncate(cause.field, 1024))
         };
         let details = Details {
-            name: truncate(about.name, 256),
-            group: truncate(about.group, 256),
-            kind: truncate(about.kind, 256),
-            causes: about.causes.into_iter().flatten().take(CAUSES_MAX).map(cause).collect(),
-            retry_after_seconds: about.retry_after_seconds,
+            name: truncate(reported.name, 256),
+            group: truncate(reported.group, 256),
+            kind: truncate(reported.kind, 256),
+            causes: reported
+                .causes
+                .into_iter()
+                .flatten()
+                .take(CAUSES_MAX)
+                .map(truncate_cause)
+                .collect(),
+            retry_after_seconds: reported.retry_after_seconds,
             ..Details::default()
         };
         Status {
@@ -190,11 +226,14 @@ impl ResponseStatus {
 }
 
 fn limit_warnings(warnings: Vec<String>) -> Vec<String> {
-    let (mut kept, mut remaining) = (Vec::new(), WARNINGS_BYTES);
+    let mut kept = Vec::new();
+    let mut remaining = WARNINGS_BYTES;
     for warning in warnings.into_iter().take(WARNINGS_MAX) {
         let warning = truncate(Some(warning), remaining);
         remaining -= warning.len();
-        kept.extend(Some(warning).filter(|it| !it.is_empty()));
+        if !warning.is_empty() {
+            kept.push(warning);
+        }
     }
     kept
 }

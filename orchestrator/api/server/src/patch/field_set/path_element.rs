@@ -20,24 +20,24 @@ pub(in crate::patch) fn item(keys: &[ItemKey], item: &Value) -> String {
 
 /// Returns the FieldsV1 path element for a list item whose key values come from `lookup`.
 pub(super) fn keyed<'a>(keys: &'a [ItemKey], lookup: impl Fn(&str) -> Option<&'a Value>) -> String {
-    let mut step = Vec::with_capacity(64);
-    step.extend_from_slice(b"k:{");
+    let mut element = Vec::with_capacity(64);
+    element.extend_from_slice(b"k:{");
     let empty = Value::from("");
     for key in keys {
         // A condition without a type has the empty one.
         let zero = (key.name == "type").then_some(&empty);
         if let Some(value) = lookup(&key.name).or(key.default.as_ref()).or(zero) {
-            if !step.ends_with(b"{") {
-                step.push(b',');
+            if !element.ends_with(b"{") {
+                element.push(b',');
             }
             // Writing JSON values to a vector does not fail.
-            let _ = serde_json::to_writer(&mut step, &*key.name);
-            step.push(b':');
-            let _ = serde_json::to_writer(&mut step, value);
+            let _ = serde_json::to_writer(&mut element, &*key.name);
+            element.push(b':');
+            let _ = serde_json::to_writer(&mut element, value);
         }
     }
-    step.push(b'}');
-    String::from_utf8(step).unwrap_or_default()
+    element.push(b'}');
+    String::from_utf8(element).unwrap_or_default()
 }
 
 /// Parses and normalizes a client-supplied FieldsV1 path element.
@@ -64,6 +64,7 @@ pub(in crate::patch) fn display(step: &str) -> String {
     match kind {
         "f:" => format!(".{rest}"),
         "k:" => {
+            // Elements are normalized when they are read, so the keys parse. The text is only for messages.
             let keys: Map<String, Value> = serde_json::from_str(rest).unwrap_or_default();
             let keys = keys.iter().map(|(name, value)| format!("{name}={value}"));
             format!("[{}]", keys.collect::<Vec<_>>().join(","))

@@ -56,64 +56,70 @@ pub(in crate::patch) struct SerializedFields {
     pub(in crate::patch) status: String,
 }
 
-/// Generates an object's field sets. `apart` is true if its kind has a status subresource.
-pub(in crate::patch) fn tell<'de, D: Deserializer<'de>>(
+/// Generates an object's field sets. `has_status` is true if its kind has a status subresource.
+pub(in crate::patch) fn serialize_field_sets<'de, D: Deserializer<'de>>(
     kind: &Kind,
-    apart: bool,
-    manner: ManagerOperation,
+    has_status: bool,
+    operation: ManagerOperation,
     object: D,
 ) -> Result<SerializedFields, D::Error> {
-    let mut told =
+    let mut field_sets =
         SerializedFields { main: String::with_capacity(1024) + "{", status: "{".to_owned() };
-    object.deserialize_map(Object { kind, apart, manner, told: &mut told })?;
-    told.main.push('}');
-    told.status.push('}');
-    Ok(told)
+    object.deserialize_map(RootVisitor {
+        kind,
+        has_status,
+        operation,
+        field_sets: &mut field_sets,
+    })?;
+    field_sets.main.push('}');
+    field_sets.status.push('}');
+    Ok(field_sets)
 }
 
 /// Generates the field set of a written value. `entry` is true inside a list or map.
 pub(super) fn value_field_set(cursor: Cursor<'_>, entry: bool, value: &Value) -> Option<String> {
     let mut out = String::new();
-    let manner = ManagerOperation::Written;
-    let entry = entry || manner.owns_container(cursor, false);
-    let seed = Seed { cursor, entry, keys: None, metadata: false, manner, out: &mut out };
+    let operation = ManagerOperation::Written;
+    let entry = entry || operation.owns_container(cursor, false);
+    let seed = Seed { cursor, entry, keys: None, metadata: false, operation, out: &mut out };
     seed.deserialize(value).is_ok_and(|is_member| is_member).then_some(out)
 }
 
-struct Object<'o, 'a> {
+struct RootVisitor<'o, 'a> {
     kind: &'a Kind,
-    apart: bool,
-    manner: ManagerOperation,
-    told: &'o mut SerializedFields,
+    has_status: bool,
+    operation: ManagerOperation,
+    field_sets: &'o mut SerializedFields,
 }
 
-impl<'de> Visitor<'de> for Object<'_, '_> {
+impl<'de> Visitor<'de> for RootVisitor<'_, '_> {
     type Value = ();
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("an object")
     }
 
+    /// Writes the field set of each top-level field, to the status set or the main one.
     fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<(), A::Error> {
         let root = Cursor::root(&self.kind.schema);
         while let Some(Key(name)) = map.next_key()? {
             // As in Kubernetes, the immutable spec of a CertificateSigningRequest has no field manager.
-            let is_request = name == "spec"
+            let is_csr_spec = name == "spec"
                 && self.kind.name == "CertificateSigningRequest"
                 && !root.is_custom();
-            let cursor = root
-                .field(&name)
-                .filter(|_| !is_request && !matches!(&*name, "apiVersion" | "kind"));
+            let is_unowned = is_csr_spec || matches!(&*name, "apiVersion" | "kind");
+            let cursor = if is_unowned { None } else { root.field(&name) };
             let Some(cursor) = cursor else {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            let status = self.apart && name == "status";
-            let out = if status { &mut self.told.status } else { &mut self.told.main };
+            let is_status = self.has_status && name == "status";
+            let out =
+                if is_status { &mut self.field_sets.status } else { &mut self.field_sets.main };
             let metadata = name == "metadata";
-            let entry = !metadata && self.manner.owns_container(cursor, false);
-            let seed = Seed { cursor, entry, keys: None, metadata, manner: self.manner, out };
-            seed.behind(&name, 0, &mut map)?;
+            let entry = !metadata && self.operation.owns_container(cursor, false);
+            let seed = Seed { cursor, entry, keys: None, metadata, operation: self.operation, out };
+            seed.write_field(&name, 0, &mut map)?;
         }
         Ok(())
     }
@@ -152,22 +158,22 @@ struct Seed<'o, 'a> {
     /// The merge keys, if the value is a list item. The item's path element is written before its fields.
     keys: Option<&'a [ItemKey]>,
     metadata: bool,
-    manner: ManagerOperation,
+    operation: ManagerOperation,
     out: &'o mut String,
 }
 
 impl<'a> Seed<'_, 'a> {
     /// Writes a field's path element and its children, if any. `start` is the output offset at which the parent begins.
-    fn behind<'de, A: MapAccess<'de>>(
+    fn write_field<'de, A: MapAccess<'de>>(
         self,
         name: &str,
         start: usize,
         map: &mut A,
     ) -> Result<(), A::Error> {
-        let Seed { cursor, entry, keys, metadata, manner, out } = self;
+        let Seed { cursor, entry, keys, metadata, operation, out } = self;
         let before = out.len();
         push_name(out, start, name);
-        let seed = Seed { cursor, entry, keys, metadata, manner, out: &mut *out };
+        let seed = Seed { cursor, entry, keys, metadata, operation, out: &mut *out };
         if !map.next_value_seed(seed)? {
             out.truncate(before);
         }
@@ -175,29 +181,45 @@ impl<'a> Seed<'_, 'a> {
     }
 
     fn child(&mut self, cursor: Cursor<'a>, entry: bool) -> Seed<'_, 'a> {
-        let entry = entry || self.manner.owns_container(cursor, self.entry);
-        let (manner, out) = (self.manner, &mut *self.out);
-        Seed { cursor, entry, keys: None, metadata: false, manner, out }
+        let entry = entry || self.operation.owns_container(cursor, self.entry);
+        let operation = self.operation;
+        let out = &mut *self.out;
+        Seed { cursor, entry, keys: None, metadata: false, operation, out }
     }
 
-    /// Starts writing a map or list. Returns its output offset, and whether its own path is in the field set.
-    fn open(&mut self) -> (usize, bool) {
+    /// Starts writing a map or list, and returns its output offset.
+    fn open(&mut self) -> usize {
         let start = self.out.len();
-        let itself = self.entry;
-        self.out.push_str(if itself { r#"{".":{}"# } else { "{" });
-        (start, itself)
+        self.out.push_str(if self.entry { r#"{".":{}"# } else { "{" });
+        start
     }
 
-    /// Finishes writing a map or list. If it has no content, `empty` holds whether its own path is in the field set.
-    fn close(self, (start, itself): (usize, bool), empty: Option<bool>) -> bool {
-        if let Some(is_member) = empty {
-            self.out.truncate(start);
-            self.out.push_str("{}");
-            return is_member;
-        }
-        let is_member = itself || self.out.len() > start + 1;
+    /// Finishes writing the map or list that begins at offset `start`. Returns whether it adds anything to the field set.
+    fn close(self, start: usize) -> bool {
+        let is_member = self.entry || self.out.len() > start + 1;
         self.out.push('}');
         is_member
+    }
+
+    /// Rewrites the map or list that begins at offset `start` as a value without children.
+    fn close_empty(self, start: usize) {
+        self.out.truncate(start);
+        self.out.push_str("{}");
+    }
+
+    /// Finishes writing the list item that begins at offset `start`, and inserts its path element before it.
+    fn close_item(self, start: usize, keys: &[ItemKey], key_values: &[(Cow<'_, str>, Value)]) {
+        let find_value =
+            |name: &str| key_values.iter().find(|(key, _)| key == name).map(|(_, value)| value);
+        // A string always has a JSON form.
+        let element =
+            serde_json::to_string(&path_element::keyed(keys, find_value)).unwrap_or_default();
+        let has_no_children = self.out.len() == start + r#"{".":{}"#.len();
+        if has_no_children {
+            self.out.truncate(start + 1);
+        }
+        self.out.push('}');
+        self.out.insert_str(start, &(element + ":"));
     }
 
     fn leaf(self) -> bool {
@@ -209,9 +231,10 @@ impl<'a> Seed<'_, 'a> {
 impl<'de> DeserializeSeed<'de> for Seed<'_, '_> {
     type Value = bool;
 
+    /// Writes an atomic value as a leaf, and visits any other.
     fn deserialize<D: Deserializer<'de>>(self, deserializer: D) -> Result<bool, D::Error> {
         if self.keys.is_none() && self.cursor.parts() == Granularity::Atomic {
-            if self.manner == ManagerOperation::Written
+            if self.operation == ManagerOperation::Written
                 && !self.entry
                 && self.cursor.is_always_serialized()
             {
@@ -257,69 +280,74 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         Ok(self.leaf())
     }
 
+    /// Writes the field set of a list: one child per item, unless the list is atomic. Returns whether it adds anything.
     fn visit_seq<A: SeqAccess<'de>>(mut self, mut items: A) -> Result<bool, A::Error> {
-        let parts = self.cursor.parts();
-        if !matches!(parts, Granularity::Values | Granularity::Items(_)) {
+        let granularity = self.cursor.parts();
+        if !matches!(granularity, Granularity::Values | Granularity::Items(_)) {
             while items.next_element::<IgnoredAny>()?.is_some() {}
             return Ok(self.leaf());
         }
-        let (open, mut empty) = (self.open(), true);
+        let start = self.open();
+        let mut is_empty = true;
         let mut item_starts = Vec::new();
         loop {
-            let before = self.out.len();
-            let is_member = match (parts, self.cursor.item()) {
-                (Granularity::Items(keys), Some(cursor)) => {
-                    push_comma(self.out, open.0);
-                    let item = Seed { keys: Some(keys), ..self.child(cursor, true) };
-                    items.next_element_seed(item)?
-                }
-                _ => {
-                    let value = items.next_element::<Value>()?;
-                    value.map(|value| {
-                        push_comma(self.out, open.0);
-                        self.out.push_str(&format!(
-                            "{}:{{}}",
-                            Value::from(path_element::value(&value))
-                        ));
-                        true
-                    })
-                }
-            };
-            if is_member == Some(true) {
-                item_starts.push(before);
+            let item_start = self.out.len();
+            let is_member = if let (Granularity::Items(keys), Some(cursor)) =
+                (granularity, self.cursor.item())
+            {
+                push_comma(self.out, start);
+                let item = Seed { keys: Some(keys), ..self.child(cursor, true) };
+                let Some(is_member) = items.next_element_seed(item)? else {
+                    self.out.truncate(item_start);
+                    break;
+                };
+                is_member
             } else {
-                self.out.truncate(before);
+                let Some(value) = items.next_element::<Value>()? else { break };
+                push_comma(self.out, start);
+                self.out.push_str(&format!("{}:{{}}", Value::from(path_element::value(&value))));
+                true
+            };
+            if is_member {
+                item_starts.push(item_start);
+            } else {
+                self.out.truncate(item_start);
             }
-            if is_member.is_none() {
-                break;
-            }
-            empty = false;
+            is_empty = false;
         }
-        if item_starts.len() > 1 && self.manner == ManagerOperation::Written {
+        if item_starts.len() > 1 && self.operation == ManagerOperation::Written {
             collapse_duplicates(self.out, &item_starts);
         }
+        if !is_empty {
+            return Ok(self.close(start));
+        }
         // Applying an empty list makes no claim on other managers' items.
-        let is_member = self.entry || self.manner == ManagerOperation::Written;
-        Ok(self.close(open, empty.then_some(is_member)))
+        let is_member = self.entry || self.operation == ManagerOperation::Written;
+        self.close_empty(start);
+        Ok(is_member)
     }
 
+    /// Writes the field set of a struct or map, preceded by its path element if it is a list item. Returns whether it adds anything.
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<bool, A::Error> {
-        let (parts, keys, metadata) = (self.cursor.parts(), self.keys, self.metadata);
-        let front = self.out.len();
-        let (open, mut empty) = (self.open(), true);
-        let (mut key_values, mut unset) = (Vec::new(), self.cursor.unset_fields());
+        let granularity = self.cursor.parts();
+        let keys = self.keys;
+        let metadata = self.metadata;
+        let start = self.open();
+        let mut is_empty = true;
+        let mut key_values = Vec::new();
+        let mut unset = self.cursor.unset_fields();
         while let Some(Key(name)) = map.next_key()? {
-            empty = false;
+            is_empty = false;
             unset.remove(&name);
             if keys.into_iter().flatten().any(|key| key.name == name) {
-                if parts == Granularity::Fields {
-                    push_name(self.out, open.0, &name);
+                if granularity == Granularity::Fields {
+                    push_name(self.out, start, &name);
                     self.out.push_str("{}");
                 }
                 key_values.push((name, map.next_value::<Value>()?));
                 continue;
             }
-            let cursor = match parts {
+            let cursor = match granularity {
                 Granularity::Fields if metadata && UNOWNED_METADATA.contains(&&*name) => None,
                 Granularity::Fields | Granularity::Entries => self.cursor.field(&name),
                 Granularity::Any => Some(self.cursor),
@@ -329,29 +357,30 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
                 map.next_value::<IgnoredAny>()?;
                 continue;
             };
-            self.child(cursor, parts != Granularity::Fields).behind(&name, open.0, &mut map)?;
+            self.child(cursor, granularity != Granularity::Fields)
+                .write_field(&name, start, &mut map)?;
         }
         // kube-apiserver compares Go structs, so whoever adds one also owns its zero values.
-        if self.manner == ManagerOperation::Written && self.entry && parts == Granularity::Fields {
+        if self.operation == ManagerOperation::Written
+            && self.entry
+            && granularity == Granularity::Fields
+        {
             for name in unset.names() {
-                empty = false;
-                push_name(self.out, open.0, name);
+                is_empty = false;
+                push_name(self.out, start, name);
                 self.out.push_str("{}");
             }
         }
         if let Some(keys) = keys {
-            let value = |name: &str| key_values.iter().find(|it| it.0 == name).map(|it| &it.1);
-            let step = serde_json::to_string(&path_element::keyed(keys, value)).unwrap_or_default();
-            let bare = self.out.len() == open.0 + r#"{".":{}"#.len();
-            if bare {
-                self.out.truncate(open.0 + 1);
-            }
-            self.out.push('}');
-            self.out.insert_str(front, &(step + ":"));
+            self.close_item(start, keys, &key_values);
             return Ok(true);
         }
-        let is_owned = self.entry || self.manner == ManagerOperation::Applied;
-        Ok(self.close(open, empty.then_some(is_owned)))
+        if !is_empty {
+            return Ok(self.close(start));
+        }
+        let is_owned = self.entry || self.operation == ManagerOperation::Applied;
+        self.close_empty(start);
+        Ok(is_owned)
     }
 }
 
@@ -392,7 +421,7 @@ fn collapse_duplicates(out: &mut String, item_starts: &[usize]) {
         else {
             return;
         };
-        items.entry(key).and_modify(|known| *known = "{}").or_insert(fields);
+        items.entry(key).and_modify(|earlier| *earlier = "{}").or_insert(fields);
     }
     if items.len() == item_starts.len() {
         return;
@@ -409,14 +438,18 @@ mod tests {
     use podium_types::kinds;
     use serde_json::{Value, json};
 
-    use super::{ManagerOperation, tell};
+    use super::{ManagerOperation, serialize_field_sets};
 
-    fn told(kind: &str, manner: ManagerOperation, object: &Value) -> (Value, Value) {
+    fn field_sets(kind: &str, operation: ManagerOperation, object: &Value) -> (Value, Value) {
         let resource = kinds::served().iter().find(|it| it.kind.name == kind).expect("served");
-        let in_memory = tell(&resource.kind, true, manner, object).expect("an object");
+        let in_memory =
+            serialize_field_sets(&resource.kind, true, operation, object).expect("an object");
         let text = object.to_string();
         let mut bytes = serde_json::Deserializer::from_str(&text);
-        assert_eq!(tell(&resource.kind, true, manner, &mut bytes).expect("JSON"), in_memory);
+        assert_eq!(
+            serialize_field_sets(&resource.kind, true, operation, &mut bytes).expect("JSON"),
+            in_memory
+        );
         let parsed = |text: &str| serde_json::from_str(text).expect("what is told is JSON");
         (parsed(&in_memory.main), parsed(&in_memory.status))
     }
@@ -453,8 +486,8 @@ mod tests {
         let status = json!({"f:status": {"f:phase": {}, "f:conditions": {".": {}, "k:{\"type\":\"Ready\"}": {
             ".": {}, "f:type": {}, "f:lastProbeTime": {}, "f:lastTransitionTime": {}, "f:status": {},
         }}}});
-        assert_eq!(told("Pod", ManagerOperation::Written, &pod), (written, status));
-        let is_member = told("Pod", ManagerOperation::Applied, &pod).0;
+        assert_eq!(field_sets("Pod", ManagerOperation::Written, &pod), (written, status));
+        let is_member = field_sets("Pod", ManagerOperation::Applied, &pod).0;
         let container = &is_member["f:spec"]["f:containers"]["k:{\"name\":\"c\"}"];
         assert_eq!(is_member["f:metadata"]["f:labels"], json!({"f:a\"b": {}}));
         assert_eq!(container["f:resources"], json!({"f:limits": {"f:cpu": {}}}));
@@ -464,8 +497,14 @@ mod tests {
     #[test]
     fn empty_object_has_no_fields() {
         let bare = json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "c", "finalizers": []}});
-        assert_eq!(told("ConfigMap", ManagerOperation::Applied, &bare), (json!({}), json!({})));
+        assert_eq!(
+            field_sets("ConfigMap", ManagerOperation::Applied, &bare),
+            (json!({}), json!({}))
+        );
         let empty = json!({"metadata": {"name": "c"}, "data": {}});
-        assert_eq!(told("ConfigMap", ManagerOperation::Applied, &empty).0, json!({"f:data": {}}));
+        assert_eq!(
+            field_sets("ConfigMap", ManagerOperation::Applied, &empty).0,
+            json!({"f:data": {}})
+        );
     }
 }

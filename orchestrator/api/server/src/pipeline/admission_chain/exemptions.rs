@@ -25,6 +25,7 @@ const EXEMPT_RESOURCES: [GroupResource; 5] = [
 const EVICTING_CONTROLLERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 
+/// Whether the request bypasses admission webhooks and policies.
 pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
     let resource = review.resource.stored_as();
     if resource.group == resources::VALIDATING_WEBHOOK_CONFIGURATIONS.group {
@@ -43,8 +44,8 @@ pub(crate) fn is_exempt(review: AdmissionRequest<'_>) -> bool {
         // The deletion was already admitted when it started.
         let is_final_deletion = review.operation == Operation::Delete
             && review.old.and_then(object::deletion_timestamp).is_some();
-        let is_moved = EVICTING_CONTROLLERS.contains(&review.user.name.as_str());
-        return is_final_deletion || is_moved || review.subresource == "status";
+        let is_eviction = EVICTING_CONTROLLERS.contains(&review.user.name.as_str());
+        return is_final_deletion || is_eviction || review.subresource == "status";
     }
     EXEMPT_RESOURCES.contains(resource)
         || (*resource == resources::SERVICE_ACCOUNTS && review.subresource == "token")

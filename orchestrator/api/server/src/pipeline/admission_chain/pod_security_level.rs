@@ -26,12 +26,16 @@ impl Level {
     }
 }
 
+/// A text is not the name of a [`Level`].
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("must be one of privileged, baseline, restricted")]
+pub struct UnknownLevel;
+
 impl FromStr for Level {
-    type Err = &'static str;
+    type Err = UnknownLevel;
 
     fn from_str(text: &str) -> Result<Self, Self::Err> {
-        let all = [Self::Privileged, Self::Baseline, Self::Restricted];
-        let found = all.into_iter().find(|level| level.as_str() == text);
-        found.ok_or("must be one of privileged, baseline, restricted")
+        let levels = [Self::Privileged, Self::Baseline, Self::Restricted];
+        levels.into_iter().find(|level| level.as_str() == text).ok_or(UnknownLevel)
     }
 }

@@ -33,6 +33,7 @@ impl Default for WebhookMetrics {
 }
 
 impl WebhookMetrics {
+    /// Records the result and latency of one call to the named webhook.
     pub(crate) fn note(
         &self,
         name: &str,
@@ -42,39 +43,43 @@ impl WebhookMetrics {
         time: Duration,
     ) {
         let operation = operation.as_str();
-        let kind = if mutates { "admit" } else { "validating" };
+        let webhook_type = if mutates { "admit" } else { "validating" };
         let rejection = match result {
             WebhookResult::Allowed => None,
             WebhookResult::Denied => Some("no_error"),
             WebhookResult::FailedOpen => {
-                self.failed_open.change([name, kind], |count| *count = count.saturating_add(1));
+                self.failed_open
+                    .change([name, webhook_type], |count| *count = count.saturating_add(1));
                 None
             }
             WebhookResult::FailedClosed => Some("calling_webhook_error"),
         };
         if let Some(error) = rejection {
-            self.rejections
-                .change([error, name, operation, kind], |count| *count = count.saturating_add(1));
+            self.rejections.change([error, name, operation, webhook_type], |count| {
+                *count = count.saturating_add(1);
+            });
         }
         let rejected = if rejection.is_some() { "true" } else { "false" };
-        self.times.change([name, operation, rejected, kind], |times| times.observe(time, 1));
+        self.times
+            .change([name, operation, rejected, webhook_type], |times| times.observe(time, 1));
     }
 
-    pub(crate) fn write(&self, page: &mut Exposition) {
-        page.histogram(
+    /// Writes the metrics in the Prometheus format.
+    pub(crate) fn write(&self, exposition: &mut Exposition) {
+        exposition.histogram(
             "apiserver_admission_webhook_admission_duration_seconds",
             "Admission webhook latency in seconds.",
         );
-        self.times.each(|labels, times| page.times(labels, times));
-        page.counter(
+        self.times.each(|labels, times| exposition.times(labels, times));
+        exposition.counter(
             "apiserver_admission_webhook_rejection_count",
             "Number of requests that an admission webhook rejected or failed.",
         );
-        self.rejections.each(|labels, count| page.count(labels, *count));
-        page.counter(
+        self.rejections.each(|labels, count| exposition.count(labels, *count));
+        exposition.counter(
             "apiserver_admission_webhook_fail_open_count",
             "Number of admission webhook calls that failed open.",
         );
-        self.failed_open.each(|labels, count| page.count(labels, *count));
+        self.failed_open.each(|labels, count| exposition.count(labels, *count));
     }
 }

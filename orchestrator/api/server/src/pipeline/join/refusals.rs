@@ -15,6 +15,7 @@ use crate::stored_objects::lookup;
 const RENEWAL_SECONDS: u64 = 60;
 
 impl Pipeline {
+    /// Creates or renews the Event for a refused join, or deletes it once the machine is no longer refused.
     pub(super) async fn report_join(
         &self,
         attempt: &JoinAttempt,

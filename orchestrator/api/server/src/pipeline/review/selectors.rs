@@ -12,7 +12,8 @@ pub(super) struct Selectors {
 
 /// Reads the selectors of `resourceAttributes`. An invalid requirement is left out, which can only make the request broader.
 pub(super) fn parse(attributes: &Value) -> Selectors {
-    let (fields, labels) = (&attributes["fieldSelector"], &attributes["labelSelector"]);
+    let fields = &attributes["fieldSelector"];
+    let labels = &attributes["labelSelector"];
     let field_terms: Vec<Option<String>> = match fields["rawSelector"].as_str() {
         Some(raw) => vec![is_field_selector(raw).then(|| raw.to_owned())],
         None => list_at(fields, &["requirements"]).iter().map(format_field_term).collect(),

@@ -12,21 +12,23 @@ struct Causes(Vec<Cause>);
 
 /// Validates an access review whose zero values have been removed. `namespace` is set only for a LocalSubjectAccessReview.
 pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str) -> Vec<Cause> {
-    let (spec, mut causes) = (&review["spec"], Causes::default());
-    let (resource, other) = (&spec["resourceAttributes"], &spec["nonResourceAttributes"]);
-    if resource.is_null() && other.is_null() {
+    let spec = &review["spec"];
+    let mut causes = Causes::default();
+    let resource = &spec["resourceAttributes"];
+    let non_resource = &spec["nonResourceAttributes"];
+    if resource.is_null() && non_resource.is_null() {
         let detail = "exactly one of nonResourceAttributes or resourceAttributes must be specified";
         causes.invalid("spec.resourceAttributes", resource, detail);
-    } else if !resource.is_null() && !other.is_null() {
+    } else if !resource.is_null() && !non_resource.is_null() {
         let detail = "cannot be specified in combination with resourceAttributes";
-        causes.invalid("spec.nonResourceAttributes", other, detail);
+        causes.invalid("spec.nonResourceAttributes", non_resource, detail);
     }
     if needs_subject && spec["user"].is_null() && spec["groups"].is_null() {
         causes.invalid("spec.user", &"".into(), "at least one of user or group must be specified");
     }
     for (name, has_labels) in [("fieldSelector", false), ("labelSelector", true)] {
         if let Some(selector) = resource.get(name) {
-            causes.selector(&format!("spec.resourceAttributes.{name}"), selector, has_labels);
+            causes.check_selector(&format!("spec.resourceAttributes.{name}"), selector, has_labels);
         }
     }
     let mut fields = review["metadata"].as_object().into_iter().flatten();
@@ -47,10 +49,10 @@ pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str
                 "must match metadata.namespace",
             );
         }
-        if !other.is_null() {
+        if !non_resource.is_null() {
             causes.invalid(
                 "spec.nonResourceAttributes",
-                other,
+                non_resource,
                 "disallowed on this kind of request",
             );
         }
@@ -59,9 +61,10 @@ pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str
 }
 
 impl Causes {
-    fn selector(&mut self, path: &str, selector: &Value, has_labels: bool) {
-        let (raw, requirements) =
-            (&selector["rawSelector"], object::list_at(selector, &["requirements"]));
+    /// Validates a field selector, or a label selector if `has_labels` is set.
+    fn check_selector(&mut self, path: &str, selector: &Value, has_labels: bool) {
+        let raw = &selector["rawSelector"];
+        let requirements = object::list_at(selector, &["requirements"]);
         if raw.is_null() && requirements.is_empty() {
             let detail =
                 format!("when {path} is specified, requirements or rawSelector is required");
@@ -74,12 +77,16 @@ impl Causes {
             );
         }
         for (index, requirement) in requirements.iter().enumerate() {
-            self.requirement(&format!("{path}.requirements[{index}]"), requirement, has_labels);
+            self.check_requirement(
+                &format!("{path}.requirements[{index}]"),
+                requirement,
+                has_labels,
+            );
         }
     }
 
     /// Validates a selector requirement. Unknown operators are allowed, because authorizers ignore them.
-    fn requirement(&mut self, path: &str, requirement: &Value, has_labels: bool) {
+    fn check_requirement(&mut self, path: &str, requirement: &Value, has_labels: bool) {
         let key = requirement["key"].as_str().unwrap_or_default();
         let values = object::list_at(requirement, &["values"]);
         match (requirement["operator"].as_str(), values) {

@@ -30,6 +30,7 @@ pub(in crate::pipeline) struct Capture<'a> {
 }
 
 impl Capture<'_> {
+    /// Copies a deleted object to the trash, into the entry of the deletion that caused it or into a new one. Skips objects that cannot be restored, or that a controller recreates.
     pub(in crate::pipeline) fn keep_deleted(&self, write: &mut PendingWrite) {
         let resource = self.target.resource.stored_as();
         let is_history = trash::is_history(resource, self.stored);
@@ -71,12 +72,8 @@ impl Capture<'_> {
         let key = self.open_entry(object::uid(self.stored), entry, write)?;
         write.put(key, self.record.value.clone());
         let Some((_, volume)) = self.find_volume() else { return Ok(()) };
-        if self
-            .view
-            .range(OBJECTS)
-            .filter_map(Member::read)
-            .any(|member| member.entry == entry && *member.storage_key == *self.record.key)
-        {
+        let mut members = self.view.range(OBJECTS).filter_map(Member::read);
+        if members.any(|member| member.entry == entry && *member.storage_key == *self.record.key) {
             return Err(self.refuse("the trash entry already has a claim with this name"));
         }
         if !trash::is_retained(&volume) && trash::find_erased_storage(&volume).is_none() {

@@ -42,6 +42,7 @@ impl Pipeline {
         self.erase_volumes(&self.store.local()).await
     }
 
+    /// Evicts entries until the store is below seven eighths of its quota, and the entries without volumes take at most a quarter.
     async fn shrink_trash(&self, view: &View) -> Result<(), Status> {
         let quota = self.store_quota();
         let entries = list_entries(view);
@@ -49,12 +50,8 @@ impl Pipeline {
             entries.iter().filter(|entry| !entry.has_volume).map(Entry::evictable_bytes).sum();
         // The store's alarm starts at nine tenths of the quota.
         let store_excess = (view.bytes() as u64).saturating_sub(quota.saturating_sub(quota / 8));
-        self.evict(select_evicted(
-            entries,
-            store_excess.max(plain_bytes.saturating_sub(quota / 4)),
-            quota,
-        ))
-        .await
+        let trash_excess = plain_bytes.saturating_sub(quota / 4);
+        self.evict(select_evicted(entries, store_excess.max(trash_excess), quota)).await
     }
 
     /// Removes the entries with these comma-separated IDs, or all, and returns their number. The caller authorizes the request.
@@ -92,6 +89,7 @@ impl Pipeline {
         Ok(true)
     }
 
+    /// Frees the space of these entries. One with a volume is marked as partial, and keeps what restoring the volume needs.
     async fn evict(&self, entries: Vec<Entry<'_>>) -> Result<(), Status> {
         let mut records = Vec::new();
         for entry in &entries {
@@ -111,6 +109,7 @@ impl Pipeline {
         self.remove_records(&records).await
     }
 
+    /// Replaces an entry's header, provided that the entry's first record is unchanged.
     async fn write_header(
         &self,
         entry: &Entry<'_>,
@@ -160,6 +159,7 @@ impl Pipeline {
         self.store.submit(transaction).await.map_err(|error| Status::from_store(&error))
     }
 
+    /// Deletes the kept volumes whose claims have left the trash without being restored.
     async fn erase_volumes(&self, view: &View) -> Result<(), Status> {
         let mut volumes = list_kept_volumes(view);
         volumes.retain(|volume| is_abandoned(view, volume));
@@ -185,6 +185,7 @@ impl Pipeline {
         Ok(())
     }
 
+    /// Creates the Event that announces the erasure of a deleted claim's data.
     async fn report_erasure(
         &self,
         KeptVolume { key, object: storage, .. }: KeptVolume,

@@ -34,6 +34,7 @@ impl TrashTimers {
             entries.iter().filter_map(|entry| self.starts.remove_entry(entry.id)).collect();
     }
 
+    /// Decides whether an entry has expired, or needs its header updated. `retention` is the current setting, in seconds.
     pub(super) fn judge(
         &mut self,
         view: &View,
@@ -57,14 +58,14 @@ impl TrashTimers {
                 ..EntryHeader::default()
             });
         };
-        let promised = match stored.retention {
+        let recorded_retention = match stored.retention {
             0 => {
                 trash::parse_retention(trash::DEFAULT_RETENTION).unwrap_or(Duration::MAX).as_secs()
             }
             seconds => seconds,
         };
         let header = EntryHeader {
-            retention: promised.max(retention),
+            retention: recorded_retention.max(retention),
             kept: self.measure(view, entry, stored.kept, now),
             ..stored.clone()
         };
@@ -79,6 +80,7 @@ impl TrashTimers {
         }
     }
 
+    /// Returns the seconds for which an entry has been kept since its deletion finished. `recorded` is the count in its header.
     fn measure(&mut self, view: &View, entry: &Entry<'_>, recorded: u64, now: Now) -> u64 {
         if find_terminating(view, entry).is_some() {
             self.starts.remove(entry.id);

@@ -28,7 +28,8 @@ pub(super) struct CustomResourceWatch {
 
 impl CustomResourceWatch {
     pub(super) fn begin(pipeline: &Pipeline, selection: &Selection) -> Result<Self, Status> {
-        let (store, resource) = (pipeline.store(), selection.resource());
+        let store = pipeline.store();
+        let resource = selection.resource();
         let definition =
             store.watch(&definition_key(resource.stored_as()), store.local().revision());
         Ok(Self {
@@ -46,7 +47,7 @@ impl CustomResourceWatch {
     }
 
     /// Waits for the pending conversion and returns its next event, if any.
-    pub(super) async fn due(&mut self) -> Result<Option<WatchEvent>, Status> {
+    pub(super) async fn next_converted(&mut self) -> Result<Option<WatchEvent>, Status> {
         if let Some(converting) = &mut self.converting {
             let converted = converting.await;
             self.converting = None;
@@ -59,14 +60,14 @@ impl CustomResourceWatch {
     }
 
     /// Waits for changes or a CRD update. Returns false if the watch must end.
-    pub(super) async fn take(&mut self, changes: &mut Changes) -> Result<bool, Status> {
+    pub(super) async fn collect_changes(&mut self, changes: &mut Changes) -> Result<bool, Status> {
         // An outdated schema would prune fields added since.
         let resources = self.pipeline.resources();
-        let present = resources.custom(self.converter.into.stored_as());
-        if present.is_some_and(|kind| !kind.has(&self.converter.into)) {
+        let crd = resources.custom(self.converter.into.stored_as());
+        if crd.is_some_and(|kind| !kind.has(&self.converter.into)) {
             return Ok(false);
         }
-        let first = match present {
+        let first = match crd {
             // When the CRD is deleted, deliver its objects' deletions first.
             None => match changes.next().now_or_never() {
                 Some(change) => change?,
@@ -79,47 +80,56 @@ impl CustomResourceWatch {
                 }
             }
         };
-        let (mut bytes, mut taken) = (first.bytes(), vec![first]);
+        let mut bytes = first.bytes();
+        let mut batch = vec![first];
         // An error ignored here recurs on the next call.
         while bytes < BATCH_BYTES
-            && !changes.must_announce()
+            && !changes.is_bookmark_due()
             && let Some(Ok(change)) = changes.next().now_or_never()
         {
             bytes += change.bytes();
-            taken.push(change);
+            batch.push(change);
         }
-        let converting = events(self.converter.clone(), changes.selection.clone(), taken);
+        let converting =
+            convert_to_events(self.converter.clone(), changes.selection.clone(), batch);
         self.converting = Some(converting.boxed());
         Ok(true)
     }
 }
 
-async fn events(
+/// Converts a batch of changes to the watched version, and returns the events for those that match the selectors.
+async fn convert_to_events(
     converter: Converter,
     selection: Selection,
     mut changes: Vec<Change>,
 ) -> Result<VecDeque<WatchEvent>, Status> {
     let mut records = Vec::new();
     for change in &mut changes {
-        records.extend(needed(&selection, change).map(|record| Arc::clone(record)));
+        records.extend(records_to_convert(&selection, change).map(|record| Arc::clone(record)));
     }
     converter.records(&mut records).await?;
-    let (mut records, mut events) = (records.into_iter(), VecDeque::new());
+    let mut records = records.into_iter();
+    let mut events = VecDeque::new();
     for mut change in changes {
-        needed(&selection, &mut change).zip(&mut records).for_each(|(side, new)| *side = new);
+        for (original, converted) in records_to_convert(&selection, &mut change).zip(&mut records) {
+            *original = converted;
+        }
         let Change { before, after, revision } = change;
-        let meant = |side: Option<Arc<Record>>| side.filter(|record| selection.matches(record));
-        let change = Change { before: meant(before), after: meant(after), revision };
+        let keep_if_selected =
+            |state: Option<Arc<Record>>| state.filter(|record| selection.matches(record));
+        let change =
+            Change { before: keep_if_selected(before), after: keep_if_selected(after), revision };
         events.extend(change.event(selection.resource()));
     }
     Ok(events)
 }
 
 /// Returns those of a change's old and new objects that must be converted, either to send them or to match them against selectors.
-fn needed<'a>(
+fn records_to_convert<'a>(
     selection: &Selection,
     change: &'a mut Change,
 ) -> impl Iterator<Item = &'a mut Arc<Record>> + use<'a> {
-    let before = change.after.is_none() || !selection.is_everything();
-    change.before.iter_mut().filter(move |_| before).chain(&mut change.after)
+    let needs_before = change.after.is_none() || !selection.is_everything();
+    let before = if needs_before { change.before.as_mut() } else { None };
+    before.into_iter().chain(&mut change.after)
 }
