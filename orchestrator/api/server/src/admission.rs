@@ -1,5 +1,6 @@
-//! Built-in admission plugins (Kubernetes' admission controllers). The mutating plugins run first, then the validating plugins. Each of the
-//! two chains ends with the user-configured admission policies and webhooks ([`DynamicPlugin`]). All plugins are asynchronous.
+//! Built-in admission plugins (Kubernetes' admission controllers). The mutating plugins run first, then the validating
+//! plugins. Each of the two chains ends with the user-configured admission policies and webhooks ([`DynamicPlugin`]).
+//! All plugins are asynchronous.
 //!
 //! Per-kind validation runs between the two chains and lives in `podium-types`.
 
@@ -87,7 +88,8 @@ impl Pipeline {
         Self::from_parts(store, clock, ids, AdmissionChain::new(config.pod_security), config)
     }
 
-    /// Returns a pipeline with the same configuration over a copy of the store. It evaluates admission policies but calls no webhooks.
+    /// Returns a pipeline with the same configuration over a copy of the store. It evaluates admission policies but
+    /// calls no webhooks.
     #[must_use]
     pub fn fork(&self, store: Arc<dyn StoreHandle>, clock: Arc<dyn Clock>) -> Self {
         let config = self.config().clone();

@@ -1,5 +1,5 @@
-//! Bootstrap controller. Creates the default objects: four namespaces, two PriorityClasses, RBAC roles and bindings, FlowSchemas and
-//! priority levels, the ServiceCIDR, and the `kubernetes` Service with its Endpoints and EndpointSlice.
+//! Bootstrap controller. Creates the default objects: four namespaces, two PriorityClasses, RBAC roles and bindings,
+//! FlowSchemas and priority levels, the ServiceCIDR, and the `kubernetes` Service with its Endpoints and EndpointSlice.
 //!
 //! All writes go through the pipeline. Existing objects are kept, and roles gain the rules that this release adds.
 
@@ -21,8 +21,8 @@ use crate::step_executor;
 
 const SERVICE: &str = "kubernetes";
 const DNS_SERVICE: &str = "kube-dns";
-/// Number of passes over the default RBAC objects: one deletes a binding with the wrong role, one recreates it, and one is a retry after
-/// concurrent changes.
+/// Number of passes over the default RBAC objects: one deletes a binding with the wrong role, one recreates it, and one
+/// is a retry after concurrent changes.
 const ROLE_ROUNDS: usize = 3;
 
 /// Creates missing objects and sets the API endpoints to exactly `servers`. Idempotent.

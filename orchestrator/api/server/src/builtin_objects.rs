@@ -1,11 +1,12 @@
-//! Default objects that ship in the OS image and are stored like any other object: the bundled CRDs (such as the Gateway API), the
-//! IngressClass and the GatewayClass.
+//! Default objects that ship in the OS image and are stored like any other object: the bundled CRDs (such as the
+//! Gateway API), the IngressClass and the GatewayClass.
 //!
-//! Podium manages a bundled CRD until a user changes its spec. Until then, an OS image with a newer edition of the CRD ([`NUMBER`])
-//! upgrades it; it is never downgraded. Podium's field manager ([`IMAGE_MANAGER`]) never causes server-side apply conflicts, so users can
-//! apply the upstream CRDs over the bundled ones.
+//! Podium manages a bundled CRD until a user changes its spec. Until then, an OS image with a newer edition of the CRD
+//! ([`NUMBER`]) upgrades it; it is never downgraded. Podium's field manager ([`IMAGE_MANAGER`]) never causes
+//! server-side apply conflicts, so users can apply the upstream CRDs over the bundled ones.
 //!
-//! The bundled schemas omit descriptions and CEL rules, so an unused CRD takes little memory and starts no CEL worker process.
+//! The bundled schemas omit descriptions and CEL rules, so an unused CRD takes little memory and starts no CEL worker
+//! process.
 
 use podium_store::View;
 use podium_types::gateway::{CLASS, CONTROLLER, GATEWAY_CLASSES, GROUP};
@@ -75,7 +76,8 @@ fn read(state: &View, key: &ObjectKey) -> Result<Option<Value>, Status> {
     Ok(Some(stored))
 }
 
-/// Returns the CRD to write: the bundled one if none is stored, or an upgrade of a stored one that is older and that no user has changed.
+/// Returns the CRD to write: the bundled one if none is stored, or an upgrade of a stored one that is older and that no
+/// user has changed.
 fn plan_write(mut bundled: Value, stored: Option<Value>) -> Option<Value> {
     let read_number = |crd: &Value, name| object::annotation(crd, name)?.parse::<i64>().ok();
     let Some(mut stored) = stored else {
@@ -101,7 +103,8 @@ fn plan_write(mut bundled: Value, stored: Option<Value>) -> Option<Value> {
     Some(stored)
 }
 
-/// Returns the built-in IngressClass and GatewayClass. The IngressClass is marked as default unless the cluster already has a default.
+/// Returns the built-in IngressClass and GatewayClass. The IngressClass is marked as default unless the cluster already
+/// has a default.
 fn classes(state: &View) -> [(ObjectKey, Value); 2] {
     let prefix = ObjectKey::prefix(&resources::INGRESS_CLASSES, None);
     let others =

@@ -1,8 +1,8 @@
-//! The API client interface that a node's components use to register the node and to write statuses and Events. Requests are authorized as
-//! that node.
+//! The API client interface that a node's components use to register the node and to write statuses and Events.
+//! Requests are authorized as that node.
 //!
-//! The interface hides where the API server runs. On a control-plane machine, it calls the API server in the same process
-//! ([`LocalClient`]).
+//! The interface hides where the API server runs. On a control-plane machine, it calls the API server in the same
+//! process ([`LocalClient`]).
 
 mod join;
 
@@ -36,8 +36,8 @@ pub trait Client: Send + Sync {
         request: Value,
     ) -> BoxFuture<'a, Result<Value, ApiError>>;
 
-    /// Asks a control-plane machine which peers have the image ([`crate::node_watch::lenders`]). The result is empty if none responds. It
-    /// is also empty on a control-plane machine, which looks up the peers locally.
+    /// Asks a control-plane machine which peers have the image ([`crate::node_watch::lenders`]). The result is empty if
+    /// none responds. It is also empty on a control-plane machine, which looks up the peers locally.
     fn lenders<'a>(&'a self, _image: &'a str) -> BoxFuture<'a, Vec<String>> {
         Box::pin(std::future::ready(Vec::new()))
     }

@@ -1,8 +1,8 @@
 //! Version conversion of custom resources, including conversion webhooks.
 //!
-//! A request is processed in the API version in its URL. A stored object may be in any earlier storage version, and may predate the current
-//! schema. It is brought up to date when read, and converted to the storage version when written. Conversion either changes only
-//! `apiVersion` or calls a webhook (`ConversionReview` of `apiextensions.k8s.io`).
+//! A request is processed in the API version in its URL. A stored object may be in any earlier storage version, and may
+//! predate the current schema. It is brought up to date when read, and converted to the storage version when written.
+//! Conversion either changes only `apiVersion` or calls a webhook (`ConversionReview` of `apiextensions.k8s.io`).
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -66,7 +66,8 @@ pub(crate) struct Converter {
     pub(crate) callbacks: Arc<dyn WebhookClient>,
 }
 
-/// Returns true if a record can be served unchanged. Records written since the last CRD change already match the current schema.
+/// Returns true if a record can be served unchanged. Records written since the last CRD change already match the
+/// current schema.
 pub(crate) fn is_current(resource: &Resource, record: &Record) -> bool {
     resource.definition.custom.as_ref().is_none_or(|version| {
         let from_version = record.value.strip_prefix(br#"{"apiVersion":""#);

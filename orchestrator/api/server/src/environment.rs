@@ -1,4 +1,5 @@
-//! The store, clock and webhook client, bundled so that the audit log and the OIDC authenticator can share them with the request pipeline.
+//! The store, clock and webhook client, bundled so that the audit log and the OIDC authenticator can share them with
+//! the request pipeline.
 
 use std::sync::Arc;
 

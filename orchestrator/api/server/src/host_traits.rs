@@ -1,5 +1,5 @@
-//! Traits through which the API server gets the time, random numbers, node heartbeats and Raft leader status from the program that runs it.
-//! The cluster simulator substitutes a deterministic clock and random numbers.
+//! Traits through which the API server gets the time, random numbers, node heartbeats and Raft leader status from the
+//! program that runs it. The cluster simulator substitutes a deterministic clock and random numbers.
 
 use std::time::{Instant, SystemTime};
 

@@ -5,9 +5,9 @@
 //!   trusted                      trusted                     trusted
 //! ```
 //!
-//! Each key's phase is stored with the key, so a new Raft leader resumes the rotation. A key starts signing only after all verifiers trust
-//! it, and the old key stays trusted for the whole overlap period. The exception is a compromised key: then one new key immediately
-//! replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
+//! Each key's phase is stored with the key, so a new Raft leader resumes the rotation. A key starts signing only after
+//! all verifiers trust it, and the old key stays trusted for the whole overlap period. The exception is a compromised
+//! key: then one new key immediately replaces all others ([`RotationRing::alone`]). Times are Unix seconds.
 
 use serde::{Deserialize, Serialize};
 
@@ -148,8 +148,8 @@ impl<Key> RotationRing<Key> {
         }
     }
 
-    /// Performs a rotation step. `make` generates the next signing key, and its errors are returned. The old signing key stays trusted for
-    /// `overlap` seconds.
+    /// Performs a rotation step. `make` generates the next signing key, and its errors are returned. The old signing
+    /// key stays trusted for `overlap` seconds.
     pub fn take<Error>(
         &mut self,
         step: RotationStep,
@@ -168,7 +168,8 @@ impl<Key> RotationRing<Key> {
         Ok(())
     }
 
-    /// Starts a manual rotation. The key signs as soon as it has propagated. An already announced key is used instead, if there is one.
+    /// Starts a manual rotation. The key signs as soon as it has propagated. An already announced key is used instead,
+    /// if there is one.
     ///
     /// # Errors
     /// Fails if the ring is full.

@@ -9,8 +9,8 @@ use podium_store::{Revision, StoreHandle, WatchError};
 /// Delay before retrying a failed watch. The store does not recover any faster.
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
-/// Completes when a key under one of the prefixes has or may have changed after revision `since`. Callers must not hold a store snapshot
-/// (view) while waiting, because it keeps deleted data in memory.
+/// Completes when a key under one of the prefixes has or may have changed after revision `since`. Callers must not hold
+/// a store snapshot (view) while waiting, because it keeps deleted data in memory.
 ///
 /// # Panics
 /// Panics if `prefixes` is empty.

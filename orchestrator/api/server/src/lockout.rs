@@ -16,7 +16,9 @@ use serde_json::Value;
 )]
 pub struct UnconfirmedRule;
 
-/// Checks that a config which narrows the API's sources is confirmed from an outside address that the new rule admits, unless a voter has already kept that rule. `active` is the machine's report of its config, and `administrator` the address of the confirming client, if there is one.
+/// Checks that a config which narrows the API's sources is confirmed from an outside address that the new rule admits,
+/// unless a voter has already kept that rule. `active` is the machine's report of its config, and `administrator` the
+/// address of the confirming client, if there is one.
 pub fn check(
     view: &View,
     active: &Value,

@@ -1,5 +1,5 @@
-//! Interface through which the API server reaches machines, to read their logs and status and to change their images and config. The `node`
-//! daemon handles requests for its own machine, and forwards the others to the target machine.
+//! Interface through which the API server reaches machines, to read their logs and status and to change their images
+//! and config. The `node` daemon handles requests for its own machine, and forwards the others to the target machine.
 
 use std::io;
 
@@ -50,9 +50,9 @@ pub trait MachineStreams: Send + Sync {
         })
     }
 
-    /// POST `machines/<name>/image`: verifies an OS image and writes it to the inactive slot. Fails with 422 and one cause per problem
-    /// ([`Status::refused_image`]). Checks that do not need the image run before `body` is read, so a client that expects `100 Continue`
-    /// uploads nothing.
+    /// POST `machines/<name>/image`: verifies an OS image and writes it to the inactive slot. Fails with 422 and one
+    /// cause per problem ([`Status::refused_image`]). Checks that do not need the image run before `body` is read, so a
+    /// client that expects `100 Continue` uploads nothing.
     fn take_image<'a>(
         &'a self,
         machine: &'a str,
@@ -61,8 +61,8 @@ pub trait MachineStreams: Send + Sync {
         body: ImageBody,
     ) -> BoxFuture<'a, Result<(), Status>>;
 
-    /// POST `machines/<name>/containerimages`: loads an image archive and returns its images. Fails with 400 and the machine's reason. Lack
-    /// of disk space is detected before `body` is read.
+    /// POST `machines/<name>/containerimages`: loads an image archive and returns its images. Fails with 400 and the
+    /// machine's reason. Lack of disk space is detected before `body` is read.
     fn load_images<'a>(
         &'a self,
         machine: &'a str,
@@ -81,7 +81,8 @@ pub trait MachineStreams: Send + Sync {
         })
     }
 
-    /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the API.
+    /// Opens a backup session for one volume or for the machine's copy of the cluster state. Not exposed through the
+    /// API.
     fn backups<'a>(&'a self, machine: &'a str) -> BoxFuture<'a, Result<Connection, Status>> {
         Box::pin(async move {
             Err(Status::path_not_found(format!("backups are not available on machine {machine}")))

@@ -1,7 +1,7 @@
 //! JSON Patch, merge patch, strategic merge patch and server-side apply ([`apply()`]).
 //!
-//! These are pure functions; the kind's rules validate the result. Field ownership ([`Managers`]) is tracked here too, because it
-//! determines apply conflicts.
+//! These are pure functions; the kind's rules validate the result. Field ownership ([`Managers`]) is tracked here too,
+//! because it determines apply conflicts.
 
 mod apply;
 pub(crate) mod bounded_json_patch;

@@ -6,11 +6,13 @@
 //!            └──────────────────────◄── retry on conflict ◄─────────────────────────┘
 //! ```
 //!
-//! Writes use optimistic concurrency. Each write is computed from a snapshot of the store (a *view*). It is committed with preconditions
-//! (*guards*) on everything that it depends on: the object's revision, its namespace and its allocated addresses. Conflicting writes from
-//! two servers therefore cannot both commit. If a guard fails, the write is retried on a newer view.
+//! Writes use optimistic concurrency. Each write is computed from a snapshot of the store (a *view*). It is committed
+//! with preconditions (*guards*) on everything that it depends on: the object's revision, its namespace and its
+//! allocated addresses. Conflicting writes from two servers therefore cannot both commit. If a guard fails, the write
+//! is retried on a newer view.
 //!
-//! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are injected.
+//! The pipeline has no I/O, clock, randomness or runtime of its own: [`StoreHandle`], [`Clock`] and [`IdSource`] are
+//! injected.
 
 pub(crate) mod admission_chain;
 mod admit;
@@ -105,8 +107,8 @@ pub struct Config {
     pub reserved: Vec<Ipv4Addr>,
     /// The range for node pod CIDRs. If `None`, nodes specify their own.
     pub pods: Option<PodRange>,
-    /// Storage quota for user objects in bytes. Updates by the cluster's own components may use 25% more. If `None`, the quota is derived
-    /// from the memory of the control-plane machines.
+    /// Storage quota for user objects in bytes. Updates by the cluster's own components may use 25% more. If `None`,
+    /// the quota is derived from the memory of the control-plane machines.
     pub store_bytes: Option<u64>,
     /// The default Pod Security level.
     pub pod_security: Level,
@@ -222,7 +224,8 @@ impl Default for ExternalServices {
     }
 }
 
-/// The request pipeline, which executes API verbs: authorization, admission, validation and the store write. Cheap to clone.
+/// The request pipeline, which executes API verbs: authorization, admission, validation and the store write. Cheap to
+/// clone.
 #[derive(Clone)]
 pub struct Pipeline {
     store: Arc<dyn StoreHandle>,
@@ -344,7 +347,8 @@ impl Pipeline {
         self
     }
 
-    /// Commits an empty transaction that is ordered after all earlier writes from this server, and returns its revision.
+    /// Commits an empty transaction that is ordered after all earlier writes from this server, and returns its
+    /// revision.
     pub async fn barrier(&self) -> Result<u64, Status> {
         match self.commit(PendingWrite::default()).await? {
             Outcome::Committed { revision } => Ok(revision.0),
@@ -572,7 +576,8 @@ impl Pipeline {
     }
 }
 
-/// Builds the 403 response for a denied request, in Kubernetes' wording. `reason` is the authorizer's, and may be empty.
+/// Builds the 403 response for a denied request, in Kubernetes' wording. `reason` is the authorizer's, and may be
+/// empty.
 fn build_forbidden(user: &User, verb: &str, subject: Subject<'_>, reason: &str) -> Status {
     let (resource, subresource, namespace, name) = match subject {
         Subject::Path(path) => return Status::forbidden_path(&user.name, verb, path),

@@ -1,7 +1,8 @@
 //! Registry of served resources: built-in kinds and CustomResourceDefinitions (CRDs).
 //!
-//! Each request uses one snapshot ([`Registry::of`]) throughout. There is no background watch: a lookup checks the store's current CRDs and
-//! parses only the changed ones. Custom resources are ordinary entries, and no kind is special-cased by name.
+//! Each request uses one snapshot ([`Registry::of`]) throughout. There is no background watch: a lookup checks the
+//! store's current CRDs and parses only the changed ones. Custom resources are ordinary entries, and no kind is
+//! special-cased by name.
 
 mod crd;
 

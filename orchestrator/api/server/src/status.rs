@@ -1,7 +1,7 @@
 //! API errors (Kubernetes' `Status`).
 //!
-//! Clients act on the code and reason, and users read the message; both follow apimachinery's `api/errors`. All verbs share one error type,
-//! as on the wire.
+//! Clients act on the code and reason, and users read the message; both follow apimachinery's `api/errors`. All verbs
+//! share one error type, as on the wire.
 
 use std::time::Duration;
 
@@ -450,7 +450,8 @@ impl Status {
         status
     }
 
-    /// Rewords [`Status::leaderless`] for a read. The retry delay is short, because the next connection may reach another server.
+    /// Rewords [`Status::leaderless`] for a read. The retry delay is short, because the next connection may reach
+    /// another server.
     pub(crate) fn for_read(mut self) -> Self {
         if let Some(since) = self.leaderless_since() {
             self.message = format!(

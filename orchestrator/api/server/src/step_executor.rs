@@ -1,5 +1,5 @@
-//! Executes the API writes that controllers request (`Step` values, such as create, patch or delete) through the API server's request
-//! pipeline. Also issues service account tokens, which are not steps because they write nothing.
+//! Executes the API writes that controllers request (`Step` values, such as create, patch or delete) through the API
+//! server's request pipeline. Also issues service account tokens, which are not steps because they write nothing.
 
 mod refusals;
 
@@ -23,7 +23,8 @@ use crate::status::Status;
 /// Maximum concurrent API calls: enough to fill one store commit batch, and a small fraction of the store's queue.
 const CONCURRENCY: usize = 64;
 
-/// Executes independent API writes (steps) and returns their results in order. Creations in the same namespace share transactions.
+/// Executes independent API writes (steps) and returns their results in order. Creations in the same namespace share
+/// transactions.
 pub async fn make_all(
     pipeline: &Pipeline,
     user: &User,

@@ -1,6 +1,8 @@
-//! Webhook client interface: outbound calls to admission webhooks, conversion webhooks and other `clientConfig` targets.
+//! Webhook client interface: outbound calls to admission webhooks, conversion webhooks and other `clientConfig`
+//! targets.
 //!
-//! The pipeline specifies the target and the limits. The transport is injected, like the clock; in production it is [`HttpsClient`].
+//! The pipeline specifies the target and the limits. The transport is injected, like the clock; in production it is
+//! [`HttpsClient`].
 
 pub(crate) mod concurrency;
 mod https;
@@ -68,7 +70,8 @@ pub struct WebhookRequest {
     pub body: Bytes,
     /// TLS options for the connection.
     pub tls_options: TlsOptions,
-    /// Whether to follow redirects to `https` URLs by repeating the same request. Set this only for requests without credentials.
+    /// Whether to follow redirects to `https` URLs by repeating the same request. Set this only for requests without
+    /// credentials.
     pub follow_redirects: bool,
 }
 

@@ -1,7 +1,7 @@
 //! Conversion of YAML to JSON with the rules of Kubernetes (sigs.k8s.io/yaml).
 //!
-//! A map key is parsed like any other YAML scalar and then converted to a string, so the key `on` becomes `"true"`. A float without a
-//! fraction becomes an integer.
+//! A map key is parsed like any other YAML scalar and then converted to a string, so the key `on` becomes `"true"`. A
+//! float without a fraction becomes an integer.
 
 use std::fmt;
 

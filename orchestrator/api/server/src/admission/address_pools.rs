@@ -1,7 +1,8 @@
-//! Admission plugin that prevents overlap between AddressPools (IP ranges for LoadBalancer Services), Service CIDRs and pod CIDRs.
+//! Admission plugin that prevents overlap between AddressPools (IP ranges for LoadBalancer Services), Service CIDRs and
+//! pod CIDRs.
 //!
-//! Two overlapping ranges that are written concurrently may both be admitted. Even then no address is allocated twice, because each
-//! allocated address is recorded in an Announcement object that is named after the address.
+//! Two overlapping ranges that are written concurrently may both be admitted. Even then no address is allocated twice,
+//! because each allocated address is recorded in an Announcement object that is named after the address.
 
 use futures::future::BoxFuture;
 use podium_types::cidr::Cidr;

@@ -1,5 +1,5 @@
-//! Admission plugin for CertificateSigningRequests (CSRs). Records the requesting user, timestamps the conditions, and rejects requests
-//! that must never be signed.
+//! Admission plugin for CertificateSigningRequests (CSRs). Records the requesting user, timestamps the conditions, and
+//! rejects requests that must never be signed.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

@@ -1,5 +1,5 @@
-//! Admission plugin for CRD validation rules (`x-kubernetes-validations`). Checks that a CRD's CEL rules compile and that custom resources
-//! satisfy them.
+//! Admission plugin for CRD validation rules (`x-kubernetes-validations`). Checks that a CRD's CEL rules compile and
+//! that custom resources satisfy them.
 
 use std::collections::BTreeSet;
 

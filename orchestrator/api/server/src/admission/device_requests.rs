@@ -1,5 +1,6 @@
-//! Admission plugin for DeviceClasses, ResourceClaims and ResourceClaimTemplates. It compiles new CEL selectors, and allows `adminAccess`,
-//! which reaches devices that other pods use, only in namespaces that an administrator has labelled.
+//! Admission plugin for DeviceClasses, ResourceClaims and ResourceClaimTemplates. It compiles new CEL selectors, and
+//! allows `adminAccess`, which reaches devices that other pods use, only in namespaces that an administrator has
+//! labelled.
 
 use futures::future::BoxFuture;
 use podium_types::ObjectKey;

@@ -1,5 +1,5 @@
-//! Admission plugin that clamps future Event timestamps to the server's time. The Event TTL starts at the last occurrence, so a future
-//! timestamp would extend it. Past timestamps are left unchanged.
+//! Admission plugin that clamps future Event timestamps to the server's time. The Event TTL starts at the last
+//! occurrence, so a future timestamp would extend it. Past timestamps are left unchanged.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

@@ -1,7 +1,9 @@
-//! Admission plugin that restricts a Service's `spec.externalIPs`, which can intercept traffic from every pod and node (CVE-2020-8554).
+//! Admission plugin that restricts a Service's `spec.externalIPs`, which can intercept traffic from every pod and node
+//! (CVE-2020-8554).
 //!
-//! Adding an address requires the cluster-wide permission `use` on `externalips.podium.dev`, for all addresses or those in `resourceNames`.
-//! No namespaced role grants it. Any user who can update the Service may keep its existing addresses.
+//! Adding an address requires the cluster-wide permission `use` on `externalips.podium.dev`, for all addresses or those
+//! in `resourceNames`. No namespaced role grants it. Any user who can update the Service may keep its existing
+//! addresses.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

@@ -1,6 +1,6 @@
-//! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes' DefaultIngressClass plugin,
-//! records on each object the time at which it first listed each hostname, and warns about unsupported annotations and host
-//! conflicts. Also checks the ConfigMaps that configure the gateway and DNS.
+//! Admission plugin for Ingresses and Gateway API objects. Assigns the default IngressClass, like Kubernetes'
+//! DefaultIngressClass plugin, records on each object the time at which it first listed each hostname, and warns about
+//! unsupported annotations and host conflicts. Also checks the ConfigMaps that configure the gateway and DNS.
 
 use futures::future::BoxFuture;
 use podium_types::custom_dns::{self, CustomDns};
@@ -20,7 +20,8 @@ use crate::stored::parse;
 pub struct IngressAdmission;
 
 impl MutatingPlugin for IngressAdmission {
-    /// Records hostnames and assigns the default IngressClass, then checks Ingresses, IngressClasses and system ConfigMaps.
+    /// Records hostnames and assigns the default IngressClass, then checks Ingresses, IngressClasses and system
+    /// ConfigMaps.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

@@ -1,5 +1,5 @@
-//! Admission plugin that prevents the deletion of the ServiceCIDR that made the cluster dual-stack. That object also defines the pods' IPv6
-//! range, and IPv6 addresses cannot be taken away from pods again.
+//! Admission plugin that prevents the deletion of the ServiceCIDR that made the cluster dual-stack. That object also
+//! defines the pods' IPv6 range, and IPv6 addresses cannot be taken away from pods again.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

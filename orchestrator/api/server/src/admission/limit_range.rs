@@ -1,5 +1,5 @@
-//! LimitRanger admission plugin. Applies a namespace's default requests and limits to pods, and enforces its LimitRanges on pods and
-//! PersistentVolumeClaims.
+//! LimitRanger admission plugin. Applies a namespace's default requests and limits to pods, and enforces its
+//! LimitRanges on pods and PersistentVolumeClaims.
 
 use futures::future::BoxFuture;
 use podium_store::View;

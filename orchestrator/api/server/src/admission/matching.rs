@@ -1,5 +1,5 @@
-//! Request matching for admission webhooks and policies: match criteria ([`MatchCriteria`]), the versioned view of a request
-//! ([`VersionedRequest`]) and reinvocation ([`Reinvocation`]).
+//! Request matching for admission webhooks and policies: match criteria ([`MatchCriteria`]), the versioned view of a
+//! request ([`VersionedRequest`]) and reinvocation ([`Reinvocation`]).
 //!
 //! ```text
 //!  request ──► match criteria ──► convert to the matched API version ──► match conditions ──► webhook or policy ──► apply mutation
@@ -42,7 +42,8 @@ impl MatchCriteria {
         Self { rules: Some(Rule::parse_all(&webhook["rules"])), ..Self::of_resources(webhook) }
     }
 
-    /// Parses a `MatchResources`: a policy's `matchConstraints` or a binding's `matchResources`. Null or omitted fields match everything.
+    /// Parses a `MatchResources`: a policy's `matchConstraints` or a binding's `matchResources`. Null or omitted fields
+    /// match everything.
     #[must_use]
     pub fn of_resources(spec: &Value) -> Self {
         let selector = |field: &str| match &spec[field] {
@@ -60,7 +61,8 @@ impl MatchCriteria {
         }
     }
 
-    /// Returns true if a create request for the resource could match. [`MatchCriteria::matches`] decides for a specific request.
+    /// Returns true if a create request for the resource could match. [`MatchCriteria::matches`] decides for a specific
+    /// request.
     #[must_use]
     pub fn may_match_new(&self, resource: &Resource) -> bool {
         let fits = |rule: &Rule| rule.is_for(Operation::Create, resource, "");
@@ -116,7 +118,8 @@ impl MatchCriteria {
             || review.old.is_some_and(|old| self.objects.matches(old))
     }
 
-    /// Applies the namespace selector. A Namespace matches by its own labels; other cluster-scoped objects always match.
+    /// Applies the namespace selector. A Namespace matches by its own labels; other cluster-scoped objects always
+    /// match.
     fn selects_namespace(&self, review: AdmissionRequest<'_>, object: &Value) -> bool {
         if self.namespaces.is_everything() {
             return true;

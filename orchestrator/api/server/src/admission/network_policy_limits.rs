@@ -1,6 +1,7 @@
 //! Admission plugin that warns if the policies of the pods that a NetworkPolicy selects exceed the limits of a node.
 //!
-//! It assumes one such pod, alone on its node. `podium why` reports the limits that depend on the actual pods and their placement.
+//! It assumes one such pod, alone on its node. `podium why` reports the limits that depend on the actual pods and their
+//! placement.
 
 use futures::future::BoxFuture;
 use podium_network_policy::Policy;

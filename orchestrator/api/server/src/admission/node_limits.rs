@@ -1,8 +1,8 @@
 //! Admission plugin with size and rate limits for writes by nodes.
 //!
-//! A compromised node can write arbitrary data to its own objects and to Events, and every control-plane machine holds that data in memory.
-//! Both limits are far above what a node needs to start a full set of pods. A node that exceeds the rate limit is told to retry later,
-//! which the node agent does.
+//! A compromised node can write arbitrary data to its own objects and to Events, and every control-plane machine holds
+//! that data in memory. Both limits are far above what a node needs to start a full set of pods. A node that exceeds
+//! the rate limit is told to retry later, which the node agent does.
 //!
 //! Each API server counts independently, using its own clock. Components that run on control-plane machines are exempt.
 
@@ -22,12 +22,12 @@ use crate::status::Status;
 const EVENT_BYTES: usize = 8 * 1024;
 /// Size limit for a Lease written by a node. It holds only a name and a timestamp.
 const LEASE_BYTES: usize = 4 * 1024;
-/// Status size limit: enough for 50 containers with 1 KiB messages, or 50 images with their names. For a Node or Machine it covers the
-/// entire object.
+/// Status size limit: enough for 50 containers with 1 KiB messages, or 50 images with their names. For a Node or
+/// Machine it covers the entire object.
 const STATUS_BYTES: usize = 64 * 1024;
 
-/// Rate limit for all writes of one node. Starting 250 pods at once causes 3,000 writes within seconds; ten writes per second sustain one
-/// pod start per second.
+/// Rate limit for all writes of one node. Starting 250 pods at once causes 3,000 writes within seconds; ten writes per
+/// second sustain one pod start per second.
 const WRITES: Rate = Rate { burst: 4000, interval: Duration::from_millis(100) };
 /// Rate limit for a node's new Events. Repeats increment an existing Event and do not count.
 const NEW_EVENTS: Rate = Rate { burst: 1500, interval: Duration::from_secs(1) };
@@ -69,7 +69,8 @@ impl NodeLimits {
     fn spend(&self, node: &str, creates_event: bool, now: Duration) -> Result<(), Duration> {
         let mut nodes = self.nodes.lock().unwrap_or_else(PoisonError::into_inner);
         if nodes.len().is_power_of_two() && !nodes.contains_key(node) {
-            // Drop nodes whose buckets are full. With thousands of nodes, this scan is too costly to run on every write.
+            // Drop nodes whose buckets are full. With thousands of nodes, this scan is too costly to run on every
+            // write.
             nodes.retain(|_, budgets| !budgets.is_full(now));
         }
         let budgets = nodes.entry(node.to_owned()).or_default();

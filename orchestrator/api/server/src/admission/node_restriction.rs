@@ -1,17 +1,19 @@
-//! NodeRestriction admission plugin, which limits the fields that a node may write. Podium extends it to Machine objects, which hold each
-//! machine's identity.
+//! NodeRestriction admission plugin, which limits the fields that a node may write. Podium extends it to Machine
+//! objects, which hold each machine's identity.
 //!
-//! A compromised node must not gain privileges. It cannot update other nodes' pods, attract pods through its Node (labels, removed taints,
-//! pod CIDRs), or change its identity in its Machine (identity key, voter status or eligibility, another machine's tunnel key or address).
+//! A compromised node must not gain privileges. It cannot update other nodes' pods, attract pods through its Node
+//! (labels, removed taints, pod CIDRs), or change its identity in its Machine (identity key, voter status or
+//! eligibility, another machine's tunnel key or address).
 //!
-//! IP addresses can legitimately move between machines, and the machines' objects are then updated in any order. A node may therefore claim
-//! another machine's address, but only if it connects from that address ([`User::address`]). To take over a secondary address, it must wait
-//! until the previous owner releases the address or is removed.
+//! IP addresses can legitimately move between machines, and the machines' objects are then updated in any order. A node
+//! may therefore claim another machine's address, but only if it connects from that address ([`User::address`]). To
+//! take over a secondary address, it must wait until the previous owner releases the address or is removed.
 //!
-//! The pod network uses a node's reported address only after a control-plane machine has verified that the node is at that address
-//! (`machine::PROVEN_ADDRESSES`).
+//! The pod network uses a node's reported address only after a control-plane machine has verified that the node is at
+//! that address (`machine::PROVEN_ADDRESSES`).
 //!
-//! The authorizer has already limited each node to the objects with its name. Components that run on control-plane machines are exempt.
+//! The authorizer has already limited each node to the objects with its name. Components that run on control-plane
+//! machines are exempt.
 
 mod error;
 mod storage;
@@ -126,8 +128,8 @@ fn check_slice(node: &str, old: Option<&Value>) -> Result<(), NodeWriteError> {
     Err(NodeWriteError::OtherNode("delete ResourceSlices"))
 }
 
-/// Checks a node's TokenRequest. A node may request only the tokens that its own pods declare, so a compromised node gains no more than
-/// those pods' privileges.
+/// Checks a node's TokenRequest. A node may request only the tokens that its own pods declare, so a compromised node
+/// gains no more than those pods' privileges.
 fn check_token(
     node: &str,
     review: AdmissionRequest<'_>,
@@ -171,7 +173,8 @@ fn check_token(
 /// Checks a node's update of its own Node.
 fn check_node(old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
     let Some(old) = old else { return Err(NodeWriteError::Creation("nodes")) };
-    // Adding a taint only repels pods, and the machine config may require it. Removing one would attract pods meant for other nodes.
+    // Adding a taint only repels pods, and the machine config may require it. Removing one would attract pods meant for
+    // other nodes.
     let taints = |node| object::list_at(node, &["spec", "taints"]);
     if !taints(old).iter().all(|taint| taints(new).contains(taint)) {
         return Err(NodeWriteError::TaintRemoved);
@@ -226,7 +229,8 @@ fn check_allotment(node: &str, old: Option<&Value>, new: &Value) -> Result<(), N
     fixed.into_iter().try_for_each(|field| check_unchanged(old, new, &["metadata", field], field))
 }
 
-/// Checks a node's write to a ReplicatedVolume. Allows only the changes that the replication protocol permits this node to make.
+/// Checks a node's write to a ReplicatedVolume. Allows only the changes that the replication protocol permits this node
+/// to make.
 fn check_record(node: &str, old: Option<&Value>, new: &Value) -> Result<(), NodeWriteError> {
     let Some(old) = old else { return Err(NodeWriteError::Creation("replicated volumes")) };
     for field in ["finalizers", "ownerReferences"] {

@@ -1,8 +1,9 @@
 //! Admission plugin for PodCertificateRequests. Verifies the request's spec and that the issued certificate matches it.
 //!
-//! Signers trust a request without further lookups. Therefore only a node may create one, it must hold the private key, and the pod must be
-//! bound to that node and reference that signer. The node mounts the issued certificate into the pod unchanged, so the certificate must
-//! match the key and the timestamps in the status. The signer's permissions are checked in `pipeline::signers`.
+//! Signers trust a request without further lookups. Therefore only a node may create one, it must hold the private key,
+//! and the pod must be bound to that node and reference that signer. The node mounts the issued certificate into the
+//! pod unchanged, so the certificate must match the key and the timestamps in the status. The signer's permissions are
+//! checked in `pipeline::signers`.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -150,7 +151,8 @@ fn chain_of(request: &Value) -> Option<&str> {
     object::str_at(request, &["status", "certificateChain"]).filter(|chain| !chain.is_empty())
 }
 
-/// Checks that the issued chain is for the request's key, and that the status has the leaf certificate's validity period.
+/// Checks that the issued chain is for the request's key, and that the status has the leaf certificate's validity
+/// period.
 fn check_issued_certificate(request: &Value, now: Timestamp) -> Result<(), FieldError> {
     let Some(chain) = chain_of(request) else { return Ok(()) };
     let blocks = pem::read(chain).map_err(|error| invalid(CHAIN, error))?;

@@ -1,7 +1,8 @@
-//! Admission plugin for the PodNetwork, the object that enlarges the cluster CIDR. The new range must contain the range in the machine
-//! config and every node's pod CIDR, and must not overlap other known addresses.
+//! Admission plugin for the PodNetwork, the object that enlarges the cluster CIDR. The new range must contain the range
+//! in the machine config and every node's pod CIDR, and must not overlap other known addresses.
 //!
-//! A PodNetwork that was created by mistake can be shrunk or deleted, as long as no node has a pod CIDR in the added range.
+//! A PodNetwork that was created by mistake can be shrunk or deleted, as long as no node has a pod CIDR in the added
+//! range.
 
 use std::net::Ipv4Addr;
 
@@ -50,7 +51,8 @@ impl ValidatingPlugin for PodNetworkAdmission {
     }
 }
 
-/// Validates a new pod network. One that shrinks must keep every node's pod CIDR, and one that grows must not overlap other addresses.
+/// Validates a new pod network. One that shrinks must keep every node's pod CIDR, and one that grows must not overlap
+/// other addresses.
 fn check(review: AdmissionRequest<'_>, pods: PodRange, cidr: Cidr) -> Option<Cause> {
     let refuse = |detail: String| invalid(FIELD, &format!("\"{cidr}\": {detail}"));
     if !cidr.contains(pods.cidr) {

@@ -1,10 +1,11 @@
 //! Pod Security Admission, which enforces Kubernetes' Pod Security Standards.
 //!
-//! Namespace labels select the level to enforce (`pod-security.kubernetes.io/enforce`), to warn about (`warn`) and to audit (`audit`), each
-//! with an optional version (`enforce-version: v1.36`). The default comes from the machine config, or else is `privileged`.
+//! Namespace labels select the level to enforce (`pod-security.kubernetes.io/enforce`), to warn about (`warn`) and to
+//! audit (`audit`), each with an optional version (`enforce-version: v1.36`). The default comes from the machine
+//! config, or else is `privileged`.
 //!
-//! Only pods are rejected. Deployments and other objects with a pod template get warnings, because the later rejection of their pods is
-//! easy to miss.
+//! Only pods are rejected. Deployments and other objects with a pod template get warnings, because the later rejection
+//! of their pods is easy to miss.
 
 mod baseline;
 mod checks;
@@ -35,8 +36,8 @@ const EXEMPT_SUBRESOURCES: [&str; 8] =
 /// Paths at which workload kinds have their pod template.
 const TEMPLATES: [&[&str]; 3] =
     [&["spec", "template"], &["template"], &["spec", "jobTemplate", "spec", "template"]];
-/// Maximum number of existing pods checked when a namespace's level is tightened. The check blocks the request, and longer reports are not
-/// useful.
+/// Maximum number of existing pods checked when a namespace's level is tightened. The check blocks the request, and
+/// longer reports are not useful.
 const PODS_MAX: usize = 3000;
 
 #[derive(Debug)]

@@ -4,8 +4,8 @@
 //!  policy + binding ── both match ──► for each parameter ── conditions ──► mutations, or validations
 //! ```
 //!
-//! Policies run in name order and are read from the request's store snapshot, so a new policy applies from the next write. Every error in a
-//! policy is handled by its `failurePolicy`.
+//! Policies run in name order and are read from the request's store snapshot, so a new policy applies from the next
+//! write. Every error in a policy is handled by its `failurePolicy`.
 
 mod mutation;
 mod parameters;
@@ -184,7 +184,8 @@ impl PolicyObject {
 }
 
 impl BoundPolicy {
-    /// Returns the API version in which the policy matches the request, or `None` unless both the policy and its binding match.
+    /// Returns the API version in which the policy matches the request, or `None` unless both the policy and its
+    /// binding match.
     fn matches(&self, review: AdmissionRequest<'_>, object: &Value) -> Option<Resource> {
         let version = self.policy.criteria.matches(review, object)?;
         self.binding.criteria.matches(review, object).map(|_| version)

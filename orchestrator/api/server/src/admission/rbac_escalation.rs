@@ -1,7 +1,8 @@
 //! RBAC privilege escalation prevention, as in Kubernetes: users cannot grant permissions that they do not hold.
 //!
-//! Writing a role that exceeds the user's permissions requires `escalate`, and binding such a role requires `bind`. A namespace
-//! administrator can therefore grant access to that namespace only. Adding a Person to a group requires `impersonate` on that group.
+//! Writing a role that exceeds the user's permissions requires `escalate`, and binding such a role requires `bind`. A
+//! namespace administrator can therefore grant access to that namespace only. Adding a Person to a group requires
+//! `impersonate` on that group.
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_types::k8s::api::rbac::v1::RoleRef;
@@ -16,7 +17,8 @@ use crate::authorization::rbac::RbacAuthorizer;
 use crate::authorization::{Attributes, Decision, Subject, is_superuser};
 use crate::status::Status;
 
-/// Size limit when comparing a role's permissions with the user's: about 25,000 permissions. The `admin` role has a few hundred.
+/// Size limit when comparing a role's permissions with the user's: about 25,000 permissions. The `admin` role has a few
+/// hundred.
 const COMPARED_BYTES_MAX: usize = 8 << 20;
 
 #[derive(Debug, Default)]

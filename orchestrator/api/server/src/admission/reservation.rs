@@ -23,7 +23,8 @@ impl MutatingPlugin for Reservations {
     }
 }
 
-/// Rejects the creation of an object that a restore has reserved, and keeps a new pod that needs one from being scheduled.
+/// Rejects the creation of an object that a restore has reserved, and keeps a new pod that needs one from being
+/// scheduled.
 fn enforce(review: AdmissionRequest<'_>, object: &mut Value) -> Result<(), Status> {
     let resource = review.resource.stored_as();
     if let Some(old) = review.old {

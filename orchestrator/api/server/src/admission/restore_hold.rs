@@ -1,7 +1,9 @@
-//! Admission plugin that enforces the restore hold ([`podium_types::restore_hold`]). After a restore from backup, the hold keeps the
-//! cluster from using external storage and IP addresses, because the original cluster may still be using them.
+//! Admission plugin that enforces the restore hold ([`podium_types::restore_hold`]). After a restore from backup, the
+//! hold keeps the cluster from using external storage and IP addresses, because the original cluster may still be using
+//! them.
 //!
-//! The plugin also puts new objects on hold, because a recreated PVC could be provisioned onto a directory that the original cluster uses.
+//! The plugin also puts new objects on hold, because a recreated PVC could be provisioned onto a directory that the
+//! original cluster uses.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;
@@ -11,13 +13,14 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin};
 use crate::status::Status;
 
-/// Admission plugin for a cluster that is on hold after a restore. Puts new objects that use external storage or addresses on hold, and
-/// keeps updates from removing an object's hold.
+/// Admission plugin for a cluster that is on hold after a restore. Puts new objects that use external storage or
+/// addresses on hold, and keeps updates from removing an object's hold.
 #[derive(Debug)]
 pub struct RestoreHold;
 
 impl MutatingPlugin for RestoreHold {
-    /// While the cluster is on hold, puts the hold on a new or already held object that uses external storage or addresses.
+    /// While the cluster is on hold, puts the hold on a new or already held object that uses external storage or
+    /// addresses.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

@@ -42,7 +42,8 @@ enum RevocationError {
 
 /// A Machine that is created as expelled stands for the deleted one of that name, which may still be a voter.
 impl MutatingPlugin for Revocations {
-    /// Gives a Machine that is created as expelled the key of the deleted one of that name, and keeps [`WAS_ELIGIBLE`] on a Machine whose `spec.voting` was unset.
+    /// Gives a Machine that is created as expelled the key of the deleted one of that name, and keeps [`WAS_ELIGIBLE`]
+    /// on a Machine whose `spec.voting` was unset.
     fn admit<'a>(
         &'a self,
         review: AdmissionRequest<'a>,
@@ -86,7 +87,8 @@ impl ValidatingPlugin for Revocations {
     }
 }
 
-/// Rejects undoing an expulsion, expelling a voter that the quorum needs, and deleting an expelled Machine that is still a store member.
+/// Rejects undoing an expulsion, expelling a voter that the quorum needs, and deleting an expelled Machine that is
+/// still a store member.
 fn check_machine(review: AdmissionRequest<'_>, machine: &Value) -> Result<(), RevocationError> {
     if review.operation == Operation::Delete {
         let is_leaving =

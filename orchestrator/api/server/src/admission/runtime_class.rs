@@ -12,8 +12,8 @@ use serde_json::Value;
 use super::{AdmissionRequest, MutatingPlugin, ValidatingPlugin, VersionGate};
 use crate::status::Status;
 
-/// RuntimeClass handlers that Podium accepts: its own runtime and equivalent ones. Any other handler implies a sandbox, and the pod must
-/// not run without it.
+/// RuntimeClass handlers that Podium accepts: its own runtime and equivalent ones. Any other handler implies a sandbox,
+/// and the pod must not run without it.
 const HANDLERS: [&str; 4] = ["crun", "podium", "runc", "youki"];
 
 #[derive(Debug)]

@@ -1,8 +1,9 @@
-//! ServiceAccount admission plugin. Defaults a pod's ServiceAccount to `default`, and adds the API access volume and the account's image
-//! pull secrets.
+//! ServiceAccount admission plugin. Defaults a pod's ServiceAccount to `default`, and adds the API access volume and
+//! the account's image pull secrets.
 //!
-//! The projected volume holds a token, the CA certificate and the pod's namespace, and is mounted in each container at the standard path.
-//! It is skipped if the pod or account opts out, or if the path already has a mount. The node fetches and renews the token.
+//! The projected volume holds a token, the CA certificate and the pod's namespace, and is mounted in each container at
+//! the standard path. It is skipped if the pod or account opts out, or if the path already has a mount. The node
+//! fetches and renews the token.
 
 use futures::future::BoxFuture;
 use podium_store::View;

@@ -1,5 +1,5 @@
-//! Admission plugin for PersistentVolumeClaims (DefaultStorageClass and PersistentVolumeClaimResize). Assigns the default StorageClass, and
-//! allows expansion only if the class does.
+//! Admission plugin for PersistentVolumeClaims (DefaultStorageClass and PersistentVolumeClaimResize). Assigns the
+//! default StorageClass, and allows expansion only if the class does.
 
 use std::cmp::Reverse;
 

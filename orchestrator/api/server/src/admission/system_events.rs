@@ -1,4 +1,5 @@
-//! Admission plugin that reserves the Events from which `podium why` reports panics and refused writes for the cluster's own components.
+//! Admission plugin that reserves the Events from which `podium why` reports panics and refused writes for the
+//! cluster's own components.
 
 use futures::future::BoxFuture;
 use podium_types::event_record::reserved_prefix;

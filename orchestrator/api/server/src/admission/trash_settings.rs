@@ -1,7 +1,8 @@
-//! Admission plugin that protects the settings of the trash on `kube-system`. Weakening them makes later deletions permanent.
+//! Admission plugin that protects the settings of the trash on `kube-system`. Weakening them makes later deletions
+//! permanent.
 //!
-//! An update that omits a setting keeps it, because `kubectl replace` and GitOps tools do that by accident. Only administrators, who may
-//! also purge the trash, may weaken one.
+//! An update that omits a setting keeps it, because `kubectl replace` and GitOps tools do that by accident. Only
+//! administrators, who may also purge the trash, may weaken one.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

@@ -1,5 +1,5 @@
-//! Admission plugin that requires a ClusterTrustBundle to contain only CA certificates. The permission to write a signer's bundles is
-//! checked in `pipeline::signers`.
+//! Admission plugin that requires a ClusterTrustBundle to contain only CA certificates. The permission to write a
+//! signer's bundles is checked in `pipeline::signers`.
 
 use futures::future::BoxFuture;
 use podium_types::kind::resources;

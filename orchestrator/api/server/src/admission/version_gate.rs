@@ -1,4 +1,5 @@
-//! Admission for mixed-version clusters: rejects kinds and fields that a machine is too old for ([`podium_types::version_gate`]).
+//! Admission for mixed-version clusters: rejects kinds and fields that a machine is too old for
+//! ([`podium_types::version_gate`]).
 
 use std::sync::Arc;
 
@@ -15,8 +16,8 @@ use crate::decode_cache::DecodeCache;
 use crate::status::Status;
 use crate::stored_objects::lookup;
 
-/// Resources whose controller-owned objects get only a warning from the version check. Operators create them from stored templates, and
-/// rejecting them would keep drained pods from being replaced during an upgrade.
+/// Resources whose controller-owned objects get only a warning from the version check. Operators create them from
+/// stored templates, and rejecting them would keep drained pods from being replaced during an upgrade.
 const TEMPLATED: [GroupResource; 3] = [resources::PODS, resources::REPLICA_SETS, resources::JOBS];
 /// Maximum number of machines named in the error message, to keep it readable in a large cluster.
 const NAMED_MACHINES_MAX: usize = 5;
@@ -49,7 +50,8 @@ impl VersionGate {
         }
     }
 
-    /// Rejects a write that uses a kind or field which some machine is too old for. A controller-owned workload gets only a warning.
+    /// Rejects a write that uses a kind or field which some machine is too old for. A controller-owned workload gets
+    /// only a warning.
     fn check(&self, review: AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
         if review.operation != Operation::Update && !review.is_creation() {
             return Ok(());

@@ -1,8 +1,9 @@
-//! Admission webhooks (MutatingAdmissionWebhook and ValidatingAdmissionWebhook). Mutating webhooks are called sequentially, ordered by
-//! configuration name; validating webhooks are called concurrently.
+//! Admission webhooks (MutatingAdmissionWebhook and ValidatingAdmissionWebhook). Mutating webhooks are called
+//! sequentially, ordered by configuration name; validating webhooks are called concurrently.
 //!
-//! Configurations are read from the request's store snapshot, so a new one applies from the next write on every API server. `failurePolicy`
-//! handles call failures and malformed responses. A patch that cannot be applied fails the request.
+//! Configurations are read from the request's store snapshot, so a new one applies from the next write on every API
+//! server. `failurePolicy` handles call failures and malformed responses. A patch that cannot be applied fails the
+//! request.
 //!
 //! See [`super::matching`] for request matching and [`crate::webhook_client`] for the client.
 
@@ -216,7 +217,8 @@ impl Webhook {
         }
     }
 
-    /// Calls the webhook, records its metrics, warnings and audit annotations, and applies its failure policy. Returns its patch, if any.
+    /// Calls the webhook, records its metrics, warnings and audit annotations, and applies its failure policy. Returns
+    /// its patch, if any.
     async fn invoke(
         &self,
         review: AdmissionRequest<'_>,

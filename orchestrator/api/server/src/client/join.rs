@@ -1,8 +1,9 @@
 //! Node registration: claims a unique machine name and obtains a pod CIDR.
 //!
-//! A name belongs to the first machine that creates a Machine object with that name; the object holds the machine's identity key. The API
-//! server allocates the pod CIDR when the Node is created, and releases it when the Node is deleted. A machine that is already registered
-//! needs no API call, so its pod network can start while the control plane has no quorum.
+//! A name belongs to the first machine that creates a Machine object with that name; the object holds the machine's
+//! identity key. The API server allocates the pod CIDR when the Node is created, and releases it when the Node is
+//! deleted. A machine that is already registered needs no API call, so its pod network can start while the control
+//! plane has no quorum.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -23,8 +24,8 @@ pub struct JoinRequest {
     pub key: Vec<u8>,
     /// Whether the machine is a voter.
     pub voter: bool,
-    /// Whether the machine is initially eligible to become a voter: it is an initial member, or its join credential allows voting. After
-    /// registration, administrators control eligibility.
+    /// Whether the machine is initially eligible to become a voter: it is an initial member, or its join credential
+    /// allows voting. After registration, administrators control eligibility.
     pub may_vote: bool,
     /// Whether a cloud-controller-manager initializes the Node.
     pub in_cloud: bool,
@@ -71,7 +72,8 @@ impl JoinRequest {
         range(&read(&self.object_key(resources::NODES))?)
     }
 
-    /// Makes one attempt to claim the name and obtain a pod CIDR. Needs no join token, because the machine is already a store member.
+    /// Makes one attempt to claim the name and obtain a pod CIDR. Needs no join token, because the machine is already a
+    /// store member.
     pub async fn attempt(&self, client: &SharedClient) -> Result<String, EnrolmentError> {
         let key = self.object_key(resources::MACHINES);
         let mut machine = match client.get(&key).await? {
@@ -103,7 +105,8 @@ impl JoinRequest {
         self.ensure_node(client, machine).await
     }
 
-    /// Checks that the Machine is this machine's, creates its Node if needed, and records and returns the Node's pod CIDR.
+    /// Checks that the Machine is this machine's, creates its Node if needed, and records and returns the Node's pod
+    /// CIDR.
     async fn ensure_node(
         &self,
         client: &SharedClient,
@@ -178,7 +181,8 @@ impl JoinRequest {
         let mut labels = json!({
             "kubernetes.io/hostname": self.name,
             "kubernetes.io/os": "linux",
-            // The node corrects this before it becomes Ready. A 0.1.0 node does not set the label, so it cannot be left out.
+            // The node corrects this before it becomes Ready. A 0.1.0 node does not set the label, so it cannot be left
+            // out.
             "kubernetes.io/arch": podium_types::HOST_ARCHITECTURE,
         });
         if self.voter {

@@ -1,12 +1,13 @@
-//! JSON Patch (RFC 6902) with per-operation limits. Otherwise a few `copy` operations could exhaust memory, and a few `move` operations the
-//! stack.
+//! JSON Patch (RFC 6902) with per-operation limits. Otherwise a few `copy` operations could exhaust memory, and a few
+//! `move` operations the stack.
 
 use json_patch::{AddOperation, Patch, PatchOperation};
 use serde_json::Value;
 
 /// Maximum number of operations, as in Kubernetes.
 const OPERATIONS_MAX: usize = 10_000;
-/// Limit on the bytes that a patch copies or moves. It exceeds the size of the largest object, as counted by [`measure`].
+/// Limit on the bytes that a patch copies or moves. It exceeds the size of the largest object, as counted by
+/// [`measure`].
 const COPIED_BYTES_MAX: usize = 8 * 1024 * 1024;
 /// Depth limit. Stored objects must stay within the parser's 128 levels, even inside a list.
 const DEPTH_MAX: usize = 100;
@@ -73,8 +74,9 @@ pub(crate) fn apply(
     Ok(object)
 }
 
-/// Adapts an operation to treat a missing field as null, as Kubernetes does. Webhooks rely on `replace` for missing fields, and the `kube`
-/// crate uses `test` on one before adding the first finalizer. Returns `None` if the operation is already satisfied.
+/// Adapts an operation to treat a missing field as null, as Kubernetes does. Webhooks rely on `replace` for missing
+/// fields, and the `kube` crate uses `test` on one before adding the first finalizer. Returns `None` if the operation
+/// is already satisfied.
 fn treat_missing_as_null(operation: PatchOperation, object: &Value) -> Option<PatchOperation> {
     let is_absent = |path: &str| {
         let parent = path.rsplit_once('/').and_then(|(parent, _)| object.pointer(parent));

@@ -1,9 +1,10 @@
 //! Compact storage form of `metadata.managedFields`.
 //!
-//! Full entries would make each object about 50% larger in the memory of every control-plane machine. Most objects (pods, ReplicaSets,
-//! EndpointSlices, write-once objects) have just one field manager for the object and one for its status. For a manager that owns a whole
-//! subresource, only its name is stored, and its field set is computed on read. The rest of the entry is implied: the operation is Update,
-//! the API version is the storage version, and the time is omitted if it equals the creation time.
+//! Full entries would make each object about 50% larger in the memory of every control-plane machine. Most objects
+//! (pods, ReplicaSets, EndpointSlices, write-once objects) have just one field manager for the object and one for its
+//! status. For a manager that owns a whole subresource, only its name is stored, and its field set is computed on read.
+//! The rest of the entry is implied: the operation is Update, the API version is the storage version, and the time is
+//! omitted if it equals the creation time.
 //!
 //! An object's entries are either all compact or all full.
 
@@ -19,7 +20,8 @@ use super::field_set::FieldSet;
 use super::field_set::serialize::{ManagerOperation, SerializedFields, serialize_field_sets};
 use super::managers::{Entry, FieldManager, Managers};
 
-/// Prefix that identifies serialized `managedFields` in compact form. Full entries start with their API version instead.
+/// Prefix that identifies serialized `managedFields` in compact form. Full entries start with their API version
+/// instead.
 pub(crate) const COMPACT_PREFIX: &[u8] = br#"[{"manager":"#;
 
 const STATUS: &str = "status";
@@ -48,8 +50,8 @@ fn is_compact(entries: &Value) -> bool {
         .is_some_and(|entry| entry.get("manager").is_some() && entry.get("operation").is_none())
 }
 
-/// Updates compact `managedFields` without comparing objects, if the writer already owns the subresource or is its first owner. This covers
-/// the cluster's own writes. Returns `None` if a full comparison is needed.
+/// Updates compact `managedFields` without comparing objects, if the writer already owns the subresource or is its
+/// first owner. This covers the cluster's own writes. Returns `None` if a full comparison is needed.
 pub(crate) fn update_in_place(
     entries: &Value,
     author: &FieldManager<'_>,
@@ -156,7 +158,8 @@ fn to_compact_json(entry: &Entry, created: &str) -> Value {
     compact
 }
 
-/// Returns the `managedFields` to store for a new object. `requested` is the submitted object and `object` the server's result.
+/// Returns the `managedFields` to store for a new object. `requested` is the submitted object and `object` the server's
+/// result.
 #[must_use]
 pub(crate) fn stored_for_new(
     definition: &ResourceDefinition,

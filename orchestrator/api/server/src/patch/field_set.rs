@@ -1,7 +1,8 @@
 //! Field sets in the FieldsV1 format of `metadata.managedFields`.
 //!
-//! A set is a trie of path elements: a field (`f:spec`), a keyed list item (`k:{"name":"c"}`) or a set value (`v:"a"`). A member's children
-//! are members only if listed too. In JSON, `{}` is a member without children, and `.` marks a member that has children.
+//! A set is a trie of path elements: a field (`f:spec`), a keyed list item (`k:{"name":"c"}`) or a set value (`v:"a"`).
+//! A member's children are members only if listed too. In JSON, `{}` is a member without children, and `.` marks a
+//! member that has children.
 
 pub(super) mod path_element;
 pub(super) mod serialize;
@@ -155,7 +156,8 @@ impl FieldSet {
         text.and_then(|text| serde_json::from_str(&text).ok()).unwrap_or_default()
     }
 
-    /// Converts the set into that of a top-level object. The root path is never in the set, so a top-level `{}` is the empty set.
+    /// Converts the set into that of a top-level object. The root path is never in the set, so a top-level `{}` is the
+    /// empty set.
     fn of_root(self) -> Self {
         Self { is_member: false, ..self }
     }

@@ -1,7 +1,8 @@
 //! Field ownership tracking (`metadata.managedFields`).
 //!
-//! A field manager is a client-chosen name. It has separate entries for Apply and Update, and for each subresource (`status`, `scale`).
-//! Writing a field takes it from all other managers; applying its current value shares it. Empty entries are removed.
+//! A field manager is a client-chosen name. It has separate entries for Apply and Update, and for each subresource
+//! (`status`, `scale`). Writing a field takes it from all other managers; applying its current value shares it. Empty
+//! entries are removed.
 //!
 //! All entries use the storage version.
 

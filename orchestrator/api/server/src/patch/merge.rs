@@ -80,7 +80,8 @@ pub(super) fn merge(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Value 
     }
 }
 
-/// Copies the null fields of a raw configuration, which decoding drops, into the decoded one. Skips the fields in `except`.
+/// Copies the null fields of a raw configuration, which decoding drops, into the decoded one. Skips the fields in
+/// `except`.
 pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value, except: &[&str]) {
     match (cursor.parts(), decoded, raw) {
         (Granularity::Fields, Value::Object(decoded), Value::Object(raw)) => {
@@ -105,8 +106,8 @@ pub(crate) fn restore_nulls(cursor: Cursor<'_>, decoded: &mut Value, raw: &Value
     }
 }
 
-/// Merges an admission policy's ApplyConfiguration into an object. It may not replace atomic lists or maps, because a policy knows too
-/// little about the object.
+/// Merges an admission policy's ApplyConfiguration into an object. It may not replace atomic lists or maps, because a
+/// policy knows too little about the object.
 pub(crate) fn merge_policy_configuration(
     kind: &Kind,
     live: &Value,
@@ -147,8 +148,8 @@ fn find_replaced(cursor: Cursor<'_>, live: &Value, applied: &Value) -> Option<St
     }
 }
 
-/// Merges an applied list into a live one. Applied items keep their order. An item that is only in the live list stays before the next item
-/// that is in both.
+/// Merges an applied list into a live one. Applied items keep their order. An item that is only in the live list stays
+/// before the next item that is in both.
 fn merge_lists(
     live: &[Value],
     applied: &[Value],
@@ -187,8 +188,8 @@ fn merge_lists(
     merged
 }
 
-/// Removes fields that are in `previous` but not in `owned`, and containers that become empty. Owning a field keeps its parent struct. A list
-/// item is removed entirely unless the item itself is owned.
+/// Removes fields that are in `previous` but not in `owned`, and containers that become empty. Owning a field keeps its
+/// parent struct. A list item is removed entirely unless the item itself is owned.
 pub(super) fn prune(cursor: Cursor<'_>, value: &mut Value, previous: &FieldSet, owned: &FieldSet) {
     let parts = cursor.parts();
     match (parts, value) {

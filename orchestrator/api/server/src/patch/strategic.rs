@@ -1,12 +1,13 @@
 //! Strategic merge patch.
 //!
-//! Objects are merged field by field, and null deletes a field. Lists are replaced, unless the schema gives them a merge key or makes them
-//! sets. A patch may contain these directives:
+//! Objects are merged field by field, and null deletes a field. Lists are replaced, unless the schema gives them a
+//! merge key or makes them sets. A patch may contain these directives:
 //!
-//! - `$patch: replace | delete | merge`: in an object, replaces, deletes or merges it. In a list item, replaces the list or deletes the
-//!   item with that key.
+//! - `$patch: replace | delete | merge`: in an object, replaces, deletes or merges it. In a list item, replaces the
+//!   list or deletes the item with that key.
 //! - `$deleteFromPrimitiveList/f: [..]`: removes these values from the set `f`.
-//! - `$setElementOrder/f: [..]`: sets the order of the list `f`. Unlisted items keep their relative position where possible.
+//! - `$setElementOrder/f: [..]`: sets the order of the list `f`. Unlisted items keep their relative position where
+//!   possible.
 //! - `$retainKeys: [..]`: deletes the object's unlisted fields.
 
 use std::cmp::Ordering;
@@ -57,7 +58,8 @@ fn merge_objects(
     merge_fields(cursor, object, patch)
 }
 
-/// Merges a patch into an object field by field, applying `$retainKeys`, `$deleteFromPrimitiveList` and `$setElementOrder`.
+/// Merges a patch into an object field by field, applying `$retainKeys`, `$deleteFromPrimitiveList` and
+/// `$setElementOrder`.
 fn merge_fields(
     cursor: Option<Cursor<'_>>,
     object: &Map<String, Value>,
@@ -148,7 +150,8 @@ fn without_directives(patch: &[Value]) -> Vec<Value> {
     patch.iter().filter(|item| item.get(DIRECTIVE).is_none()).cloned().collect()
 }
 
-/// Merges a patch into a list, by merge key or else as a set, and sorts the result. `live` is the list before the patch, and `present` the list after the patch's deletions.
+/// Merges a patch into a list, by merge key or else as a set, and sorts the result. `live` is the list before the
+/// patch, and `present` the list after the patch's deletions.
 fn merge_lists(
     cursor: Cursor<'_>,
     present: &[Value],
@@ -212,8 +215,8 @@ fn is_same_item(a: &Value, b: &Value, key: Option<&str>) -> bool {
     }
 }
 
-/// Sorts the items that appear in `order` by their position there, and the others by their position in `live`. An item that is not in
-/// `order` stays before the next one that is.
+/// Sorts the items that appear in `order` by their position there, and the others by their position in `live`. An item
+/// that is not in `order` stays before the next one that is.
 fn sort_items(list: Vec<Value>, order: &[Value], live: &[Value], key: Option<&str>) -> Vec<Value> {
     let position = |items: &[Value], item: &Value| {
         items.iter().position(|other| is_same_item(other, item, key))

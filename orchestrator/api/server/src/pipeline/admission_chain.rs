@@ -127,7 +127,8 @@ impl AdmissionRequest<'_> {
             .is_some_and(|subresource| subresource.action == Action::Scale)
     }
 
-    /// Adds an audit annotation, which is kept even if the request is rejected. Returns false if the request is not audited.
+    /// Adds an audit annotation, which is kept even if the request is rejected. Returns false if the request is not
+    /// audited.
     pub fn annotate(&self, key: &str, value: &str) -> bool {
         note(|notes| notes.annotate(key, value))
     }
@@ -160,11 +161,11 @@ pub trait ValidatingPlugin: Send + Sync {
     ) -> BoxFuture<'a, Result<(), Status>>;
 }
 
-/// User-configured admission (webhooks and policies). Sees every non-exempt request, including bindings, evictions and connections. Use
-/// [`crate::admission::matching`] to interpret the object.
+/// User-configured admission (webhooks and policies). Sees every non-exempt request, including bindings, evictions and
+/// connections. Use [`crate::admission::matching`] to interpret the object.
 pub trait DynamicPlugin: Send + Sync {
-    /// Mutates the object through [`crate::admission::matching::VersionedRequest::apply_mutation`], or rejects it. Called once per reinvocation
-    /// round.
+    /// Mutates the object through [`crate::admission::matching::VersionedRequest::apply_mutation`], or rejects it.
+    /// Called once per reinvocation round.
     fn mutate<'a>(
         &'a self,
         review: AdmissionRequest<'a>,

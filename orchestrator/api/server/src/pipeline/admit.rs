@@ -1,5 +1,5 @@
-//! Runs the admission plugins for a request, in order: the mutating chain before the object is validated, and the validating chain
-//! afterwards.
+//! Runs the admission plugins for a request, in order: the mutating chain before the object is validated, and the
+//! validating chain afterwards.
 
 use podium_store::View;
 use podium_types::Resource;
@@ -91,8 +91,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Runs webhooks and policies for an object that is not stored: a Binding, an Eviction or a connection. Only a connection has no
-    /// options. Returns the warnings, or the denial as an error.
+    /// Runs webhooks and policies for an object that is not stored: a Binding, an Eviction or a connection. Only a
+    /// connection has no options. Returns the warnings, or the denial as an error.
     pub(crate) async fn admit_action(
         &self,
         user: &User,

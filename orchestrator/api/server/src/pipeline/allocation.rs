@@ -1,8 +1,9 @@
 //! Allocation of exclusive resources: Service cluster IPs, node ports, and node pod CIDRs.
 //!
-//! Each allocated value is recorded as a separate store key, called a *claim*, which points to the owning object. The transaction that
-//! writes the owner also creates the claim, on the condition that the claim does not exist yet. The transaction that deletes the owner, or
-//! ends its use of the value, deletes the claim. Concurrent writes therefore never allocate a value twice.
+//! Each allocated value is recorded as a separate store key, called a *claim*, which points to the owning object. The
+//! transaction that writes the owner also creates the claim, on the condition that the claim does not exist yet. The
+//! transaction that deletes the owner, or ends its use of the value, deletes the claim. Concurrent writes therefore
+//! never allocate a value twice.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -21,8 +22,8 @@ use super::{Config, Pipeline, ip_families, node_ports, pod_cidrs};
 use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
-/// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`] handles the
-/// reservations of an IPAddress.
+/// Returns the store keys that reserve an object's allocations: cluster IPs, node ports and pod CIDRs. [`cluster_ips`]
+/// handles the reservations of an IPAddress.
 pub(super) fn list_claims(resource: &GroupResource, object: &Value) -> BTreeSet<String> {
     if *resource == resources::NODES {
         let ranges = object::list_at(object, &["spec", "podCIDRs"]).iter();

@@ -16,8 +16,8 @@ use crate::patch::{self, ApplyRequest, FieldManager};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Performs a server-side apply on an object or subresource, and also returns whether the object was created. `force` takes over
-    /// conflicting fields.
+    /// Performs a server-side apply on an object or subresource, and also returns whether the object was created.
+    /// `force` takes over conflicting fields.
     ///
     /// # Errors
     /// As [`Pipeline::create`] and [`Pipeline::update`], and 409 with one cause per conflicting field.

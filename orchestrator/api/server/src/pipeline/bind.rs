@@ -30,8 +30,8 @@ impl Pipeline {
         self.bind_all(user, &pods.iter().map(binding).collect::<Vec<_>>()).await
     }
 
-    /// Binds each unscheduled pod whose UID matches (if given), hundreds per transaction. Returns a revision or an error per pod. Webhooks
-    /// and policies are skipped, because one slow call would delay all scheduling.
+    /// Binds each unscheduled pod whose UID matches (if given), hundreds per transaction. Returns a revision or an
+    /// error per pod. Webhooks and policies are skipped, because one slow call would delay all scheduling.
     ///
     /// # Errors
     /// Fails as a whole if authorization fails.
@@ -72,7 +72,8 @@ impl Pipeline {
         bindings.iter().map(conflict).collect()
     }
 
-    /// Adds bindings until the transaction is full. Returns a result for each pod examined, with 0 in place of the revision.
+    /// Adds bindings until the transaction is full. Returns a result for each pod examined, with 0 in place of the
+    /// revision.
     async fn stage_bindings(
         &self,
         bindings: &[Binding],

@@ -15,7 +15,8 @@ use crate::status::Status;
 const NODE_NAME: &str = "authentication.kubernetes.io/node-name";
 
 impl Pipeline {
-    /// Requires `resourceclaims/binding` to change an allocation, and `resourceclaims/driver` to change the status of a device.
+    /// Requires `resourceclaims/binding` to change an allocation, and `resourceclaims/driver` to change the status of a
+    /// device.
     pub(super) async fn authorize_claim_status(
         &self,
         user: &User,

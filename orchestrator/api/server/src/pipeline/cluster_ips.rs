@@ -6,12 +6,12 @@
 //!                                 └── mirrored by ──► IPAddress      Service, claim and IPAddress: one transaction
 //! ```
 //!
-//! Each allocated IP is recorded in an internal store key (the *claim*), which is authoritative. The IPAddress object only makes the claim
-//! visible to clients, so a missing IPAddress is harmless: older releases create none, and a controller adds it later. An IPAddress that a
-//! user creates owns the claim for its address until it is deleted.
+//! Each allocated IP is recorded in an internal store key (the *claim*), which is authoritative. The IPAddress object
+//! only makes the claim visible to clients, so a missing IPAddress is harmless: older releases create none, and a
+//! controller adds it later. An IPAddress that a user creates owns the claim for its address until it is deleted.
 //!
-//! No addresses are allocated from a terminating ServiceCIDR, and each allocation commits only if the ServiceCIDR is unchanged. A
-//! ServiceCIDR that is terminating and unused therefore stays unused.
+//! No addresses are allocated from a terminating ServiceCIDR, and each allocation commits only if the ServiceCIDR is
+//! unchanged. A ServiceCIDR that is terminating and unused therefore stays unused.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -89,8 +89,8 @@ struct ActiveRange {
     record: Option<Arc<Record>>,
 }
 
-/// Returns the ranges of all non-terminating ServiceCIDRs. The configured range applies even without an object, since older releases create
-/// none.
+/// Returns the ranges of all non-terminating ServiceCIDRs. The configured range applies even without an object, since
+/// older releases create none.
 fn list_active_ranges(config: &Config, view: &View) -> Vec<ActiveRange> {
     let default = ObjectKey::new(resources::SERVICE_CIDRS, "", service_cidr::DEFAULT).storage_key();
     let mut ranges = Vec::new();
@@ -204,7 +204,8 @@ impl<'a> Allocator<'a> {
         self.owned.contains(key) || self.view.get(key).is_none()
     }
 
-    /// Checks that a requested cluster IP is in range, and free or already this Service's. Validation reports malformed ones.
+    /// Checks that a requested cluster IP is in range, and free or already this Service's. Validation reports malformed
+    /// ones.
     fn check_address(&self, requested: &str) -> Option<Cause> {
         let address: IpAddr = requested.parse().ok()?;
         if self.owned.contains(&claim(requested)) {
@@ -280,7 +281,8 @@ pub(super) fn check_holder(object: &Value, view: &View) -> Result<(), Status> {
     Err(Status::already_exists(&resources::IP_ADDRESSES, name))
 }
 
-/// Reserves the address when an IPAddress is created, unless a Service already holds it. Releases it when the IPAddress is deleted.
+/// Reserves the address when an IPAddress is created, unless a Service already holds it. Releases it when the IPAddress
+/// is deleted.
 pub(super) fn update_ip_address_claim(
     owner: &Arc<str>,
     (old, new): (Option<&Value>, Option<&Value>),

@@ -11,7 +11,8 @@ const VERSION: &str = "meta.k8s.io/v1";
 /// A decoded continue token.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct ContinueToken {
-    /// The revision at which all pages are read. `None` means the latest state, and is used after the original revision was compacted.
+    /// The revision at which all pages are read. `None` means the latest state, and is used after the original revision
+    /// was compacted.
     pub(super) revision: Option<u64>,
     /// The last store key of the previous page, without the list's key prefix.
     pub(super) after: String,

@@ -177,7 +177,8 @@ impl Pipeline {
             let key: Arc<str> = target.key_of(object::name(&object)).into();
             write.finish_with(&key);
             let value = write.value(&key).cloned().unwrap_or_default();
-            // The response is built from the stored bytes, unless a webhook may have converted them. The next request reuses the tree's memory.
+            // The response is built from the stored bytes, unless a webhook may have converted them. The next request
+            // reuses the tree's memory.
             let is_converted =
                 target.resource.definition.custom.is_some() && !target.resource.is_stored_form();
             let response_object = is_converted.then_some(object);
@@ -205,11 +206,11 @@ impl Pipeline {
         Err(last_error)
     }
 
-    /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns, per object, an error or
-    /// the last revision of its transaction.
+    /// Creates objects of one resource and namespace like [`Pipeline::create`], hundreds per transaction. Returns, per
+    /// object, an error or the last revision of its transaction.
     ///
-    /// A rejection does not affect the others, but a webhook that fails for several objects aborts the rest, since each call
-    /// may time out.
+    /// A rejection does not affect the others, but a webhook that fails for several objects aborts the rest, since each
+    /// call may time out.
     pub async fn create_all(
         &self,
         user: &User,
@@ -259,7 +260,8 @@ impl Pipeline {
         objects.iter().map(|object| Err(Status::modified(names, object::name(object)))).collect()
     }
 
-    /// Admits objects one by one and adds them to the transaction until it is full. Returns a result for each object examined, with 0 in place of the revision.
+    /// Admits objects one by one and adds them to the transaction until it is full. Returns a result for each object
+    /// examined, with 0 in place of the revision.
     async fn stage_each(
         &self,
         user: &User,
@@ -284,8 +286,8 @@ impl Pipeline {
         results
     }
 
-    /// Runs admission for a group of objects before charging any to a ResourceQuota, so that the quota lock is not held during webhook
-    /// calls.
+    /// Runs admission for a group of objects before charging any to a ResourceQuota, so that the quota lock is not held
+    /// during webhook calls.
     async fn admit_batch_then_stage(
         &self,
         user: &User,
@@ -300,7 +302,8 @@ impl Pipeline {
             pending.push(self.decode_and_admit(user, target, object, view));
         }
         let admissions = join_all(pending).await;
-        // As in Kubernetes' slow start, a round that fails entirely ends the batch. Each further round could wait for another timeout.
+        // As in Kubernetes' slow start, a round that fails entirely ends the batch. Each further round could wait for
+        // another timeout.
         let all_rejected = admissions.iter().all(Result::is_err);
         for admitted in admissions {
             if write.is_full() {
@@ -596,8 +599,8 @@ pub(super) fn normalize(
     Ok(())
 }
 
-/// Drops zero values and applies defaults. Zero values written by the cluster's own components are kept, because a ReplicaSet must match
-/// the stored template.
+/// Drops zero values and applies defaults. Zero values written by the cluster's own components are kept, because a
+/// ReplicaSet must match the stored template.
 pub(super) fn set_defaults(user: &User, resource: &Resource, object: &mut Value, stored: &Value) {
     if !user.is_cluster() {
         schema::omit_empty(&resource.definition.forms[0].kind.schema, object, stored);

@@ -1,7 +1,7 @@
 //! Pipeline support for custom resources and CustomResourceDefinitions (CRDs).
 //!
-//! A write to a custom resource commits only if its CRD is unchanged. No object is therefore stored under an outdated schema, or created
-//! after its CRD was deleted.
+//! A write to a custom resource commits only if its CRD is unchanged. No object is therefore stored under an outdated
+//! schema, or created after its CRD was deleted.
 
 use std::slice;
 use std::sync::Arc;
@@ -45,8 +45,8 @@ impl Pipeline {
         Ok(record)
     }
 
-    /// Returns the API version in which an object is stored. Internal components use it because they need only metadata, so a namespace can
-    /// be emptied even after a conversion webhook is gone.
+    /// Returns the API version in which an object is stored. Internal components use it because they need only
+    /// metadata, so a namespace can be emptied even after a conversion webhook is gone.
     pub(super) fn find_stored_version(&self, key: &ObjectKey) -> Option<Arc<Resource>> {
         if podium_types::kinds::stored(&key.resource).is_some() {
             return None;
@@ -60,8 +60,8 @@ impl Pipeline {
     /// Encodes an object for storage.
     ///
     /// # Errors
-    /// For custom resources: 404 if the CRD is gone, 405 on create if it is terminating, 429 if the schema has changed, 500 if conversion
-    /// fails.
+    /// For custom resources: 404 if the CRD is gone, 405 on create if it is terminating, 429 if the schema has changed,
+    /// 500 if conversion fails.
     pub(super) async fn encode(
         &self,
         user: &User,

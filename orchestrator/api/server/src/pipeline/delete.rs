@@ -142,8 +142,8 @@ impl Pipeline {
         self.delete_with_check(user, target, options, None).await
     }
 
-    /// Deletes an object, in one transaction with the writes that `check_disruption` adds. If `check_disruption` is given, this is an eviction that webhooks
-    /// and policies have already admitted.
+    /// Deletes an object, in one transaction with the writes that `check_disruption` adds. If `check_disruption` is
+    /// given, this is an eviction that webhooks and policies have already admitted.
     pub(super) async fn delete_with_check(
         &self,
         user: &User,
@@ -482,8 +482,8 @@ fn grace_seconds(resource: &Resource, object: &Value, options: &DeleteOptions) -
     if seconds < 0 { 1 } else { seconds }
 }
 
-/// Returns when the deletion was first requested: the stored deadline minus the grace period. `None` if the grace period extends past the
-/// latest representable time, because the deadline is then not that sum.
+/// Returns when the deletion was first requested: the stored deadline minus the grace period. `None` if the grace
+/// period extends past the latest representable time, because the deadline is then not that sum.
 fn requested_at(
     stored: &Value,
     deadline: jiff::Timestamp,

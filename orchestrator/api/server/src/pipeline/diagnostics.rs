@@ -1,8 +1,9 @@
-//! Serves Trouble objects, the `podium why` diagnoses that `podium_diagnostics` computes on each read. Authorizes the request and selects
-//! the cluster state to diagnose.
+//! Serves Trouble objects, the `podium why` diagnoses that `podium_diagnostics` computes on each read. Authorizes the
+//! request and selects the cluster state to diagnose.
 //!
-//! For a user who can list Troubles in all namespaces, a diagnosis may mention machines and other namespaces. Other users see only their
-//! own namespace. While there is no Raft leader, diagnoses use the last known state, and the missing leader is reported first.
+//! For a user who can list Troubles in all namespaces, a diagnosis may mention machines and other namespaces. Other
+//! users see only their own namespace. While there is no Raft leader, diagnoses use the last known state, and the
+//! missing leader is reported first.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -171,7 +172,8 @@ impl Pipeline {
         }))
     }
 
-    /// Reads the state to diagnose, and determines how much of it the user may see. Without a leader, uses the last known state.
+    /// Reads the state to diagnose, and determines how much of it the user may see. Without a leader, uses the last
+    /// known state.
     async fn gather_inputs_for_user(
         &self,
         user: &User,

@@ -1,6 +1,7 @@
 //! Eviction API: pod deletion that respects the PodDisruptionBudget (PDB).
 //!
-//! The budget is decremented in the transaction that deletes the pod, so concurrent evictions cannot both use the last disruption.
+//! The budget is decremented in the transaction that deletes the pod, so concurrent evictions cannot both use the last
+//! disruption.
 
 use std::sync::Arc;
 

@@ -1,7 +1,7 @@
 //! IPv4/IPv6 dual-stack: the cluster's IP families and their assignment to Services (KEP-563).
 //!
-//! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That ServiceCIDR reserves
-//! a unique key in the store, so only one such object can exist.
+//! IPv4 is always the primary family. IPv6 is enabled permanently once a ServiceCIDR specifies the IPv6 pod CIDR. That
+//! ServiceCIDR reserves a unique key in the store, so only one such object can exist.
 
 use std::net::IpAddr;
 
@@ -67,8 +67,8 @@ pub(super) fn check_range(object: &Value, view: &View) -> Option<Cause> {
         .then(|| invalid("spec.cidrs", &json!([service_range.to_string()]), &detail))
 }
 
-/// Defaults a Service's `ipFamilyPolicy` and `ipFamilies`, and drops released `clusterIPs`. `old` is the stored spec or null, and `is_dual_stack` is
-/// true in a dual-stack cluster.
+/// Defaults a Service's `ipFamilyPolicy` and `ipFamilies`, and drops released `clusterIPs`. `old` is the stored spec or
+/// null, and `is_dual_stack` is true in a dual-stack cluster.
 pub(super) fn assign(spec: &mut Value, old: &Value, is_dual_stack: bool) -> Result<(), Cause> {
     let is_headless_without_selector = spec["clusterIP"] == "None"
         && spec["selector"].as_object().is_none_or(serde_json::Map::is_empty);

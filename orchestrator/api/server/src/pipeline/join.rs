@@ -1,10 +1,11 @@
-//! Joining of machines to the cluster with join tokens (similar to Kubernetes' bootstrap tokens), and the ban that keeps removed machines
-//! from rejoining.
+//! Joining of machines to the cluster with join tokens (similar to Kubernetes' bootstrap tokens), and the ban that
+//! keeps removed machines from rejoining.
 //!
-//! A single transaction assigns the machine's name and counts the use of the token, and commits only if the token is unchanged. A token is
-//! therefore never used too often or after its revocation. Removing a machine, or expelling a compromised one, is also a single
-//! transaction. It bans the machine's key, and revokes the tokens on its disk: the one in its config and the one that it joined with.
-//! Changing a token does not affect machines that have already joined with it.
+//! A single transaction assigns the machine's name and counts the use of the token, and commits only if the token is
+//! unchanged. A token is therefore never used too often or after its revocation. Removing a machine, or expelling a
+//! compromised one, is also a single transaction. It bans the machine's key, and revokes the tokens on its disk: the
+//! one in its config and the one that it joined with. Changing a token does not affect machines that have already
+//! joined with it.
 //!
 //! `podium_peer` verifies possession of the key and the token, and `client::JoinRequest` creates the Node.
 
@@ -32,10 +33,11 @@ use crate::authentication::User;
 use crate::revocations::Revocation;
 use crate::status::Status;
 
-/// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It is long enough to
-/// build a cluster, and short enough that the token on a forgotten USB drive expires.
+/// Lifetime of the join token in the machine config, counted from when the control plane first supports join tokens. It
+/// is long enough to build a cluster, and short enough that the token on a forgotten USB drive expires.
 pub const FOUNDING_LIFE: SignedDuration = SignedDuration::from_hours(30 * 24);
-/// Store key that records that the JoinToken for the machine config's token was created, so that it is not recreated after deletion.
+/// Store key that records that the JoinToken for the machine config's token was created, so that it is not recreated
+/// after deletion.
 const FOUNDED: &str = "/joining/founded";
 /// Maximum Machines pending approval, so that a token holder cannot fill the store.
 pub const WAITING_MAX: usize = 64;
@@ -103,7 +105,8 @@ enum Step {
 }
 
 impl Pipeline {
-    /// Creates the JoinToken object that represents the token in the machine config, once per cluster. Later calls only read local state.
+    /// Creates the JoinToken object that represents the token in the machine config, once per cluster. Later calls only
+    /// read local state.
     ///
     /// # Errors
     /// Returns store errors. The caller should retry.
@@ -132,8 +135,8 @@ impl Pipeline {
         Ok(())
     }
 
-    /// Admits a machine to the cluster by writing a Machine object with the machine's key. Idempotent: a retry does not count as another
-    /// use of the token.
+    /// Admits a machine to the cluster by writing a Machine object with the machine's key. Idempotent: a retry does not
+    /// count as another use of the token.
     ///
     /// # Errors
     /// Fails if the machine is rejected or pending approval.
@@ -256,7 +259,8 @@ fn find_token(attempt: &JoinAttempt, view: &View) -> Option<(Arc<Record>, Value)
     tokens.find(|(_, token)| str_at(token, &["spec", "publicKey"]) == Some(&key))
 }
 
-/// Counts one use of a join token. Tokens with unlimited uses are not updated, so that thousands of machines can join concurrently.
+/// Counts one use of a join token. Tokens with unlimited uses are not updated, so that thousands of machines can join
+/// concurrently.
 fn count_token_use(record: &Record, write: &mut PendingWrite) {
     write.guard_unchanged(record);
     let mut token = parse(record);
@@ -312,7 +316,8 @@ pub(super) fn add_revocations(
     }
 }
 
-/// Marks a JoinToken as revoked, if it exists. The revocation of an exposed token is also recorded apart from the object, so that it is permanent.
+/// Marks a JoinToken as revoked, if it exists. The revocation of an exposed token is also recorded apart from the
+/// object, so that it is permanent.
 fn revoke_join_token(
     name: &str,
     reason: &str,

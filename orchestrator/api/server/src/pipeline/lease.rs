@@ -1,5 +1,5 @@
-//! Serves node Leases with an up-to-date `renewTime`. Podium keeps node heartbeats in memory instead of writing them to the store, so the
-//! time of the latest heartbeat is filled in when a Lease is read.
+//! Serves node Leases with an up-to-date `renewTime`. Podium keeps node heartbeats in memory instead of writing them to
+//! the store, so the time of the latest heartbeat is filled in when a Lease is read.
 //!
 //! Watches report only stored changes, so they do not show Lease renewals.
 

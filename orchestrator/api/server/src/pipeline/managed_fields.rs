@@ -1,8 +1,9 @@
 //! Field manager step of the pipeline, which updates `metadata.managedFields` on writes.
 //!
-//! The client owns the fields in its request and their defaults. Allocated addresses and fields changed by admission have no owner. Writes
-//! by Podium's own components are tracked per subresource instead of per field, which is much cheaper ([`compact_managers`]). If a user
-//! clears the managed fields, tracking stays off until the next server-side apply.
+//! The client owns the fields in its request and their defaults. Allocated addresses and fields changed by admission
+//! have no owner. Writes by Podium's own components are tracked per subresource instead of per field, which is much
+//! cheaper ([`compact_managers`]). If a user clears the managed fields, tracking stays off until the next server-side
+//! apply.
 
 use podium_types::object;
 use podium_types::resource::ResourceDefinition;
@@ -24,8 +25,8 @@ pub(super) enum Owners {
 }
 
 impl Owners {
-    /// Expands compact `managedFields` after an admission plugin mutated the object. Compact entries would also own the fields that the
-    /// plugin added.
+    /// Expands compact `managedFields` after an admission plugin mutated the object. Compact entries would also own the
+    /// fields that the plugin added.
     pub(super) fn expand_after_mutation(
         self,
         user: &User,
@@ -66,8 +67,8 @@ pub(super) fn expand(definition: &ResourceDefinition, stored: &Value, served: &m
     set(served, managers.to_json(definition.forms[0].kind.api_version()));
 }
 
-/// Restores the stored `managedFields` if only their timestamps changed. This happens when an applied value is dropped or replaced by the
-/// default again.
+/// Restores the stored `managedFields` if only their timestamps changed. This happens when an applied value is dropped
+/// or replaced by the default again.
 pub(super) fn keep_times_if_unchanged(object: &mut Value, stored: &Value) {
     let entries_without_times = |object: &Value| {
         let mut entries = object::list_at(object, &["metadata", FIELD]).to_vec();
@@ -101,7 +102,8 @@ pub(super) fn name<'a>(user: &'a User, options: &'a WriteOptions) -> &'a str {
 }
 
 impl Pipeline {
-    /// Keeps the valid `managedFields` entries that a client sent with a new object, without the fields that this create request writes.
+    /// Keeps the valid `managedFields` entries that a client sent with a new object, without the fields that this
+    /// create request writes.
     pub(super) fn adopt_managers(
         &self,
         user: &User,
@@ -152,7 +154,8 @@ impl Pipeline {
         compact_managers::stored_for_new(definition, &author, requested, object)
     }
 
-    /// Returns the managers after a change from `stored` to `object`. `client_entries` holds client-supplied managed fields.
+    /// Returns the managers after a change from `stored` to `object`. `client_entries` holds client-supplied managed
+    /// fields.
     pub(super) fn compute_changed_owners(
         &self,
         user: &User,

@@ -1,5 +1,5 @@
-//! Validation of the `metadata` fields in a request that the API server owns, such as `deletionTimestamp` and `generation`. It runs early,
-//! because the server overwrites these fields before the normal validation.
+//! Validation of the `metadata` fields in a request that the API server owns, such as `deletionTimestamp` and
+//! `generation`. It runs early, because the server overwrites these fields before the normal validation.
 
 use std::collections::BTreeSet;
 

@@ -1,7 +1,8 @@
 //! NodePort allocator for the range 30000 to 32767.
 //!
-//! A port number belongs to one Service across all protocols. Service ports with the same number and different protocols share a node port,
-//! as DNS requires. The health check node port comes from the same range and is never shared.
+//! A port number belongs to one Service across all protocols. Service ports with the same number and different
+//! protocols share a node port, as DNS requires. The health check node port comes from the same range and is never
+//! shared.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -14,7 +15,8 @@ use super::allocation::invalid;
 
 const FIRST: u16 = 30_000;
 const LAST: u16 = 32_767;
-/// First node port that is preferred for automatic allocation. Lower ports are kept for explicit requests, and allocated last.
+/// First node port that is preferred for automatic allocation. Lower ports are kept for explicit requests, and
+/// allocated last.
 const FIRST_DYNAMIC: u16 = 30_086;
 
 const HEALTH_PORT: &str = "healthCheckNodePort";
@@ -74,7 +76,8 @@ fn assign_health_port(
     None
 }
 
-/// Allocates a node port for each Service port that lacks one, and validates the others. Service ports with the same number share one.
+/// Allocates a node port for each Service port that lacks one, and validates the others. Service ports with the same
+/// number share one.
 fn assign_service_ports(
     spec: &mut Value,
     random: u128,

@@ -33,7 +33,8 @@ pub enum ResourceVersionMatch {
 /// Options of get.
 #[derive(Debug, Clone, Default)]
 pub struct ReadOptions {
-    /// The revision to read. `None` means the latest state, 0 this server's local state, and any other value at least that revision.
+    /// The revision to read. `None` means the latest state, 0 this server's local state, and any other value at least
+    /// that revision.
     pub resource_version: Option<u64>,
 }
 

@@ -1,11 +1,11 @@
-//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Allocates from the cluster CIDR in the machine config, or from the larger range in
-//! the PodNetwork object if there is one.
+//! Pod CIDR allocator for nodes (Kubernetes' node IPAM). Allocates from the cluster CIDR in the machine config, or from
+//! the larger range in the PodNetwork object if there is one.
 //!
-//! A small cluster allocates the lowest free subnet, from the configured network first. A large one starts at a random subnet, which needs
-//! few probes at any size and avoids conflicts between concurrent joins.
+//! A small cluster allocates the lowest free subnet, from the configured network first. A large one starts at a random
+//! subnet, which needs few probes at any size and avoids conflicts between concurrent joins.
 //!
-//! An allocation outside the configured range commits only if the PodNetwork is unchanged. It also writes a key that every change to the
-//! PodNetwork checks, so it cannot race with an update that shrinks the network.
+//! An allocation outside the configured range commits only if the PodNetwork is unchanged. It also writes a key that
+//! every change to the PodNetwork checks, so it cannot race with an update that shrinks the network.
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ use super::write::PendingWrite;
 const CLAIMS: &str = "/claims/pod-cidr/";
 /// Store key that records the last node to be allocated a pod CIDR outside the configured cluster CIDR.
 const LAST_BEYOND: &str = "/claims/pod-network";
-/// Number of nodes below which allocation picks the lowest free pod CIDR. It equals the capacity of the default pod network.
+/// Number of nodes below which allocation picks the lowest free pod CIDR. It equals the capacity of the default pod
+/// network.
 const FEW: usize = 256;
 
 /// The cluster CIDR, and how it is divided into per-node pod CIDRs.
@@ -56,7 +57,8 @@ impl PodRange {
         indexes.map(move |index| Cidr::new(network.at(index as u32 * size), self.node_prefix))
     }
 
-    /// Returns node subnets in the order in which allocation tries them. `taken` is the number already allocated, capped at [`FEW`].
+    /// Returns node subnets in the order in which allocation tries them. `taken` is the number already allocated,
+    /// capped at [`FEW`].
     fn candidates(self, network: Cidr, taken: usize, random: u128) -> impl Iterator<Item = Cidr> {
         let (configured_count, start) = if taken < FEW { (usize::MAX, 0) } else { (0, random) };
         self.subnets(self.cidr, 0).take(configured_count).chain(self.subnets(network, start))
@@ -89,7 +91,8 @@ fn parse_claim(claim: &str) -> Option<Cidr> {
     claim.strip_prefix(CLAIMS)?.parse().ok().filter(|subnet: &Cidr| !subnet.is_ipv6())
 }
 
-/// Allocates a Node's pod CIDR, or checks that no other Node has the specified one. The IPv6 CIDR is derived from the IPv4 one.
+/// Allocates a Node's pod CIDR, or checks that no other Node has the specified one. The IPv6 CIDR is derived from the
+/// IPv4 one.
 pub(super) fn assign(
     node: &mut Value,
     pods: PodRange,
@@ -136,7 +139,8 @@ fn derive_ipv6_cidr(subnet: &Value, view: &View) -> Option<String> {
     Some(ip_families::ipv6_pods(view)?.embed_ipv4(subnet.as_str()?.parse().ok()?)?.to_string())
 }
 
-/// Adds transaction preconditions, so that a PodNetwork change cannot race with an allocation outside the configured cluster CIDR.
+/// Adds transaction preconditions, so that a PodNetwork change cannot race with an allocation outside the configured
+/// cluster CIDR.
 pub(super) fn guard_pod_network<'a>(
     pods: PodRange,
     (resource, owner): (&GroupResource, &Arc<str>),

@@ -1,7 +1,8 @@
-//! Runs admission for the pod that a workload would create next, on behalf of `podium why` and `podium plan`. Nothing is stored.
+//! Runs admission for the pod that a workload would create next, on behalf of `podium why` and `podium plan`. Nothing
+//! is stored.
 //!
-//! A diagnosis of all workloads calls no webhooks, because dashboards and metrics repeat it every few seconds. The diagnosis of one
-//! workload sends them a dry run.
+//! A diagnosis of all workloads calls no webhooks, because dashboards and metrics repeat it every few seconds. The
+//! diagnosis of one workload sends them a dry run.
 
 use std::sync::OnceLock;
 use std::time::Duration;

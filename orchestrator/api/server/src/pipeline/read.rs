@@ -1,8 +1,8 @@
 //! The get and list verbs.
 //!
-//! A read without a resourceVersion is linearizable, and fails if there is no Raft leader. A read with a resourceVersion returns data that
-//! is at least that recent; `0` accepts whatever this server has. All pages of a list are read at the revision in the continue token, until
-//! that revision is compacted.
+//! A read without a resourceVersion is linearizable, and fails if there is no Raft leader. A read with a
+//! resourceVersion returns data that is at least that recent; `0` accepts whatever this server has. All pages of a list
+//! are read at the revision in the continue token, until that revision is compacted.
 
 use std::sync::Arc;
 
@@ -71,7 +71,8 @@ impl Selection {
         self.evaluate(record, true)
     }
 
-    /// Returns true if a record may match, judging only by what does not depend on its conversion to the served version.
+    /// Returns true if a record may match, judging only by what does not depend on its conversion to the served
+    /// version.
     pub(super) fn may_match(&self, record: &Arc<Record>) -> bool {
         self.evaluate(record, is_current(&self.resource, record))
     }
@@ -323,7 +324,8 @@ struct Page {
     remaining: Option<u64>,
 }
 
-/// Reads up to `limit` records that may match the selection, starting after the key `after`. A limit of 0 means no limit.
+/// Reads up to `limit` records that may match the selection, starting after the key `after`. A limit of 0 means no
+/// limit.
 fn read_page(
     view: &View,
     selection: &Selection,
@@ -351,7 +353,8 @@ fn read_page(
     page
 }
 
-/// Builds the 410 response for a continue token whose revision was compacted. It includes a token that continues at the latest state.
+/// Builds the 410 response for a continue token whose revision was compacted. It includes a token that continues at the
+/// latest state.
 fn expired_page(continuation: &ContinueToken) -> Status {
     let mut status = Status::expired(
         "The provided continue parameter is too old to display a consistent list result. You can start a new list \

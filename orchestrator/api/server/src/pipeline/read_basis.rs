@@ -1,6 +1,7 @@
 //! Lets a write on the leader take one round trip, because its commit confirms the view that it was decided on.
 //!
-//! A request that ends without a commit (a refusal, a dry run, or no change) confirms its view separately, and runs again if it cannot.
+//! A request that ends without a commit (a refusal, a dry run, or no change) confirms its view separately, and runs
+//! again if it cannot.
 
 use podium_store::{Outcome, StoreError, StoreHandle, Transaction, View};
 

@@ -1,10 +1,12 @@
-//! ResourceQuota admission and accounting. `status.used` is exact at every revision, because each write updates it in the same transaction.
+//! ResourceQuota admission and accounting. `status.used` is exact at every revision, because each write updates it in
+//! the same transaction.
 //!
 //! Each such transaction commits only if the quota is unchanged, so concurrent writes cannot together exceed a limit.
 //!
-//! A new or changed quota has no usage yet. The request that wrote the quota computes the usage immediately; failing that, the next write
-//! in the namespace does. No write in between goes uncounted: writing such a quota also rewrites the Namespace, and every write that
-//! changes usage commits only if the Namespace is unchanged. A write that did not see the quota is therefore retried.
+//! A new or changed quota has no usage yet. The request that wrote the quota computes the usage immediately; failing
+//! that, the next write in the namespace does. No write in between goes uncounted: writing such a quota also rewrites
+//! the Namespace, and every write that changes usage commits only if the Namespace is unchanged. A write that did not
+//! see the quota is therefore retried.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::{Arc, Mutex as StdMutex, PoisonError};
@@ -25,8 +27,8 @@ use super::{ATTEMPTS_MAX, Pipeline, Target};
 use crate::planted_bugs::{self, Bug};
 use crate::status::Status;
 
-/// Per-namespace locks that serialize writes in namespaces with a ResourceQuota, which would otherwise conflict. A lock is never held
-/// during admission, which may write other objects, but only while waiting for the store.
+/// Per-namespace locks that serialize writes in namespaces with a ResourceQuota, which would otherwise conflict. A lock
+/// is never held during admission, which may write other objects, but only while waiting for the store.
 #[derive(Debug, Clone, Default)]
 pub(super) struct QuotaLocks(Arc<StdMutex<HashMap<String, Arc<Mutex<()>>>>>);
 
@@ -158,7 +160,8 @@ impl Pipeline {
         })
     }
 
-    /// Computes the usage of a namespace's ResourceQuotas that have none yet. If this fails, the next write in the namespace computes it.
+    /// Computes the usage of a namespace's ResourceQuotas that have none yet. If this fails, the next write in the
+    /// namespace computes it.
     pub(super) async fn count_quotas(&self, namespace: &str) -> Result<(), Status> {
         for _ in 0..ATTEMPTS_MAX {
             let mut write = PendingWrite::default();
@@ -216,8 +219,8 @@ impl Pipeline {
     }
 }
 
-/// Keeps a ResourceQuota's status if its spec is unchanged, and otherwise clears it so that usage is recomputed. Limits set by a status
-/// write (`is_status`) stay until the next recomputation.
+/// Keeps a ResourceQuota's status if its spec is unchanged, and otherwise clears it so that usage is recomputed. Limits
+/// set by a status write (`is_status`) stay until the next recomputation.
 pub(super) fn keep_status(new: &mut Value, old: &Value, is_status: bool) {
     let limits = object::at(new, &["status", "hard"]).clone();
     let mut status = if new["spec"] == old["spec"] { old["status"].clone() } else { json!({}) };

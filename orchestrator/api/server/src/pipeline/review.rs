@@ -1,5 +1,5 @@
-//! Review APIs: SubjectAccessReview and its variants, SelfSubjectRulesReview, SelfSubjectReview and TokenReview. The result is returned in
-//! the status and not stored.
+//! Review APIs: SubjectAccessReview and its variants, SelfSubjectRulesReview, SelfSubjectReview and TokenReview. The
+//! result is returned in the status and not stored.
 
 mod selectors;
 mod validation;
@@ -117,7 +117,8 @@ impl Pipeline {
         Ok(status)
     }
 
-    /// Returns the named resource in any version. Unserved names get a placeholder, which wildcard permissions still match.
+    /// Returns the named resource in any version. Unserved names get a placeholder, which wildcard permissions still
+    /// match.
     pub(crate) fn resource_of(&self, group: &str, name: &str) -> Arc<Resource> {
         let served = self.resources();
         let mut served = served.all();

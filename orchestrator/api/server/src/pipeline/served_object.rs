@@ -1,5 +1,5 @@
-//! The object that an API request returns, in the requested API version. It wraps the stored bytes, and parses them only if the caller
-//! needs the JSON tree.
+//! The object that an API request returns, in the requested API version. It wraps the stored bytes, and parses them
+//! only if the caller needs the JSON tree.
 
 use std::sync::Arc;
 
@@ -74,7 +74,8 @@ impl ServedObject {
         }
     }
 
-    /// Parses the object for internal use; its managed fields may be in compact form. The result is empty if the stored bytes are not JSON.
+    /// Parses the object for internal use; its managed fields may be in compact form. The result is empty if the stored
+    /// bytes are not JSON.
     #[must_use]
     pub fn value(&self) -> Value {
         match &self.form {

@@ -1,5 +1,5 @@
-//! Signer authorization for certificate requests and ClusterTrustBundles. Approving, signing and attesting need permission on the signer as
-//! well as the object.
+//! Signer authorization for certificate requests and ClusterTrustBundles. Approving, signing and attesting need
+//! permission on the signer as well as the object.
 
 use podium_types::kind::resources;
 use podium_types::kinds::certificates::certificate_signing_request::APPROVAL;
@@ -12,7 +12,8 @@ use crate::authorization::{Attributes, Decision, Subject};
 use crate::status::Status;
 
 impl Pipeline {
-    /// Rejects a write that approves, signs or attests if the user lacks that verb on the signer. Other writes are allowed.
+    /// Rejects a write that approves, signs or attests if the user lacks that verb on the signer. Other writes are
+    /// allowed.
     pub(super) async fn authorize_signer(
         &self,
         user: &User,
@@ -48,8 +49,8 @@ fn signer_verb(
 ) -> Option<(&'static str, &'static str)> {
     let resource = target.resource.stored_as();
     if *resource == resources::CLUSTER_TRUST_BUNDLES {
-        // Controllers without signer permissions manage owners and finalizers. Labels are protected because they select the bundle for
-        // pods.
+        // Controllers without signer permissions manage owners and finalizers. Labels are protected because they select
+        // the bundle for pods.
         let protected_paths: [&[&str]; 3] =
             [&["spec"], &["metadata", "labels"], &["metadata", "annotations"]];
         let is_same =

@@ -1,15 +1,15 @@
 //! Builds API responses from stored JSON by inserting fields into the bytes, without parsing them.
 //!
-//! Objects are stored as canonical JSON without a resourceVersion, and usually with abbreviated `managedFields`, so both must be filled in.
-//! Doing this by copying bytes keeps large lists and events with many watchers cheap.
+//! Objects are stored as canonical JSON without a resourceVersion, and usually with abbreviated `managedFields`, so
+//! both must be filled in. Doing this by copying bytes keeps large lists and events with many watchers cheap.
 
 use podium_types::Resource;
 use podium_types::canonical::value_length;
 
 use crate::patch::compact_managers;
 
-/// Inserts `"resourceVersion"` (if given) at the start of the top-level `metadata` and expands managed fields. Returns `None` if there is
-/// no metadata.
+/// Inserts `"resourceVersion"` (if given) at the start of the top-level `metadata` and expands managed fields. Returns
+/// `None` if there is no metadata.
 pub(super) fn served(bytes: &[u8], revision: Option<u64>, resource: &Resource) -> Option<Vec<u8>> {
     let (mut out, metadata_start) = copy_through_version(bytes, revision)?;
     let mut resume_at = metadata_start;
@@ -72,8 +72,8 @@ pub(super) fn labels(bytes: &[u8]) -> Option<&str> {
     str::from_utf8(bytes.get(start..start + value_length(&bytes[start..])?)?).ok()
 }
 
-/// Returns the offset just after `field` in the JSON object whose opening brace precedes `start`. `field` consists of the quoted name, the
-/// colon and optionally the start of the value.
+/// Returns the offset just after `field` in the JSON object whose opening brace precedes `start`. `field` consists of
+/// the quoted name, the colon and optionally the start of the value.
 fn offset_after(bytes: &[u8], start: usize, field: &[u8]) -> Option<usize> {
     let mut at = start;
     while !bytes.get(at..)?.starts_with(field) {

@@ -1,11 +1,12 @@
 //! Storage quota enforcement (like etcd's space quota and NOSPACE alarm).
 //!
-//! Every control-plane machine holds the whole store in memory. Users' writes are rejected once the quota is reached. Podium's own updates
-//! (statuses, bindings, addresses) may use a reserve above the quota, so a full cluster keeps working and can be cleaned up. Deletes are
-//! never rejected. Events have the lowest limit, so that a flood of them cannot block other writes.
+//! Every control-plane machine holds the whole store in memory. Users' writes are rejected once the quota is reached.
+//! Podium's own updates (statuses, bindings, addresses) may use a reserve above the quota, so a full cluster keeps
+//! working and can be cleaned up. Deletes are never rejected. Events have the lowest limit, so that a flood of them
+//! cannot block other writes.
 //!
-//! The store enforces the limit with the transaction's `Bytes` guard, so concurrent servers cannot jointly exceed it. This module chooses
-//! the limit and reports the state.
+//! The store enforces the limit with the transaction's `Bytes` guard, so concurrent servers cannot jointly exceed it.
+//! This module chooses the limit and reports the state.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};
@@ -17,7 +18,8 @@ use podium_types::kind::resources;
 use crate::authentication::{MASTERS, User};
 use crate::status::{Status, mebibytes};
 
-/// Growth of an object that is allowed even above the storage quota, so that scaling or removing a finalizer still works.
+/// Growth of an object that is allowed even above the storage quota, so that scaling or removing a finalizer still
+/// works.
 const SMALL_BYTES: usize = 256;
 
 /// The size change caused by a write.
@@ -123,7 +125,8 @@ impl CapacityAlarm {
         Status::store_full(view.bytes() as u64, limit, &largest)
     }
 
-    /// Updates the alarm level and logs a change. `is_refused` forces it to full. Returns a description of the largest resources.
+    /// Updates the alarm level and logs a change. `is_refused` forces it to full. Returns a description of the largest
+    /// resources.
     fn update_level(&self, view: &View, quota: u64, is_refused: bool) -> String {
         let used = view.bytes() as u64;
         let mut state = self.0.lock().unwrap_or_else(PoisonError::into_inner);

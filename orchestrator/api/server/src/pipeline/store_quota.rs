@@ -1,5 +1,5 @@
-//! Computes the size limit of the store, like etcd's `--quota-backend-bytes`. The limit is either configured, or derived from the memory of
-//! the smallest control-plane machine.
+//! Computes the size limit of the store, like etcd's `--quota-backend-bytes`. The limit is either configured, or
+//! derived from the memory of the smallest control-plane machine.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -37,7 +37,8 @@ impl Pipeline {
     }
 }
 
-/// Computes the default storage quota. `None` while there is no Node, as on a new control-plane machine that is still receiving the state.
+/// Computes the default storage quota. `None` while there is no Node, as on a new control-plane machine that is still
+/// receiving the state.
 fn default_quota(view: &View) -> Option<u64> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
     view.range(&prefix).next()?;
@@ -45,7 +46,8 @@ fn default_quota(view: &View) -> Option<u64> {
     Some(size_quota(smallest.unwrap_or_default()))
 }
 
-/// With history and controller caches, an object uses up to seven times its stored size, so a full store takes under half of the memory.
+/// With history and controller caches, an object uses up to seven times its stored size, so a full store takes under
+/// half of the memory.
 fn size_quota(memory_bytes: u64) -> u64 {
     sizing::STORE_BYTES
         .on(MachineSize { memory_bytes: memory_bytes as usize, ..MachineSize::SMALLEST }) as u64

@@ -1,4 +1,5 @@
-//! Keeps one namespace from filling the store: a namespace that holds more than half of the quota cannot use its last eighth.
+//! Keeps one namespace from filling the store: a namespace that holds more than half of the quota cannot use its last
+//! eighth.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

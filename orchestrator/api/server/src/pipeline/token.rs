@@ -151,8 +151,8 @@ impl Pipeline {
         };
         bind(target, object::at(spec, &["boundObjectRef"]), view, &mut claims.bound)?;
         if claims.bound.pod.is_some() && seconds == POD_SECONDS && claims.is_for_the_api() {
-            // Extend the default pod token, so that clients that read it only at startup keep working after an hour. It still expires with
-            // the pod.
+            // Extend the default pod token, so that clients that read it only at startup keep working after an hour. It
+            // still expires with the pod.
             claims.bound.warnafter = Some(claims.exp);
             claims.exp = now.saturating_add(SECONDS_MAX);
         }
@@ -170,8 +170,8 @@ impl Pipeline {
         service_account::check(claims, &self.store.local(), self.now().wall)
     }
 
-    /// Validates a token's claims, retrying on the latest state if a bound object is missing. Another server may have just issued the
-    /// token.
+    /// Validates a token's claims, retrying on the latest state if a bound object is missing. Another server may have
+    /// just issued the token.
     ///
     /// # Errors
     /// The outer error is the store's; the inner one is the validation result.

@@ -1,16 +1,17 @@
 //! The trash: copies of deleted objects, outside `/registry/` and therefore invisible to the Kubernetes API.
 //!
-//! An *entry* is one deletion that a user requested, with everything that it took along. Its ID is the UID of the deleted object. All that one
-//! restore replaces is an entry too, with an ID that the client chooses.
+//! An *entry* is one deletion that a user requested, with everything that it took along. Its ID is the UID of the
+//! deleted object. All that one restore replaces is an entry too, with an ID that the client chooses.
 //!
 //! ```text
 //!   /trash/entries/ID                        who deleted it, and when
 //!   /trash/objects/UID/ID/registry/…         an object, as it was stored before its deletion began
 //! ```
 //!
-//! An object is copied by the transaction that begins its deletion ([`capture`]), so power loss cannot separate the two. An entry is removed
-//! header first ([`eviction`]), so one with a header is complete unless the header says otherwise. One that holds a
-//! volume is removed only by its [`expiry`] or by a purge. Restoring is the client's job, and uses ordinary requests.
+//! An object is copied by the transaction that begins its deletion ([`capture`]), so power loss cannot separate the
+//! two. An entry is removed header first ([`eviction`]), so one with a header is complete unless the header says
+//! otherwise. One that holds a volume is removed only by its [`expiry`] or by a purge. Restoring is the client's job,
+//! and uses ordinary requests.
 
 mod capture;
 mod eviction;
@@ -231,7 +232,8 @@ impl Pipeline {
         Ok(json!({"retentionSeconds": read_retention(&view).as_secs(), "entries": entries}))
     }
 
-    /// Returns an entry's `objects` by store key. While the deletion is in progress, `waitsFor` names a remaining object instead.
+    /// Returns an entry's `objects` by store key. While the deletion is in progress, `waitsFor` names a remaining
+    /// object instead.
     pub async fn read_trash(&self, id: &str) -> Result<Value, Status> {
         let mut contents = self.read_trash_contents(&[id]).await?;
         Ok(match contents["waitsFor"].take() {
@@ -240,8 +242,8 @@ impl Pipeline {
         })
     }
 
-    /// Returns the objects that these `entries` have so far. `waitsFor` names an object whose deletion has not finished, and `missing` one
-    /// that has yet to reach the trash.
+    /// Returns the objects that these `entries` have so far. `waitsFor` names an object whose deletion has not
+    /// finished, and `missing` one that has yet to reach the trash.
     pub async fn read_trash_contents(&self, ids: &[&str]) -> Result<Value, Status> {
         let view = self.view().await?;
         let mut ids: BTreeSet<&str> = ids.iter().copied().collect();

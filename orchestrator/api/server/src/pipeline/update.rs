@@ -61,7 +61,8 @@ pub(super) type UpdateFn<'a> =
 pub(super) type Undecoded<'a> = dyn Fn(&Value) -> Option<Value> + Send + Sync + 'a;
 
 impl Pipeline {
-    /// Handles a PUT: updates an object, or creates it if its resource allows that. Also returns whether it was created.
+    /// Handles a PUT: updates an object, or creates it if its resource allows that. Also returns whether it was
+    /// created.
     pub(crate) async fn put(
         &self,
         user: &User,
@@ -177,7 +178,8 @@ impl Pipeline {
         }
     }
 
-    /// Computes, admits and commits an update of the stored object. Retries after a conflicting write, and writes nothing if the object is unchanged.
+    /// Computes, admits and commits an update of the stored object. Retries after a conflicting write, and writes
+    /// nothing if the object is unchanged.
     async fn try_read_modify_write(
         &self,
         user: &User,
@@ -391,7 +393,8 @@ impl Pipeline {
         Ok((object, warnings.take()))
     }
 
-    /// Adds the updated object and its allocations to the transaction, or removes the object if the update finishes its deletion.
+    /// Adds the updated object and its allocations to the transaction, or removes the object if the update finishes its
+    /// deletion.
     fn stage_update(
         &self,
         target: &Target<'_>,

@@ -1,5 +1,5 @@
-//! Prevents updates from dropping fields while machines run different Podium versions. A field is preserved if this API server, or the node
-//! that sends the update, is too old to know it.
+//! Prevents updates from dropping fields while machines run different Podium versions. A field is preserved if this API
+//! server, or the node that sends the update, is too old to know it.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -16,15 +16,16 @@ use crate::authentication::User;
 pub(super) enum Skew {
     /// No skew is known or relevant. The stored object's unknown fields are kept.
     None,
-    /// The node runs this older release. The stored object's unknown fields are kept, and so are the fields introduced after that release.
+    /// The node runs this older release. The stored object's unknown fields are kept, and so are the fields introduced
+    /// after that release.
     Older(Version),
     /// The node runs a newer release and writes a status. Fields unknown to this server are taken from its request.
     Newer,
 }
 
 impl Skew {
-    /// Determines the writer's version skew. Only nodes report their release, and only `podium.dev` kinds have a recorded release for every
-    /// field.
+    /// Determines the writer's version skew. Only nodes report their release, and only `podium.dev` kinds have a
+    /// recorded release for every field.
     pub(super) fn detect(user: &User, target: &Target<'_>, state: &View) -> Self {
         let Some(node) = user.as_node() else { return Self::None };
         if target.resource.stored_as().group != resources::MACHINES.group {
@@ -43,7 +44,8 @@ impl Skew {
         }
     }
 
-    /// Restores the fields that were dropped in decoding or that the writer does not know. `requested` returns the object before decoding.
+    /// Restores the fields that were dropped in decoding or that the writer does not know. `requested` returns the
+    /// object before decoding.
     pub(super) fn preserve(
         self,
         target: &Target<'_>,

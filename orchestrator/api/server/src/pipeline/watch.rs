@@ -72,7 +72,8 @@ struct Changes {
     watch: Result<Watch, Status>,
 }
 
-/// An object's state before and after a revision. Each is `None` if the object does not match the watch's selectors in that state.
+/// An object's state before and after a revision. Each is `None` if the object does not match the watch's selectors in
+/// that state.
 struct Change {
     before: Option<Arc<Record>>,
     after: Option<Arc<Record>>,
@@ -80,7 +81,8 @@ struct Change {
 }
 
 impl Pipeline {
-    /// Starts a watch. If the start revision was compacted, the error is reported as the first event, where clients expect it.
+    /// Starts a watch. If the start revision was compacted, the error is reported as the first event, where clients
+    /// expect it.
     ///
     /// # Errors
     /// 400 or 422 for invalid options, authorization errors and store errors.
@@ -130,7 +132,8 @@ impl Pipeline {
         Ok(Watcher { changes, custom_watch, is_over: false })
     }
 
-    /// Whether the client may have seen only some of the events at `start`, in a store whose transactions share a revision.
+    /// Whether the client may have seen only some of the events at `start`, in a store whose transactions share a
+    /// revision.
     async fn may_skip_events(&self, watch: &Watch, start: Revision) -> Result<bool, Status> {
         if !watch.is_start_ambiguous() {
             return Ok(false);
@@ -151,7 +154,8 @@ impl Watcher {
     /// Returns the next event. Cancel-safe.
     ///
     /// # Errors
-    /// 410 if the watcher fell behind the history or [is over](Self::is_over), 503 if the store stops. Errors are final.
+    /// 410 if the watcher fell behind the history or [is over](Self::is_over), 503 if the store stops. Errors are
+    /// final.
     pub async fn next(&mut self) -> Result<WatchEvent, Status> {
         while !self.is_over {
             if let Some(custom_watch) = &mut self.custom_watch

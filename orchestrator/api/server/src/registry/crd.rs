@@ -22,7 +22,8 @@ pub struct RegisteredCrd {
 }
 
 impl RegisteredCrd {
-    /// Parses a CRD. If its definition equals that of `previous`, reuses the existing versions, so that their watches continue.
+    /// Parses a CRD. If its definition equals that of `previous`, reuses the existing versions, so that their watches
+    /// continue.
     pub(super) fn read(record: &Arc<Record>, previous: Option<&Self>) -> Self {
         let mut definition: Value = crate::stored::parse(record);
         let outline = CrdSummary::read(&definition);

@@ -1,4 +1,5 @@
-//! Reports refused writes of the controllers that run outside the controller manager, in the Events that `podium why` reads.
+//! Reports refused writes of the controllers that run outside the controller manager, in the Events that `podium why`
+//! reads.
 //!
 //! The Events are the only state: a refusal creates or renews one, and the next successful write deletes it.
 

@@ -1,4 +1,5 @@
-//! A set of FIFO semaphores, one per name, which limits the API server's concurrent outbound calls to each server or node.
+//! A set of FIFO semaphores, one per name, which limits the API server's concurrent outbound calls to each server or
+//! node.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, PoisonError};

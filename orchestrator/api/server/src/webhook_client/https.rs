@@ -4,11 +4,13 @@
 //!  target ── endpoints ──► pooled or new connection ── TLS ──► one request ──► size-limited response
 //! ```
 //!
-//! Connections to a pod go through the pod's node ([`PodStreams::reach`]). This works from every API server, and limits targets to pods in
-//! the Service's namespace regardless of EndpointSlice contents. A redirect is an error unless the call asks to follow it.
+//! Connections to a pod go through the pod's node ([`PodStreams::reach`]). This works from every API server, and limits
+//! targets to pods in the Service's namespace regardless of EndpointSlice contents. A redirect is an error unless the
+//! call asks to follow it.
 //!
-//! A URL is reached through the HTTP proxy in the machine config (`machine.proxy`). If that fails, the client connects directly, so that an
-//! internal webhook or OIDC provider that is missing from the proxy's `except` list cannot lock users out of the cluster.
+//! A URL is reached through the HTTP proxy in the machine config (`machine.proxy`). If that fails, the client connects
+//! directly, so that an internal webhook or OIDC provider that is missing from the proxy's `except` list cannot lock
+//! users out of the cluster.
 
 use std::borrow::Cow;
 use std::future::ready;
@@ -45,7 +47,8 @@ use crate::streams::{Connection, PodStreams};
 const DIALS_PER_NODE: usize = 8;
 /// Delay before also dialling the next pod, since the first pod's machine may have failed undetected.
 const HEAD_START: Duration = Duration::from_millis(250);
-/// Delay before also trying a direct connection if the proxy has not responded. Well within the 5 s timeout of an OIDC request.
+/// Delay before also trying a direct connection if the proxy has not responded. Well within the 5 s timeout of an OIDC
+/// request.
 const PROXY_HEAD_START: Duration = Duration::from_secs(2);
 /// Maximum number of redirects to follow, as in Go's HTTP client.
 const REDIRECTS_MAX: usize = 10;
@@ -82,7 +85,8 @@ enum Reply {
 }
 
 impl HttpsClient {
-    /// Creates a client that resolves Services from this store. Services are unreachable until [`HttpsClient::set_pod_dialer`] is called.
+    /// Creates a client that resolves Services from this store. Services are unreachable until
+    /// [`HttpsClient::set_pod_dialer`] is called.
     #[must_use]
     pub fn new(store: Arc<dyn StoreHandle>) -> Self {
         Self {
@@ -110,7 +114,8 @@ impl HttpsClient {
         Self { proxy, ..self }
     }
 
-    /// Sets the backend that connects to pods. Call once. It depends on the request pipeline, so it is created after this client.
+    /// Sets the backend that connects to pods. Call once. It depends on the request pipeline, so it is created after
+    /// this client.
     pub fn set_pod_dialer(&self, streams: Arc<dyn PodStreams>) {
         let _ = self.streams.set(streams);
     }
@@ -145,7 +150,8 @@ impl HttpsClient {
         Ok(destinations)
     }
 
-    /// Sends one request, on a pooled connection if that works and otherwise on a new one, and reads the response or its redirect.
+    /// Sends one request, on a pooled connection if that works and otherwise on a new one, and reads the response or
+    /// its redirect.
     async fn exchange_once(
         &self,
         callee: &WebhookTarget,
@@ -190,7 +196,8 @@ impl HttpsClient {
         Ok(Reply::Body(body))
     }
 
-    /// Connects to the first endpoint that responds, starting the next attempt after a delay or a failure. If `is_counted` is set, the connection uses a slot of the per-node limit.
+    /// Connects to the first endpoint that responds, starting the next attempt after a delay or a failure. If
+    /// `is_counted` is set, the connection uses a slot of the per-node limit.
     async fn open(
         &self,
         address: &Address,
@@ -241,7 +248,8 @@ impl HttpsClient {
         Ok(OpenConnection { destination, connection, permit })
     }
 
-    /// Opens a plain connection to an endpoint. If `is_counted` is set, one to a pod comes with its slot of the per-node limit.
+    /// Opens a plain connection to an endpoint. If `is_counted` is set, one to a pod comes with its slot of the
+    /// per-node limit.
     async fn reach(
         &self,
         destination: &Destination,

@@ -1,5 +1,5 @@
-//! Pool of idle connections to webhooks and other servers that the API server calls. The pool is small and its connections expire quickly,
-//! so a cluster that makes no such calls keeps no connections and runs no cleanup task.
+//! Pool of idle connections to webhooks and other servers that the API server calls. The pool is small and its
+//! connections expire quickly, so a cluster that makes no such calls keeps no connections and runs no cleanup task.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};
 use std::time::Duration;
@@ -46,7 +46,8 @@ impl Drop for PooledConnection {
     }
 }
 
-/// Pool key: a hash of the TLS settings that identify the client and the server. Calls with other settings never reuse the connection.
+/// Pool key: a hash of the TLS settings that identify the client and the server. Calls with other settings never reuse
+/// the connection.
 #[derive(PartialEq, Eq)]
 pub(super) struct PoolKey([u8; 32]);
 

@@ -111,7 +111,8 @@ impl EndpointResolver {
     }
 }
 
-/// Returns the ready endpoints of a Service port. The first record is the Service; the rest are its namespace's EndpointSlices.
+/// Returns the ready endpoints of a Service port. The first record is the Service; the rest are its namespace's
+/// EndpointSlices.
 fn list_ready_endpoints(records: &[Arc<Record>], port: u16) -> Result<Vec<Destination>, CallError> {
     let mut objects = records.iter().map(|record| parse(record));
     let service = objects.next().unwrap_or_default();

@@ -8,10 +8,11 @@ use hyper::body::{Body as _, Incoming};
 
 use super::{CallError, unreachable};
 
-/// Bytes of each response that do not count against the shared memory budget, so that one webhook cannot starve well-behaved ones.
+/// Bytes of each response that do not count against the shared memory budget, so that one webhook cannot starve
+/// well-behaved ones.
 const OWN_BYTES: usize = 64 * 1024;
-/// Memory budget that all responses share for bytes beyond their own allowance. It is raised if one response's size limit is higher. It is
-/// small because a control-plane machine must run in 512 MiB.
+/// Memory budget that all responses share for bytes beyond their own allowance. It is raised if one response's size
+/// limit is higher. It is small because a control-plane machine must run in 512 MiB.
 const SHARED_BYTES: usize = 32 * 1024 * 1024;
 
 /// The number of bytes in use in the memory budget that all responses share.

@@ -10,7 +10,8 @@ use tokio_rustls::{TlsConnector, rustls};
 use super::{CallError, TlsOptions, unreachable};
 use crate::streams::Connection;
 
-/// Builds a TLS connector that trusts `authorities` or, if that is empty, the system's CAs and `extra_authorities`. Both are PEM bundles.
+/// Builds a TLS connector that trusts `authorities` or, if that is empty, the system's CAs and `extra_authorities`.
+/// Both are PEM bundles.
 pub(crate) fn connector(
     authorities: &[u8],
     extra_authorities: &str,

@@ -19,7 +19,8 @@ pub(super) async fn direct(host: &str, port: u16) -> Result<Connection, CallErro
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
-/// Connects through an HTTP proxy. For an `https` proxy, `certificates` (PEM) are trusted in addition to the system's CAs.
+/// Connects through an HTTP proxy. For an `https` proxy, `certificates` (PEM) are trusted in addition to the system's
+/// CAs.
 pub(super) async fn through_proxy(
     proxy: &Proxy,
     certificates: &str,

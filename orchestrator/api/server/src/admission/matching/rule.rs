@@ -37,8 +37,8 @@ impl Rule {
         }
     }
 
-    /// Matches the operation and resource, ignoring group and version. `*` matches all resources but no subresources; `pods/*` matches pods
-    /// and their subresources.
+    /// Matches the operation and resource, ignoring group and version. `*` matches all resources but no subresources;
+    /// `pods/*` matches pods and their subresources.
     pub(super) fn is_for(
         &self,
         operation: Operation,

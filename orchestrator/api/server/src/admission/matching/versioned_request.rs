@@ -1,5 +1,5 @@
-//! A request as an admission webhook or policy sees it (Kubernetes' VersionedAttributes): its objects in the form that clients get,
-//! converted to the API version that the webhook or policy matched.
+//! A request as an admission webhook or policy sees it (Kubernetes' VersionedAttributes): its objects in the form that
+//! clients get, converted to the API version that the webhook or policy matched.
 
 use std::sync::Arc;
 
@@ -95,8 +95,8 @@ pub async fn convert(
 }
 
 impl VersionedRequest {
-    /// Builds the request as a webhook or policy sees it. `resource` is the result of [`super::MatchCriteria::matches`] for this request
-    /// and object.
+    /// Builds the request as a webhook or policy sees it. `resource` is the result of [`super::MatchCriteria::matches`]
+    /// for this request and object.
     ///
     /// # Errors
     /// Fails if [`convert`] fails.
@@ -141,7 +141,8 @@ impl VersionedRequest {
         all_met(&evaluation.expressions, values?)
     }
 
-    /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and applying defaults.
+    /// Replaces the object under admission with a mutated [`VersionedRequest::object`], pruning unknown fields and
+    /// applying defaults.
     ///
     /// # Errors
     /// Fails if the mutation changed the kind, name or namespace, or produced fields of the wrong type.
@@ -195,7 +196,8 @@ impl VersionedRequest {
         Ok(())
     }
 
-    /// Rejects changes to the object's identity. A new object may be renamed, because create is authorized per namespace.
+    /// Rejects changes to the object's identity. A new object may be renamed, because create is authorized per
+    /// namespace.
     fn check_identity(
         &self,
         review: AdmissionRequest<'_>,

@@ -36,8 +36,8 @@ pub(super) fn check_attached(old: &Value, new: &Value) -> Result<(), NodeWriteEr
     Err(NodeWriteError::VolumeAttached)
 }
 
-/// Allows a node to set its hostname label only to its own name. Local volumes select their node by this label, so with another node's
-/// value a node would receive that node's pods and their Secrets.
+/// Allows a node to set its hostname label only to its own name. Local volumes select their node by this label, so with
+/// another node's value a node would receive that node's pods and their Secrets.
 pub(super) fn check_hostname(old: &Value, new: &Value) -> Result<(), NodeWriteError> {
     let [before, after] = [old, new].map(|node| object::label(node, "kubernetes.io/hostname"));
     if after == before || after.is_none_or(|name| name == object::name(old)) {

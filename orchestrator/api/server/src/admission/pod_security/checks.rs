@@ -88,7 +88,8 @@ pub(super) fn find(pod: &Pod<'_>, standard: Standard) -> Option<Violations> {
 }
 
 impl Violations {
-    /// Formats the violations with details: `host namespaces (hostNetwork=true), privileged (container "a" must not …)`.
+    /// Formats the violations with details:
+    /// `host namespaces (hostNetwork=true), privileged (container "a" must not …)`.
     pub(super) fn in_detail(&self) -> String {
         self.print(|violation| match violation.detail.as_str() {
             "" => violation.reason.clone(),
@@ -181,7 +182,8 @@ pub(super) fn describe_setters(is_on_pod: bool, names: &[&str]) -> Option<String
     }
 }
 
-/// Returns the type in the security context field `profile` of a pod spec or container, if it is set and not in `allowed`.
+/// Returns the type in the security context field `profile` of a pod spec or container, if it is set and not in
+/// `allowed`.
 pub(super) fn find_forbidden_profile<'a>(
     owner: &'a Value,
     profile: &str,

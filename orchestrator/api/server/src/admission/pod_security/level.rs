@@ -75,8 +75,8 @@ impl fmt::Display for Standard {
 }
 
 impl Policy {
-    /// Parses namespace labels into a policy and validation errors. An invalid label means the strictest standard for `enforce`, and no
-    /// warnings for `warn`.
+    /// Parses namespace labels into a policy and validation errors. An invalid label means the strictest standard for
+    /// `enforce`, and no warnings for `warn`.
     pub(super) fn read(
         labels: &BTreeMap<String, String>,
         default_level: Level,
@@ -110,7 +110,8 @@ enum Label<T> {
     Valid(T),
 }
 
-/// Parses the level and version labels of one mode, such as `enforce`. Returns the level label and the resulting standard.
+/// Parses the level and version labels of one mode, such as `enforce`. Returns the level label and the resulting
+/// standard.
 fn read_mode(
     labels: &BTreeMap<String, String>,
     mode: &str,

@@ -56,7 +56,8 @@ struct MutationRun<'a> {
 }
 
 impl MutationRun<'_> {
-    /// Applies the failure policy. With `Ignore`, an error becomes `T::default()`: no parameters, no match or no change.
+    /// Applies the failure policy. With `Ignore`, an error becomes `T::default()`: no parameters, no match or no
+    /// change.
     fn apply_failure_policy<T: Default>(
         &self,
         outcome: Result<T, PolicyError>,

@@ -42,7 +42,8 @@ pub(super) fn resource_of(pipeline: &Pipeline, kind: &Value) -> Option<Arc<Resou
     pipeline.resources().all().find(is_named).cloned()
 }
 
-/// Returns the parameters to evaluate the policy with: a single null if it takes none, or an empty list if optional parameters are missing.
+/// Returns the parameters to evaluate the policy with: a single null if it takes none, or an empty list if optional
+/// parameters are missing.
 pub(super) async fn resolve(
     bound: &BoundPolicy,
     review: AdmissionRequest<'_>,
@@ -92,8 +93,8 @@ async fn read_referenced(
     Ok(objects.iter().map(ServedObject::value).collect())
 }
 
-/// Reads parameters through the pipeline, which converts them to the requested version. Like the request itself, reads this server's local
-/// copy of the store.
+/// Reads parameters through the pipeline, which converts them to the requested version. Like the request itself, reads
+/// this server's local copy of the store.
 async fn read(
     pipeline: &Pipeline,
     target: &Target<'_>,

@@ -1,5 +1,5 @@
-//! Admission plugin that validates admission policies and bindings. Expressions must compile, and the author must be able to read the
-//! parameters, because policy messages could reveal them to any user.
+//! Admission plugin that validates admission policies and bindings. Expressions must compile, and the author must be
+//! able to read the parameters, because policy messages could reveal them to any user.
 
 use futures::future::BoxFuture;
 use podium_types::validation::{Cause, CauseReason};
@@ -121,7 +121,8 @@ async fn check_policy(review: AdmissionRequest<'_>, object: &Value) -> Result<()
     Err(Status::invalid(&review.resource.kind, object::name(object), &causes))
 }
 
-/// Compiles the expression at `path` in each of these items of the spec's `list`, and returns the errors. `in_scope` has the variables and types that the expressions may use.
+/// Compiles the expression at `path` in each of these items of the spec's `list`, and returns the errors. `in_scope`
+/// has the variables and types that the expressions may use.
 async fn compile_expressions(
     review: AdmissionRequest<'_>,
     list: &str,
@@ -188,8 +189,8 @@ async fn check_binding(
     check_read_access(review, &policy["spec"]["paramKind"], namespace, name).await
 }
 
-/// Checks that the user may read the policy's parameter objects. An unknown kind could later become any resource, so it requires read
-/// access to all resources.
+/// Checks that the user may read the policy's parameter objects. An unknown kind could later become any resource, so it
+/// requires read access to all resources.
 async fn check_read_access(
     review: AdmissionRequest<'_>,
     kind: &Value,

@@ -1,5 +1,5 @@
-//! Type checks of ValidatingAdmissionPolicies against the kinds that they match. The result goes to `status.typeChecking`, and does not
-//! affect admission.
+//! Type checks of ValidatingAdmissionPolicies against the kinds that they match. The result goes to
+//! `status.typeChecking`, and does not affect admission.
 
 use std::sync::Arc;
 

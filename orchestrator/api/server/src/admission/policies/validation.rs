@@ -98,7 +98,8 @@ fn apply_failure_policy(
     })
 }
 
-/// Evaluates a policy for one parameter, if its match conditions hold. Returns the violations, and adds its audit annotations.
+/// Evaluates a policy for one parameter, if its match conditions hold. Returns the violations, and adds its audit
+/// annotations.
 async fn find_violations<'a>(
     bound: &'a BoundPolicy,
     mut evaluation: PolicyEvaluation<'_>,

@@ -12,7 +12,8 @@ use crate::status::{Details, Status};
 /// Limit on the total size of warnings, which become HTTP headers. Kubernetes starts truncating at this size.
 const WARNINGS_BYTES: usize = 4096;
 const WARNINGS_MAX: usize = 32;
-/// Size limit of a denial message, which ends up in Events and conditions. Policy engines produce several pages of text.
+/// Size limit of a denial message, which ends up in Events and conditions. Policy engines produce several pages of
+/// text.
 const MESSAGE_BYTES: usize = 16 * 1024;
 const CAUSES_MAX: usize = 64;
 const ANNOTATIONS_MAX: usize = 64;

@@ -1,8 +1,8 @@
-//! Generates the list of all fields of a JSON object in the FieldsV1 format of `metadata.managedFields`, in a single pass over the
-//! serialized or parsed object.
+//! Generates the list of all fields of a JSON object in the FieldsV1 format of `metadata.managedFields`, in a single
+//! pass over the serialized or parsed object.
 //!
-//! It runs on every read of an object whose managed fields are stored in compact form (see `compact_managers`), so it writes text directly
-//! instead of building a tree.
+//! It runs on every read of an object whose managed fields are stored in compact form (see `compact_managers`), so it
+//! writes text directly instead of building a tree.
 
 use std::borrow::Cow;
 use std::fmt;
@@ -153,7 +153,8 @@ impl<'de> Deserialize<'de> for Key<'de> {
 /// Writes a value's field set: `{}` or its children. Returns whether it wrote anything.
 struct Seed<'o, 'a> {
     cursor: Cursor<'a>,
-    /// Whether the value's own path is in the field set. True for a map or list entry, and for a field that an update adds.
+    /// Whether the value's own path is in the field set. True for a map or list entry, and for a field that an update
+    /// adds.
     entry: bool,
     /// The merge keys, if the value is a list item. The item's path element is written before its fields.
     keys: Option<&'a [ItemKey]>,
@@ -194,7 +195,8 @@ impl<'a> Seed<'_, 'a> {
         start
     }
 
-    /// Finishes writing the map or list that begins at offset `start`. Returns whether it adds anything to the field set.
+    /// Finishes writing the map or list that begins at offset `start`. Returns whether it adds anything to the field
+    /// set.
     fn close(self, start: usize) -> bool {
         let is_member = self.entry || self.out.len() > start + 1;
         self.out.push('}');
@@ -327,7 +329,8 @@ impl<'de> Visitor<'de> for Seed<'_, '_> {
         Ok(is_member)
     }
 
-    /// Writes the field set of a struct or map, preceded by its path element if it is a list item. Returns whether it adds anything.
+    /// Writes the field set of a struct or map, preceded by its path element if it is a list item. Returns whether it
+    /// adds anything.
     fn visit_map<A: MapAccess<'de>>(mut self, mut map: A) -> Result<bool, A::Error> {
         let granularity = self.cursor.parts();
         let keys = self.keys;

@@ -2,8 +2,9 @@
 //!
 //! - Admission configuration itself, so that a broken webhook can be removed.
 //! - Authentication and audit configuration, which webhooks cannot affect in Kubernetes either.
-//! - Writes by Podium's own components that keep nodes and pods running, such as node status, endpoints and evictions. A webhook runs in a
-//!   pod, so a failed webhook could never recover if these writes depended on it. Podium's own kinds declare this with [`SystemWrites`].
+//! - Writes by Podium's own components that keep nodes and pods running, such as node status, endpoints and evictions.
+//!   A webhook runs in a pod, so a failed webhook could never recover if these writes depended on it. Podium's own
+//!   kinds declare this with [`SystemWrites`].
 
 use podium_types::kind::resources;
 use podium_types::resource::SystemWrites;
@@ -20,8 +21,8 @@ const EXEMPT_RESOURCES: [GroupResource; 5] = [
     resources::EVENTS,
 ];
 
-/// The controllers that evict pods from dead nodes and from full nodes. A webhook that blocked the former would stall all node handling;
-/// one that blocked the latter, all unscheduled pods.
+/// The controllers that evict pods from dead nodes and from full nodes. A webhook that blocked the former would stall
+/// all node handling; one that blocked the latter, all unscheduled pods.
 const EVICTING_CONTROLLERS: [&str; 2] =
     ["system:controller:taint-eviction-controller", "system:controller:default-scheduler"];
 

@@ -1,5 +1,6 @@
-//! Reinvocation of mutating admission. If a webhook or policy mutates the object, a second round follows. It runs the built-in plugins
-//! again, and each webhook or policy with `reinvocationPolicy: IfNeeded` if the object changed after its first call.
+//! Reinvocation of mutating admission. If a webhook or policy mutates the object, a second round follows. It runs the
+//! built-in plugins again, and each webhook or policy with `reinvocationPolicy: IfNeeded` if the object changed after
+//! its first call.
 
 use std::collections::BTreeMap;
 

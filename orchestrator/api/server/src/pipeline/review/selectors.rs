@@ -10,7 +10,8 @@ pub(super) struct Selectors {
     pub(super) errors: Vec<String>,
 }
 
-/// Reads the selectors of `resourceAttributes`. An invalid requirement is left out, which can only make the request broader.
+/// Reads the selectors of `resourceAttributes`. An invalid requirement is left out, which can only make the request
+/// broader.
 pub(super) fn parse(attributes: &Value) -> Selectors {
     let fields = &attributes["fieldSelector"];
     let labels = &attributes["labelSelector"];

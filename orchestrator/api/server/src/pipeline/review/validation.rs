@@ -10,7 +10,8 @@ const CAUSES_MAX: usize = 100;
 #[derive(Default)]
 struct Causes(Vec<Cause>);
 
-/// Validates an access review whose zero values have been removed. `namespace` is set only for a LocalSubjectAccessReview.
+/// Validates an access review whose zero values have been removed. `namespace` is set only for a
+/// LocalSubjectAccessReview.
 pub(super) fn access_review(review: &Value, needs_subject: bool, namespace: &str) -> Vec<Cause> {
     let spec = &review["spec"];
     let mut causes = Causes::default();

@@ -30,7 +30,8 @@ pub(in crate::pipeline) struct Capture<'a> {
 }
 
 impl Capture<'_> {
-    /// Copies a deleted object to the trash, into the entry of the deletion that caused it or into a new one. Skips objects that cannot be restored, or that a controller recreates.
+    /// Copies a deleted object to the trash, into the entry of the deletion that caused it or into a new one. Skips
+    /// objects that cannot be restored, or that a controller recreates.
     pub(in crate::pipeline) fn keep_deleted(&self, write: &mut PendingWrite) {
         let resource = self.target.resource.stored_as();
         let is_history = trash::is_history(resource, self.stored);

@@ -20,7 +20,8 @@ use crate::status::Status;
 const DELETES_PER_TRANSACTION: usize = 512;
 
 impl Pipeline {
-    /// Removes expired entries, shrinks the trash to its limit, and erases the volumes of removed entries. The leader calls it periodically.
+    /// Removes expired entries, shrinks the trash to its limit, and erases the volumes of removed entries. The leader
+    /// calls it periodically.
     pub async fn sweep_trash(&self, timers: &mut TrashTimers) -> Result<(), Status> {
         let view = self.store.local();
         let entries = list_entries(&view);
@@ -42,7 +43,8 @@ impl Pipeline {
         self.erase_volumes(&self.store.local()).await
     }
 
-    /// Evicts entries until the store is below seven eighths of its quota, and the entries without volumes take at most a quarter.
+    /// Evicts entries until the store is below seven eighths of its quota, and the entries without volumes take at most
+    /// a quarter.
     async fn shrink_trash(&self, view: &View) -> Result<(), Status> {
         let quota = self.store_quota();
         let entries = list_entries(view);
@@ -54,7 +56,8 @@ impl Pipeline {
         self.evict(select_evicted(entries, store_excess.max(trash_excess), quota)).await
     }
 
-    /// Removes the entries with these comma-separated IDs, or all, and returns their number. The caller authorizes the request.
+    /// Removes the entries with these comma-separated IDs, or all, and returns their number. The caller authorizes the
+    /// request.
     pub async fn purge_trash(&self, ids: Option<&str>) -> Result<usize, Status> {
         let view = self.view().await?;
         let mut entries = list_entries(&view);
@@ -67,7 +70,8 @@ impl Pipeline {
         Ok(entries.len())
     }
 
-    /// Removes entries so that the operations fit below `limit`. Returns false, and removes none, if they would not fit anyway.
+    /// Removes entries so that the operations fit below `limit`. Returns false, and removes none, if they would not fit
+    /// anyway.
     pub(in crate::pipeline) async fn make_room(
         &self,
         view: &View,
@@ -89,7 +93,8 @@ impl Pipeline {
         Ok(true)
     }
 
-    /// Frees the space of these entries. One with a volume is marked as partial, and keeps what restoring the volume needs.
+    /// Frees the space of these entries. One with a volume is marked as partial, and keeps what restoring the volume
+    /// needs.
     async fn evict(&self, entries: Vec<Entry<'_>>) -> Result<(), Status> {
         let mut records = Vec::new();
         for entry in &entries {
@@ -223,8 +228,8 @@ impl Pipeline {
     }
 }
 
-/// Selects the oldest entries that add up to `bytes`. Entries of a single object go first while they take more than a 32nd of the quota,
-/// so that routine deletions do not push out a namespace. Entries with a volume go last.
+/// Selects the oldest entries that add up to `bytes`. Entries of a single object go first while they take more than a
+/// 32nd of the quota, so that routine deletions do not push out a namespace. Entries with a volume go last.
 fn select_evicted(mut entries: Vec<Entry<'_>>, mut bytes: u64, quota: u64) -> Vec<Entry<'_>> {
     entries.retain(|entry| !entry.has_volume || entry.evictable_bytes() > 0);
     entries.sort_by_key(|entry| entry.has_volume);

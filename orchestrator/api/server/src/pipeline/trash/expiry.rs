@@ -1,7 +1,8 @@
 //! Decides when an entry expires. Does no I/O.
 //!
-//! An entry without a volume expires by the wall clock. One with a volume counts only the time that a leader measures on its monotonic
-//! clock after the deletion has finished, against the longest retention since the deletion. So no clock step and no edit can erase a volume.
+//! An entry without a volume expires by the wall clock. One with a volume counts only the time that a leader measures
+//! on its monotonic clock after the deletion has finished, against the longest retention since the deletion. So no
+//! clock step and no edit can erase a volume.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -11,7 +12,8 @@ use podium_types::{Now, trash};
 
 use super::{Entry, EntryHeader, find_terminating};
 
-/// The most time that a leader counts before it records it. A new leader loses the rest, and keeps the volume that much longer.
+/// The most time that a leader counts before it records it. A new leader loses the rest, and keeps the volume that much
+/// longer.
 const RECORD_SECONDS: u64 = 600;
 
 /// One leader's measurement of the time in the trash.
@@ -34,7 +36,8 @@ impl TrashTimers {
             entries.iter().filter_map(|entry| self.starts.remove_entry(entry.id)).collect();
     }
 
-    /// Decides whether an entry has expired, or needs its header updated. `retention` is the current setting, in seconds.
+    /// Decides whether an entry has expired, or needs its header updated. `retention` is the current setting, in
+    /// seconds.
     pub(super) fn judge(
         &mut self,
         view: &View,
@@ -80,7 +83,8 @@ impl TrashTimers {
         }
     }
 
-    /// Returns the seconds for which an entry has been kept since its deletion finished. `recorded` is the count in its header.
+    /// Returns the seconds for which an entry has been kept since its deletion finished. `recorded` is the count in its
+    /// header.
     fn measure(&mut self, view: &View, entry: &Entry<'_>, recorded: u64, now: Now) -> u64 {
         if find_terminating(view, entry).is_some() {
             self.starts.remove(entry.id);

@@ -1,4 +1,5 @@
-//! Watches of custom resources. Objects may need conversion before selectors apply, and the watch ends when its CRD version changes.
+//! Watches of custom resources. Objects may need conversion before selectors apply, and the watch ends when its CRD
+//! version changes.
 
 use std::collections::VecDeque;
 use std::sync::Arc;
@@ -124,7 +125,8 @@ async fn convert_to_events(
     Ok(events)
 }
 
-/// Returns those of a change's old and new objects that must be converted, either to send them or to match them against selectors.
+/// Returns those of a change's old and new objects that must be converted, either to send them or to match them against
+/// selectors.
 fn records_to_convert<'a>(
     selection: &Selection,
     change: &'a mut Change,
