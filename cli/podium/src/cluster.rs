@@ -131,8 +131,12 @@ pub(crate) fn run_network(dir: &Path, command: &NetworkCommand) -> anyhow::Resul
     }
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("expected an IP address with an optional port")]
+struct InvalidAddress;
+
 /// Parses a machine address for a direct connection, with `PORT` as the default port.
-fn socket<const PORT: u16>(text: &str) -> Result<SocketAddr, &'static str> {
-    let alone = text.parse().map(|ip| SocketAddr::new(ip, PORT));
-    alone.or_else(|_| text.parse()).map_err(|_| "expected an IP address with an optional port")
+fn socket<const PORT: u16>(text: &str) -> Result<SocketAddr, InvalidAddress> {
+    let with_default_port = text.parse().map(|ip| SocketAddr::new(ip, PORT));
+    with_default_port.or_else(|_| text.parse()).map_err(|_| InvalidAddress)
 }

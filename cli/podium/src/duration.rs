@@ -10,27 +10,36 @@ pub(crate) const MINUTE: u64 = 60;
 pub(crate) const HOUR: u64 = 60 * MINUTE;
 pub(crate) const DAY: u64 = 24 * HOUR;
 
-pub(crate) fn parse(text: &str) -> Result<Duration, String> {
-    parse_period(text).or_else(|| parse_decimal(text)).ok_or_else(|| {
-        format!("invalid duration {text:?}: expected a value such as 90s, 15m or 7d")
-    })
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(crate) enum DurationError {
+    #[error("invalid duration {0:?}: expected a value such as 90s, 15m or 7d")]
+    Syntax(String),
+    #[error("expected a whole number of seconds")]
+    Fractional,
+    #[error("expected {}s to {}s", .0.start(), .0.end())]
+    OutOfRange(RangeInclusive<u64>),
+}
+
+pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
+    let duration = parse_period(text).or_else(|| parse_decimal(text));
+    duration.ok_or_else(|| DurationError::Syntax(text.to_owned()))
 }
 
 /// Returns a parser of whole seconds, for a flag that took a plain number of `unit_seconds` in 0.3.0 and still accepts one.
 pub(crate) fn parse_with_default_unit(
     unit_seconds: u64,
     range_seconds: RangeInclusive<u64>,
-) -> impl Fn(&str) -> Result<Duration, String> + Clone {
+) -> impl Fn(&str) -> Result<Duration, DurationError> + Clone {
     move |text| {
         let duration = match text.parse::<u64>() {
             Ok(count) => Duration::from_secs(count.saturating_mul(unit_seconds)),
             Err(_) => parse(text)?,
         };
         if duration.subsec_nanos() != 0 {
-            return Err("expected a whole number of seconds".to_owned());
+            return Err(DurationError::Fractional);
         }
         if !range_seconds.contains(&duration.as_secs()) {
-            return Err(format!("expected {}s to {}s", range_seconds.start(), range_seconds.end()));
+            return Err(DurationError::OutOfRange(range_seconds.clone()));
         }
         Ok(duration)
     }

@@ -188,15 +188,20 @@ fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
     }
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "a name has 1 to 63 lower-case letters, digits and '-', and neither starts nor ends with '-'"
+)]
+struct InvalidName;
+
 /// Validates a cluster name as a DNS label (RFC 1123), because it names a directory and a kubeconfig context.
-fn cluster_name(text: &str) -> Result<String, String> {
-    let letters =
-        text.chars().all(|it| it.is_ascii_lowercase() || it.is_ascii_digit() || it == '-');
-    if letters && (1..=63).contains(&text.len()) && !text.starts_with('-') && !text.ends_with('-') {
-        Ok(text.to_owned())
-    } else {
-        Err("a name has 1 to 63 lower-case letters, digits and '-', and neither starts nor ends with '-'".to_owned())
-    }
+fn cluster_name(text: &str) -> Result<String, InvalidName> {
+    let is_allowed = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit() || byte == b'-';
+    let is_label = text.bytes().all(is_allowed)
+        && (1..=63).contains(&text.len())
+        && !text.starts_with('-')
+        && !text.ends_with('-');
+    if is_label { Ok(text.to_owned()) } else { Err(InvalidName) }
 }
 
 #[cfg(test)]

@@ -51,7 +51,7 @@ pub(crate) struct NameArgs {
     pub(crate) name: String,
     /// Accepts remote cluster selection flags, only to reject them with an explanation.
     #[arg(long = "context", aliases = ["kubeconfig", "endpoint", "credentials"])]
-    #[arg(global = true, hide = true, value_parser = only_rigs)]
+    #[arg(global = true, hide = true, value_parser = reject_remote_option)]
     _elsewhere: Option<String>,
 }
 
@@ -78,6 +78,6 @@ pub(crate) fn find(dir: &Path, name: &str) -> Option<Layout> {
     (has("machines") || has(up::SUPERVISOR_LOG)).then_some(layout)
 }
 
-fn only_rigs(_: &str) -> Result<String, &'static str> {
-    Err("this command works only on a local cluster: select one with --name")
+fn reject_remote_option(_: &str) -> anyhow::Result<String> {
+    anyhow::bail!("this command works only on a local cluster: select one with --name")
 }

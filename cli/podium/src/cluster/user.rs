@@ -47,7 +47,7 @@ pub(crate) enum Command {
 #[derive(Debug, Args)]
 pub(crate) struct UserArgs {
     /// User name.
-    #[arg(value_parser = user_name)]
+    #[arg(value_parser = parse_user_name)]
     user: String,
     #[command(flatten)]
     at: ClusterArgs,
@@ -358,14 +358,16 @@ fn draw(people: &[Value]) -> String {
     out
 }
 
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+#[error("a user name may contain only letters, digits and -._@+")]
+struct InvalidUserName;
+
 /// Validates that a user name needs no escaping in a URL path.
-fn user_name(text: &str) -> Result<String, String> {
-    let good = |it: char| it.is_ascii_alphanumeric() || "-._@+".contains(it);
-    if !text.is_empty() && text.len() <= 253 && text.chars().all(good) && !text.starts_with('.') {
-        Ok(text.to_owned())
-    } else {
-        Err("a user name may contain only letters, digits and -._@+".to_owned())
-    }
+fn parse_user_name(text: &str) -> Result<String, InvalidUserName> {
+    let is_allowed = |byte: u8| byte.is_ascii_alphanumeric() || b"-._@+".contains(&byte);
+    let is_valid =
+        (1..=253).contains(&text.len()) && text.bytes().all(is_allowed) && !text.starts_with('.');
+    if is_valid { Ok(text.to_owned()) } else { Err(InvalidUserName) }
 }
 
 #[cfg(test)]
@@ -392,8 +394,8 @@ carl                     nothing
     #[test]
     fn user_name_cannot_escape_url_path() {
         for bad in ["", "a/b", "a b", "..", "a?b", "a%2fb"] {
-            assert!(user_name(bad).is_err(), "{bad:?}");
+            assert!(parse_user_name(bad).is_err(), "{bad:?}");
         }
-        assert_eq!(user_name("anna@example.com"), Ok("anna@example.com".to_owned()));
+        assert_eq!(parse_user_name("anna@example.com"), Ok("anna@example.com".to_owned()));
     }
 }

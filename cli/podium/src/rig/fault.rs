@@ -260,11 +260,7 @@ fn time(text: &str) -> anyhow::Result<ClockOffset> {
 /// Parses `90s`, `-2h` or `now` into milliseconds.
 fn offset(text: &str) -> anyhow::Result<i64> {
     let (sign, length) = text.strip_prefix('-').map_or((1, text), |length| (-1, length));
-    let length = if text == "now" {
-        Duration::ZERO
-    } else {
-        duration::parse(length).map_err(anyhow::Error::msg)?
-    };
+    let length = if text == "now" { Duration::ZERO } else { duration::parse(length)? };
     Ok(sign * i64::try_from(length.as_millis())?)
 }
 

@@ -49,7 +49,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     pub(super) run: RunArgs,
     /// Restore an old machine's volumes onto a new one, such as `n1=rack4`. By default, volumes are placed by free space.
-    #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = pair)]
+    #[arg(long, value_name = "OLD=NEW", value_delimiter = ',', value_parser = parse_placement)]
     pub(super) place: Vec<(String, String)>,
     /// Skip these damaged volumes. Their claims become Lost.
     #[arg(long, value_name = "HANDLES", value_delimiter = ',')]
@@ -64,8 +64,8 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
-fn pair(text: &str) -> Result<(String, String), &'static str> {
-    let (old, new) = text.split_once('=').ok_or("expected OLD_MACHINE=NEW_MACHINE")?;
+fn parse_placement(text: &str) -> anyhow::Result<(String, String)> {
+    let (old, new) = text.split_once('=').context("expected OLD_MACHINE=NEW_MACHINE")?;
     Ok((old.to_owned(), new.to_owned()))
 }
 

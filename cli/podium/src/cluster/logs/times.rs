@@ -1,12 +1,13 @@
 //! Converts the seconds since boot in a machine's log to wall-clock times.
 
+use anyhow::Context as _;
 use jiff::Timestamp;
 use podium_init::log_line::{CLOCK_MARK, Line};
 use podium_types::time::parse_period;
 
-pub(crate) fn parse_since(text: &str) -> Result<Timestamp, &'static str> {
+pub(crate) fn parse_since(text: &str) -> anyhow::Result<Timestamp> {
     let time = text.parse().ok().or_else(|| Timestamp::now().checked_sub(parse_period(text)?).ok());
-    time.ok_or("expected a period such as 10m, or a time such as 2027-03-01T12:00:00Z")
+    time.context("expected a period such as 10m, or a time such as 2027-03-01T12:00:00Z")
 }
 
 /// Uses the last time that the node logged, because the clock may have been wrong earlier in the boot.

@@ -43,6 +43,35 @@ pub(super) struct Options {
     confirmation: Confirmation,
 }
 
+/// The reason why no replica was chosen.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum Refusal {
+    /// The volume was suspended after a rollback, with this description, and `--keep` is missing.
+    #[error("{0}")]
+    Suspended(String),
+    #[error("the volume is not closed (unavailable), so there is no loss to accept")]
+    NotClosed,
+    #[error(
+        "recovering from a stale replica permanently discards all newer writes, even if the machine that has them \
+         returns. Choose the replica with --keep MACHINE"
+    )]
+    NoChoice,
+    #[error("{0} has no replica")]
+    NoReplica(String),
+    #[error("{0} is not Ready")]
+    NotReady(String),
+    #[error("the replica on {0} has no usable data")]
+    NoData(String),
+    #[error(
+        "{0} is not known to have a complete replica; pass --allow-inconsistent to use it anyway"
+    )]
+    Incomplete(String),
+    #[error(
+        "the replica on {0} was resynchronizing and may be inconsistent; pass --allow-inconsistent to use it anyway"
+    )]
+    Resynchronizing(String),
+}
+
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let (state, named) = (State::read(&api)?, &options.claim);
@@ -103,18 +132,16 @@ fn choose_after_rollback(
     volume: &ReplicatedVolume,
     node: &str,
     allows_inconsistent: bool,
-) -> Result<AcceptedLoss, String> {
+) -> Result<AcceptedLoss, Refusal> {
     if !state.ready.contains(node) {
-        return Err(format!("{node} is not Ready"));
+        return Err(Refusal::NotReady(node.to_owned()));
     }
     let member = volume.spec.members().find(|copy| copy.node_name == node).map(|copy| copy.id);
     let mut histories = volume.suspension().into_iter().flat_map(|rollback| &rollback.histories);
     let was_in_sync = histories.any(|history| history.in_sync.contains(node))
         || member.is_some_and(|id| volume.status.in_sync.contains(&id));
     if !was_in_sync && !allows_inconsistent {
-        return Err(format!(
-            "{node} is not known to have a complete replica; pass --allow-inconsistent to use it anyway"
-        ));
+        return Err(Refusal::Incomplete(node.to_owned()));
     }
     Ok(volume.choose_replica(member.unwrap_or(volume.spec.last_copy.saturating_add(1))))
 }
@@ -125,31 +152,29 @@ fn choose(
     volume: &ReplicatedVolume,
     keep: Option<&str>,
     even_mixed: bool,
-) -> Result<AcceptedLoss, String> {
+) -> Result<AcceptedLoss, Refusal> {
     if let Some(reason) = volume.describe_suspension() {
-        return choose_after_rollback(state, volume, keep.ok_or(reason)?, even_mixed);
-    }
-    if state.tell(volume).state != VolumeHealth::Closed {
-        return Err(
-            "the volume is not closed (unavailable), so there is no loss to accept".to_owned()
+        return choose_after_rollback(
+            state,
+            volume,
+            keep.ok_or(Refusal::Suspended(reason))?,
+            even_mixed,
         );
     }
-    let node = keep.ok_or(
-        "recovering from a stale replica permanently discards all newer writes, even if the machine that has them \
-         returns. Choose the replica with --keep MACHINE",
-    )?;
-    let copy = volume.spec.copy_on(node).ok_or_else(|| format!("{node} has no replica"))?;
+    if state.tell(volume).state != VolumeHealth::Closed {
+        return Err(Refusal::NotClosed);
+    }
+    let node = keep.ok_or(Refusal::NoChoice)?;
+    let copy = volume.spec.copy_on(node).ok_or_else(|| Refusal::NoReplica(node.to_owned()))?;
     let (said, standing) = (volume.status.copy(copy.id), CopyStanding::of(volume, copy));
     if !state.ready.contains(node) {
-        return Err(format!("{node} is not Ready"));
+        return Err(Refusal::NotReady(node.to_owned()));
     }
     if !said.was_in_sync || !matches!(standing, CopyStanding::Stale | CopyStanding::Syncing) {
-        return Err(format!("the replica on {node} has no usable data"));
+        return Err(Refusal::NoData(node.to_owned()));
     }
     if said.lag.mixed && !even_mixed {
-        return Err(format!(
-            "the replica on {node} was resynchronizing and may be inconsistent; pass --allow-inconsistent to use it anyway"
-        ));
+        return Err(Refusal::Resynchronizing(node.to_owned()));
     }
     Ok(AcceptedLoss { copy: copy.id, epoch: volume.status.epoch })
 }
@@ -173,7 +198,7 @@ mod tests {
             (&["n2", "n3"], Some("n3"), false, "has no replica"),
             (&["n2"], Some("n2"), true, "--allow-inconsistent"),
         ] {
-            let refusal = answer(ready, keep, mixed, false).expect_err(why);
+            let refusal = answer(ready, keep, mixed, false).expect_err(why).to_string();
             assert!(refusal.contains(why), "{refusal}");
         }
         for mixed in [false, true] {
