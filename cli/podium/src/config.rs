@@ -23,6 +23,7 @@ pub(crate) enum Command {
     },
 }
 
+/// Validates every file, prints the results, and then fails if any file is invalid.
 pub(crate) fn run(Command::Validate { file: files }: &Command) -> anyhow::Result<()> {
     let mut results = Vec::new();
     let mut valid = Vec::new();
@@ -67,7 +68,8 @@ pub(crate) fn read_text(path: &Path) -> anyhow::Result<String> {
 }
 
 fn read_bytes(path: &Path) -> anyhow::Result<Vec<u8>> {
-    let (mut bytes, limit) = (Vec::new(), (config::BYTES_MAX + 1) as u64);
+    let mut bytes = Vec::new();
+    let limit = (config::BYTES_MAX + 1) as u64;
     let read = match path.to_str() {
         Some("-") => std::io::stdin().take(limit).read_to_end(&mut bytes),
         _ => File::open(path).and_then(|file| file.take(limit).read_to_end(&mut bytes)),

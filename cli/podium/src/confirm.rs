@@ -25,9 +25,8 @@ impl Confirmation {
             return Ok(());
         }
         // Standard input may be a file that the command has read.
-        let terminal = std::fs::File::open("/dev/tty")
-            .ok()
-            .filter(|_| std::io::stderr().is_terminal() && !is_interactive());
+        let needs_terminal = std::io::stderr().is_terminal() && !is_interactive();
+        let terminal = if needs_terminal { std::fs::File::open("/dev/tty").ok() } else { None };
         if !is_interactive() && terminal.is_none() {
             return Err(ExitReason::Usage
                 .because("nothing was changed: there is no terminal to ask on, so pass --yes"));

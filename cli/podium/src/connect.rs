@@ -70,7 +70,7 @@ impl ClusterArgs {
         }
         let mut context = self.read_context()?;
         if !self.secrets.endpoint.is_empty() {
-            context.set_servers(&servers::urls(&self.secrets.endpoint)?);
+            context.set_servers(&servers::resolve_endpoints(&self.secrets.endpoint)?);
         }
         Api::new(context)
     }
@@ -97,10 +97,13 @@ impl ClusterArgs {
         if !self.is_by_kubeconfig(dir) {
             return self.secrets.rig(dir);
         }
-        let context = self.read_context().ok().filter(|_| self.secrets.endpoint.is_empty())?;
+        if !self.secrets.endpoint.is_empty() {
+            return None;
+        }
+        let context = self.read_context().ok()?;
         let rig = rig::find(dir, &cluster_name(&context.name).ok()?)?;
-        let own = kubeconfig::read(&[rig.kubeconfig()], None).ok()?;
-        (own.cluster == context.cluster).then_some(rig)
+        let local_context = kubeconfig::read(&[rig.kubeconfig()], None).ok()?;
+        (local_context.cluster == context.cluster).then_some(rig)
     }
 
     /// Returns the kubeconfigs that may contain the cluster: kubectl's and the local cluster's.
@@ -111,7 +114,7 @@ impl ClusterArgs {
         }
         if let Some(rig) = self.rig(dir) {
             files.push(rig.kubeconfig());
-            files.extend(crate::kubeconfig_merge::noted(&rig));
+            files.extend(crate::kubeconfig_merge::list_merged_files(&rig));
         }
         files
     }
@@ -121,17 +124,19 @@ impl ClusterArgs {
         self.secrets.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(name))
     }
 
+    /// Whether a kubeconfig selects the cluster, and not a credentials directory. The module's header has the order.
     fn is_by_kubeconfig(&self, dir: &Path) -> bool {
         let SecretsDir { name, endpoint, credentials } = &self.secrets;
         if self.kubeconfig.is_some() || self.context.is_some() {
             return true;
         }
-        let is_rig = rig::find(dir, rig::DEFAULT).is_some();
-        let is_elsewhere = !is_rig && !endpoint.is_empty() && self.secrets.folder(dir).exists();
-        if name.is_some() || credentials.is_some() || is_elsewhere {
+        let has_default_local_cluster = rig::find(dir, rig::DEFAULT).is_some();
+        let has_remote_credentials =
+            !has_default_local_cluster && !endpoint.is_empty() && self.secrets.folder(dir).exists();
+        if name.is_some() || credentials.is_some() || has_remote_credentials {
             return false;
         }
-        !kubeconfig::named_files().is_empty() || !is_rig
+        !kubeconfig::named_files().is_empty() || !has_default_local_cluster
     }
 
     fn read_context(&self) -> anyhow::Result<Context> {
@@ -141,7 +146,7 @@ impl ClusterArgs {
 
 impl SecretsDir {
     /// Selects a local cluster's credentials.
-    pub(crate) fn of(rig: &Layout) -> Self {
+    pub(crate) fn for_local_cluster(rig: &Layout) -> Self {
         Self { name: Some(rig.name().to_owned()), endpoint: Vec::new(), credentials: None }
     }
 
@@ -151,12 +156,13 @@ impl SecretsDir {
 
     /// Returns the local cluster of this name, unless an endpoint is given.
     pub(crate) fn rig(&self, dir: &Path) -> Option<Layout> {
-        rig::find(dir, self.name()).filter(|_| self.endpoint.is_empty())
+        if self.endpoint.is_empty() { rig::find(dir, self.name()) } else { None }
     }
 
     /// Returns an admin client, after token-authenticated CA discovery.
     pub(crate) fn api(&self, dir: &Path) -> anyhow::Result<Api> {
-        let (name, folder) = (self.name(), self.folder(dir));
+        let name = self.name();
+        let folder = self.folder(dir);
         let credentials = Credentials::open(&folder).map_err(|error| {
             ExitReason::Unreachable.because(format!(
                 "no credentials found for cluster {name} ({error:#}): pass --credentials or --context, or create a \
@@ -165,7 +171,7 @@ impl SecretsDir {
         })?;
         let mut urls = match self.rig(dir) {
             Some(rig) => vec![format!("https://{}", rig::control::status(&rig)?.api)],
-            None => servers::urls(&self.endpoint)?,
+            None => servers::resolve_endpoints(&self.endpoint)?,
         };
         if urls.is_empty() {
             return Err(ExitReason::Unreachable.because(format!(
@@ -173,24 +179,29 @@ impl SecretsDir {
                  --merge --name {name} --endpoint ADDRESS`"
             )));
         }
-        let (all, token) = (servers::resolve(&urls)?, credentials.token().to_vec());
+        let servers = servers::resolve(&urls)?;
+        let token = credentials.token().to_vec();
         let next_token = credentials.read_next_token()?;
-        let ask = move |server: &servers::Server| match &next_token {
+        let discover_authority = move |server: &servers::Server| match &next_token {
             Some(next) => cluster_authority(server.address, next)
                 .or_else(|_| cluster_authority(server.address, &token)),
             None => cluster_authority(server.address, &token),
         };
-        let found = progress::during(api::WAITING, || servers::first(&all, 0, ask));
-        let (answers, authority) = found.with_context(|| api::silent(name))?;
+        let discovery =
+            progress::during(api::WAITING, || servers::race(&servers, 0, discover_authority));
+        let (server_index, authority) =
+            discovery.with_context(|| api::describe_unreachable(name))?;
         // Put the responding server first, because kubectl uses only that one.
-        urls.rotate_left(answers);
+        urls.rotate_left(server_index);
         let mut context = Context {
             name: name.to_owned(),
             cluster: json!({"certificate-authority-data": kubeconfig::data(&authority)}),
             user: kubeconfig::user(&credentials.certificate_pem()?, &credentials.key_pem()?),
             namespace: None,
         };
-        if progress::during(api::WAITING, || is_disguised(all[answers].address, &authority)) {
+        if progress::during(api::WAITING, || {
+            certificate_lacks_address(servers[server_index].address, &authority)
+        }) {
             context.cluster["tls-server-name"] = json!(COMMON_NAME);
         }
         context.set_servers(&urls);
@@ -203,7 +214,7 @@ impl SecretsDir {
 }
 
 /// Returns whether the address is missing from the server's certificate, as with a cloud's public IP or a load balancer.
-fn is_disguised(address: SocketAddr, authority: &str) -> bool {
+fn certificate_lacks_address(address: SocketAddr, authority: &str) -> bool {
     let session = HttpsClient::new(address, &address.ip().to_string(), authority)
         .and_then(|https| https.session_within(api::READ_LIMIT));
     let Err(error) = session else { return false };
@@ -245,7 +256,7 @@ mod tests {
                 let _ =
                     ServerConnection::new(Arc::new(config)).expect("TLS").complete_io(&mut socket);
             });
-            assert_eq!(is_disguised(address, &made.cert.pem()), expected, "{name}");
+            assert_eq!(certificate_lacks_address(address, &made.cert.pem()), expected, "{name}");
             server.join().expect("served");
         }
     }

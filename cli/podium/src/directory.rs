@@ -8,8 +8,10 @@ use crate::{Arguments, Cluster, Command, image, progress, rig};
 
 pub(crate) fn choose(arguments: &Arguments) -> PathBuf {
     let local = &arguments.dir;
-    let state = Locations::from_environment().state;
-    match state.filter(|_| arguments.is_default_dir && !local.is_dir()) {
+    if !arguments.is_default_dir || local.is_dir() {
+        return local.clone();
+    }
+    match Locations::from_environment().state {
         Some(state) if creates_local(&arguments.command) && std::fs::create_dir(local).is_ok() => {
             note_hidden_clusters(local, &state);
             local.clone()
@@ -32,7 +34,7 @@ fn creates_local(command: &Command) -> bool {
 }
 
 fn note_hidden_clusters(local: &Path, state: &Path) {
-    if std::fs::read_dir(state.join("clusters")).is_ok_and(|mut it| it.next().is_some()) {
+    if std::fs::read_dir(state.join("clusters")).is_ok_and(|mut entries| entries.next().is_some()) {
         progress::note(format!(
             "podium: note: commands in this directory now use {}; pass --dir {} for your other clusters",
             local.display(),

@@ -124,7 +124,7 @@ fn with_examples(command: Command, parent: &str) -> Command {
     let path = format!("{parent} {}", command.get_name());
     let lines: String = examples(&path).iter().map(|line| format!("\n  {line}")).collect();
     let style = *command.get_styles().get_header();
-    let command = command.mut_subcommands(|it| with_examples(it, &path));
+    let command = command.mut_subcommands(|child| with_examples(child, &path));
     if lines.is_empty() {
         return command;
     }
@@ -133,10 +133,11 @@ fn with_examples(command: Command, parent: &str) -> Command {
 
 fn examples(path: &str) -> Vec<&'static str> {
     let prefix = format!("{path} ");
-    let own = EXAMPLES.lines().filter(|line| *line == path || line.starts_with(&prefix));
-    own.take(EXAMPLES_SHOWN).collect()
+    let matching = EXAMPLES.lines().filter(|line| *line == path || line.starts_with(&prefix));
+    matching.take(EXAMPLES_SHOWN).collect()
 }
 
+/// Removes destructive commands from clap's suggestions, and adds suggestions for the commands of other tools.
 fn with_safe_suggestions(mut error: clap::Error) -> clap::Error {
     let mut names = match error.remove(ContextKind::SuggestedSubcommand) {
         Some(ContextValue::Strings(names)) => names,

@@ -245,9 +245,9 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Unload(options) => load_image::unload(dir, &options),
         Command::Bundle(options) => publish::bundle(dir, options),
         Command::Release(options) => publish::release(dir, options),
-        Command::Build(options) => build_image(dir, packages(dir)?, options),
-        Command::Pin(options) => pin_packages(&packages(dir)?, &options),
-        Command::Key(options) => make_key(&options.file),
+        Command::Build(options) => build_image(dir, create_package_cache(dir)?, options),
+        Command::Pin(options) => pin_packages(&create_package_cache(dir)?, &options),
+        Command::Key(options) => generate_key(&options.file),
         Command::Sign(options) => sign(&options),
         Command::SecureBootKey(SecureBootKey { folder, also }) => {
             Signer::create(&folder, &also)?;
@@ -257,13 +257,16 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
                 format!("podium image build --secure-boot {folder}"),
             )
         }
-        Command::Iso(IsoArgs { export, secure_boot }) => export.make(dir, |image, config, out| {
-            let keys = secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
-            write_iso(image, config, &keys.unwrap_or_default(), out)
-        }),
-        Command::Disk(options) => {
-            options.export.make(dir, |image, config, out| options.write(&image.disk(), config, out))
+        Command::Iso(IsoArgs { export, secure_boot }) => {
+            export.write_output(dir, |image, config, out| {
+                let keys =
+                    secure_boot.map(|folder| Signer::open(&folder)?.enrolment()).transpose()?;
+                write_iso(image, config, &keys.unwrap_or_default(), out)
+            })
         }
+        Command::Disk(options) => options
+            .export
+            .write_output(dir, |image, config, out| options.write(&image.disk(), config, out)),
     }
 }
 
@@ -273,11 +276,8 @@ pub(crate) fn write_iso(
     keys: &[(String, Vec<u8>)],
     out: &Path,
 ) -> anyhow::Result<()> {
-    if config
-        .map(podium_init::config::decode)
-        .transpose()?
-        .is_some_and(|config| config.machine.install.is_none())
-    {
+    let decoded = config.map(podium_init::config::decode).transpose()?;
+    if decoded.is_some_and(|config| config.machine.install.is_none()) {
         progress::note(
             "podium: warning: the config has no machine.install, so the ISO does not install Podium, and is needed for every boot",
         );
@@ -312,12 +312,11 @@ impl Format {
 impl DiskArgs {
     fn write(&self, raw: &Path, config: Option<&str>, out: &Path) -> anyhow::Result<()> {
         let format = self.format;
-        if let (Format::Qcow2, named) = (format, Format::infer(out))
-            && !matches!(named, Format::Qcow2)
-        {
+        let format_by_extension = Format::infer(out);
+        if matches!(format, Format::Qcow2) && !matches!(format_by_extension, Format::Qcow2) {
             anyhow::bail!(
                 "--format: a qcow2 image would be written to a .{} file; pass the format that you want",
-                named.extension()
+                format_by_extension.extension()
             );
         }
         let write = |raw: &Path| export::disk(raw, (format.into(), self.size), config, out);
@@ -364,7 +363,8 @@ impl From<Format> for export::Format {
 }
 
 impl ExportArgs {
-    fn make(
+    /// Opens the image and the config, and lets `write` create the output. An output with a config is private.
+    fn write_output(
         &self,
         dir: &Path,
         write: impl FnOnce(&OsImage, Option<&str>, &Path) -> anyhow::Result<()>,
@@ -380,12 +380,12 @@ impl ExportArgs {
             }
             None => write(&image, None, &self.out),
         })?;
-        tell_file(&self.out)
+        print_file_name(&self.out)
     }
 }
 
 /// Returns the package cache.
-fn packages(dir: &Path) -> anyhow::Result<PathBuf> {
+fn create_package_cache(dir: &Path) -> anyhow::Result<PathBuf> {
     let cache = Locations::from_environment().cache(dir).join("packages");
     std::fs::create_dir_all(&cache).with_context(|| cache.display().to_string())?;
     Ok(cache)
@@ -402,7 +402,7 @@ fn pin_packages(cache: &Path, options: &PinArgs) -> anyhow::Result<()> {
     output::print_result(&json!({"lock": lock.to_string()}), lock.to_string())
 }
 
-fn make_key(path: &Path) -> anyhow::Result<()> {
+fn generate_key(path: &Path) -> anyhow::Result<()> {
     let pem = new_key()?;
     secret::write(path, &pem)?;
     let key = SigningKey::read(&pem)?.public();
@@ -418,24 +418,24 @@ fn sign(options: &SignArgs) -> anyhow::Result<()> {
     name.push(".sig");
     let path = PathBuf::from(name);
     std::fs::write(&path, signature + "\n").with_context(|| path.display().to_string())?;
-    tell_file(&path)
+    print_file_name(&path)
 }
 
-fn tell_file(path: &Path) -> anyhow::Result<()> {
+fn print_file_name(path: &Path) -> anyhow::Result<()> {
     let file = path.display().to_string();
     output::print_result(&json!({"file": file}), &file)
 }
 
 fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
     let started = Instant::now();
-    let own = std::env::current_exe()?;
-    let programs = match (options.programs, own.parent()) {
+    let executable = std::env::current_exe()?;
+    let programs = match (options.programs, executable.parent()) {
         (Some(programs), _) => programs,
         (None, Some(folder)) => folder.to_owned(),
         (None, None) => bail!("cannot determine this executable's directory: pass --programs"),
     };
     let out = options.out.unwrap_or_else(|| dir.join("image"));
-    let wanted = BuildOptions {
+    let build_options = BuildOptions {
         programs,
         lock: Some(options.lock).filter(|path| path != Path::new(LOCK_FILE) || path.exists()),
         mirrors: Mirrors::of_host(options.archive.mirror.as_deref())?,
@@ -463,24 +463,27 @@ fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result
             no_forced_pti: options.no_forced_pti,
         },
     };
-    let artifacts = progress::during("building the image", || build(&wanted))?;
+    let artifacts = progress::during("building the image", || build(&build_options))?;
     for note in &artifacts.notes {
         progress::note(format!("podium: note: {note}"));
     }
-    let name = |path: &Path| -> anyhow::Result<String> {
-        let name = path.file_name().and_then(|name| name.to_str());
-        Ok(name.with_context(|| format!("{} has no valid file name", path.display()))?.to_owned())
+    let file_name = |path: &Path| -> anyhow::Result<String> {
+        let file_name = path.file_name().and_then(|file_name| file_name.to_str());
+        Ok(file_name
+            .with_context(|| format!("{} has no valid file name", path.display()))?
+            .to_owned())
     };
     let manifest = Manifest {
-        uki: name(&artifacts.uki)?,
-        kernel: name(&artifacts.kernel)?,
-        initramfs: name(&artifacts.initramfs)?,
-        disk: name(&artifacts.disk)?,
+        uki: file_name(&artifacts.uki)?,
+        kernel: file_name(&artifacts.kernel)?,
+        initramfs: file_name(&artifacts.initramfs)?,
+        disk: file_name(&artifacts.disk)?,
         command_line: artifacts.cmdline.clone(),
     };
     manifest.write(&out)?;
     let [uki, disk] = [&artifacts.uki, &artifacts.disk].map(|path| path.display().to_string());
-    let (uki_sum, disk_sum) = (checksum(&artifacts.uki)?, checksum(&artifacts.disk)?);
+    let uki_sum = checksum(&artifacts.uki)?;
+    let disk_sum = checksum(&artifacts.disk)?;
     let mebibytes = std::fs::metadata(&artifacts.uki)?.len() as f64 / f64::from(1 << 20);
     let seconds = started.elapsed().as_secs_f64();
     output::print_result(

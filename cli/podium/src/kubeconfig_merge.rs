@@ -28,19 +28,22 @@ const LOCK_LIMIT: Duration = Duration::from_secs(5);
 const LOCK_PAUSE: Duration = Duration::from_millis(20);
 
 /// Returns a cluster's entry name in the user's kubeconfig.
-fn name(cluster: &str) -> String {
+fn format_entry_name(cluster: &str) -> String {
     format!("{PREFIX}{cluster}")
 }
 
 /// Chooses the destination: the named file, the first in `$KUBECONFIG`, or `~/.kube/config`. Files that a local cluster in `dir`
 /// regenerates are skipped.
-pub(crate) fn target(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf> {
-    let rigs = dir.join("clusters").canonicalize().ok();
-    let is_of_rig = |file: &PathBuf| {
+pub(crate) fn choose_file(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf> {
+    let local_clusters = dir.join("clusters").canonicalize().ok();
+    let is_regenerated = |file: &PathBuf| {
         let file = file.canonicalize().or_else(|_| std::path::absolute(file));
-        rigs.as_ref().zip(file.ok()).is_some_and(|(rigs, file)| file.starts_with(rigs))
+        local_clusters
+            .as_ref()
+            .zip(file.ok())
+            .is_some_and(|(local_clusters, file)| file.starts_with(local_clusters))
     };
-    let listed = || named_files().into_iter().find(|file| !is_of_rig(file));
+    let listed = || named_files().into_iter().find(|file| !is_regenerated(file));
     let file = named.map(Path::to_owned).or_else(listed).or_else(home_file);
     Ok(std::path::absolute(
         file.context("cannot determine the home directory: pass --kubeconfig FILE")?,
@@ -50,13 +53,15 @@ pub(crate) fn target(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf
 /// Adds a cluster, makes it the current context, and returns the context name.
 pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyhow::Result<String> {
     let mut name = String::new();
-    if let Some(rig) = rig.filter(|rig| !noted(rig).iter().any(|noted| noted == file)) {
-        let mut notes = File::options().append(true).create(true).open(notes(rig))?;
-        writeln!(notes, "{}", file.display())?;
+    if let Some(rig) = rig
+        && !list_merged_files(rig).iter().any(|merged| merged == file)
+    {
+        let mut record = File::options().append(true).create(true).open(merge_record_path(rig))?;
+        writeln!(record, "{}", file.display())?;
     }
     let context = if rig.is_some() { as_rig(context) } else { context.clone() };
     edit(file, |config| {
-        name = put(config, &context)?;
+        name = insert_context(config, &context)?;
         config["current-context"] = json!(name);
         Ok(())
     })?;
@@ -70,14 +75,14 @@ pub(crate) fn add(file: &Path, context: &Context, rig: Option<&Layout>) -> anyho
 }
 
 /// Returns the confirmation message for a merge.
-pub(crate) fn added(file: &Path, context: &str) -> String {
+pub(crate) fn describe_merge(file: &Path, context: &str) -> String {
     format!("{} has the context {context}, and it is the current one", file.display())
 }
 
 /// Removes a cluster and returns whether it was present.
 pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
     let take = |config: &mut Value| {
-        take_out(config, &name(cluster));
+        remove_entries(config, &format_entry_name(cluster));
         Ok(())
     };
     Ok(file.exists() && edit(file, take)?)
@@ -85,13 +90,14 @@ pub(crate) fn remove(file: &Path, cluster: &str) -> anyhow::Result<bool> {
 
 /// Updates a restarted local cluster's port in the files that still contain it.
 pub(crate) fn renew(rig: &Layout) -> anyhow::Result<()> {
-    where_merged(rig, |config, context| put(config, &as_rig(context)).map(drop)).map(drop)
+    edit_merged_files(rig, |config, context| insert_context(config, &as_rig(context)).map(drop))
+        .map(drop)
 }
 
 /// Removes a local cluster from all files that contain it, and returns them.
 pub(crate) fn forget(rig: &Layout) -> anyhow::Result<Vec<PathBuf>> {
-    where_merged(rig, |config, context| {
-        take_out(config, &name(&context.name));
+    edit_merged_files(rig, |config, context| {
+        remove_entries(config, &format_entry_name(&context.name));
         Ok(())
     })
 }
@@ -113,55 +119,73 @@ pub(crate) fn follow_keys(
     new: &Context,
     is_replaced: &dyn Fn(&str) -> bool,
 ) -> anyhow::Result<Vec<PathBuf>> {
-    let read = |file: &PathBuf| {
-        let config = parse(&fs::read_to_string(file).ok()?).ok()?;
-        Some((std::path::absolute(file).ok()?, config))
-    };
-    let all: Vec<(PathBuf, Value)> = files.iter().filter_map(read).collect();
-    let found = |kind: &str, is_it: &dyn Fn(&str, &Value) -> bool| {
-        let of = |(file, config): &(PathBuf, Value)| {
-            let listed = config[format!("{kind}s")].as_array().into_iter().flatten();
-            let entries = listed.filter_map(|it| it["name"].as_str()).filter_map(|name| {
-                Some((file.clone(), name.to_owned(), entry(file, config, kind, name)?))
-            });
-            entries.filter(|(_, name, it)| is_it(name, it)).collect::<Vec<_>>()
-        };
-        all.iter().flat_map(of).collect::<Vec<_>>()
-    };
     // A context, its cluster and its user may each be in a file of their own.
-    let holders = found("user", &|_, user| read_key(user).is_some_and(|key| is_replaced(&key)));
-    let own_contexts =
-        found("context", &|_, context| holders.iter().any(|(_, user, _)| context["user"] == *user));
+    let configs: Vec<_> = files.iter().filter_map(|file| read_config(file)).collect();
+    let contexts = list_entries(&configs, "context");
+    let mut users = list_entries(&configs, "user");
+    users.retain(|user| read_key(&user.fields).is_some_and(|key| is_replaced(&key)));
+    let mut clusters = list_entries(&configs, "cluster");
     // After an immediate CA rotation no root is shared, but the key and the name or address still are.
-    let clusters = found("cluster", &|entry_name, cluster| {
-        let is_alike = entry_name == name(&old.name) || cluster["server"] == old.cluster["server"];
-        is_same(cluster, &old.cluster)
-            || (is_alike
-                && own_contexts.iter().any(|(.., context)| context["cluster"] == entry_name))
+    clusters.retain(|cluster| {
+        let is_alike = cluster.name == format_entry_name(&old.name)
+            || cluster.fields["server"] == old.cluster["server"];
+        shares_root(&cluster.fields, &old.cluster)
+            || (is_alike && users.iter().any(|user| are_linked(&contexts, cluster, user)))
     });
-    let contexts =
-        found("context", &|_, it| clusters.iter().any(|(_, name, _)| it["cluster"] == *name));
-    let mut users = holders;
-    users.retain(|(_, user, _)| {
-        new.user != old.user && contexts.iter().any(|(.., context)| context["user"] == *user)
+    users.retain(|user| {
+        new.user != old.user && clusters.iter().any(|cluster| are_linked(&contexts, cluster, user))
+    });
+    clusters.retain(|cluster| {
+        let roots = list_roots(&cluster.fields);
+        !roots.is_empty() && roots != list_roots(&new.cluster)
     });
     let authority = json!({AUTHORITY: new.cluster[AUTHORITY]});
-    let clusters = clusters
-        .into_iter()
-        .filter(|(.., it)| !roots(it).is_empty() && roots(it) != roots(&new.cluster));
-    let clusters = clusters.map(|(file, name, _)| (file, "cluster", name, &authority));
-    let users = users.into_iter().map(|(file, name, _)| (file, "user", name, &new.user));
     let mut changed = Vec::new();
-    for (file, kind, name, fields) in clusters.chain(users) {
-        let set = |config: &mut Value| {
-            set_data(config, kind, &name, fields);
-            Ok(())
-        };
-        if edit(&file, set)? && !changed.contains(&file) {
-            changed.push(file);
+    for (kind, entries, fields) in [("cluster", clusters, &authority), ("user", users, &new.user)] {
+        for Entry { file, name, .. } in entries {
+            let has_changed = edit(&file, |config| {
+                set_data(config, kind, &name, fields);
+                Ok(())
+            })?;
+            if has_changed && !changed.contains(&file) {
+                changed.push(file);
+            }
         }
     }
     Ok(changed)
+}
+
+/// A cluster, user or context of a kubeconfig.
+struct Entry {
+    file: PathBuf,
+    name: String,
+    fields: Value,
+}
+
+/// Returns the absolute path and the content of a kubeconfig, or `None` if it is missing or invalid.
+fn read_config(file: &Path) -> Option<(PathBuf, Value)> {
+    let config = parse(&fs::read_to_string(file).ok()?).ok()?;
+    Some((std::path::absolute(file).ok()?, config))
+}
+
+fn list_entries(configs: &[(PathBuf, Value)], kind: &str) -> Vec<Entry> {
+    let mut entries = Vec::new();
+    for (file, config) in configs {
+        let items = config[format!("{kind}s")].as_array().into_iter().flatten();
+        for name in items.filter_map(|item| item["name"].as_str()) {
+            if let Some(fields) = entry(file, config, kind, name) {
+                entries.push(Entry { file: file.clone(), name: name.to_owned(), fields });
+            }
+        }
+    }
+    entries
+}
+
+/// Whether one of the contexts combines this cluster and this user.
+fn are_linked(contexts: &[Entry], cluster: &Entry, user: &Entry) -> bool {
+    contexts.iter().any(|context| {
+        context.fields["cluster"] == cluster.name && context.fields["user"] == user.name
+    })
 }
 
 fn read_key(user: &Value) -> Option<String> {
@@ -170,8 +194,9 @@ fn read_key(user: &Value) -> Option<String> {
 
 /// Sets an entry's `*-data` fields and removes the corresponding file paths.
 fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
-    let mut all = config[format!("{kind}s")].as_array_mut().into_iter().flatten();
-    let Some(entry) = all.find(|it| it["name"] == name).and_then(|it| it[kind].as_object_mut())
+    let mut items = config[format!("{kind}s")].as_array_mut().into_iter().flatten();
+    let Some(entry) =
+        items.find(|item| item["name"] == name).and_then(|item| item[kind].as_object_mut())
     else {
         return;
     };
@@ -182,123 +207,133 @@ fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
 }
 
 /// Returns whether two entries share a root CA, which identifies a cluster even during CA rotation.
-fn is_same(one: &Value, other: &Value) -> bool {
-    let others = roots(other);
-    roots(one).iter().any(|root| others.contains(root))
+fn shares_root(one: &Value, other: &Value) -> bool {
+    let others = list_roots(other);
+    list_roots(one).iter().any(|root| others.contains(root))
 }
 
-fn roots(cluster: &Value) -> Vec<String> {
+fn list_roots(cluster: &Value) -> Vec<String> {
     let text = pem(cluster, "certificate-authority").ok().flatten().unwrap_or_default();
-    let each =
-        text.split("-----END CERTIFICATE-----").map(|it| it.replace(char::is_whitespace, ""));
-    each.filter(|it| !it.is_empty()).collect()
+    let roots =
+        text.split("-----END CERTIFICATE-----").map(|root| root.replace(char::is_whitespace, ""));
+    roots.filter(|root| !root.is_empty()).collect()
 }
 
 /// Reads a local cluster's own kubeconfig.
-pub(crate) fn context_of(rig: &Layout) -> anyhow::Result<Context> {
+pub(crate) fn read_local_context(rig: &Layout) -> anyhow::Result<Context> {
     Ok(Context { name: rig.name().to_owned(), ..kubeconfig::read(&[rig.kubeconfig()], None)? })
 }
 
 /// Edits each recorded file whose entry still belongs to the local cluster, and returns the changed files.
-fn where_merged(
+fn edit_merged_files(
     rig: &Layout,
     change: fn(&mut Value, &Context) -> anyhow::Result<()>,
 ) -> anyhow::Result<Vec<PathBuf>> {
     let mut changed = Vec::new();
-    for file in noted(rig).into_iter().filter(|file| file.exists()) {
-        let context = context_of(rig)?;
-        let if_ours = |config: &mut Value| {
-            let there = cluster(config, &name(rig.name()));
-            let is_ours = there.is_some_and(|it| is_same(it, &context.cluster));
-            if is_ours { change(config, &context) } else { Ok(()) }
+    for file in list_merged_files(rig).into_iter().filter(|file| file.exists()) {
+        let context = read_local_context(rig)?;
+        let change_own_entry = |config: &mut Value| {
+            let stored = find_cluster(config, &format_entry_name(rig.name()));
+            let is_same_cluster =
+                stored.is_some_and(|cluster| shares_root(cluster, &context.cluster));
+            if is_same_cluster { change(config, &context) } else { Ok(()) }
         };
-        if edit(&file, if_ours)? {
+        if edit(&file, change_own_entry)? {
             changed.push(file);
         }
     }
     Ok(changed)
 }
 
-fn notes(rig: &Layout) -> PathBuf {
+fn merge_record_path(rig: &Layout) -> PathBuf {
     rig.cluster().join("merged")
 }
 
 /// Returns the files that a local cluster was merged into.
-pub(crate) fn noted(rig: &Layout) -> Vec<PathBuf> {
-    fs::read_to_string(notes(rig)).unwrap_or_default().lines().map(PathBuf::from).collect()
+pub(crate) fn list_merged_files(rig: &Layout) -> Vec<PathBuf> {
+    fs::read_to_string(merge_record_path(rig))
+        .unwrap_or_default()
+        .lines()
+        .map(PathBuf::from)
+        .collect()
 }
 
-fn cluster<'a>(config: &'a Value, name: &str) -> Option<&'a Value> {
-    Some(&config["clusters"].as_array()?.iter().find(|it| it["name"] == name)?["cluster"])
+fn find_cluster<'a>(config: &'a Value, name: &str) -> Option<&'a Value> {
+    Some(&config["clusters"].as_array()?.iter().find(|item| item["name"] == name)?["cluster"])
 }
 
 fn is_rig(cluster: &Value) -> bool {
-    cluster["extensions"].as_array().is_some_and(|all| all.iter().any(|it| it["name"] == RIG))
+    cluster["extensions"]
+        .as_array()
+        .is_some_and(|extensions| extensions.iter().any(|extension| extension["name"] == RIG))
 }
 
 fn as_rig(context: &Context) -> Context {
     let mut context = context.clone();
-    let mut all = context.cluster["extensions"].as_array().cloned().unwrap_or_default();
-    all.retain(|it| it["name"] != RIG);
-    all.push(json!({"name": RIG, "extension": {"rig": true}}));
-    context.cluster["extensions"] = all.into();
+    let mut extensions = context.cluster["extensions"].as_array().cloned().unwrap_or_default();
+    extensions.retain(|extension| extension["name"] != RIG);
+    extensions.push(json!({"name": RIG, "extension": {"rig": true}}));
+    context.cluster["extensions"] = extensions.into();
     context
 }
 
 /// Inserts the context and returns its name. A different cluster of that name is overwritten only if it is local, because the file may hold
 /// the last copy of its key.
-fn put(config: &mut Value, context: &Context) -> anyhow::Result<String> {
-    let name = name(&context.name);
-    let may_go = |there: &Value| is_rig(there) || is_same(there, &context.cluster);
+fn insert_context(config: &mut Value, context: &Context) -> anyhow::Result<String> {
+    let name = format_entry_name(&context.name);
+    let may_overwrite = |stored: &Value| is_rig(stored) || shares_root(stored, &context.cluster);
     ensure!(
-        cluster(config, &name).is_none_or(may_go),
+        find_cluster(config, &name).is_none_or(may_overwrite),
         "{name} is another cluster in this kubeconfig: choose a different --name, or run `podium kubeconfig --remove \
          --name {}`; if its CA was replaced, run `podium key rotate kubeconfig` with these options",
         context.name
     );
     let new = context.document(&name, &name);
     for list in LISTS {
-        let mut all = config[list].as_array().cloned().unwrap_or_default();
-        match all.iter_mut().find(|it| it["name"] == name) {
+        let mut items = config[list].as_array().cloned().unwrap_or_default();
+        match items.iter_mut().find(|item| item["name"] == name) {
             Some(old) => *old = new[list][0].clone(),
-            None => all.push(new[list][0].clone()),
+            None => items.push(new[list][0].clone()),
         }
-        config[list] = all.into();
+        config[list] = items.into();
     }
     for field in ["apiVersion", "kind"] {
         config[field] = new[field].clone();
     }
     let mut contexts = config["contexts"].as_array().cloned().unwrap_or_default();
-    let ours = &new["contexts"][0]["context"];
+    let new_context = &new["contexts"][0]["context"];
     // The user may have renamed the context or set its namespace.
-    let is_ours =
-        |it: &&Value| ["cluster", "user"].iter().all(|field| it["context"][field] == ours[field]);
-    if let Some(name) = contexts.iter().find(is_ours).and_then(|it| it["name"].as_str()) {
+    let is_equivalent = |item: &&Value| {
+        ["cluster", "user"].iter().all(|field| item["context"][field] == new_context[field])
+    };
+    if let Some(name) = contexts.iter().find(is_equivalent).and_then(|item| item["name"].as_str()) {
         return Ok(name.to_owned());
     }
-    let free = [&context.name, &name]
+    let free_name = [&context.name, &name]
         .into_iter()
-        .find(|name| contexts.iter().all(|it| it["name"] != **name));
-    let free = free.with_context(|| {
+        .find(|name| contexts.iter().all(|item| item["name"] != **name));
+    let free_name = free_name.with_context(|| {
         format!(
             "the contexts {} and {name} belong to other clusters: choose another --name",
             context.name
         )
     })?;
-    contexts.push(json!({"name": free, "context": ours}));
+    contexts.push(json!({"name": free_name, "context": new_context}));
     config["contexts"] = contexts.into();
-    Ok(free.clone())
+    Ok(free_name.clone())
 }
 
-fn take_out(config: &mut Value, name: &str) {
+/// Removes the cluster and the user of this name, and the contexts of that cluster.
+fn remove_entries(config: &mut Value, name: &str) {
     for list in LISTS {
-        if let Some(all) = config.get_mut(list).and_then(Value::as_array_mut) {
-            all.retain(|it| it["name"] != name);
+        if let Some(items) = config.get_mut(list).and_then(Value::as_array_mut) {
+            items.retain(|item| item["name"] != name);
         }
     }
     let Some(contexts) = config.get_mut("contexts").and_then(Value::as_array_mut) else { return };
-    let gone: Vec<Value> = contexts.extract_if(.., |it| it["context"]["cluster"] == name).collect();
-    if gone.iter().any(|it| it["name"] == config["current-context"]) {
+    let removed: Vec<Value> =
+        contexts.extract_if(.., |item| item["context"]["cluster"] == name).collect();
+    if removed.iter().any(|item| item["name"] == config["current-context"]) {
         config["current-context"] = json!("");
     }
 }
@@ -317,7 +352,7 @@ fn edit(
         let mut config = before.clone();
         change(&mut config)?;
         if config != before {
-            replace(file, &written(&config, text.trim_start().starts_with('{')))?;
+            replace(file, &serialize(&config, text.trim_start().starts_with('{')))?;
         }
         Ok(config != before)
     };
@@ -325,10 +360,14 @@ fn edit(
 }
 
 /// Serializes a kubeconfig. Falls back to JSON, which is valid YAML, if YAML would not round-trip.
-fn written(config: &Value, as_json: bool) -> String {
-    let yaml = serde_saphyr::to_string(config).ok().filter(|_| !as_json);
-    let yaml = yaml.filter(|yaml| parse(yaml).is_ok_and(|read| read == *config));
-    yaml.unwrap_or_else(|| format!("{config:#}\n"))
+fn serialize(config: &Value, as_json: bool) -> String {
+    if !as_json
+        && let Ok(yaml) = serde_saphyr::to_string(config)
+        && parse(&yaml).is_ok_and(|parsed| parsed == *config)
+    {
+        return yaml;
+    }
+    format!("{config:#}\n")
 }
 
 /// Replaces a file atomically and durably. A new file is readable only by its owner.

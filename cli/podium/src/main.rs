@@ -37,6 +37,9 @@ mod stack;
 #[cfg(test)]
 mod surface;
 
+const NEEDS_LINUX: &str =
+    "this command needs Linux; on other systems, podium manages only clusters that run elsewhere";
+
 const _: () = assert!(
     cfg!(debug_assertions) || !podium_planted_bugs::ENABLED,
     "a release build must not support bug injection"
@@ -138,9 +141,9 @@ fn main() -> ExitCode {
     output::choose(arguments.output);
     let dir = directory::choose(&arguments);
     let Err(error) = run(&dir, arguments.command) else { return ExitCode::SUCCESS };
-    let words = format!("{error:#}");
-    if !words.is_empty() {
-        progress::note(format!("podium: {words}"));
+    let message = format!("{error:#}");
+    if !message.is_empty() {
+        progress::note(format!("podium: {message}"));
     }
     ExitCode::from(ExitReason::of(&error) as u8)
 }
@@ -153,18 +156,13 @@ fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
 
 fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::Rig(_)
-        | Command::Cluster(Cluster::Rig(_))
-        | Command::Local(_)
-        | Command::Image(image::Command::Build(_) | image::Command::Bundle(_) | image::Command::Release(_))
-            if !cfg!(target_os = "linux") =>
-        {
-            Err(ExitReason::Usage.because(
-                "this command needs Linux; on other systems, podium manages only clusters that run elsewhere",
-            ))
+        _ if needs_linux(&command) && !cfg!(target_os = "linux") => {
+            Err(ExitReason::Usage.because(NEEDS_LINUX))
         }
-        Command::Any(it) | Command::Cluster(Cluster::Any(it)) => cluster::run(dir, it),
-        Command::Rig(it) | Command::Cluster(Cluster::Rig(it)) => rig::run(dir, it),
+        Command::Any(command) | Command::Cluster(Cluster::Any(command)) => {
+            cluster::run(dir, command)
+        }
+        Command::Rig(command) | Command::Cluster(Cluster::Rig(command)) => rig::run(dir, command),
         Command::Machine(command) => machine::run(dir, command),
         Command::Local(command) => rig::run_local(dir, command),
         Command::Network(command) => cluster::run_network(dir, &command),
@@ -184,8 +182,19 @@ fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Completion(options) => manual::run(&options),
         #[cfg(target_os = "linux")]
         Command::VolumeFiles(arguments) => import::files::run(&arguments),
-        Command::Supervise(beginning) => rig::supervise::run(dir, &beginning),
+        Command::Supervise(mode) => rig::supervise::run(dir, &mode),
     }
+}
+
+fn needs_linux(command: &Command) -> bool {
+    use image::Command::{Build, Bundle, Release};
+    matches!(
+        command,
+        Command::Rig(_)
+            | Command::Cluster(Cluster::Rig(_))
+            | Command::Local(_)
+            | Command::Image(Build(_) | Bundle(_) | Release(_))
+    )
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]

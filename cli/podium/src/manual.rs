@@ -36,13 +36,13 @@ impl From<Pages> for Options {
 
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     match &options.pages {
-        Some(Pages::Man { folder }) => pages(folder),
-        None => completion(options.shell.context("name a shell")?),
+        Some(Pages::Man { folder }) => write_pages(folder),
+        None => print_completion(options.shell.context("name a shell")?),
     }
 }
 
 /// Prints a shell completion script.
-fn completion(shell: Shell) -> anyhow::Result<()> {
+fn print_completion(shell: Shell) -> anyhow::Result<()> {
     let script = String::from_utf8(generate_completion(shell))?;
     output::print_result(&json!({"script": script}), &script)
 }
@@ -67,7 +67,7 @@ fn copy_visible(command: &Command) -> Command {
 }
 
 /// Writes a man page for each command.
-fn pages(folder: &Path) -> anyhow::Result<()> {
+fn write_pages(folder: &Path) -> anyhow::Result<()> {
     let name = folder.display().to_string();
     std::fs::create_dir_all(folder)
         .and_then(|()| clap_mangen::generate_to(help::command(), folder))

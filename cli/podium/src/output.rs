@@ -33,28 +33,29 @@ pub(crate) fn is_structured() -> bool {
 }
 
 /// Prints a command's result in the selected format. Called once per command.
-pub(crate) fn print_result(value: &Value, words: impl AsRef<str>) -> anyhow::Result<()> {
+pub(crate) fn print_result(value: &Value, summary: impl AsRef<str>) -> anyhow::Result<()> {
     let text = match FORMAT.get() {
         Some(Format::Json) => format!("{value:#}"),
         Some(Format::Yaml) => serde_saphyr::to_string(value)?,
-        Some(Format::Text) | None => sanitize(words.as_ref()),
+        Some(Format::Text) | None => sanitize(summary.as_ref()),
     };
-    lines(&mut std::io::stdout().lock(), text.lines()).map(drop)
+    write_lines(&mut std::io::stdout().lock(), text.lines()).map(drop)
 }
 
 /// Prints log lines, as `{"line": …}` in structured formats. Returns `false` if stdout is closed.
-pub(crate) fn log<'a>(said: impl IntoIterator<Item = &'a str>) -> anyhow::Result<bool> {
+pub(crate) fn log<'a>(log_lines: impl IntoIterator<Item = &'a str>) -> anyhow::Result<bool> {
     let mut out = std::io::stdout().lock();
     if !is_structured() {
         if out.is_terminal() {
-            return lines(&mut out, said.into_iter().map(sanitize));
+            return write_lines(&mut out, log_lines.into_iter().map(sanitize));
         }
-        return lines(&mut out, said);
+        return write_lines(&mut out, log_lines);
     }
     // JSON is YAML's flow style, so a dash makes each line an item of one list.
-    let item = if FORMAT.get() == Some(&Format::Yaml) { "- " } else { "" };
-    let line = |line: &str| format!("{item}{}", serde_json::json!({"line": line.trim_end()}));
-    lines(&mut out, said.into_iter().map(line))
+    let item_prefix = if FORMAT.get() == Some(&Format::Yaml) { "- " } else { "" };
+    let encode =
+        |line: &str| format!("{item_prefix}{}", serde_json::json!({"line": line.trim_end()}));
+    write_lines(&mut out, log_lines.into_iter().map(encode))
 }
 
 /// Aligns rows under a header. An empty cell is shown as `-`.
@@ -92,11 +93,14 @@ pub(crate) fn format_rows<const N: usize>(
 
 /// Removes terminal control characters from untrusted text.
 pub(crate) fn sanitize(text: &str) -> String {
-    text.replace(|it: char| it.is_control() && it != '\n' && it != '\t', "")
+    text.replace(
+        |character: char| character.is_control() && character != '\n' && character != '\t',
+        "",
+    )
 }
 
 /// Writes lines and returns `false` on a closed pipe, which is not an error (`podium logs | head`).
-fn lines(
+fn write_lines(
     out: &mut impl Write,
     lines: impl IntoIterator<Item = impl AsRef<str>>,
 ) -> anyhow::Result<bool> {
@@ -125,9 +129,9 @@ mod tests {
                 Ok(())
             }
         }
-        assert!(!lines(&mut StdoutClosed, ["line"]).expect("no error"));
+        assert!(!write_lines(&mut StdoutClosed, ["line"]).expect("no error"));
         let mut out = Vec::new();
-        assert!(lines(&mut out, ["one\r\n", "two"]).expect("printed"));
+        assert!(write_lines(&mut out, ["one\r\n", "two"]).expect("printed"));
         assert_eq!(out, b"one\ntwo\n");
     }
 

@@ -17,7 +17,7 @@ const QUIET: Duration = Duration::from_secs(1);
 const CLEAR: &str = "\r\x1b[K";
 
 /// Whether progress is being shown. Only the outermost operation shows it.
-static TELLING: AtomicBool = AtomicBool::new(false);
+static IS_REPORTING: AtomicBool = AtomicBool::new(false);
 
 /// Sets one of the details of the operation whose progress is being shown.
 pub(crate) fn set_detail(topic: &'static str, detail: &str) {
@@ -30,72 +30,73 @@ fn lock_details() -> MutexGuard<'static, BTreeMap<&'static str, String>> {
 }
 
 /// Prints a permanent progress line.
-pub(crate) fn note(words: impl AsRef<str>) {
-    let mut error = std::io::stderr();
-    let clear = if error.is_terminal() { CLEAR } else { "" };
+pub(crate) fn note(message: impl AsRef<str>) {
+    let mut stderr = std::io::stderr();
+    let clear = if stderr.is_terminal() { CLEAR } else { "" };
     // A closed stderr must not abort the operation.
-    let _ = error.write_all(format!("{clear}{}\n", sanitize(words.as_ref())).as_bytes());
+    let _ = stderr.write_all(format!("{clear}{}\n", sanitize(message.as_ref())).as_bytes());
 }
 
-/// Runs `work` and shows `what` if it is slow. Print results afterwards, and intermediate steps with [`note`].
-pub(crate) fn during<T>(what: &str, work: impl FnOnce() -> T) -> T {
-    let (done, ended) = mpsc::channel::<()>();
+/// Runs `work` and shows `activity` if it is slow. Print results afterwards, and intermediate steps with [`note`].
+pub(crate) fn during<T>(activity: &str, work: impl FnOnce() -> T) -> T {
+    let is_nested = IS_REPORTING.swap(true, Ordering::Relaxed);
+    if is_nested {
+        return work();
+    }
     std::thread::scope(|scope| {
-        let tells = !TELLING.swap(true, Ordering::Relaxed);
-        let teller = tells.then(|| {
-            scope.spawn(move || {
-                let goes_on = || ended.recv_timeout(QUIET) == Err(RecvTimeoutError::Timeout);
-                let _ =
-                    tell(&mut std::io::stderr(), std::io::stderr().is_terminal(), what, goes_on);
-            })
+        // Dropping the sender stops the reporter, also if `work` panics.
+        let (stop_sender, stop_receiver) = mpsc::channel::<()>();
+        let reporter = scope.spawn(move || {
+            let is_still_running =
+                || stop_receiver.recv_timeout(QUIET) == Err(RecvTimeoutError::Timeout);
+            let is_terminal = std::io::stderr().is_terminal();
+            let _ = write_updates(&mut std::io::stderr(), is_terminal, activity, is_still_running);
         });
         let result = work();
-        drop(done);
-        if let Some(teller) = teller {
-            let _ = teller.join();
-            lock_details().clear();
-            TELLING.store(false, Ordering::Relaxed);
-        }
+        drop(stop_sender);
+        let _ = reporter.join();
+        lock_details().clear();
+        IS_REPORTING.store(false, Ordering::Relaxed);
         result
     })
 }
 
 /// Runs `work` without progress output, for when something else owns the screen.
 pub(crate) fn silently<T>(work: impl FnOnce() -> T) -> T {
-    let before = TELLING.swap(true, Ordering::Relaxed);
+    let before = IS_REPORTING.swap(true, Ordering::Relaxed);
     let result = work();
-    TELLING.store(before, Ordering::Relaxed);
+    IS_REPORTING.store(before, Ordering::Relaxed);
     result
 }
 
-/// Polls `look` every `pause` until it returns a value or an error. Returns `None` after `limit`.
+/// Polls `poll` every `interval` until it returns a value or an error. Returns `None` after `timeout`.
 pub(crate) fn until<T>(
-    limit: Duration,
-    pause: Duration,
-    mut look: impl FnMut() -> anyhow::Result<Option<T>>,
+    timeout: Duration,
+    interval: Duration,
+    mut poll: impl FnMut() -> anyhow::Result<Option<T>>,
 ) -> anyhow::Result<Option<T>> {
-    let begun = Instant::now();
+    let started = Instant::now();
     loop {
-        let found = look()?;
-        if found.is_some() || begun.elapsed() >= limit {
-            return Ok(found);
+        let result = poll()?;
+        if result.is_some() || started.elapsed() >= timeout {
+            return Ok(result);
         }
-        std::thread::sleep(pause);
+        std::thread::sleep(interval);
     }
 }
 
-/// Writes progress updates. `goes_on` blocks for a second or until the work finishes.
-fn tell(
+/// Writes progress updates. `is_still_running` blocks for a second or until the work finishes.
+fn write_updates(
     out: &mut impl Write,
     is_terminal: bool,
-    what: &str,
-    mut goes_on: impl FnMut() -> bool,
+    activity: &str,
+    mut is_still_running: impl FnMut() -> bool,
 ) -> std::io::Result<()> {
     let mut seconds = 0;
-    while goes_on() {
+    while is_still_running() {
         seconds += 1;
         let details: String = lock_details().values().map(String::as_str).collect();
-        let line = format!("{what}… {seconds} s{details}");
+        let line = format!("{activity}… {seconds} s{details}");
         if is_terminal {
             // A line that wraps cannot be cleared.
             let columns = usize::from(console::Term::stderr().size().1).saturating_sub(1);
@@ -103,7 +104,7 @@ fn tell(
         } else if seconds % 10 == 0 && !details.is_empty() {
             writeln!(out, "{line}")?;
         } else if seconds == 1 {
-            writeln!(out, "{what}…")?;
+            writeln!(out, "{activity}…")?;
         }
     }
     if is_terminal && seconds > 0 {
@@ -118,7 +119,7 @@ mod tests {
 
     fn told(is_terminal: bool, seconds: u8) -> String {
         let (mut out, mut left) = (Vec::new(), 0..seconds);
-        tell(&mut out, is_terminal, "asking", || left.next().is_some()).expect("written");
+        write_updates(&mut out, is_terminal, "asking", || left.next().is_some()).expect("written");
         String::from_utf8(out).expect("text").replace(CLEAR, "|")
     }
 

@@ -74,16 +74,17 @@ pub(crate) struct BundleArgs {
 pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
     let ReleaseArgs { out, mut image, mut cli, project, url, source_contact, throw_away_key } =
         options;
-    let key =
-        SigningKey::read(&if throw_away_key { new_key()? } else { kept_key()? }).context(KEY)?;
+    let key = SigningKey::read(&if throw_away_key { new_key()? } else { read_release_key()? })
+        .context(KEY)?;
     if image.is_empty() {
         image.push(dir.join("image"));
     }
     if cli.is_empty() {
         cli.push(current_exe()?);
     }
-    let (public, support_files) = (key.public(), tempfile::tempdir()?);
-    install(support_files.path(), &project)?;
+    let public = key.public();
+    let support_files = tempfile::tempdir()?;
+    install_support_files(support_files.path(), &project)?;
     if !throw_away_key {
         let folder = support_files.path().join("share/podium");
         fs::create_dir_all(&folder)?;
@@ -92,7 +93,10 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
     let options = publish::Options {
         project,
         version: env!("CARGO_PKG_VERSION").to_owned(),
-        images: image.iter().map(|folder| built(folder)).collect::<anyhow::Result<_>>()?,
+        images: image
+            .iter()
+            .map(|folder| open_built_image(folder))
+            .collect::<anyhow::Result<_>>()?,
         clis: cli,
         support_files: support_files.path().to_owned(),
         key,
@@ -100,15 +104,15 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
         url,
         source_contact,
     };
-    let sums = progress::during("building the release", || publish::release(&options, &out))?;
-    let last = match throw_away_key {
+    let checksums = progress::during("building the release", || publish::release(&options, &out))?;
+    let signature_note = match throw_away_key {
         true => "Signed with a temporary key: the signatures do not prove authenticity.".to_owned(),
         false => format!("cluster.upgradeKeys: [\"{public}\"]"),
     };
     let folder = out.display().to_string();
     output::print_result(
         &json!({"folder": folder, "key": public}),
-        format!("{folder}:\n{sums}\n{last}"),
+        format!("{folder}:\n{checksums}\n{signature_note}"),
     )
 }
 
@@ -118,25 +122,26 @@ pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
     for file in from {
         archived.extend(archive::images(&std::path::absolute(file)?)?);
     }
-    let local = |name: &str| {
+    let find_archived = |name: &str| {
         let name = Name::read(name).ok()?;
-        archived.iter().find(|it| it.name == name).map(|it| it.source.clone())
+        archived.iter().find(|image| image.name == name).map(|image| image.source.clone())
     };
-    let image = built(&Locations::from_environment().image(dir, image.as_deref())?)?;
+    let image = open_built_image(&Locations::from_environment().image(dir, image.as_deref())?)?;
     let options = bundle::Options { image, program: current_exe()?, manifests: apply, also };
-    let named = progress::during("gathering", || bundle::Bundle::make(&options, local, &out))?;
-    for name in &named.always_pulled {
+    let contents =
+        progress::during("gathering", || bundle::Bundle::make(&options, find_archived, &out))?;
+    for name in &contents.always_pulled {
         progress::note(format!(
             "podium: note: a pod will still contact the registry of {name}; set `imagePullPolicy: IfNotPresent`"
         ));
     }
     let folder = out.display().to_string();
-    let images: String = named.images.iter().map(|name| format!("{name}\n")).collect();
-    let words = format!("{images}\n  podium up --bundle {folder}\n  podium image load {folder}");
-    output::print_result(&json!({"folder": folder, "images": named.images}), words)
+    let images: String = contents.images.iter().map(|name| format!("{name}\n")).collect();
+    let summary = format!("{images}\n  podium up --bundle {folder}\n  podium image load {folder}");
+    output::print_result(&json!({"folder": folder, "images": contents.images}), summary)
 }
 
-fn kept_key() -> anyhow::Result<String> {
+fn read_release_key() -> anyhow::Result<String> {
     match env::var(KEY).unwrap_or_default() {
         none if none.is_empty() => Err(ExitReason::Usage.because(format!(
             "a release must be signed: set {KEY} to a key from `podium image key` or its path, or pass \
@@ -149,30 +154,32 @@ fn kept_key() -> anyhow::Result<String> {
 }
 
 /// Installs the licence, shell completions and man pages in a `/usr/local` layout.
-fn install(root: &Path, project: &Path) -> anyhow::Result<()> {
-    let place = |name: &str| -> anyhow::Result<PathBuf> {
+fn install_support_files(root: &Path, project: &Path) -> anyhow::Result<()> {
+    let prepare_path = |name: &str| -> anyhow::Result<PathBuf> {
         let path = root.join(name);
         fs::create_dir_all(path.parent().unwrap_or(root))?;
         Ok(path)
     };
     for name in ["LICENSE", "NOTICE"] {
         let source = project.join(name);
-        fs::copy(&source, place(&format!("share/doc/podium/{name}"))?).with_context(|| {
-            format!(
-                "cannot read {}: --project must point to the Podium source tree",
-                source.display()
-            )
-        })?;
+        fs::copy(&source, prepare_path(&format!("share/doc/podium/{name}"))?).with_context(
+            || {
+                format!(
+                    "cannot read {}: --project must point to the Podium source tree",
+                    source.display()
+                )
+            },
+        )?;
     }
     for (shell, name) in COMPLETIONS {
-        fs::write(place(name)?, manual::generate_completion(shell))?;
+        fs::write(prepare_path(name)?, manual::generate_completion(shell))?;
     }
     let pages = root.join("share/man/man1");
     fs::create_dir_all(&pages)?;
     Ok(clap_mangen::generate_to(help::command(), pages)?)
 }
 
-fn built(folder: &Path) -> anyhow::Result<BuiltImage> {
+fn open_built_image(folder: &Path) -> anyhow::Result<BuiltImage> {
     let image = OsImage::open(folder)?;
     let rest = vec![image.kernel(), image.initramfs(), folder.join(MANIFEST)];
     Ok(BuiltImage { uki: image.uki(), disk: image.disk(), rest })

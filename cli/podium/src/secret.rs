@@ -25,7 +25,9 @@ pub(crate) fn write(path: &Path, text: &str) -> anyhow::Result<()> {
 /// Fails if an output file exists, and is a private key, a kubeconfig, a machine config, a join token or a backup key.
 pub(crate) fn refuse_overwrite(path: &Path) -> anyhow::Result<()> {
     const CREDENTIAL_BYTES_MAX: u64 = 1 << 20;
-    if path.metadata().is_ok_and(|found| found.is_file() && found.len() <= CREDENTIAL_BYTES_MAX)
+    if path
+        .metadata()
+        .is_ok_and(|metadata| metadata.is_file() && metadata.len() <= CREDENTIAL_BYTES_MAX)
         && let Ok(text) = std::fs::read_to_string(path)
     {
         let has_key = text.contains("PRIVATE KEY")

@@ -37,7 +37,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         let config = portable(&options.of.api(dir)?).document(name, "admin");
         return output::print_result(&config, format!("{config:#}"));
     }
-    let file = kubeconfig_merge::target(options.kubeconfig.as_deref(), dir)?;
+    let file = kubeconfig_merge::choose_file(options.kubeconfig.as_deref(), dir)?;
     let shown = file.display().to_string();
     if options.remove {
         let removed = kubeconfig_merge::remove(&file, name)?;
@@ -49,7 +49,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let context = kubeconfig_merge::add(&file, &context, options.of.rig(dir).as_ref())?;
     output::print_result(
         &json!({"kubeconfig": shown, "context": context}),
-        kubeconfig_merge::added(&file, &context),
+        kubeconfig_merge::describe_merge(&file, &context),
     )
 }
 

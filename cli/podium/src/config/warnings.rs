@@ -14,6 +14,7 @@ pub(crate) fn report(file: &str, config: &MachineConfig) -> Vec<String> {
     if expect == 2 {
         warnings.push("cluster.expect: two voters stop when either fails; use 1 or 3".to_owned());
     }
+    // A config whose manifests do not parse has already failed validation.
     let documents: Vec<Value> = config.cluster.manifests.documents().unwrap_or_default();
     let objects = documents.iter().flat_map(|document| {
         if object::name(document).is_empty() {
@@ -35,6 +36,7 @@ pub(crate) fn report(file: &str, config: &MachineConfig) -> Vec<String> {
     warnings
 }
 
+/// Warns of static addressing without DNS servers or a default route, and of routers outside their subnets.
 fn check_network(network: &Network) -> Vec<String> {
     let links = || network.links.iter().map(|link| &link.addressing);
     let mut warnings = Vec::new();
@@ -48,21 +50,23 @@ fn check_network(network: &Network) -> Vec<String> {
         }
     }
     for link in links().filter(|link| !link.dhcp) {
-        let routers =
-            link.routes.iter().filter_map(|route| route.router).filter(std::net::IpAddr::is_ipv4);
-        let outside = routers.filter(|router| {
-            !link
+        let routers = link.routes.iter().filter_map(|route| route.router);
+        for router in routers.filter(std::net::IpAddr::is_ipv4) {
+            let is_on_link = link
                 .addresses
                 .iter()
-                .any(|address| address.contains(*router) || address.prefix_length == 32)
-        });
-        warnings.extend(outside.map(|router| {
-            format!("machine.network.gateway: {router} is not in a subnet of its link")
-        }));
+                .any(|address| address.contains(router) || address.prefix_length == 32);
+            if !is_on_link {
+                warnings.push(format!(
+                    "machine.network.gateway: {router} is not in a subnet of its link"
+                ));
+            }
+        }
     }
     warnings
 }
 
+/// Checks an object against its schema. Kinds of groups that are not built in are skipped.
 fn check_manifest(manifest: &Value) -> Vec<String> {
     let [api_version, kind] =
         ["apiVersion", "kind"].map(|field| manifest[field].as_str().unwrap_or_default());

@@ -24,7 +24,7 @@ pub(super) const READ_LIMIT: Duration = Duration::from_secs(20);
 /// Longer than the API server's own one-minute timeout, so that its error arrives.
 const WRITE_LIMIT: Duration = Duration::from_secs(90);
 /// Response size limit, above a page of maximum-size objects.
-const ANSWER_BYTES_MAX: usize = 1 << 30;
+const RESPONSE_BYTES_MAX: usize = 1 << 30;
 /// List page size, as in kubectl.
 const PAGE: usize = 500;
 /// Page limit (a million objects), to stop an endless list.
@@ -54,9 +54,9 @@ struct IdleConnection {
 impl Api {
     /// Loads the credentials without sending a request.
     pub(crate) fn new(context: Context) -> anyhow::Result<Self> {
-        let servers =
-            servers::resolve(&context.servers()).with_context(|| silent(&context.name))?;
-        let login = Mutex::new(ClientAuth::of(&context)?);
+        let servers = servers::resolve(&context.servers())
+            .with_context(|| describe_unreachable(&context.name))?;
+        let login = Mutex::new(ClientAuth::load(&context)?);
         Ok(Self {
             context,
             servers,
@@ -132,16 +132,18 @@ impl Api {
 
     /// All objects of a list, page by page.
     pub(crate) fn items(&self, path: &str) -> anyhow::Result<Vec<Value>> {
-        let first = format!("{path}{}limit={PAGE}", if path.contains('?') { '&' } else { '?' });
-        let (mut all, mut next) = (Vec::new(), first.clone());
+        let separator = if path.contains('?') { '&' } else { '?' };
+        let first_page = format!("{path}{separator}limit={PAGE}");
+        let mut objects = Vec::new();
+        let mut next_page = first_page.clone();
         progress::during(WAITING, || {
             for _ in 0..PAGES_MAX {
-                let mut page = self.read(&next)?;
+                let mut page = self.read(&next_page)?;
                 let items = page.get_mut("items").and_then(Value::as_array_mut);
-                all.extend(items.map(std::mem::take).unwrap_or_default());
-                match page["metadata"]["continue"].as_str().filter(|it| !it.is_empty()) {
-                    Some(token) => next = format!("{first}&continue={}", escaped(token)),
-                    None => return Ok(std::mem::take(&mut all)),
+                objects.extend(items.map(std::mem::take).unwrap_or_default());
+                match page["metadata"]["continue"].as_str().filter(|token| !token.is_empty()) {
+                    Some(token) => next_page = format!("{first_page}&continue={}", escaped(token)),
+                    None => return Ok(std::mem::take(&mut objects)),
                 }
             }
             anyhow::bail!("cannot list {path}: too many pages")
@@ -151,28 +153,28 @@ impl Api {
     /// Sends `body`, or no body if it is null. An HTTP error status is an error.
     pub(crate) fn send(&self, method: &str, path: &str, body: &Value) -> anyhow::Result<Value> {
         let body = if body.is_null() { String::new() } else { body.to_string() };
-        let kind =
+        let media_type =
             if method == "PATCH" { "application/merge-patch+json" } else { "application/json" };
-        json(&self.request(method, path, kind, body.as_bytes())?)
+        json(&self.request(method, path, media_type, body.as_bytes())?)
     }
 
-    /// One request with a body of this media type.
+    /// Sends one request with a body of this media type. After a 401, it reloads credentials that can change and retries.
     pub(crate) fn request(
         &self,
         method: &str,
         path: &str,
-        kind: &str,
+        media_type: &str,
         body: &[u8],
     ) -> anyhow::Result<HttpResponse> {
-        let headers = format!("Content-Type: {kind}\r\nContent-Length: {}\r\n", body.len());
-        let ask = || progress::during(WAITING, || self.exchange(method, path, &headers, body));
-        let answer = ask()?;
-        if answer.status != 401 || !ClientAuth::can_change(&self.context) {
-            return Ok(answer);
+        let headers = format!("Content-Type: {media_type}\r\nContent-Length: {}\r\n", body.len());
+        let send = || progress::during(WAITING, || self.exchange(method, path, &headers, body));
+        let response = send()?;
+        if response.status != 401 || !ClientAuth::can_change(&self.context) {
+            return Ok(response);
         }
-        let login = ClientAuth::of(&self.context)?;
+        let login = ClientAuth::load(&self.context)?;
         *self.login.lock().unwrap_or_else(PoisonError::into_inner) = login;
-        ask()
+        send()
     }
 
     /// Starts a streaming request without a timeout. A fixed-length or failed response is the inner error.
@@ -191,42 +193,45 @@ impl Api {
         self.send_head(method, path, headers, limit).map(|(_, session)| session)
     }
 
-    /// Also returns the index of the server.
+    /// Connects to a server and sends the request headers. Returns the server's index and the connection.
     fn send_head(
         &self,
         method: &str,
         path: &str,
         headers: &str,
-        limit: Option<Duration>,
+        timeout: Option<Duration>,
     ) -> anyhow::Result<(usize, Session)> {
         ensure!(
-            path.bytes().all(|it| it.is_ascii_graphic()),
+            path.bytes().all(|byte| byte.is_ascii_graphic()),
             "invalid characters in the API path {path:?}"
         );
         let ClientAuth { tls, token } =
             self.login.lock().unwrap_or_else(PoisonError::into_inner).clone();
-        let name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
+        let tls_name = self.context.cluster["tls-server-name"].as_str().map(str::to_owned);
         let connect = move |server: &Server| {
-            let name = name.as_deref().unwrap_or(&server.name);
+            let name = tls_name.as_deref().unwrap_or(&server.name);
             HttpsClient::with_config(server.address, name, tls.clone())?.session_within(READ_LIMIT)
         };
-        let found = match self.take_idle() {
+        let connection = match self.take_idle() {
             Some(idle) => Ok(idle),
-            None => servers::first(&self.servers, self.current.load(Ordering::Relaxed), connect),
+            None => servers::race(&self.servers, self.current.load(Ordering::Relaxed), connect),
         };
-        let (index, mut session) = found.with_context(|| silent(&self.context.name))?;
+        let (index, mut session) =
+            connection.with_context(|| describe_unreachable(&self.context.name))?;
         self.current.store(index, Ordering::Relaxed);
-        session.limit(limit, ANSWER_BYTES_MAX)?;
+        session.limit(timeout, RESPONSE_BYTES_MAX)?;
         let Server { host, prefix, .. } = &self.servers[index];
-        let token = token.map(|it| format!("Authorization: Bearer {it}\r\n")).unwrap_or_default();
+        let token =
+            token.map(|token| format!("Authorization: Bearer {token}\r\n")).unwrap_or_default();
         let head = format!(
             "{method} {prefix}{path} HTTP/1.1\r\nHost: {host}\r\nAccept: application/json\r\nUser-Agent: podium/{}\r\n{token}{headers}\r\n",
             env!("CARGO_PKG_VERSION")
         );
-        session.send_raw(head.as_bytes()).map_err(|error| self.broken(method, &error))?;
+        session.send_raw(head.as_bytes()).map_err(|error| self.explain_failure(method, &error))?;
         Ok((index, session))
     }
 
+    /// Sends a request and reads its response. A read moves on to the next server once after a broken connection, and whenever a server has no leader.
     fn exchange(
         &self,
         method: &str,
@@ -234,77 +239,83 @@ impl Api {
         headers: &str,
         body: &[u8],
     ) -> anyhow::Result<HttpResponse> {
-        let reads = method == "GET";
-        let limit = if reads { READ_LIMIT } else { WRITE_LIMIT };
-        let mut may_repeat = reads && self.servers.len() > 1;
-        let mut other_servers = if reads && !self.is_stale() { self.servers.len() - 1 } else { 0 };
+        let is_read = method == "GET";
+        let timeout = if is_read { READ_LIMIT } else { WRITE_LIMIT };
+        let mut may_retry = is_read && self.servers.len() > 1;
+        let mut untried_servers =
+            if is_read && !self.is_stale() { self.servers.len() - 1 } else { 0 };
         loop {
-            let (server, mut session) = self.send_head(method, path, headers, Some(limit))?;
+            let (server, mut session) = self.send_head(method, path, headers, Some(timeout))?;
             match session.send_raw(body).and_then(|()| session.answer()) {
-                Ok(answer)
-                    if other_servers > 0
-                        && (answer.status == 503 || session.stale_warning.is_some()) =>
+                Ok(response)
+                    if untried_servers > 0
+                        && (response.status == 503 || session.stale_warning.is_some()) =>
                 {
-                    other_servers -= 1;
+                    untried_servers -= 1;
                 }
-                Ok(answer) => {
+                Ok(response) => {
                     if let Some(warning) = &session.stale_warning
                         && !self.is_stale.swap(true, Ordering::Relaxed)
                     {
                         progress::note(format!("podium: warning: {warning}"));
                     }
                     // The server may close the connection after it has rejected a body.
-                    if (answer.status < 300 || (reads && answer.status == 404))
+                    if (response.status < 300 || (is_read && response.status == 404))
                         && let Some(idle) =
                             &mut *self.idle.lock().unwrap_or_else(PoisonError::into_inner)
                     {
                         idle.push(IdleConnection { server, session, since: Instant::now() });
                     }
-                    return Ok(answer);
+                    return Ok(response);
                 }
-                Err(error) if !may_repeat => return Err(self.broken(method, &error)),
-                Err(_) => may_repeat = false,
+                Err(error) if !may_retry => return Err(self.explain_failure(method, &error)),
+                Err(_) => may_retry = false,
             }
             self.current.fetch_add(1, Ordering::Relaxed);
         }
     }
 
-    fn broken(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
+    /// Converts a connection error into advice for the user, with its exit code.
+    fn explain_failure(&self, method: &str, error: &anyhow::Error) -> anyhow::Error {
         if servers::is_certificate_refused(error) {
             return ExitReason::Denied.because(format!("authentication failed: cluster {} refuses your key or certificate, which may have been revoked; ask an administrator for a new kubeconfig", self.context.name));
         }
-        let next = match method {
+        let advice = match method {
             "GET" => "try again",
             _ => "the request may have been applied, so check before retrying",
         };
-        let (name, why) = (&self.context.name, servers::words(error));
-        ExitReason::Unreachable.because(format!("cluster {name} did not respond ({why}); {next}"))
+        let name = &self.context.name;
+        let cause = servers::describe_error(error);
+        ExitReason::Unreachable
+            .because(format!("cluster {name} did not respond ({cause}); {advice}"))
     }
 }
 
 /// Parses a successful response as JSON.
-pub(crate) fn json(answer: &HttpResponse) -> anyhow::Result<Value> {
-    serde_json::from_str(&text(answer)?).context("the API response is not valid JSON")
+pub(crate) fn json(response: &HttpResponse) -> anyhow::Result<Value> {
+    serde_json::from_str(&text(response)?).context("the API response is not valid JSON")
 }
 
 /// Returns a successful response's body, or the API's error message.
-pub(crate) fn text(answer: &HttpResponse) -> anyhow::Result<String> {
-    let text = String::from_utf8_lossy(&answer.body).into_owned();
-    if (200..300).contains(&answer.status) {
+pub(crate) fn text(response: &HttpResponse) -> anyhow::Result<String> {
+    let text = String::from_utf8_lossy(&response.body).into_owned();
+    if (200..300).contains(&response.status) {
         return Ok(text);
     }
-    let refusal: Value = serde_json::from_str(&text).unwrap_or_default();
-    let words = refusal["message"].as_str();
-    let words = words.map_or_else(|| format!("HTTP {}", answer.status), str::to_owned);
-    Err(match answer.status {
+    // A proxy's error page is not a Status, and the HTTP code then stands in for the message.
+    let status: Value = serde_json::from_str(&text).unwrap_or_default();
+    let message = status["message"]
+        .as_str()
+        .map_or_else(|| format!("HTTP {}", response.status), str::to_owned);
+    Err(match response.status {
         401 => ExitReason::Denied.because(format!(
-            "authentication failed ({words}): log in again, or ask an administrator for a new kubeconfig"
+            "authentication failed ({message}): log in again, or ask an administrator for a new kubeconfig"
         )),
         403 => ExitReason::Denied
-            .because(format!("{words}; `kubectl auth can-i --list` shows your permissions")),
-        404 => ExitReason::NotFound.because(words),
-        503 => ExitReason::Trouble.because(words),
-        _ => ExitReason::Failed.because(words),
+            .because(format!("{message}; `kubectl auth can-i --list` shows your permissions")),
+        404 => ExitReason::NotFound.because(message),
+        503 => ExitReason::Trouble.because(message),
+        _ => ExitReason::Failed.because(message),
     })
 }
 
@@ -319,7 +330,7 @@ pub(crate) fn escaped(value: &str) -> String {
 }
 
 /// Returns the error message for a cluster without a responsive server.
-pub(super) fn silent(name: &str) -> String {
+pub(super) fn describe_unreachable(name: &str) -> String {
     format!("cannot reach cluster {name} (try another machine with --endpoint)")
 }
 
@@ -329,9 +340,9 @@ mod tests {
 
     #[test]
     fn api_error_keeps_message_and_maps_to_exit_code() {
-        let answer = |status, body: &str| HttpResponse { status, body: body.as_bytes().to_vec() };
-        assert_eq!(text(&answer(200, "[    0.1] hi\n")).expect("a log"), "[    0.1] hi\n");
-        let refused = |status, body| text(&answer(status, body)).expect_err("refused");
+        let response = |status, body: &str| HttpResponse { status, body: body.as_bytes().to_vec() };
+        assert_eq!(text(&response(200, "[    0.1] hi\n")).expect("a log"), "[    0.1] hi\n");
+        let refused = |status, body| text(&response(status, body)).expect_err("refused");
         let message = r#"{"kind":"Status","message":"2 boots of n2 are kept"}"#;
         assert_eq!(refused(400, message).to_string(), "2 boots of n2 are kept");
         assert_eq!(refused(502, "<html>").to_string(), "HTTP 502");

@@ -32,61 +32,74 @@ pub(super) struct Server {
 }
 
 /// Returns a URL for each resolved `--endpoint` address, because machine certificates contain IP addresses.
-pub(super) fn urls(endpoints: &[String]) -> anyhow::Result<Vec<String>> {
+pub(super) fn resolve_endpoints(endpoints: &[String]) -> anyhow::Result<Vec<String>> {
     if endpoints.is_empty() {
         return Ok(Vec::new());
     }
-    let url = |endpoint: &String| match (endpoint.parse::<IpAddr>(), split(endpoint)) {
+    let to_url = |endpoint: &String| match (endpoint.parse::<IpAddr>(), split_host_port(endpoint)) {
         (Ok(ip), _) => format!("https://{}", SocketAddr::new(ip, PORT)),
         _ if endpoint.contains("://") => endpoint.clone(),
         (_, (_, None)) => format!("https://{endpoint}:{PORT}"),
         _ => format!("https://{endpoint}"),
     };
-    let all = resolve(&endpoints.iter().map(url).collect::<Vec<_>>()).context("--endpoint")?;
-    Ok(all.iter().map(|server| format!("https://{}", server.address)).collect())
+    let servers =
+        resolve(&endpoints.iter().map(to_url).collect::<Vec<_>>()).context("--endpoint")?;
+    Ok(servers.iter().map(|server| format!("https://{}", server.address)).collect())
 }
 
 /// Resolves the URLs. Fails only if none resolves.
 pub(super) fn resolve(urls: &[String]) -> anyhow::Result<Vec<Server>> {
-    let (mut all, mut failures) = (Vec::new(), Vec::new());
+    let mut resolved = Vec::new();
+    let mut failures = Vec::new();
     for url in urls.iter().take(SERVERS_MAX) {
-        match addresses(url) {
-            Ok(servers) => all.extend(servers),
+        match resolve_url(url) {
+            Ok(servers) => resolved.extend(servers),
             Err(error) => failures.push(format!("{url}: {error:#}")),
         }
     }
-    all.truncate(SERVERS_MAX);
-    if all.is_empty() { Err(ExitReason::Unreachable.because(failures.join("; "))) } else { Ok(all) }
+    resolved.truncate(SERVERS_MAX);
+    if resolved.is_empty() {
+        Err(ExitReason::Unreachable.because(failures.join("; ")))
+    } else {
+        Ok(resolved)
+    }
 }
 
-/// Returns the first server for which `attempt` succeeds, starting at `begin` and wrapping around. Other attempts finish in the background.
-pub(super) fn first<T: Send + 'static>(
+/// Returns the index and the result of the first server for which `attempt` succeeds. Attempts start at `first_index`
+/// and wrap around. The others finish in the background.
+pub(super) fn race<T: Send + 'static>(
     servers: &[Server],
-    begin: usize,
+    first_index: usize,
     attempt: impl Fn(&Server) -> anyhow::Result<T> + Send + Sync + 'static,
 ) -> anyhow::Result<(usize, T)> {
-    let (attempt, (tell, told)) = (Arc::new(attempt), mpsc::channel());
+    let attempt = Arc::new(attempt);
+    let (sender, outcomes) = mpsc::channel();
+    let describe =
+        |index: usize, error| format!("{}: {}", servers[index].address, describe_error(&error));
     let mut failures = Vec::new();
-    let mut hear = |(index, outcome): (usize, anyhow::Result<T>)| {
-        let failed = |error: &anyhow::Error| {
-            failures.push(format!("{}: {}", servers[index].address, words(error)));
-        };
-        outcome.inspect_err(failed).ok().map(|found| (index, found))
-    };
-    for index in (0..servers.len()).map(|step| (begin + step) % servers.len()) {
-        let (attempt, tell, server) = (Arc::clone(&attempt), tell.clone(), servers[index].clone());
-        std::thread::spawn(move || drop(tell.send((index, attempt(&server)))));
-        if let Some(found) = told.recv_timeout(HEAD_START).ok().and_then(&mut hear) {
-            return Ok(found);
+    for index in (0..servers.len()).map(|step| (first_index + step) % servers.len()) {
+        let attempt = Arc::clone(&attempt);
+        let sender = sender.clone();
+        let server = servers[index].clone();
+        std::thread::spawn(move || drop(sender.send((index, attempt(&server)))));
+        match outcomes.recv_timeout(HEAD_START) {
+            Ok((index, Ok(result))) => return Ok((index, result)),
+            Ok((index, Err(error))) => failures.push(describe(index, error)),
+            Err(_) => {}
         }
     }
-    drop(tell);
-    let found = told.iter().find_map(hear);
-    found.ok_or_else(|| ExitReason::Unreachable.because(failures.join("; ")))
+    drop(sender);
+    for (index, outcome) in outcomes {
+        match outcome {
+            Ok(result) => return Ok((index, result)),
+            Err(error) => failures.push(describe(index, error)),
+        }
+    }
+    Err(ExitReason::Unreachable.because(failures.join("; ")))
 }
 
 /// Formats an error, replacing the EAGAIN of a socket timeout (socket(7), `SO_RCVTIMEO`).
-pub(super) fn words(error: &anyhow::Error) -> String {
+pub(super) fn describe_error(error: &anyhow::Error) -> String {
     match error.downcast_ref::<std::io::Error>().map(std::io::Error::kind) {
         Some(std::io::ErrorKind::WouldBlock) => "timed out".to_owned(),
         _ => describe_clock_skew(error).unwrap_or_else(|| format!("{error:#}")),
@@ -111,6 +124,7 @@ fn find_tls_error(error: &anyhow::Error) -> Option<&rustls::Error> {
         .find_map(|cause| cause.downcast_ref::<std::io::Error>()?.get_ref()?.downcast_ref())
 }
 
+/// Explains a certificate that has expired or is not valid yet. Returns `None` for other errors.
 fn describe_clock_skew(error: &anyhow::Error) -> Option<String> {
     let (relation, limit, now) = match find_tls_error(error)? {
         rustls::Error::InvalidCertificate(CertificateError::NotValidYetContext {
@@ -129,10 +143,10 @@ fn describe_clock_skew(error: &anyhow::Error) -> Option<String> {
     ))
 }
 
-fn addresses(url: &str) -> anyhow::Result<Vec<Server>> {
+fn resolve_url(url: &str) -> anyhow::Result<Vec<Server>> {
     let rest = url.strip_prefix("https://").context("the server URL must start with https://")?;
     let (host, prefix) = rest.split_at(rest.find('/').unwrap_or(rest.len()));
-    let (name, port) = split(host);
+    let (name, port) = split_host_port(host);
     let port: u16 = port.map_or(Ok(443), str::parse).context("invalid port")?;
     let server = |address| Server {
         address,
@@ -144,7 +158,7 @@ fn addresses(url: &str) -> anyhow::Result<Vec<Server>> {
 }
 
 /// Name and port of `name:port` and `[address]:port`.
-fn split(host: &str) -> (&str, Option<&str>) {
+fn split_host_port(host: &str) -> (&str, Option<&str>) {
     let parts = host.rsplit_once(':').filter(|(_, port)| !port.ends_with(']'));
     let (name, port) = parts.map_or((host, None), |(name, port)| (name, Some(port)));
     (name.trim_matches(['[', ']']), port)
@@ -170,7 +184,7 @@ mod tests {
             time,
             not_before,
         });
-        let message = words(&std::io::Error::other(cause).into());
+        let message = describe_error(&std::io::Error::other(cause).into());
         assert!(message.contains("from 1970-01-02T00:00:00Z"), "{message}");
     }
 
@@ -184,14 +198,14 @@ mod tests {
             ("[fd00::1]", "https://[fd00::1]:6443"),
             ("[fd00::1]:7000", "https://[fd00::1]:7000"),
         ] {
-            assert_eq!(urls(&[endpoint.to_owned()]).expect(endpoint), [url]);
+            assert_eq!(resolve_endpoints(&[endpoint.to_owned()]).expect(endpoint), [url]);
         }
-        assert!(urls(&["http://10.0.2.11".to_owned()]).is_err());
+        assert!(resolve_endpoints(&["http://10.0.2.11".to_owned()]).is_err());
     }
 
     #[test]
     fn a_url_may_have_a_path_and_no_port() {
-        let found = addresses("https://10.0.2.11/clusters/one/").expect("an address");
+        let found = resolve_url("https://10.0.2.11/clusters/one/").expect("an address");
         assert_eq!((found[0].address.port(), found[0].prefix.as_str()), (443, "/clusters/one"));
     }
 
@@ -199,7 +213,7 @@ mod tests {
     fn hanging_and_failing_servers_are_skipped() {
         let (release, hang) = mpsc::channel::<()>();
         let hang = Mutex::new(hang);
-        let found = first(&servers(3), 1, move |server| match server.address.port() {
+        let found = race(&servers(3), 1, move |server| match server.address.port() {
             1 => Ok(hang.lock().expect("alone").recv()?),
             2 => anyhow::bail!("refused"),
             _ => Ok(()),
@@ -210,7 +224,7 @@ mod tests {
 
     #[test]
     fn connection_error_lists_every_server() {
-        let error = first::<()>(&servers(2), 0, |_| anyhow::bail!("refused")).expect_err("none");
+        let error = race::<()>(&servers(2), 0, |_| anyhow::bail!("refused")).expect_err("none");
         assert_eq!(ExitReason::of(&error), ExitReason::Unreachable);
         for words in ["10.0.0.1:0: refused", "10.0.0.1:1: refused"] {
             assert!(error.to_string().contains(words), "{error}");

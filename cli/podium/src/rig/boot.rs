@@ -18,23 +18,23 @@ impl BootProgress {
     /// Processes a console line and returns any progress message: an address, a failed phase, or a changed node report, which lists
     /// discovered and missing peers during bootstrap.
     pub(crate) fn process_line(&mut self, line: &str) -> Option<String> {
-        let (seconds, text) = timed(line)?;
-        if let Some((name, milliseconds, what)) = phase(text) {
+        let (seconds, text) = parse_timestamp(line)?;
+        if let Some((name, milliseconds, outcome)) = parse_phase(text) {
             self.phases.push((name.to_owned(), milliseconds));
-            return what.starts_with("!!").then(|| format!("{name}: {what}"));
+            return outcome.starts_with("!!").then(|| format!("{name}: {outcome}"));
         }
         if text.starts_with("address ") {
             self.address_at.get_or_insert(seconds);
             return Some(text.to_owned());
         }
-        if let Some(report) = report(text) {
+        if let Some(report) = parse_report(text) {
             if report.ready {
                 self.ready_at.get_or_insert(seconds);
             }
-            let said = report.text();
-            let changed = self.report.as_ref() != Some(&said);
-            self.report = Some(said.clone());
-            return changed.then_some(said);
+            let message = report.text();
+            let changed = self.report.as_ref() != Some(&message);
+            self.report = Some(message.clone());
+            return changed.then_some(message);
         }
         (text.starts_with("powering off") || text.starts_with("Podium ")).then(|| text.to_owned())
     }
@@ -72,7 +72,7 @@ impl Report<'_> {
 }
 
 /// `node NAME is ready: MESSAGE`, `node NAME is not ready: MESSAGE`.
-fn report(text: &str) -> Option<Report<'_>> {
+fn parse_report(text: &str) -> Option<Report<'_>> {
     let (_, rest) = text.strip_prefix("node ")?.split_once(" is ")?;
     let (state, message) = rest.split_once(':')?;
     let ready = match state {
@@ -84,7 +84,7 @@ fn report(text: &str) -> Option<Report<'_>> {
 }
 
 /// Parses `[   3.827] text`. PID 1 prints three decimals, and the kernel six.
-fn timed(line: &str) -> Option<(f64, &str)> {
+fn parse_timestamp(line: &str) -> Option<(f64, &str)> {
     let (seconds, text) = line.trim().strip_prefix('[')?.split_once(']')?;
     let (_, fraction) = seconds.split_once('.')?;
     if fraction.len() != 3 {
@@ -94,18 +94,18 @@ fn timed(line: &str) -> Option<(f64, &str)> {
 }
 
 /// Parses a phase line: `name   12 ms  what`.
-fn phase(text: &str) -> Option<(&str, u64, &str)> {
+fn parse_phase(text: &str) -> Option<(&str, u64, &str)> {
     let (name, rest) = text.split_once(' ')?;
-    let (milliseconds, what) = rest.trim_start().split_once(" ms")?;
-    Some((name, milliseconds.parse().ok()?, what.trim()))
+    let (milliseconds, outcome) = rest.trim_start().split_once(" ms")?;
+    Some((name, milliseconds.parse().ok()?, outcome.trim()))
 }
 
 /// Tabulates each machine's phase durations in milliseconds, and the seconds from kernel start to its address and to readiness.
 pub(crate) fn table(boots: &[(String, &BootProgress)]) -> String {
-    let mut names: Vec<&str> = Vec::new();
+    let mut phase_names: Vec<&str> = Vec::new();
     for (name, _) in boots.iter().flat_map(|(_, boot)| &boot.phases) {
-        if !names.contains(&name.as_str()) {
-            names.push(name);
+        if !phase_names.contains(&name.as_str()) {
+            phase_names.push(name);
         }
     }
     let row = |name: &str, cell: &dyn Fn(&BootProgress) -> Option<String>| {
@@ -113,17 +113,17 @@ pub(crate) fn table(boots: &[(String, &BootProgress)]) -> String {
         let cells: String = cells.map(|cell| format!("{cell:>10}")).collect();
         format!("{name:12}{cells}")
     };
-    let heads: String = boots.iter().map(|(name, _)| format!("{name:>10}")).collect();
-    let mut lines = vec![format!("{:12}{heads}", "")];
-    for name in names {
+    let headings: String = boots.iter().map(|(name, _)| format!("{name:>10}")).collect();
+    let mut lines = vec![format!("{:12}{headings}", "")];
+    for name in phase_names {
         lines.push(row(name, &|boot| {
-            let all: BTreeMap<_, _> = boot.phases.iter().cloned().collect();
-            all.get(name).map(|milliseconds| format!("{milliseconds} ms"))
+            let durations: BTreeMap<_, _> = boot.phases.iter().cloned().collect();
+            durations.get(name).map(|milliseconds| format!("{milliseconds} ms"))
         }));
     }
-    let at = |seconds: Option<f64>| seconds.map(|seconds| format!("{seconds:.1} s"));
-    lines.push(row("address at", &|boot| at(boot.address_at)));
-    lines.push(row("ready at", &|boot| at(boot.ready_at)));
+    let format_seconds = |seconds: Option<f64>| seconds.map(|seconds| format!("{seconds:.1} s"));
+    lines.push(row("address at", &|boot| format_seconds(boot.address_at)));
+    lines.push(row("ready at", &|boot| format_seconds(boot.ready_at)));
     lines.join("\n")
 }
 

@@ -38,7 +38,7 @@ pub(crate) struct Options {
 pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     crate::secret::refuse_overwrite(&options.out)?;
     let layout = Layout::new(dir, &options.name.name)?;
-    let started = control::ask(&layout, &Request::Capture { between: options.between });
+    let started = control::send_request(&layout, &Request::Capture { between: options.between });
     let id = match started.context("this command captures the local cluster that --name selects; for any cluster, use `podium machine capture`")? {
         Event::Capturing { id } => id,
         other => return Err(control::unexpected(&other)),
@@ -50,16 +50,16 @@ pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
         progress::until(limit, PAUSE, || Ok(stop.load(Ordering::Relaxed).then_some(())))
     })?;
     let out = std::path::absolute(&options.out)?;
-    let (frames, missed) = match control::ask(&layout, &Request::EndCapture { id, out })? {
+    let (frames, missed) = match control::send_request(&layout, &Request::EndCapture { id, out })? {
         Event::Captured { frames, missed } => (frames, missed),
         other => return Err(control::unexpected(&other)),
     };
     let file = options.out.display().to_string();
-    let more = if missed > 0 {
+    let loss_note = if missed > 0 {
         format!("\n{missed} more were dropped because the capture buffer was full")
     } else {
         String::new()
     };
     let value = json!({"file": file, "frames": frames, "missed": missed});
-    output::print_result(&value, format!("{frames} frames in {file}{more}"))
+    output::print_result(&value, format!("{frames} frames in {file}{loss_note}"))
 }

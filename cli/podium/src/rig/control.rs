@@ -120,7 +120,7 @@ pub(crate) struct MachineStatus {
 }
 
 /// Sends one request to the supervisor and returns its response.
-pub(crate) fn ask(rig: &Layout, request: &Request) -> anyhow::Result<Event> {
+pub(crate) fn send_request(rig: &Layout, request: &Request) -> anyhow::Result<Event> {
     let Some(mut connection) = Connection::open(&rig.cluster())? else {
         return Err(ExitReason::Unreachable.because(format!(
             "the local cluster {name} is not up: start it with `podium up --name {name}`",
@@ -133,7 +133,7 @@ pub(crate) fn ask(rig: &Layout, request: &Request) -> anyhow::Result<Event> {
 
 /// Fetches a local cluster's state.
 pub(crate) fn status(rig: &Layout) -> anyhow::Result<RigStatus> {
-    match ask(rig, &Request::Status)? {
+    match send_request(rig, &Request::Status)? {
         Event::Status(status) => Ok(status),
         other => Err(unexpected(&other)),
     }
@@ -198,7 +198,7 @@ impl Connection {
     /// Receives the next event. A reported failure or EOF is an error.
     pub(crate) fn event(&mut self) -> anyhow::Result<Event> {
         match self.receive()? {
-            Some(Event::Failed(why)) => bail!(why),
+            Some(Event::Failed(reason)) => bail!(reason),
             Some(event) => Ok(event),
             None => bail!(
                 "the cluster's supervisor exited; see supervisor.log in the cluster directory"

@@ -1,6 +1,7 @@
 //! `podium up --disk`: the size of new disks, and the growth of existing ones.
 
 use std::fs::File;
+use std::path::PathBuf;
 
 use anyhow::{Context as _, bail, ensure};
 use podium_local_cluster::layout::Layout;
@@ -31,26 +32,36 @@ pub(super) fn prepare(
     machines: u16,
     requested_mebibytes: Option<u64>,
 ) -> anyhow::Result<u64> {
-    let disk = |index| {
-        let path = layout.machine(index).join("disk.raw");
-        Some((machine_name(index), path.metadata().ok()?.len().div_ceil(1 << 20), path))
-    };
-    let existing: Vec<_> = (0..machines).filter_map(disk).collect();
+    let existing: Vec<Disk> = (0..machines).filter_map(|index| Disk::find(layout, index)).collect();
     let Some(requested) = requested_mebibytes else {
-        return Ok(existing.first().map_or(DEFAULT_MEBIBYTES, |(_, size, _)| *size));
+        return Ok(existing.first().map_or(DEFAULT_MEBIBYTES, |disk| disk.mebibytes));
     };
-    for (name, size, _) in &existing {
+    for Disk { machine, mebibytes, .. } in &existing {
         ensure!(
-            *size <= requested,
-            "--disk: cannot shrink the disk of {name} from {size} MiB to {requested} MiB"
+            *mebibytes <= requested,
+            "--disk: cannot shrink the disk of {machine} from {mebibytes} MiB to {requested} MiB"
         );
     }
-    for (_, _, path) in existing {
+    for Disk { path, .. } in existing {
         let grown =
-            File::options().write(true).open(&path).and_then(|it| it.set_len(requested << 20));
+            File::options().write(true).open(&path).and_then(|file| file.set_len(requested << 20));
         grown.with_context(|| format!("grow {}", path.display()))?;
     }
     Ok(requested)
+}
+
+struct Disk {
+    machine: String,
+    mebibytes: u64,
+    path: PathBuf,
+}
+
+impl Disk {
+    fn find(layout: &Layout, index: u16) -> Option<Self> {
+        let path = layout.machine(index).join("disk.raw");
+        let mebibytes = path.metadata().ok()?.len().div_ceil(1 << 20);
+        Some(Self { machine: machine_name(index), mebibytes, path })
+    }
 }
 
 #[cfg(test)]

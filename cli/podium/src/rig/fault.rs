@@ -189,30 +189,36 @@ impl Link {
 /// Injects a fault, or lists the link faults.
 pub(crate) fn run(dir: &Path, options: Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
-    let Some(fault) = fault(options.kind) else {
+    let Some(fault) = to_fault(options.kind) else {
         let links = control::status(&layout)?.links;
-        let words = if links.is_empty() { "no link faults".to_owned() } else { links.join("\n") };
-        return output::print_result(&json!({"links": links}), words);
+        let summary = if links.is_empty() { "no link faults".to_owned() } else { links.join("\n") };
+        return output::print_result(&json!({"links": links}), summary);
     };
     if matches!(fault, Fault::ReplaceDisk(_)) {
         progress::note("podium: warning: this erases the machine's identity, volumes and pod data");
     }
-    match control::ask(&layout, &Request::Fault(fault))? {
+    match control::send_request(&layout, &Request::Fault(fault))? {
         Event::Done => output::print_result(&json!({"cluster": layout.name()}), ""),
         other => Err(control::unexpected(&other)),
     }
 }
 
 /// Converts a subcommand to a fault; `None` for the list command.
-fn fault(kind: Kind) -> Option<Fault> {
+fn to_fault(kind: Kind) -> Option<Fault> {
     Some(match kind {
         Kind::Cut(link) => Fault::Link(LinkFault::Cut(link.path())),
         Kind::Delay { link, delay, jitter } => {
             Fault::Link(LinkFault::Delay { path: link.path(), delay, jitter })
         }
-        Kind::Loss(it) => Fault::Link(LinkFault::Loss(it.link.path(), it.rate)),
-        Kind::Duplicate(it) => Fault::Link(LinkFault::Duplicate(it.link.path(), it.rate)),
-        Kind::Reorder(it) => Fault::Link(LinkFault::Reorder(it.link.path(), it.rate)),
+        Kind::Loss(arguments) => {
+            Fault::Link(LinkFault::Loss(arguments.link.path(), arguments.rate))
+        }
+        Kind::Duplicate(arguments) => {
+            Fault::Link(LinkFault::Duplicate(arguments.link.path(), arguments.rate))
+        }
+        Kind::Reorder(arguments) => {
+            Fault::Link(LinkFault::Reorder(arguments.link.path(), arguments.rate))
+        }
         Kind::Mtu { link, bytes } => Fault::Link(LinkFault::Mtu(link.path(), bytes)),
         Kind::Partition { groups } => {
             Fault::Link(LinkFault::Partition(groups.into_iter().map(|group| group.0).collect()))
@@ -222,11 +228,11 @@ fn fault(kind: Kind) -> Option<Fault> {
             let path = from.map(|from| links::Path { from, to, one_way: false });
             Fault::Link(LinkFault::Heal(path))
         }
-        Kind::Pause(it) => Fault::Pause(it.machine),
-        Kind::Resume(it) => Fault::Resume(it.machine),
-        Kind::PowerOff(it) => Fault::PowerOff(it.machine),
-        Kind::PowerOn(it) => Fault::PowerOn(it.machine),
-        Kind::PowerCycle(it) => Fault::Reset(it.machine),
+        Kind::Pause(arguments) => Fault::Pause(arguments.machine),
+        Kind::Resume(arguments) => Fault::Resume(arguments.machine),
+        Kind::PowerOff(arguments) => Fault::PowerOff(arguments.machine),
+        Kind::PowerOn(arguments) => Fault::PowerOn(arguments.machine),
+        Kind::PowerCycle(arguments) => Fault::Reset(arguments.machine),
         Kind::Clock { machine, time } => Fault::Clock(machine, (time != "now").then_some(time)),
         Kind::Time { time } => Fault::Time(time.0),
         Kind::Skew { machine, by } => Fault::Skew(machine, by),
@@ -235,7 +241,7 @@ fn fault(kind: Kind) -> Option<Fault> {
             Fault::SlowDisk(machine.machine, (!undo.heal).then_some(requests))
         }
         Kind::UnsupportedNic { machine, undo } => Fault::StrangeCard(machine.machine, !undo.heal),
-        Kind::ReplaceDisk(it) => Fault::ReplaceDisk(it.machine),
+        Kind::ReplaceDisk(arguments) => Fault::ReplaceDisk(arguments.machine),
         Kind::Readdress => Fault::Readdress,
         Kind::List => return None,
     })
@@ -290,7 +296,7 @@ mod tests {
 
     fn parsed(words: &str) -> Fault {
         let line = FaultCommandLine::try_parse_from(["fault"].into_iter().chain(words.split(' ')));
-        fault(line.expect(words).options.kind).expect("a fault")
+        to_fault(line.expect(words).options.kind).expect("a fault")
     }
 
     const N1: LinkEnd = LinkEnd::Machine(0);

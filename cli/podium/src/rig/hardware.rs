@@ -87,14 +87,15 @@ impl Hardware {
             guest_agent: self.guest_agent,
             ..Board::default()
         };
-        let (machine_images, clock) = (self.machine_images.clone(), self.clock.clone());
+        let machine_images = self.machine_images.clone();
+        let clock = self.clock.clone();
         let forward_delay = self.forward_delay;
         ClusterOptions { machine_images, board, clock, forward_delay, ..options }
     }
 
     /// Returns the arguments that pass these options to the supervisor.
     pub(super) fn arguments(&self) -> Vec<OsString> {
-        let mut all = vec![
+        let mut arguments = vec![
             format!("--nics={}", self.nics),
             format!("--connected-nic={}", self.connected_nic),
             format!("--forward-delay={}s", self.forward_delay.as_secs()),
@@ -106,17 +107,17 @@ impl Hardware {
             ("--random-disk", self.random_disk),
             ("--guest-agent", self.guest_agent),
         ];
-        all.extend(
+        arguments.extend(
             flags.into_iter().filter(|(_, is_set)| *is_set).map(|(flag, _)| flag.to_owned()),
         );
         let bus = self.disk_bus.and_then(|bus| bus.to_possible_value());
-        all.extend(bus.map(|bus| format!("--disk-bus={}", bus.get_name())));
-        all.extend(self.disk_iops.map(|iops| format!("--disk-iops={iops}")));
-        all.extend(self.clock.iter().map(|clock| format!("--clock={clock}")));
-        all.extend(self.machine_images.iter().map(|(machine, folder)| {
+        arguments.extend(bus.map(|bus| format!("--disk-bus={}", bus.get_name())));
+        arguments.extend(self.disk_iops.map(|iops| format!("--disk-iops={iops}")));
+        arguments.extend(self.clock.iter().map(|clock| format!("--clock={clock}")));
+        arguments.extend(self.machine_images.iter().map(|(machine, folder)| {
             format!("--machine-image={}={}", machine_name(*machine), folder.display())
         }));
-        all.into_iter().map(OsString::from).collect()
+        arguments.into_iter().map(OsString::from).collect()
     }
 }
 

@@ -62,6 +62,7 @@ impl Network {
         self.access_in(&variable)
     }
 
+    /// Builds the outbound settings from the proxy variables. A proxy on the host's loopback interface is reached through a port of the gateway.
     fn access_in(&self, environment: Environment<'_>) -> Access {
         let mut access = Access::default();
         if self.offline {
@@ -94,10 +95,11 @@ fn proxy_url(environment: Environment<'_>) -> anyhow::Result<Option<Url>> {
     if no_proxy(environment).iter().any(|entry| entry == "*") {
         return Ok(None);
     }
-    let Some((name, value)) = PROXY_VARIABLES.iter().find_map(|it| Some((it, environment(it)?)))
+    let Some((name, value)) =
+        PROXY_VARIABLES.iter().find_map(|name| Some((name, environment(name)?)))
     else {
-        let plain = environment("HTTP_PROXY").or_else(|| environment("http_proxy"));
-        ensure!(plain.is_none(), "HTTP_PROXY is set, but registries need HTTPS_PROXY");
+        let http_proxy = environment("HTTP_PROXY").or_else(|| environment("http_proxy"));
+        ensure!(http_proxy.is_none(), "HTTP_PROXY is set, but registries need HTTPS_PROXY");
         return Ok(None);
     };
     let scheme = if value.contains("://") { "" } else { "http://" };
@@ -111,7 +113,10 @@ fn proxy_url(environment: Environment<'_>) -> anyhow::Result<Option<Url>> {
 fn no_proxy(environment: Environment<'_>) -> Vec<String> {
     let list = environment("NO_PROXY").or_else(|| environment("no_proxy")).unwrap_or_default();
     let entries = list.split(',').flat_map(str::split_whitespace);
-    entries.filter(|it| it.chars().all(|c| c.is_ascii_graphic())).map(str::to_owned).collect()
+    entries
+        .filter(|entry| entry.chars().all(|character| character.is_ascii_graphic()))
+        .map(str::to_owned)
+        .collect()
 }
 
 fn loopback_address(url: &Url) -> Option<SocketAddr> {

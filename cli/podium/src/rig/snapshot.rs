@@ -81,15 +81,15 @@ impl LoadArgs {
         })
     }
 
-    fn words(&self) -> Vec<OsString> {
-        let mut words: Vec<OsString> = vec!["load".into(), self.snapshot.clone().into()];
-        words.extend(["--name".into(), self.name.name.clone().into()]);
-        words.extend(["--port".into(), self.port.to_string().into()]);
-        words.extend(self.network.arguments());
+    fn to_arguments(&self) -> Vec<OsString> {
+        let mut arguments: Vec<OsString> = vec!["load".into(), self.snapshot.clone().into()];
+        arguments.extend(["--name".into(), self.name.name.clone().into()]);
+        arguments.extend(["--port".into(), self.port.to_string().into()]);
+        arguments.extend(self.network.arguments());
         if let Some(image) = &self.image {
-            words.extend(["--image".into(), image.into()]);
+            arguments.extend(["--image".into(), image.into()]);
         }
-        words
+        arguments
     }
 }
 
@@ -99,7 +99,7 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Load(load) => up::start(
             dir,
             &Layout::new(dir, &load.name.name)?,
-            load.words(),
+            load.to_arguments(),
             load.merge,
             &Archives::default(),
         ),
@@ -109,51 +109,54 @@ pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
 }
 
 fn save_cluster(layout: &Layout, name: &str) -> anyhow::Result<()> {
-    let (started, folder) = (Instant::now(), layout.snapshots().join(name));
+    let started = Instant::now();
+    let folder = layout.snapshots().join(name);
     let request = Request::Save { folder: folder.clone() };
-    match progress::during("saving", || control::ask(layout, &request))? {
+    match progress::during("saving", || control::send_request(layout, &request))? {
         Event::Done => {}
         other => return Err(control::unexpected(&other)),
     }
     let bytes = Snapshot::open(&folder)?.size_bytes()?;
-    let words = format!(
+    let summary = format!(
         "{name} is saved: {} MiB in {:.1}s\n\n  podium local snapshot load {name} --name {}-again",
         bytes >> 20,
         started.elapsed().as_secs_f64(),
         layout.name()
     );
-    output::print_result(&json!({"name": name, "bytes": bytes}), words)
+    output::print_result(&json!({"name": name, "bytes": bytes}), summary)
 }
 
 fn list(folder: &Path) -> anyhow::Result<()> {
-    let mut all = Vec::new();
-    let mut words = format!("{:20} {:>8} {:>8}  SAVED\n", "NAME", "MACHINES", "MIB");
-    for (name, found) in snapshot::list(folder)? {
-        match found {
-            Ok(it) => {
-                let (machines, bytes, saved) = (it.machines(), it.size_bytes()?, it.saved_at());
-                all.push(
+    let mut entries = Vec::new();
+    let mut table = format!("{:20} {:>8} {:>8}  SAVED\n", "NAME", "MACHINES", "MIB");
+    for (name, opened) in snapshot::list(folder)? {
+        match opened {
+            Ok(snapshot) => {
+                let machines = snapshot.machines();
+                let bytes = snapshot.size_bytes()?;
+                let saved = snapshot.saved_at();
+                entries.push(
                     json!({"name": name, "machines": machines, "bytes": bytes, "saved": saved}),
                 );
                 let saved = saved.strftime("%Y-%m-%d %H:%M:%S UTC");
-                words += &format!("{name:20} {machines:>8} {:>8}  {saved}\n", bytes >> 20);
+                table += &format!("{name:20} {machines:>8} {:>8}  {saved}\n", bytes >> 20);
             }
             Err(error) => {
-                all.push(json!({"name": name, "error": format!("{error:#}")}));
-                words += &format!("{name:20} cannot be read: {error:#}\n");
+                entries.push(json!({"name": name, "error": format!("{error:#}")}));
+                table += &format!("{name:20} cannot be read: {error:#}\n");
             }
         }
     }
-    output::print_result(&json!({"snapshots": all}), words)
+    output::print_result(&json!({"snapshots": entries}), table)
 }
 
 fn remove(snapshots: &Path, name: &str) -> anyhow::Result<()> {
     let folder = snapshots.join(name);
     if !folder.exists() {
-        let words = format!(
+        let message = format!(
             "there is no snapshot {name}; `podium local snapshot list` shows the existing snapshots"
         );
-        return Err(ExitReason::NotFound.because(words));
+        return Err(ExitReason::NotFound.because(message));
     }
     progress::note(format!(
         "podium: warning: this deletes the saved machines and disks of snapshot {name}"

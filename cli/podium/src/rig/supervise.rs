@@ -36,7 +36,7 @@ const REPORT_LIMIT: Duration = Duration::from_secs(15);
 /// Every outbound flow takes a file descriptor, and the usual soft limit is 1024.
 const DESCRIPTORS: u64 = 8192;
 /// Poll interval for signals.
-const TURN: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
+const POLL_INTERVAL: Timespec = Timespec { tv_sec: 0, tv_nsec: 200_000_000 };
 
 /// The way in which a local cluster starts.
 #[derive(Debug, Subcommand)]
@@ -77,11 +77,12 @@ impl StartMode {
 }
 
 /// Runs the supervisor until it is stopped.
-pub(crate) fn run(dir: &Path, beginning: &StartMode) -> anyhow::Result<()> {
+pub(crate) fn run(dir: &Path, mode: &StartMode) -> anyhow::Result<()> {
     let Rlimit { current, maximum } = getrlimit(Resource::Nofile);
-    let current = current.map(|it| it.max(DESCRIPTORS).min(maximum.unwrap_or(u64::MAX)));
+    let current =
+        current.map(|soft_limit| soft_limit.max(DESCRIPTORS).min(maximum.unwrap_or(u64::MAX)));
     setrlimit(Resource::Nofile, Rlimit { current, maximum }).context("raise RLIMIT_NOFILE")?;
-    let layout = Layout::new(dir, beginning.name())?;
+    let layout = Layout::new(dir, mode.name())?;
     std::fs::create_dir_all(layout.cluster())?;
     let folder = tempfile::Builder::new().prefix("podium-control-").tempdir_in("/tmp")?;
     let socket = folder.path().join("socket");
@@ -95,21 +96,21 @@ pub(crate) fn run(dir: &Path, beginning: &StartMode) -> anyhow::Result<()> {
     {
         signal_hook::flag::register(signal, Arc::clone(&stop))?;
     }
-    let mut starter = Connection::new(listener.accept()?.0);
-    if !matches!(starter.receive()?, Some(Request::Follow)) {
+    let mut client = Connection::new(listener.accept()?.0);
+    if !matches!(client.receive()?, Some(Request::Follow)) {
         bail!("the supervisor must be started by `podium up`");
     }
-    let ended = match Supervisor::start(layout, beginning, listener, stop, &mut starter) {
-        Ok(supervisor) => supervisor.boot_and_serve(&mut starter),
+    let result = match Supervisor::start(layout, mode, listener, stop, &mut client) {
+        Ok(supervisor) => supervisor.boot_and_serve(&mut client),
         Err(error) => Err(error),
     };
-    if let Err(error) = &ended {
+    if let Err(error) = &result {
         // The client may have disconnected; the error is also logged.
-        let _ = starter.send(&Event::Failed(format!("{error:#}")));
+        let _ = client.send(&Event::Failed(format!("{error:#}")));
     }
     drop(folder);
     let _ = std::fs::remove_file(&link);
-    ended
+    result
 }
 
 struct Supervisor {
@@ -130,44 +131,44 @@ enum LoopControl {
 impl Supervisor {
     fn start(
         layout: Layout,
-        beginning: &StartMode,
+        mode: &StartMode,
         listener: UnixListener,
         stop: Arc<AtomicBool>,
-        starter: &mut Connection,
+        client: &mut Connection,
     ) -> anyhow::Result<Self> {
         let started = Instant::now();
-        let mut report = |text| {
-            starter.send(&Event::Progress { seconds: started.elapsed().as_secs_f64(), text })
-        };
-        let mut cluster = beginning.start(layout, &mut report)?;
-        let on = format!("{} machine(s) on; {}", cluster.on().len(), cluster.accelerator().1);
-        let booted = matches!(beginning, StartMode::Up(_));
+        let mut report =
+            |text| client.send(&Event::Progress { seconds: started.elapsed().as_secs_f64(), text });
+        let mut cluster = mode.start(layout, &mut report)?;
+        let summary = format!("{} machine(s) on; {}", cluster.on().len(), cluster.accelerator().1);
+        let is_fresh_boot = matches!(mode, StartMode::Up(_));
         let mut rig = RigState::new(cluster);
-        if !booted {
-            rig.hear();
+        if !is_fresh_boot {
+            rig.read_consoles();
         }
-        let verbose = matches!(beginning, StartMode::Up(options) if options.verbose);
+        let verbose = matches!(mode, StartMode::Up(options) if options.verbose);
         let supervisor = Self { rig, listener, stop, started, verbose };
-        supervisor.say(starter, on)?;
+        supervisor.send_progress(client, summary)?;
         for limitation in supervisor.rig.cluster.limitations() {
-            supervisor.say(starter, format!("warning: {limitation}"))?;
+            supervisor.send_progress(client, format!("warning: {limitation}"))?;
         }
         Ok(supervisor)
     }
 
-    fn boot_and_serve(mut self, starter: &mut Connection) -> anyhow::Result<()> {
-        if self.boot(starter)? == LoopControl::Down {
+    /// Waits for the boot, tells the starting client that the cluster is ready, and serves requests until it stops.
+    fn boot_and_serve(mut self, client: &mut Connection) -> anyhow::Result<()> {
+        if self.boot(client)? == LoopControl::Down {
             return Ok(());
         }
         let kubeconfig = self.rig.cluster.write_kubeconfig()?;
-        self.wait_for_reports(starter)?;
+        self.wait_for_reports(client)?;
         let boots: Vec<_> = (0..).map(machine_name).zip(self.rig.boots()).collect();
         let phases = if self.verbose { boot::table(&boots) } else { String::new() };
         let seconds = self.started.elapsed().as_secs_f64();
-        starter.send(&Event::Ready { seconds, kubeconfig, phases })?;
+        client.send(&Event::Ready { seconds, kubeconfig, phases })?;
         while !self.stop.load(Ordering::Relaxed) {
-            self.rig.hear();
-            if self.turn()? == LoopControl::Down {
+            self.rig.read_consoles();
+            if self.serve_once()? == LoopControl::Down {
                 return Ok(());
             }
         }
@@ -175,43 +176,43 @@ impl Supervisor {
     }
 
     /// Waits for the console readiness reports, which trail the API slightly.
-    fn wait_for_reports(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
-        let all_say_so = || {
-            self.tell(starter)?;
+    fn wait_for_reports(&mut self, client: &mut Connection) -> anyhow::Result<()> {
+        let are_all_ready = || {
+            self.forward_progress(client)?;
             Ok(self.rig.boots().all(BootProgress::is_ready).then_some(()))
         };
-        progress::until(REPORT_LIMIT, Duration::from_millis(50), all_say_so).map(drop)
+        progress::until(REPORT_LIMIT, Duration::from_millis(50), are_all_ready).map(drop)
     }
 
     /// Forwards console progress to the client.
-    fn tell(&mut self, starter: &mut Connection) -> anyhow::Result<()> {
-        for (index, text) in self.rig.hear() {
+    fn forward_progress(&mut self, client: &mut Connection) -> anyhow::Result<()> {
+        for (index, text) in self.rig.read_consoles() {
             if self.verbose || boot::is_milestone(&text) {
-                self.say(starter, format!("{:4}  {text}", machine_name(index)))?;
+                self.send_progress(client, format!("{:4}  {text}", machine_name(index)))?;
             }
         }
         Ok(())
     }
 
     /// Waits until every machine that should be running is Ready.
-    fn boot(&mut self, starter: &mut Connection) -> anyhow::Result<LoopControl> {
+    fn boot(&mut self, client: &mut Connection) -> anyhow::Result<LoopControl> {
         let machines = u32::try_from(self.rig.cluster.machines().len()).unwrap_or(u32::MAX);
         let limit = READY_LIMIT + READY_LIMIT_EACH * machines;
         loop {
-            self.tell(starter)?;
+            self.forward_progress(client)?;
             let missing = self.rig.cluster.not_ready();
             if missing.as_ref().is_ok_and(Vec::is_empty) {
                 return Ok(LoopControl::Next);
             }
-            if self.stop.load(Ordering::Relaxed) || hung_up(starter) {
+            if self.stop.load(Ordering::Relaxed) || has_disconnected(client) {
                 bail!("the cluster was stopped before it became ready");
             }
-            if let Some(index) = self.rig.ended_by_itself() {
+            if let Some(index) = self.rig.find_unexpectedly_off() {
                 let consoles = self.rig.cluster.consoles();
                 bail!("{} powered off unexpectedly\n{consoles}", machine_name(index));
             }
             if self.started.elapsed() > limit {
-                let why = match missing {
+                let reason = match missing {
                     Ok(missing) => {
                         let names: Vec<_> = missing.into_iter().map(machine_name).collect();
                         format!("not Ready: {}", names.join(", "))
@@ -219,39 +220,39 @@ impl Supervisor {
                     Err(error) => format!("the API server does not respond: {error:#}"),
                 };
                 let consoles = self.rig.cluster.consoles();
-                bail!("not ready after {}s: {why}\n{consoles}", limit.as_secs());
+                bail!("not ready after {}s: {reason}\n{consoles}", limit.as_secs());
             }
-            if self.turn()? == LoopControl::Down {
+            if self.serve_once()? == LoopControl::Down {
                 bail!("the cluster was stopped before it became ready");
             }
         }
     }
 
     /// Waits briefly for a client and handles its request.
-    fn turn(&mut self) -> anyhow::Result<LoopControl> {
+    fn serve_once(&mut self) -> anyhow::Result<LoopControl> {
         let ready = {
             let mut fds = [PollFd::new(&self.listener, PollFlags::IN)];
-            poll(&mut fds, Some(&TURN)).unwrap_or(0)
+            poll(&mut fds, Some(&POLL_INTERVAL)).unwrap_or(0)
         };
         if ready == 0 {
             return Ok(LoopControl::Next);
         }
         let mut client = Connection::new(self.listener.accept()?.0);
         // A client disconnect must not stop the supervisor.
-        Ok(self.rig.answer(&mut client).unwrap_or(LoopControl::Next))
+        Ok(self.rig.handle_client(&mut client).unwrap_or(LoopControl::Next))
     }
 
-    fn say(&self, starter: &mut Connection, text: String) -> anyhow::Result<()> {
-        starter.send(&Event::Progress { seconds: self.started.elapsed().as_secs_f64(), text })
+    fn send_progress(&self, client: &mut Connection, text: String) -> anyhow::Result<()> {
+        client.send(&Event::Progress { seconds: self.started.elapsed().as_secs_f64(), text })
     }
 }
 
-fn hung_up(starter: &Connection) -> bool {
+fn has_disconnected(client: &Connection) -> bool {
     #[cfg(target_os = "linux")]
     let hang_up = PollFlags::RDHUP;
     #[cfg(not(target_os = "linux"))]
     let hang_up = PollFlags::HUP;
-    let mut fds = [PollFd::new(starter.stream(), hang_up)];
+    let mut fds = [PollFd::new(client.stream(), hang_up)];
     let now = Timespec { tv_sec: 0, tv_nsec: 0 };
     poll(&mut fds, Some(&now)).is_ok_and(|ready| ready > 0)
 }

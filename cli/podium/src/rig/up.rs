@@ -134,8 +134,8 @@ impl Options {
     /// Builds the cluster options, and grows existing disks if `--disk` requires it.
     pub(crate) fn cluster(&self, layout: Layout) -> anyhow::Result<ClusterOptions> {
         let image = layout.image(self.image.as_deref())?;
-        let hidden = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
-        let subnets = self.subnets.iter().cloned().chain(hidden).collect();
+        let behind_nat = self.nat.iter().map(|subnet| Subnet { nat: true, ..subnet.clone() });
+        let subnets = self.subnets.iter().cloned().chain(behind_nat).collect();
         let Access { outbound, outside, proxy } = self.network.access();
         let read = |path: &PathBuf| {
             std::fs::read_to_string(path)
@@ -180,19 +180,22 @@ impl Options {
     }
 
     /// Expands `--bundle` into its image, archives and, for a new cluster, manifests.
-    fn unbundled(&self, is_new: bool) -> anyhow::Result<Self> {
+    fn expand_bundle(&self, is_new: bool) -> anyhow::Result<Self> {
         let mut options = self.clone();
         if let Some(folder) = options.bundle.take() {
             let bundle = progress::during("checking the bundle", || Bundle::open(&folder))?;
             (options.image, options.no_registry) = (Some(bundle.image), true);
-            options.apply.extend(bundle.manifests.filter(|_| is_new));
+            if is_new {
+                options.apply.extend(bundle.manifests);
+            }
             options.load.extend(bundle.containers);
         }
         Ok(options)
     }
 
-    fn words(&self) -> Vec<OsString> {
-        let mut words: Vec<OsString> =
+    /// Returns the arguments that pass these options to the supervisor.
+    fn to_arguments(&self) -> Vec<OsString> {
+        let mut arguments: Vec<OsString> =
             vec!["up".into(), "--name".into(), self.name.name.clone().into()];
         let numbers = [
             ("--nodes", self.nodes.to_string()),
@@ -200,42 +203,44 @@ impl Options {
             ("--cpus", self.cpus.to_string()),
             ("--port", self.port.to_string()),
         ];
-        words.extend(numbers.into_iter().flat_map(|(name, value)| [name.into(), value.into()]));
+        arguments.extend(numbers.into_iter().flat_map(|(name, value)| [name.into(), value.into()]));
         for ports in &self.forwards {
-            words.extend(["--forward".into(), ports.to_string().into()]);
+            arguments.extend(["--forward".into(), ports.to_string().into()]);
         }
         if self.uefi {
-            words.push("--uefi".into());
+            arguments.push("--uefi".into());
         }
         if self.bios {
-            words.push("--bios".into());
+            arguments.push("--bios".into());
         }
         for (name, subnets) in [("--subnet", &self.subnets), ("--nat", &self.nat)] {
-            words.extend(subnets.iter().flat_map(|it| [name.into(), it.to_string().into()]));
+            arguments
+                .extend(subnets.iter().flat_map(|value| [name.into(), value.to_string().into()]));
         }
-        words.extend(self.provider.map(|it| format!("--provider={it}").into()));
-        words.extend(self.verbose.then(|| "--verbose".into()));
-        words.extend(self.ipv6.then(|| "--ipv6".into()));
-        words.extend(self.no_registry.then(|| "--no-registry".into()));
-        words.extend(self.network.arguments());
-        words.extend(self.hardware.arguments());
-        words.extend(self.disk.map(|mebibytes| format!("--disk={mebibytes}M").into()));
+        arguments.extend(self.provider.map(|value| format!("--provider={value}").into()));
+        arguments.extend(self.verbose.then(|| "--verbose".into()));
+        arguments.extend(self.ipv6.then(|| "--ipv6".into()));
+        arguments.extend(self.no_registry.then(|| "--no-registry".into()));
+        arguments.extend(self.network.arguments());
+        arguments.extend(self.hardware.arguments());
+        arguments.extend(self.disk.map(|mebibytes| format!("--disk={mebibytes}M").into()));
         if let Some(file) = &self.ca_certificates {
-            words.extend(["--ca-certificates".into(), file.into()]);
+            arguments.extend(["--ca-certificates".into(), file.into()]);
         }
         if let Some(expect) = self.expect {
-            words.extend(["--expect".into(), expect.to_string().into()]);
+            arguments.extend(["--expect".into(), expect.to_string().into()]);
         }
         if let Some(seed) = self.seed {
-            words.extend(["--seed".into(), seed.to_string().into()]);
+            arguments.extend(["--seed".into(), seed.to_string().into()]);
         }
         if let Some(image) = &self.image {
-            words.extend(["--image".into(), image.into()]);
+            arguments.extend(["--image".into(), image.into()]);
         }
         let manifests = self.apply.iter().map(|file| ("--apply", file));
         let archives = self.image_archive.iter().map(|file| ("--image-archive", file));
-        words.extend(manifests.chain(archives).flat_map(|(name, file)| [name.into(), file.into()]));
-        words
+        arguments
+            .extend(manifests.chain(archives).flat_map(|(name, file)| [name.into(), file.into()]));
+        arguments
     }
 }
 
@@ -243,7 +248,7 @@ impl Options {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let layout = Layout::new(dir, &options.name.name)?;
     let is_new = !layout.machine(0).join("disk.raw").exists();
-    let mut options = options.unbundled(is_new)?;
+    let mut options = options.expand_bundle(is_new)?;
     // Without an image, fail before the cluster's directory exists.
     options.image = Some(layout.image(options.image.as_deref())?);
     if !options.apply.is_empty() && !is_new {
@@ -254,7 +259,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         );
     }
     options.network.report_proxy();
-    start(dir, &layout, options.words(), options.merge, &Archives::open(&options.load)?)?;
+    start(dir, &layout, options.to_arguments(), options.merge, &Archives::open(&options.load)?)?;
     if is_new && let Err(error) = create_address_pool(dir, &layout) {
         progress::note(format!("podium: warning: LoadBalancer Services get no address: {error:#}"));
     }
@@ -264,7 +269,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 /// Gives LoadBalancer Services the addresses below the DHCP range. Pools are tried in name order, so the user's own come first.
 fn create_address_pool(dir: &Path, layout: &Layout) -> anyhow::Result<()> {
     const POOLS: &str = "/apis/podium.dev/v1/addresspools";
-    let api = SecretsDir::of(layout).api(dir)?;
+    let api = SecretsDir::for_local_cluster(layout).api(dir)?;
     if api.items(POOLS)?.is_empty() {
         let pool = json!({"apiVersion": "podium.dev/v1", "kind": "AddressPool", "metadata": {"name": "zz-local"}, "spec": {"addresses": ["10.77.0.2-10.77.0.9"]}});
         api.send("POST", POOLS, &pool)?;
@@ -276,8 +281,8 @@ fn create_address_pool(dir: &Path, layout: &Layout) -> anyhow::Result<()> {
 pub(crate) fn start(
     dir: &Path,
     layout: &Layout,
-    words: Vec<OsString>,
-    merges: bool,
+    arguments: Vec<OsString>,
+    should_merge: bool,
     images: &Archives,
 ) -> anyhow::Result<()> {
     std::fs::create_dir_all(layout.cluster())?;
@@ -285,7 +290,7 @@ pub(crate) fn start(
         bail!("cluster {0} is up already; stop it with `podium down --name {0}`", layout.name());
     }
     remove_stale_socket(layout);
-    let mut connection = start_supervisor(dir, layout, words)?;
+    let mut connection = start_supervisor(dir, layout, arguments)?;
     let started = Instant::now();
     connection.send(&Request::Follow)?;
     // Ctrl-C kills this process. The supervisor sees the disconnect and stops the cluster.
@@ -296,8 +301,8 @@ pub(crate) fn start(
                     progress::note(format!("{seconds:7.2}s  {text}"));
                 }
                 Event::Ready { seconds, kubeconfig, phases } => {
-                    let all = started.elapsed().as_secs_f64();
-                    progress::note(format!("{seconds:7.2}s  ready ({all:.2}s in all)"));
+                    let total_seconds = started.elapsed().as_secs_f64();
+                    progress::note(format!("{seconds:7.2}s  ready ({total_seconds:.2}s in all)"));
                     return Ok((kubeconfig.display().to_string(), phases));
                 }
                 other => return Err(control::unexpected(&other)),
@@ -311,16 +316,17 @@ pub(crate) fn start(
             "cannot update the cluster's port in a merged kubeconfig: {error:#}"
         ));
     }
-    let loaded = images.load(|| SecretsDir::of(layout).api(dir));
+    let loaded = images.load(|| SecretsDir::for_local_cluster(layout).api(dir));
     loaded.with_context(|| format!("cluster {name} is up, but loading its images failed"))?;
-    let words = if merges {
-        let file = kubeconfig_merge::target(None, dir)?;
-        let context =
-            kubeconfig_merge::add(&file, &kubeconfig_merge::context_of(layout)?, Some(layout))
-                .with_context(|| {
-                    format!("cluster {name} is up, but merging its kubeconfig failed")
-                })?;
-        kubeconfig_merge::added(&file, &context)
+    let summary = if should_merge {
+        let file = kubeconfig_merge::choose_file(None, dir)?;
+        let context = kubeconfig_merge::add(
+            &file,
+            &kubeconfig_merge::read_local_context(layout)?,
+            Some(layout),
+        )
+        .with_context(|| format!("cluster {name} is up, but merging its kubeconfig failed"))?;
+        kubeconfig_merge::describe_merge(&file, &context)
     } else {
         format!(
             "  export KUBECONFIG={kubeconfig}\n  kubectl get nodes\n\nor, to have it in your own kubeconfig: podium kubeconfig --merge --name {name}"
@@ -329,7 +335,7 @@ pub(crate) fn start(
     let seconds = started.elapsed().as_secs_f64();
     output::print_result(
         &json!({"cluster": name, "kubeconfig": kubeconfig, "seconds": seconds}),
-        words,
+        summary,
     )
 }
 
@@ -354,7 +360,9 @@ pub(crate) fn down(
     let was_up = Connection::open(&layout.cluster())?.is_some();
     if was_up {
         let request = Request::Down { force: *force };
-        match progress::during("shutting down the machines", || control::ask(&layout, &request))? {
+        match progress::during("shutting down the machines", || {
+            control::send_request(&layout, &request)
+        })? {
             Event::Down => {}
             other => return Err(control::unexpected(&other)),
         }
@@ -366,18 +374,18 @@ pub(crate) fn down(
     }
     remove_stale_socket(&layout);
     native::clean_up(&layout)?;
-    let mut words = format!("cluster {name} {}", if was_up { "is down" } else { "was not up" });
+    let mut summary = format!("cluster {name} {}", if was_up { "is down" } else { "was not up" });
     if *delete {
-        words += &remove(&layout)?;
+        summary += &remove(&layout)?;
     }
-    output::print_result(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), words)
+    output::print_result(&json!({"cluster": name, "wasUp": was_up, "deleted": delete}), summary)
 }
 
 /// Removes the control socket of a supervisor that was killed, with its temporary directory.
 fn remove_stale_socket(layout: &Layout) {
     let link = control::link(&layout.cluster());
     let Ok(socket) = std::fs::read_link(&link) else { return };
-    if socket.metadata().is_ok_and(|it| it.file_type().is_socket()) {
+    if socket.metadata().is_ok_and(|metadata| metadata.file_type().is_socket()) {
         let _ = std::fs::remove_file(&socket);
         let _ = socket.parent().map(std::fs::remove_dir);
     }
@@ -386,10 +394,12 @@ fn remove_stale_socket(layout: &Layout) {
 
 /// Deletes a local cluster's files and kubeconfig entries, and returns a summary.
 fn remove(layout: &Layout) -> anyhow::Result<String> {
-    let mut words = "\nits disks and secrets are deleted".to_owned();
+    let mut summary = "\nits disks and secrets are deleted".to_owned();
     match kubeconfig_merge::forget(layout) {
         Ok(files) => {
-            words.extend(files.iter().map(|it| format!("\nit was removed from {}", it.display())));
+            summary.extend(
+                files.iter().map(|file| format!("\nit was removed from {}", file.display())),
+            );
         }
         Err(error) => progress::note(format!(
             "{error:#}; retry with `podium kubeconfig --remove --name {}`",
@@ -400,14 +410,15 @@ fn remove(layout: &Layout) -> anyhow::Result<String> {
         Err(error) if error.kind() != std::io::ErrorKind::NotFound => {
             Err(error).with_context(|| layout.cluster().display().to_string())
         }
-        _ => Ok(words),
+        _ => Ok(summary),
     }
 }
 
+/// Spawns the supervisor, and connects to it. If it exits first, the error has its log.
 fn start_supervisor(
     dir: &Path,
     layout: &Layout,
-    words: Vec<OsString>,
+    arguments: Vec<OsString>,
 ) -> anyhow::Result<Connection> {
     let log = layout.cluster().join(SUPERVISOR_LOG);
     let output = std::fs::File::create(&log).with_context(|| log.display().to_string())?;
@@ -416,7 +427,7 @@ fn start_supervisor(
         .arg("--dir")
         .arg(dir)
         .arg("supervise")
-        .args(words)
+        .args(arguments)
         .stdin(Stdio::null())
         .stdout(output.try_clone()?)
         .stderr(output)
@@ -425,10 +436,11 @@ fn start_supervisor(
     let mut supervisor = command.spawn().context("start the supervisor")?;
     let connection = progress::until(SUPERVISOR_LIMIT, Duration::from_millis(10), || {
         let connection = Connection::open(&layout.cluster())?;
-        Ok((connection.is_some() || supervisor.try_wait()?.is_some()).then_some(connection))
+        let is_decided = connection.is_some() || supervisor.try_wait()?.is_some();
+        Ok(is_decided.then_some(connection))
     })?;
     connection.flatten().with_context(|| {
-        let said = std::fs::read_to_string(&log).unwrap_or_default();
-        format!("the supervisor failed to start: {}", said.trim())
+        let log_text = std::fs::read_to_string(&log).unwrap_or_default();
+        format!("the supervisor failed to start: {}", log_text.trim())
     })
 }

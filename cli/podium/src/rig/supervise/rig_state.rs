@@ -25,7 +25,7 @@ pub(super) struct RigState {
     pub(super) cluster: Cluster,
     machines: Vec<ConsoleState>,
     /// The machines that are meant to be on.
-    wanted: BTreeSet<u16>,
+    expected_on: BTreeSet<u16>,
     captures: BTreeMap<u64, Capture>,
     next_capture: u64,
 }
@@ -38,57 +38,57 @@ struct ConsoleState {
 
 impl RigState {
     pub(super) fn new(mut cluster: Cluster) -> Self {
-        let wanted = cluster.on().into_iter().collect();
-        let heard = |machine: &podium_local_cluster::vm::Vm| ConsoleState {
+        let expected_on = cluster.on().into_iter().collect();
+        let open_console = |machine: &podium_local_cluster::vm::Vm| ConsoleState {
             console: Console::open(&machine.console()),
             boot: BootProgress::default(),
             boots: machine.boots(),
         };
-        let machines = cluster.machines().iter().map(heard).collect();
-        Self { cluster, machines, wanted, captures: BTreeMap::new(), next_capture: 1 }
+        let machines = cluster.machines().iter().map(open_console).collect();
+        Self { cluster, machines, expected_on, captures: BTreeMap::new(), next_capture: 1 }
     }
 
     /// Returns new console progress messages.
-    pub(super) fn hear(&mut self) -> Vec<(u16, String)> {
-        let mut news = Vec::new();
-        for (index, heard) in (0..).zip(&mut self.machines) {
+    pub(super) fn read_consoles(&mut self) -> Vec<(u16, String)> {
+        let mut messages = Vec::new();
+        for (index, state) in (0..).zip(&mut self.machines) {
             let machine = self.cluster.machine(index);
-            if machine.boots() != heard.boots {
-                heard.boots = machine.boots();
-                heard.console = Console::open(&machine.console());
-                heard.boot = BootProgress::default();
+            if machine.boots() != state.boots {
+                state.boots = machine.boots();
+                state.console = Console::open(&machine.console());
+                state.boot = BootProgress::default();
             }
-            let lines = heard.console.lines();
-            news.extend(
-                lines.iter().filter_map(|line| Some((index, heard.boot.process_line(line)?))),
+            let lines = state.console.lines();
+            messages.extend(
+                lines.iter().filter_map(|line| Some((index, state.boot.process_line(line)?))),
             );
         }
-        news
+        messages
     }
 
     /// Returns each machine's boot timings.
     pub(super) fn boots(&self) -> impl Iterator<Item = &BootProgress> {
-        self.machines.iter().map(|heard| &heard.boot)
+        self.machines.iter().map(|state| &state.boot)
     }
 
     /// Returns a machine that powered off unexpectedly, if any.
-    pub(super) fn ended_by_itself(&mut self) -> Option<u16> {
+    pub(super) fn find_unexpectedly_off(&mut self) -> Option<u16> {
         let on: BTreeSet<u16> = self.cluster.on().into_iter().collect();
-        self.wanted.difference(&on).next().copied()
+        self.expected_on.difference(&on).next().copied()
     }
 
     /// Answers one request.
-    pub(super) fn answer(&mut self, client: &mut Connection) -> anyhow::Result<LoopControl> {
+    pub(super) fn handle_client(&mut self, client: &mut Connection) -> anyhow::Result<LoopControl> {
         client.stream().set_read_timeout(Some(REQUEST_LIMIT))?;
         let Some(request) = client.receive()? else { return Ok(LoopControl::Next) };
         let is_down = matches!(request, Request::Down { .. });
-        let answer = self.obey(request);
-        let ends = is_down && answer.is_ok();
-        let _ = client.send(&answer.unwrap_or_else(|error| Event::Failed(format!("{error:#}"))));
-        Ok(if ends { LoopControl::Down } else { LoopControl::Next })
+        let response = self.execute(request);
+        let should_exit = is_down && response.is_ok();
+        let _ = client.send(&response.unwrap_or_else(|error| Event::Failed(format!("{error:#}"))));
+        Ok(if should_exit { LoopControl::Down } else { LoopControl::Next })
     }
 
-    fn obey(&mut self, request: Request) -> anyhow::Result<Event> {
+    fn execute(&mut self, request: Request) -> anyhow::Result<Event> {
         match request {
             Request::Status => Ok(Event::Status(self.status())),
             Request::Fault(fault) => self.inject(&fault).map(|()| Event::Done),
@@ -107,14 +107,14 @@ impl RigState {
 
     fn inject(&mut self, fault: &Fault) -> anyhow::Result<()> {
         let done = self.cluster.inject(fault);
-        self.wanted = self.cluster.on().into_iter().collect();
+        self.expected_on = self.cluster.on().into_iter().collect();
         done
     }
 
     fn capture(&mut self, between: &[LinkEnd]) -> anyhow::Result<Event> {
         let machines = (0..).take(self.machines.len()).map(LinkEnd::Machine);
-        let all: Vec<LinkEnd> = machines.chain([LinkEnd::Host]).collect();
-        let ends = if between.is_empty() { &all } else { between };
+        let all_ends: Vec<LinkEnd> = machines.chain([LinkEnd::Host]).collect();
+        let ends = if between.is_empty() { &all_ends } else { between };
         for end in ends {
             if let LinkEnd::Machine(index) = end {
                 self.cluster.existing(*index)?;
@@ -138,9 +138,9 @@ impl RigState {
     }
 
     fn status(&mut self) -> RigStatus {
-        self.hear();
+        self.read_consoles();
         let links = self.cluster.links().bad();
-        let links = links.map(|(from, to, it)| format!("{from} → {to}: {}", describe(&it)));
+        let links = links.map(|(from, to, link)| format!("{from} → {to}: {}", describe(&link)));
         let links = links.collect();
         let machines = (0..).take(self.machines.len()).map(|index| self.machine(index)).collect();
         RigStatus { machines, links, api: self.cluster.api_front() }
@@ -148,7 +148,7 @@ impl RigState {
 
     fn machine(&mut self, index: u16) -> MachineStatus {
         let (address, api) = (self.cluster.address(index), self.cluster.api_address(index));
-        let report = self.machines.get(usize::from(index)).and_then(|heard| heard.boot.report());
+        let report = self.machines.get(usize::from(index)).and_then(|state| state.boot.report());
         let report = report.map(str::to_owned);
         let machine = self.cluster.machine(index);
         MachineStatus {
