@@ -23,6 +23,7 @@ use clap::{Args, Subcommand};
 use podium_backup::archive::Archive;
 use podium_backup::{Key, Reader, wire};
 use podium_client::exit::ExitReason;
+use serde::Deserialize;
 use serde_json::json;
 
 use super::socket;
@@ -101,9 +102,28 @@ pub(crate) struct FetchArgs {
     key: KeyFile,
 }
 
+/// The cluster's backup key and restore features. Earlier releases omit the features that they lack.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct BackupSupport {
+    /// Of the backup key, if one is set.
+    fingerprint: Option<String>,
+    restore_hold: bool,
+    partial_restore: bool,
+    resumable_restore: bool,
+    /// The store keys of the credentials that a restore does not replace.
+    kept_keys: Option<Vec<String>>,
+}
+
+impl BackupSupport {
+    fn read(api: &Api) -> anyhow::Result<Self> {
+        api.read_as(&path(wire::KEY))
+    }
+}
+
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Key(options) => give_key(&options.at.api(dir)?, options),
+        Command::Key(options) => run_set_key(&options.at.api(dir)?, options),
         Command::Save(options) => save(&options.at.api(dir)?, options),
         Command::Now(arguments) => jobs::run_now(&arguments.at.api(dir)?, arguments),
         Command::Cancel(at) => jobs::cancel(&at.api(dir)?),
@@ -124,34 +144,41 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     }
 }
 
-fn path(end: &str) -> String {
-    format!("{}{end}", wire::PATH)
+fn path(suffix: &str) -> String {
+    format!("{}{suffix}", wire::PATH)
 }
 
-fn give_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow::Result<()> {
+fn run_set_key(api: &Api, SetKeyArgs { file, replace, .. }: &SetKeyArgs) -> anyhow::Result<()> {
     let fingerprint = set_key(api, file, *replace, "")?;
-    let words = format!(
+    let summary = format!(
         "The backup key is {fingerprint}. Store {} outside the cluster: backups cannot be read without it.",
         file.display()
     );
-    output::print_result(&json!({"fingerprint": fingerprint}), words)
+    output::print_result(&json!({"fingerprint": fingerprint}), summary)
 }
 
 pub(super) fn read_key_fingerprint(api: &Api) -> anyhow::Result<Option<String>> {
-    Ok(api.read(&path(wire::KEY))?["fingerprint"].as_str().map(str::to_owned))
+    Ok(BackupSupport::read(api)?.fingerprint)
 }
 
-/// Creates the file if needed, and returns the key's fingerprint. `when` is empty, or a value such as [`wire::BACK_UP_NOW`].
-pub(super) fn set_key(api: &Api, file: &Path, replace: bool, when: &str) -> anyhow::Result<String> {
-    let held = api.read(&path(wire::KEY))?;
-    let own = file.exists().then(|| source::read_key(file)).transpose()?;
-    let is_same = |held: &str| own.as_ref().is_some_and(|own| own.fingerprint() == held);
-    if let Some(held) = held["fingerprint"].as_str().filter(|held| !is_same(held) && !replace) {
+/// Sets the cluster's backup key from a file, which it creates if needed, and returns the fingerprint. `backup_timing` is empty, or a value such as [`wire::BACK_UP_NOW`].
+pub(super) fn set_key(
+    api: &Api,
+    file: &Path,
+    replace: bool,
+    backup_timing: &str,
+) -> anyhow::Result<String> {
+    let current = read_key_fingerprint(api)?;
+    let key_in_file = if file.exists() { Some(source::read_key(file)?) } else { None };
+    if let Some(fingerprint) = &current
+        && !replace
+        && key_in_file.as_ref().is_none_or(|key| key.fingerprint() != *fingerprint)
+    {
         anyhow::bail!(
-            "the cluster already has the backup key {held}; pass --replace to use this key for future backups"
+            "the cluster already has the backup key {fingerprint}; pass --replace to use this key for future backups"
         );
     }
-    let key = match own {
+    let key = match key_in_file {
         Some(key) => key,
         None => {
             let key = Key::new(secret::random()?);
@@ -162,11 +189,11 @@ pub(super) fn set_key(api: &Api, file: &Path, replace: bool, when: &str) -> anyh
     };
     api::json(&api.request(
         "PUT",
-        &format!("{}?{}={when}", path(wire::KEY), wire::ABOUT),
+        &format!("{}?{}={backup_timing}", path(wire::KEY), wire::ABOUT),
         "text/plain",
         key.text().as_bytes(),
     )?)?;
-    if held["fingerprint"].as_str().is_some_and(|held| held != key.fingerprint()) {
+    if current.is_some_and(|fingerprint| fingerprint != key.fingerprint()) {
         progress::note("podium: warning: the existing backups need the old key, so keep it");
     }
     Ok(key.fingerprint())
@@ -174,21 +201,21 @@ pub(super) fn set_key(api: &Api, file: &Path, replace: bool, when: &str) -> anyh
 
 fn save(api: &Api, SaveArgs { file, key, .. }: &SaveArgs) -> anyhow::Result<()> {
     let key = key.read()?;
-    if let Some(held) = api.read(&path(wire::KEY))?["fingerprint"].as_str() {
+    if let Some(fingerprint) = read_key_fingerprint(api)? {
         anyhow::ensure!(
-            held == key.fingerprint(),
-            "the key file does not match the cluster's backup key {held}"
+            fingerprint == key.fingerprint(),
+            "the key file does not match the cluster's backup key {fingerprint}"
         );
     }
-    keep(file, &key, |to| match api.follow(&path(wire::ARCHIVE))? {
-        Ok(stream) => progress::during("taking the backup", || stream.copy_to(to)),
+    write_verified(file, &key, |output| match api.follow(&path(wire::ARCHIVE))? {
+        Ok(stream) => progress::during("taking the backup", || stream.copy_to(output)),
         Err(refusal) => api::text(&refusal).map(drop),
     })
 }
 
 fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
     let key = key.read()?;
-    keep(file, &key, |to| {
+    write_verified(file, &key, |output| {
         let mut worker = TcpStream::connect_timeout(from, WORKER_TIMEOUT).map_err(|error| {
             ExitReason::Unreachable.because(format!(
                 "cannot fetch a backup from {from} ({error}): check that it is a worker"
@@ -198,7 +225,7 @@ fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
         worker.write_all(&key.ticket())?;
         // The limit exceeds any real store, and stops an endless response.
         let bytes = progress::during("fetching the backup", || {
-            std::io::copy(&mut worker.take(16 << 30), to)
+            std::io::copy(&mut worker.take(16 << 30), output)
         })?;
         anyhow::ensure!(bytes > 0, "{from} has no backup for this key");
         Ok(())
@@ -206,18 +233,20 @@ fn fetch(FetchArgs { file, from, key }: &FetchArgs) -> anyhow::Result<()> {
 }
 
 /// Verifies the downloaded backup, and only then renames it over the destination.
-fn keep(
+fn write_verified(
     file: &Path,
     key: &Key,
     write: impl FnOnce(&mut std::fs::File) -> anyhow::Result<()>,
 ) -> anyhow::Result<()> {
     crate::secret::refuse_overwrite(file)?;
-    let folder = file.parent().filter(|it| !it.as_os_str().is_empty()).unwrap_or(Path::new("."));
-    let mut new =
+    let folder =
+        file.parent().filter(|parent| !parent.as_os_str().is_empty()).unwrap_or(Path::new("."));
+    let mut temporary =
         tempfile::NamedTempFile::new_in(folder).with_context(|| folder.display().to_string())?;
-    write(new.as_file_mut())?;
-    new.as_file().sync_all()?;
-    let checked = inspect::check(Reader { key, storage: &Archive::open(new.reopen()?)? }, None)?;
+    write(temporary.as_file_mut())?;
+    temporary.as_file().sync_all()?;
+    let checked =
+        inspect::check(Reader { key, storage: &Archive::open(temporary.reopen()?)? }, None)?;
     let mut file = file.to_owned();
     if !checked.is_complete() && file.try_exists()? {
         progress::note(format!(
@@ -226,7 +255,7 @@ fn keep(
         ));
         file.as_mut_os_string().push(".incomplete");
     }
-    new.persist(&file).with_context(|| file.display().to_string())?;
+    temporary.persist(&file).with_context(|| file.display().to_string())?;
     std::fs::File::open(folder)?.sync_all()?;
     checked.print()
 }

@@ -5,15 +5,15 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
+use podium_types::kinds::podium::machine::REINSTALL;
 use serde_json::{Value, json};
 
-use super::kubeconfig::portable;
+use super::kubeconfig::build_portable_context;
 use super::machine::MachineArgs;
 use super::machine::impact::list_losses;
-use super::objects::{MACHINES, NODES, list, text, votes};
+use super::objects::{MACHINES, Machine, NODES, Node};
+use super::rotate::key_status::KeyStatus;
 use super::rotate::{self, retry, stolen_machine};
 use super::voters::read_quorum;
 use crate::confirm::Confirmation;
@@ -63,12 +63,13 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 }
 
 /// For a Machine that was deleted, returns what the cluster remembers of it.
-pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result<Value> {
+pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result<Machine> {
     match arguments.read(api) {
         Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {
-            let mut deleted = ban(api, arguments, Cause::Compromise, DRY_RUN)?;
-            deleted["spec"]["voting"].take();
-            if deleted["spec"]["identityKey"].is_string() { Ok(deleted) } else { Err(error) }
+            let mut deleted: Machine =
+                api::decode(&ban(api, arguments, Cause::Compromise, DRY_RUN)?)?;
+            deleted.spec.voting = None;
+            if deleted.spec.identity_key.is_some() { Ok(deleted) } else { Err(error) }
         }
         result => result,
     }
@@ -78,11 +79,11 @@ pub(super) fn read_machine(api: &Api, arguments: &MachineArgs) -> anyhow::Result
 pub(super) fn confirm(
     api: &Api,
     options: &Options,
-    machine: &Value,
+    machine: &Machine,
     mut losses: Vec<String>,
 ) -> anyhow::Result<()> {
     let name = &options.machine.machine;
-    if !is_expelled(machine) {
+    if !machine.is_expelled() {
         check_quorum(api, name)?;
         ban(api, &options.machine, Cause::Compromise, DRY_RUN)?;
         losses.push(format!(
@@ -94,7 +95,7 @@ pub(super) fn confirm(
 }
 
 /// Returns a client that avoids the machine's addresses.
-pub(super) fn expel(api: &Api, arguments: &MachineArgs, machine: &Value) -> anyhow::Result<Api> {
+pub(super) fn expel(api: &Api, arguments: &MachineArgs, machine: &Machine) -> anyhow::Result<Api> {
     let api = connect_elsewhere(api, machine)?;
     remove(&api, arguments, Cause::Compromise)?;
     Ok(api)
@@ -116,13 +117,14 @@ pub(super) fn remove(api: &Api, arguments: &MachineArgs, cause: Cause) -> anyhow
     }
     // By then it has closed its API port, so a load balancer sends the next request elsewhere.
     let is_down = || {
-        api.find(&format!("{NODES}/{name}"))
-            .is_ok_and(|node| node.is_none_or(|node| !is_ready(&node)))
+        api.find_as::<Node>(&format!("{NODES}/{name}"))
+            .is_ok_and(|node| node.is_none_or(|node| !node.is_ready()))
     };
     progress::until(NOT_READY_TIMEOUT, POLL_INTERVAL, || Ok(is_down().then_some(())))?;
     Ok(())
 }
 
+/// Marks the Machine as expelled, and creates it if it was deleted. `query` is empty or [`DRY_RUN`].
 fn ban(api: &Api, arguments: &MachineArgs, cause: Cause, query: &str) -> anyhow::Result<Value> {
     let mut machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": arguments.machine}, "spec": {"voting": "Expelled"}});
     let is_reinstall = cause == Cause::Reinstall;
@@ -138,7 +140,7 @@ fn ban(api: &Api, arguments: &MachineArgs, cause: Cause, query: &str) -> anyhow:
     }
 }
 
-/// The server checks this too, but from Node conditions, which lag.
+/// Fails unless the other voters have a quorum. The server checks this too, but from Node conditions, which lag.
 fn check_quorum(api: &Api, name: &String) -> anyhow::Result<()> {
     let Some(mut quorum) = read_quorum(api)? else { return Ok(()) };
     if quorum.leader.is_none() {
@@ -158,21 +160,24 @@ fn check_quorum(api: &Api, name: &String) -> anyhow::Result<()> {
     }
 }
 
+/// Whether the machine is no longer a member of Raft.
 fn has_left(api: &Api, machine: &MachineArgs) -> anyhow::Result<bool> {
     let response = api.get(rotate::PATH)?;
-    let keys =
-        if [403, 404].contains(&response.status) { Value::Null } else { api::json(&response)? };
-    match keys["unreached"]["expelled"].as_array() {
-        Some(members) => Ok(!members.contains(&json!(machine.machine))),
+    let keys = match response.status {
+        403 | 404 => KeyStatus::default(),
+        _ => KeyStatus::decode(api::json(&response)?)?,
+    };
+    match keys.unreached.and_then(|unreached| unreached.expelled) {
+        Some(members) => Ok(!members.contains(&machine.machine)),
         // The leader clears this flag some time after the removal.
-        None => Ok(!votes(&machine.read(api)?)),
+        None => Ok(!machine.read(api)?.is_voter()),
     }
 }
 
-fn connect_elsewhere(api: &Api, machine: &Value) -> anyhow::Result<Api> {
-    let addresses = list(machine, "/status/addresses")
-        .iter()
-        .filter_map(|entry| text(entry, "/address").parse::<IpAddr>().ok());
+/// Returns a client for the servers other than this machine, and warns if the kubeconfig names the machine.
+fn connect_elsewhere(api: &Api, machine: &Machine) -> anyhow::Result<Api> {
+    let addresses =
+        machine.status.addresses.iter().filter_map(|entry| entry.address.parse::<IpAddr>().ok());
     let avoided: Vec<String> =
         addresses.map(|address| format!("https://{}", SocketAddr::new(address, PORT))).collect();
     if let Some(url) = api.context().servers().iter().find(|url| avoided.contains(url)) {
@@ -180,7 +185,7 @@ fn connect_elsewhere(api: &Api, machine: &Value) -> anyhow::Result<Api> {
             "podium: warning: remove {url} from all kubeconfigs; `podium kubeconfig --merge --endpoint ADDRESS` updates yours"
         ));
     }
-    let mut context = portable(api);
+    let mut context = build_portable_context(api);
     let mut servers = context.servers();
     servers.retain(|url| !avoided.contains(url));
     context.set_servers(&servers);

@@ -5,10 +5,11 @@ use std::path::{Path, PathBuf};
 
 use clap::Args;
 use podium_client::kubeconfig::Context;
-use podium_types::kinds::podium::machine::is_expelled;
-use serde_json::{Value, json};
+use serde::Deserialize;
+use serde::de::IgnoredAny;
+use serde_json::json;
 
-use super::objects::{MACHINES, address, votes};
+use super::objects::{Machine, Metadata, list_machines};
 use crate::connect::{Api, PORT, SecretsDir};
 use crate::kubeconfig_merge;
 use crate::output;
@@ -28,74 +29,100 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE", requires = "edit")]
     kubeconfig: Option<PathBuf>,
     #[command(flatten)]
-    of: SecretsDir,
+    secrets: SecretsDir,
+}
+
+/// An address that some nodes announce.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Announcement {
+    /// The name is the address.
+    metadata: Metadata,
+    spec: AnnouncementSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct AnnouncementSpec {
+    /// Absent for the API's own address.
+    service: Option<IgnoredAny>,
+    nodes: Vec<String>,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let name = options.of.name();
+    let name = options.secrets.name();
     if !options.merge && !options.remove {
-        let config = portable(&options.of.api(dir)?).document(name, "admin");
+        let config = build_portable_context(&options.secrets.api(dir)?).document(name, "admin");
         return output::print_result(&config, format!("{config:#}"));
     }
     let file = kubeconfig_merge::choose_file(options.kubeconfig.as_deref(), dir)?;
-    let shown = file.display().to_string();
+    let path = file.display().to_string();
     if options.remove {
         let removed = kubeconfig_merge::remove(&file, name)?;
-        let words = if removed { "was removed from" } else { "was not in" };
-        let value = json!({"kubeconfig": shown, "removed": removed});
-        return output::print_result(&value, format!("cluster {name} {words} {shown}"));
+        let outcome = if removed { "was removed from" } else { "was not in" };
+        let result = json!({"kubeconfig": path, "removed": removed});
+        return output::print_result(&result, format!("cluster {name} {outcome} {path}"));
     }
-    let context = portable(&options.of.api(dir)?);
-    let context = kubeconfig_merge::add(&file, &context, options.of.rig(dir).as_ref())?;
+    let context = build_portable_context(&options.secrets.api(dir)?);
+    let context = kubeconfig_merge::add(&file, &context, options.secrets.rig(dir).as_ref())?;
     output::print_result(
-        &json!({"kubeconfig": shown, "context": context}),
+        &json!({"kubeconfig": path, "context": context}),
         kubeconfig_merge::describe_merge(&file, &context),
     )
 }
 
 /// Returns the context of `api` with additional server addresses.
-pub(super) fn portable(api: &Api) -> Context {
+pub(super) fn build_portable_context(api: &Api) -> Context {
     let mut context = api.context().clone();
     // Tolerate errors, because an unhealthy cluster still needs a kubeconfig.
-    let machines = api.items(MACHINES).unwrap_or_default();
-    let given = api.items(ANNOUNCEMENTS).unwrap_or_default();
-    context.set_servers(&with_voters(context.servers(), &machines, &given));
+    let machines = list_machines(api).unwrap_or_default();
+    let announcements = api.items_as(ANNOUNCEMENTS).unwrap_or_default();
+    context.set_servers(&with_voters(context.servers(), &machines, &announcements));
     context
 }
 
 /// Adds the voters' addresses if the client reaches a machine directly; behind a tunnel or load balancer they could belong to other hosts.
 /// An announced API address from a pool goes first, because kubectl uses only the first server.
-fn with_voters(mut urls: Vec<String>, machines: &[Value], given: &[Value]) -> Vec<String> {
-    let at = |ip: &str| {
-        let ip: IpAddr = ip.parse().ok()?;
-        Some(format!("https://{}", SocketAddr::new(ip, PORT)))
-    };
-    let url = |machine: &Value| at(address(machine));
-    let serves =
-        |it: &&Value| it["spec"]["service"].is_null() && it["spec"]["nodes"][0].is_string();
-    let lasting = given.iter().filter(serves).find_map(|it| at(it["metadata"]["name"].as_str()?));
-    if machines.iter().filter_map(url).chain(lasting.clone()).any(|own| urls.contains(&own)) {
-        urls.retain(|url| Some(url) != lasting.as_ref());
-        urls.splice(..0, lasting);
-        let voters = machines
-            .iter()
-            .filter(|machine| votes(machine) && !is_expelled(machine))
-            .filter_map(url);
-        let more: Vec<String> = voters.filter(|url| !urls.contains(url)).collect();
-        urls.extend(more);
+fn with_voters(
+    mut urls: Vec<String>,
+    machines: &[Machine],
+    announcements: &[Announcement],
+) -> Vec<String> {
+    let announced_url = announcements
+        .iter()
+        .filter(|Announcement { spec, .. }| spec.service.is_none() && !spec.nodes.is_empty())
+        .find_map(|announcement| to_api_url(&announcement.metadata.name));
+    let machine_urls = machines.iter().filter_map(|machine| to_api_url(machine.address()));
+    let is_direct = machine_urls.chain(announced_url.clone()).any(|url| urls.contains(&url));
+    if !is_direct {
+        return urls;
     }
+    if let Some(announced_url) = announced_url {
+        urls.retain(|url| *url != announced_url);
+        urls.insert(0, announced_url);
+    }
+    let voters = machines.iter().filter(|machine| machine.is_voter() && !machine.is_expelled());
+    let voter_urls = voters.filter_map(|voter| to_api_url(voter.address()));
+    let added: Vec<String> = voter_urls.filter(|url| !urls.contains(url)).collect();
+    urls.extend(added);
     urls
+}
+
+fn to_api_url(address: &str) -> Option<String> {
+    let address: IpAddr = address.parse().ok()?;
+    Some(format!("https://{}", SocketAddr::new(address, PORT)))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
 
     #[test]
     fn voter_addresses_are_added_only_for_direct_clients() {
         let machines = [(1, true), (2, true), (3, false)].map(|(number, votes)| {
             let address = json!({"type": "InternalIP", "address": format!("10.0.0.{number}")});
-            json!({"status": {"voter": votes, "addresses": [address]}})
+            decode(&json!({"status": {"voter": votes, "addresses": [address]}})).unwrap()
         });
         let urls = |url: &str| with_voters(vec![url.to_owned()], &machines, &[]);
         assert_eq!(
@@ -103,7 +130,9 @@ mod tests {
             ["https://10.0.0.2:6443", "https://10.0.0.1:6443"]
         );
         assert_eq!(urls("https://127.0.0.1:6443"), ["https://127.0.0.1:6443"]);
-        let given = [json!({"metadata": {"name": "10.0.0.200"}, "spec": {"nodes": ["n2"]}})];
+        let given =
+            [decode(&json!({"metadata": {"name": "10.0.0.200"}, "spec": {"nodes": ["n2"]}}))
+                .unwrap()];
         let first = |url: &str| with_voters(vec![url.to_owned()], &machines, &given).remove(0);
         assert_eq!(first("https://10.0.0.2:6443"), "https://10.0.0.200:6443");
         assert_eq!(first("https://127.0.0.1:6443"), "https://127.0.0.1:6443");

@@ -16,9 +16,10 @@ use podium_client::exit::ExitReason;
 use podium_image::bundle::Bundle;
 use podium_images::Reference;
 use podium_init::Architecture;
+use serde::Deserialize;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, list, text};
+use super::objects::{MACHINES, Machine, list_machines};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -28,11 +29,11 @@ mod pull;
 pub(crate) use pull::credentials as find_credentials;
 
 /// Read buffer size.
-const PIECE_BYTES: usize = 256 * 1024;
+const BUFFER_BYTES: usize = 256 * 1024;
 /// Number of concurrent uploads. All of them pass through one API server.
-const AT_ONCE: usize = 16;
+const CONCURRENT_UPLOADS: usize = 16;
 /// Response timeout. A machine sends nothing while it unpacks, which takes minutes per gigabyte under emulation.
-const LIMIT: Duration = Duration::from_secs(1800);
+const RESPONSE_TIMEOUT: Duration = Duration::from_secs(1800);
 
 /// Options of `podium image load`.
 #[derive(Debug, Args)]
@@ -78,21 +79,36 @@ enum Source {
 }
 
 /// Responses by machine name.
-type LoadResults = Vec<(String, Value)>;
+type Responses<T> = Vec<(String, T)>;
+
+/// A machine's list of loaded images.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct LoadedImages {
+    images: Vec<LoadedImage>,
+}
+
+#[derive(Default, Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+#[serde(default)]
+struct LoadedImage {
+    name: String,
+    digest: String,
+    bytes: u64,
+}
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.called.is_some() && options.archives.len() > 1 {
         return Err(ExitReason::Usage.because("--as requires exactly one archive"));
     }
     let api = options.on.at.api(dir)?;
-    let machines = machines(&api, &options.on.machines)?;
-    let archives = Archives::open_with(&options.archives, |_| Ok(None))?;
-    let answers = match options.archives.is_empty() {
-        true => ask(&machines, |machine| api.read(&path(machine, None)))?,
+    let machines = select_machines(&api, &options.on.machines)?;
+    let archives = Archives::open_lazily(&options.archives)?;
+    let responses = match options.archives.is_empty() {
+        true => request_all(&machines, |machine| api.read_as(&format_path(machine, None)))?,
         false => archives.send(&api, &machines, options.called.as_deref())?,
     };
-    let (images, words) = table(&answers);
-    output::print_result(&json!({"images": images}), words)
+    let (images, table) = list_images(&responses);
+    output::print_result(&json!({"images": images}), table)
 }
 
 pub(crate) fn list_loaded(dir: &Path, on: MachineSelection) -> anyhow::Result<()> {
@@ -101,39 +117,39 @@ pub(crate) fn list_loaded(dir: &Path, on: MachineSelection) -> anyhow::Result<()
 
 pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyhow::Result<()> {
     let api = on.at.api(dir)?;
-    let unload = |machine: &str| api.send("DELETE", &path(machine, Some(image)), &Value::Null);
-    let answers = ask(&machines(&api, &on.machines)?, unload)?;
-    let had = answers.iter().filter(|(_, answer)| answer["wasLoaded"] == true);
-    let had: Vec<&str> = had.map(|(machine, _)| machine.as_str()).collect();
-    if had.is_empty() {
+    let unload =
+        |machine: &str| api.send("DELETE", &format_path(machine, Some(image)), &Value::Null);
+    let responses = request_all(&select_machines(&api, &on.machines)?, unload)?;
+    let unpinned = responses.iter().filter(|(_, response)| response["wasLoaded"] == true);
+    let unpinned: Vec<&str> = unpinned.map(|(machine, _)| machine.as_str()).collect();
+    if unpinned.is_empty() {
         return Err(ExitReason::NotFound.because(format!(
             "{image} is not loaded; list the loaded images with `podium image list`"
         )));
     }
-    let words = format!("{image} is unpinned on {} and can be garbage-collected", had.join(", "));
-    output::print_result(&json!({"image": image, "machines": had}), words)
+    let summary =
+        format!("{image} is unpinned on {} and can be garbage-collected", unpinned.join(", "));
+    output::print_result(&json!({"image": image, "machines": unpinned}), summary)
 }
 
 /// Loads the only image of an archive onto all machines, under this name.
 pub(crate) fn load_as(api: &Api, archive: &Path, image: &str) -> anyhow::Result<()> {
     let archives = Archives(vec![(image.to_owned(), Source::File(Arc::new(File::open(archive)?)))]);
-    archives.send(api, &machines(api, &[])?, Some(image)).map(drop)
+    archives.send(api, &select_machines(api, &[])?, Some(image)).map(drop)
 }
 
 /// Unpins the loaded images whose names match. A machine that does not respond keeps its images until the next time.
 pub(crate) fn unload_matching(api: &Api, matches: impl Fn(&str) -> bool + Sync) {
     let unload = |machine: &str| {
-        let loaded = api.read(&path(machine, None))?;
-        for image in list(&loaded, "/images")
-            .iter()
-            .map(|image| text(image, "/name"))
-            .filter(|image| matches(image))
-        {
-            api.send("DELETE", &path(machine, Some(image)), &Value::Null)?;
+        let loaded: LoadedImages = api.read_as(&format_path(machine, None))?;
+        for image in loaded.images.iter().filter(|image| matches(&image.name)) {
+            api.send("DELETE", &format_path(machine, Some(&image.name)), &Value::Null)?;
         }
-        Ok(Value::Null)
+        Ok(())
     };
-    if let Err(error) = machines(api, &[]).and_then(|all| ask(&all, unload)) {
+    if let Err(error) =
+        select_machines(api, &[]).and_then(|machines| request_all(&machines, unload))
+    {
         progress::note(format!("podium: warning: cannot unpin old images: {error:#}"));
     }
 }
@@ -141,54 +157,70 @@ pub(crate) fn unload_matching(api: &Api, matches: impl Fn(&str) -> bool + Sync) 
 impl Archives {
     /// Opens the archives for a local cluster that has not started yet. Images are pulled now, so that a wrong name fails early.
     pub(crate) fn open(paths: &[PathBuf]) -> anyhow::Result<Self> {
-        Self::open_with(paths, |image| pull(image, Architecture::HOST.name()).map(Some))
+        Self::open_all(paths, true)
     }
 
-    fn open_with(
-        paths: &[PathBuf],
-        pull_early: impl Fn(&Reference) -> anyhow::Result<Option<Arc<File>>>,
-    ) -> anyhow::Result<Self> {
-        let mut all = Vec::new();
+    /// Opens the archives. An image is pulled only once the machines' architectures are known.
+    fn open_lazily(paths: &[PathBuf]) -> anyhow::Result<Self> {
+        Self::open_all(paths, false)
+    }
+
+    fn open_all(paths: &[PathBuf], should_pull_now: bool) -> anyhow::Result<Self> {
+        let mut sources = Vec::new();
         for path in paths {
             let name = path.display().to_string();
-            let source = match pull::reference(path) {
-                Some(image) => pull_early(&image).map(|file| Some(Source::Image(image, file))),
-                None => progress::during(&format!("reading {name}"), || open(path))
-                    .map(|file| file.map(Arc::new).map(Source::File)),
-            };
-            all.extend(source.with_context(|| name.clone())?.map(|source| (name, source)));
+            if let Some(source) =
+                Source::open(path, should_pull_now).with_context(|| name.clone())?
+            {
+                sources.push((name, source));
+            }
         }
-        Ok(Self(all))
+        Ok(Self(sources))
     }
 
     /// Loads the archives onto all machines of a newly started cluster.
     pub(crate) fn load(&self, api: impl FnOnce() -> anyhow::Result<Api>) -> anyhow::Result<()> {
         if !self.0.is_empty() {
             let api = api()?;
-            progress::note(table(&self.send(&api, &machines(&api, &[])?, None)?).1);
+            let responses = self.send(&api, &select_machines(&api, &[])?, None)?;
+            let (_, table) = list_images(&responses);
+            progress::note(table);
         }
         Ok(())
     }
 
+    /// Uploads each archive to every machine, optionally under a new name.
     fn send(
         &self,
         api: &Api,
         machines: &[String],
-        called: Option<&str>,
-    ) -> anyhow::Result<LoadResults> {
-        let mut answers = Vec::new();
+        new_name: Option<&str>,
+    ) -> anyhow::Result<Responses<LoadedImages>> {
+        let mut responses = Vec::new();
         for (name, source) in &self.0 {
             let files = source.files(api, machines).with_context(|| name.clone())?;
-            let send_to = |machine: &str| upload(api, &path(machine, called), &files[machine]);
-            let send = || ask(machines, send_to);
+            let send_to =
+                |machine: &str| upload(api, &format_path(machine, new_name), &files[machine]);
+            let send = || request_all(machines, send_to);
             let sent = progress::during(&format!("uploading {name}"), send);
-            answers.extend(sent.with_context(|| name.clone())?);
+            responses.extend(sent.with_context(|| name.clone())?);
         }
-        Ok(answers)
+        Ok(responses)
     }
 }
 
 impl Source {
+    /// Opens an archive, or parses an image name, which `should_pull_now` pulls for this host's architecture. Returns `None` for a bundle without images.
+    fn open(path: &Path, should_pull_now: bool) -> anyhow::Result<Option<Self>> {
+        if let Some(image) = pull::reference(path) {
+            let archive =
+                if should_pull_now { Some(pull(&image, Architecture::HOST.name())?) } else { None };
+            return Ok(Some(Self::Image(image, archive)));
+        }
+        let archive = progress::during(&format!("reading {}", path.display()), || open(path))?;
+        Ok(archive.map(|file| Self::File(Arc::new(file))))
+    }
+
     /// Returns each machine's archive. An image is pulled once for each architecture.
     fn files<'a>(
         &self,
@@ -196,15 +228,16 @@ impl Source {
         machines: &'a [String],
     ) -> anyhow::Result<BTreeMap<&'a str, Arc<File>>> {
         let names = machines.iter().map(String::as_str);
-        let (image, early) = match self {
+        let (image, host_archive) = match self {
             Self::File(file) => return Ok(names.map(|name| (name, Arc::clone(file))).collect()),
-            Self::Image(image, early) => (image, early.clone()),
+            Self::Image(image, host_archive) => (image, host_archive.clone()),
         };
-        let mut pulled = BTreeMap::from_iter(early.map(|it| (Architecture::HOST.to_string(), it)));
+        let mut pulled =
+            BTreeMap::from_iter(host_archive.map(|file| (Architecture::HOST.to_string(), file)));
         let mut files = BTreeMap::new();
         for name in names {
-            let machine = api.read(&format!("{MACHINES}/{}", escaped(name)))?;
-            let architecture = text(&machine, "/status/architecture");
+            let machine: Machine = api.read_as(&format!("{MACHINES}/{}", escaped(name)))?;
+            let architecture = machine.status.architecture.as_str();
             ensure!(!architecture.is_empty(), "{name} has not reported its architecture yet");
             if !pulled.contains_key(architecture) {
                 let file = pull(image, architecture).with_context(|| format!("for {name}"))?;
@@ -265,85 +298,88 @@ fn decompress(mut file: File) -> anyhow::Result<File> {
 }
 
 /// Returns the named machines, or by default all approved ones.
-fn machines(api: &Api, named: &[String]) -> anyhow::Result<Vec<String>> {
+fn select_machines(api: &Api, named: &[String]) -> anyhow::Result<Vec<String>> {
     if !named.is_empty() {
         return Ok(named.to_vec());
     }
-    let all = api.items(MACHINES)?;
-    let members = all.iter().filter(|machine| machine["spec"]["newcomer"].is_null());
-    Ok(members.map(|machine| text(machine, "/metadata/name").to_owned()).collect())
+    let machines = list_machines(api)?;
+    let approved = machines.into_iter().filter(|machine| machine.spec.newcomer.is_none());
+    Ok(approved.map(|machine| machine.metadata.name).collect())
 }
 
-fn path(machine: &str, image: Option<&str>) -> String {
+fn format_path(machine: &str, image: Option<&str>) -> String {
     let query = image.map(|name| format!("?name={}", escaped(name))).unwrap_or_default();
     format!("{MACHINES}/{}/containerimages{query}", escaped(machine))
 }
 
 /// Sends a request to every machine, even if some fail. The error lists each failure.
-fn ask(
+fn request_all<T: Send>(
     machines: &[String],
-    question: impl Fn(&str) -> anyhow::Result<Value> + Sync,
-) -> anyhow::Result<LoadResults> {
-    let (mut answers, mut failures, question) = (Vec::new(), Vec::new(), &question);
-    for some in machines.chunks(AT_ONCE) {
+    request: impl Fn(&str) -> anyhow::Result<T> + Sync,
+) -> anyhow::Result<Responses<T>> {
+    let request = &request;
+    let mut responses = Vec::new();
+    let mut failures = Vec::new();
+    for batch in machines.chunks(CONCURRENT_UPLOADS) {
         std::thread::scope(|scope| {
-            let asked: Vec<_> = some.iter().map(|it| scope.spawn(move || question(it))).collect();
-            for (machine, asked) in some.iter().zip(asked) {
-                match asked.join().unwrap_or_else(|_| Err(anyhow!("the request thread panicked"))) {
-                    Ok(answer) => answers.push((machine.clone(), answer)),
+            let threads: Vec<_> =
+                batch.iter().map(|machine| scope.spawn(move || request(machine))).collect();
+            for (machine, thread) in batch.iter().zip(threads) {
+                match thread.join().unwrap_or_else(|_| Err(anyhow!("the request thread panicked")))
+                {
+                    Ok(response) => responses.push((machine.clone(), response)),
                     Err(error) => failures.push((machine, error)),
                 }
             }
         });
     }
-    let Some((_, first)) = failures.first() else { return Ok(answers) };
+    let Some((_, first)) = failures.first() else { return Ok(responses) };
     let mut lines = vec![format!("{} of {} machines failed", failures.len(), machines.len())];
     lines.extend(failures.iter().map(|(machine, error)| format!("  {machine}: {error:#}")));
     Err(ExitReason::of(first).because(lines.join("\n")))
 }
 
-fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<Value> {
+fn upload(api: &Api, path: &str, file: &File) -> anyhow::Result<LoadedImages> {
     let bytes = file.metadata()?.len();
     // Lets the machine reject the upload for lack of space before the body is sent.
     let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
-    let mut session = api.begin("POST", path, &headers, Some(LIMIT))?;
-    let mut answer = session.answer()?;
-    if answer.status == 100 {
-        let (mut piece, mut at) = (vec![0; PIECE_BYTES], 0);
-        while let length @ 1.. = file.read_at(&mut piece, at)? {
-            session.send_raw(&piece[..length])?;
-            at += length as u64;
+    let mut session = api.begin("POST", path, &headers, Some(RESPONSE_TIMEOUT))?;
+    let mut response = session.answer()?;
+    if response.status == 100 {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        let mut offset = 0;
+        while let length @ 1.. = file.read_at(&mut buffer, offset)? {
+            session.send_raw(&buffer[..length])?;
+            offset += length as u64;
         }
-        ensure!(at == bytes, "the file changed during the upload");
-        answer = session.answer()?;
+        ensure!(offset == bytes, "the file changed during the upload");
+        response = session.answer()?;
     }
-    api::json(&answer)
+    api::decode(&api::json(&response)?)
 }
 
 /// Lists each image with the machines that have it, as JSON and as text.
-fn table(answers: &[(String, Value)]) -> (Vec<Value>, String) {
-    let mut having = BTreeMap::<_, Vec<&str>>::new();
-    for (machine, answer) in answers {
-        for image in list(answer, "/images") {
-            let bytes = image["bytes"].as_u64().unwrap_or_default();
-            having
-                .entry((text(image, "/name"), text(image, "/digest"), bytes))
-                .or_default()
-                .push(machine);
+fn list_images(responses: &[(String, LoadedImages)]) -> (Vec<Value>, String) {
+    let mut machines_by_image = BTreeMap::<&LoadedImage, Vec<&str>>::new();
+    for (machine, loaded) in responses {
+        for image in &loaded.images {
+            machines_by_image.entry(image).or_default().push(machine);
         }
     }
-    let width = having.keys().map(|(name, ..)| name.len()).max().unwrap_or_default();
-    let (mut images, mut lines) = (Vec::new(), Vec::new());
-    for ((name, digest, bytes), machines) in having {
-        let (short, mebibytes) = (digest.trim_start_matches("sha256:"), bytes.div_ceil(1 << 20));
+    let width = machines_by_image.keys().map(|image| image.name.len()).max().unwrap_or_default();
+    let mut images = Vec::new();
+    let mut lines = Vec::new();
+    for (LoadedImage { name, digest, bytes }, machines) in machines_by_image {
+        let hash = digest.trim_start_matches("sha256:");
+        let mebibytes = bytes.div_ceil(1 << 20);
         lines.push(format!(
-            "{name:width$}  {short:.12}  {mebibytes:>5} MiB  on {}",
+            "{name:width$}  {hash:.12}  {mebibytes:>5} MiB  on {}",
             machines.join(", ")
         ));
         images.push(json!({"name": name, "digest": digest, "bytes": bytes, "machines": machines}));
     }
-    let words = if lines.is_empty() { "no image is loaded".to_owned() } else { lines.join("\n") };
-    (images, words)
+    let table = if lines.is_empty() { "no image is loaded".to_owned() } else { lines.join("\n") };
+    (images, table)
 }
 
 #[cfg(test)]
@@ -352,12 +388,13 @@ mod tests {
 
     #[test]
     fn load_continues_after_failures_and_names_machines() {
-        let machines: Vec<String> = (1..=AT_ONCE + 1).map(|number| format!("n{number}")).collect();
+        let machines: Vec<String> =
+            (1..=CONCURRENT_UPLOADS + 1).map(|number| format!("n{number}")).collect();
         let full = |machine: &str| match machine {
             "n2" | "n17" => Err(ExitReason::Trouble.because("it is off")),
             _ => Ok(Value::Null),
         };
-        let error = ask(&machines, full).expect_err("two fail");
+        let error = request_all(&machines, full).expect_err("two fail");
         assert_eq!(error.to_string(), "2 of 17 machines failed\n  n2: it is off\n  n17: it is off");
         assert_eq!(ExitReason::of(&error), ExitReason::Trouble);
     }
@@ -367,12 +404,13 @@ mod tests {
         let has = |machine: &str, digest: &str| {
             (
                 machine.to_owned(),
-                json!({"images": [{"name": "app:1", "digest": digest, "bytes": 1}]}),
+                api::decode(&json!({"images": [{"name": "app:1", "digest": digest, "bytes": 1}]}))
+                    .unwrap(),
             )
         };
-        let (_, words) =
-            table(&[has("n1", "sha256:aa"), has("n2", "sha256:bb"), has("n3", "sha256:aa")]);
-        assert_eq!(words, "app:1  aa      1 MiB  on n1, n3\napp:1  bb      1 MiB  on n2");
+        let (_, table) =
+            list_images(&[has("n1", "sha256:aa"), has("n2", "sha256:bb"), has("n3", "sha256:aa")]);
+        assert_eq!(table, "app:1  aa      1 MiB  on n1, n3\napp:1  bb      1 MiB  on n2");
     }
 
     #[test]

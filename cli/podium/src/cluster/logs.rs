@@ -14,7 +14,7 @@ use podium_client::exit::ExitReason;
 use podium_local_cluster::console::Console;
 use podium_local_cluster::links::{machine_name, parse_machine};
 
-use super::objects::{MACHINES, text};
+use super::objects::{MACHINES, Machine, list_machines};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -68,6 +68,7 @@ impl Options {
     }
 }
 
+/// Prints the log of a pod, a local machine's console, or else the machine's log from the API.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(pod) = &options.pod {
         return show_pod(&options.at.api(dir)?, pod, options);
@@ -82,27 +83,33 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         return show_console(&console, options.follow, options.tail);
     }
     let api = options.at.api(dir)?;
-    ask(&api, &machine.map_or_else(|| only_machine(&api), Ok)?, options)
+    let machine = match machine {
+        Some(name) => name,
+        None => find_only_machine(&api)?,
+    };
+    show_machine(&api, &machine, options)
 }
 
+/// Prints a pod's log. If the pod does not exist, this prints the log of a deleted pod of that name.
 fn show_pod(api: &Api, pod: &str, options: &Options) -> anyhow::Result<()> {
     let Options { namespace, container, deleted, .. } = options;
     let namespace = escaped(namespace.as_deref().unwrap_or(api.namespace()));
-    let container = container.as_ref().map(|it| format!("&container={}", escaped(it)));
-    let (container, tail) = (container.unwrap_or_default(), options.tail_parameter());
+    let container =
+        container.as_ref().map(|name| format!("&container={}", escaped(name))).unwrap_or_default();
+    let tail = options.tail_parameter();
     let path = format!("/api/v1/namespaces/{namespace}/pods/{}/log", escaped(pod));
     let since = options.since.map(|time| format!("&sinceTime={time:.0}")).unwrap_or_default();
-    let ask = |deleted: bool| {
+    let fetch = |deleted: bool| {
         api.get(&format!(
             "{path}?deleted={deleted}{container}{tail}{since}&timestamps={}",
             options.timestamps
         ))
     };
-    let mut answer = ask(*deleted)?;
-    if answer.status == 404 && !deleted {
-        answer = ask(true)?;
+    let mut response = fetch(*deleted)?;
+    if response.status == 404 && !deleted {
+        response = fetch(true)?;
     }
-    output::log(api::text(&answer)?.lines()).map(drop)
+    output::log(api::text(&response)?.lines()).map(drop)
 }
 
 fn show_console(path: &Path, follow: bool, mut tail: Option<u32>) -> anyhow::Result<()> {
@@ -110,21 +117,22 @@ fn show_console(path: &Path, follow: bool, mut tail: Option<u32>) -> anyhow::Res
     let show = || {
         let lines = console.lines();
         let skipped = tail.take().map_or(0, |tail| lines.len().saturating_sub(tail as usize));
-        let is_read = output::log(lines.iter().skip(skipped).map(String::as_str))?;
-        Ok((!is_read || !follow).then_some(()))
+        let is_stdout_open = output::log(lines.iter().skip(skipped).map(String::as_str))?;
+        Ok((!is_stdout_open || !follow).then_some(()))
     };
     progress::until(Duration::MAX, PAUSE, show).map(drop)
 }
 
-fn only_machine(api: &Api) -> anyhow::Result<String> {
-    let machines = api.items(MACHINES)?;
-    match machines.iter().map(|it| text(it, "/metadata/name")).collect::<Vec<_>>().as_slice() {
+fn find_only_machine(api: &Api) -> anyhow::Result<String> {
+    let machines = list_machines(api)?;
+    match machines.iter().map(Machine::name).collect::<Vec<_>>().as_slice() {
         [only] => Ok((*only).to_owned()),
         names => Err(ExitReason::Usage.because(format!("name a machine: {}", names.join(", ")))),
     }
 }
 
-fn ask(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
+/// Prints a machine's log from the API, with wall-clock times if they are requested or stdout is a terminal.
+fn show_machine(api: &Api, machine: &str, options: &Options) -> anyhow::Result<()> {
     let boot = options.boot.unwrap_or_default();
     let path = format!("{MACHINES}/{}/log?boot={boot}", escaped(machine));
     let mut clock = times::LogClock { boot_time: None, since: options.since };

@@ -19,13 +19,14 @@ use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
 use podium_client::exit::ExitReason;
 use podium_init::config;
+use podium_types::kinds::podium::machine::PendingMachine;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, NODES, text, votes};
+use super::objects::{MACHINES, Machine, NODES};
 use super::removal;
 use super::voters::{VoterAction, set_voting};
 use crate::confirm::Confirmation;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -45,12 +46,16 @@ impl MachineArgs {
     }
 
     /// Fetches the Machine object.
-    pub(super) fn read(&self, api: &Api) -> anyhow::Result<Value> {
+    pub(super) fn read(&self, api: &Api) -> anyhow::Result<Machine> {
         read_machine(api, &self.machine)
     }
 }
 
-fn read_machine(api: &Api, name: &str) -> anyhow::Result<Value> {
+fn read_machine(api: &Api, name: &str) -> anyhow::Result<Machine> {
+    decode(&read_machine_json(api, name)?)
+}
+
+fn read_machine_json(api: &Api, name: &str) -> anyhow::Result<Value> {
     api.find(&format!("{MACHINES}/{}", escaped(name)))?.ok_or_else(|| report_unknown(name))
 }
 
@@ -188,31 +193,31 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
     Ok(text)
 }
 
+/// Approves a pending machine, if it has the expected fingerprint.
 fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
-    let mut object = machine.read(&api)?;
-    let found = text(&object, "/spec/newcomer/fingerprint").to_owned();
-    ensure!(
-        !found.is_empty() && object["spec"]["identityKey"].is_null(),
-        "{name} is not pending approval"
-    );
-    if let Some(expected) =
-        fingerprint.as_ref().filter(|it| !podium_peer::maintenance::is_same(it, &found))
+    let api = machine.at.api(dir)?;
+    let name = &machine.machine;
+    let mut object = read_machine_json(&api, name)?;
+    let spec = decode::<Machine>(&object)?.spec;
+    let PendingMachine { fingerprint: reported, hardware, .. } = spec.newcomer.unwrap_or_default();
+    ensure!(!reported.is_empty() && spec.identity_key.is_none(), "{name} is not pending approval");
+    if let Some(expected) = fingerprint
+        && !podium_peer::maintenance::is_same(expected, &reported)
     {
-        bail!("{name} has the fingerprint {found}, not {expected}");
+        bail!("{name} has the fingerprint {reported}, not {expected}");
     }
     object["spec"]["newcomer"]["approved"] = json!(true);
     object["spec"]["newcomer"]["refusal"] = Value::Null;
     // The resourceVersion prevents approving another machine that has since taken the name.
     api.send("PUT", &machine.path(), &object)?;
-    let hardware = text(&object, "/spec/newcomer/hardware");
-    let words = format!(
-        "{name} ({found}) is approved: {hardware}\nIt will install Podium if needed and join. If it does not, see \
+
+    let summary = format!(
+        "{name} ({reported}) is approved: {hardware}\nIt will install Podium if needed and join. If it does not, see \
          `kubectl describe machine {name}` or its console."
     );
     output::print_result(
-        &json!({"machine": name, "fingerprint": found, "hardware": hardware}),
-        words,
+        &json!({"machine": name, "fingerprint": reported, "hardware": hardware}),
+        summary,
     )
 }
 
@@ -222,13 +227,10 @@ fn delete_files(
 ) -> anyhow::Result<()> {
     // Any other word would select a reset.
     anyhow::ensure!(path.starts_with('/'), "the path must be absolute, such as /var/app");
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    let api = machine.at.api(dir)?;
+    let name = &machine.machine;
     confirmation.require(&format!("Delete {path} on {name} for ever?"))?;
-    api.send(
-        "POST",
-        &format!("{}/reset?what={}", machine.path(), crate::connect::api::escaped(path)),
-        &Value::Null,
-    )?;
+    api.send("POST", &format!("{}/reset?what={}", machine.path(), escaped(path)), &Value::Null)?;
     output::print_result(
         &json!({"machine": name, "deleted": path}),
         format!("Deleted {path} on {name}."),
@@ -237,16 +239,17 @@ fn delete_files(
 
 /// Runs `podium machine reset`.
 fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> anyhow::Result<()> {
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
-    let word = match what {
+    let api = machine.at.api(dir)?;
+    let name = &machine.machine;
+    let scope = match what {
         WipeScope { images: true, .. } => "images",
         WipeScope { state: true, .. } => "state",
         WipeScope { .. } => "all",
     };
-    let votes = votes(&machine.read(&api)?);
+    let is_voter = machine.read(&api)?.is_voter();
     let is_alone = api.items(NODES)?.len() == 1;
     ensure!(
-        what.images || !votes || is_alone,
+        what.images || !is_voter || is_alone,
         "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
     );
     let mut losses = vec![match what.images {
@@ -257,8 +260,8 @@ fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> a
     }];
     losses.extend(impact::list_losses(&api, name));
     confirmation.warn(&losses)?;
-    api.send("POST", &format!("{}/reset?what={word}", machine.path()), &Value::Null)?;
-    let words = if what.images {
+    api.send("POST", &format!("{}/reset?what={scope}", machine.path()), &Value::Null)?;
+    let summary = if what.images {
         format!("{name} is rebooting and will pull its images again")
     } else {
         format!(
@@ -266,5 +269,5 @@ fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> a
              revokes its tokens; use `podium token` to let it join again"
         )
     };
-    output::print_result(&json!({"machine": name, "forgets": word}), words)
+    output::print_result(&json!({"machine": name, "forgets": scope}), summary)
 }

@@ -1,8 +1,22 @@
-//! Accessors for API objects that several commands share.
+//! The parts of API objects that several commands read.
+//!
+//! A cluster may run an older or a newer release, so every field is optional, and enumerations are strings. These types
+//! are never written back: a command that updates an object changes its JSON, which keeps the unknown fields.
 
+mod machine;
+mod metadata;
+mod node;
+mod pod;
+
+use serde::Deserialize;
 use serde_json::Value;
 
 use crate::connect::Api;
+
+pub(crate) use machine::Machine;
+pub(crate) use metadata::Metadata;
+pub(crate) use node::Node;
+pub(crate) use pod::{Pod, PodState};
 
 /// API path of the Machine collection.
 pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
@@ -10,50 +24,31 @@ pub(crate) const MACHINES: &str = "/apis/podium.dev/v1/machines";
 pub(crate) const NODES: &str = "/api/v1/nodes";
 const LEADER: &str = "/apis/coordination.k8s.io/v1/namespaces/kube-system/leases/podium-leader";
 
-/// A pod's status columns, as in `kubectl get pods`.
-#[derive(Debug, serde::Serialize)]
-pub(crate) struct PodState {
-    pub(crate) namespace: String,
-    pub(crate) name: String,
-    /// The pod phase, or a container's waiting reason.
-    pub(crate) status: String,
-    pub(crate) ready: usize,
-    pub(crate) containers: usize,
-    pub(crate) restarts: i64,
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+struct Condition {
+    r#type: String,
+    status: String,
 }
 
-impl PodState {
-    pub(crate) fn of(pod: &Value) -> Self {
-        let statuses = list(pod, "/status/containerStatuses");
-        let ends = pod.pointer("/metadata/deletionTimestamp").is_some();
-        let mut waiting = statuses.iter().map(|it| text(it, "/state/waiting/reason"));
-        let status = waiting.rfind(|it| !it.is_empty()).unwrap_or(text(pod, "/status/phase"));
-        Self {
-            namespace: text(pod, "/metadata/namespace").to_owned(),
-            name: text(pod, "/metadata/name").to_owned(),
-            status: if ends { "Terminating" } else { status }.to_owned(),
-            ready: statuses.iter().filter(|it| it["ready"] == true).count(),
-            containers: list(pod, "/spec/containers").len(),
-            restarts: statuses.iter().filter_map(|it| it["restartCount"].as_i64()).sum(),
-        }
+impl Condition {
+    fn is_ready(&self) -> bool {
+        self.r#type == "Ready" && self.status == "True"
     }
 }
 
+pub(crate) fn list_machines(api: &Api) -> anyhow::Result<Vec<Machine>> {
+    api.items_as(MACHINES)
+}
+
+pub(crate) fn list_nodes(api: &Api) -> anyhow::Result<Vec<Node>> {
+    api.items_as(NODES)
+}
+
 /// Returns the holder of the leader Lease, if any.
-pub(crate) fn leader(api: &Api) -> Option<String> {
+pub(crate) fn find_leader(api: &Api) -> Option<String> {
     let lease = api.read(LEADER).ok()?;
     Some(text(&lease, "/spec/holderIdentity").to_owned()).filter(|leader| !leader.is_empty())
-}
-
-/// Returns whether a Machine is a voter.
-pub(crate) fn votes(machine: &Value) -> bool {
-    machine["status"]["voter"] == true
-}
-
-/// Returns a Machine's address, or an empty string if it has not reported one.
-pub(crate) fn address(machine: &Value) -> &str {
-    let found = list(machine, "/status/addresses").iter().find(|it| it["type"] == "InternalIP");
-    found.map(|it| text(it, "/address")).unwrap_or_default()
 }
 
 /// Returns the string at a JSON pointer, or an empty string.
@@ -64,4 +59,31 @@ pub(crate) fn text<'a>(value: &'a Value, pointer: &str) -> &'a str {
 /// Returns the array at a JSON pointer, or an empty slice.
 pub(crate) fn list<'a>(value: &'a Value, pointer: &str) -> &'a [Value] {
     value.pointer(pointer).and_then(Value::as_array).map(Vec::as_slice).unwrap_or_default()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+    use crate::connect::api::decode;
+
+    #[test]
+    fn machine_tolerates_absent_null_and_unknown_fields() {
+        let machine: Machine = decode(&json!({
+            "metadata": {"name": "n1", "labels": null},
+            "spec": {"voting": "AddedLater", "addedLater": 1},
+            "status": {"os": null, "version": null, "conditions": [{"type": "Ready", "status": "True"}]},
+        }))
+        .unwrap();
+        assert_eq!(machine.name(), "n1");
+        assert_eq!(machine.spec.voting.as_deref(), Some("AddedLater"));
+        assert_eq!(machine.status.version, "");
+        assert!(machine.is_ready() && !machine.is_voter());
+    }
+
+    #[test]
+    fn field_of_another_type_is_an_error() {
+        assert!(decode::<Machine>(&json!({"status": {"voter": "yes"}})).is_err());
+    }
 }

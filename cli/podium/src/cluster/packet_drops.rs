@@ -8,11 +8,12 @@ use std::path::Path;
 
 use clap::Args;
 use podium_client::exit::ExitReason;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::namespace_report;
-use super::objects::{MACHINES, list, text};
-use crate::connect::api::escaped;
+use super::objects::{MACHINES, Metadata, Pod, list, list_machines, text};
+use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -30,43 +31,86 @@ pub(crate) struct Options {
     all: super::AllNamespaces,
 }
 
-/// Explained drops, and the errors of the machines that did not report theirs.
-type Drops = (Vec<Value>, BTreeMap<String, String>);
+struct DropReport {
+    drops: Vec<ExplainedFlow>,
+    /// The error of each machine that did not report its drops.
+    errors: BTreeMap<String, String>,
+}
+
+/// Dropped packets with the same ends, as a machine reports them.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct DroppedFlow {
+    source: String,
+    destination: String,
+    protocol: String,
+    port: u16,
+    reason: String,
+    packets: u64,
+    seconds_ago: u64,
+}
+
+#[derive(Serialize)]
+struct ExplainedFlow {
+    /// All reported fields, for structured output.
+    #[serde(flatten)]
+    document: Value,
+    #[serde(skip)]
+    flow: DroppedFlow,
+    machine: String,
+    from: String,
+    to: String,
+    why: String,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Service {
+    metadata: Metadata,
+    spec: ServiceSpec,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ServiceSpec {
+    #[serde(rename = "clusterIPs")]
+    cluster_ips: Vec<String>,
+}
 
 /// Prints the dropped packets, newest first.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
-    let (mut drops, silent) = match read_machines(&api, options) {
+    let DropReport { mut drops, errors } = match read_machines(&api, options) {
         Err(error) if ExitReason::of(&error) == ExitReason::Denied && !options.all.is_set() => {
             read_namespace(&api, options)?
         }
         result => result?,
     };
-    drops.sort_by_key(|it| it["secondsAgo"].as_u64());
-    let mut lines: Vec<String> = drops.iter().map(line).collect();
+    drops.sort_by_key(|dropped| dropped.flow.seconds_ago);
+    let mut lines: Vec<String> = drops.iter().map(format_line).collect();
     if lines.is_empty() {
         lines.push("Nothing was dropped in the last ten minutes.".to_owned());
     }
     lines.extend(
-        silent
+        errors
             .iter()
-            .map(|(machine, why)| format!("cannot read dropped packets from {machine}: {why}")),
+            .map(|(machine, error)| format!("cannot read dropped packets from {machine}: {error}")),
     );
-    output::print_result(&json!({"drops": drops, "silent": silent}), lines.join("\n"))
+    output::print_result(&json!({"drops": drops, "silent": errors}), lines.join("\n"))
 }
 
-fn read_machines(api: &Api, options: &Options) -> anyhow::Result<Drops> {
+/// Queries each machine. It fails only if the single machine does, or if all deny access.
+fn read_machines(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
     let mut machines = options.machines.clone();
     if machines.is_empty() {
-        let all = api.items(MACHINES)?;
-        machines.extend(all.iter().map(|machine| text(machine, "/metadata/name").to_owned()));
+        machines.extend(list_machines(api)?.into_iter().map(|machine| machine.metadata.name));
     }
     let mut drops = Vec::new();
     let mut errors = Vec::new();
     for machine in &machines {
         match api.read(&format!("{MACHINES}/{}/drops", escaped(machine))) {
-            Ok(answer) => {
-                drops.extend(list(&answer, "/drops").iter().map(|flow| (machine, flow.clone())));
+            Ok(response) => {
+                drops.extend(list(&response, "/drops").iter().map(|flow| (machine, flow.clone())));
             }
             Err(error) if machines.len() == 1 => return Err(error),
             Err(error) => errors.push((machine.clone(), error)),
@@ -78,19 +122,21 @@ fn read_machines(api: &Api, options: &Options) -> anyhow::Result<Drops> {
     {
         return Err(error);
     }
-    let names = if drops.is_empty() { BTreeMap::new() } else { names(api) };
-    let mut drops: Vec<Value> =
-        drops.iter().map(|(machine, flow)| explained(machine, flow, &names)).collect();
+    let names = if drops.is_empty() { BTreeMap::new() } else { map_addresses(api) };
+    let mut drops = drops
+        .iter()
+        .map(|(machine, flow)| explain(machine, flow, &names))
+        .collect::<anyhow::Result<Vec<_>>>()?;
     if let Some(namespace) = &options.namespace {
         let prefix = format!("pod {namespace}/");
-        drops
-            .retain(|flow| ["/from", "/to"].iter().any(|end| text(flow, end).starts_with(&prefix)));
+        drops.retain(|flow| flow.from.starts_with(&prefix) || flow.to.starts_with(&prefix));
     }
-    let silent = errors.into_iter().map(|(machine, error)| (machine, format!("{error:#}")));
-    Ok((drops, silent.collect()))
+    let errors = errors.into_iter().map(|(machine, error)| (machine, format!("{error:#}")));
+    Ok(DropReport { drops, errors: errors.collect() })
 }
 
-fn read_namespace(api: &Api, options: &Options) -> anyhow::Result<Drops> {
+/// Reads the API server's report for one namespace.
+fn read_namespace(api: &Api, options: &Options) -> anyhow::Result<DropReport> {
     let namespace = namespace_report::select_namespace(api, options.namespace.as_deref());
     let report = namespace_report::read(api, namespace, "drops")?;
     let pods = report["pods"].as_object().into_iter().flatten();
@@ -98,51 +144,50 @@ fn read_namespace(api: &Api, options: &Options) -> anyhow::Result<Drops> {
         pods.map(|(address, name)| (address.clone(), format!("pod {}", text(name, "")))).collect();
     // The report has no address for such a peer.
     names.insert(String::new(), "elsewhere in the cluster".to_owned());
-    let mut drops: Vec<Value> = list(&report, "/drops")
-        .iter()
-        .map(|flow| explained(text(flow, "/machine"), flow, &names))
-        .collect();
-    let mut silent: BTreeMap<String, String> = serde_json::from_value(report["silent"].clone())?;
+    let flows = list(&report, "/drops").iter();
+    let mut drops = flows
+        .map(|flow| explain(text(flow, "/machine"), flow, &names))
+        .collect::<anyhow::Result<Vec<_>>>()?;
+    let mut errors: BTreeMap<String, String> = serde_json::from_value(report["silent"].clone())?;
     if !options.machines.is_empty() {
-        drops.retain(|flow| options.machines.iter().any(|machine| flow["machine"] == *machine));
-        silent.retain(|machine, _| options.machines.contains(machine));
+        drops.retain(|flow| options.machines.contains(&flow.machine));
+        errors.retain(|machine, _| options.machines.contains(machine));
     }
-    Ok((drops, silent))
+    Ok(DropReport { drops, errors })
 }
 
-/// Maps IP addresses to pod, Service and machine names.
-fn names(api: &Api) -> BTreeMap<String, String> {
-    let items = |path| api.items(path).unwrap_or_default();
-    let called =
-        |it: &Value| format!("{}/{}", text(it, "/metadata/namespace"), text(it, "/metadata/name"));
+/// Maps IP addresses to pod, Service and machine names. Objects that cannot be read are left out.
+fn map_addresses(api: &Api) -> BTreeMap<String, String> {
     let mut names = BTreeMap::new();
-    for pod in items("/api/v1/pods") {
-        let has_ended = matches!(text(&pod, "/status/phase"), "Succeeded" | "Failed");
-        let addresses = list(&pod, "/status/podIPs").iter().filter(|_| !has_ended);
-        names.extend(
-            addresses.map(|it| (text(it, "/ip").to_owned(), format!("pod {}", called(&pod)))),
-        );
+    let pods: Vec<Pod> = api.items_as("/api/v1/pods").unwrap_or_default();
+    for pod in pods.into_iter().filter(|pod| !pod.has_terminated()) {
+        for address in pod.status.pod_ips {
+            names.insert(address.ip, format!("pod {}", pod.metadata.qualified_name()));
+        }
     }
-    for service in items("/api/v1/services") {
-        let addresses = list(&service, "/spec/clusterIPs").iter().filter_map(Value::as_str);
-        names.extend(addresses.map(|it| (it.to_owned(), format!("service {}", called(&service)))));
+    for service in api.items_as::<Service>("/api/v1/services").unwrap_or_default() {
+        for address in service.spec.cluster_ips {
+            names.insert(address, format!("service {}", service.metadata.qualified_name()));
+        }
     }
     // Machines come last, because host-network pods share their addresses.
-    for machine in items(MACHINES) {
-        let name = format!("machine {}", text(&machine, "/metadata/name"));
-        let addresses = list(&machine, "/status/addresses").iter();
-        names.extend(addresses.map(|it| (text(it, "/address").to_owned(), name.clone())));
+    for machine in list_machines(api).unwrap_or_default() {
+        for entry in machine.status.addresses {
+            names.insert(entry.address, format!("machine {}", machine.metadata.name));
+        }
     }
     names
 }
 
 /// Adds endpoint names and a readable reason to a drop report.
-fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -> Value {
-    let name = |end| {
-        let address = text(dropped, end);
-        names.get(address).map_or(address, String::as_str).to_owned()
-    };
-    let why = match text(dropped, "/reason") {
+fn explain(
+    machine: &str,
+    document: &Value,
+    names: &BTreeMap<String, String>,
+) -> anyhow::Result<ExplainedFlow> {
+    let flow: DroppedFlow = decode(document)?;
+    let resolve = |address: &String| names.get(address).unwrap_or(address).clone();
+    let explanation = match flow.reason.as_str() {
         "ingress" => "no NetworkPolicy of the server allows it",
         "egress" => "no NetworkPolicy of the client allows it",
         "closed" => "the pod is not yet, or no longer, known to the node",
@@ -153,27 +198,22 @@ fn explained(machine: &str, dropped: &Value, names: &BTreeMap<String, String>) -
         "metadata" => "the namespace is not labelled podium.dev/cloud-metadata=allow",
         other => other,
     };
-    let mut all = dropped.as_object().cloned().unwrap_or_default();
-    let more = [
-        ("machine", machine.to_owned()),
-        ("from", name("/source")),
-        ("to", name("/destination")),
-        ("why", why.to_owned()),
-    ];
-    all.extend(more.map(|(field, value)| (field.to_owned(), value.into())));
-    Value::Object(all)
+    Ok(ExplainedFlow {
+        document: document.clone(),
+        machine: machine.to_owned(),
+        from: resolve(&flow.source),
+        to: resolve(&flow.destination),
+        why: explanation.to_owned(),
+        flow,
+    })
 }
 
-fn line(dropped: &Value) -> String {
-    let [machine, from, to, protocol, why] =
-        ["/machine", "/from", "/to", "/protocol", "/why"].map(|it| text(dropped, it));
-    let port = dropped["port"]
-        .as_u64()
-        .filter(|port| *port != 0)
-        .map(|it| format!(" {it}"))
-        .unwrap_or_default();
-    let (packets, ago) = (&dropped["packets"], &dropped["secondsAgo"]);
-    format!("{machine}: {from} → {to}, {protocol}{port}: {why} ({packets}×, last {ago} s ago)")
+fn format_line(ExplainedFlow { flow, machine, from, to, why, .. }: &ExplainedFlow) -> String {
+    let DroppedFlow { protocol, packets, seconds_ago, .. } = flow;
+    let port = if flow.port == 0 { String::new() } else { format!(" {}", flow.port) };
+    format!(
+        "{machine}: {from} → {to}, {protocol}{port}: {why} ({packets}×, last {seconds_ago} s ago)"
+    )
 }
 
 #[cfg(test)]
@@ -186,7 +226,7 @@ mod tests {
             "reason": "ingress", "packets": 3, "secondsAgo": 12});
         let names = BTreeMap::from([("10.244.0.3".to_owned(), "pod shop/db".to_owned())]);
         assert_eq!(
-            line(&explained("n1", &dropped, &names)),
+            format_line(&explain("n1", &dropped, &names).unwrap()),
             "n1: 192.0.2.7 → pod shop/db, TCP 5432: no NetworkPolicy of the server allows it (3×, last 12 s ago)"
         );
     }

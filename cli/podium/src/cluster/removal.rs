@@ -4,16 +4,14 @@ use std::path::Path;
 
 use anyhow::ensure;
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_types::kinds::podium::join_token::{FOUNDING, LABEL};
-use podium_types::kinds::podium::machine::{REINSTALL, is_expelled};
-use podium_types::object;
+use podium_types::kinds::podium::machine::REINSTALL;
 use serde_json::{Value, json};
 
 use super::expulsion::{self, Cause};
 use super::machine::MachineArgs;
 use super::machine::impact::list_losses;
-use super::objects::{NODES, votes};
+use super::objects::{Machine, NODES, Node};
 use super::token;
 use super::voters::{VoterAction, read_quorum, set_voting};
 use crate::confirm::Confirmation;
@@ -30,17 +28,19 @@ pub(crate) struct ReplaceArgs {
     confirmation: Confirmation,
 }
 
+/// Replaces a voter. With `--reinstall`, removes a dead machine and provides a join token for its new installation.
 pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()> {
     let ReplaceArgs { machine, reinstall, confirmation } = arguments;
     if !reinstall {
         return set_voting(dir, machine, VoterAction::Replace);
     }
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
+    let api = machine.at.api(dir)?;
+    let name = &machine.machine;
     let quorum = read_quorum(&api)?;
     // A voter whose Machine was already deleted is still a member of Raft.
     let is_missing_voter = quorum.as_ref().is_some_and(|quorum| quorum.missing.contains(name));
-    let old = if is_missing_voter {
-        api.find(&machine.path())?.unwrap_or_default()
+    let old: Machine = if is_missing_voter {
+        api.find_as(&machine.path())?.unwrap_or_default()
     } else {
         machine.read(&api)?
     };
@@ -49,14 +49,14 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         "the cluster has no leader: run `podium cluster recover` first"
     );
     let node_path = format!("{NODES}/{name}");
-    let is_running = api.find(&node_path)?.is_some_and(|node| is_ready(&node))
+    let is_running = api.find_as::<Node>(&node_path)?.is_some_and(|node| node.is_ready())
         || quorum.is_some_and(|quorum| quorum.here.contains(name));
     ensure!(!is_running, "{name} is running: power it off first");
     ensure!(
-        !is_expelled(&old) || object::annotation(&old, REINSTALL).is_some(),
+        !old.is_expelled() || old.metadata.annotation(REINSTALL).is_some(),
         "{name} was expelled, so its token must stay revoked: use `podium token create`"
     );
-    let token = object::label(&old, LABEL).unwrap_or(FOUNDING);
+    let token = old.metadata.label(LABEL).unwrap_or(FOUNDING);
     let may_reopen = token::may_reopen(&api, token, name)?;
     let mut losses = vec![format!("the old {name} can never rejoin")];
     if may_reopen {
@@ -77,11 +77,11 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
         progress::note(format!(
             "{name} is removed. The join token {token} stays revoked, so add this to its config, and install it on a blank disk:"
         ));
-        let may_vote = is_missing_voter
-            || ["Preferred", "Allowed", "Reserve", "Expelled"]
-                .iter()
-                .any(|value| old["spec"]["voting"] == *value)
-            || votes(&old);
+        let was_eligible = matches!(
+            old.spec.voting.as_deref(),
+            Some("Preferred" | "Allowed" | "Reserve" | "Expelled")
+        );
+        let may_vote = is_missing_voter || was_eligible || old.is_voter();
         return token::create_replacement(&api, token, name, may_vote);
     }
     token::renew_once(&api, token).map_err(|error| {

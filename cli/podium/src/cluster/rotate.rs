@@ -5,6 +5,7 @@
 
 mod admin;
 mod files;
+pub(super) mod key_status;
 mod propagation;
 pub(super) mod stolen_machine;
 
@@ -18,21 +19,23 @@ use clap::{Args, Subcommand};
 use podium_client::credentials::NewKey;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use self::files::CredentialFiles;
+use self::key_status::{KeyRing, KeyStatus};
 use self::propagation::Scope;
-use super::objects::{list, text};
+use crate::connect::api::decode;
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{duration, output, progress};
 
 pub(super) const PATH: &str = "/podium/v1/rotation";
 /// Timeout for a new key to become active. It takes seconds, plus as long again for each leader failure.
-const LIMIT: Duration = Duration::from_secs(600);
+const ACTIVATION_TIMEOUT: Duration = Duration::from_secs(600);
 /// Covers an election, the restart of a voter, or the announcement of a CA.
 const RETRY_TIMEOUT: Duration = Duration::from_secs(60);
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum KeyCommand {
@@ -86,6 +89,18 @@ pub(crate) struct TokenKeyArgs {
     at: ClusterArgs,
 }
 
+/// The response to a renewal request.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Renewal {
+    /// The CA bundle in PEM.
+    authority: String,
+    /// The user's new certificate. An administrator gets none.
+    certificate: Option<String>,
+    /// Whether a new CA is trusted but does not sign yet.
+    announced: bool,
+}
+
 pub(crate) fn run(dir: &Path, command: &KeyCommand) -> anyhow::Result<()> {
     match command {
         KeyCommand::List(at) => list_keys(dir, at),
@@ -94,58 +109,62 @@ pub(crate) fn run(dir: &Path, command: &KeyCommand) -> anyhow::Result<()> {
 }
 
 fn list_keys(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
-    let keys = at.api(dir)?.read(PATH)?;
+    let keys = KeyStatus::decode(at.api(dir)?.read(PATH)?)?;
     let obstacles = propagation::list_obstacles(&keys, Scope::VotersAndPods);
     let notes: String =
         obstacles.iter().map(|obstacle| format!("Not complete: {obstacle}.\n")).collect();
-    output::print_result(&keys, draw(&keys) + &notes)
+    output::print_result(&keys.document, format_keys(&keys) + &notes)
 }
 
 fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
     match command {
         RotateCommand::Status(at) => list_keys(dir, at),
-        RotateCommand::Authority(options) => authority(dir, options),
-        RotateCommand::Tokens(TokenKeyArgs { now, at }) => {
-            let api = at.api(dir)?;
-            api.read(PATH)?;
-            order(&api, &format!("tokens?now={now}"))?;
-            let keys = if *now {
-                propagation::confirm(&api, Scope::Voters)?
-            } else {
-                signing(&api, "/tokens")?
-            };
-            let words = match now {
-                true => {
-                    "All tokens and dashboard sessions are invalid. Pods get new tokens; recreate manually issued ones."
-                }
-                false => "Existing tokens stay valid until they expire.",
-            };
-            output::print_result(&keys, format!("{}\n{words}", draw(&keys)))
-        }
+        RotateCommand::Authority(options) => rotate_ca(dir, options),
+        RotateCommand::Tokens(options) => rotate_token_key(dir, options),
         RotateCommand::Admin(options) => admin::run(dir, options),
         RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
         RotateCommand::Kubeconfig(at) => {
             let (locked, api) = CredentialFiles::lock(dir, at)?;
             api.read("/version")?;
             let (_, files) = renew(&api, &locked.kubeconfigs)?;
-            output::print_result(&json!({"kubeconfigs": files}), renewed(&files))
+            output::print_result(&json!({"kubeconfigs": files}), describe_renewal(&files))
         }
     }
 }
 
-fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
+/// Rotates the ServiceAccount signing key, and waits until the new key signs, or with `--now`, the old one is rejected.
+fn rotate_token_key(dir: &Path, TokenKeyArgs { now, at }: &TokenKeyArgs) -> anyhow::Result<()> {
+    let api = at.api(dir)?;
+    api.read(PATH)?;
+    send_command(&api, &format!("tokens?now={now}"))?;
+    let keys = if *now {
+        propagation::confirm(&api, Scope::Voters)?
+    } else {
+        wait_until_signing(&api, |keys| &keys.tokens)?
+    };
+    let effect = if *now {
+        "All tokens and dashboard sessions are invalid. Pods get new tokens; recreate manually issued ones."
+    } else {
+        "Existing tokens stay valid until they expire."
+    };
+    output::print_result(&keys.document, format!("{}\n{effect}", format_keys(&keys)))
+}
+
+/// Rotates the CA, updates the user's kubeconfigs, and prints what other users must do.
+fn rotate_ca(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
     let (locked, api) = CredentialFiles::lock(dir, at)?;
-    let leads_on = api.read(PATH)?["authority"]["leadsOn"] == true;
-    order(&api, &format!("authority?now={now}&overlapSeconds={}", overlap.as_secs()))?;
-    let mut keys = signing(&api, "/authority")?;
+    let can_cross_sign = KeyStatus::decode(api.read(PATH)?)?.authority.can_cross_sign;
+    send_command(&api, &format!("authority?now={now}&overlapSeconds={}", overlap.as_secs()))?;
+    let mut keys = wait_until_signing(&api, |keys| &keys.authority)?;
     let (api, files) = renew(&api, &locked.kubeconfigs).context(
         "the CA was rotated, but your kubeconfig was not updated: run `podium key rotate kubeconfig`",
     )?;
-    if *now || overlap.is_zero() {
+    let is_immediate = *now || overlap.is_zero();
+    if is_immediate {
         keys = propagation::confirm(&api, Scope::VotersAndPods)?;
     }
-    let mut words = format!("{}\n{}", draw(&keys), renewed(&files));
-    words += match *now || overlap.is_zero() {
+    let mut summary = format!("{}\n{}", format_keys(&keys), describe_renewal(&files));
+    summary += match is_immediate {
         true => {
             "All user certificates are invalid: run `podium user kubeconfig NAME` for each user. Until \
              a kubeconfig has the new CA, anyone with the old CA key can impersonate the cluster, so distribute it \
@@ -156,21 +175,21 @@ fn authority(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result
              through a CertificateSigningRequest must be requested again.\n"
         }
     };
-    if !leads_on {
-        words += "The old CA is from an earlier version, so clients that trust only it will fail when it is retired. Restart \
+    if !can_cross_sign {
+        summary += "The old CA is from an earlier version, so clients that trust only it will fail when it is retired. Restart \
          pods that read ca.crt only once.\n";
     }
-    keys["kubeconfigs"] = json!(files);
-    output::print_result(&keys, words)
+    keys.document["kubeconfigs"] = json!(files);
+    output::print_result(&keys.document, summary)
 }
 
 /// Each request is safe to repeat.
-fn order(api: &Api, what: &str) -> anyhow::Result<Value> {
-    retry(|| api.send("POST", &format!("{PATH}/{what}"), &Value::Null))
+fn send_command(api: &Api, command: &str) -> anyhow::Result<Value> {
+    retry(|| api.send("POST", &format!("{PATH}/{command}"), &Value::Null))
 }
 
-fn read_keys(api: &Api) -> anyhow::Result<Value> {
-    retry(|| api.read(PATH))
+fn read_keys(api: &Api) -> anyhow::Result<KeyStatus> {
+    KeyStatus::decode(retry(|| api.read(PATH))?)
 }
 
 /// Repeats a request while the cluster is unavailable.
@@ -183,15 +202,16 @@ pub(super) fn retry<T>(request: impl Fn() -> anyhow::Result<T>) -> anyhow::Resul
         }
         result => result.map(Some),
     };
-    progress::until(RETRY_TIMEOUT, PAUSE, attempt)?.map_or_else(request, Ok)
+    progress::until(RETRY_TIMEOUT, POLL_INTERVAL, attempt)?.map_or_else(request, Ok)
 }
 
 /// Returns the context with the cluster's current CA, unless it cannot connect with that, as behind a proxy that terminates TLS.
 pub(super) fn refresh_authority(api: &Api, context: Context) -> Context {
-    let Ok(renewal) = api.send("POST", &format!("{PATH}/renewal"), &Value::Null) else {
+    let response = api.send("POST", &format!("{PATH}/renewal"), &Value::Null);
+    let Ok(renewal) = response.and_then(|body| decode::<Renewal>(&body)) else {
         return context;
     };
-    let refreshed = with_authority(context.clone(), text(&renewal, "/authority"));
+    let refreshed = with_authority(context.clone(), &renewal.authority);
     if Api::new(refreshed.clone()).and_then(|api| api.read("/version")).is_ok() {
         refreshed
     } else {
@@ -206,33 +226,33 @@ pub(super) fn with_authority(mut context: Context, authority_pem: &str) -> Conte
     context
 }
 
-/// Waits until the new key of this kind is active, and returns the cluster's keys.
-fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
-    let mut last = String::new();
-    let look = || {
-        let keys = match api.read(PATH) {
-            Ok(keys) => keys,
-            // Retry: after a leader failure, the next leader continues the rotation.
-            Err(error)
-                if matches!(
-                    ExitReason::of(&error),
-                    ExitReason::Unreachable | ExitReason::Trouble | ExitReason::Failed
-                ) =>
-            {
-                last = format!("{error:#}");
-                return Ok(None);
+/// Waits until the selected ring has no key that is only announced, and returns the cluster's keys.
+fn wait_until_signing(
+    api: &Api,
+    select_ring: fn(&KeyStatus) -> &KeyRing,
+) -> anyhow::Result<KeyStatus> {
+    let mut obstacle = String::new();
+    let keys = progress::during("distributing the new key", || {
+        progress::until(ACTIVATION_TIMEOUT, POLL_INTERVAL, || match api.read(PATH) {
+            Ok(document) => {
+                let keys = KeyStatus::decode(document)?;
+                let ring = select_ring(&keys);
+                obstacle = format!("waiting for {:?}", ring.waits_for);
+                Ok((!ring.has_stage("Announced")).then_some(keys))
             }
-            Err(error) => return Err(error),
-        };
-        last = format!("waiting for {:?}", text(&keys, &format!("{of}/waitsFor")));
-        let waits = list(&keys, &format!("{of}/keys")).iter().any(|it| it["stage"] == "Announced");
-        Ok((!waits).then_some(keys))
-    };
-    let found =
-        progress::during("distributing the new key", || progress::until(LIMIT, PAUSE, look))?;
-    found.ok_or_else(|| {
+            Err(error) => match ExitReason::of(&error) {
+                // Retry: after a leader failure, the next leader continues the rotation.
+                ExitReason::Unreachable | ExitReason::Trouble | ExitReason::Failed => {
+                    obstacle = format!("{error:#}");
+                    Ok(None)
+                }
+                _ => Err(error),
+            },
+        })
+    })?;
+    keys.ok_or_else(|| {
         ExitReason::Late.because(format!(
-            "the new key is not active yet ({last}); check with `podium key list`"
+            "the new key is not active yet ({obstacle}); check with `podium key list`"
         ))
     })
 }
@@ -241,50 +261,56 @@ fn signing(api: &Api, of: &str) -> anyhow::Result<Value> {
 fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<(Api, Vec<PathBuf>)> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let request = format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request));
-    let ask = || Ok(Some(order(api, &request)?).filter(|renewal| renewal["announced"] != true));
-    let given =
-        progress::during("waiting for the new CA", || progress::until(RETRY_TIMEOUT, PAUSE, ask))?;
-    let given = given.ok_or_else(|| {
+    let renewal = progress::during("waiting for the new CA", || {
+        progress::until(RETRY_TIMEOUT, POLL_INTERVAL, || {
+            let renewal: Renewal = decode(&send_command(api, &request)?)?;
+            Ok((!renewal.announced).then_some(renewal))
+        })
+    })?;
+    let renewal = renewal.ok_or_else(|| {
         ExitReason::Late
             .because("nothing was renewed: the new CA does not sign yet; try again later")
     })?;
-    let mut new = with_authority(api.context().clone(), text(&given, "/authority"));
-    if let Some(certificate) = given["certificate"].as_str() {
-        new.user = kubeconfig::user(certificate, &key_pem);
+    let mut new_context = with_authority(api.context().clone(), &renewal.authority);
+    if let Some(certificate) = &renewal.certificate {
+        new_context.user = kubeconfig::user(certificate, &key_pem);
     }
-    let renewed = Api::new(new.clone())?;
-    retry(|| renewed.read("/version")).context(
+    let new_api = Api::new(new_context.clone())?;
+    retry(|| new_api.read("/version")).context(
         "the updated kubeconfig cannot connect and was not saved; check for a proxy that terminates TLS",
     )?;
-    Ok((renewed, kubeconfig_merge::follow(files, api.context(), &new)?))
+    Ok((new_api, kubeconfig_merge::follow(files, api.context(), &new_context)?))
 }
 
-fn renewed(files: &[PathBuf]) -> String {
+fn describe_renewal(files: &[PathBuf]) -> String {
     match files {
         [] => "No kubeconfig had to be changed.\n".to_owned(),
         files => files.iter().map(|file| format!("{} is renewed.\n", file.display())).collect(),
     }
 }
 
-fn draw(keys: &Value) -> String {
-    let mut out = String::new();
-    for (name, part) in
-        [("authority", "authority"), ("front proxy", "frontProxy"), ("tokens", "tokens")]
-    {
-        for key in list(&keys[part], "/keys") {
-            let stage = match (text(key, "/stage"), text(&keys[part], "/waitsFor")) {
+/// Formats one line for each key, with its rotation phase.
+fn format_keys(keys: &KeyStatus) -> String {
+    let mut lines = String::new();
+    for (purpose, ring) in [
+        ("authority", &keys.authority),
+        ("front proxy", &keys.front_proxy),
+        ("tokens", &keys.tokens),
+    ] {
+        for key in &ring.keys {
+            let stage = match (key.stage.as_str(), ring.waits_for.as_str()) {
                 ("Announced", "") => "trusted, signs soon".to_owned(),
                 ("Announced", object) => format!("trusted, signs when {object} has it"),
-                ("Retired", _) => format!("trusted until {}", text(key, "/until")),
+                ("Retired", _) => format!("trusted until {}", key.until),
                 _ => "signs".to_owned(),
             };
-            out += &format!("{name:14} {}  {stage}\n", text(key, "/id"));
+            lines += &format!("{purpose:14} {}  {stage}\n", key.id);
         }
     }
-    for key in list(keys, "/administrators") {
-        out += &format!("{:14} {}\n", "administrator", key.as_str().unwrap_or_default());
+    for fingerprint in &keys.administrators {
+        lines += &format!("{:14} {fingerprint}\n", "administrator");
     }
-    out
+    lines
 }
 
 #[cfg(test)]
@@ -308,6 +334,6 @@ authority      b  trusted, signs when ConfigMap shop/kube-root-ca.crt has it
 tokens         c  trusted until 2030-01-01T00:00:00Z
 administrator  d
 ";
-        assert_eq!(draw(&keys), expected);
+        assert_eq!(format_keys(&KeyStatus::decode(keys).unwrap()), expected);
     }
 }

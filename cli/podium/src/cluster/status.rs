@@ -7,13 +7,15 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use clap::Args;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_diagnostics::Reason;
 use podium_diagnostics::plan::FaultTolerance;
+use podium_local_cluster::layout::Layout;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, NODES, PodState, address, leader, text};
+use super::objects::{
+    MACHINES, Machine, Node, Pod, PodState, find_leader, list_machines, list_nodes, text,
+};
 use super::plan;
 use crate::connect::{Api, ClusterArgs};
 use crate::rig::control::{self, MachineStatus, RigStatus};
@@ -29,24 +31,11 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
+/// Prints the status. With `--check`, it then fails unless the cluster is healthy.
 pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result<()> {
     let objects = match at.rig(dir) {
-        None => ask(&at.api(dir)?)?,
-        Some(layout) => {
-            let rig = control::status(&layout)?;
-            let objects = if rig.machines.iter().any(|machine| machine.on) {
-                at.api(dir).and_then(|api| Objects::read(&api))
-            } else {
-                Err(ExitReason::Unreachable
-                    .because("every machine is off; start one with `podium local fault power-on`"))
-            };
-            let known = objects.as_ref().ok();
-            let mut value =
-                known.unwrap_or(&Objects::default()).value(layout.name(), &BTreeMap::new());
-            value["rig"] = json!(rig);
-            output::print_result(&value, draw(layout.name(), &rig, known))?;
-            objects?
-        }
+        None => print_remote(&at.api(dir)?)?,
+        Some(layout) => print_local(&layout, || at.api(dir))?,
     };
     if *check && let Some(failure) = objects.find_failure() {
         return Err(
@@ -56,30 +45,53 @@ pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result
     Ok(())
 }
 
-/// Collects the status of a cluster that is not local.
-fn ask(api: &Api) -> anyhow::Result<Objects> {
+/// Prints the status of a local cluster. If its API is down, this prints the machines' power state and then fails.
+fn print_local(
+    layout: &Layout,
+    connect: impl FnOnce() -> anyhow::Result<Api>,
+) -> anyhow::Result<Objects> {
+    let rig = control::status(layout)?;
+    let objects = if rig.machines.iter().any(|machine| machine.on) {
+        connect().and_then(|api| Objects::read(&api))
+    } else {
+        Err(ExitReason::Unreachable
+            .because("every machine is off; start one with `podium local fault power-on`"))
+    };
+    let available = objects.as_ref().ok();
+    let mut result =
+        available.unwrap_or(&Objects::default()).to_json(layout.name(), &BTreeMap::new());
+    result["rig"] = json!(rig);
+    output::print_result(&result, format_local(layout.name(), &rig, available))?;
+    objects
+}
+
+/// Prints the status of a cluster that is not local.
+fn print_remote(api: &Api) -> anyhow::Result<Objects> {
     let objects = Objects::read(api)?;
-    let unwell =
-        objects.machines.keys().filter(|name| !objects.nodes.get(*name).is_some_and(is_ready));
-    let said = unwell.map(|name| {
-        let spec = &objects.machines[name]["spec"];
-        if spec["identityKey"].is_null() && spec["newcomer"].is_object() {
-            return (
-                name.clone(),
-                vec![format!("pending approval: `podium machine approve {name}`")],
-            );
-        }
-        (name.clone(), says(api.read(&format!("{MACHINES}/{name}/report")).ok().as_ref()))
+    let unhealthy = objects
+        .machines
+        .iter()
+        .filter(|(name, _)| !objects.nodes.get(*name).is_some_and(Node::is_ready));
+    let reports: BTreeMap<_, _> = progress::during("querying unhealthy machines", || {
+        unhealthy.map(|(name, machine)| (name.clone(), query_machine(api, machine))).collect()
     });
-    let said: BTreeMap<_, _> = progress::during("querying unhealthy machines", || said.collect());
     let name = &api.context().name;
-    let picture = format!("cluster {name}: {}", draw_machines(&objects, &said));
-    output::print_result(&objects.value(name, &said), picture)?;
+    let overview = format!("cluster {name}: {}", format_remote(&objects, &reports));
+    output::print_result(&objects.to_json(name, &reports), overview)?;
     Ok(objects)
 }
 
+/// Returns lines that explain why a machine is not Ready.
+fn query_machine(api: &Api, machine: &Machine) -> Vec<String> {
+    let name = machine.name();
+    if machine.is_pending_approval() {
+        return vec![format!("pending approval: `podium machine approve {name}`")];
+    }
+    describe_report(api.read(&format!("{MACHINES}/{name}/report")).ok().as_ref())
+}
+
 /// Describes an unhealthy machine from its report, if it responded.
-fn says(report: Option<&Value>) -> Vec<String> {
+fn describe_report(report: Option<&Value>) -> Vec<String> {
     let Some(report) = report else { return vec!["does not answer".to_owned()] };
     let message = text(report, "/node/report/message");
     let node = if message.is_empty() { "the node daemon is not running" } else { message };
@@ -91,9 +103,9 @@ fn says(report: Option<&Value>) -> Vec<String> {
 /// API objects by name.
 #[derive(Debug, Default)]
 struct Objects {
-    nodes: BTreeMap<String, Value>,
-    machines: BTreeMap<String, Value>,
-    pods: Vec<Value>,
+    nodes: BTreeMap<String, Node>,
+    machines: BTreeMap<String, Machine>,
+    pods: Vec<Pod>,
     leader: Option<String>,
     fault_tolerance: Option<FaultTolerance>,
     /// The list of `podium why` without the objects that are only waiting, or `None` if it cannot be read.
@@ -104,14 +116,16 @@ struct Objects {
 
 impl Objects {
     fn read(api: &Api) -> anyhow::Result<Self> {
-        let by_name = |items: Vec<Value>| {
-            items.into_iter().map(|it| (text(&it, "/metadata/name").to_owned(), it)).collect()
-        };
+        let nodes = list_nodes(api)?;
+        let machines = list_machines(api)?;
         Ok(Self {
-            nodes: by_name(api.items(NODES)?),
-            machines: by_name(api.items(MACHINES)?),
-            pods: api.items("/api/v1/pods")?,
-            leader: leader(api),
+            nodes: nodes.into_iter().map(|node| (node.name().to_owned(), node)).collect(),
+            machines: machines
+                .into_iter()
+                .map(|machine| (machine.name().to_owned(), machine))
+                .collect(),
+            pods: api.items_as("/api/v1/pods")?,
+            leader: find_leader(api),
             fault_tolerance: plan::fault_tolerance(api),
             problems: api.items("/apis/podium.dev/v1/troubles").ok().map(|troubles| {
                 troubles.into_iter().filter(|trouble| trouble["severity"] != "Waiting").collect()
@@ -120,28 +134,27 @@ impl Objects {
         })
     }
 
-    /// Returns the status as JSON.
-    fn value(&self, cluster: &str, said: &BTreeMap<String, Vec<String>>) -> Value {
-        let pods = |name: &str| self.pods_on(name).map(PodState::of).collect::<Vec<_>>();
-        let machine = |(name, machine): (&String, &Value)| {
+    /// Returns the status as JSON. `reports` has the lines that explain each unhealthy machine.
+    fn to_json(&self, cluster: &str, reports: &BTreeMap<String, Vec<String>>) -> Value {
+        let list_pods = |node: &str| self.pods_on(node).map(Pod::summarize).collect::<Vec<_>>();
+        let mut machines = Vec::new();
+        for (name, machine) in &self.machines {
             let node = self.nodes.get(name);
-            json!({
-                "name": name, "address": address(machine), "role": self.role(name), "version": text(machine, "/status/version"),
-                "ready": node.is_some_and(is_ready) && !self.has_no_quorum(),
-                "cordoned": node.is_some_and(|it| it["spec"]["unschedulable"] == true),
-                "says": said.get(name).cloned().unwrap_or_default(), "pods": pods(name),
-            })
-        };
-        let machines: Vec<Value> = self.machines.iter().map(machine).collect();
+            machines.push(json!({
+                "name": name, "address": machine.address(), "role": self.role(name), "version": machine.status.version,
+                "ready": node.is_some_and(Node::is_ready) && !self.has_no_quorum(),
+                "cordoned": node.is_some_and(|node| node.spec.unschedulable),
+                "says": reports.get(name).cloned().unwrap_or_default(), "pods": list_pods(name),
+            }));
+        }
         json!({
-            "cluster": cluster, "leader": self.leader, "machines": machines, "podsOnNoNode": pods(""),
+            "cluster": cluster, "leader": self.leader, "machines": machines, "podsOnNoNode": list_pods(""),
             "faultTolerance": self.fault_tolerance, "stale": self.has_no_quorum(), "problems": self.problems,
         })
     }
 
     fn role(&self, name: &str) -> &'static str {
-        let votes = self.machines.get(name).and_then(|it| it.pointer("/status/voter"));
-        match votes.and_then(Value::as_bool) {
+        match self.machines.get(name).and_then(|machine| machine.status.voter) {
             _ if self.leader.as_deref() == Some(name) && !self.has_no_quorum() => "leader",
             Some(true) => "voter",
             Some(false) => "worker",
@@ -153,18 +166,17 @@ impl Objects {
         let Some(node) = self.nodes.get(name) else { return "no node".to_owned() };
         let ready = if self.has_no_quorum() {
             "Unknown"
-        } else if is_ready(node) {
+        } else if node.is_ready() {
             "Ready"
         } else {
             "NotReady"
         };
-        let cordoned = node.pointer("/spec/unschedulable") == Some(&Value::Bool(true));
-        if cordoned { format!("{ready}, cordoned") } else { ready.to_owned() }
+        if node.spec.unschedulable { format!("{ready}, cordoned") } else { ready.to_owned() }
     }
 
     /// Summarizes the Ready count and the leader.
     fn summary(&self) -> String {
-        let ready = self.nodes.values().filter(|node| is_ready(node)).count();
+        let ready = self.nodes.values().filter(|node| node.is_ready()).count();
         let ready = format!("{ready} of {} nodes Ready", self.nodes.len());
         match &self.leader {
             _ if self.has_no_quorum() => format!("NO QUORUM; the last known state had {ready}"),
@@ -185,7 +197,7 @@ impl Objects {
     fn find_failure(&self) -> Option<&'static str> {
         if self.has_no_quorum() {
             Some("the cluster has no quorum")
-        } else if self.nodes.is_empty() || !self.nodes.values().all(is_ready) {
+        } else if self.nodes.is_empty() || !self.nodes.values().all(Node::is_ready) {
             Some("not every node is Ready")
         } else if self.has_problem(Reason::VoterDown) {
             Some("a voter is missing")
@@ -206,104 +218,108 @@ impl Objects {
     }
 
     /// Lists unscheduled pods under a heading.
-    fn waiting(&self) -> Vec<String> {
-        let waiting: Vec<_> = self.pods_on("").map(draw_pod).collect();
+    fn unscheduled_section(&self) -> Vec<String> {
+        let waiting: Vec<_> = self.pods_on("").map(format_pod).collect();
         if waiting.is_empty() {
             return Vec::new();
         }
         [String::new(), "unscheduled pods".to_owned()]
             .into_iter()
-            .chain(branches(&waiting))
+            .chain(format_branches(&waiting))
             .collect()
     }
 
     fn fault_tolerance_section(&self) -> Option<String> {
-        self.fault_tolerance.as_ref().map(|it| format!("\n{}", plan::render_fault_tolerance(it)))
+        self.fault_tolerance
+            .as_ref()
+            .map(|result| format!("\n{}", plan::render_fault_tolerance(result)))
     }
 
-    fn pods_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Value> {
-        self.pods.iter().filter(move |pod| text(pod, "/spec/nodeName") == name)
+    fn pods_on<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a Pod> {
+        self.pods.iter().filter(move |pod| pod.spec.node_name == name)
     }
 }
 
 /// Renders the status of a local cluster.
-fn draw(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
-    let on = rig.machines.iter().filter(|machine| machine.on && !machine.paused).count();
-    let mut head = format!("cluster {name}: {on} of {} machines on", rig.machines.len());
+fn format_local(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> String {
+    let running = rig.machines.iter().filter(|machine| machine.on && !machine.paused).count();
+    let mut heading = format!("cluster {name}: {running} of {} machines on", rig.machines.len());
     if let Some(objects) = objects {
-        head += &format!(", {}", objects.summary());
+        heading += &format!(", {}", objects.summary());
     }
-    let mut out = vec![head];
+    let mut lines = vec![heading];
     for machine in &rig.machines {
-        out.push(String::new());
-        out.extend(draw_machine(machine, objects));
+        lines.push(String::new());
+        lines.extend(format_local_machine(machine, objects));
     }
-    let elsewhere = objects.map(|objects| external_nodes(rig, objects)).unwrap_or_default();
-    for node in elsewhere {
-        out.push(String::new());
-        out.push(node);
+    let external = objects.map(|objects| format_external_nodes(rig, objects)).unwrap_or_default();
+    for node in external {
+        lines.push(String::new());
+        lines.push(node);
     }
-    out.extend(objects.map(Objects::waiting).unwrap_or_default());
-    out.extend(objects.and_then(Objects::fault_tolerance_section));
-    out.extend(objects.and_then(Objects::problems_section));
+    lines.extend(objects.map(Objects::unscheduled_section).unwrap_or_default());
+    lines.extend(objects.and_then(Objects::fault_tolerance_section));
+    lines.extend(objects.and_then(Objects::problems_section));
     if !rig.links.is_empty() {
-        out.extend([String::new(), "link faults".to_owned()]);
-        out.extend(branches(&rig.links));
+        lines.extend([String::new(), "link faults".to_owned()]);
+        lines.extend(format_branches(&rig.links));
     }
-    out.join("\n") + "\n"
+    lines.join("\n") + "\n"
 }
 
-fn draw_machine(machine: &MachineStatus, objects: Option<&Objects>) -> Vec<String> {
+fn format_local_machine(machine: &MachineStatus, objects: Option<&Objects>) -> Vec<String> {
     let power = match (machine.on, machine.paused) {
         (false, _) => "off",
         (true, true) => "paused",
         (true, false) => "on",
     };
     let MachineStatus { name, address, .. } = machine;
-    let mut head = format!("{name:5} {address:14} {power:7}");
-    let mut under = Vec::new();
+    let mut heading = format!("{name:5} {address:14} {power:7}");
+    let mut details = Vec::new();
     if let Some(objects) = objects {
-        head += &format!(" {:7} {}", objects.role(name), objects.health(name));
-        under.extend(objects.pods_on(name).map(draw_pod));
+        heading += &format!(" {:7} {}", objects.role(name), objects.health(name));
+        details.extend(objects.pods_on(name).map(format_pod));
     }
-    if let Some(report) =
-        machine.report.as_ref().filter(|it| machine.on && !it.starts_with("ready"))
+    if let Some(report) = &machine.report
+        && machine.on
+        && !report.starts_with("ready")
     {
-        under.insert(0, format!("says: {report}"));
+        details.insert(0, format!("says: {report}"));
     }
-    [head.trim_end().to_owned()].into_iter().chain(branches(&under)).collect()
+    [heading.trim_end().to_owned()].into_iter().chain(format_branches(&details)).collect()
 }
 
 /// Renders the status of a cluster that is not local, with its machines' reports.
-fn draw_machines(objects: &Objects, said: &BTreeMap<String, Vec<String>>) -> String {
-    let mut out = vec![objects.summary()];
+fn format_remote(objects: &Objects, reports: &BTreeMap<String, Vec<String>>) -> String {
+    let mut lines = vec![objects.summary()];
     for (name, machine) in &objects.machines {
-        let address = address(machine);
-        let (role, health) = (objects.role(name), objects.health(name));
-        let version = text(machine, "/status/version");
-        let mut under = said.get(name).cloned().unwrap_or_default();
-        under.extend(objects.pods_on(name).map(draw_pod));
-        let head = format!("{name:8} {address:15} {role:7} {version:9} {health}");
-        out.extend([String::new(), head]);
-        out.extend(branches(&under));
+        let address = machine.address();
+        let role = objects.role(name);
+        let health = objects.health(name);
+        let version = &machine.status.version;
+        let mut details = reports.get(name).cloned().unwrap_or_default();
+        details.extend(objects.pods_on(name).map(format_pod));
+        let heading = format!("{name:8} {address:15} {role:7} {version:9} {health}");
+        lines.extend([String::new(), heading]);
+        lines.extend(format_branches(&details));
     }
-    out.extend(objects.waiting());
-    out.extend(objects.fault_tolerance_section());
-    out.extend(objects.problems_section());
-    out.join("\n") + "\n"
+    lines.extend(objects.unscheduled_section());
+    lines.extend(objects.fault_tolerance_section());
+    lines.extend(objects.problems_section());
+    lines.join("\n") + "\n"
 }
 
 /// Lists the nodes that are not machines of the local cluster.
-fn external_nodes(rig: &RigStatus, objects: &Objects) -> Vec<String> {
+fn format_external_nodes(rig: &RigStatus, objects: &Objects) -> Vec<String> {
     let names = objects.nodes.keys();
-    let strange = names.filter(|name| rig.machines.iter().all(|machine| machine.name != **name));
+    let external = names.filter(|name| rig.machines.iter().all(|machine| machine.name != **name));
     let draw = |name: &String| format!("{name}  {} {}", objects.role(name), objects.health(name));
-    strange.map(draw).collect()
+    external.map(draw).collect()
 }
 
-fn draw_pod(pod: &Value) -> String {
-    let PodState { namespace, name, status, ready, containers, restarts } = PodState::of(pod);
-    let address = text(pod, "/status/podIP");
+fn format_pod(pod: &Pod) -> String {
+    let PodState { namespace, name, status, ready, containers, restarts } = pod.summarize();
+    let address = &pod.status.pod_ip;
     let mut line = format!("{namespace}/{name}  {status}  {ready}/{containers}  {address}");
     if restarts > 0 {
         line += &format!("  {restarts} restarts");
@@ -312,7 +328,7 @@ fn draw_pod(pod: &Value) -> String {
 }
 
 /// Formats lines as the branches of a tree.
-fn branches(lines: &[String]) -> impl Iterator<Item = String> {
+fn format_branches(lines: &[String]) -> impl Iterator<Item = String> {
     let last = lines.len().saturating_sub(1);
     lines.iter().enumerate().map(move |(index, line)| {
         let branch = if index == last { "└─" } else { "├─" };
@@ -323,6 +339,8 @@ fn branches(lines: &[String]) -> impl Iterator<Item = String> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
+    use crate::connect::api::decode_all;
 
     fn machine(index: u8, on: bool, report: &str) -> MachineStatus {
         MachineStatus {
@@ -357,7 +375,7 @@ n1    10.77.0.10     on
 n2    10.77.0.11     on
   └─ says: waiting for 1 more
 ";
-        assert_eq!(draw("demo", &rig, None), expected);
+        assert_eq!(format_local("demo", &rig, None), expected);
     }
 
     #[test]
@@ -378,15 +396,20 @@ n2    10.77.0.11     on
         });
         let votes = json!({ "status": { "voter": true } });
         let objects = Objects {
-            nodes: [("n1".to_owned(), node), ("n2".to_owned(), json!({}))].into(),
-            machines: [("n1".to_owned(), votes.clone()), ("n2".to_owned(), votes)].into(),
-            pods: vec![pod, pending],
+            nodes: [("n1".to_owned(), decode(&node).unwrap()), ("n2".to_owned(), Node::default())]
+                .into(),
+            machines: [
+                ("n1".to_owned(), decode(&votes).unwrap()),
+                ("n2".to_owned(), decode(&votes).unwrap()),
+            ]
+            .into(),
+            pods: decode_all(&[pod, pending]).unwrap(),
             leader: Some("n1".to_owned()),
             problems: Some(Vec::new()),
             ..Objects::default()
         };
         let expected = "cluster demo: 1 of 2 machines on, 1 of 2 nodes Ready, n1 leads\n\nn1    10.77.0.10     on      leader  Ready\n  └─ default/redis  Running  1/1  10.244.0.2  2 restarts\n\nn2    10.77.0.11     off     voter   NotReady\n\nunscheduled pods\n  └─ default/late  Pending  0/1\n\nlink faults\n  └─ n1 → n2: cut\n";
-        assert_eq!(draw("demo", &rig(), Some(&objects)), expected);
+        assert_eq!(format_local("demo", &rig(), Some(&objects)), expected);
     }
 
     #[test]
@@ -394,10 +417,14 @@ n2    10.77.0.11     on
         let node = json!({ "status": { "conditions": [{ "type": "Ready", "status": "True" }] } });
         let machine = |address: &str| {
             let addresses = json!([{ "type": "InternalIP", "address": address }]);
-            json!({ "status": { "voter": true, "version": "0.2.0", "addresses": addresses } })
+            decode(
+                &json!({ "status": { "voter": true, "version": "0.2.0", "addresses": addresses } }),
+            )
+            .unwrap()
         };
         let objects = Objects {
-            nodes: [("n1".to_owned(), node), ("n2".to_owned(), json!({}))].into(),
+            nodes: [("n1".to_owned(), decode(&node).unwrap()), ("n2".to_owned(), Node::default())]
+                .into(),
             machines: [
                 ("n1".to_owned(), machine("10.0.2.11")),
                 ("n2".to_owned(), machine("10.0.2.12")),
@@ -412,7 +439,11 @@ n2    10.77.0.11     on
         let report = json!({
             "node": { "report": { "message": "n3 is missing" } }, "ended": "panic: VFS",
         });
-        let said = [("n2".to_owned(), says(Some(&report))), ("n3".to_owned(), says(None))].into();
+        let said = [
+            ("n2".to_owned(), describe_report(Some(&report))),
+            ("n3".to_owned(), describe_report(None)),
+        ]
+        .into();
         let expected = "1 of 2 nodes Ready, n1 leads
 
 n1       10.0.2.11       leader  0.2.0     Ready
@@ -424,6 +455,6 @@ n2       10.0.2.12       voter   0.2.0     NotReady
 n3       10.0.2.13       voter   0.2.0     no node
   └─ does not answer
 ";
-        assert_eq!(draw_machines(&objects, &said), expected);
+        assert_eq!(format_remote(&objects, &said), expected);
     }
 }

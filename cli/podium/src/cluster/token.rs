@@ -15,12 +15,12 @@ use podium_peer::JoinToken;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::join_token::{self, FOUNDING, LABEL, VOTER, WORKER};
 use podium_types::{object, time};
-use serde::Serialize;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
 use super::machine::read_config;
-use super::objects::{MACHINES, text};
-use crate::connect::api::escaped;
+use super::objects::{Machine, list_machines};
+use crate::connect::api::{decode, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{duration, output, secret};
 
@@ -54,7 +54,7 @@ pub(crate) struct CreateArgs {
     /// Token name. Generated if omitted.
     token: Option<String>,
     #[command(flatten)]
-    terms: TokenLimits,
+    limits: TokenLimits,
     /// Highest role that the machines can take. A voter stores all cluster state.
     #[arg(long = "max-role", alias = "right", value_enum, default_value_t = TokenRole::Worker, value_name = "ROLE")]
     right: TokenRole,
@@ -74,7 +74,7 @@ pub(crate) struct RenewArgs {
     #[arg(long, conflicts_with = "approval")]
     no_approval: bool,
     #[command(flatten)]
-    terms: TokenLimits,
+    limits: TokenLimits,
 }
 
 /// A token's lifetime, use limit and approval requirement.
@@ -97,109 +97,137 @@ enum TokenRole {
     Voter,
 }
 
+/// The fields of a JoinToken's spec that commands read.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct TokenSpec {
+    right: String,
+    expires: Option<String>,
+    uses: Option<i64>,
+    approval: bool,
+    /// The reason for the revocation.
+    revoked: Option<String>,
+}
+
+impl TokenSpec {
+    /// A token that does not exist has the default spec.
+    fn read(token: &Value) -> anyhow::Result<Self> {
+        Ok(decode::<Option<Self>>(&token["spec"])?.unwrap_or_default())
+    }
+}
+
 /// A row of `podium token list`.
 #[derive(Debug, Serialize)]
 #[serde(rename_all = "camelCase")]
 struct Row<'a> {
     name: &'a str,
     state: &'static str,
-    right: &'a str,
+    right: String,
     /// Remaining uses; `None` is unlimited.
     uses_left: Option<i64>,
-    expires: Option<&'a str>,
+    expires: Option<String>,
     approval: bool,
-    revoked: Option<&'a str>,
+    revoked: Option<String>,
     /// The number of current machines that joined with the token.
     machines: usize,
 }
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Create(new) => create(&new.at.api(dir)?, new),
-        Command::List(at) => {
-            let api = at.api(dir)?;
-            let (tokens, machines) = (api.items(TOKENS)?, api.items(MACHINES)?);
-            let rows: Vec<_> =
-                tokens.iter().map(|it| row(it, &machines, Timestamp::now())).collect();
-            output::print_result(&json!({"tokens": rows}), draw(&rows))
-        }
-        Command::Revoke(TokenArgs { token, at }) => {
-            let word = json!({"spec": {"revoked": "revoked by an administrator"}});
-            at.api(dir)?
-                .send("PATCH", &path(token), &word)
-                .map_err(|error| unknown(token, error))?;
-            output::print_result(&json!({"name": token}), format!("the token {token} is revoked"))
-        }
-        Command::Renew(RenewArgs { token, terms, no_approval }) => {
-            let name = &token.token;
-            let api = token.at.api(dir)?;
-            let before = api.find(&path(name))?.unwrap_or_default();
-            let terms = TokenLimits {
-                approval: terms.approval || (before["spec"]["approval"] == true && !no_approval),
-                ..*terms
-            };
-            renew(&api, name, &terms)?;
-            if let Some(reason) = before["spec"]["revoked"].as_str() {
-                crate::progress::note(format!(
-                    "podium: warning: all copies of the token are valid again, although it was revoked: {reason}"
-                ));
-            }
-            output::print_result(&json!({"name": name}), format!("{name} admits {terms}"))
-        }
+        Command::Create(arguments) => create(&arguments.at.api(dir)?, arguments),
+        Command::List(at) => list(&at.api(dir)?),
+        Command::Revoke(TokenArgs { token, at }) => revoke(&at.api(dir)?, token),
+        Command::Renew(arguments) => run_renew(&arguments.token.at.api(dir)?, arguments),
     }
 }
 
-fn create(api: &Api, new: &CreateArgs) -> anyhow::Result<()> {
+fn list(api: &Api) -> anyhow::Result<()> {
+    let tokens = api.items(TOKENS)?;
+    let machines = list_machines(api)?;
+    let rows = tokens.iter().map(|token| build_row(token, &machines, Timestamp::now()));
+    let rows = rows.collect::<anyhow::Result<Vec<_>>>()?;
+    output::print_result(&json!({"tokens": rows}), format_rows(&rows))
+}
+
+fn revoke(api: &Api, name: &str) -> anyhow::Result<()> {
+    let patch = json!({"spec": {"revoked": "revoked by an administrator"}});
+    api.send("PATCH", &format_path(name), &patch)
+        .map_err(|error| explain_not_found(name, error))?;
+    output::print_result(&json!({"name": name}), format!("the token {name} is revoked"))
+}
+
+/// Runs `podium token renew`. The token keeps its need for approval unless `--no-approval` is given.
+fn run_renew(
+    api: &Api,
+    RenewArgs { token, limits, no_approval }: &RenewArgs,
+) -> anyhow::Result<()> {
+    let name = &token.token;
+    let before = TokenSpec::read(&api.find(&format_path(name))?.unwrap_or_default())?;
+    let limits =
+        TokenLimits { approval: limits.approval || (before.approval && !no_approval), ..*limits };
+    renew(api, name, &limits)?;
+    if let Some(reason) = before.revoked {
+        crate::progress::note(format!(
+            "podium: warning: all copies of the token are valid again, although it was revoked: {reason}"
+        ));
+    }
+    output::print_result(&json!({"name": name}), format!("{name} admits {limits}"))
+}
+
+/// Generates a token, stores its public key, and prints it, alone or in a machine config.
+fn create(api: &Api, arguments: &CreateArgs) -> anyhow::Result<()> {
     let bytes = secret::random()?;
     let token = URL_SAFE_NO_PAD.encode(bytes);
     // Build the config first, so that a failure leaves no unused token.
-    let config = new.config.as_deref().map(|file| config_with(&read_config(file)?, &token));
+    let config =
+        arguments.config.as_deref().map(|file| build_join_config(&read_config(file)?, &token));
     let config = config.transpose()?;
-    let mut spec = new.terms.spec(0, Timestamp::now())?;
+    let mut spec = arguments.limits.spec(0, Timestamp::now())?;
     spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
-    spec["right"] = match new.right {
+    spec["right"] = match arguments.right {
         TokenRole::Worker => WORKER.into(),
         TokenRole::Voter => VOTER.into(),
     };
-    let metadata = match &new.token {
+    let metadata = match &arguments.token {
         Some(name) => json!({"name": name}),
         None => json!({"generateName": "join-"}),
     };
-    let made = make(api, &metadata, spec)?;
-    let name = object::name(&made);
-    let words = config.clone().unwrap_or_else(|| {
-        let terms = &new.terms;
-        format!("# Token {name}, valid for {terms}. It is shown only once.\ncluster:\n  expect: 0\n  joinToken: {token}")
+    let created = create_object(api, &metadata, spec)?;
+    let name = object::name(&created);
+    let summary = config.clone().unwrap_or_else(|| {
+        let limits = &arguments.limits;
+        format!("# Token {name}, valid for {limits}. It is shown only once.\ncluster:\n  expect: 0\n  joinToken: {token}")
     });
-    output::print_result(&json!({"name": name, "token": token, "config": config}), words)
+    output::print_result(&json!({"name": name, "token": token, "config": config}), summary)
 }
 
-fn renew(api: &Api, name: &str, terms: &TokenLimits) -> anyhow::Result<()> {
-    match api.read(&path(name)) {
+/// Gives a token new limits and lifts its revocation. The founding token is created if it is missing.
+fn renew(api: &Api, name: &str, limits: &TokenLimits) -> anyhow::Result<()> {
+    match api.read(&format_path(name)) {
         Ok(token) => {
-            let mut spec = terms.spec(join_token::used(&token), Timestamp::now())?;
+            let mut spec = limits.spec(join_token::used(&token), Timestamp::now())?;
             spec["revoked"] = Value::Null;
             // The resourceVersion keeps the use count accurate and avoids undoing a concurrent revocation.
             let metadata = json!({"resourceVersion": object::resource_version(&token)});
-            api.send("PATCH", &path(name), &json!({"metadata": metadata, "spec": spec}))?;
+            api.send("PATCH", &format_path(name), &json!({"metadata": metadata, "spec": spec}))?;
         }
         Err(error)
             if name == FOUNDING && matches!(ExitReason::of(&error), ExitReason::NotFound) =>
         {
-            let mut spec = terms.spec(0, Timestamp::now())?;
+            let mut spec = limits.spec(0, Timestamp::now())?;
             spec["right"] = VOTER.into();
-            make(api, &json!({"name": name}), spec)?;
+            create_object(api, &json!({"name": name}), spec)?;
         }
-        Err(error) => return Err(unknown(name, error)),
+        Err(error) => return Err(explain_not_found(name, error)),
     }
     Ok(())
 }
 
 /// Whether a reinstalled machine may use its token again: it has no revocation other than for that machine's own removal.
 pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result<bool> {
-    let Some(token) = api.find(&path(name))? else { return Ok(false) };
-    if token["spec"]["revoked"]
-        .as_str()
+    let Some(token) = api.find(&format_path(name))? else { return Ok(false) };
+    if TokenSpec::read(&token)?
+        .revoked
         .is_some_and(|reason| reason != join_token::describe_removal(machine))
     {
         return Ok(false);
@@ -207,7 +235,7 @@ pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result
     let patch = json!({"spec": {"revoked": null, "uses": 0}}).to_string();
     let response = api.request(
         "PATCH",
-        &format!("{}?dryRun=All", path(name)),
+        &format!("{}?dryRun=All", format_path(name)),
         "application/merge-patch+json",
         patch.as_bytes(),
     )?;
@@ -221,13 +249,13 @@ pub(super) fn create_replacement(
     machine: &str,
     may_vote: bool,
 ) -> anyhow::Result<()> {
-    let approval = api.find(&path(revoked))?.is_some_and(|token| token["spec"]["approval"] == true);
+    let approval = TokenSpec::read(&api.find(&format_path(revoked))?.unwrap_or_default())?.approval;
     let bytes = secret::random()?;
     let mut spec =
         TokenLimits { ttl: REINSTALL_TTL, uses: 1, approval }.spec(0, Timestamp::now())?;
     spec["publicKey"] = STANDARD.encode(JoinToken::new(&bytes).public()).into();
     spec["right"] = json!(if may_vote { VOTER } else { WORKER });
-    let created = make(api, &json!({"generateName": "join-"}), spec)?;
+    let created = create_object(api, &json!({"generateName": "join-"}), spec)?;
     let token = URL_SAFE_NO_PAD.encode(bytes);
     output::print_result(
         &json!({"machine": machine, "token": object::name(&created), "joinToken": token}),
@@ -237,27 +265,23 @@ pub(super) fn create_replacement(
 
 /// Lets a token admit one more machine within a day. It keeps its need for approval.
 pub(super) fn renew_once(api: &Api, name: &str) -> anyhow::Result<()> {
-    let token = api.find(&path(name))?.unwrap_or_default();
-    let (spec, now) = (&token["spec"], Timestamp::now());
-    // Uses that an earlier call has added stay.
-    let expires = spec["expires"].as_str().and_then(|time| time.parse::<Timestamp>().ok());
-    let is_recent = expires.is_some_and(|time| (now..=now + REINSTALL_TTL).contains(&time));
-    let unused = spec["uses"]
-        .as_i64()
-        .filter(|_| is_recent)
-        .map_or(0, |uses| (uses - join_token::used(&token)).max(0));
-    renew(
-        api,
-        name,
-        &TokenLimits {
-            ttl: REINSTALL_TTL,
-            uses: (unused + 1).try_into()?,
-            approval: spec["approval"] == true,
-        },
-    )
+    let token = api.find(&format_path(name))?.unwrap_or_default();
+    let spec = TokenSpec::read(&token)?;
+    let now = Timestamp::now();
+    // Uses that an earlier call has added stay. Such a token expires within a day.
+    let expires = spec.expires.and_then(|time| time.parse::<Timestamp>().ok());
+    let is_recently_renewed =
+        expires.is_some_and(|time| (now..=now + REINSTALL_TTL).contains(&time));
+    let unused = match spec.uses {
+        Some(uses) if is_recently_renewed => (uses - join_token::used(&token)).max(0),
+        _ => 0,
+    };
+    let limits =
+        TokenLimits { ttl: REINSTALL_TTL, uses: (unused + 1).try_into()?, approval: spec.approval };
+    renew(api, name, &limits)
 }
 
-fn make(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
+fn create_object(api: &Api, metadata: &Value, mut spec: Value) -> anyhow::Result<Value> {
     object::map_of(&mut spec).retain(|_, value| !value.is_null());
     let token = json!({"apiVersion": "podium.dev/v1", "kind": "JoinToken", "metadata": metadata, "spec": spec});
     api.send("POST", TOKENS, &token).context("create the token")
@@ -288,10 +312,12 @@ impl std::fmt::Display for TokenLimits {
 }
 
 /// Builds a join-only config with this token and without voter-only settings.
-fn config_with(yaml: &str, token: &str) -> anyhow::Result<String> {
+fn build_join_config(yaml: &str, token: &str) -> anyhow::Result<String> {
     let mut document = Document::from_yaml(yaml)?;
     let cluster = &mut document.cluster;
-    (cluster.expect, cluster.voter_token, cluster.manifests) = (Some(0), None, None);
+    cluster.expect = Some(0);
+    cluster.voter_token = None;
+    cluster.manifests = None;
     cluster.join_token = Some(token.to_owned());
     let yaml = document.to_yaml()?;
     ensure!(
@@ -301,11 +327,11 @@ fn config_with(yaml: &str, token: &str) -> anyhow::Result<String> {
     Ok(yaml)
 }
 
-fn path(name: &str) -> String {
+fn format_path(name: &str) -> String {
     format!("{TOKENS}/{}", escaped(name))
 }
 
-fn unknown(name: &str, error: anyhow::Error) -> anyhow::Error {
+fn explain_not_found(name: &str, error: anyhow::Error) -> anyhow::Error {
     match ExitReason::of(&error) {
         ExitReason::NotFound => ExitReason::NotFound.because(format!(
             "there is no token {name}; `podium token list` shows the existing tokens"
@@ -314,21 +340,29 @@ fn unknown(name: &str, error: anyhow::Error) -> anyhow::Error {
     }
 }
 
-fn row<'a>(token: &'a Value, machines: &[Value], now: Timestamp) -> Row<'a> {
+fn build_row<'a>(
+    token: &'a Value,
+    machines: &[Machine],
+    now: Timestamp,
+) -> anyhow::Result<Row<'a>> {
     let name = object::name(token);
-    Row {
+    let TokenSpec { right, expires, approval, revoked, .. } = TokenSpec::read(token)?;
+    Ok(Row {
         name,
         state: join_token::state(token, now),
-        right: text(token, "/spec/right"),
+        right,
         uses_left: join_token::uses_left(token),
-        expires: token["spec"]["expires"].as_str(),
-        approval: token["spec"]["approval"] == true,
-        revoked: token["spec"]["revoked"].as_str(),
-        machines: machines.iter().filter(|it| object::label(it, LABEL) == Some(name)).count(),
-    }
+        expires,
+        approval,
+        revoked,
+        machines: machines
+            .iter()
+            .filter(|machine| machine.metadata.label(LABEL) == Some(name))
+            .count(),
+    })
 }
 
-fn draw(rows: &[Row<'_>]) -> String {
+fn format_rows(rows: &[Row<'_>]) -> String {
     let line = |[name, state, right, left, expires, machines, note]: [&str; 7]| {
         let line =
             format!("{name:14} {state:8} {right:7} {left:10} {expires:21} {machines:9} {note}");
@@ -337,9 +371,11 @@ fn draw(rows: &[Row<'_>]) -> String {
     let mut out = line(["NAME", "STATE", "RIGHT", "USES LEFT", "EXPIRES", "MACHINES", ""]);
     for row in rows {
         let left = row.uses_left.map_or_else(|| "any".to_owned(), |left| left.to_string());
-        let (expires, machines) = (row.expires.unwrap_or("never"), row.machines.to_string());
-        let note = row.revoked.unwrap_or(if row.approval { "requires approval" } else { "" });
-        out += &line([row.name, row.state, row.right, &left, expires, &machines, note]);
+        let expires = row.expires.as_deref().unwrap_or("never");
+        let machines = row.machines.to_string();
+        let note =
+            row.revoked.as_deref().unwrap_or(if row.approval { "requires approval" } else { "" });
+        out += &line([row.name, row.state, &row.right, &left, expires, &machines, note]);
     }
     out
 }
@@ -350,18 +386,20 @@ mod tests {
 
     #[test]
     fn renewal_adds_uses_and_list_shows_token_state() {
-        let terms = TokenLimits { ttl: Duration::from_secs(3600), uses: 2, approval: true };
-        let spec = terms.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
+        let limits = TokenLimits { ttl: Duration::from_secs(3600), uses: 2, approval: true };
+        let spec = limits.spec(5, Timestamp::UNIX_EPOCH).expect("terms");
         let mut rack = json!({"metadata": {"name": "rack"}, "spec": spec, "status": {"used": 5}});
         rack["spec"]["right"] = WORKER.into();
         let first =
             json!({"metadata": {"name": FOUNDING}, "spec": {"right": VOTER, "revoked": "lost"}});
-        let machines = [json!({"metadata": {"labels": {LABEL: "rack"}}}), json!({})];
-        let rows = [&first, &rack].map(|token| row(token, &machines, Timestamp::UNIX_EPOCH));
+        let machines = [json!({"metadata": {"labels": {LABEL: "rack"}}}), json!({})]
+            .map(|machine| decode(&machine).unwrap());
+        let rows = [&first, &rack]
+            .map(|token| build_row(token, &machines, Timestamp::UNIX_EPOCH).unwrap());
         let expected = "NAME           STATE    RIGHT   USES LEFT  EXPIRES               MACHINES
 founding       Revoked  Voter   any        never                 0         lost
 rack           Open     Worker  2          1970-01-01T01:00:00Z  1         requires approval
 ";
-        assert_eq!(draw(&rows), expected);
+        assert_eq!(format_rows(&rows), expected);
     }
 }

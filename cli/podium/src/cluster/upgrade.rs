@@ -10,14 +10,14 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context as _, bail, ensure};
 use clap::{Args, Subcommand};
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_client::https::HttpResponse;
 use podium_image::checksum;
 use podium_init::Architecture;
+use podium_types::ClusterUpgrade;
 use serde_json::{Value, json};
 
-use super::objects::{MACHINES, leader, text, votes};
+use super::objects::{MACHINES, Machine, find_leader, list, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -34,12 +34,12 @@ const ASKED: &str = "podium.dev/asked";
 /// Annotation with the digests that the last `--rollback` has requested.
 const ROLLBACK_TO: &str = "podium.dev/rollback-to";
 /// Read buffer size.
-const PIECE_BYTES: usize = 256 * 1024;
+const BUFFER_BYTES: usize = 256 * 1024;
 /// An emulated machine writes an image, and reads it back, in a minute or two.
-const IMAGE_LIMIT: Duration = Duration::from_secs(600);
+const IMAGE_TIMEOUT: Duration = Duration::from_secs(600);
 /// How long the API may be unavailable while machines reboot.
-const SILENCE_LIMIT: Duration = Duration::from_secs(600);
-const LOOK: Duration = Duration::from_secs(1);
+const OUTAGE_TIMEOUT: Duration = Duration::from_secs(600);
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `podium upgrade`.
 #[derive(Debug, Args)]
@@ -93,21 +93,23 @@ enum Command {
     Status(ClusterArgs),
 }
 
+/// Requests the upgrade, rollback or activation that the options select, and follows it. Without any, prints the status.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // `status` excludes all other options, and without those nothing is changed.
     let api = match &options.command {
         Some(Command::Status(at)) => at.api(dir)?,
         None => options.at.api(dir)?,
     };
-    let present = read(&api)?;
-    let machines = api.items(MACHINES)?;
-    let wanted = if !options.file.is_empty() {
-        Some(hand_over_all(&api, &options.file, &target::fleet(machines))?)
+    let current = read(&api)?;
+    let machine_objects = api.items(MACHINES)?;
+    let machines = api::decode_all(&machine_objects)?;
+    let releases = if !options.file.is_empty() {
+        Some(upload_all(&api, &options.file, &target::group_by_architecture(machines))?)
     } else if !options.url.is_empty() || !options.image.is_empty() {
-        Some(target::remote(options, &target::fleet(machines))?)
+        Some(target::assign_remote(options, &target::group_by_architecture(machines))?)
     } else if options.back {
-        let fleet = target::fleet(machines);
-        let releases = target::choose_rollback(present.as_ref(), &fleet)?;
+        let fleet = target::group_by_architecture(machines);
+        let releases = target::choose_rollback(current.as_ref(), &fleet)?;
         if releases.as_ref().is_some_and(|releases| target::is_run_by_all(releases, &fleet)) {
             progress::note(
                 "No machine has left the previous image, so this only cancels the requested upgrade.",
@@ -117,104 +119,109 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     } else if options.apply {
         None
     } else {
-        let os = |it: &Value| json!({"name": it["metadata"]["name"], "version": it["status"]["version"], "os": it["status"]["os"]});
-        let value =
-            json!({"upgrade": present, "machines": machines.iter().map(os).collect::<Value>()});
-        return output::print_result(&value, draw(present.as_ref(), &machines));
+        return print_status(current.as_ref(), &machine_objects, &machines);
     };
-    let object = ask(present, wanted, options)?;
+    let upgrade = build_request(current, releases, options)?;
     if !options.stage {
         super::plan::preview_upgrade(&api, options.max_unavailable);
     }
-    let generation = request::write(&api, &object)?;
-    let version = text(&object, "/spec/version");
-    let words = if options.no_wait {
+    let generation = request::write(&api, &upgrade)?;
+    let version = text(&upgrade, "/spec/version");
+    let summary = if options.no_wait {
         format!(
             "requested an upgrade to {version}; run `podium upgrade status` to see its progress"
         )
     } else {
         progress::during("upgrading the machines", || follow(&api, generation))?
     };
-    let value = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
-    output::print_result(&value, words)
+    let result = json!({"version": version, "staged": options.stage, "done": !options.no_wait});
+    output::print_result(&result, summary)
+}
+
+/// Structured output has the objects' own fields, so this takes the Machines both as JSON and decoded.
+fn print_status(
+    upgrade: Option<&Value>,
+    machine_objects: &[Value],
+    machines: &[Machine],
+) -> anyhow::Result<()> {
+    let os_statuses = machine_objects.iter().map(|machine| {
+        let status = &machine["status"];
+        json!({"name": machine["metadata"]["name"], "version": status["version"], "os": status["os"]})
+    });
+    let result = json!({"upgrade": upgrade, "machines": os_statuses.collect::<Value>()});
+    let upgrade: Option<ClusterUpgrade> = upgrade.map(podium_types::from_value).transpose()?;
+    output::print_result(&result, format_status(upgrade.as_ref(), machines))
 }
 
 /// Fetches the ClusterUpgrade, if it exists.
 fn read(api: &Api) -> anyhow::Result<Option<Value>> {
-    let answer = api.get(UPGRADE)?;
-    if answer.status == 404 { Ok(None) } else { api::json(&answer).map(Some) }
+    api.find(UPGRADE)
 }
 
-/// Builds the desired ClusterUpgrade. Without `wanted`, it applies or retries the requested version.
-fn ask(
-    present: Option<Value>,
-    wanted: Option<ByArchitecture<Release>>,
+/// Builds the desired ClusterUpgrade. Without `releases`, it applies or retries the requested version.
+fn build_request(
+    current: Option<Value>,
+    releases: Option<ByArchitecture<Release>>,
     options: &Options,
 ) -> anyhow::Result<Value> {
     ensure!(
-        present.is_some() || wanted.is_some(),
+        current.is_some() || releases.is_some(),
         "nothing was staged: run `podium upgrade FILE --stage` first"
     );
-    let mut object = present.unwrap_or_else(|| {
+    let mut upgrade = current.unwrap_or_else(|| {
         json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": "cluster"}})
     });
-    if let Some(releases) = wanted {
-        target::set(&mut object["spec"], &releases);
-        let digests = target::list_digests(&object["spec"]).join(",");
-        object["metadata"]["annotations"][ROLLBACK_TO] =
+    if let Some(releases) = releases {
+        target::set(&mut upgrade["spec"], &releases);
+        let digests = target::list_digests(&upgrade["spec"]).join(",");
+        upgrade["metadata"]["annotations"][ROLLBACK_TO] =
             json!(if options.back { &digests } else { "" });
     }
-    object["spec"]["apply"] = json!(!options.stage);
-    if let Some(most) = options.max_unavailable {
-        object["spec"]["maxUnavailable"] = json!(most);
+    upgrade["spec"]["apply"] = json!(!options.stage);
+    if let Some(max_unavailable) = options.max_unavailable {
+        upgrade["spec"]["maxUnavailable"] = json!(max_unavailable);
     }
     // An explicit request retries a version that failed before.
     let now = SystemTime::now().duration_since(UNIX_EPOCH)?.as_millis();
-    object["metadata"]["annotations"][ASKED] = json!(now.to_string());
-    Ok(object)
+    upgrade["metadata"]["annotations"][ASKED] = json!(now.to_string());
+    Ok(upgrade)
 }
 
 /// Uploads one file for each architecture, after checking that none is missing.
-fn hand_over_all(
+fn upload_all(
     api: &Api,
     files: &[PathBuf],
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
     let mut releases = ByArchitecture::new();
-    for (architecture, file) in target::files(files, fleet)? {
-        let release = hand_over(api, file, &fleet[&architecture], fleet.len() > 1)?;
+    for (architecture, file) in target::assign_files(files, fleet)? {
+        let release = provide_image(api, file, &fleet[&architecture], fleet.len() > 1)?;
         releases.insert(architecture, release);
     }
     Ok(releases)
 }
 
 /// Uploads the file to one of `machines`, which verifies it and reports its version. In a mixed cluster, they may run it already.
-fn hand_over(
+fn provide_image(
     api: &Api,
     file: &Path,
-    machines: &[Value],
+    machines: &[Machine],
     is_mixed: bool,
 ) -> anyhow::Result<Release> {
     let digest = format!("sha256:{}", progress::during("reading the image", || checksum(file))?);
-    let mut signature = file.as_os_str().to_owned();
-    signature.push(".sig");
-    let signature = match std::fs::read_to_string(&signature) {
-        Ok(text) => Some(text.trim().to_owned()),
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => None,
-        Err(error) => return Err(error).context(PathBuf::from(signature).display().to_string()),
-    };
-    let leader = leader(api).unwrap_or_default();
-    let running = machines.iter().find(|it| text(it, "/status/os/running/digest") == digest);
-    let version = match running.filter(|_| is_mixed) {
-        Some(machine) => text(machine, "/status/os/running/version").to_owned(),
-        None => {
+    let signature = read_signature(file)?;
+    let leader = find_leader(api).unwrap_or_default();
+    let mut running = machines.iter().map(|machine| &machine.status.os.running);
+    let version = match running.find(|slot| slot.digest == digest) {
+        Some(slot) if is_mixed => slot.version.clone(),
+        _ => {
             let name = file.display();
-            let machine = choose(machines, &leader).with_context(|| {
+            let machine = choose_receiver(machines, &leader).with_context(|| {
                 format!("no machine is ready to receive {name}; see `podium status`")
             })?;
             let version = progress::during(&format!("{machine} is receiving {name}"), || {
-                upload(api, &machine, file, (&digest, signature.as_deref()))?;
-                version_on(api, &machine, &digest)
+                upload(api, &machine, file, &digest, signature.as_deref())?;
+                wait_for_version(api, &machine, &digest)
             })?;
             progress::note(format!("{machine} has {version}"));
             version
@@ -227,144 +234,163 @@ fn hand_over(
     Ok(Release { version, image })
 }
 
+/// Reads `FILE.sig`, if it exists.
+fn read_signature(file: &Path) -> anyhow::Result<Option<String>> {
+    let mut path = file.as_os_str().to_owned();
+    path.push(".sig");
+    match std::fs::read_to_string(&path) {
+        Ok(text) => Ok(Some(text.trim().to_owned())),
+        Err(error) if error.kind() == std::io::ErrorKind::NotFound => Ok(None),
+        Err(error) => Err(error).context(PathBuf::from(path).display().to_string()),
+    }
+}
+
 /// Chooses the upload target with the least impact: a worker, or else a follower.
-fn choose(machines: &[Value], leader: &str) -> Option<String> {
-    let ready = machines.iter().filter(|machine| is_ready(machine));
-    let ready = ready.map(|machine| (text(machine, "/metadata/name"), votes(machine)));
-    ready.min_by_key(|(name, votes)| (*name == leader, *votes, *name)).map(|it| it.0.to_owned())
+fn choose_receiver(machines: &[Machine], leader: &str) -> Option<String> {
+    let ready = machines.iter().filter(|machine| machine.is_ready());
+    let receiver = ready
+        .min_by_key(|machine| (machine.name() == leader, machine.is_voter(), machine.name()))?;
+    Some(receiver.name().to_owned())
 }
 
 fn upload(
     api: &Api,
     machine: &str,
     file: &Path,
-    (digest, signature): (&str, Option<&str>),
+    digest: &str,
+    signature: Option<&str>,
 ) -> anyhow::Result<()> {
     let mut image = File::open(file).with_context(|| file.display().to_string())?;
     let bytes = image.metadata()?.len();
-    let signature = signature.map(|it| format!("&signature={}", escaped(it))).unwrap_or_default();
+    let signature =
+        signature.map(|signature| format!("&signature={}", escaped(signature))).unwrap_or_default();
     let path = format!("{MACHINES}/{machine}/image?digest={digest}{signature}");
     // Lets the machine reject the upload before the body is sent.
     let headers = format!("Content-Length: {bytes}\r\nExpect: 100-continue\r\n");
-    let mut session = api.begin("POST", &path, &headers, Some(IMAGE_LIMIT))?;
-    let mut answer = session.answer()?;
-    if answer.status == 100 {
-        let mut piece = vec![0; PIECE_BYTES];
-        while let length @ 1.. = image.read(&mut piece)? {
-            session.send_raw(&piece[..length])?;
+    let mut session = api.begin("POST", &path, &headers, Some(IMAGE_TIMEOUT))?;
+    let mut response = session.answer()?;
+    if response.status == 100 {
+        let mut buffer = vec![0; BUFFER_BYTES];
+        while let length @ 1.. = image.read(&mut buffer)? {
+            session.send_raw(&buffer[..length])?;
         }
-        answer = session.answer()?;
+        response = session.answer()?;
     }
-    taken(machine, &answer)
+    check_upload_response(machine, &response)
 }
 
 /// Checks the upload response. A rejection lists one reason per line.
-fn taken(machine: &str, answer: &HttpResponse) -> anyhow::Result<()> {
-    let status: Value = serde_json::from_slice(&answer.body).unwrap_or_default();
-    let causes = status.pointer("/details/causes").and_then(Value::as_array);
-    match causes.filter(|causes| answer.status == 422 && !causes.is_empty()) {
-        None => api::text(answer).map(drop),
-        Some(causes) => {
-            let line =
-                |it: &Value| format!("\n  {}: {}", text(it, "/reason"), text(it, "/message"));
-            bail!("{machine} rejected the image{}", causes.iter().map(line).collect::<String>())
-        }
+fn check_upload_response(machine: &str, response: &HttpResponse) -> anyhow::Result<()> {
+    // A body that is not a Status has no causes, and the HTTP code decides.
+    let status: Value = serde_json::from_slice(&response.body).unwrap_or_default();
+    let causes = list(&status, "/details/causes");
+    if response.status != 422 || causes.is_empty() {
+        return api::text(response).map(drop);
     }
+    let format_cause =
+        |cause: &Value| format!("\n  {}: {}", text(cause, "/reason"), text(cause, "/message"));
+    bail!("{machine} rejected the image{}", causes.iter().map(format_cause).collect::<String>())
 }
 
 /// Waits until the machine reports the uploaded image's version.
-fn version_on(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> {
-    let version = progress::until(IMAGE_LIMIT, LOOK, || {
-        let object = api.read(&format!("{MACHINES}/{machine}"))?;
-        let slots = ["other", "running"].map(|slot| &object["status"]["os"][slot]);
-        let slot = slots.into_iter().find(|slot| text(slot, "/digest") == digest);
-        Ok(slot.map(|slot| text(slot, "/version").to_owned()))
+fn wait_for_version(api: &Api, machine: &str, digest: &str) -> anyhow::Result<String> {
+    let version = progress::until(IMAGE_TIMEOUT, POLL_INTERVAL, || {
+        let Machine { status, .. } = api.read_as(&format!("{MACHINES}/{machine}"))?;
+        Ok(status.os.find_slot(digest).map(|slot| slot.version.clone()))
     })?;
-    let late =
+    let timeout_message =
         format!("timed out waiting for {machine} to report the image; see `podium logs {machine}`");
-    version.ok_or_else(|| ExitReason::Late.because(late))
+    version.ok_or_else(|| ExitReason::Late.because(timeout_message))
 }
 
 /// Prints the progress and returns the final result.
 fn follow(api: &Api, generation: i64) -> anyhow::Result<String> {
-    let (mut told, mut heard) = (Vec::new(), Instant::now());
-    let ended = progress::until(Duration::MAX, LOOK, || match read(api) {
+    let mut printed_lines = Vec::new();
+    let mut last_response = Instant::now();
+    let outcome = progress::until(Duration::MAX, POLL_INTERVAL, || match read(api) {
         Ok(Some(object)) => {
-            heard = Instant::now();
-            if object["status"]["observedGeneration"].as_i64() < Some(generation) {
+            last_response = Instant::now();
+            let upgrade: ClusterUpgrade = podium_types::from_value(&object)?;
+            if upgrade.status.as_ref().is_none_or(|status| status.observed_generation < generation)
+            {
                 // The status still describes the previous request.
                 return Ok(None);
             }
-            let lines = steps(&object);
-            lines.iter().filter(|line| !told.contains(*line)).for_each(progress::note);
-            told = lines;
-            end(&object, generation).transpose()
+            let lines = describe_progress(&upgrade);
+            lines.iter().filter(|line| !printed_lines.contains(*line)).for_each(progress::note);
+            printed_lines = lines;
+            find_outcome(&upgrade, generation).transpose()
         }
         Ok(None) => bail!("the ClusterUpgrade was deleted"),
         // The API server may be the one that is rebooting.
-        Err(error) if heard.elapsed() > SILENCE_LIMIT => Err(error),
+        Err(error) if last_response.elapsed() > OUTAGE_TIMEOUT => Err(error),
         Err(_) => Ok(None),
     })?;
-    ended.context("the upgrade has not finished")
+    outcome.context("the upgrade has not finished")
 }
 
 /// Describes the number of updated machines and the pending steps.
-fn steps(object: &Value) -> Vec<String> {
-    let count = |pointer| object.pointer(pointer).and_then(Value::as_i64).unwrap_or_default();
-    let (updated, all) = (count("/status/updated"), count("/status/machines"));
-    let version = text(object, "/spec/version");
-    let waits = object.pointer("/status/waitsFor").and_then(Value::as_array);
-    let waits = waits.into_iter().flatten().filter_map(Value::as_str).map(str::to_owned);
-    std::iter::once(format!("{updated} of {all} machines run {version}")).chain(waits).collect()
+fn describe_progress(upgrade: &ClusterUpgrade) -> Vec<String> {
+    let status = upgrade.status.clone().unwrap_or_default();
+    let summary =
+        format!("{} of {} machines run {}", status.updated, status.machines, upgrade.spec.version);
+    std::iter::once(summary).chain(status.waits_for).collect()
 }
 
 /// Returns the result if this generation of the upgrade has finished.
-fn end(object: &Value, generation: i64) -> Option<anyhow::Result<String>> {
-    let observed = object.pointer("/status/observedGeneration").and_then(Value::as_i64);
-    let conditions = object.pointer("/status/conditions").and_then(Value::as_array)?;
-    let is = |kind: &str, status: &str| {
-        conditions.iter().any(|it| it["type"] == kind && it["status"] == status)
+fn find_outcome(upgrade: &ClusterUpgrade, generation: i64) -> Option<anyhow::Result<String>> {
+    let status = upgrade.status.as_ref()?;
+    let has_condition = |kind: &str, value: &str| {
+        status
+            .conditions
+            .iter()
+            .any(|condition| condition.type_ == kind && condition.status == value)
     };
-    if observed < Some(generation) || !is("Progressing", "False") {
+    if status.observed_generation < generation || !has_condition("Progressing", "False") {
         return None;
     }
-    let version = text(object, "/spec/version");
-    if is("Failed", "True") {
-        let failed = |pointer| text(object, pointer);
-        let (machine, reason) = (failed("/status/failed/machine"), failed("/status/failed/reason"));
+    let version = &upgrade.spec.version;
+    if has_condition("Failed", "True") {
+        let failure = status.failed.clone().unwrap_or_default();
+        let previous = status.before.as_ref().map_or("", |release| &release.version);
         return Some(Err(anyhow::anyhow!(
-            "{version} did not work on {machine} ({reason}); all machines run {} again",
-            text(object, "/status/before/version")
+            "{version} did not work on {} ({}); all machines run {previous} again",
+            failure.machine,
+            failure.reason
         )));
     }
-    let is_staged = object.pointer("/spec/apply") == Some(&json!(false));
-    Some(Ok(match is_staged {
-        true => format!("{version} is on all machines: podium upgrade --activate boots it"),
-        false => format!("all machines run {version}"),
+    let is_staged = upgrade.spec.apply == Some(false);
+    Some(Ok(if is_staged {
+        format!("{version} is on all machines: podium upgrade --activate boots it")
+    } else {
+        format!("all machines run {version}")
     }))
 }
 
 /// Renders each machine's upgrade status.
-fn draw(object: Option<&Value>, machines: &[Value]) -> String {
-    let mut lines = object.map(steps).unwrap_or_default();
+fn format_status(upgrade: Option<&ClusterUpgrade>, machines: &[Machine]) -> String {
+    let mut lines = upgrade.map(describe_progress).unwrap_or_default();
     if !lines.is_empty() {
         lines.push(String::new());
     }
     for machine in machines {
-        let os = |field: &str| text(machine, &format!("/status/os/{field}"));
-        let name = text(machine, "/metadata/name");
-        let version = Some(os("running/version")).filter(|version| !version.is_empty());
-        let version = version.unwrap_or(text(machine, "/status/version"));
-        let other = match os("other/version") {
+        let name = machine.name();
+        let os = &machine.status.os;
+        let version = if os.running.version.is_empty() {
+            &machine.status.version
+        } else {
+            &os.running.version
+        };
+        let other = match os.other.version.as_str() {
             "" => String::new(),
             other if other == version => "another build in the other slot".to_owned(),
             other => format!("{other} in the other slot"),
         };
-        let phase = match os("phase") {
+        let phase = match os.phase.as_str() {
             phase @ ("Fetching" | "Refused" | "Booting" | "Trying" | "FellBack") => phase,
             _ => "",
         };
-        let line = format!("{name:8} {version:10} {phase:9} {other:28} {}", os("message"));
+        let line = format!("{name:8} {version:10} {phase:9} {other:28} {}", os.message);
         lines.push(line.trim_end().to_owned());
     }
     lines.join("\n") + "\n"
@@ -374,31 +400,33 @@ fn draw(object: Option<&Value>, machines: &[Value]) -> String {
 mod tests {
     use super::*;
 
-    fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Value {
-        json!({"metadata": {"name": name}, "status": {
+    fn machine(name: &str, votes: bool, ready: &str, os: Value) -> Machine {
+        let machine = json!({"metadata": {"name": name}, "status": {
             "voter": votes, "version": "0.1.0", "os": os,
             "conditions": [{"type": "Ready", "status": ready}],
-        }})
+        }});
+        api::decode(&machine).unwrap()
     }
 
     #[test]
     fn upload_prefers_worker_then_follower() {
         let mut machines = vec![machine("n1", true, "True", Value::Null)];
-        assert_eq!(choose(&machines, "n1").as_deref(), Some("n1"), "there is no other");
+        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n1"), "there is no other");
         machines.push(machine("n2", true, "True", Value::Null));
-        assert_eq!(choose(&machines, "n1").as_deref(), Some("n2"));
+        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n2"));
         machines.push(machine("n3", false, "Unknown", Value::Null));
         machines.push(machine("n4", false, "True", Value::Null));
-        assert_eq!(choose(&machines, "n1").as_deref(), Some("n4"));
+        assert_eq!(choose_receiver(&machines, "n1").as_deref(), Some("n4"));
     }
 
-    fn upgrade(progressing: &str, failed: Value) -> Value {
+    fn upgrade(progressing: &str, failed: Value) -> ClusterUpgrade {
         let has_failed = if failed.is_null() { "False" } else { "True" };
-        json!({"spec": {"version": "0.2.0", "apply": true}, "status": {
+        let upgrade = json!({"spec": {"version": "0.2.0", "apply": true}, "status": {
             "observedGeneration": 3, "machines": 3, "updated": 1, "waitsFor": ["n2 boots 0.2.0"],
             "before": {"version": "0.1.0"}, "failed": failed,
             "conditions": [{"type": "Progressing", "status": progressing}, {"type": "Failed", "status": has_failed}],
-        }})
+        }});
+        podium_types::from_value(&upgrade).unwrap()
     }
 
     #[test]
@@ -418,13 +446,13 @@ n1       0.2.0                0.1.0 in the other slot
 n2       0.1.0      Booting   0.2.0 in the other slot
 n3       0.1.0
 ";
-        assert_eq!(draw(Some(&upgrade("True", Value::Null)), &machines), expected);
+        assert_eq!(format_status(Some(&upgrade("True", Value::Null)), &machines), expected);
     }
 
     #[test]
     fn upgrade_result_requires_matching_generation() {
-        let told = |object: &Value, generation| {
-            let end = end(object, generation)?;
+        let told = |object: &ClusterUpgrade, generation| {
+            let end = find_outcome(object, generation)?;
             Some(end.unwrap_or_else(|error| error.to_string()))
         };
         let over = upgrade("False", Value::Null);
@@ -441,7 +469,8 @@ n3       0.1.0
         let cause =
             json!({"reason": "firmware", "message": "none; podium down, then podium up --uefi"});
         let body = json!({"details": {"causes": [cause]}}).to_string().into_bytes();
-        let refused = taken("n1", &HttpResponse { status: 422, body }).expect_err("refused");
+        let refused =
+            check_upload_response("n1", &HttpResponse { status: 422, body }).expect_err("refused");
         let expected =
             "n1 rejected the image\n  firmware: none; podium down, then podium up --uefi";
         assert_eq!(refused.to_string(), expected);

@@ -13,10 +13,12 @@ use clap::{Args, Subcommand};
 use podium_client::credentials::NewKey;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig::{self, Context};
+use podium_types::object;
+use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 
-use super::kubeconfig::portable;
-use super::objects::{list, text};
+use super::kubeconfig::build_portable_context;
+use super::objects::{Metadata, text};
 use crate::connect::api::{self, escaped};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -108,11 +110,54 @@ struct Destination {
     replace: bool,
 }
 
+/// A RoleBinding or ClusterRoleBinding.
+#[derive(Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+struct Binding {
+    metadata: Metadata,
+    role_ref: Reference,
+    subjects: Vec<Reference>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct Reference {
+    kind: String,
+    name: String,
+}
+
+/// A row of `podium user list`.
+#[derive(Serialize)]
+struct UserRow<'a> {
+    name: &'a str,
+    roles: Vec<GrantedRole<'a>>,
+    groups: Vec<String>,
+    /// Whether the user is being deleted.
+    removed: bool,
+}
+
+#[derive(Serialize)]
+struct GrantedRole<'a> {
+    role: &'a str,
+    /// `None` for a cluster-wide role.
+    namespace: Option<&'a str>,
+}
+
+impl Binding {
+    fn has_user(&self, name: &str) -> bool {
+        self.subjects.iter().any(|subject| subject.kind == "User" && subject.name == name)
+    }
+
+    fn namespace(&self) -> Option<&str> {
+        Some(self.metadata.namespace.as_str()).filter(|namespace| !namespace.is_empty())
+    }
+}
+
 impl Destination {
     fn check(&self) -> anyhow::Result<Option<&Path>> {
         if let Some(file) = &self.out
             && !self.replace
-            && file.metadata().is_ok_and(|found| found.len() > 0)
+            && file.metadata().is_ok_and(|metadata| metadata.len() > 0)
         {
             anyhow::bail!(
                 "--out: {} exists, and nothing was changed; choose another file, or pass --replace",
@@ -136,12 +181,14 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
             )
         }
         Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => {
-            issue(&person.at.api(dir)?, &person.user, namespace.clone(), out.check()?)
+            issue_kubeconfig(&person.at.api(dir)?, &person.user, namespace.clone(), out.check()?)
         }
         Command::List(at) => {
             let api = at.api(dir)?;
-            let people = people(&api.items(PEOPLE)?, &list_bindings(&api)?);
-            output::print_result(&json!({"users": people}), draw(&people))
+            let people = api.items(PEOPLE)?;
+            let bindings = list_bindings(&api)?;
+            let rows = build_rows(&people, &bindings);
+            output::print_result(&json!({"users": rows}), format_rows(&rows))
         }
         Command::Remove(UserArgs { user, at }) => {
             let api = at.api(dir)?;
@@ -155,6 +202,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     }
 }
 
+/// Adds an existing user to the groups, and binds them to the roles.
 fn grant(api: &Api, options: &GrantArgs) -> anyhow::Result<()> {
     let GrantArgs { person: UserArgs { user: name, .. }, roles, groups, namespaces } = options;
     anyhow::ensure!(
@@ -175,17 +223,18 @@ fn grant(api: &Api, options: &GrantArgs) -> anyhow::Result<()> {
 
 fn check_roles(api: &Api, roles: &[String]) -> anyhow::Result<()> {
     for role in roles {
-        let found = api.get(&format!("{RBAC}/clusterroles/{}", escaped(role)))?;
-        if found.status == 404 {
+        let response = api.get(&format!("{RBAC}/clusterroles/{}", escaped(role)))?;
+        if response.status == 404 {
             return Err(ExitReason::NotFound.because(format!(
                 "there is no role {role}; every cluster has view, edit, admin and cluster-admin"
             )));
         }
-        api::json(&found).with_context(|| format!("read the role {role}"))?;
+        api::json(&response).with_context(|| format!("read the role {role}"))?;
     }
     Ok(())
 }
 
+/// Creates the Person and its bindings, and issues a kubeconfig. If a step fails, the user is removed again.
 fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     let name = &grant.person.user;
     let out = out.check()?;
@@ -196,39 +245,31 @@ fn add(api: &Api, AddArgs { grant, out }: &AddArgs) -> anyhow::Result<()> {
     };
     progress::until(REMOVAL_TIMEOUT, POLL_INTERVAL, || Ok((!is_being_removed()).then_some(())))?;
     warn_of_bindings(api, name);
-    let mut wanted =
+    let mut person =
         json!({"apiVersion": "podium.dev/v1", "kind": "Person", "metadata": {"name": name}});
     if !grant.groups.is_empty() {
-        wanted["spec"] = json!({"groups": grant.groups});
+        person["spec"] = json!({"groups": grant.groups});
     }
     let response =
-        api.request("POST", PEOPLE, "application/json", wanted.to_string().as_bytes())?;
+        api.request("POST", PEOPLE, "application/json", person.to_string().as_bytes())?;
     anyhow::ensure!(
         response.status != 409,
         "the user {name} already exists: use `podium user grant` or `podium user kubeconfig`"
     );
     let user = api::json(&response).with_context(|| format!("add {name}"))?;
-    let handed = groups::check_stored(&user, &grant.groups)
+    let outcome = groups::check_stored(&user, &grant.groups)
         .and_then(|()| bind(api, grant, &user))
-        .and_then(|()| issue(api, name, grant.namespaces.first().cloned(), out));
-    handed.inspect_err(|_| {
+        .and_then(|()| issue_kubeconfig(api, name, grant.namespaces.first().cloned(), out));
+    outcome.inspect_err(|_| {
         // Clean up the partial user. A cleanup failure would have the same cause as the reported error.
         let _ = remove(api, name);
     })
 }
 
-fn list_bindings(api: &Api) -> anyhow::Result<Vec<Value>> {
-    Ok([
-        api.items(&format!("{RBAC}/clusterrolebindings"))?,
-        api.items(&format!("{RBAC}/rolebindings"))?,
-    ]
-    .concat())
-}
-
-fn has_subject(binding: &Value, name: &str) -> bool {
-    list(binding, "/subjects")
-        .iter()
-        .any(|subject| subject["kind"] == "User" && subject["name"] == name)
+fn list_bindings(api: &Api) -> anyhow::Result<Vec<Binding>> {
+    let mut bindings = api.items_as(&format!("{RBAC}/clusterrolebindings"))?;
+    bindings.extend(api.items_as::<Binding>(&format!("{RBAC}/rolebindings"))?);
+    Ok(bindings)
 }
 
 /// Names the bindings that outlive the user, because `podium user` did not create them.
@@ -239,27 +280,22 @@ fn warn_of_bindings(api: &Api, name: &str) {
         ));
         Vec::new()
     });
-    let is_owned = |binding: &Value| {
-        list(binding, "/metadata/ownerReferences")
-            .iter()
-            .any(|owner| owner["kind"] == "Person" && owner["name"] == name)
-    };
-    for binding in
-        bindings.iter().filter(|binding| has_subject(binding, name) && !is_owned(binding))
-    {
-        let place = binding["metadata"]["namespace"].as_str().unwrap_or("the whole cluster");
-        progress::note(format!(
-            "podium: warning: the binding {} gives any user named {name} the role {} in {place}",
-            text(binding, "/metadata/name"),
-            text(binding, "/roleRef/name")
-        ));
+    for binding in &bindings {
+        if binding.has_user(name) && !binding.metadata.is_owned_by("Person", name) {
+            let scope = binding.namespace().unwrap_or("the whole cluster");
+            progress::note(format!(
+                "podium: warning: the binding {} gives any user named {name} the role {} in {scope}",
+                binding.metadata.name, binding.role_ref.name
+            ));
+        }
     }
 }
 
 fn bind(api: &Api, grant: &GrantArgs, user: &Value) -> anyhow::Result<()> {
     let name = &grant.person.user;
     for role in &grant.roles {
-        for (path, binding) in bindings(name, text(user, "/metadata/uid"), role, &grant.namespaces)
+        for (path, binding) in
+            build_bindings(name, text(user, "/metadata/uid"), role, &grant.namespaces)
         {
             api.send("POST", &path, &binding)
                 .with_context(|| format!("bind {name} to the role {role}"))?;
@@ -269,7 +305,7 @@ fn bind(api: &Api, grant: &GrantArgs, user: &Value) -> anyhow::Result<()> {
 }
 
 /// Issues a certificate, and prints or writes its kubeconfig.
-fn issue(
+fn issue_kubeconfig(
     api: &Api,
     name: &str,
     namespace: Option<String>,
@@ -277,15 +313,18 @@ fn issue(
 ) -> anyhow::Result<()> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let path = format!("{PEOPLE}/{name}/certificate");
-    let answer = api.request("POST", &path, "application/pkcs10", &request)?;
+    let response = api.request("POST", &path, "application/pkcs10", &request)?;
     let user =
-        kubeconfig::user(&api::text(&answer).context("issue the user's certificate")?, &key_pem);
-    let context =
-        Context { user, namespace, ..super::rotate::refresh_authority(api, portable(api)) };
+        kubeconfig::user(&api::text(&response).context("issue the user's certificate")?, &key_pem);
+    let context = Context {
+        user,
+        namespace,
+        ..super::rotate::refresh_authority(api, build_portable_context(api))
+    };
     let config = context.document(&context.name, name);
     let text = format!("{config:#}");
     let Some(file) = out else { return output::print_result(&config, text) };
-    secret_file(file, &text)?;
+    write_private(file, &text)?;
     let file = file.display().to_string();
     output::print_result(
         &json!({"user": name, "kubeconfig": file}),
@@ -294,7 +333,12 @@ fn issue(
 }
 
 /// Returns the API path and manifest of each binding for a role.
-fn bindings(name: &str, uid: &str, role: &str, namespaces: &[String]) -> Vec<(String, Value)> {
+fn build_bindings(
+    name: &str,
+    uid: &str,
+    role: &str,
+    namespaces: &[String],
+) -> Vec<(String, Value)> {
     let binding = |kind: &str| {
         let owner = json!({
             "apiVersion": "podium.dev/v1", "kind": "Person", "name": name, "uid": uid,
@@ -317,45 +361,53 @@ fn bindings(name: &str, uid: &str, role: &str, namespaces: &[String]) -> Vec<(St
 /// Deletes a user. The name becomes available when the bindings are gone.
 fn remove(api: &Api, name: &str) -> anyhow::Result<()> {
     let options = json!({"propagationPolicy": "Foreground"});
-    let answer = api.send("DELETE", &format!("{PEOPLE}/{name}"), &options);
-    answer.with_context(|| format!("remove {name}")).map(drop)
+    let response = api.send("DELETE", &format!("{PEOPLE}/{name}"), &options);
+    response.with_context(|| format!("remove {name}")).map(drop)
 }
 
-fn secret_file(path: &Path, content: &str) -> anyhow::Result<()> {
+fn write_private(path: &Path, content: &str) -> anyhow::Result<()> {
     let path = path.canonicalize().or_else(|_| std::path::absolute(path))?;
     crate::secret::replace(&path, |path| {
         std::fs::write(path, content).with_context(|| format!("write {}", path.display()))
     })
 }
 
-/// Lists users with their groups and their own roles. A role without a namespace is cluster-wide.
-fn people(users: &[Value], bindings: &[Value]) -> Vec<Value> {
-    let person = |user: &Value| {
-        let name = text(user, "/metadata/name");
-        let is_of = |binding: &&Value| has_subject(binding, name);
-        let role = |it: &Value| json!({"role": it["roleRef"]["name"], "namespace": it["metadata"]["namespace"]});
-        let roles: Vec<Value> = bindings.iter().filter(is_of).map(role).collect();
-        let is_going = !text(user, "/metadata/deletionTimestamp").is_empty();
-        json!({"name": name, "roles": roles, "groups": groups::read(user), "removed": is_going})
-    };
-    users.iter().map(person).collect()
+/// Lists users with their groups and their own roles.
+fn build_rows<'a>(people: &'a [Value], bindings: &'a [Binding]) -> Vec<UserRow<'a>> {
+    let mut rows = Vec::new();
+    for person in people {
+        let name = object::name(person);
+        let roles = bindings
+            .iter()
+            .filter(|binding| binding.has_user(name))
+            .map(|binding| GrantedRole {
+                role: &binding.role_ref.name,
+                namespace: binding.namespace(),
+            })
+            .collect();
+        let removed = !text(person, "/metadata/deletionTimestamp").is_empty();
+        rows.push(UserRow { name, roles, groups: groups::read(person), removed });
+    }
+    rows
 }
 
-fn draw(people: &[Value]) -> String {
-    let mut out = String::new();
-    for person in people {
-        let roles = list(person, "/roles").iter().map(|it| match text(it, "/namespace") {
-            "" => format!("{} everywhere", text(it, "/role")),
-            namespace => format!("{} in {namespace}", text(it, "/role")),
+fn format_rows(users: &[UserRow<'_>]) -> String {
+    let mut lines = String::new();
+    for user in users {
+        let roles = user.roles.iter().map(|GrantedRole { role, namespace }| match namespace {
+            None => format!("{role} everywhere"),
+            Some(namespace) => format!("{role} in {namespace}"),
         });
-        let groups =
-            list(person, "/groups").iter().map(|group| format!("group {}", text(group, "")));
-        let roles = roles.chain(groups).collect::<Vec<_>>().join(", ");
-        let roles = if roles.is_empty() { "nothing" } else { &roles };
-        let roles = if person["removed"] == true { "being removed" } else { roles };
-        out += &format!("{:24} {roles}\n", text(person, "/name"));
+        let groups = user.groups.iter().map(|group| format!("group {group}"));
+        let grants = roles.chain(groups).collect::<Vec<_>>().join(", ");
+        let access = match grants.as_str() {
+            _ if user.removed => "being removed",
+            "" => "nothing",
+            grants => grants,
+        };
+        lines += &format!("{:24} {access}\n", user.name);
     }
-    out
+    lines
 }
 
 #[derive(Debug, PartialEq, Eq, thiserror::Error)]
@@ -377,8 +429,9 @@ mod tests {
     #[test]
     fn user_list_shows_roles_and_namespaces() {
         let users = ["anna", "bob", "carl"].map(|name| json!({"metadata": {"name": name}}));
-        let in_cluster = bindings("anna", "1", "view", &[]);
-        let in_namespaces = bindings("bob", "2", "edit", &["shop".to_owned(), "test".to_owned()]);
+        let in_cluster = build_bindings("anna", "1", "view", &[]);
+        let in_namespaces =
+            build_bindings("bob", "2", "edit", &["shop".to_owned(), "test".to_owned()]);
         let mut all: Vec<Value> =
             in_cluster.into_iter().chain(in_namespaces).map(|(_, binding)| binding).collect();
         all[1]["metadata"]["namespace"] = json!("shop");
@@ -388,7 +441,7 @@ anna                     view everywhere
 bob                      edit in shop, edit in test
 carl                     nothing
 ";
-        assert_eq!(draw(&people(&users, &all)), expected);
+        assert_eq!(format_rows(&build_rows(&users, &api::decode_all(&all).unwrap())), expected);
     }
 
     #[test]

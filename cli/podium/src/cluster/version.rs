@@ -4,9 +4,9 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::Args;
-use serde_json::{Value, json};
+use serde_json::json;
 
-use super::objects::{MACHINES, text};
+use super::objects::{Machine, list_machines};
 use crate::connect::ClusterArgs;
 use crate::output;
 
@@ -25,12 +25,16 @@ pub(crate) struct Options {
 
 /// Like kubectl, prints the client's version even if the cluster is unreachable, and then fails.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let machines = (!options.client).then(|| options.at.api(dir)?.items(MACHINES)).transpose();
-    let (mut value, mut words) =
-        (json!({"client": {"version": CLIENT}}), format!("Client: {CLIENT}\n"));
+    let machines = if options.client {
+        Ok(None)
+    } else {
+        options.at.api(dir).and_then(|api| list_machines(&api)).map(Some)
+    };
+    let mut result = json!({"client": {"version": CLIENT}});
+    let mut summary = format!("Client: {CLIENT}\n");
     if let Ok(Some(machines)) = &machines {
-        let rows = || machines.iter().map(fields);
-        value["machines"] = rows()
+        let rows = || machines.iter().map(to_row);
+        result["machines"] = rows()
             .map(|[name, version, digest, kernel, profile]| {
                 json!({"name": name, "version": version, "digest": digest, "kernel": kernel, "buildProfile": profile})
             })
@@ -38,20 +42,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         let rows = rows().map(|[name, version, digest, kernel, profile]| {
             [name, version, digest.get(..SHORT_DIGEST_BYTES).unwrap_or(digest), kernel, profile]
         });
-        words += "\n";
-        words += &output::table(["MACHINE", "VERSION", "IMAGE", "KERNEL", "PROFILE"], rows);
+        summary += "\n";
+        summary += &output::table(["MACHINE", "VERSION", "IMAGE", "KERNEL", "PROFILE"], rows);
     }
-    output::print_result(&value, words)?;
+    output::print_result(&result, summary)?;
     machines.map(drop).context("cannot read the machines' versions (--client skips them)")
 }
 
-fn fields(machine: &Value) -> [&str; 5] {
+fn to_row(machine: &Machine) -> [&str; 5] {
+    let status = &machine.status;
     [
-        "/metadata/name",
-        "/status/version",
-        "/status/os/running/digest",
-        "/status/kernel",
-        "/status/buildProfile",
+        machine.name(),
+        &status.version,
+        &status.os.running.digest,
+        &status.kernel,
+        &status.build_profile,
     ]
-    .map(|pointer| text(machine, pointer))
 }

@@ -8,7 +8,6 @@ use std::path::Path;
 
 use anyhow::Context as _;
 use clap::{Args, Subcommand};
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_types::k8s::jiff::Timestamp;
 use podium_types::kinds::podium::replicated_volume::health::{CopyStanding, VolumeHealth};
@@ -18,7 +17,7 @@ use serde::Serialize;
 use serde_json::{Value, json};
 
 use super::namespace_report;
-use super::objects::{self, NODES, text};
+use super::objects::{self, Node, list_nodes};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -96,7 +95,7 @@ fn list(dir: &Path, options: &ListOptions) -> anyhow::Result<()> {
             .context("cannot parse the list of nodes")?,
     };
     let volumes = objects::list(&report, "/persistentVolumes");
-    print(&state, persistent::describe(&api, volumes, Some(namespace)))
+    print(&state, persistent::describe(&api, volumes, Some(namespace))?)
 }
 
 fn print(state: &State, (all, table): (Value, String)) -> anyhow::Result<()> {
@@ -166,9 +165,8 @@ impl State {
         let volumes = api.items(VOLUMES)?.into_iter().map(serde_json::from_value);
         let volumes =
             volumes.collect::<Result<_, _>>().context("cannot parse a ReplicatedVolume")?;
-        let nodes = api.items(NODES)?;
-        let ready = nodes.iter().filter(|it| is_ready(it)).map(|it| text(it, "/metadata/name"));
-        Ok(Self { volumes, ready: ready.map(str::to_owned).collect() })
+        let ready_nodes = list_nodes(api)?.into_iter().filter(Node::is_ready);
+        Ok(Self { volumes, ready: ready_nodes.map(|node| node.metadata.name).collect() })
     }
 
     fn survey(&self) -> VolumeReport<'_> {

@@ -5,14 +5,12 @@
 
 use std::path::Path;
 
-use podium_client::conditions::is_ready;
 use podium_init::recovery::{self, QuorumReport};
-use podium_types::kinds::podium::machine::is_expelled;
 use serde::Serialize;
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::machine::MachineArgs;
-use super::objects::{MACHINES, NODES, leader, text, votes};
+use super::objects::{Machine, Node, find_leader, list_machines, list_nodes};
 use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
@@ -29,7 +27,7 @@ pub(crate) enum VoterAction {
 
 impl VoterAction {
     /// Returns the `spec.voting` value and a description of its effect.
-    fn told(self) -> (&'static str, &'static str) {
+    fn describe(self) -> (&'static str, &'static str) {
         match self {
             Self::Promote => ("Preferred", "will become the next voter"),
             Self::Demote => ("Denied", "will stop being a voter once a replacement is available"),
@@ -65,14 +63,15 @@ struct VoterRow<'a> {
 /// Prints the voters and each machine's eligibility.
 pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
-    let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
+    let machines = list_machines(&api)?;
+    let nodes = list_nodes(&api)?;
     let quorum = read_quorum(&api)?;
-    let leader = quorum.as_ref().map_or_else(|| leader(&api), |quorum| quorum.leader.clone());
-    let mut seats = seats(&machines, &nodes, &leader.unwrap_or_default(), quorum.as_ref());
+    let leader = quorum.as_ref().map_or_else(|| find_leader(&api), |quorum| quorum.leader.clone());
+    let mut report = build_report(&machines, &nodes, &leader.unwrap_or_default(), quorum.as_ref());
     if api.is_stale() {
-        seats.may_fail = None;
+        report.may_fail = None;
     }
-    output::print_result(&json!(seats), draw(&seats) + &explain_wait(&seats, &nodes))
+    output::print_result(&json!(report), format_report(&report) + &explain_wait(&report, &nodes))
 }
 
 /// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines' own reports.
@@ -86,8 +85,9 @@ pub(super) fn read_quorum(api: &Api) -> anyhow::Result<Option<QuorumReport>> {
 
 /// Returns the number of voters, if they would have no quorum without this machine.
 pub(super) fn find_quorum_loss(api: &Api, name: &str) -> anyhow::Result<Option<usize>> {
-    let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
-    let report = seats(&machines, &nodes, "", read_quorum(api)?.as_ref());
+    let machines = list_machines(api)?;
+    let nodes = list_nodes(api)?;
+    let report = build_report(&machines, &nodes, "", read_quorum(api)?.as_ref());
     let is_voter = report.machines.iter().any(|row| row.name == name && row.role != "worker");
     let others = report
         .machines
@@ -98,7 +98,7 @@ pub(super) fn find_quorum_loss(api: &Api, name: &str) -> anyhow::Result<Option<u
 }
 
 /// Says what the replacement of a voter waits for, if one is missing or is to leave.
-fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
+fn explain_wait(report: &VoterReport<'_>, nodes: &[Node]) -> String {
     let (workers, voters): (Vec<_>, Vec<_>) =
         report.machines.iter().partition(|row| row.role == "worker");
     let leaving = voters.iter().find(|row| ["Reserve", "Denied"].contains(&row.voting));
@@ -109,11 +109,8 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
         Some(row) => row.name,
         None => return String::new(),
     };
-    let is_cordoned = |name: &str| {
-        nodes.iter().any(|node| {
-            text(node, "/metadata/name") == name && node["spec"]["unschedulable"] == true
-        })
-    };
+    let is_cordoned =
+        |name: &str| nodes.iter().any(|node| node.name() == name && node.spec.unschedulable);
     let available = || {
         workers.iter().filter(|row| row.ready && row.voting != "Expelled" && !is_cordoned(row.name))
     };
@@ -132,66 +129,83 @@ fn explain_wait(report: &VoterReport<'_>, nodes: &[Value]) -> String {
 pub(crate) fn set_voting(
     dir: &Path,
     machine: &MachineArgs,
-    word: VoterAction,
+    action: VoterAction,
 ) -> anyhow::Result<()> {
-    let (api, name) = (machine.at.api(dir)?, &machine.machine);
-    let (voting, outcome) = word.told();
+    let api = machine.at.api(dir)?;
+    let name = &machine.machine;
+    let (voting, outcome) = action.describe();
     // Read first, for a helpful error if the machine does not exist.
     let current = machine.read(&api)?;
     // Servers before 0.4.0 would lift the ban.
     anyhow::ensure!(
-        !is_expelled(&current),
+        !current.is_expelled(),
         "{name} was expelled, which is permanent; the cluster replaces it by itself"
     );
     api.send("PATCH", &machine.path(), &json!({"spec": {"voting": voting}}))?;
     // The change may already be restarting the API server, and this note is optional.
     if let (Ok(machines), Ok(nodes), VoterAction::Demote | VoterAction::Replace) =
-        (api.items(MACHINES), api.items(NODES), word)
+        (list_machines(&api), list_nodes(&api), action)
     {
-        crate::progress::note(explain_wait(&seats(&machines, &nodes, "", None), &nodes).trim_end());
+        let report = build_report(&machines, &nodes, "", None);
+        crate::progress::note(explain_wait(&report, &nodes).trim_end());
     }
     output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 
-fn seats<'a>(
-    machines: &'a [Value],
-    nodes: &'a [Value],
+/// Joins Machines and Nodes. Raft's own `quorum` report, if there is one, overrides what the machines say of themselves.
+fn build_report<'a>(
+    machines: &'a [Machine],
+    nodes: &'a [Node],
     leader: &str,
     quorum: Option<&QuorumReport>,
 ) -> VoterReport<'a> {
-    let seat = |machine: &'a Value| {
-        let name = text(machine, "/metadata/name");
-        let node = nodes.iter().find(|node| text(node, "/metadata/name") == name);
-        let is_in = |names: &[String]| names.iter().any(|listed| listed == name);
-        let is_voter =
-            quorum.map_or(votes(machine), |quorum| is_in(&quorum.here) || is_in(&quorum.missing));
-        let has_failed =
-            quorum.is_some_and(|quorum| is_in(&quorum.missing) || is_in(&quorum.damaged));
-        let role = match is_voter {
-            true if name == leader => "leader",
-            true => "voter",
-            false => "worker",
-        };
-        let zone = node.map(|node| text(node, "/metadata/labels/topology.kubernetes.io~1zone"));
-        let is_shutting_down = machine["status"]["shuttingDown"] == true;
-        let ready = node.is_some_and(is_ready) && !has_failed && !is_shutting_down;
-        let voting = text(machine, "/spec/voting");
-        VoterRow { name, role, ready, voting, zone: zone.unwrap_or_default() }
-    };
-    let machines: Vec<VoterRow<'a>> = machines.iter().map(seat).collect();
-    let voting = machines.iter().filter(|seat| seat.role != "worker");
-    let voters =
-        quorum.map_or(voting.clone().count(), |quorum| quorum.here.len() + quorum.missing.len());
-    let ready_voters = voting.filter(|row| row.ready).count();
+    let rows: Vec<VoterRow<'a>> =
+        machines.iter().map(|machine| build_row(machine, nodes, leader, quorum)).collect();
+    let voter_rows = rows.iter().filter(|row| row.role != "worker");
+    let voters = quorum
+        .map_or(voter_rows.clone().count(), |quorum| quorum.here.len() + quorum.missing.len());
+    let ready_voters = voter_rows.filter(|row| row.ready).count();
+    let majority = voters / 2 + 1;
     VoterReport {
-        machines,
+        machines: rows,
         voters,
         ready_voters,
-        may_fail: ready_voters.checked_sub(voters / 2 + 1),
+        may_fail: ready_voters.checked_sub(majority),
     }
 }
 
-fn draw(VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'_>) -> String {
+fn build_row<'a>(
+    machine: &'a Machine,
+    nodes: &'a [Node],
+    leader: &str,
+    quorum: Option<&QuorumReport>,
+) -> VoterRow<'a> {
+    let name = &machine.metadata.name;
+    let node = nodes.iter().find(|node| node.name() == name);
+    let is_voter = quorum.map_or(machine.is_voter(), |quorum| {
+        quorum.here.contains(name) || quorum.missing.contains(name)
+    });
+    let has_failed =
+        quorum.is_some_and(|quorum| quorum.missing.contains(name) || quorum.damaged.contains(name));
+    let role = match is_voter {
+        true if name == leader => "leader",
+        true => "voter",
+        false => "worker",
+    };
+    VoterRow {
+        name,
+        role,
+        ready: node.is_some_and(Node::is_ready) && !has_failed && !machine.status.shutting_down,
+        voting: machine.spec.voting.as_deref().unwrap_or_default(),
+        zone: node
+            .and_then(|node| node.metadata.label("topology.kubernetes.io/zone"))
+            .unwrap_or_default(),
+    }
+}
+
+fn format_report(
+    VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'_>,
+) -> String {
     let mut out = String::new();
     for VoterRow { name, role, ready, voting, zone } in machines {
         let voting = match *voting {
@@ -218,7 +232,10 @@ fn draw(VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'
 
 #[cfg(test)]
 mod tests {
+    use serde_json::Value;
+
     use super::*;
+    use crate::connect::api::decode_all;
 
     #[test]
     fn voter_list_shows_eligibility_and_fault_tolerance() {
@@ -240,14 +257,16 @@ mod tests {
             node("n3", "Unknown", ""),
             node("n4", "True", "b"),
         ];
+        let machines = decode_all(&machines).unwrap();
+        let nodes = decode_all(&nodes).unwrap();
         let expected = "n1       leader  Ready     eligible, zone a\nn2       voter   Ready     eligibility not set\nn3       voter   NotReady  reserve\nn4       worker  Ready     ineligible, zone b\n\n2 of 3 voters are Ready: 0 more can fail without losing quorum\n";
-        assert_eq!(draw(&seats(&machines, &nodes, "n1", None)), expected);
+        assert_eq!(format_report(&build_report(&machines, &nodes, "n1", None)), expected);
 
         let recovered = QuorumReport { here: vec!["n1".to_owned()], ..QuorumReport::default() };
         let lost =
             QuorumReport { missing: vec!["n2".to_owned(), "n3".to_owned()], ..recovered.clone() };
         for (quorum, expected) in [(lost, (1, 3, None)), (recovered, (1, 1, Some(0)))] {
-            let report = seats(&machines, &nodes, "n1", Some(&quorum));
+            let report = build_report(&machines, &nodes, "n1", Some(&quorum));
             assert_eq!((report.ready_voters, report.voters, report.may_fail), expected);
         }
     }

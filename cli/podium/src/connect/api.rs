@@ -11,6 +11,7 @@ use anyhow::{Context as _, ensure};
 use podium_client::exit::ExitReason;
 use podium_client::https::{Events, HttpResponse, HttpsClient, Session};
 use podium_client::kubeconfig::Context;
+use serde::de::DeserializeOwned;
 use serde_json::Value;
 
 use super::login::ClientAuth;
@@ -148,6 +149,21 @@ impl Api {
             }
             anyhow::bail!("cannot list {path}: too many pages")
         })
+    }
+
+    /// Like [`Self::read`], and decodes the object.
+    pub(crate) fn read_as<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<T> {
+        decode(&self.read(path)?).with_context(|| path.to_owned())
+    }
+
+    /// Like [`Self::find`], and decodes the object.
+    pub(crate) fn find_as<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Option<T>> {
+        self.find(path)?.as_ref().map(decode).transpose().with_context(|| path.to_owned())
+    }
+
+    /// Like [`Self::items`], and decodes the objects.
+    pub(crate) fn items_as<T: DeserializeOwned>(&self, path: &str) -> anyhow::Result<Vec<T>> {
+        decode_all(&self.items(path)?).with_context(|| path.to_owned())
     }
 
     /// Sends `body`, or no body if it is null. An HTTP error status is an error.
@@ -294,6 +310,31 @@ impl Api {
 /// Parses a successful response as JSON.
 pub(crate) fn json(response: &HttpResponse) -> anyhow::Result<Value> {
     serde_json::from_str(&text(response)?).context("the API response is not valid JSON")
+}
+
+/// Decodes an API object. A null field counts as an absent one.
+pub(crate) fn decode<T: DeserializeOwned>(object: &Value) -> anyhow::Result<T> {
+    let decoded = T::deserialize(object).or_else(|_| {
+        let mut object = object.clone();
+        remove_nulls(&mut object);
+        T::deserialize(object)
+    });
+    decoded.context("cannot decode the API response")
+}
+
+pub(crate) fn decode_all<T: DeserializeOwned>(objects: &[Value]) -> anyhow::Result<Vec<T>> {
+    objects.iter().map(decode).collect()
+}
+
+fn remove_nulls(value: &mut Value) {
+    match value {
+        Value::Object(fields) => {
+            fields.retain(|_, field| !field.is_null());
+            fields.values_mut().for_each(remove_nulls);
+        }
+        Value::Array(items) => items.iter_mut().for_each(remove_nulls),
+        Value::Null | Value::Bool(_) | Value::Number(_) | Value::String(_) => {}
+    }
 }
 
 /// Returns a successful response's body, or the API's error message.

@@ -5,6 +5,7 @@ use std::path::PathBuf;
 use podium_backup::format::Records;
 use serde_json::Value;
 
+use super::BackupSupport;
 use crate::cluster::objects::{list, text};
 use crate::cluster::rotate::with_authority;
 use crate::connect::Api;
@@ -33,9 +34,9 @@ pub(super) struct RestoredKeys(Records);
 
 impl RestoredKeys {
     /// `features` is the target's description of itself. One before 0.4.0 keeps no keys.
-    pub(super) fn select(mut identity: Records, features: &Value) -> Self {
-        if let Some(kept) = features["keptKeys"].as_array() {
-            identity.retain(|(key, _)| key != ADMIN_KEYS && kept.iter().all(|kept| kept != key));
+    pub(super) fn select(mut identity: Records, features: &BackupSupport) -> Self {
+        if let Some(kept) = &features.kept_keys {
+            identity.retain(|(key, _)| key != ADMIN_KEYS && !kept.contains(key));
         }
         Self(identity)
     }
@@ -45,8 +46,8 @@ impl RestoredKeys {
             "these credentials from the backup become valid, even if they were revoked since:"
                 .to_owned(),
         ];
-        for (_, what, command) in KEYS.iter().filter(|(key, ..)| self.find(key).is_some()) {
-            lines.push(format!("{what} (`podium {command}`)"));
+        for (_, description, command) in KEYS.iter().filter(|(key, ..)| self.find(key).is_some()) {
+            lines.push(format!("{description} (`podium {command}`)"));
         }
         if !users.is_empty() {
             lines.push(format!("the users {} (`podium user remove`)", users.join(", ")));
@@ -77,6 +78,6 @@ impl RestoredKeys {
     }
 
     fn find(&self, key: &str) -> Option<&[u8]> {
-        self.0.iter().find(|(found, _)| found == key).map(|(_, value)| &value[..])
+        self.0.iter().find(|(stored_key, _)| stored_key == key).map(|(_, value)| &value[..])
     }
 }

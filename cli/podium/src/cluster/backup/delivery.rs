@@ -12,7 +12,6 @@ use podium_backup::wire::{
     self, DiskStatus, FileStatus, FileVersion, Resume, VolumeChunk, VolumeDelivery,
 };
 use podium_backup::{BackupError, Batch, Reader};
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_client::https::Session;
 use serde::Serialize;
@@ -21,7 +20,7 @@ use tokio::runtime::Runtime;
 use tokio::sync::mpsc;
 
 use super::path;
-use crate::cluster::objects::{MACHINES, NODES, list, text};
+use crate::cluster::objects::{Machine, list_machines, list_nodes};
 use crate::connect::Api;
 use crate::connect::api::{self, escaped};
 use crate::progress;
@@ -146,29 +145,23 @@ impl VolumeSender<'_> {
         Ok(self.read_reported_space()?.into_keys().find(has_file))
     }
 
+    /// Reads the free space of the machines that can receive volumes, waiting a while for those that have not reported it.
     fn read_reported_space(&self) -> anyhow::Result<FreeSpace> {
         let mut space = FreeSpace::new();
         progress::until(CAPACITY_TIMEOUT, RETRY_DELAY, || {
-            let mut machines = self.api.items(MACHINES)?;
-            machines.retain(|machine| !machine["spec"]["identityKey"].is_null());
+            let mut machines = list_machines(self.api)?;
+            machines.retain(|machine| machine.spec.identity_key.is_some());
             if self.endpoint == wire::PARTIAL_VOLUME {
-                let nodes = self.api.items(NODES)?;
+                let nodes = list_nodes(self.api)?;
                 machines.retain(|machine| {
-                    nodes.iter().any(|node| {
-                        node["metadata"]["name"] == machine["metadata"]["name"] && is_ready(node)
-                    })
+                    nodes.iter().any(|node| node.name() == machine.name() && node.is_ready())
                 });
             }
-            let read_disk = |disk: &Value| {
-                (text(disk, "/disk").to_owned(), disk["bytes"].as_u64().unwrap_or_default())
-            };
-            let read_machine = |machine: &Value| {
-                (
-                    text(machine, "/metadata/name").to_owned(),
-                    list(machine, "/status/room").iter().map(read_disk).collect(),
-                )
-            };
-            space = machines.iter().map(read_machine).collect();
+            space.clear();
+            for Machine { metadata, status, .. } in machines {
+                let disks = status.room.into_iter().map(|capacity| (capacity.disk, capacity.bytes));
+                space.insert(metadata.name, disks.collect());
+            }
             Ok(space.values().all(|disks| !disks.is_empty()).then_some(()))
         })?;
         Ok(space)

@@ -5,11 +5,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use clap::Args;
 use podium_backup::schedule::Job;
-use podium_backup::wire;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::podium::backup_plan::{BackupPlan, CANCEL, RUN_BACKUP, RUN_PRUNE};
 use serde_json::{Value, json};
 
+use super::BackupSupport;
 use super::delivery::retry;
 use crate::cluster::objects::text;
 use crate::connect::{Api, ClusterArgs};
@@ -29,18 +29,19 @@ pub(crate) struct NowArgs {
     pub(super) at: ClusterArgs,
 }
 
+/// Requests the BackupPlan's jobs that this cluster supports, and waits for them.
 pub(super) fn run_now(api: &Api, arguments: &NowArgs) -> anyhow::Result<()> {
     if arguments.no_rehearsal {
         return request_by_annotation(api, RUN_BACKUP, &[Job::Backup, Job::Prune]);
     }
     let mut jobs = Job::ALL.to_vec();
     // Before 0.4.0, pruning is a part of the backup.
-    let has_prune_job = match api.read(&super::path(wire::KEY)) {
+    let has_prune_job = match BackupSupport::read(api) {
         // A user who may edit the plan need not be an administrator.
         Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
             read_plan(api)?.status.prune.tried.is_some()
         }
-        features => features?["resumableRestore"] == true,
+        features => features?.resumable_restore,
     };
     if !has_prune_job {
         jobs.retain(|job| *job != Job::Prune);
@@ -52,6 +53,7 @@ pub(super) fn prune(api: &Api) -> anyhow::Result<()> {
     request_by_annotation(api, RUN_PRUNE, &[Job::Prune])
 }
 
+/// Cancels the running task, and waits until it has stopped. If it succeeds first, the next one is cancelled.
 pub(super) fn cancel(api: &Api) -> anyhow::Result<()> {
     let mut running = read_plan(api)?.status.progress;
     // The task may end by itself meanwhile, and the next one start.
@@ -90,7 +92,7 @@ fn read_plan(api: &Api) -> anyhow::Result<BackupPlan> {
 fn request_by_annotation(api: &Api, annotation: &str, jobs: &[Job]) -> anyhow::Result<()> {
     ensure!(read_plan(api)?.spec.s3.is_some(), "the BackupPlan has no bucket: set spec.s3");
     ensure!(
-        api.read(&super::path(wire::KEY))?["resumableRestore"] == true,
+        BackupSupport::read(api)?.resumable_restore,
         "this needs Podium 0.4.0 or later on all machines"
     );
     request(api, &json!({"metadata": {"annotations": {annotation: jiff::Timestamp::now()}}}), jobs)
@@ -125,6 +127,7 @@ fn request(api: &Api, patch: &Value, jobs: &[Job]) -> anyhow::Result<()> {
     }
 }
 
+/// Polls until none of the jobs is pending in a plan that is at least as new as `requested`.
 fn wait_for(api: &Api, requested: &BackupPlan, jobs: &[Job]) -> anyhow::Result<BackupPlan> {
     let read_revision =
         |plan: &BackupPlan| plan.metadata.resource_version.as_deref()?.parse::<u64>().ok();

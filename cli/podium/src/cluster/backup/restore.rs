@@ -25,7 +25,7 @@ use serde_json::{Value, json};
 use super::credentials::RestoredKeys;
 use super::delivery::{VolumeSender, post, retry};
 use super::source::{Source, runtime};
-use super::{inspect, path};
+use super::{BackupSupport, inspect, path};
 use crate::cluster::object_restore::{RunArgs, SelectionArgs};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -103,16 +103,15 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ));
     }
     let ((key, shelf), api) = (options.source.open()?, options.at.api(dir)?);
-    let features = api.read(&path(wire::KEY))?;
-    let can_resume = features["resumableRestore"] == true;
+    let features = BackupSupport::read(&api)?;
     if is_partial || run.paused {
         ensure!(
-            features["partialRestore"] == true,
+            features.partial_restore,
             "a partial or paused restore needs a cluster with Podium 0.3.0 or later"
         );
     }
     if is_partial {
-        return super::partial::run(&api, options, can_resume);
+        return super::partial::run(&api, options, features.resumable_restore);
     }
     restore_all(dir, options, &api, Reader { key: &key, storage: &*shelf }, &features)
 }
@@ -122,10 +121,10 @@ fn restore_all(
     options: &Options,
     api: &Api,
     reader: Reader<'_>,
-    features: &Value,
+    features: &BackupSupport,
 ) -> anyhow::Result<()> {
     let (run, runtime) = (&options.run, runtime()?);
-    let can_resume = features["resumableRestore"] == true;
+    let can_resume = features.resumable_restore;
     let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
     // Resume with the same backup, even if the bucket now has a newer one.
     let unfinished =
@@ -150,7 +149,7 @@ fn restore_all(
         steps.take("checking the state", || restore.inspect())?;
     let is_held = needs_hold && !options.take_over;
     ensure!(
-        !is_held || features["restoreHold"] == true,
+        !is_held || features.restore_hold,
         "the backup has NFS or CSI volumes or address pools, and this cluster's version cannot put them on hold; \
          upgrade it, or stop the original cluster and pass --take-over"
     );

@@ -3,20 +3,23 @@
 //! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, and only if the machine still reaches
 //! everything that it reached before.
 
+use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, bail};
 use clap::Args;
+use serde::Deserialize;
+use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
 use super::{MachineArgs, read_config};
-use crate::cluster::objects::{MACHINES, list, text};
+use crate::cluster::objects::{MACHINES, text};
 use crate::connect::{Api, api};
 use crate::{duration, output, progress};
 
 /// Time for a machine to respond again after a rollback.
-const RETURN: Duration = Duration::from_secs(60);
+const ROLLBACK_TIMEOUT: Duration = Duration::from_secs(60);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
 /// Options of `podium machine apply`.
@@ -58,16 +61,44 @@ pub(super) struct Config<'a> {
     path: String,
 }
 
+/// A machine's report on the config that it runs.
+#[derive(Clone, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(super) struct ActiveConfig {
+    pub(super) text: String,
+    pub(super) digest: String,
+    /// Whether the config still needs confirmation.
+    pub(super) on_trial: bool,
+    /// The reason for the last rollback.
+    #[serde(rename = "undone")]
+    rollback_reason: Option<String>,
+    /// The cause of each failed connectivity check.
+    #[serde(rename = "lacks")]
+    failed_checks: BTreeMap<String, String>,
+    /// Set if the config on trial admits fewer API clients than the confirmed one.
+    pub(super) narrowed_api: Option<IgnoredAny>,
+}
+
+/// A machine's response to a new config.
+#[derive(Default, Deserialize)]
+#[serde(default)]
+struct ConfigPlan {
+    /// The changed fields.
+    changes: Vec<String>,
+    digest: String,
+}
+
 impl<'a> Config<'a> {
-    pub(super) fn of(api: &'a Api, name: &'a str) -> Self {
+    pub(super) fn new(api: &'a Api, name: &'a str) -> Self {
         Self { api, name, path: format!("{MACHINES}/{}/config", api::escaped(name)) }
     }
 
-    pub(super) fn look(&self) -> anyhow::Result<Value> {
-        self.api.read(&self.path)
+    pub(super) fn read(&self) -> anyhow::Result<ActiveConfig> {
+        self.api.read_as(&self.path)
     }
 
-    fn keep(&self, digest: &str) -> anyhow::Result<()> {
+    /// Confirms the config with this digest, through any server that accepts the request.
+    fn confirm(&self, digest: &str) -> anyhow::Result<()> {
         let path = format!("{}?digest={digest}", self.path);
         let send = |server: &Api| server.send("POST", &path, &Value::Null);
         let Err(error) = send(self.api) else { return Ok(()) };
@@ -81,20 +112,22 @@ impl<'a> Config<'a> {
 
 /// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let config = Config::of(&machine.at.api(dir)?, &machine.machine).look()?;
-    output::print_result(&config, text(&config, "/text"))
+    let api = machine.at.api(dir)?;
+    let document = api.read(&Config::new(&api, &machine.machine).path)?;
+    output::print_result(&document, text(&document, "/text"))
 }
 
 /// Confirms the active config.
 pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
     let api = machine.at.api_with_local_machines(dir)?;
-    let config = Config::of(&api, &machine.machine);
-    let now = config.look()?;
-    if let Some(undone) = now["undone"].as_str() {
-        bail!("{undone}");
+    let config = Config::new(&api, &machine.machine);
+    let active = config.read()?;
+    if let Some(reason) = &active.rollback_reason {
+        bail!("{reason}");
     }
-    let (name, digest) = (&machine.machine, text(&now, "/digest"));
-    config.keep(digest)?;
+    let name = &machine.machine;
+    let digest = &active.digest;
+    config.confirm(digest)?;
     output::print_result(
         &json!({"machine": name, "digest": digest}),
         format!("{name} confirmed config {digest}"),
@@ -103,30 +136,31 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
 
 /// Applies a config provisionally, and confirms it if it works.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let (new, name) = (read_config(&options.file)?, &options.machine.machine);
+    let new = read_config(&options.file)?;
+    let name = &options.machine.machine;
     let api = options.machine.at.api_with_local_machines(dir)?;
-    let config = Config::of(&api, name);
-    let before = config.look()?;
+    let config = Config::new(&api, name);
+    let before = config.read()?;
     let dry_run = options.trial.dry_run;
     let changes = try_config(&config, &new, &before, options.trial)?;
-    let words = match changes.join(", ") {
+    let summary = match changes.join(", ") {
         changes if changes.is_empty() => format!("{name}: nothing changes"),
         changes if dry_run => format!(
             "{name} would change {changes}\n{}",
-            super::patch::format_differences(text(&before, "/text"), &new).unwrap_or_else(
-                |error| format!("  cannot compare with the active config: {error}\n")
-            )
+            super::patch::format_differences(&before.text, &new).unwrap_or_else(|error| format!(
+                "  cannot compare with the active config: {error}\n"
+            ))
         ),
         changes => format!("{name} confirmed the config: {changes}"),
     };
-    output::print_result(&json!({"machine": name, "changes": changes, "dryRun": dry_run}), words)
+    output::print_result(&json!({"machine": name, "changes": changes, "dryRun": dry_run}), summary)
 }
 
-/// Applies and confirms a config, and returns the changed fields. `before` is the response of [`Config::look`].
+/// Applies and confirms a config, and returns the changed fields. `before` is the response of [`Config::read`].
 pub(super) fn try_config(
     config: &Config<'_>,
     new: &str,
-    before: &Value,
+    before: &ActiveConfig,
     options: TrialArgs,
 ) -> anyhow::Result<Vec<String>> {
     let name = config.name;
@@ -136,11 +170,11 @@ pub(super) fn try_config(
     servers.retain(responds);
     let dry_run = if options.dry_run { "&dryRun=All" } else { "" };
     let path = format!("{}?trialSeconds={}{dry_run}", config.path, options.revert_after.as_secs());
-    let answer = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
-    let plan = api::json(&answer).with_context(|| format!("{name} rejected the config"))?;
-    let changes: Vec<&str> = list(&plan, "/changes").iter().filter_map(Value::as_str).collect();
+    let response = config.api.request("PUT", &path, "application/yaml", new.as_bytes())?;
+    let plan = api::json(&response).with_context(|| format!("{name} rejected the config"))?;
+    let ConfigPlan { changes, digest } = api::decode(&plan)?;
     if !changes.is_empty() && !options.dry_run {
-        if !changes.contains(&"cluster.firewall") {
+        if !changes.iter().any(|field| field == "cluster.firewall") {
             servers.clear();
         }
         progress::note(format!(
@@ -149,69 +183,68 @@ pub(super) fn try_config(
             changes.join(", ")
         ));
         progress::during("verifying the new config", || {
-            follow(config, text(&plan, "/digest"), before, &servers, options)
+            follow(config, &digest, before, &servers, options)
         })?;
     }
-    Ok(changes.into_iter().map(str::to_owned).collect())
+    Ok(changes)
 }
 
 pub(super) fn responds(server: &Api) -> bool {
     server.get("/livez").is_ok()
 }
 
-/// Waits until the config is confirmed, or returns the reason for the rollback.
+/// Confirms the config once the machine runs it, passes its earlier checks, and `servers` respond. Fails with the reason for a rollback.
 pub(super) fn follow(
     config: &Config<'_>,
     digest: &str,
-    before: &Value,
+    before: &ActiveConfig,
     servers: &[Api],
     options: TrialArgs,
 ) -> anyhow::Result<()> {
-    let (begun, limit) = (Instant::now(), options.revert_after);
-    let mut against = "the machine did not respond with the new config".to_owned();
-    let kept = progress::until(limit.saturating_add(RETURN), POLL_INTERVAL, || {
+    let started = Instant::now();
+    let limit = options.revert_after;
+    let mut obstacle = "the machine did not respond with the new config".to_owned();
+    let confirmed = progress::until(limit.saturating_add(ROLLBACK_TIMEOUT), POLL_INTERVAL, || {
         // The node is restarting, and may be unreachable.
-        let Ok(now) = config.look() else { return Ok(None) };
-        if let Some(undone) = now["undone"].as_str() {
+        let Ok(active) = config.read() else { return Ok(None) };
+        if let Some(reason) = &active.rollback_reason {
             bail!(
-                "{undone}; {against}. The machine responded again after {} s",
-                begun.elapsed().as_secs()
+                "{reason}; {obstacle}. The machine responded again after {} s",
+                started.elapsed().as_secs()
             );
         }
         // PID 1 activates the config and kills the node in one step, so only the restarted node reports the new digest.
-        if now["digest"] != digest {
+        if active.digest != digest {
             return Ok(None);
         }
-        let mut losses = losses(before, &now, options.force);
-        losses.extend(
-            servers
-                .iter()
-                .filter(|server| !responds(server))
-                .map(|server| format!("{} is no longer reachable from this host", server.url())),
-        );
-        match losses.join("; ") {
-            losses if !losses.is_empty() => against = losses,
-            _ => match config.keep(digest) {
-                Ok(()) => return Ok(Some(())),
-                Err(error) => against = format!("{error:#}"),
-            },
+        let mut failures = list_new_failures(before, &active, options.force);
+        for server in servers.iter().filter(|server| !responds(server)) {
+            failures.push(format!("{} is no longer reachable from this host", server.url()));
         }
-        Ok(None)
+        if !failures.is_empty() {
+            obstacle = failures.join("; ");
+            return Ok(None);
+        }
+        if let Err(error) = config.confirm(digest) {
+            obstacle = format!("{error:#}");
+            return Ok(None);
+        }
+        Ok(Some(()))
     })?;
-    kept.with_context(|| {
+    confirmed.with_context(|| {
         format!(
-            "{against}, so it has rolled back. If its address was meant to change, run `podium machine confirm \
+            "{obstacle}, so it has rolled back. If its address was meant to change, run `podium machine confirm \
              --endpoint` with the new address before the timeout"
         )
     })
 }
 
 /// Returns the connectivity checks that newly fail. Cluster connectivity is always required.
-fn losses(before: &Value, now: &Value, force: bool) -> Vec<String> {
-    let lacks = now["lacks"].as_object().into_iter().flatten();
-    let counts = |what: &str| what == "cluster" || (!force && before["lacks"][what].is_null());
-    let lost = lacks.filter(|(what, _)| counts(what));
-    lost.map(|(what, why)| format!("{what}: {}", why.as_str().unwrap_or_default())).collect()
+fn list_new_failures(before: &ActiveConfig, active: &ActiveConfig, force: bool) -> Vec<String> {
+    let counts =
+        |check: &str| check == "cluster" || (!force && !before.failed_checks.contains_key(check));
+    let failures = active.failed_checks.iter().filter(|(check, _)| counts(check));
+    failures.map(|(check, cause)| format!("{check}: {cause}")).collect()
 }
 
 #[cfg(test)]
@@ -221,8 +254,13 @@ mod tests {
     #[test]
     fn earlier_failures_do_not_block_config_confirmation() {
         let before = json!({"lacks": {"router": "none", "cluster": "it starts"}});
-        let now = json!({"lacks": {"router": "none", "resolver": "silent", "cluster": "alone"}});
-        assert_eq!(losses(&before, &now, false), ["cluster: alone", "resolver: silent"]);
-        assert_eq!(losses(&before, &now, true), ["cluster: alone"]);
+        let active = json!({"lacks": {"router": "none", "resolver": "silent", "cluster": "alone"}});
+        let [before, active] =
+            [before, active].map(|report| api::decode::<ActiveConfig>(&report).unwrap());
+        assert_eq!(
+            list_new_failures(&before, &active, false),
+            ["cluster: alone", "resolver: silent"]
+        );
+        assert_eq!(list_new_failures(&before, &active, true), ["cluster: alone"]);
     }
 }

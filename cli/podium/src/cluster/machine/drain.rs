@@ -4,7 +4,7 @@ use podium_types::kinds::podium::machine::CORDONED_IN_BOOT;
 use podium_types::object;
 use serde_json::{Value, json};
 
-use crate::cluster::objects::{NODES, text};
+use crate::cluster::objects::{NODES, Node};
 use crate::connect::Api;
 
 pub(super) const PODS: &str =
@@ -13,9 +13,9 @@ pub(super) const PODS: &str =
 /// Cordons a node until its next boot. A node that is already cordoned stays so.
 pub(super) fn cordon(api: &Api, name: &str) -> anyhow::Result<()> {
     let path = format!("{NODES}/{name}");
-    let node = api.read(&path)?;
-    if node["spec"]["unschedulable"] != true {
-        let annotations = json!({CORDONED_IN_BOOT: text(&node, "/status/nodeInfo/bootID")});
+    let node: Node = api.read_as(&path)?;
+    if !node.spec.unschedulable {
+        let annotations = json!({CORDONED_IN_BOOT: node.status.node_info.boot_id});
         api.send(
             "PATCH",
             &path,

@@ -1,13 +1,12 @@
 //! What the cluster loses while a machine is off, or when its disk is wiped.
 
 use anyhow::Context as _;
-use podium_client::conditions::is_ready;
 use podium_types::kinds::podium::allotment::Allotment;
 use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{object, trash};
 use serde_json::Value;
 
-use crate::cluster::objects::{NODES, text};
+use crate::cluster::objects::list_nodes;
 use crate::cluster::voters::find_quorum_loss;
 use crate::connect::Api;
 
@@ -22,6 +21,7 @@ pub(crate) struct Impact {
 }
 
 impl Impact {
+    /// Finds out whether the quorum or any volume depends on the machine.
     pub(super) fn assess(api: &Api, name: &str) -> anyhow::Result<Self> {
         let mut impact = Self { quorum: find_quorum_loss(api, name)?, ..Self::default() };
         let is_live = |storage: &Value| {
@@ -39,10 +39,9 @@ impl Impact {
                 });
             }
         }
-        let nodes = api.items(NODES)?;
-        let remains = |other: &str| {
-            other != name
-                && nodes.iter().any(|node| text(node, "/metadata/name") == other && is_ready(node))
+        let nodes = list_nodes(api)?;
+        let stays_available = |other: &str| {
+            other != name && nodes.iter().any(|node| node.name() == other && node.is_ready())
         };
         for volume in
             api.items("/apis/podium.dev/v1/replicatedvolumes")?.into_iter().filter(is_live)
@@ -50,7 +49,7 @@ impl Impact {
             let volume: ReplicatedVolume =
                 serde_json::from_value(volume).context("cannot parse a ReplicatedVolume")?;
             if volume.in_sync().any(|replica| replica.node_name == name)
-                && !volume.in_sync().any(|replica| remains(&replica.node_name))
+                && !volume.in_sync().any(|replica| stays_available(&replica.node_name))
             {
                 let claims = if volume.spec.replicas > 1 {
                     &mut impact.last_replicas
@@ -64,15 +63,16 @@ impl Impact {
     }
 
     pub(super) fn describe(&self, name: &str) -> Vec<String> {
-        let mut losses = Vec::from_iter(
-            self.quorum.map(|_| format!("the cluster has no quorum without {name}")),
-        );
-        for (what, claims) in
+        let mut losses = Vec::new();
+        if self.quorum.is_some() {
+            losses.push(format!("the cluster has no quorum without {name}"));
+        }
+        for (copy, claims) in
             [("last in-sync replica", &self.last_replicas), ("only copy", &self.only_copies)]
         {
             if !claims.is_empty() {
                 losses
-                    .push(format!("{name} has the {what} of these volumes: {}", claims.join(", ")));
+                    .push(format!("{name} has the {copy} of these volumes: {}", claims.join(", ")));
             }
         }
         losses

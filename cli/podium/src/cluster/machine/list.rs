@@ -3,19 +3,18 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use podium_client::conditions::is_ready;
 use serde_json::{Value, json};
 
-use crate::cluster::objects::{MACHINES, NODES, address, text, votes};
+use crate::cluster::objects::{Machine, Node, list_machines, list_nodes};
 use crate::connect::ClusterArgs;
 use crate::output;
 
 pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     let api = at.api(dir)?;
-    let (machines, nodes) = (api.items(MACHINES)?, api.items(NODES)?);
-    let ready = nodes.iter().filter(|it| is_ready(it)).map(|it| text(it, "/metadata/name"));
-    let ready = ready.collect();
-    let rows = || machines.iter().map(|machine| row(machine, &ready));
+    let machines = list_machines(&api)?;
+    let nodes = list_nodes(&api)?;
+    let ready_nodes = nodes.iter().filter(|node| node.is_ready()).map(Node::name).collect();
+    let rows = || machines.iter().map(|machine| to_row(machine, &ready_nodes));
     let values = rows().map(|[name, status, role, address, version, config]| {
         json!({"name": name, "status": status, "role": role, "address": address, "version": version, "config": config})
     });
@@ -23,24 +22,23 @@ pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
     output::print_result(&json!({"machines": values.collect::<Value>()}), table)
 }
 
-fn row<'a>(machine: &'a Value, ready: &BTreeSet<&str>) -> [&'a str; 6] {
-    let (name, spec) = (text(machine, "/metadata/name"), &machine["spec"]);
-    let status = if spec["voting"] == "Expelled" {
+fn to_row<'a>(machine: &'a Machine, ready_nodes: &BTreeSet<&str>) -> [&'a str; 6] {
+    let status = if machine.is_expelled() {
         "Expelled"
-    } else if spec["newcomer"].is_object() && spec["identityKey"].is_null() {
+    } else if machine.is_pending_approval() {
         "Pending"
-    } else if ready.contains(name) {
+    } else if ready_nodes.contains(machine.name()) {
         "Ready"
     } else {
         "NotReady"
     };
-    let role = if votes(machine) { "voter" } else { "worker" };
+    let role = if machine.is_voter() { "voter" } else { "worker" };
     [
-        name,
+        machine.name(),
         status,
         role,
-        address(machine),
-        text(machine, "/status/version"),
-        text(machine, "/status/configDigest"),
+        machine.address(),
+        &machine.status.version,
+        &machine.status.config_digest,
     ]
 }

@@ -18,9 +18,8 @@ use podium_init::config::patch::{self, Patch};
 use podium_types::object;
 use serde_json::{Value, json};
 
-use super::apply::{Config, TrialArgs, try_config};
+use super::apply::{ActiveConfig, Config, TrialArgs, try_config};
 use super::selection::Selection;
-use crate::cluster::objects::text;
 use crate::confirm::Confirmation;
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
@@ -48,39 +47,27 @@ struct Change<'a> {
     name: &'a str,
     old: String,
     /// The machine's report before the change.
-    before: Value,
+    before: ActiveConfig,
     fields: Vec<String>,
     new: String,
 }
 
+/// Shows what the patch changes. Unless this is a dry run, it then asks, stores the patch and watches the rollout.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let patch_text = crate::config::read_text(&options.file)?;
-    let patch = Patch::parse(&patch_text).with_context(|| options.file.display().to_string())?;
-    patch
-        .check()
-        .and_then(|()| patch::check_values(&patch_text))
-        .with_context(|| options.file.display().to_string())?;
-    if options.selection.machine.len() != 1 {
-        let is_individual = |field: &String| {
-            field == "machine.hostname"
-                || (field.starts_with("machine.network.") && field.contains(".address"))
-        };
-        if let Some(field) = patch.list_fields().into_iter().find(is_individual) {
-            anyhow::bail!("{field}: must differ between machines, so name a single machine");
-        }
+    let file_name = || options.file.display().to_string();
+    let patch = Patch::parse(&patch_text).with_context(file_name)?;
+    patch.check().and_then(|()| patch::check_values(&patch_text)).with_context(file_name)?;
+    if options.selection.machine.len() != 1
+        && let Some(field) = patch.list_fields().into_iter().find(|field| is_per_machine(field))
+    {
+        anyhow::bail!("{field}: must differ between machines, so name a single machine");
     }
     let api = options.at.api_with_local_machines(dir)?;
     let nodes = options.selection.list_nodes(&api)?;
     let (changes, absent) =
         progress::during("checking the patch", || plan(&api, &nodes, &patch, options.trial))?;
-    let mut groups = BTreeMap::<String, Vec<&str>>::new();
-    for change in &changes {
-        groups.entry(format_differences(&change.old, &change.new)?).or_default().push(change.name);
-    }
-    let diff: String = groups
-        .iter()
-        .map(|(differences, names)| [&names.join(", "), ":\n", differences].concat())
-        .collect();
+    let diff = format_changes(&changes)?;
     let later = if absent.is_empty() {
         String::new()
     } else {
@@ -112,6 +99,24 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&result, format!("Patched {} machines.{later}", changes.len()))
 }
 
+/// Whether two machines cannot have the same value in this field.
+fn is_per_machine(field: &str) -> bool {
+    field == "machine.hostname"
+        || (field.starts_with("machine.network.") && field.contains(".address"))
+}
+
+/// Formats each distinct set of differences once, under the names of its machines.
+fn format_changes(changes: &[Change<'_>]) -> anyhow::Result<String> {
+    let mut groups = BTreeMap::<String, Vec<&str>>::new();
+    for change in changes {
+        groups.entry(format_differences(&change.old, &change.new)?).or_default().push(change.name);
+    }
+    Ok(groups
+        .iter()
+        .map(|(differences, names)| [&names.join(", "), ":\n", differences].concat())
+        .collect())
+}
+
 /// Applies a patch to all machines. Returns those that get it later.
 pub(in crate::cluster) fn roll_out(api: &Api, text: &str) -> anyhow::Result<Vec<String>> {
     let selection = Selection { all: true, machine: Vec::new(), selector: None };
@@ -127,7 +132,7 @@ pub(in crate::cluster) fn roll_out(api: &Api, text: &str) -> anyhow::Result<Vec<
 
 /// Returns the changes, each validated by its machine, and the machines that are down.
 fn plan<'a>(
-    api: &Api,
+    api: &'a Api,
     nodes: &'a [Value],
     patch: &Patch,
     mut trial: TrialArgs,
@@ -140,39 +145,43 @@ fn plan<'a>(
     let mut absent = Vec::new();
     for node in nodes {
         let name = object::name(node);
-        let config = Config::of(api, name);
-        if !is_ready(node) && config.look().is_err() {
+        let config = Config::new(api, name);
+        if !is_ready(node) && config.read().is_err() {
             absent.push(name);
             continue;
         }
-        changes.extend(when_settled(&config, |active| {
-            let old = text(active, "/text").to_owned();
-            let new = patch::apply(&old, std::slice::from_ref(patch))
-                .with_context(|| format!("cannot patch {name}"))?;
-            let is_same = patch::compare(&old, &new)?.is_empty();
-            let fields =
-                if is_same { Vec::new() } else { try_config(&config, &new, active, trial)? };
-            Ok((!fields.is_empty()).then(|| Change {
-                name,
-                old,
-                before: active.clone(),
-                fields,
-                new,
-            }))
-        })?);
+        changes.extend(when_settled(&config, |active| plan_change(&config, active, patch, trial))?);
     }
     Ok((changes, absent))
+}
+
+/// Has one machine validate its patched config. Returns `None` if the patch changes nothing there.
+fn plan_change<'a>(
+    config: &Config<'a>,
+    active: &ActiveConfig,
+    patch: &Patch,
+    dry_run: TrialArgs,
+) -> anyhow::Result<Option<Change<'a>>> {
+    let name = config.name;
+    let old = active.text.clone();
+    let new = patch::apply(&old, std::slice::from_ref(patch))
+        .with_context(|| format!("cannot patch {name}"))?;
+    if patch::compare(&old, &new)?.is_empty() {
+        return Ok(None);
+    }
+    let fields = try_config(config, &new, active, dry_run)?;
+    Ok((!fields.is_empty()).then(|| Change { name, old, before: active.clone(), fields, new }))
 }
 
 /// Runs a check on a machine's config once no other is being tried. The leader may be applying an earlier patch, which restarts `node`.
 fn when_settled<T>(
     config: &Config<'_>,
-    check: impl Fn(&Value) -> anyhow::Result<T>,
+    check: impl Fn(&ActiveConfig) -> anyhow::Result<T>,
 ) -> anyhow::Result<T> {
     let mut obstacle = None;
     let outcome = progress::until(OTHER_TRIAL_TIMEOUT, POLL_INTERVAL, || {
-        let active = match config.look() {
-            Ok(active) if active["onTrial"] != true => active,
+        let active = match config.read() {
+            Ok(active) if !active.on_trial => active,
             Err(error) if ExitReason::of(&error) != ExitReason::Trouble => return Err(error),
             other => {
                 obstacle = other.err();
@@ -180,7 +189,7 @@ fn when_settled<T>(
             }
         };
         let result = check(&active);
-        let is_unchanged = || config.look().is_ok_and(|now| now["digest"] == active["digest"]);
+        let is_unchanged = || config.read().is_ok_and(|current| current.digest == active.digest);
         if result.is_err() && !is_unchanged() {
             return Ok(None);
         }

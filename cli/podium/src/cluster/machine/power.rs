@@ -17,10 +17,10 @@ use serde_json::{Value, json};
 
 use super::drain::{self, PODS};
 use super::impact::{Impact, list_losses};
-use super::read_machine;
 use super::selection::Selection;
 use super::watch::{self, Observation};
-use crate::cluster::objects::{MACHINES, NODES, text, votes};
+use super::{read_machine, read_machine_json};
+use crate::cluster::objects::{MACHINES, Machine, NODES, Node, list_machines};
 use crate::cluster::volumes::VOLUMES;
 use crate::cluster::voters::read_quorum;
 use crate::confirm::Confirmation;
@@ -59,11 +59,26 @@ pub(super) enum Action {
 }
 
 impl Action {
-    /// The action's name, and the machine's states during and after it.
-    fn describe(self) -> [&'static str; 3] {
+    fn verb(self) -> &'static str {
         match self {
-            Self::Reboot => ["reboot", "rebooting", "Ready"],
-            Self::Shutdown => ["shutdown", "shutting down", "off"],
+            Self::Reboot => "reboot",
+            Self::Shutdown => "shutdown",
+        }
+    }
+
+    /// The machine's state during the action.
+    fn transient_state(self) -> &'static str {
+        match self {
+            Self::Reboot => "rebooting",
+            Self::Shutdown => "shutting down",
+        }
+    }
+
+    /// The machine's state after the action.
+    fn final_state(self) -> &'static str {
+        match self {
+            Self::Reboot => "Ready",
+            Self::Shutdown => "off",
         }
     }
 }
@@ -74,50 +89,65 @@ struct Power<'a> {
     timeout: Duration,
 }
 
+/// A machine, and whether its Node was Ready when the shutdown began.
+struct Member {
+    machine: Machine,
+    is_ready: bool,
+}
+
+/// Reboots or shuts down one machine, several in turn, or the whole cluster.
 pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let power = Power { api: &api, action, timeout: options.timeout };
-    let [verb, during, after] = action.describe();
+    let mut state = if options.wait { action.final_state() } else { action.transient_state() };
     if let [name] = options.selection.machine.as_slice() {
         power.run_one(name, options)?;
         return output::print_result(
-            &json!({"machine": name, "action": verb}),
-            format!("{name} is {}", if options.wait { after } else { during }),
+            &json!({"machine": name, "action": action.verb()}),
+            format!("{name} is {state}"),
         );
     }
     let nodes = options.selection.list_nodes(&api)?;
     let names: Vec<&str> = nodes.iter().map(object::name).collect();
-    let state = if action == Action::Shutdown && options.selection.all {
-        options
-            .confirmation
-            .warn(&["all machines power off, and all workloads stop until they are powered on"
-                .to_owned()])?;
-        watch::explain_interruption("The shutdown is incomplete. Run it again, or keep a machine in service with `kubectl uncordon NAME`.".to_owned())?;
-        let power = Power { timeout: options.timeout.min(STAGE_TIMEOUT), ..power };
-        power.stop_cluster(&nodes, options.wait)?;
-        if options.wait {
-            let local_cluster = options.at.rig(dir);
-            // PID 1 unmounts the disks after the API server has stopped.
-            power.wait("powering off", || match &local_cluster {
-                Some(layout) => {
-                    let machines = rig::control::status(layout)?.machines;
-                    Ok(machines
-                        .iter()
-                        .find(|machine| machine.on)
-                        .map(|machine| format!("{} is still on", machine.name)))
-                }
-                None => Ok(find_running_host(&api, &nodes)),
-            })?;
-        }
-        if options.wait { after } else { during }
+    if action == Action::Shutdown && options.selection.all {
+        shut_down_cluster(dir, options, &api, &nodes)?;
     } else {
         power.roll(&nodes, options.confirmation)?;
-        after
-    };
+        state = action.final_state();
+    }
     output::print_result(
-        &json!({"machines": names, "action": verb}),
+        &json!({"machines": names, "action": action.verb()}),
         format!("{}: {state}", names.join(", ")),
     )
+}
+
+/// Runs `podium machine shutdown --all`.
+fn shut_down_cluster(
+    dir: &Path,
+    options: &Options,
+    api: &Api,
+    nodes: &[Value],
+) -> anyhow::Result<()> {
+    let loss = "all machines power off, and all workloads stop until they are powered on";
+    options.confirmation.warn(&[loss.to_owned()])?;
+    let advice = "The shutdown is incomplete. Run it again, or keep a machine in service with `kubectl uncordon NAME`.";
+    watch::explain_interruption(advice.to_owned())?;
+    let power =
+        Power { api, action: Action::Shutdown, timeout: options.timeout.min(STAGE_TIMEOUT) };
+    power.stop_cluster(nodes, options.wait)?;
+    if !options.wait {
+        return Ok(());
+    }
+    let local_cluster = options.at.rig(dir);
+    // PID 1 unmounts the disks after the API server has stopped.
+    power.wait("powering off", || match &local_cluster {
+        Some(layout) => {
+            let machines = rig::control::status(layout)?.machines;
+            let running = machines.iter().find(|machine| machine.on);
+            Ok(running.map(|machine| format!("{} is still on", machine.name)))
+        }
+        None => Ok(find_running_host(api, nodes)),
+    })
 }
 
 /// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's, show nothing.
@@ -135,12 +165,17 @@ fn find_running_host(api: &Api, nodes: &[Value]) -> Option<String> {
     Some(format!("{} is still on", address.ip()))
 }
 
+fn warn(error: anyhow::Error) {
+    progress::note(format!("podium: warning: {error:#}"));
+}
+
 impl Power<'_> {
+    /// Reboots or shuts down one machine, after a drain if `--drain` is given.
     fn run_one(&self, name: &str, options: &Options) -> anyhow::Result<()> {
         let machine = match read_machine(self.api, name) {
             // A role may have only `machines/power`.
             Err(error) if ExitReason::of(&error) == ExitReason::Denied && !options.wait => {
-                json!({"metadata": {"name": name}})
+                Machine::with_name(name)
             }
             result => result?,
         };
@@ -159,6 +194,7 @@ impl Power<'_> {
         if options.wait { self.wait_until_done(&machine) } else { Ok(()) }
     }
 
+    /// Drains and reboots or shuts down the machines one at a time. All must be Ready.
     fn roll(&self, nodes: &[Value], confirmation: Confirmation) -> anyhow::Result<()> {
         if let Some(node) = nodes.iter().find(|node| !is_ready(node)) {
             return Err(ExitReason::Trouble.because(format!(
@@ -166,12 +202,9 @@ impl Power<'_> {
                 object::name(node)
             )));
         }
-        confirmation.warn(
-            &nodes
-                .iter()
-                .flat_map(|node| list_losses(self.api, object::name(node)))
-                .collect::<Vec<_>>(),
-        )?;
+        let losses: Vec<String> =
+            nodes.iter().flat_map(|node| list_losses(self.api, object::name(node))).collect();
+        confirmation.warn(&losses)?;
         self.run_operation(&nodes.iter().map(object::name).collect::<Vec<_>>(), true)
     }
 
@@ -184,9 +217,9 @@ impl Power<'_> {
         Ok(impact.describe(name).into_iter().next())
     }
 
-    /// Creates a MachineOperation and watches it: to its end, or without `waits`, until the first machine goes down.
-    fn run_operation(&self, names: &[&str], waits: bool) -> anyhow::Result<()> {
-        let [verb, _, after] = self.action.describe();
+    /// Creates a MachineOperation and watches it: to its end, or without `should_wait`, until the first machine goes down.
+    fn run_operation(&self, names: &[&str], should_wait: bool) -> anyhow::Result<()> {
+        let verb = self.action.verb();
         let request = json!({
             "apiVersion": "podium.dev/v1", "kind": "MachineOperation", "metadata": {"generateName": format!("{verb}-")},
             "spec": {"action": format!("{:?}", self.action), "machines": names, "timeoutSeconds": self.timeout.as_secs().clamp(1, i32::MAX as u64)},
@@ -202,12 +235,14 @@ impl Power<'_> {
         let mut reported = 0;
         let status = watch::run(&advice, self.timeout.saturating_add(STAGE_TIMEOUT), || {
             let MachineOperation { status, .. } = serde_json::from_value(self.api.read(&path)?)?;
-            for machine in status.done.iter().skip(reported).filter(|_| names.len() > 1) {
-                progress::note(format!("{machine} is {after}"));
+            if names.len() > 1 {
+                for machine in status.done.iter().skip(reported) {
+                    progress::note(format!("{machine} is {}", self.action.final_state()));
+                }
             }
             reported = status.done.len();
             let is_over = status.phase != OperationPhase::Running
-                || (!waits && self.is_granted(names[0], &created)?);
+                || (!should_wait && self.is_granted(names[0], &created)?);
             Ok(if is_over {
                 Observation::Finished(status)
             } else {
@@ -228,21 +263,26 @@ impl Power<'_> {
             // It is only a record now, so a failure to delete it does not matter.
             OperationPhase::Succeeded => drop(self.api.send("DELETE", &path, &Value::Null)),
         }
-        let mut stopping = names.iter().filter(|_| self.action == Action::Shutdown);
-        stopping.try_for_each(|name| self.wait_until_done(&json!({"metadata": {"name": name}})))
+        if self.action == Action::Shutdown {
+            names.iter().try_for_each(|name| self.wait_until_done(&Machine::with_name(name)))?;
+        }
+        Ok(())
     }
 
     fn is_granted(&self, machine: &str, operation: &Value) -> anyhow::Result<bool> {
-        let work = Disruption::read(&read_machine(self.api, machine)?);
-        Ok(work.is_some_and(|work| {
-            work.operation == object::uid(operation) && work.step != DisruptionStep::Draining
+        let disruption = Disruption::read(&read_machine_json(self.api, machine)?);
+        Ok(disruption.is_some_and(|disruption| {
+            disruption.operation == object::uid(operation)
+                && disruption.step != DisruptionStep::Draining
         }))
     }
 
-    fn request(&self, machine: &Value) -> anyhow::Result<()> {
-        let (name, [verb, ..]) = (object::name(machine), self.action.describe());
+    /// Tells one machine to reboot or shut down now.
+    fn request(&self, machine: &Machine) -> anyhow::Result<()> {
+        let name = machine.name();
+        let verb = self.action.verb();
         ensure!(
-            text(machine, "/status/version") != "0.1.0",
+            machine.status.version != "0.1.0",
             "{name} runs Podium 0.1.0, which does not support remote {verb}: upgrade it first"
         );
         let post = |path: &str| {
@@ -264,76 +304,82 @@ impl Power<'_> {
         api::text(&response).map(drop)
     }
 
-    fn wait_until_done(&self, machine: &Value) -> anyhow::Result<()> {
-        let name = object::name(machine);
-        self.wait(&format!("{name} is {}", self.action.describe()[1]), || {
-            if self.action == Action::Shutdown {
-                return match self
-                    .api
-                    .read(&format!("{MACHINES}/{name}/report"))
-                    .map_err(|error| (ExitReason::of(&error), error))
-                {
-                    Ok(_) => Ok(Some(format!("{name} still responds"))),
-                    Err((ExitReason::Trouble | ExitReason::Unreachable, _)) => Ok(None),
-                    Err((_, error)) => Err(error),
-                };
+    /// Waits until a machine no longer responds, or after a reboot, until it is Ready with a new boot ID.
+    fn wait_until_done(&self, machine: &Machine) -> anyhow::Result<()> {
+        let name = machine.name();
+        self.wait(&format!("{name} is {}", self.action.transient_state()), || match self.action {
+            Action::Shutdown => match self.api.read(&format!("{MACHINES}/{name}/report")) {
+                Ok(_) => Ok(Some(format!("{name} still responds"))),
+                Err(error) => match ExitReason::of(&error) {
+                    ExitReason::Trouble | ExitReason::Unreachable => Ok(None),
+                    _ => Err(error),
+                },
+            },
+            Action::Reboot => {
+                let node: Node = self.api.read_as(&format!("{NODES}/{name}"))?;
+                let is_back =
+                    node.status.node_info.boot_id != machine.status.boot_id && node.is_ready();
+                Ok((!is_back)
+                    .then(|| format!("{name} is not Ready again; see `podium logs {name}`")))
             }
-            let node = self.api.read(&format!("{NODES}/{name}"))?;
-            if node["status"]["nodeInfo"]["bootID"] == machine["status"]["bootID"]
-                || !is_ready(&node)
-            {
-                return Ok(Some(format!("{name} is not Ready again; see `podium logs {name}`")));
-            }
-            Ok(None)
         })
     }
 
     /// Stops the pods with volumes, then the workers, then the voters. A step that fails does not keep the machines on.
-    fn stop_cluster(&self, nodes: &[Value], waits: bool) -> anyhow::Result<()> {
-        let machines = self.api.items(MACHINES)?;
-        let machines = machines.iter().filter_map(|machine| {
-            Some((machine, nodes.iter().find(|node| object::name(node) == object::name(machine))?))
-        });
-        let (mut voters, workers): (Vec<_>, Vec<_>) =
-            machines.partition(|(machine, _)| votes(machine));
-        let warn = |error: anyhow::Error| progress::note(format!("podium: warning: {error:#}"));
-        self.close_volumes(nodes).context("not all volumes were closed").unwrap_or_else(warn);
-        let mut failed = Vec::new();
-        let mut stop = |machine: &Value, node: &Value| {
-            let result = self.request(machine).map_err(warn);
-            if result.is_err() && is_ready(node) {
-                failed.push(object::name(machine).to_owned());
+    fn stop_cluster(&self, nodes: &[Value], should_wait: bool) -> anyhow::Result<()> {
+        let mut members = Vec::new();
+        for machine in list_machines(self.api)? {
+            if let Some(node) = nodes.iter().find(|node| object::name(node) == machine.name()) {
+                members.push(Member { machine, is_ready: is_ready(node) });
             }
-            result.is_ok()
-        };
-        let stopping: Vec<_> =
-            workers.iter().filter(|(machine, node)| stop(machine, node)).collect();
-        stopping
-            .iter()
-            .try_for_each(|(machine, _)| self.wait_until_done(machine))
-            .unwrap_or_else(warn);
-        // The voter that forwards the requests goes last.
-        let server = read_quorum(self.api).map_err(warn).ok().flatten().map(|quorum| quorum.node);
-        voters.sort_by_key(|(machine, node)| {
-            (server.as_deref() == Some(object::name(machine)), is_ready(node))
-        });
-        let last = voters.pop();
-        voters.retain(|(machine, node)| stop(machine, node));
-        let patient = Self { timeout: 2 * STAGE_TIMEOUT, ..*self };
-        let others = voters
-            .iter()
-            .chain(stopping)
-            .filter(|_| waits)
-            .try_for_each(|(machine, _)| patient.wait_until_done(machine));
-        if let Some((machine, node)) = last
-            && stop(machine, node)
-            && waits
-        {
-            patient.wait_until_done(machine)?;
         }
-        others?;
+        let (mut voters, mut workers): (Vec<_>, Vec<_>) =
+            members.into_iter().partition(|member| member.machine.is_voter());
+        self.close_volumes(nodes).context("not all volumes were closed").unwrap_or_else(warn);
+
+        let mut failed = Vec::new();
+        workers.retain(|worker| self.request_stop(worker, &mut failed));
+        self.wait_for_all(&workers).unwrap_or_else(warn);
+
+        // The voter that forwards the requests goes last.
+        let forwarder =
+            read_quorum(self.api).map_err(warn).ok().flatten().map(|quorum| quorum.node);
+        voters.sort_by_key(|voter| {
+            (forwarder.as_deref() == Some(voter.machine.name()), voter.is_ready)
+        });
+        let last_voter = voters.pop();
+        voters.retain(|voter| self.request_stop(voter, &mut failed));
+        let with_long_timeout = Self { timeout: 2 * STAGE_TIMEOUT, ..*self };
+        let others_stopped = if should_wait {
+            with_long_timeout.wait_for_all(voters.iter().chain(&workers))
+        } else {
+            Ok(())
+        };
+        if let Some(voter) = last_voter
+            && self.request_stop(&voter, &mut failed)
+            && should_wait
+        {
+            with_long_timeout.wait_until_done(&voter.machine)?;
+        }
+        others_stopped?;
         ensure!(failed.is_empty(), "these machines may still be on: {}", failed.join(", "));
         Ok(())
+    }
+
+    /// Returns whether the machine has accepted the request. A Ready one that has not is added to `failed`.
+    fn request_stop(&self, member: &Member, failed: &mut Vec<String>) -> bool {
+        let is_accepted = self.request(&member.machine).map_err(warn).is_ok();
+        if !is_accepted && member.is_ready {
+            failed.push(member.machine.name().to_owned());
+        }
+        is_accepted
+    }
+
+    fn wait_for_all<'m>(
+        &self,
+        members: impl IntoIterator<Item = &'m Member>,
+    ) -> anyhow::Result<()> {
+        members.into_iter().try_for_each(|member| self.wait_until_done(&member.machine))
     }
 
     /// Deletes the pods with volumes while all replicas and the quorum are still there. Their replacements wait for the next boot.

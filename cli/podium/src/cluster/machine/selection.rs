@@ -2,11 +2,10 @@
 
 use clap::Args;
 use podium_client::exit::ExitReason;
-use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::object;
 use serde_json::Value;
 
-use crate::cluster::objects::{MACHINES, NODES, leader, votes};
+use crate::cluster::objects::{Machine, NODES, find_leader, list_machines};
 use crate::connect::Api;
 use crate::connect::api::escaped;
 
@@ -36,12 +35,11 @@ impl Selection {
         {
             return Err(super::report_unknown(name));
         }
-        let machines = api.items(MACHINES)?;
-        let find_machine = |node: &Value| {
-            machines.iter().find(|machine| object::name(machine) == object::name(node))
-        };
+        let machines = list_machines(api)?;
+        let find_machine =
+            |node: &Value| machines.iter().find(|machine| machine.name() == object::name(node));
         nodes.retain(|node| {
-            find_machine(node).is_some_and(|machine| !is_expelled(machine))
+            find_machine(node).is_some_and(|machine| !machine.is_expelled())
                 && (self.machine.is_empty()
                     || self.machine.iter().any(|name| name == object::name(node)))
         });
@@ -50,9 +48,12 @@ impl Selection {
                 "no machine matches; `kubectl get nodes --show-labels` lists the labels",
             ));
         }
-        let leader = leader(api);
+        let leader = find_leader(api);
         nodes.sort_by_cached_key(|node| {
-            (leader.as_deref() == Some(object::name(node)), find_machine(node).is_some_and(votes))
+            (
+                leader.as_deref() == Some(object::name(node)),
+                find_machine(node).is_some_and(Machine::is_voter),
+            )
         });
         Ok(nodes)
     }

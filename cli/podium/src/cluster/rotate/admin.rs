@@ -16,14 +16,15 @@ use podium_client::kubeconfig::{self, Context};
 use serde_json::json;
 
 use super::files::{CredentialFiles, is_admin_key};
+use super::key_status::KeyStatus;
 use super::propagation::{self, Scope};
-use super::{PATH, PAUSE, order, read_keys};
+use super::{PATH, POLL_INTERVAL, read_keys, send_command};
 use crate::connect::{Api, ClusterArgs};
 use crate::kubeconfig_merge;
 use crate::{output, progress, secret};
 
 /// Time for a new key to propagate to the other voters.
-const LIMIT: Duration = Duration::from_secs(30);
+const PROPAGATION_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Options of `podium key rotate admin`.
 #[derive(Debug, Args)]
@@ -41,9 +42,9 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     let list: String = updated.iter().map(|file| format!("  {}\n", file.display())).collect();
     let mut keys = propagation::confirm(&api, Scope::Voters)
         .inspect_err(|_| progress::note(format!("The new admin key is in:\n{list}")))?;
-    keys["files"] = json!(updated);
+    keys.document["files"] = json!(updated);
     output::print_result(
-        &keys,
+        &keys.document,
         format!(
             "The admin key was rotated. The old key is revoked and its connections are closed. \
              Updated:\n{list}Other copies of the old key no longer work, so save these files again where you keep them for a \
@@ -52,34 +53,35 @@ pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<(
     )
 }
 
-/// Returns a client with the new key, and the files that have it.
+/// Registers, tests and saves a new admin key, and then revokes the others. Returns a client with the new key, and the files that have it.
 pub(super) fn replace_key(
     api: &Api,
     files: &CredentialFiles,
     out: Option<&Path>,
 ) -> anyhow::Result<(Api, Vec<PathBuf>)> {
-    let has_key = read_keys(api)?["byAdministratorKey"] == true;
-    if !has_key && out.is_none() {
+    let has_old_key = read_keys(api)?.by_administrator_key;
+    if !has_old_key && out.is_none() {
         return Err(ExitReason::Usage.because(
             "the current admin key is not in your kubeconfig: pass --out to choose a file for the new key",
         ));
     }
     let key = NewKey::make()?;
-    let keys =
-        order(api, &format!("administrator?request={}", URL_SAFE_NO_PAD.encode(&key.request)))?;
+    let command = format!("administrator?request={}", URL_SAFE_NO_PAD.encode(&key.request));
+    let keys = KeyStatus::decode(send_command(api, &command)?)?;
     let old = api.context();
     let new =
         Context { user: kubeconfig::user(&key.administrator_pem()?, &key.key_pem), ..old.clone() };
-    let by_new = Api::new(new.clone())?;
-    let works = || Ok(by_new.read(PATH).ok().filter(|it| it["byAdministratorKey"] == true));
-    progress::until(LIMIT, PAUSE, works)?
+    let new_api = Api::new(new.clone())?;
+    let is_accepted =
+        || new_api.read_as::<KeyStatus>(PATH).is_ok_and(|keys| keys.by_administrator_key);
+    progress::until(PROPAGATION_TIMEOUT, POLL_INTERVAL, || Ok(is_accepted().then_some(())))?
         .context("the new key failed to authenticate; the old key remains valid")?;
     let mut updated = Vec::new();
     if let Some(file) = out {
         secret::write(file, &format!("{:#}", new.document(&new.name, "admin")))?;
         updated.push(file.to_owned());
     }
-    if has_key {
+    if has_old_key {
         // An interrupted rotation leaves different valid keys in the files.
         let own_key = kubeconfig::pem(&old.user, "client-key")?;
         let is_replaced = |pem: &str| own_key.as_deref() == Some(pem) || is_admin_key(&keys, pem);
@@ -92,7 +94,7 @@ pub(super) fn replace_key(
         !updated.is_empty(),
         "the new key was not saved to any file, so the old key remains valid: pass --out"
     );
-    order(&by_new, "revocation")
+    send_command(&new_api, "revocation")
         .context("cannot revoke the old key, which may still be valid: run this command again")?;
-    Ok((by_new, updated))
+    Ok((new_api, updated))
 }

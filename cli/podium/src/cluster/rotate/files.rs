@@ -5,9 +5,8 @@ use std::fs::File;
 use std::path::{Path, PathBuf};
 
 use podium_client::credentials::{Credentials, compute_fingerprint};
-use serde_json::Value;
 
-use crate::cluster::objects::list;
+use super::key_status::KeyStatus;
 use crate::connect::{Api, ClusterArgs};
 use crate::progress;
 
@@ -19,7 +18,7 @@ pub(super) struct CredentialFiles {
 }
 
 impl CredentialFiles {
-    /// Also returns a client with the credentials that the files have once they are locked.
+    /// Waits for the locks on the files' directories. Also returns a client with the credentials that the files then have.
     pub(super) fn lock(dir: &Path, at: &ClusterArgs) -> anyhow::Result<(Self, Api)> {
         let directory = at.folder(dir, &at.api(dir)?.context().name);
         let kubeconfigs = at.kubeconfigs(dir);
@@ -44,7 +43,7 @@ impl CredentialFiles {
     }
 
     /// Opens the credentials directory, if it has one of the cluster's admin keys.
-    pub(super) fn open_credentials(&self, keys: &Value) -> anyhow::Result<Option<Credentials>> {
+    pub(super) fn open_credentials(&self, keys: &KeyStatus) -> anyhow::Result<Option<Credentials>> {
         let key = std::fs::read_to_string(self.directory.join("admin.key"));
         key.is_ok_and(|pem| is_admin_key(keys, &pem))
             .then(|| Credentials::open(&self.directory))
@@ -52,7 +51,7 @@ impl CredentialFiles {
     }
 }
 
-pub(super) fn is_admin_key(keys: &Value, key_pem: &str) -> bool {
+pub(super) fn is_admin_key(keys: &KeyStatus, key_pem: &str) -> bool {
     compute_fingerprint(key_pem)
-        .is_some_and(|fingerprint| list(keys, "/administrators").contains(&fingerprint.into()))
+        .is_some_and(|fingerprint| keys.administrators.contains(&fingerprint))
 }

@@ -3,10 +3,9 @@
 use std::time::Duration;
 
 use podium_client::exit::ExitReason;
-use serde_json::Value;
 
-use super::{PAUSE, read_keys};
-use crate::cluster::objects::list;
+use super::key_status::KeyStatus;
+use super::{POLL_INTERVAL, read_keys};
 use crate::connect::Api;
 use crate::progress;
 
@@ -19,24 +18,24 @@ pub(super) enum Scope {
     VotersAndPods,
 }
 
-/// Returns the cluster's keys. A worker that is off only causes a warning.
-pub(super) fn confirm(api: &Api, scope: Scope) -> anyhow::Result<Value> {
-    let mut keys = Value::Null;
+/// Waits until the old keys are rejected within `scope`, and returns the cluster's keys. A worker that is off only causes a warning.
+pub(super) fn confirm(api: &Api, scope: Scope) -> anyhow::Result<KeyStatus> {
+    let mut keys = KeyStatus::default();
     let mut obstacles = Vec::new();
     let poll = || {
         keys = read_keys(api)?;
         obstacles = list_obstacles(&keys, scope);
-        if scope == Scope::VotersAndPods
-            && list(&keys, "/authority/keys").iter().any(|key| key["stage"] == "Retired")
-        {
+        if scope == Scope::VotersAndPods && keys.authority.has_stage("Retired") {
             obstacles.push("an earlier CA is still trusted".to_owned());
         }
         Ok(obstacles.is_empty().then_some(()))
     };
     progress::during("waiting until the old keys are refused everywhere", || {
-        progress::until(TIMEOUT, PAUSE, poll)
+        progress::until(TIMEOUT, POLL_INTERVAL, poll)
     })?;
-    if let Some(names) = join_names(&keys, "/unreached/workers") {
+    if let Some(names) =
+        keys.unreached.as_ref().and_then(|unreached| join_names(&unreached.workers))
+    {
         progress::note(format!(
             "podium: warning: these workers and their pods get the new keys when they return: {names}"
         ));
@@ -49,14 +48,15 @@ pub(super) fn confirm(api: &Api, scope: Scope) -> anyhow::Result<Value> {
     )))
 }
 
-pub(super) fn list_obstacles(keys: &Value, scope: Scope) -> Vec<String> {
+pub(super) fn list_obstacles(keys: &KeyStatus, scope: Scope) -> Vec<String> {
     let mut obstacles = Vec::new();
-    if let Some(names) = join_names(keys, "/unreached/voters") {
+    if let Some(names) = keys.unreached.as_ref().and_then(|unreached| join_names(&unreached.voters))
+    {
         obstacles.push(format!("these voters accept the old keys until they reconnect: {names}"));
     }
-    for pointer in ["/authority/stale", "/frontProxy/stale"] {
+    for ring in [&keys.authority, &keys.front_proxy] {
         if scope == Scope::VotersAndPods
-            && let Some(names) = join_names(keys, pointer)
+            && let Some(names) = join_names(&ring.stale)
         {
             obstacles.push(format!(
                 "pods read an outdated CA from {names} (check admission policies and webhooks)"
@@ -66,7 +66,6 @@ pub(super) fn list_obstacles(keys: &Value, scope: Scope) -> Vec<String> {
     obstacles
 }
 
-fn join_names(keys: &Value, pointer: &str) -> Option<String> {
-    let names: Vec<&str> = list(keys, pointer).iter().filter_map(Value::as_str).collect();
+fn join_names(names: &[String]) -> Option<String> {
     (!names.is_empty()).then(|| names.join(", "))
 }

@@ -10,18 +10,19 @@ use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;
 use podium_backup::wire::{BACK_UP_LATER, BACK_UP_NOW};
 use podium_types::kinds::podium::join_token::LABEL;
-use podium_types::kinds::podium::machine::{WAS_ELIGIBLE, is_expelled};
+use podium_types::kinds::podium::machine::WAS_ELIGIBLE;
 use podium_types::object;
 use serde::{Deserialize, Serialize};
-use serde_json::{Value, json};
+use serde_json::json;
 
 use super::files::CredentialFiles;
+use super::key_status::KeyStatus;
 use super::propagation::{self, Scope};
-use super::{admin, order, read_keys, renew, retry};
+use super::{admin, read_keys, renew, retry, send_command};
 use crate::cluster::backup;
 use crate::cluster::expulsion::{self, Options};
 use crate::cluster::machine::patch;
-use crate::cluster::objects::{list, text, votes};
+use crate::cluster::objects::Machine;
 use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
@@ -59,21 +60,22 @@ struct Progress {
 
 impl Progress {
     /// Whether the completed steps hold in this cluster, which may have been restored or rolled back.
-    fn applies_to(&self, machine: &Value, keys: &Value) -> bool {
+    fn applies_to(&self, machine: &Machine, keys: &KeyStatus) -> bool {
         let has_replaced_root = self.had_store && !self.remaining.contains(&Step::ApiKeys);
-        let trusts_stolen_root =
-            list(keys, "/authority/keys").iter().any(|key| key["id"] == self.stolen_root);
-        is_expelled(machine)
-            && object::uid(machine) == self.machine_uid
+        let trusts_stolen_root = keys.authority.keys.iter().any(|key| key.id == self.stolen_root);
+        machine.is_expelled()
+            && machine.metadata.uid == self.machine_uid
             && !(has_replaced_root && trusts_stolen_root)
     }
 }
 
+/// Expels the machine and performs the remaining steps. The progress is saved after each, so that a second run resumes.
 pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.machine.machine;
     let (files, api) = CredentialFiles::lock(dir, &options.machine.at)?;
     let machine = expulsion::read_machine(&api, &options.machine)?;
-    let identity = blake3::hash(text(&machine, "/spec/identityKey").as_bytes()).to_hex();
+    let identity_key = machine.spec.identity_key.as_deref().unwrap_or_default();
+    let identity = blake3::hash(identity_key.as_bytes()).to_hex();
     let path = dir.join("expulsions").join(format!("{}-{}.json", escaped(name), &identity[..16]));
     let mut state = if let Some(saved) = load(&path)?
         && saved.applies_to(&machine, &read_keys(&api)?)
@@ -100,9 +102,9 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     progress::note(format!("{name} is expelled"));
     // The expulsion creates the Machine again if it was deleted.
     let machine = retry(|| options.machine.read(&api))?;
-    object::uid(&machine).clone_into(&mut state.machine_uid);
+    state.machine_uid.clone_from(&machine.metadata.uid);
     while !state.remaining.is_empty() {
-        let expulsions = read_keys(&api)?["expulsions"].as_u64();
+        let expulsions = read_keys(&api)?.expulsions;
         if state.expulsions.is_some() && state.expulsions != expulsions {
             progress::note(
                 "another machine was expelled meanwhile, so all steps are repeated with new keys",
@@ -131,28 +133,29 @@ pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<(
     )
 }
 
-fn may_have_voted(machine: &Value) -> bool {
-    let is_founder = object::label(machine, LABEL).is_none();
+fn may_have_voted(machine: &Machine) -> bool {
+    let is_founder = machine.metadata.label(LABEL).is_none();
     is_founder
-        || votes(machine)
-        || machine["spec"]["voting"].is_string()
-        || object::annotation(machine, WAS_ELIGIBLE).is_some()
+        || machine.is_voter()
+        || machine.spec.voting.is_some()
+        || machine.metadata.annotation(WAS_ELIGIBLE).is_some()
 }
 
+/// Checks the preconditions, and chooses the steps, the new secrets and the user's tasks. A machine that had the store had all keys.
 fn plan(
     api: &Api,
     options: &Options,
-    machine: &Value,
+    machine: &Machine,
     had_store: bool,
 ) -> anyhow::Result<Progress> {
-    let name = object::name(machine);
+    let name = machine.name();
     let keys = read_keys(api)?;
     ensure!(
-        keys["unreached"].is_object(),
+        keys.unreached.is_some(),
         "--rotate-keys needs Podium 0.4.0 on the voters; use `podium key rotate` instead"
     );
     ensure!(
-        !had_store || keys["byAdministratorKey"] == true,
+        !had_store || keys.by_administrator_key,
         "nothing was changed: --rotate-keys needs the admin key; `podium key rotate admin --out FILE` creates one"
     );
     let mut tasks = if had_store { list_voter_tasks(api)? } else { list_worker_tasks(api, name)? };
@@ -174,8 +177,8 @@ fn plan(
         "Run `kubectl delete node/{name} machine/{name}`. New machines need `podium token create`."
     ));
     Ok(Progress {
-        machine_uid: object::uid(machine).to_owned(),
-        stolen_root: text(&keys, "/authority/keys/0/id").to_owned(),
+        machine_uid: machine.metadata.uid.clone(),
+        stolen_root: keys.authority.keys.first().map(|key| key.id.clone()).unwrap_or_default(),
         remaining: if had_store {
             vec![Step::BackupKey, Step::ApiKeys, Step::ConfigTokens, Step::Backup]
         } else {
@@ -200,6 +203,7 @@ fn choose_key_file(machine: &str) -> PathBuf {
     file
 }
 
+/// Lists what the user must do after the loss of a voter.
 fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {
     let mut tasks = Vec::new();
     for plan in api.items("/apis/podium.dev/v1/backupplans")? {
@@ -223,6 +227,7 @@ fn list_voter_tasks(api: &Api) -> anyhow::Result<Vec<String>> {
     Ok(tasks)
 }
 
+/// Lists what the user must do after the loss of a worker.
 fn list_worker_tasks(api: &Api, name: &str) -> anyhow::Result<Vec<String>> {
     let pods = api.items(&format!("/api/v1/pods?fieldSelector=spec.nodeName={name}"))?;
     let namespaces: BTreeSet<&str> = pods.iter().map(object::namespace).collect();
@@ -251,9 +256,9 @@ fn perform(
         Step::BackupKey => set_backup_key(&api, state, BACK_UP_LATER)?,
         Step::ApiKeys => {
             progress::note("replacing the CA, the ServiceAccount signing key and the admin key");
-            order(&api, "authority?now=true")?;
+            send_command(&api, "authority?now=true")?;
             (api, _) = renew(&api, &files.kubeconfigs)?;
-            order(&api, "tokens?now=true")?;
+            send_command(&api, "tokens?now=true")?;
             (api, _) = admin::replace_key(&api, files, None)?;
             // The thief could have set another until now.
             set_backup_key(&api, state, BACK_UP_LATER)?;
@@ -271,6 +276,7 @@ fn set_backup_key(api: &Api, state: &Progress, when: &str) -> anyhow::Result<()>
         .try_for_each(|file| retry(|| backup::set_key(api, file, true, when)).map(drop))
 }
 
+/// Rolls out the new tokens to all machine configs, and saves them in the credentials directory.
 fn replace_config_tokens(
     api: &Api,
     files: &CredentialFiles,
@@ -315,6 +321,7 @@ fn save(path: &Path, state: &Progress) -> anyhow::Result<()> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::connect::api::decode;
 
     #[test]
     fn progress_holds_neither_for_a_copy_nor_after_a_rollback() {
@@ -323,7 +330,10 @@ mod tests {
         for (uid, root, applies) in [("a", "new", true), ("b", "new", false), ("a", "old", false)] {
             let machine = json!({"metadata": {"uid": uid}, "spec": {"voting": "Expelled"}});
             assert_eq!(
-                done.applies_to(&machine, &json!({"authority": {"keys": [{"id": root}]}})),
+                done.applies_to(
+                    &decode(&machine).unwrap(),
+                    &decode(&json!({"authority": {"keys": [{"id": root}]}})).unwrap()
+                ),
                 applies
             );
         }

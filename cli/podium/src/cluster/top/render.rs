@@ -2,7 +2,7 @@
 
 use serde_json::Value;
 
-use super::snapshot::{ClusterSnapshot, Node, Pod, ResourceUsage, SortOrder};
+use super::snapshot::{ClusterSnapshot, NodeRow, PodRow, ResourceUsage, SortOrder};
 use crate::cluster::objects::text;
 
 /// Width of a usage bar; each mark is 10%.
@@ -92,7 +92,7 @@ fn troubles(sight: &ClusterSnapshot, columns: usize) -> Vec<String> {
 }
 
 fn nodes(sight: &ClusterSnapshot) -> Vec<String> {
-    let row = |node: &Node| {
+    let row = |node: &NodeRow| {
         let ready = if node.ready { "Ready" } else { "NotReady" };
         let status = if node.cordoned { format!("{ready},cordoned") } else { ready.to_owned() };
         let share =
@@ -111,7 +111,7 @@ fn nodes(sight: &ClusterSnapshot) -> Vec<String> {
 
 /// Renders the pod table. Long names are elided in the middle, because a workload's pods differ at the end.
 fn pods(sight: &ClusterSnapshot, name_columns: usize) -> Vec<String> {
-    let row = |pod: &Pod| {
+    let row = |pod: &PodRow| {
         let mut name: Vec<char> = pod.name().chars().collect();
         if name.len() > name_columns {
             let half = name_columns / 2;

@@ -6,16 +6,15 @@ use std::cmp::Reverse;
 use std::collections::BTreeMap;
 
 use clap::ValueEnum;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_types::kinds::metrics::summary::read_disk;
-use podium_types::quantity;
+use podium_types::{object, quantity};
 use serde::Serialize;
 use serde_json::Value;
 
-use crate::cluster::objects::{NODES, PodState, list, text};
+use crate::cluster::objects::{NODES, Node, Pod, PodState, list};
 use crate::connect::Api;
-use crate::connect::api::escaped;
+use crate::connect::api::{decode_all, escaped};
 
 const METRICS: &str = "/apis/metrics.k8s.io/v1beta1";
 
@@ -34,14 +33,14 @@ pub(super) struct ClusterSnapshot {
     pub(super) cluster: String,
     /// Trouble objects, most severe first.
     pub(super) troubles: Vec<Value>,
-    pub(super) nodes: Vec<Node>,
-    pub(super) pods: Vec<Pod>,
+    pub(super) nodes: Vec<NodeRow>,
+    pub(super) pods: Vec<PodRow>,
     /// Errors for the data that could not be read.
     pub(super) missing: Vec<String>,
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Node {
+pub(super) struct NodeRow {
     pub(super) name: String,
     pub(super) ready: bool,
     pub(super) cordoned: bool,
@@ -55,7 +54,7 @@ pub(super) struct Node {
 }
 
 #[derive(Debug, Serialize)]
-pub(super) struct Pod {
+pub(super) struct PodRow {
     #[serde(flatten)]
     pub(super) state: PodState,
     pub(super) node: String,
@@ -73,79 +72,47 @@ pub(super) struct ResourceUsage {
 #[derive(Debug, Default)]
 pub(super) struct Lists {
     pub(super) troubles: Vec<Value>,
-    pub(super) nodes: Vec<Value>,
+    pub(super) nodes: Vec<Node>,
     pub(super) node_metrics: Vec<Value>,
-    pub(super) pods: Vec<Value>,
+    pub(super) pods: Vec<Pod>,
     pub(super) pod_metrics: Vec<Value>,
 }
 
 impl ClusterSnapshot {
     /// Fetches a snapshot from the API.
     pub(super) fn read(api: &Api, namespace: Option<&str>) -> anyhow::Result<Self> {
-        let within = namespace.map(|it| format!("/namespaces/{}", escaped(it))).unwrap_or_default();
-        let pods = match api.items(&format!("/api/v1{within}/pods")) {
+        let scope =
+            namespace.map(|name| format!("/namespaces/{}", escaped(name))).unwrap_or_default();
+        let pods = match api.items_as(&format!("/api/v1{scope}/pods")) {
             Err(error) if namespace.is_none() && ExitReason::of(&error) == ExitReason::Denied => {
                 return Self::read(api, Some(api.namespace()));
             }
             pods => pods?,
         };
         let mut missing = Vec::new();
-        let mut ask = |what: &str, path: &str| {
+        let mut list_optional = |subject: &str, path: &str| {
             api.items(path).unwrap_or_else(|error| {
                 missing.push(match ExitReason::of(&error) {
-                    ExitReason::Denied => format!("{what}: permission denied"),
-                    _ => format!("{what}: {error:#}"),
+                    ExitReason::Denied => format!("{subject}: permission denied"),
+                    _ => format!("{subject}: {error:#}"),
                 });
                 Vec::new()
             })
         };
         let lists = Lists {
-            troubles: ask("problems", &format!("/apis/podium.dev/v1{within}/troubles")),
-            nodes: ask("the list of nodes", NODES),
-            node_metrics: ask("node metrics", &format!("{METRICS}/nodes")),
-            pod_metrics: ask("pod metrics", &format!("{METRICS}{within}/pods")),
+            troubles: list_optional("problems", &format!("/apis/podium.dev/v1{scope}/troubles")),
+            nodes: decode_all(&list_optional("the list of nodes", NODES))?,
+            node_metrics: list_optional("node metrics", &format!("{METRICS}/nodes")),
+            pod_metrics: list_optional("pod metrics", &format!("{METRICS}{scope}/pods")),
             pods,
         };
-        Ok(Self { missing, ..Self::of(&api.context().name, lists) })
+        Ok(Self { missing, ..Self::join(&api.context().name, lists) })
     }
 
-    /// Joins the lists.
-    pub(super) fn of(cluster: &str, lists: Lists) -> Self {
-        let of_pod =
-            |it: &Value| ResourceUsage::sum(list(it, "/containers").iter().map(|it| &it["usage"]));
-        let measured = lists.pod_metrics.iter().map(|it| (key(it), of_pod(it)));
-        let measured = measured
-            .chain(lists.node_metrics.iter().map(|it| (key(it), ResourceUsage::of(&it["usage"]))));
-        let measured: BTreeMap<_, _> = measured.collect();
-        let usage = |object: &Value| measured.get(&key(object)).copied().flatten();
-        let mut running = BTreeMap::<&str, usize>::new();
-        let has_ended = |pod: &Value| ["Succeeded", "Failed"].contains(&text(pod, "/status/phase"));
-        for pod in lists.pods.iter().filter(|pod| !has_ended(pod)) {
-            *running.entry(text(pod, "/spec/nodeName")).or_default() += 1;
-        }
-        let disks: BTreeMap<_, _> = lists
-            .node_metrics
-            .iter()
-            .filter_map(|metrics| {
-                Some((key(metrics), read_disk(metrics, "state")?.used_percent()?))
-            })
-            .collect();
-        let node = |node: &Value| Node {
-            disk_percent: disks.get(&key(node)).copied(),
-            name: text(node, "/metadata/name").to_owned(),
-            ready: is_ready(node),
-            cordoned: node["spec"]["unschedulable"] == true,
-            pods: running.get(text(node, "/metadata/name")).copied().unwrap_or_default(),
-            usage: usage(node),
-            allocatable: ResourceUsage::of(&node["status"]["allocatable"]),
-        };
-        let pod = |pod: &Value| Pod {
-            state: PodState::of(pod),
-            node: text(pod, "/spec/nodeName").to_owned(),
-            usage: usage(pod),
-        };
-        let (nodes, pods) =
-            (lists.nodes.iter().map(node).collect(), lists.pods.iter().map(pod).collect());
+    /// Joins nodes and pods with their metrics.
+    pub(super) fn join(cluster: &str, lists: Lists) -> Self {
+        let nodes = build_node_rows(&lists);
+        let pods = build_pod_rows(&lists);
         Self {
             cluster: cluster.to_owned(),
             troubles: lists.troubles,
@@ -159,20 +126,21 @@ impl ClusterSnapshot {
     pub(super) fn sort(&mut self, order: SortOrder) {
         let weight = |usage: Option<ResourceUsage>, restarts: i64| {
             Reverse(match order {
-                SortOrder::Cpu => usage.map(|it| it.cpu_millicores),
-                SortOrder::Memory => usage.map(|it| it.memory_bytes),
+                SortOrder::Cpu => usage.map(|usage| usage.cpu_millicores),
+                SortOrder::Memory => usage.map(|usage| usage.memory_bytes),
                 SortOrder::Restarts => Some(restarts),
                 SortOrder::Name => None,
             })
         };
-        self.nodes.sort_by_cached_key(|it| (it.ready, weight(it.usage, 0), it.name.clone()));
-        self.pods.sort_by_cached_key(|it| {
-            (it.is_healthy(), weight(it.usage, it.state.restarts), it.name())
+        self.nodes
+            .sort_by_cached_key(|node| (node.ready, weight(node.usage, 0), node.name.clone()));
+        self.pods.sort_by_cached_key(|pod| {
+            (pod.is_healthy(), weight(pod.usage, pod.state.restarts), pod.name())
         });
     }
 }
 
-impl Pod {
+impl PodRow {
     /// Returns the namespace-qualified name.
     pub(super) fn name(&self) -> String {
         format!("{}/{}", self.state.namespace, self.state.name)
@@ -186,22 +154,59 @@ impl Pod {
 }
 
 impl ResourceUsage {
-    fn of(resources: &Value) -> Option<Self> {
+    fn parse(resources: &Value) -> Option<Self> {
         Some(Self {
             cpu_millicores: quantity::of(&resources["cpu"])?.milli_value(),
             memory_bytes: quantity::of(&resources["memory"])?.value(),
         })
     }
 
-    fn sum<'a>(all: impl Iterator<Item = &'a Value>) -> Option<Self> {
-        all.filter_map(Self::of).reduce(|one, other| Self {
-            cpu_millicores: one.cpu_millicores.saturating_add(other.cpu_millicores),
-            memory_bytes: one.memory_bytes.saturating_add(other.memory_bytes),
+    fn sum<'a>(usages: impl Iterator<Item = &'a Value>) -> Option<Self> {
+        usages.filter_map(Self::parse).reduce(|total, usage| Self {
+            cpu_millicores: total.cpu_millicores.saturating_add(usage.cpu_millicores),
+            memory_bytes: total.memory_bytes.saturating_add(usage.memory_bytes),
         })
     }
 }
 
-/// Returns namespace and name. Nodes have no namespace, so they never collide with pods.
-fn key(object: &Value) -> (String, String) {
-    (text(object, "/metadata/namespace").to_owned(), text(object, "/metadata/name").to_owned())
+fn build_node_rows(lists: &Lists) -> Vec<NodeRow> {
+    let metrics_by_name: BTreeMap<&str, &Value> =
+        lists.node_metrics.iter().map(|metrics| (object::name(metrics), metrics)).collect();
+    let mut pod_counts = BTreeMap::<&str, usize>::new();
+    for pod in lists.pods.iter().filter(|pod| !pod.has_terminated()) {
+        *pod_counts.entry(&pod.spec.node_name).or_default() += 1;
+    }
+    let rows = lists.nodes.iter().map(|node| {
+        let metrics = metrics_by_name.get(node.name());
+        NodeRow {
+            name: node.name().to_owned(),
+            ready: node.is_ready(),
+            cordoned: node.spec.unschedulable,
+            pods: pod_counts.get(node.name()).copied().unwrap_or_default(),
+            usage: metrics.and_then(|metrics| ResourceUsage::parse(&metrics["usage"])),
+            allocatable: ResourceUsage::parse(&node.status.allocatable),
+            disk_percent: metrics.and_then(|metrics| read_disk(metrics, "state")?.used_percent()),
+        }
+    });
+    rows.collect()
+}
+
+fn build_pod_rows(lists: &Lists) -> Vec<PodRow> {
+    let mut usage_by_pod = BTreeMap::new();
+    for metrics in &lists.pod_metrics {
+        let usages = list(metrics, "/containers").iter().map(|container| &container["usage"]);
+        usage_by_pod.insert(
+            (object::namespace(metrics), object::name(metrics)),
+            ResourceUsage::sum(usages),
+        );
+    }
+    let rows = lists.pods.iter().map(|pod| {
+        let key = (pod.metadata.namespace.as_str(), pod.metadata.name.as_str());
+        PodRow {
+            state: pod.summarize(),
+            node: pod.spec.node_name.clone(),
+            usage: usage_by_pod.get(&key).copied().flatten(),
+        }
+    });
+    rows.collect()
 }

@@ -11,7 +11,7 @@ use podium_init::os_image::{HEAD_BYTES, Manifest};
 use podium_types::object;
 use serde_json::{Value, json};
 
-use super::super::objects::text;
+use super::super::objects::{Machine, text};
 use super::{Options, ROLLBACK_TO};
 
 /// A version and its `OsImage`.
@@ -25,10 +25,10 @@ pub(super) struct Release {
 pub(super) type ByArchitecture<T> = BTreeMap<String, T>;
 
 /// The cluster's Machines by architecture. Those that have not reported it yet are left out, unless none has.
-pub(super) fn fleet(machines: Vec<Value>) -> ByArchitecture<Vec<Value>> {
-    let mut fleet = ByArchitecture::<Vec<Value>>::new();
+pub(super) fn group_by_architecture(machines: Vec<Machine>) -> ByArchitecture<Vec<Machine>> {
+    let mut fleet = ByArchitecture::<Vec<Machine>>::new();
     for machine in machines {
-        let architecture = text(&machine, "/status/architecture").to_owned();
+        let architecture = machine.status.architecture.clone();
         fleet.entry(architecture).or_default().push(machine);
     }
     if fleet.len() > 1 {
@@ -41,20 +41,24 @@ pub(super) fn fleet(machines: Vec<Value>) -> ByArchitecture<Vec<Value>> {
 /// that has a single one; the machines check it.
 fn assign<T>(
     offered: Vec<(Option<String>, T)>,
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
     remedy: &str,
 ) -> anyhow::Result<ByArchitecture<T>> {
-    let only = fleet.keys().next().filter(|_| fleet.len() == 1);
+    let sole_architecture = if fleet.len() == 1 { fleet.keys().next() } else { None };
     let mut images = ByArchitecture::new();
     for (architecture, image) in offered {
-        let Some(architecture) = architecture.or_else(|| only.cloned()) else { continue };
+        let Some(architecture) = architecture.or_else(|| sole_architecture.cloned()) else {
+            continue;
+        };
         if images.insert(architecture.clone(), image).is_some() {
             return Err(ExitReason::Usage.because(format!("two images are for {architecture}")));
         }
     }
     images.retain(|architecture, _| fleet.contains_key(architecture));
-    if let Some((architecture, machines)) = fleet.iter().find(|it| !images.contains_key(it.0)) {
-        let names: Vec<&str> = machines.iter().map(|it| text(it, "/metadata/name")).collect();
+    if let Some((architecture, machines)) =
+        fleet.iter().find(|(architecture, _)| !images.contains_key(*architecture))
+    {
+        let names: Vec<&str> = machines.iter().map(Machine::name).collect();
         bail!("no image for the architecture {architecture} ({}): {remedy}", names.join(", "));
     }
     ensure!(!images.is_empty(), "no machine is ready; see `podium status`");
@@ -62,15 +66,17 @@ fn assign<T>(
 }
 
 /// Assigns image files to the cluster's architectures by their manifests.
-pub(super) fn files<'a>(
+pub(super) fn assign_files<'a>(
     files: &'a [PathBuf],
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<ByArchitecture<&'a Path>> {
-    let (mut offered, mut first) = (Vec::new(), None);
+    let mut offered = Vec::new();
+    let mut first_image = None;
     for file in files {
-        let (name, mut head) = (file.display(), Vec::new());
+        let name = file.display();
+        let mut head = Vec::new();
         File::open(file)
-            .and_then(|it| it.take(HEAD_BYTES as u64).read_to_end(&mut head))
+            .and_then(|image| image.take(HEAD_BYTES as u64).read_to_end(&mut head))
             .with_context(|| name.to_string())?;
         let manifest = Manifest::read(&head);
         if manifest.is_err() && files.len() == 1 && fleet.len() == 1 {
@@ -79,11 +85,11 @@ pub(super) fn files<'a>(
             continue;
         }
         let manifest = manifest.with_context(|| format!("{name} is not an OS image"))?;
-        let (version, other) = *first.get_or_insert((manifest.version, file));
+        let (version, first_file) = *first_image.get_or_insert((manifest.version, file));
         ensure!(
             version == manifest.version,
             "the images must have one version, but {} is {version} and {name} is {}",
-            other.display(),
+            first_file.display(),
             manifest.version
         );
         offered.push((Some(manifest.architecture), file.as_path()));
@@ -92,9 +98,9 @@ pub(super) fn files<'a>(
 }
 
 /// Builds the targets for images that the machines download themselves. Repeated options are paired in order.
-pub(super) fn remote(
+pub(super) fn assign_remote(
     options: &Options,
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
     let (flag, field, names) = match options.url.is_empty() {
         true => ("--reference", "reference", &options.image),
@@ -110,10 +116,10 @@ pub(super) fn remote(
     }
     let mut offered = Vec::new();
     for (index, name) in names.iter().enumerate() {
-        let named = name.split_once('@').map(|(_, digest)| digest);
-        let digest = digest.get(index).map(String::as_str).or(named);
+        let digest_in_name = name.split_once('@').map(|(_, digest)| digest);
+        let digest = digest.get(index).map(String::as_str).or(digest_in_name);
         let digest = digest.context("the image needs its digest: NAME@sha256:…")?;
-        let version = options.release.clone().or_else(|| version_in(name)).context(
+        let version = options.release.clone().or_else(|| extract_version(name)).context(
             "cannot infer the version from the image name: pass it as in --release 0.2.0",
         )?;
         let mut image = json!({"digest": digest, field: name});
@@ -126,23 +132,22 @@ pub(super) fn remote(
 }
 
 /// Extracts the last three-part version from a name: `0.2.0` from `podium-0.2.0.efi`.
-fn version_in(name: &str) -> Option<String> {
+fn extract_version(name: &str) -> Option<String> {
     let name = name.split_once('@').map_or(name, |(name, _)| name);
-    let pieces = name.split(|it: char| !it.is_ascii_digit() && it != '.');
+    let pieces = name.split(|character: char| !character.is_ascii_digit() && character != '.');
     let mut pieces = pieces.map(|piece| piece.trim_matches('.'));
-    let is_version =
-        |piece: &&str| piece.split('.').count() == 3 && piece.split('.').all(|it| !it.is_empty());
+    let is_version = |piece: &&str| {
+        piece.split('.').count() == 3 && piece.split('.').all(|part| !part.is_empty())
+    };
     pieces.rfind(is_version).map(str::to_owned)
-}
-
-/// Whether a machine has the image in one of its boot slots.
-fn holds(machine: &Value, digest: &str) -> bool {
-    ["running", "other"].iter().any(|slot| machine["status"]["os"][slot]["digest"] == digest)
 }
 
 /// Lists the digests that a ClusterUpgrade's spec requests.
 pub(super) fn list_digests(spec: &Value) -> Vec<&str> {
-    let releases = spec["architectures"].as_object().into_iter().flat_map(|all| all.values());
+    let releases = spec["architectures"]
+        .as_object()
+        .into_iter()
+        .flat_map(|by_architecture| by_architecture.values());
     releases.chain([spec]).filter_map(|release| release["image"]["digest"].as_str()).collect()
 }
 
@@ -150,57 +155,59 @@ pub(super) fn list_digests(spec: &Value) -> Vec<&str> {
 /// are those that the administrator wants to leave.
 pub(super) fn choose_rollback(
     upgrade: Option<&Value>,
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<Option<ByArchitecture<Release>>> {
     if upgrade.is_some_and(|upgrade| is_unfinished_rollback(upgrade, fleet)) {
         return Ok(None);
     }
-    before(upgrade, fleet).map(Some)
+    find_previous_releases(upgrade, fleet).map(Some)
 }
 
 pub(super) fn is_run_by_all(
     releases: &ByArchitecture<Release>,
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> bool {
     fleet.values().zip(releases.values()).all(|(machines, release)| {
-        let digest = &release.image["digest"];
-        machines.iter().all(|machine| machine["status"]["os"]["running"]["digest"] == *digest)
+        machines.iter().all(|machine| release.image["digest"] == machine.status.os.running.digest)
     })
 }
 
-fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Value>>) -> bool {
+fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Machine>>) -> bool {
     let digests = list_digests(&upgrade["spec"]);
     let is_rollback = object::annotation(upgrade, ROLLBACK_TO) == Some(digests.join(",").as_str());
-    let lags = |machine: &Value| {
-        let running = &machine["status"]["os"]["running"];
-        !digests.contains(&text(running, "/digest")) || running["blessed"] == false
+    let lags = |machine: &Machine| {
+        let running = &machine.status.os.running;
+        !digests.contains(&running.digest.as_str()) || running.is_unconfirmed()
     };
     !digests.is_empty() && is_rollback && fleet.values().flatten().any(lags)
 }
 
 /// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the image that it runs.
-fn before(
+fn find_previous_releases(
     upgrade: Option<&Value>,
-    fleet: &ByArchitecture<Vec<Value>>,
+    fleet: &ByArchitecture<Vec<Machine>>,
 ) -> anyhow::Result<ByArchitecture<Release>> {
-    let status = upgrade.map(|it| &it["status"]).filter(|it| !it["before"].is_null());
+    let status =
+        upgrade.map(|upgrade| &upgrade["status"]).filter(|status| !status["before"].is_null());
     let status = status.context("cannot roll back: the cluster has no previous version")?;
     let mut releases = ByArchitecture::new();
     for (architecture, machines) in fleet {
         let digest = text(status, "/before/image/digest");
-        let is_ours = fleet.len() == 1 || machines.iter().any(|it| holds(it, digest));
+        // `status.before` names no architecture, so the boot slots show which one it is for.
+        let has_previous_image = fleet.len() == 1
+            || machines.iter().any(|machine| machine.status.os.find_slot(digest).is_some());
         let recorded = status["beforeByArchitecture"].get(architecture);
-        let release = match recorded.or(is_ours.then_some(&status["before"])) {
-            Some(it) => {
-                Release { version: text(it, "/version").to_owned(), image: it["image"].clone() }
-            }
+        let release = match recorded.or(has_previous_image.then_some(&status["before"])) {
+            Some(previous) => Release {
+                version: text(previous, "/version").to_owned(),
+                image: previous["image"].clone(),
+            },
             None => {
-                let mut slots = machines.iter().map(|it| &it["status"]["os"]["running"]);
-                let slot = slots.find(|it| !text(it, "/digest").is_empty()).with_context(|| {
+                let mut slots = machines.iter().map(|machine| &machine.status.os.running);
+                let slot = slots.find(|slot| !slot.digest.is_empty()).with_context(|| {
                     format!("cannot roll back: no image is known for {architecture}")
                 })?;
-                let image = json!({"digest": slot["digest"]});
-                Release { version: text(slot, "/version").to_owned(), image }
+                Release { version: slot.version.clone(), image: json!({"digest": slot.digest}) }
             }
         };
         releases.insert(architecture.clone(), release);
@@ -232,16 +239,24 @@ mod tests {
     use clap::{Args as _, FromArgMatches as _};
 
     use super::*;
+    use crate::connect::api::decode;
 
     /// Machines n1, n2 and so on. Each runs `new-ARCH` and has `old-ARCH` in its other slot.
-    fn cluster(architectures: &[&str]) -> ByArchitecture<Vec<Value>> {
+    fn cluster(architectures: &[&str]) -> ByArchitecture<Vec<Machine>> {
         let machine = |(architecture, number): (&&str, u16)| {
             json!({"metadata": {"name": format!("n{number}")}, "status": {"architecture": architecture, "os": {
                 "running": {"version": "0.3.0", "digest": format!("new-{architecture}")},
                 "other": {"version": "0.2.0", "digest": format!("old-{architecture}")},
             }}})
         };
-        fleet(architectures.iter().zip(1..).map(machine).collect())
+        group_by_architecture(
+            architectures
+                .iter()
+                .zip(1..)
+                .map(machine)
+                .map(|machine| decode(&machine).unwrap())
+                .collect(),
+        )
     }
 
     fn spec(releases: anyhow::Result<ByArchitecture<Release>>) -> Result<Value, String> {
@@ -254,7 +269,7 @@ mod tests {
         let command = Options::augment_args(clap::Command::new("upgrade")).no_binary_name(true);
         let matches = command.try_get_matches_from(arguments.split(' ')).expect("arguments");
         let options = Options::from_arg_matches(&matches).expect("options");
-        spec(remote(&options, &cluster(architectures)))
+        spec(assign_remote(&options, &cluster(architectures)))
     }
 
     #[test]
@@ -266,7 +281,7 @@ mod tests {
             ("https://10.0.0.7/podium.efi", None),
             ("registry.example/podium@sha256:0.1.2", None),
         ] {
-            assert_eq!(version_in(name).as_deref(), version, "{name}");
+            assert_eq!(extract_version(name).as_deref(), version, "{name}");
         }
     }
 
@@ -322,7 +337,9 @@ mod tests {
     fn rollback_returns_each_architecture_to_its_previous_image() {
         let release = |version, digest| json!({"version": version, "image": {"digest": digest}});
         let mut upgrade = json!({"status": {"before": release("0.2.0", "old-amd64")}});
-        let back = |upgrade: &Value, all: &[&str]| spec(before(Some(upgrade), &cluster(all)));
+        let back = |upgrade: &Value, all: &[&str]| {
+            spec(find_previous_releases(Some(upgrade), &cluster(all)))
+        };
         let mixed = |arm64: Value| {
             let amd64 = json!({"image": {"digest": "old-amd64"}});
             Ok(json!({"version": "0.2.0", "architectures": {"amd64": amd64, "arm64": arm64}}))

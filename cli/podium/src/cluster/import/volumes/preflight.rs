@@ -13,7 +13,7 @@ use serde_json::{Value, json};
 
 use super::{Copier, format_name};
 use crate::cluster::import::helper::format_collection;
-use crate::cluster::objects::{MACHINES, list, text};
+use crate::cluster::objects::{Machine, list_machines, text};
 use crate::cluster::plan;
 
 pub(super) fn check(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<()> {
@@ -117,15 +117,10 @@ struct Space {
 
 impl Space {
     fn read(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<Self> {
-        let read_disks = |machine: &Value| {
-            list(machine, "/status/room").iter().filter_map(|disk| disk["bytes"].as_u64()).collect()
-        };
-        let disks = copier
-            .destination
-            .items(MACHINES)?
-            .iter()
-            .map(|machine| (object::name(machine).to_owned(), read_disks(machine)))
-            .collect();
+        let mut disks = BTreeMap::new();
+        for Machine { metadata, status, .. } in list_machines(copier.destination)? {
+            disks.insert(metadata.name, status.room.iter().map(|disk| disk.bytes).collect());
+        }
         let mut classes = copier.destination.items("/apis/storage.k8s.io/v1/storageclasses")?;
         classes.extend(
             items

@@ -4,7 +4,6 @@ use std::fmt::Write as _;
 use std::time::Duration;
 
 use anyhow::anyhow;
-use podium_client::conditions::is_ready;
 use podium_client::exit::ExitReason;
 use podium_init::config::patch::{self, Patch};
 use podium_types::kinds::podium::machine_config_patch::{PatchProgress, PatchTrial};
@@ -16,7 +15,7 @@ use super::super::apply::{self, Config, TrialArgs};
 use super::super::watch::{self, Observation};
 use super::record::{self, PATCHES};
 use super::{Change, Selection};
-use crate::cluster::objects::{MACHINES, NODES};
+use crate::cluster::objects::{MACHINES, NODES, Node};
 use crate::cluster::rotate::retry;
 use crate::connect::Api;
 use crate::progress;
@@ -37,8 +36,12 @@ struct Rollout<'a> {
 }
 
 /// The machine on which the patch has failed, and the reason.
-type Failure = (String, String);
+struct Failure {
+    machine: String,
+    reason: String,
+}
 
+/// Waits for the rollout. If it fails, this deletes the patch, and reverts the machines that have it.
 pub(super) fn watch(
     api: &Api,
     stored: &Value,
@@ -46,7 +49,7 @@ pub(super) fn watch(
     options: TrialArgs,
 ) -> anyhow::Result<()> {
     let (failure, done) = follow(api, stored, changes, options)?;
-    let Some((machine, reason)) = failure else { return Ok(()) };
+    let Some(Failure { machine, reason }) = failure else { return Ok(()) };
     let mut outcome = format!("the patch failed on {machine}, and went to no further machine");
     delete(api, stored).map_err(|error| error.context(format!("{outcome}: {reason}")))?;
     // The old config may have had an unreachable mirror, for example.
@@ -63,7 +66,7 @@ pub(super) fn watch(
     Err(anyhow!(reason).context(outcome))
 }
 
-/// Also returns the machines that have the patch.
+/// Waits until the rollout ends. Returns its failure, if any, and the changes that were applied.
 fn follow<'a>(
     api: &'a Api,
     stored: &'a Value,
@@ -87,6 +90,7 @@ fn follow<'a>(
 }
 
 impl<'a> Rollout<'a> {
+    /// Reads each machine's progress. The rollout is over once a machine has failed, or all have the patch.
     fn observe(&mut self) -> anyhow::Result<Observation<Option<Failure>>> {
         let uid = object::uid(self.stored).to_owned();
         let current = self.api.find(&format!("{PATCHES}/{}", object::name(self.stored)))?;
@@ -94,47 +98,55 @@ impl<'a> Rollout<'a> {
             return Err(ExitReason::NotFound
                 .because("the patch was deleted; the machines that have it keep it"));
         }
-        let (mut failure, mut state) = (None, None);
+        let mut failure = None;
+        // The reason to wait. It is empty if a machine lacks the patch for no visible reason.
+        let mut pending: Option<String> = None;
         self.done.clear();
         for machine in self.api.items(MACHINES)? {
-            let (name, progress) = (object::name(&machine), PatchProgress::read(&machine)?);
+            let name = object::name(&machine);
+            let progress = PatchProgress::read(&machine)?;
             let change = self.changes.iter().find(|change| change.name == name);
             let is_checked = progress.checked.contains(&uid);
             if progress.applied.contains(&uid) {
                 self.done.extend(change);
-            } else if let Some(reason) = progress.failure.filter(|_| is_checked) {
-                failure = Some((name.to_owned(), reason));
+            } else if is_checked && let Some(reason) = progress.failure {
+                failure = Some(Failure { machine: name.to_owned(), reason });
             } else if let Some(change) = change {
-                if let Some(trial) = progress.trial.filter(|_| is_checked) {
-                    self.attend(change, &trial);
+                if is_checked && let Some(trial) = progress.trial {
+                    self.follow_trial(change, &trial);
                 }
-                state = state.max(Some(self.describe_wait(&machine)?));
+                pending = pending.max(Some(self.describe_wait(&machine)?));
             }
         }
-        if failure.is_none() && state.as_ref().is_some_and(String::is_empty) {
-            let mut nodes = self.api.items(NODES)?;
-            nodes
-                .retain(|node| self.changes.iter().any(|change| change.name == object::name(node)));
-            state = record::find_failed(self.api, &nodes)?.or(state);
+        match (failure, pending) {
+            (None, Some(reason)) if reason.is_empty() => {
+                let mut nodes = self.api.items(NODES)?;
+                nodes.retain(|node| {
+                    self.changes.iter().any(|change| change.name == object::name(node))
+                });
+                Ok(Observation::Pending(record::find_failed(self.api, &nodes)?.unwrap_or_default()))
+            }
+            (None, Some(reason)) => Ok(Observation::Pending(reason)),
+            (failure, _) => Ok(Observation::Finished(failure)),
         }
-        Ok(state
-            .filter(|_| failure.is_none())
-            .map_or(Observation::Finished(failure), Observation::Pending))
     }
 
     fn describe_wait(&self, machine: &Value) -> anyhow::Result<String> {
         let name = object::name(machine);
         Ok(match Disruption::read(machine) {
-            Some(work) if !work.message.is_empty() => format!("{name}: {}", work.message),
+            Some(disruption) if !disruption.message.is_empty() => {
+                format!("{name}: {}", disruption.message)
+            }
             Some(_) if self.testing == name => format!("verifying the new config of {name}"),
-            None if !is_ready(&self.api.read(&format!("{NODES}/{name}"))?) => {
+            None if !self.api.read_as::<Node>(&format!("{NODES}/{name}"))?.is_ready() => {
                 format!("{name} gets the patch when it is Ready")
             }
             Some(_) | None => String::new(),
         })
     }
 
-    fn attend(&mut self, change: &'a Change<'a>, trial: &PatchTrial) {
+    /// Reports a machine's trial once, and confirms it if it narrows the API rule, which the leader cannot test.
+    fn follow_trial(&mut self, change: &'a Change<'a>, trial: &PatchTrial) {
         if std::mem::replace(&mut self.testing, change.name) != change.name {
             progress::note(format!(
                 "{} is testing the config for up to {} s: {}",
@@ -143,11 +155,11 @@ impl<'a> Rollout<'a> {
                 change.fields.join(", ")
             ));
         }
-        let config = Config::of(self.api, change.name);
+        let config = Config::new(self.api, change.name);
         let needs_confirmation = changes_firewall(change)
-            && config.look().is_ok_and(|active| {
-                active["digest"] == trial.digest && active["narrowedApi"].is_object()
-            });
+            && config
+                .read()
+                .is_ok_and(|active| active.digest == trial.digest && active.narrowed_api.is_some());
         if needs_confirmation
             && let Err(error) =
                 apply::follow(&config, &trial.digest, &change.before, &self.servers, self.options)
@@ -161,14 +173,15 @@ fn changes_firewall(change: &Change<'_>) -> bool {
     change.fields.iter().any(|field| field == "cluster.firewall")
 }
 
+/// Stores a patch that undoes a change on its machine. Returns that patch and the reverse change.
 fn store_reversal<'a>(
     api: &Api,
     change: &Change<'a>,
     options: TrialArgs,
 ) -> anyhow::Result<(Value, Change<'a>)> {
     let Change { name, old, new, before, fields } = change;
-    let active = super::when_settled(&Config::of(api, name), |active| Ok(active.clone()))?;
-    let text = derive_reversal(old, new, active["text"].as_str().unwrap_or_default())?;
+    let active = super::when_settled(&Config::new(api, name), |active| Ok(active.clone()))?;
+    let text = derive_reversal(old, new, &active.text)?;
     let selection = Selection { machine: vec![(*name).to_owned()], selector: None, all: false };
     let stored =
         retry(|| record::store(api, &selection, options, &Patch::parse(&text)?, &text, true))?;
@@ -200,7 +213,7 @@ fn finish_reversal(
 ) -> anyhow::Result<()> {
     let failure = follow(api, stored, &[change], options)?.0;
     delete(api, stored)?;
-    failure.map_or(Ok(()), |(_, reason)| Err(anyhow!(reason)))
+    failure.map_or(Ok(()), |failure| Err(anyhow!(failure.reason)))
 }
 
 fn delete(api: &Api, stored: &Value) -> anyhow::Result<()> {

@@ -2,6 +2,7 @@ use serde_json::json;
 
 use super::*;
 use crate::cluster::top::snapshot::Lists;
+use crate::connect::api::decode_all;
 
 fn node(name: &str, ready: &str) -> Value {
     json!({"metadata": {"name": name}, "status": {
@@ -31,17 +32,17 @@ fn sight(more: usize, order: SortOrder) -> ClusterSnapshot {
             "severity": "Critical", "about": {"kind": "Node", "name": "n2"},
             "cause": "It is silent.", "next": "Switch it on.",
         })],
-        nodes: vec![node("n1", "True"), node("n2", "Unknown")],
+        nodes: decode_all(&[node("n1", "True"), node("n2", "Unknown")]).unwrap(),
         node_metrics: vec![
             json!({"metadata": {"name": "n1"}, "usage": {"cpu": "1000000000n", "memory": "262144Ki"}}),
         ],
-        pods: pods.into_iter().chain(idle).collect(),
+        pods: decode_all(&Vec::from_iter(pods.into_iter().chain(idle))).unwrap(),
         pod_metrics: vec![
             uses("db", &[("3m", "200Mi")]),
             uses("web", &[("20m", "8Mi"), ("5000000n", "2Mi")]),
         ],
     };
-    let mut sight = ClusterSnapshot::of("demo", lists);
+    let mut sight = ClusterSnapshot::join("demo", lists);
     sight.sort(order);
     sight
 }

@@ -1,0 +1,125 @@
+//! A Machine, as commands read it.
+
+use podium_types::StoreKey;
+use podium_types::kinds::podium::allotment::DiskCapacity;
+use podium_types::kinds::podium::machine::PendingMachine;
+use serde::Deserialize;
+
+use super::{Condition, Metadata};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Machine {
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: MachineSpec,
+    pub(crate) status: MachineStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct MachineSpec {
+    /// Set once the machine has joined.
+    pub(crate) identity_key: Option<String>,
+    /// The eligibility to vote.
+    pub(crate) voting: Option<String>,
+    /// Set for a machine that needs approval.
+    pub(crate) newcomer: Option<PendingMachine>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct MachineStatus {
+    pub(crate) addresses: Vec<Address>,
+    #[serde(rename = "bootID")]
+    pub(crate) boot_id: String,
+    pub(crate) version: String,
+    pub(crate) build_profile: String,
+    pub(crate) kernel: String,
+    pub(crate) architecture: String,
+    pub(crate) config_digest: String,
+    pub(crate) shutting_down: bool,
+    /// Absent until the machine has reported its role.
+    pub(crate) voter: Option<bool>,
+    pub(crate) os: OsStatus,
+    /// The free space of each disk.
+    pub(crate) room: Vec<DiskCapacity>,
+    /// Set while the machine has an encrypted store.
+    pub(crate) store_key: Option<StoreKey>,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Address {
+    r#type: String,
+    pub(crate) address: String,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct OsStatus {
+    pub(crate) running: BootSlot,
+    pub(crate) other: BootSlot,
+    pub(crate) phase: String,
+    pub(crate) message: String,
+}
+
+/// The OS image in one of the two boot slots. The fields of an empty slot are empty.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct BootSlot {
+    pub(crate) version: String,
+    pub(crate) digest: String,
+    blessed: Option<bool>,
+}
+
+impl Machine {
+    /// Stands in for a Machine of which only the name is known.
+    pub(crate) fn with_name(name: &str) -> Self {
+        let mut machine = Self::default();
+        name.clone_into(&mut machine.metadata.name);
+        machine
+    }
+
+    pub(crate) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    /// Whether the machine itself reports that it is ready. Its Node shows whether the cluster hears from it.
+    pub(crate) fn is_ready(&self) -> bool {
+        self.status.conditions.iter().any(Condition::is_ready)
+    }
+
+    pub(crate) fn is_voter(&self) -> bool {
+        self.status.voter == Some(true)
+    }
+
+    pub(crate) fn is_expelled(&self) -> bool {
+        self.spec.voting.as_deref() == Some("Expelled")
+    }
+
+    pub(crate) fn is_pending_approval(&self) -> bool {
+        self.spec.newcomer.is_some() && self.spec.identity_key.is_none()
+    }
+
+    /// Returns the first internal IP address, or an empty string if the machine has not reported one.
+    pub(crate) fn address(&self) -> &str {
+        let internal = self.status.addresses.iter().find(|entry| entry.r#type == "InternalIP");
+        internal.map_or("", |entry| &entry.address)
+    }
+}
+
+impl OsStatus {
+    pub(crate) fn find_slot(&self, digest: &str) -> Option<&BootSlot> {
+        [&self.other, &self.running]
+            .into_iter()
+            .find(|slot| !slot.digest.is_empty() && slot.digest == digest)
+    }
+}
+
+impl BootSlot {
+    /// Whether the machine reports that the image has not passed its boot assessment yet.
+    pub(crate) fn is_unconfirmed(&self) -> bool {
+        self.blessed == Some(false)
+    }
+}

@@ -1,0 +1,46 @@
+//! A Node, as commands read it.
+
+use serde::Deserialize;
+use serde_json::Value;
+
+use super::{Condition, Metadata};
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Node {
+    pub(crate) metadata: Metadata,
+    pub(crate) spec: NodeSpec,
+    pub(crate) status: NodeStatus,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeSpec {
+    pub(crate) unschedulable: bool,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default, rename_all = "camelCase")]
+pub(crate) struct NodeStatus {
+    /// Quantities by resource name.
+    pub(crate) allocatable: Value,
+    pub(crate) node_info: NodeInfo,
+    conditions: Vec<Condition>,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeInfo {
+    #[serde(rename = "bootID")]
+    pub(crate) boot_id: String,
+}
+
+impl Node {
+    pub(crate) fn name(&self) -> &str {
+        &self.metadata.name
+    }
+
+    pub(crate) fn is_ready(&self) -> bool {
+        self.status.conditions.iter().any(Condition::is_ready)
+    }
+}
