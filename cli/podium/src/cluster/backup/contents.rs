@@ -22,7 +22,8 @@ use crate::cluster::object_restore::add_exit_code;
 use crate::connect::api::escaped;
 use crate::{output, progress, secret};
 
-pub(super) const PLACE: &str = "the backup; `podium backup contents` lists it";
+/// Completes the error for an object that was not found.
+pub(super) const SEARCH_SCOPE: &str = "the backup; `podium backup contents` lists it";
 
 #[derive(Debug, Args)]
 pub(crate) struct ListArgs {
@@ -62,6 +63,7 @@ pub(super) struct Backup {
 }
 
 impl Backup {
+    /// Reads a backup's manifest and its whole state into memory.
     pub(super) fn open(source: &Source) -> anyhow::Result<Self> {
         let (key, storage) = source.open()?;
         let runtime = runtime()?;
@@ -123,6 +125,7 @@ impl Backup {
         self.root.volumes.iter().find(|volume| volume.handle == storage.name)
     }
 
+    /// Says whether the backup has a Machine's config or a claim's volume. It is empty for other objects.
     fn describe_data(&self, key: &ObjectKey) -> String {
         if key.resource == resources::MACHINES {
             return if self.machine_configs.contains_key(&key.name) {
@@ -173,51 +176,21 @@ pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
     )
 }
 
+/// Writes the selected objects, machine configs and volumes into a new directory, and then fails if the backup lacks any.
 pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     let ExtractArgs { source, objects, namespace, out, volumes } = arguments;
     let backup = Backup::open(source)?;
-    let mut keys = objects
-        .iter()
-        .map(|selector| {
-            find_key(backup.listed_keys(), selector, namespace.as_deref(), PLACE)
-                .map_err(add_exit_code)
-        })
-        .collect::<anyhow::Result<Vec<_>>>()?;
-    if keys.is_empty() {
-        keys.extend(backup.listed_keys().cloned());
-    } else {
-        let Selection { objects: mut selected, dependencies, .. } = select(&backup.objects, &keys);
-        // Secrets are written only if they were asked for.
-        let is_wanted = |key: &ObjectKey| {
-            !dependencies.contains(key) || key.resource == resources::CUSTOM_RESOURCE_DEFINITIONS
-        };
-        let is_wanted_volume = |volume: &Value| {
-            !dependencies.iter().any(|claim| is_bound_to(volume, &backup.objects[claim]))
-        };
-        selected.retain(|key, object| {
-            is_wanted(key)
-                && is_wanted_volume(object)
-                && trash::is_restorable(&key.resource, object)
-        });
-        keys.retain(|key| !selected.contains_key(key));
-        keys.extend(selected.into_keys());
-    }
+    let keys = select_keys(&backup, objects, namespace.as_deref())?;
     DirBuilder::new()
         .mode(0o700)
         .create(out)
         .with_context(|| format!("cannot create {}", out.display()))?;
+    let mut extractor =
+        Extractor { backup: &backup, directory: out, files: Vec::new(), missing: Vec::new() };
     let mut manifests = String::new();
-    let mut files = Vec::new();
-    let mut missing = Vec::new();
     for key in &keys {
         if key.resource == resources::MACHINES {
-            let Some(config) = backup.machine_configs.get(&key.name) else {
-                missing.push(format!("the config of {}", key.name));
-                continue;
-            };
-            let name = format!("machine-{}.yaml", escaped(&key.name));
-            secret::write(&out.join(&name), config)?;
-            files.push(name);
+            extractor.write_machine_config(&key.name)?;
             continue;
         }
         let mut object = backup.objects[key].clone();
@@ -229,21 +202,11 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
                 key.namespace, key.name
             ));
         }
-        match backup.find_volume(key) {
-            _ if !volumes || key.resource != resources::PERSISTENT_VOLUME_CLAIMS => {}
-            Some(volume) => {
-                let mut stale = podium_backup::gaps::list(&backup.root);
-                stale.retain(|gap| gap.handle == volume.handle);
-                super::inspect::check_stale(stale, true)?;
-                let name = format!("{}_{}.img", escaped(&key.namespace), escaped(&key.name));
-                progress::during(&format!("writing {name}"), || {
-                    backup.write_image(volume, out, &name)
-                })?;
-                files.push(name);
-            }
-            None => missing.push(format!("the volume of {}/{}", key.namespace, key.name)),
+        if *volumes && key.resource == resources::PERSISTENT_VOLUME_CLAIMS {
+            extractor.write_volume(key)?;
         }
     }
+    let Extractor { mut files, missing, .. } = extractor;
     if !manifests.is_empty() {
         secret::write(&out.join("manifests.yaml"), &manifests)?;
         files.push("manifests.yaml".to_owned());
@@ -253,4 +216,71 @@ pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     output::print_result(&json!({"files": paths, "missing": missing}), paths.join("\n"))?;
     anyhow::ensure!(missing.is_empty(), "the backup does not include {}", missing.join(", "));
     Ok(())
+}
+
+/// Returns the named objects with their contents and CRDs, or all objects if none is named.
+fn select_keys(
+    backup: &Backup,
+    selectors: &[Selector],
+    namespace: Option<&str>,
+) -> anyhow::Result<Vec<ObjectKey>> {
+    if selectors.is_empty() {
+        return Ok(backup.listed_keys().cloned().collect());
+    }
+    let mut keys = Vec::new();
+    for selector in selectors {
+        keys.push(
+            find_key(backup.listed_keys(), selector, namespace, SEARCH_SCOPE)
+                .map_err(add_exit_code)?,
+        );
+    }
+    let Selection { objects: mut selected, dependencies, .. } = select(&backup.objects, &keys);
+    // Other dependencies are left out, so that Secrets are written only if they were asked for.
+    selected.retain(|key, object| {
+        (!dependencies.contains(key) || key.resource == resources::CUSTOM_RESOURCE_DEFINITIONS)
+            && !dependencies.iter().any(|claim| is_bound_to(object, &backup.objects[claim]))
+            && trash::is_restorable(&key.resource, object)
+    });
+    keys.retain(|key| !selected.contains_key(key));
+    keys.extend(selected.into_keys());
+    Ok(keys)
+}
+
+struct Extractor<'a> {
+    backup: &'a Backup,
+    directory: &'a Path,
+    /// The names of the written files.
+    files: Vec<String>,
+    /// Descriptions of the data that the backup lacks.
+    missing: Vec<String>,
+}
+
+impl Extractor<'_> {
+    fn write_machine_config(&mut self, machine: &str) -> anyhow::Result<()> {
+        let Some(config) = self.backup.machine_configs.get(machine) else {
+            self.missing.push(format!("the config of {machine}"));
+            return Ok(());
+        };
+        let name = format!("machine-{}.yaml", escaped(machine));
+        secret::write(&self.directory.join(&name), config)?;
+        self.files.push(name);
+        Ok(())
+    }
+
+    /// Writes a claim's volume as a disk image, with a warning if its data is from an older backup.
+    fn write_volume(&mut self, claim: &ObjectKey) -> anyhow::Result<()> {
+        let Some(volume) = self.backup.find_volume(claim) else {
+            self.missing.push(format!("the volume of {}/{}", claim.namespace, claim.name));
+            return Ok(());
+        };
+        let mut gaps = podium_backup::gaps::list(&self.backup.root);
+        gaps.retain(|gap| gap.handle == volume.handle);
+        super::inspect::check_stale(gaps, true)?;
+        let name = format!("{}_{}.img", escaped(&claim.namespace), escaped(&claim.name));
+        progress::during(&format!("writing {name}"), || {
+            self.backup.write_image(volume, self.directory, &name)
+        })?;
+        self.files.push(name);
+        Ok(())
+    }
 }

@@ -1,6 +1,7 @@
 //! Sends a backup's volumes to the machines. A transfer continues from its last checkpoint, within one command or in the next.
 
 use std::collections::BTreeMap;
+use std::ops::Deref;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, anyhow};
@@ -83,22 +84,23 @@ impl Outage {
     }
 }
 
+/// Sends a postcard-encoded request to a backup endpoint. `subject` names the backup or machine that it concerns.
 pub(super) fn post(
     api: &Api,
-    end: &str,
-    about: &str,
+    endpoint: &str,
+    subject: &str,
     body: &impl Serialize,
 ) -> anyhow::Result<Value> {
     api::json(&api.request(
         "POST",
-        &format_path(end, about),
+        &format_path(endpoint, subject),
         "application/octet-stream",
         &postcard::to_stdvec(body)?,
     )?)
 }
 
-fn format_path(end: &str, about: &str) -> String {
-    format!("{}?{}={}", path(end), wire::ABOUT, escaped(about))
+fn format_path(endpoint: &str, subject: &str) -> String {
+    format!("{}?{}={}", path(endpoint), wire::ABOUT, escaped(subject))
 }
 
 impl VolumeSender<'_> {
@@ -110,7 +112,7 @@ impl VolumeSender<'_> {
     pub(super) fn place(
         &self,
         root: &BackupManifest,
-        wished: &BTreeMap<String, String>,
+        requested: &BTreeMap<String, String>,
     ) -> anyhow::Result<BTreeMap<String, String>> {
         let mut space =
             if root.volumes.is_empty() { FreeSpace::new() } else { self.read_reported_space()? };
@@ -125,7 +127,7 @@ impl VolumeSender<'_> {
                 }
             }
         }
-        place(root, space, wished, self.first_replica()).map_err(|why| anyhow!(why))
+        place(root, space, requested, self.first_replica()).map_err(|reason| anyhow!(reason))
     }
 
     /// Finds the machine that has all or a part of a volume from an earlier run.
@@ -212,25 +214,26 @@ impl VolumeSender<'_> {
         Ok(())
     }
 
+    /// Sends one volume. If the cluster has checkpoints, an interrupted transfer continues from the last one.
     fn send(&self, volume: &Volume, mut delivery: VolumeDelivery) -> anyhow::Result<()> {
         if !self.can_resume {
             return self.send_once(volume, &delivery);
         }
         let mut outage = Outage::default();
         loop {
-            let cursor =
-                match retry(|| self.probe(&delivery.machine, &[(volume, &delivery.file.name)]))?
-                    .files[..]
-                {
-                    [FileStatus::Partial(cursor)] => cursor,
-                    _ => 0,
-                };
+            let status = retry(|| self.probe(&delivery.machine, &[(volume, &delivery.file.name)]))?;
+            let cursor = match status.files[..] {
+                [FileStatus::Partial(cursor)] => cursor,
+                _ => 0,
+            };
             let resume = Resume {
                 version: volume.version(),
                 cursor,
                 replica: volume.sort == VolumeKind::Replicated,
             };
-            if delivery.resume.replace(resume).is_some_and(|earlier| earlier.cursor < cursor) {
+            let previous = delivery.resume.replace(resume);
+            let has_advanced = previous.is_some_and(|previous| previous.cursor < cursor);
+            if has_advanced {
                 outage = Outage::default();
             }
             match self.send_once(volume, &delivery) {
@@ -240,6 +243,7 @@ impl VolumeSender<'_> {
         }
     }
 
+    /// Makes one attempt to stream a volume, while another thread downloads it from the backup.
     fn send_once(&self, volume: &Volume, delivery: &VolumeDelivery) -> anyhow::Result<()> {
         let path = format_path(self.endpoint, &serde_json::to_string(delivery)?);
         // The machine declines the body if it already has the volume.
@@ -277,6 +281,7 @@ impl VolumeSender<'_> {
         api::json(&response).map(drop)
     }
 
+    /// Sends the downloaded batches from `cursor` on, with checkpoints at intervals, and reports the progress.
     fn send_batches(
         &self,
         session: &mut Session,
@@ -289,18 +294,8 @@ impl VolumeSender<'_> {
         let mut synced_bytes = 0;
         let mut synced_at = Instant::now();
         while let Some(batch) = batches.blocking_recv() {
-            let Batch { mut chunks, cursor } = batch?;
-            chunks.sort_by_key(|(offset, _)| *offset);
-            for adjacent in
-                chunks.chunk_by(|(offset, data), (next, _)| offset + data.len() as u64 == *next)
-            {
-                for joined in adjacent.chunks(CHUNK_BYTES.div_ceil(adjacent[0].1.len().max(1))) {
-                    let data =
-                        joined.iter().map(|(_, data)| &data[..]).collect::<Vec<_>>().concat();
-                    sent_bytes += data.len();
-                    send_message(session, &VolumeChunk::Bytes(joined[0].0, data.into()))?;
-                }
-            }
+            let Batch { chunks, cursor } = batch?;
+            sent_bytes += send_chunks(session, chunks)?;
             if self.can_resume
                 && (sent_bytes - synced_bytes >= CHECKPOINT_BYTES
                     || synced_at.elapsed() >= CHECKPOINT_INTERVAL)
@@ -321,6 +316,27 @@ impl VolumeSender<'_> {
         }
         Ok(())
     }
+}
+
+/// Sends the chunks, given by offset, and joins adjacent ones into messages of about [`CHUNK_BYTES`]. Returns their size.
+fn send_chunks(
+    session: &mut Session,
+    mut chunks: Vec<(u64, impl Deref<Target = [u8]>)>,
+) -> anyhow::Result<usize> {
+    let mut sent_bytes = 0;
+    chunks.sort_by_key(|(offset, _)| *offset);
+    for adjacent in chunks.chunk_by(|(offset, data), (next, _)| offset + data.len() as u64 == *next)
+    {
+        let (_, first_data) = &adjacent[0];
+        let chunks_per_message = CHUNK_BYTES.div_ceil(first_data.len().max(1));
+        for group in adjacent.chunks(chunks_per_message) {
+            let (offset, _) = group[0];
+            let data = group.iter().map(|(_, data)| &data[..]).collect::<Vec<_>>().concat();
+            sent_bytes += data.len();
+            send_message(session, &VolumeChunk::Bytes(offset, data.into()))?;
+        }
+    }
+    Ok(sent_bytes)
 }
 
 /// Sends one frame as an HTTP chunk.

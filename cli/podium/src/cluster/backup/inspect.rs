@@ -86,13 +86,14 @@ pub(super) fn encode_gaps(root: &BackupManifest) -> Value {
     gaps::list(root).into_iter().zip(&root.failed).map(encode).collect()
 }
 
+/// Warns of each handle in `--without-volumes` that the backup does not have.
 pub(super) fn warn_of_unknown(root: &BackupManifest, handles: &[String]) {
-    let known = root
+    let saved = root
         .volumes
         .iter()
         .map(|volume| &volume.handle)
         .chain(root.failed.iter().map(|(handle, _)| handle));
-    for handle in handles.iter().filter(|handle| known.clone().all(|known| known != *handle)) {
+    for handle in handles.iter().filter(|handle| saved.clone().all(|saved| saved != *handle)) {
         progress::note(format!(
             "podium: warning: --without-volumes: the backup has no volume {handle}"
         ));
@@ -117,6 +118,7 @@ pub(super) fn check_stale(mut gaps: Vec<Gap<'_>>, is_allowed: bool) -> anyhow::R
     )))
 }
 
+/// Returns a backup's summary as JSON and as one line of text.
 fn describe(root: &BackupManifest) -> (Value, String) {
     let BackupManifest { records, volumes, failed, .. } = root;
     let encoded: Value = volumes.iter().map(|volume| json!({"handle": volume.handle, "node": volume.node, "bytes": volume.bytes, "taken": volume.taken})).collect();
@@ -131,21 +133,28 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     let reader = Reader { key: &key, storage: &*storage };
     let runtime = runtime()?;
     let mut names = runtime.block_on(reader.names())?;
-    names.retain(|name| source.backup.as_ref().is_none_or(|wanted| wanted == name));
+    names.retain(|name| source.backup.as_ref().is_none_or(|selected| selected == name));
     if names.is_empty() {
         return Err(ExitReason::NotFound
             .because(format!("no backup found for the key {}", key.fingerprint())));
     }
-    let read = |name: &String| match runtime.block_on(reader.root(Some(name))) {
-        Ok(root) => {
-            let (object, summary) = describe(&root);
-            (object, gaps::list(&root).iter().fold(summary, |line, gap| format!("{line}; {gap}")))
-        }
-        Err(error) => {
-            (json!({"name": name, "error": error.to_string()}), format!("{name}  {error}"))
-        }
-    };
-    let (backups, lines): (Vec<Value>, Vec<String>) = names.iter().map(read).unzip();
+    let mut backups = Vec::new();
+    let mut lines = Vec::new();
+    for name in &names {
+        let (backup, line) = match runtime.block_on(reader.root(Some(name))) {
+            Ok(root) => {
+                let (backup, summary) = describe(&root);
+                let line =
+                    gaps::list(&root).iter().fold(summary, |line, gap| format!("{line}; {gap}"));
+                (backup, line)
+            }
+            Err(error) => {
+                (json!({"name": name, "error": error.to_string()}), format!("{name}  {error}"))
+            }
+        };
+        backups.push(backup);
+        lines.push(line);
+    }
     output::print_result(&json!({"backups": backups}), lines.join("\n"))?;
     let unreadable = backups.iter().filter(|backup| backup["error"].is_string()).count();
     anyhow::ensure!(unreadable == 0, "{unreadable} backups cannot be read");

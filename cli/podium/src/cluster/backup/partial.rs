@@ -13,7 +13,7 @@ use podium_types::kinds::podium::replicated_volume::{FIRST_COPY, MIN_IN_SYNC};
 use podium_types::{ObjectKey, object};
 use serde_json::{Value, json};
 
-use super::contents::{Backup, PLACE};
+use super::contents::{Backup, SEARCH_SCOPE};
 use super::delivery::VolumeSender;
 use super::inspect;
 use super::restore::Options;
@@ -27,29 +27,27 @@ const REPLICATED_VOLUMES: &str = "/apis/podium.dev/v1/replicatedvolumes";
 const NO_SPACE: &str = "A restore erases no volume, neither one that it replaces nor one in the trash. Choose another machine with \
     --place OLD=NEW, or make space: `podium trash purge` erases the data of a deleted claim";
 
+/// Restores the named objects. Each of their volumes is copied under a new, random handle.
 pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::Result<()> {
     let backup = Backup::open(&arguments.source)?;
     let mut options = arguments.selection.to_options()?;
-    let find = |selector| {
+    let resolve = |selector| {
         find_key(
             backup.restorable_keys(),
             selector,
             arguments.selection.namespace.as_deref(),
-            PLACE,
+            SEARCH_SCOPE,
         )
         .map_err(add_exit_code)
     };
-    let named = arguments.selection.objects.iter().map(find).collect::<anyhow::Result<Vec<_>>>()?;
+    let named =
+        arguments.selection.objects.iter().map(resolve).collect::<anyhow::Result<Vec<_>>>()?;
     inspect::warn_of_unknown(&backup.root, &arguments.without_volumes);
     let mut selection = select(&backup.objects, &named);
     selection.saved_at = jiff::Timestamp::from_second(backup.root.taken).ok();
     let mut handles = BTreeMap::new();
-    for volume in selection
-        .objects
-        .keys()
-        .filter_map(|key| backup.find_volume(key))
-        .filter(|volume| !arguments.without_volumes.contains(&volume.handle))
-    {
+    let volumes = selection.objects.keys().filter_map(|key| backup.find_volume(key));
+    for volume in volumes.filter(|volume| !arguments.without_volumes.contains(&volume.handle)) {
         handles.insert(
             volume.handle.clone(),
             format!("pvc-{}", podium_init::os_image::hex(&secret::random()?[..16])),
@@ -91,6 +89,7 @@ struct VolumeCopier<'a> {
 }
 
 impl DataSource for VolumeCopier<'_> {
+    /// Rejects stale volumes, and chooses the machine for each volume that will be copied.
     fn check(&self, items: &[Item]) -> anyhow::Result<()> {
         let copied = items
             .iter()
@@ -119,11 +118,11 @@ impl DataSource for VolumeCopier<'_> {
             }
             unsent.volumes.push(volume.clone());
         }
-        let mut wished = places.clone();
-        wished.retain(|old, _| unsent.volumes.iter().any(|volume| volume.node == *old));
+        let mut requested = places.clone();
+        requested.retain(|old, _| unsent.volumes.iter().any(|volume| volume.node == *old));
         places.extend(
             self.sender
-                .place(&unsent, &wished)
+                .place(&unsent, &requested)
                 .map_err(|error| anyhow::anyhow!("{error:#}. {NO_SPACE}"))?,
         );
         Ok(())
@@ -177,7 +176,7 @@ impl VolumeCopier<'_> {
         }
     }
 
-    /// A temporary snapshot, if one is needed, is erased once the first replica has been cloned from it.
+    /// Uploads the first replica and creates the ReplicatedVolume. A temporary snapshot, if one is needed, is erased once that replica has been cloned from it.
     fn copy_replicated(
         &self,
         volume: &Volume,

@@ -30,8 +30,9 @@ use crate::cluster::object_restore::{RunArgs, SelectionArgs};
 use crate::connect::{Api, ClusterArgs};
 use crate::{output, progress};
 
-/// Record and byte limits per transaction. They leave room for one more maximum-size record within the store's limit.
-const BATCH: (usize, usize) = (500, 1 << 20);
+/// Limits per transaction. They leave room for one more maximum-size record within the store's limit.
+const BATCH_RECORDS: usize = 500;
+const BATCH_BYTES: usize = 1 << 20;
 const RESTORED_CA: &str =
     ", including its CA: existing kubeconfigs work once they use the new address.";
 const KEPT_CA: &str =
@@ -88,6 +89,7 @@ struct Inspection {
     users: Vec<String>,
 }
 
+/// Restores the named objects, or else the whole backup.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let Options { selection, run, .. } = options;
     let is_partial = !selection.objects.is_empty();
@@ -102,7 +104,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             "--namespace, --empty-volumes, --replace, --dry-run and --skip need objects to restore, such as namespace/shop",
         ));
     }
-    let ((key, shelf), api) = (options.source.open()?, options.at.api(dir)?);
+    let (key, storage) = options.source.open()?;
+    let api = options.at.api(dir)?;
     let features = BackupSupport::read(&api)?;
     if is_partial || run.paused {
         ensure!(
@@ -113,9 +116,10 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if is_partial {
         return super::partial::run(&api, options, features.resumable_restore);
     }
-    restore_all(dir, options, &api, Reader { key: &key, storage: &*shelf }, &features)
+    restore_all(dir, options, &api, Reader { key: &key, storage: &*storage }, &features)
 }
 
+/// Replaces the cluster's state with the backup's, or resumes an earlier attempt at that.
 fn restore_all(
     dir: &Path,
     options: &Options,
@@ -123,19 +127,14 @@ fn restore_all(
     reader: Reader<'_>,
     features: &BackupSupport,
 ) -> anyhow::Result<()> {
-    let (run, runtime) = (&options.run, runtime()?);
+    let run = &options.run;
+    let runtime = runtime()?;
     let can_resume = features.resumable_restore;
-    let begun: Option<RestoreProgress> = serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
-    // Resume with the same backup, even if the bucket now has a newer one.
-    let unfinished =
-        begun.as_ref().filter(|it| it.phase != Phase::Done).map(|it| it.backup.as_str());
-    let mut root =
-        runtime.block_on(reader.root(options.source.backup.as_deref().or(unfinished)))?;
-    inspect::warn_of_unknown(&root, &options.without_volumes);
-    root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
-    root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));
-    inspect::check_stale(gaps::list(&root), options.stale_volumes)?;
-    let (name, mut steps) = (root.name(), Steps::default());
+    let earlier_run: Option<RestoreProgress> =
+        serde_json::from_value(api.read(&path(wire::RESTORE))?)?;
+    let root = read_manifest(reader, &runtime, options, earlier_run.as_ref())?;
+    let name = root.name();
+    let mut steps = Steps::default();
     let restore = Restore { api, reader, runtime: &runtime, root: &root };
     let sender = VolumeSender {
         api,
@@ -146,7 +145,7 @@ fn restore_all(
         can_resume,
     };
     let Inspection { identity, needs_hold, claims, system, users } =
-        steps.take("checking the state", || restore.inspect())?;
+        steps.run("checking the state", || restore.inspect())?;
     let is_held = needs_hold && !options.take_over;
     ensure!(
         !is_held || features.restore_hold,
@@ -154,13 +153,13 @@ fn restore_all(
          upgrade it, or stop the original cluster and pass --take-over"
     );
     let keys = RestoredKeys::select(identity.clone(), features);
-    if begun.is_none() {
+    if earlier_run.is_none() {
         run.confirmation.warn(&[keys.describe(&users)])?;
     }
     let kubeconfigs = options.at.kubeconfigs(dir);
-    let restoring = steps.take("clearing the cluster", || {
-        let places = match begun {
-            Some(begun) => begun.places,
+    let restoring = steps.run("clearing the cluster", || {
+        let places = match earlier_run {
+            Some(earlier_run) => earlier_run.places,
             None => sender.place(&root, &options.place.iter().cloned().collect())?,
         };
         restore.begin(places, identity.clone())
@@ -175,19 +174,20 @@ fn restore_all(
         );
     }
     let is_paused = restore.settle_pause(run.paused, system)?;
-    let moving = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
-    let rest = (|| {
-        steps.take("volumes", || send_volumes(&sender, &root, &restoring.places))?;
-        steps.take("objects", || restore.objects(&moving, is_held, is_paused))?;
-        steps.take("identity", || post(api, wire::END, &name, &identity))
-    })();
-    rest.context(
+    let rewriter = ObjectRewriter::new(&root, &restoring.places, sender.first_replica());
+    let outcome = steps
+        .run("volumes", || send_volumes(&sender, &root, &restoring.places))
+        .and_then(|()| {
+            steps.run("objects", || restore.write_objects(&rewriter, is_held, is_paused))
+        })
+        .and_then(|()| steps.run("identity", || post(api, wire::END, &name, &identity)));
+    outcome.context(
             "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
     keys.update_kubeconfigs(api, &kubeconfigs).context("the restore is complete, but your kubeconfig lacks its CA: run `podium key rotate kubeconfig --name NAME`")?;
     let moved =
         restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
-    let words = format!(
+    let summary = format!(
         "{}Restored {name}{}\nAny \
          BackupPlan is suspended.{}{}",
         moved.collect::<String>(),
@@ -197,7 +197,26 @@ fn restore_all(
     );
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
-    report(&root, &claims, result, &words)
+    report(&root, &claims, result, &summary)
+}
+
+/// Reads the backup's manifest, without the volumes that the user has excluded.
+fn read_manifest(
+    reader: Reader<'_>,
+    runtime: &tokio::runtime::Runtime,
+    options: &Options,
+    earlier_run: Option<&RestoreProgress>,
+) -> anyhow::Result<BackupManifest> {
+    // Resume with the same backup, even if the bucket now has a newer one.
+    let unfinished =
+        earlier_run.filter(|run| run.phase != Phase::Done).map(|run| run.backup.as_str());
+    let mut root =
+        runtime.block_on(reader.root(options.source.backup.as_deref().or(unfinished)))?;
+    inspect::warn_of_unknown(&root, &options.without_volumes);
+    root.volumes.retain(|volume| !options.without_volumes.contains(&volume.handle));
+    root.failed.retain(|(handle, _)| !options.without_volumes.contains(handle));
+    inspect::check_stale(gaps::list(&root), options.stale_volumes)?;
+    Ok(root)
 }
 
 /// Fails if a finished restore differs from the one that is asked for now. Returns whether the cluster is on hold.
@@ -269,39 +288,39 @@ fn send_volumes(
 struct Steps(Vec<Value>);
 
 impl Steps {
-    fn take<T>(
+    fn run<T>(
         &mut self,
-        what: &str,
+        step: &str,
         work: impl FnOnce() -> anyhow::Result<T>,
     ) -> anyhow::Result<T> {
-        let begun = Instant::now();
-        let done = progress::during(what, work)?;
-        let seconds = begun.elapsed().as_secs_f64();
-        progress::note(format!("{seconds:6.1} s  {what}"));
-        self.0.push(json!({"step": what, "seconds": seconds}));
-        Ok(done)
+        let started = Instant::now();
+        let result = progress::during(step, work)?;
+        let seconds = started.elapsed().as_secs_f64();
+        progress::note(format!("{seconds:6.1} s  {step}"));
+        self.0.push(json!({"step": step, "seconds": seconds}));
+        Ok(result)
     }
 }
 
 impl Restore<'_> {
     /// Reads the whole state, so that a damaged backup is found before the cluster is cleared.
     fn inspect(&self) -> anyhow::Result<Inspection> {
-        let mut found = Inspection::default();
+        let mut inspection = Inspection::default();
         let people = ObjectKey::new(resources::PEOPLE, "", "").storage_key();
         let system_key = ObjectKey::of_namespace(namespace::SYSTEM).storage_key();
         let mut state = self.reader.state(self.root);
         while let Some(records) = self.runtime.block_on(state.try_next())? {
-            found.needs_hold = found.needs_hold || records.iter().any(needs_hold);
-            found.claims.add(&records);
-            found.users.extend(
+            inspection.needs_hold = inspection.needs_hold || records.iter().any(needs_hold);
+            inspection.claims.add(&records);
+            inspection.users.extend(
                 records.iter().filter_map(|(key, _)| key.strip_prefix(&people)).map(str::to_owned),
             );
-            found.system.extend(records.iter().find(|(key, _)| *key == system_key).cloned());
-            found
+            inspection.system.extend(records.iter().find(|(key, _)| *key == system_key).cloned());
+            inspection
                 .identity
                 .extend(records.into_iter().filter(|(key, _)| belongs(key) == KeyScope::Identity));
         }
-        Ok(found)
+        Ok(inspection)
     }
 
     fn begin(
@@ -310,9 +329,10 @@ impl Restore<'_> {
         identity: Records,
     ) -> anyhow::Result<RestoreProgress> {
         let revision = next_revision(self.root, jiff::Timestamp::now());
-        let (backup, settings) = (self.root.name(), self.root.settings.clone());
-        let beginning = RestoreRequest { backup, revision, settings, places, identity };
-        Ok(serde_json::from_value(retry(|| post(self.api, wire::RESTORE, "", &beginning))?)?)
+        let backup = self.root.name();
+        let settings = self.root.settings.clone();
+        let request = RestoreRequest { backup, revision, settings, places, identity };
+        Ok(serde_json::from_value(retry(|| post(self.api, wire::RESTORE, "", &request))?)?)
     }
 
     /// Returns whether this run or an interrupted one has asked for paused workloads. The label of `kube-system` records that.
@@ -326,35 +346,39 @@ impl Restore<'_> {
         Ok(object::label(&system, podium_types::pause::NAME).is_some())
     }
 
-    fn objects(
+    /// Rewrites the backup's API objects for this cluster, and sends them in batches.
+    fn write_objects(
         &self,
-        moving: &ObjectRewriter<'_>,
+        rewriter: &ObjectRewriter<'_>,
         is_held: bool,
         is_paused: bool,
     ) -> anyhow::Result<()> {
         let mut state = self.reader.state(self.root);
-        let (mut batch, mut bytes, mut read) = (Records::new(), 0, 0);
+        let mut batch = Records::new();
+        let mut batch_bytes = 0;
+        let mut records_read = 0;
         while let Some(records) = self.runtime.block_on(state.try_next())? {
-            read += records.len() as u64;
-            for (key, value) in records.into_iter().filter(|it| belongs(&it.0) == KeyScope::Objects)
+            records_read += records.len() as u64;
+            for (key, value) in
+                records.into_iter().filter(|(key, _)| belongs(key) == KeyScope::Objects)
             {
-                bytes += key.len() + value.len();
-                let rewritten = moving.rewrite(key, value)?;
+                batch_bytes += key.len() + value.len();
+                let rewritten = rewriter.rewrite(key, value)?;
                 batch.extend(
                     rewritten
                         .into_iter()
                         .map(|record| if is_paused { pause(record) } else { record })
-                        .map(|it| set_hold(it, is_held)),
+                        .map(|record| set_hold(record, is_held)),
                 );
-                if batch.len() >= BATCH.0 || bytes >= BATCH.1 {
+                if batch.len() >= BATCH_RECORDS || batch_bytes >= BATCH_BYTES {
                     self.post_records(&std::mem::take(&mut batch))?;
-                    bytes = 0;
+                    batch_bytes = 0;
                 }
             }
         }
         ensure!(
-            read == self.root.records,
-            "the backup is incomplete: it has {read} of {} records",
+            records_read == self.root.records,
+            "the backup is incomplete: it has {records_read} of {} records",
             self.root.records
         );
         self.post_records(&batch)

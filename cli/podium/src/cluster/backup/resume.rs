@@ -32,52 +32,65 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     };
     let mut resumed = Vec::new();
     for namespace in &namespaces {
-        let name = object::name(namespace);
-        let mut reservations = reservation::read(namespace);
-        if options.force && !reservations.is_empty() {
-            // From now on, a half-copied volume is the application's data, which a later undelete or restore must accept.
-            patch_all(
-                &api,
-                &format!("/api/v1/namespaces/{name}/persistentvolumeclaims"),
-                &|claim| {
-                    let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim);
-                    reservations
-                        .contains_key(&key)
-                        .then(|| json!({"metadata": {"labels": {trash::EVICTION: null}}}))
-                },
-            )?;
-            api.send(
-                "PATCH",
-                &format!("/api/v1/namespaces/{name}"),
-                &json!({"metadata": {"annotations": {reservation::NAME: ""}}}),
-            )?;
-            reservations.clear();
-            resumed.push(name);
-        }
-        for key in reservations.keys() {
-            progress::note(format!(
-                "podium: warning: the pods that use {key} wait for its restore; finish that, or pass -n {name} --force"
-            ));
-        }
-        // The namespace goes first, so that no new pod is paused afterwards.
-        if let Some(patch) = pause::resume(&resources::NAMESPACES, namespace) {
-            api.send("PATCH", &format!("/api/v1/namespaces/{name}"), &patch)?;
-            resumed.push(name);
-        }
-        for (group, resource) in [("api", resources::PODS), ("apis/batch", resources::CRON_JOBS)] {
-            let collection = format!("/{group}/v1/namespaces/{name}/{}", resource.resource);
-            let has_paused =
-                patch_all(&api, &collection, &|object| pause::resume(&resource, object))?;
-            let has_gated = options.force
-                && patch_all(&api, &collection, &|pod| reservation::ungate(pod, &reservations))?;
-            resumed.extend((has_paused || has_gated).then_some(name));
+        if resume_namespace(&api, namespace, options.force)? {
+            resumed.push(object::name(namespace));
         }
     }
     // These come last, because they may reject writes until their servers run.
+    resume_webhooks(&api, &namespaces)?;
+    let text = if resumed.is_empty() {
+        "Nothing is paused.".to_owned()
+    } else {
+        format!("Resumed {}.", resumed.join(", "))
+    };
+    output::print_result(&json!({"namespaces": resumed}), text)
+}
+
+/// Starts a namespace's pods and CronJobs, and returns whether anything was paused. `force` also gives up its restores.
+fn resume_namespace(api: &Api, namespace: &Value, force: bool) -> anyhow::Result<bool> {
+    let name = object::name(namespace);
+    let path = format!("/api/v1/namespaces/{name}");
+    let mut has_changed = false;
+    let mut reservations = reservation::read(namespace);
+    if force && !reservations.is_empty() {
+        // From now on, a half-copied volume is the application's data, which a later undelete or restore must accept.
+        patch_all(api, &format!("{path}/persistentvolumeclaims"), &|claim| {
+            let key = object::key_of(resources::PERSISTENT_VOLUME_CLAIMS, claim);
+            reservations
+                .contains_key(&key)
+                .then(|| json!({"metadata": {"labels": {trash::EVICTION: null}}}))
+        })?;
+        api.send("PATCH", &path, &json!({"metadata": {"annotations": {reservation::NAME: ""}}}))?;
+        reservations.clear();
+        has_changed = true;
+    }
+    for key in reservations.keys() {
+        progress::note(format!(
+            "podium: warning: the pods that use {key} wait for its restore; finish that, or pass -n {name} --force"
+        ));
+    }
+    // The namespace goes first, so that no new pod is paused afterwards.
+    if let Some(patch) = pause::resume(&resources::NAMESPACES, namespace) {
+        api.send("PATCH", &path, &patch)?;
+        has_changed = true;
+    }
+    for (group, resource) in [("api", resources::PODS), ("apis/batch", resources::CRON_JOBS)] {
+        let collection = format!("/{group}/v1/namespaces/{name}/{}", resource.resource);
+        has_changed |= patch_all(api, &collection, &|object| pause::resume(&resource, object))?;
+        if force {
+            has_changed |=
+                patch_all(api, &collection, &|pod| reservation::ungate(pod, &reservations))?;
+        }
+    }
+    Ok(has_changed)
+}
+
+/// Activates the paused admission webhooks whose servers are in these namespaces.
+fn resume_webhooks(api: &Api, namespaces: &[Value]) -> anyhow::Result<()> {
     for kind in ["mutating", "validating"] {
         let collection =
             format!("/apis/admissionregistration.k8s.io/v1/{kind}webhookconfigurations");
-        patch_all(&api, &collection, &|configuration| {
+        patch_all(api, &collection, &|configuration| {
             let mut active = configuration.clone();
             pause::resume_webhooks(&mut active, |name| {
                 namespaces.iter().any(|namespace| object::name(namespace) == name)
@@ -85,13 +98,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             (active != *configuration).then_some(active)
         })?;
     }
-    resumed.dedup();
-    let text = if resumed.is_empty() {
-        "Nothing is paused.".to_owned()
-    } else {
-        format!("Resumed {}.", resumed.join(", "))
-    };
-    output::print_result(&json!({"namespaces": resumed}), text)
+    Ok(())
 }
 
 /// Patches each object of a collection for which there is a patch, and returns whether there was any.

@@ -61,8 +61,8 @@ pub(super) fn read_key(file: &Path) -> anyhow::Result<Key> {
         "the backup key {} does not exist: pass --key, or create a first key with `podium backup key FILE`",
         file.display()
     );
-    let about = || format!("read the backup key {}", file.display());
-    Key::parse(&std::fs::read(file).with_context(about)?).with_context(about)
+    let context = || format!("read the backup key {}", file.display());
+    Key::parse(&std::fs::read(file).with_context(context)?).with_context(context)
 }
 
 impl Source {
@@ -77,9 +77,9 @@ impl Source {
 
     /// Returns `None` if the source is a file.
     pub(super) fn open_bucket(&self, key: &Key) -> anyhow::Result<Option<Bucket>> {
-        let Some(place) = self.from.strip_prefix("s3://") else { return Ok(None) };
-        let (bucket, prefix) = place.split_once('/').unwrap_or((place, ""));
-        let at = BackupBucket {
+        let Some(location) = self.from.strip_prefix("s3://") else { return Ok(None) };
+        let (bucket, prefix) = location.split_once('/').unwrap_or((location, ""));
+        let spec = BackupBucket {
             endpoint: self
                 .s3_endpoint
                 .clone()
@@ -96,7 +96,7 @@ impl Source {
         let link = Link::new(BUFFER_BYTES);
         let watched = Arc::downgrade(&link);
         std::thread::spawn(move || report_traffic(&watched));
-        Ok(Some(Bucket::new(client, &at, Box::new(move || credentials.clone()), key, link)?))
+        Ok(Some(Bucket::new(client, &spec, Box::new(move || credentials.clone()), key, link)?))
     }
 }
 

@@ -11,18 +11,20 @@ use crate::output;
 /// Attempts to update an object that a controller is changing too.
 const ATTEMPTS: usize = 10;
 
+/// Removes the hold label from `kube-system`, and then releases each held object.
 pub(super) fn run(api: &Api) -> anyhow::Result<()> {
     // First, or admission would hold the objects again.
     let unlabel = json!({"metadata": {"labels": {LABEL: null}}});
     api.send("PATCH", "/api/v1/namespaces/kube-system", &unlabel)?;
     let mut released = Vec::new();
     for resource in &restore_hold::RESOURCES {
-        let held = format!("{}?labelSelector={}", collection(resource, ""), api::escaped(LABEL));
+        let held_query =
+            format!("{}?labelSelector={}", collection(resource, ""), api::escaped(LABEL));
         // The snapshot CRDs can be deleted.
-        if api.get(&format!("{held}&limit=1"))?.status == 404 {
+        if api.get(&format!("{held_query}&limit=1"))?.status == 404 {
             continue;
         }
-        for item in api.items(&held)? {
+        for item in api.items(&held_query)? {
             let collection = collection(resource, object::namespace(&item));
             let path = format!("{collection}/{}", object::name(&item));
             release(api, resource, &path)
