@@ -27,7 +27,7 @@ use anyhow::Context as _;
 use clap::Args;
 use podium_client::exit::ExitReason;
 use podium_client::kubeconfig;
-use podium_restore::{Input, Objects, Options, Selection, Source, State, VolumePlan};
+use podium_restore::{Input, Item, Objects, Options, Selection, Source, State, VolumePlan};
 use serde_json::json;
 
 use super::object_restore::{Client, NoData, RunArgs, plan};
@@ -73,18 +73,19 @@ pub(crate) struct ImportArgs {
     at: ClusterArgs,
 }
 
+/// Reads both clusters, adapts and simulates the objects, and reports the findings. Unless one is an obstacle, it then copies the named namespaces.
 pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let ImportArgs { namespaces, run, .. } = arguments;
     let [source, destination] = connect(dir, arguments)?;
     let workloads: Vec<&str> =
         namespaces.iter().filter_map(|name| name.strip_prefix(SYSTEM_PREFIX)).collect();
-    let whole: Vec<String> =
+    let whole_namespaces: Vec<String> =
         namespaces.iter().filter(|name| !name.starts_with(SYSTEM_PREFIX)).cloned().collect();
     let mut contents = progress::during("reading the source cluster", || {
-        source::read(&source, &whole, &workloads)
+        source::read(&source, &whole_namespaces, &workloads)
     })
     .context("cannot read the source cluster")?;
-    let existing = source::read_destination(&destination, &whole)?;
+    let existing = source::read_destination(&destination, &whole_namespaces)?;
     let mut findings = Findings::default();
     let choices = Choices { skip: &run.skip, take_over: &arguments.serve_class };
     let obsolete = earlier::compare(&mut contents, &existing, &mut findings);
@@ -133,15 +134,8 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
          or protect them in another way and pass --allow-unprotected"
     );
-    let with_data =
-        items.iter().find(|item| item.state != State::Excluded && item.volume != VolumePlan::None);
-    if let Some(claim) = with_data
-        && !(arguments.volumes || run.dry_run)
-    {
-        return Err(ExitReason::Usage.because(format!(
-            "{} has data: pass --volumes to copy it, or --empty-volumes to start without it",
-            claim.key
-        )));
+    if !arguments.volumes && !run.dry_run {
+        reject_claims_with_data(&items)?;
     }
     let outcome = if arguments.volumes {
         let copier =
@@ -155,6 +149,17 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         run.run(&Client::new(&destination, &NoData)?, Input::Saved(&selection), options)?
     };
     run.report(&outcome, result)
+}
+
+fn reject_claims_with_data(items: &[Item]) -> anyhow::Result<()> {
+    match items.iter().find(|item| item.state != State::Excluded && item.volume != VolumePlan::None)
+    {
+        Some(claim) => Err(ExitReason::Usage.because(format!(
+            "{} has data: pass --volumes to copy it, or --empty-volumes to start without it",
+            claim.key
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Returns clients for the source and the destination.

@@ -18,14 +18,9 @@ use crate::cluster::objects::{list, text};
 const FOREIGN_FINALIZERS: [&str; 4] =
     ["service.kubernetes.io/load-balancer-cleanup", ".cattle.io/", ".k8s.aws/", "gke.io/"];
 
+/// Adapts the selected objects to the destination, and records each change as a finding.
 pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
-    let selecting = contents.objects.iter().filter(|(key, service)| {
-        key.resource == resources::SERVICES && service["spec"]["selector"].is_object()
-    });
-    let generated: BTreeSet<ObjectKey> = selecting
-        .map(|(key, _)| ObjectKey::new(resources::ENDPOINTS, &key.namespace, &key.name))
-        .collect();
-    contents.objects.retain(|key, _| !generated.contains(key));
+    remove_generated_endpoints(contents);
     remove_dangling_bindings(contents, existing, findings);
     let was_imported = |(_, object): &(&ObjectKey, &Value)| {
         Mark::read(object).is_some_and(|mark| matches!(mark.origin, Origin::Import { .. }))
@@ -63,7 +58,18 @@ pub(super) fn apply(contents: &mut Contents, existing: &Objects, findings: &mut 
     }
 }
 
-/// A binding whose role is missing in the source grants nothing there.
+/// The destination generates the Endpoints of each Service that has a selector.
+fn remove_generated_endpoints(contents: &mut Contents) {
+    let services = contents.objects.iter().filter(|(key, service)| {
+        key.resource == resources::SERVICES && service["spec"]["selector"].is_object()
+    });
+    let generated: BTreeSet<ObjectKey> = services
+        .map(|(key, _)| ObjectKey::new(resources::ENDPOINTS, &key.namespace, &key.name))
+        .collect();
+    contents.objects.retain(|key, _| !generated.contains(key));
+}
+
+/// Leaves out the bindings whose role exists only in the destination. In the source, they grant nothing.
 fn remove_dangling_bindings(contents: &mut Contents, existing: &Objects, findings: &mut Findings) {
     let would_grant = |(_, binding): &(&ObjectKey, &Value)| {
         let role = find_role(binding);
@@ -92,7 +98,7 @@ fn remove_finalizers(object: &mut Value) -> Vec<String> {
     removed.map(|name| format!("it loses the finalizer {}", text(&name, ""))).collect()
 }
 
-/// The same name may be another user, group or ServiceAccount here.
+/// Removes the subjects that are not imported, because the same name may be another identity here. Describes each removal.
 fn remove_subjects(
     binding: &mut Value,
     namespaces: &BTreeSet<String>,
@@ -162,6 +168,7 @@ fn list_storage_classes(object: &Value) -> Vec<ObjectKey> {
     names.map(|name| ObjectKey::new(resources::STORAGE_CLASSES, "", name)).collect()
 }
 
+/// Adds a built-in StorageClass under a name that the objects use, unless it exists or is imported.
 fn add_storage_class(
     contents: &mut Contents,
     key: ObjectKey,

@@ -50,45 +50,54 @@ const NETWORK_ANNOTATIONS: [&str; 8] = [
     "cni.projectcalico.org/ipAddrs",
 ];
 
+/// Adds findings for imported objects that cannot work or are replaced, and for related objects that stay behind.
 pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Findings) {
-    let controlled = list_controlled_groups(contents, existing);
-    let traefik = contents
-        .others
-        .iter()
-        .filter_map(Controller::read)
-        .find(|controller| controller.software == Software::Traefik);
     check_node_ports(contents, existing, findings);
+    check_imported(contents, existing, findings);
+    check_left_behind(contents, existing, findings);
+    for group in contents.aggregated_groups.iter().filter(|group| *group != "metrics.k8s.io") {
+        findings.add(
+            Verdict::CannotWork,
+            &ObjectKey::new(resources::API_SERVICES, "", group),
+            "the objects of an extension API server are not copied",
+        );
+    }
+}
+
+/// Finds imported add-ons that are built in, custom objects without a controller, and settings that have no effect.
+fn check_imported(contents: &Contents, existing: &Objects, findings: &mut Findings) {
+    let controlled_groups = list_controlled_groups(contents, existing);
+    let mut controllers = contents.others.iter().filter_map(Controller::read);
+    let traefik = controllers.find(|controller| controller.software == Software::Traefik);
     for (key, object) in
         contents.objects.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
     {
+        let group = &*key.resource.group;
         let is_built_in =
             kinds::stored(&key.resource).is_some() || GATEWAY_KINDS.contains(&key.resource);
         if let Some((verdict, detail)) = check_add_on(key, object) {
             findings.add(verdict, key, detail);
-        } else if !is_built_in && !controlled.contains(&*key.resource.group) {
-            let controller = traefik.filter(|_| TRAEFIK_GROUPS.contains(&&*key.resource.group));
-            let advice = controller.map_or_else(
-                || "import or install its controller".to_owned(),
-                |controller| {
-                    format!(
-                        "to import Traefik, add {} to the command",
-                        controller.format_argument()
-                    )
-                },
+        } else if !is_built_in && !controlled_groups.contains(group) {
+            let advice = match traefik {
+                Some(traefik) if TRAEFIK_GROUPS.contains(&group) => {
+                    format!("to import Traefik, add {} to the command", traefik.format_argument())
+                }
+                _ => "import or install its controller".to_owned(),
+            };
+            let detail = format!(
+                "no workload here has a role for this kind, so nothing acts on it; {advice}"
             );
-            findings.add(
-                Verdict::CannotWork,
-                key,
-                format!(
-                    "no workload here has a role for this kind, so nothing acts on it; {advice}"
-                ),
-            );
+            findings.add(Verdict::CannotWork, key, detail);
         } else {
             for problem in list_problems(object, existing) {
                 findings.add(Verdict::CannotWork, key, problem);
             }
         }
     }
+}
+
+/// Finds add-ons among the objects that are not imported, and those that the imported ones may need.
+fn check_left_behind(contents: &Contents, existing: &Objects, findings: &mut Findings) {
     for (key, object) in
         contents.others.iter().filter(|(key, object)| !trash::is_history(&key.resource, object))
     {
@@ -106,13 +115,6 @@ pub(super) fn check(contents: &Contents, existing: &Objects, findings: &mut Find
                 format!("{relation}; apply it with kubectl if you need it"),
             );
         }
-    }
-    for group in contents.aggregated_groups.iter().filter(|group| *group != "metrics.k8s.io") {
-        findings.add(
-            Verdict::CannotWork,
-            &ObjectKey::new(resources::API_SERVICES, "", group),
-            "the objects of an extension API server are not copied",
-        );
     }
 }
 
@@ -139,15 +141,20 @@ fn check_node_ports(contents: &Contents, existing: &Objects, findings: &mut Find
     }
 }
 
+/// Whether a Service or workload would take port 80 or 443 on the nodes' own addresses.
 fn takes_node_ports(key: &ObjectKey, object: &Value, existing: &Objects) -> bool {
     let is_web = |port: &Value| *port == 80 || *port == 443;
     if object["spec"]["type"] == "LoadBalancer" {
-        let pools = existing.iter().filter(|(key, pool)| {
-            key.resource == address_pool::RESOURCE && pool["spec"]["onRequest"] != true
-        });
-        let is_on_nodes = |(_, pool): (&ObjectKey, &Value)| pool["spec"]["nodeAddresses"] == true;
+        let mut automatic_pools = existing
+            .iter()
+            .filter(|(key, pool)| {
+                key.resource == address_pool::RESOURCE && pool["spec"]["onRequest"] != true
+            })
+            .peekable();
+        let gets_node_addresses = automatic_pools.peek().is_some()
+            && automatic_pools.all(|(_, pool)| pool["spec"]["nodeAddresses"] == true);
         return key.namespace == namespace::SYSTEM
-            && pools.map(is_on_nodes).min() == Some(true)
+            && gets_node_addresses
             && list(object, "/spec/ports").iter().any(|port| is_web(&port["port"]));
     }
     let mut ports = list(workload::find_template(object), "/spec/containers")
@@ -175,16 +182,12 @@ fn find_relation(contents: &Contents, key: &ObjectKey, object: &Value) -> Option
 /// Returns the API groups for which a workload, imported or here already, has a role.
 fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> BTreeSet<&'a str> {
     let imported = contents.objects.values().filter(|object| find_add_on(object).is_none());
-    let all = imported.chain(existing.values());
-    let workloads = all.clone().filter(|object| workload::locate_template(object).is_some());
+    let objects = imported.chain(existing.values());
+    let workloads = objects.clone().filter(|object| workload::locate_template(object).is_some());
     let accounts: BTreeSet<(&str, &str)> = workloads
         .map(|object| {
-            (
-                object::namespace(object),
-                workload::find_template(object)["spec"]["serviceAccountName"]
-                    .as_str()
-                    .unwrap_or("default"),
-            )
+            let account = workload::find_template(object)["spec"]["serviceAccountName"].as_str();
+            (object::namespace(object), account.unwrap_or("default"))
         })
         .collect();
     let is_used = |binding: &&Value| {
@@ -195,7 +198,7 @@ fn list_controlled_groups<'a>(contents: &'a Contents, existing: &'a Objects) -> 
             ))
         })
     };
-    let roles = all
+    let roles = objects
         .filter(is_used)
         .map(find_role)
         .filter_map(|key| existing.get(&key).or(contents.objects.get(&key)));
@@ -210,6 +213,7 @@ pub(super) fn find_add_on(object: &Value) -> Option<&'static str> {
     ADD_ONS.iter().find(|(parts, _)| parts.split(' ').any(runs)).map(|(_, feature)| *feature)
 }
 
+/// Returns the finding for an object of an add-on that Podium replaces or lacks.
 fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
     if let Some(feature) = find_add_on(object) {
         return Some((Verdict::Replaced, format!("by {feature}; leave it out")));
@@ -237,6 +241,7 @@ fn check_add_on(key: &ObjectKey, object: &Value) -> Option<(Verdict, String)> {
     Some((verdict, detail.to_owned()))
 }
 
+/// Lists the host paths, annotations, addresses and access modes that an object will not get here.
 fn list_problems(object: &Value, existing: &Objects) -> Vec<String> {
     let template = workload::find_template(object);
     let host_paths = list(template, "/spec/volumes")

@@ -77,11 +77,11 @@ pub(super) fn plan(
     takeovers
 }
 
-/// Without a class, an Ingress would get the destination's default.
+/// Names the source's default or only class in each Ingress without one, which would get the destination's default.
 fn assign_default_class(contents: &mut Contents) {
     let classes = contents.iter_all().filter(|(key, _)| key.resource == resources::INGRESS_CLASSES);
     let classes: Vec<&Value> = classes.map(|(_, class)| class).collect();
-    let only = classes.first().copied().filter(|_| classes.len() == 1);
+    let only = if classes.len() == 1 { Some(classes[0]) } else { None };
     let Some(name) =
         ingress_class::default_among(classes).or(only).map(|class| json!(object::name(class)))
     else {
@@ -123,41 +123,42 @@ fn list_classes(contents: &Contents, key: &ObjectKey, object: &Value) -> Vec<Obj
 }
 
 impl<'a> Planner<'a> {
+    /// Decides who serves a class, and adds the class to import. Returns a takeover if it passes from another controller to the gateway.
     fn plan_class(&mut self, key: &ObjectKey, routes: Vec<ObjectKey>) -> Option<Takeover> {
-        let original = self.contents.find(key);
-        let present = self.find_present(key);
-        if present.map_or(key.name.is_empty() || self.choices.skips(key), |class| {
-            read_controller(class) != CONTROLLER
-        }) {
+        let source_class = self.contents.find(key);
+        let existing_class = self.find_present(key);
+        let is_left_alone = match existing_class {
+            Some(class) => read_controller(class) != CONTROLLER,
+            None => key.name.is_empty() || self.choices.skips(key),
+        };
+        if is_left_alone {
             return None;
         }
-        let all = self.contents.iter_all().filter_map(Controller::read);
-        let mut controllers: Vec<Controller<'_>> =
-            all.filter(|controller| controller.serves(key, original)).collect();
-        if controllers.iter().any(|controller| controller.names_class(&key.name)) {
-            controllers.retain(|controller| controller.names_class(&key.name));
-        }
-        let is_own = original.is_some_and(|class| read_controller(class) == CONTROLLER);
+        let controllers = self.list_controllers(key, source_class);
+        let was_served_by_gateway =
+            source_class.is_some_and(|class| read_controller(class) == CONTROLLER);
         let is_forced = self.choices.take_over.contains(&key.name);
-        let is_known = is_own
+        let is_recognized = was_served_by_gateway
             || !controllers.is_empty()
             || key.name.is_empty()
-            || Software::identify(key, original).is_some();
-        let is_kept = controllers.iter().any(|controller| self.will_run(controller.key));
-        if present.is_none() && !is_forced && (is_kept || !is_known) {
-            self.keep(key, is_kept);
+            || Software::identify(key, source_class).is_some();
+        let has_own_controller = controllers.iter().any(|controller| self.will_run(controller.key));
+        if existing_class.is_none() && !is_forced && (has_own_controller || !is_recognized) {
+            self.keep(key, has_own_controller);
             return None;
         }
         let mut settings = self.read_settings(key, &controllers);
-        if !is_known || (controllers.is_empty() && original.is_some() && !is_own) {
+        if !is_recognized
+            || (controllers.is_empty() && source_class.is_some() && !was_served_by_gateway)
+        {
             settings
                 .lost_rules
                 .insert("the settings of a controller that Podium cannot find or read".to_owned());
         }
-        let class = build_class(key, original, &settings);
-        self.check_destination(&class, present, &mut settings);
-        self.report(key, &routes, &settings, present.unwrap_or(&class));
-        if present.is_none() {
+        let class = build_class(key, source_class, &settings);
+        self.check_destination(&class, existing_class, &mut settings);
+        self.report(key, &routes, &settings, existing_class.unwrap_or(&class));
+        if existing_class.is_none() {
             let address = if class::has_own_address(&class) {
                 format!("behind the Service kube-system/{}", class::to_service_key(&class).name)
             } else {
@@ -165,19 +166,30 @@ impl<'a> Planner<'a> {
             };
             self.findings.add(Verdict::Replaced, key, format!("by the gateway, {address}"));
             self.add_class(key, class);
-        } else if is_kept && !key.name.is_empty() {
+        } else if has_own_controller && !key.name.is_empty() {
             self.findings.add(Verdict::CannotWork, key, "the gateway serves it here; to pass it to its controller, delete it and repeat the command");
         }
-        let was_created_by_hand = present
+        let was_created_by_hand = existing_class
             .is_some_and(|class| podium_restore::Mark::read(class).is_none())
             && !key.name.is_empty();
-        (!is_own).then(|| Takeover {
+        (!was_served_by_gateway).then(|| Takeover {
             class: key.clone(),
             routes,
             alternatives: controllers.iter().map(Controller::format_argument).collect(),
             obstacles: settings.lost_rules.into_iter().chain(settings.lost_features).collect(),
             is_chosen: is_forced || was_created_by_hand || key.name.is_empty(),
         })
+    }
+
+    /// Lists the source's controllers that serve a class. Those that name it win over the others.
+    fn list_controllers(&self, key: &ObjectKey, class: Option<&Value>) -> Vec<Controller<'a>> {
+        let mut controllers: Vec<_> =
+            self.contents.iter_all().filter_map(Controller::read).collect();
+        controllers.retain(|controller| controller.serves(key, class));
+        if controllers.iter().any(|controller| controller.names_class(&key.name)) {
+            controllers.retain(|controller| controller.names_class(&key.name));
+        }
+        controllers
     }
 
     /// Finds the class in the destination.
@@ -226,25 +238,26 @@ impl<'a> Planner<'a> {
         self.classes.insert(key.clone(), class);
     }
 
+    /// Translates the settings of a class's controllers for the gateway. Controllers that differ count as a lost rule.
     fn read_settings(&self, key: &ObjectKey, controllers: &[Controller<'_>]) -> Settings {
         let original = self.contents.find(key).unwrap_or(&Value::Null);
-        let mut all =
+        let mut per_controller =
             controllers.iter().map(|controller| controller.read_settings(self.contents, &key.name));
-        let mut settings = all.next().unwrap_or_default();
+        let mut settings = per_controller.next().unwrap_or_default();
         if read_controller(original) == CONTROLLER {
-            let own = object::annotations(original).filter(|(name, _)| {
+            let gateway_annotations = object::annotations(original).filter(|(name, _)| {
                 [NGINX, "gateway.podium.dev/", "podium.dev/address"]
                     .iter()
                     .any(|start| name.starts_with(start))
             });
-            settings
-                .annotations
-                .extend(own.map(|(name, value)| (name.to_owned(), value.to_owned())));
+            settings.annotations.extend(
+                gateway_annotations.map(|(name, value)| (name.to_owned(), value.to_owned())),
+            );
             settings.trusts_proxies =
                 has_setting(self.contents.find(&to_settings_key()), "trustedProxies");
             return settings;
         }
-        if all.any(|other| {
+        if per_controller.any(|other| {
             (&other.annotations, &other.lost_rules) != (&settings.annotations, &settings.lost_rules)
         }) {
             settings.lost_rules.insert("the differing settings of its controllers".to_owned());
@@ -268,23 +281,28 @@ impl<'a> Planner<'a> {
     }
 
     /// Adds the settings that need something which the destination lacks.
-    fn check_destination(&self, wanted: &Value, present: Option<&Value>, settings: &mut Settings) {
-        let here = self.existing.get(&to_settings_key());
-        settings.trusts_proxies &= !has_setting(here, "trustedProxies");
-        settings.uses_proxy_protocol &= !has_setting(here, "proxyProtocolSources");
+    fn check_destination(
+        &self,
+        class: &Value,
+        existing_class: Option<&Value>,
+        settings: &mut Settings,
+    ) {
+        let gateway_settings = self.existing.get(&to_settings_key());
+        settings.trusts_proxies &= !has_setting(gateway_settings, "trustedProxies");
+        settings.uses_proxy_protocol &= !has_setting(gateway_settings, "proxyProtocolSources");
         if settings.uses_proxy_protocol {
             settings.lost_features.insert(
                 "the PROXY protocol, until kube-system/gateway-settings has proxyProtocolSources"
                     .to_owned(),
             );
         }
-        let Some(present) = present else {
+        let Some(existing_class) = existing_class else {
             let is_missing = |key: &ObjectKey| {
                 key.namespace != namespace::SYSTEM
                     && self.contents.others.contains_key(key)
                     && !self.existing.contains_key(key)
             };
-            let certificate = class::find_default_certificate(wanted).filter(is_missing);
+            let certificate = class::find_default_certificate(class).filter(is_missing);
             settings.lost_features.extend(certificate.map(|key| {
                 format!(
                     "the default certificate, until the Secret {}/{} is here",
@@ -296,11 +314,11 @@ impl<'a> Planner<'a> {
         for (name, value) in settings
             .annotations
             .iter()
-            .filter(|(name, value)| object::annotation(present, name) != Some(value))
+            .filter(|(name, value)| object::annotation(existing_class, name) != Some(value))
         {
             let is_address = class::ADDRESS_SETTINGS.contains(&name.as_str());
             if ["source-range", "/auth-", "denied"].iter().any(|part| name.contains(part))
-                || (is_address && !class::has_own_address(present))
+                || (is_address && !class::has_own_address(existing_class))
             {
                 settings
                     .lost_rules
@@ -311,6 +329,7 @@ impl<'a> Planner<'a> {
         }
     }
 
+    /// Adds findings for the access rules that a class's routes lose, and for the settings that change.
     fn report(
         &mut self,
         key: &ObjectKey,

@@ -59,6 +59,7 @@ impl Software {
         }
     }
 
+    /// Recognizes a controller by its container's image and arguments.
     fn detect(container: &Value) -> Option<Self> {
         let image = text(container, "/image");
         let name = image.rsplit('/').next()?.split([':', '@']).next()?;
@@ -90,7 +91,7 @@ impl<'a> Controller<'a> {
         })
     }
 
-    /// An empty name stands for the Ingresses without a class.
+    /// Whether the controller serves a class. An empty name stands for the Ingresses without a class.
     pub(super) fn serves(&self, key: &ObjectKey, class: Option<&Value>) -> bool {
         let has_software = Software::identify(key, class) == Some(self.software);
         match self.software {
@@ -108,10 +109,10 @@ impl<'a> Controller<'a> {
                 None => self.read_flag("--ingress-class").unwrap_or("nginx") == key.name,
             },
             Software::Traefik => {
-                let only = self
-                    .read_flag("--providers.kubernetesingress.ingressclass")
-                    .filter(|_| key.resource == resources::INGRESS_CLASSES);
-                only.map_or(has_software, |name| name == key.name)
+                match self.read_flag("--providers.kubernetesingress.ingressclass") {
+                    Some(name) if key.resource == resources::INGRESS_CLASSES => name == key.name,
+                    _ => has_software,
+                }
             }
         }
     }

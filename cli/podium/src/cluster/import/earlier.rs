@@ -22,11 +22,11 @@ pub(super) fn compare(
         if contents.objects.contains_key(key) || !is_independent(key, live) {
             continue;
         }
-        let is_inside = contents.has_namespace(&key.namespace);
+        let is_in_chosen_namespace = contents.has_namespace(&key.namespace);
         let grants_to_chosen = list(live, "/subjects")
             .iter()
             .any(|subject| contents.has_namespace(text(subject, "/namespace")));
-        if !is_inside && !grants_to_chosen {
+        if !is_in_chosen_namespace && !grants_to_chosen {
             continue;
         }
         if object::annotation(live, IMPORTED_FROM) != Some(&source) {

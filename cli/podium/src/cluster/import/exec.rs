@@ -42,6 +42,7 @@ pub(super) struct Exec {
 }
 
 impl Exec {
+    /// Opens the WebSocket, and starts a shell script in the pod's container `copy`.
     pub(super) fn start(
         api: &Api,
         pod_path: &str,

@@ -130,7 +130,7 @@ impl<W: Write> Packer<'_, W> {
         })?)
     }
 
-    /// Returns no attributes for a further name of a file.
+    /// Sends one directory entry, fills `children` for a directory, and returns the attributes. A further hard link has none.
     fn add_entry(
         &mut self,
         path: &Path,
@@ -174,6 +174,7 @@ impl<W: Write> Packer<'_, W> {
         Ok(Some(attributes))
     }
 
+    /// Sends a file's content, except for holes and blocks of zeros.
     fn add_data(&mut self, file: &File, size: u64) -> io::Result<()> {
         let mut start = 0;
         while start < size {
@@ -190,12 +191,12 @@ impl<W: Write> Packer<'_, W> {
                 Err(error) if error.kind() == io::ErrorKind::UnexpectedEof => break,
                 result => result?,
             }
-            let blocks: Vec<bool> = window
+            let has_data: Vec<bool> = window
                 .chunks(BLOCK_BYTES)
                 .map(|block| block != &[0; BLOCK_BYTES][..block.len()])
                 .collect();
             let mut position = 0;
-            for run in blocks.chunk_by(PartialEq::eq) {
+            for run in has_data.chunk_by(PartialEq::eq) {
                 let length = (run.len() * BLOCK_BYTES).min(window.len() - position);
                 if run[0] {
                     send(

@@ -86,6 +86,7 @@ impl<'a> Helpers<'a> {
         })
     }
 
+    /// Replaces any pod that an earlier import has left, waits until the new one runs, and installs the copy tool in it.
     pub(super) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
         let pods = format_collection("pods", pod);
         let selector =
@@ -94,10 +95,10 @@ impl<'a> Helpers<'a> {
         for leftover in api.items(&leftovers)? {
             delete_pod(api, &format_path("pods", &leftover));
         }
-        let gone = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
+        let deleted = progress::until(POD_TIMEOUT, POLL_INTERVAL, || {
             Ok(api.items(&leftovers)?.is_empty().then_some(()))
         })?;
-        gone.context("the temporary pod of an earlier import does not stop")?;
+        deleted.context("the temporary pod of an earlier import does not stop")?;
 
         let mut running = self.lock();
         let mut pod = api.send("POST", &pods, pod)?;
@@ -137,6 +138,7 @@ impl Helper<'_, '_> {
         self.start(script, Input::None)?.wait()
     }
 
+    /// Uploads this executable to the pod, or checks that the pod has GNU tar.
     fn install_tool(&self) -> anyhow::Result<()> {
         if self.helpers.tool == Tool::GnuTar {
             return self

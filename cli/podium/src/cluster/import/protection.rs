@@ -25,6 +25,7 @@ const NETWORK_RULES: [&str; 5] = [
     "ServiceIntentions",
 ];
 
+/// Adds an `Unprotected` finding for each restriction that an imported object would lose.
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,

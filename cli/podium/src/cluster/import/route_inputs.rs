@@ -10,6 +10,7 @@ use super::classes::Takeover;
 use super::findings::{Findings, Verdict};
 use super::source::Contents;
 
+/// Imports the certificates and other objects that the routes of each takeover use, with a ReferenceGrant for each.
 pub(super) fn add_all(
     contents: &mut Contents,
     existing: &Objects,
@@ -51,31 +52,32 @@ fn select(contents: &mut Contents, key: &ObjectKey, findings: &mut Findings) {
     }
 }
 
-fn grant(contents: &mut Contents, input: &ObjectKey, user: &str, findings: &mut Findings) {
+/// Adds a ReferenceGrant that lets the Ingresses in `namespace` use `input`, or reports that `input` is not imported.
+fn grant(contents: &mut Contents, input: &ObjectKey, namespace: &str, findings: &mut Findings) {
     let Some(object) = contents.objects.get(input) else {
         return findings.add(
             Verdict::NotCopied,
             input,
-            format!("an Ingress in {user} uses it; add {} to the command", input.namespace),
+            format!("an Ingress in {namespace} uses it; add {} to the command", input.namespace),
         );
     };
     let key = ObjectKey::new(
         REFERENCE_GRANTS,
         &input.namespace,
-        format!("{user}.{}.{}", input.resource.resource, input.name),
+        format!("{namespace}.{}.{}", input.resource.resource, input.name),
     );
     let grant = json!({
         "apiVersion": format!("{GROUP}/v1"), "kind": "ReferenceGrant",
         "metadata": {"name": key.name, "namespace": key.namespace, "uid": format!("import-{}-{}", key.namespace, key.name)},
         "spec": {
-            "from": [{"group": "networking.k8s.io", "kind": "Ingress", "namespace": user}],
+            "from": [{"group": "networking.k8s.io", "kind": "Ingress", "namespace": namespace}],
             "to": [{"group": "", "kind": object["kind"], "name": input.name}],
         },
     });
     findings.add(
         Verdict::Changed,
         input,
-        format!("a new ReferenceGrant lets the Ingresses in {user} use it"),
+        format!("a new ReferenceGrant lets the Ingresses in {namespace} use it"),
     );
     contents.objects.insert(key, grant);
 }

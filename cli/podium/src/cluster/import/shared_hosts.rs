@@ -47,9 +47,9 @@ pub(super) fn share(
         .collect();
     for key in routes {
         let Some(ingress) = contents.objects.get_mut(key) else { continue };
-        let own = hosts(ingress);
+        let own_hosts = hosts(ingress);
         let covered = claims.iter().filter(|(host, namespace)| {
-            *namespace != key.namespace && own.iter().any(|pattern| covers(pattern, host))
+            *namespace != key.namespace && own_hosts.iter().any(|pattern| covers(pattern, host))
         });
         let namespaces: BTreeSet<&str> = covered.map(|(_, namespace)| namespace.as_str()).collect();
         if !namespaces.is_empty() && object::annotation(ingress, SHARED_WITH).is_none() {
@@ -87,30 +87,24 @@ pub(super) fn check(
             .map(read_controller)
     };
     for (other_key, other, other_hosts) in &routes {
-        let is_here = is_imported(other_key) || existing.contains_key(other_key);
+        let is_served = is_imported(other_key) || existing.contains_key(other_key);
+        // The gateway ignores aliases, so their requests go to other routes too.
         let aliases =
-            find_nginx(other, "server-alias").filter(|_| !is_here || is_taken_over(other_key));
-        let aliases: Vec<&str> = aliases
-            .into_iter()
-            .flat_map(|names| names.split([',', ' ']))
-            .filter(|name| !name.is_empty())
-            .collect();
-        findings.refused_routes.extend(aliases.first().map(|_| (*other_key).clone()));
-        for (key, route, own) in
+            if !is_served || is_taken_over(other_key) { list_aliases(other) } else { Vec::new() };
+        if !aliases.is_empty() {
+            findings.refused_routes.insert((*other_key).clone());
+        }
+        let has_own_order = other_key.resource != resources::INGRESSES
+            || object::annotation(other, PRIORITY).is_some();
+        for (key, route, patterns) in
             routes.iter().filter(|(key, ..)| key != other_key && is_imported(key))
         {
-            let is_lost = !is_here
-                || ((other_key.resource != resources::INGRESSES
-                    || object::annotation(other, PRIORITY).is_some())
-                    && is_taken_over(key));
-            let is_covered = |host: &&&str| {
-                own.iter().any(|pattern| {
-                    covers(pattern, host)
-                        || (pattern.is_empty() && key.namespace == other_key.namespace)
-                })
-            };
-            if let Some(host) =
-                other_hosts.iter().filter(|_| is_lost).chain(&aliases).find(is_covered)
+            let is_lost = !is_served || (has_own_order && is_taken_over(key));
+            let lost_hosts: &[&str] = if is_lost { other_hosts } else { &[] };
+            let is_catch_all = key.namespace == other_key.namespace && patterns.contains(&"");
+            let mut candidates = lost_hosts.iter().chain(&aliases);
+            if let Some(host) = candidates
+                .find(|host| is_catch_all || patterns.iter().any(|pattern| covers(pattern, host)))
                 && find_controller(other)
                     .zip(find_controller(route))
                     .is_none_or(|(one, another)| one == another)
@@ -122,6 +116,11 @@ pub(super) fn check(
     }
 }
 
+fn list_aliases(ingress: &Value) -> Vec<&str> {
+    let aliases = find_nginx(ingress, "server-alias").unwrap_or_default();
+    aliases.split([',', ' ']).filter(|name| !name.is_empty()).collect()
+}
+
 fn covers(pattern: &str, host: &str) -> bool {
     pattern == host || pattern.strip_prefix('*').is_some_and(|domain| host.ends_with(domain))
 }
@@ -131,9 +130,10 @@ fn list_hosts<'a>(key: &ObjectKey, route: &'a Value) -> Vec<&'a str> {
     if key.resource == resources::INGRESSES {
         return list(route, "/spec/rules").iter().map(|rule| text(rule, "/host")).collect();
     }
-    let rules = list(route, "/spec/routes")
-        .iter()
-        .filter(|_| TRAEFIK_GROUPS.contains(&&*key.resource.group));
+    if !TRAEFIK_GROUPS.contains(&&*key.resource.group) {
+        return Vec::new();
+    }
+    let rules = list(route, "/spec/routes").iter();
     let quoted = rules.flat_map(|rule| text(rule, "/match").split(['`', '"']).skip(1).step_by(2));
     quoted.filter(|word| !word.starts_with('/')).collect()
 }

@@ -38,6 +38,7 @@ struct Probe<'a> {
     object: Value,
 }
 
+/// Simulates the creation of the items, records the findings, and returns where the claims' workloads would run.
 pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placement {
     let is_simulated = |item: &&Item| {
         !matches!(item.state, State::Excluded | State::Failed(_))
@@ -59,17 +60,15 @@ pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placeme
         let user = probes.iter().find(|probe| {
             probe.item.stage() == Stage::Workloads && workload::uses(&probe.object, claim)
         });
-        placement.templates.extend(
-            user.map(|probe| (claim.clone(), workload::find_template(&probe.object).clone())),
-        );
+        if let Some(probe) = user {
+            placement
+                .templates
+                .insert(claim.clone(), workload::find_template(&probe.object).clone());
+        }
     }
     for batch in split(&probes) {
-        match plan::fetch(
-            api,
-            &PlanRequest::Import {
-                objects: batch.iter().map(|probe| probe.object.clone()).collect(),
-            },
-        ) {
+        let objects = batch.iter().map(|probe| probe.object.clone()).collect();
+        match plan::fetch(api, &PlanRequest::Import { objects }) {
             Ok(report) => record(&batch, report, findings, &mut placement),
             Err(error) => batch.iter().for_each(|probe| {
                 findings.add(
@@ -83,6 +82,7 @@ pub(super) fn run(api: &Api, items: &[Item], findings: &mut Findings) -> Placeme
     placement
 }
 
+/// Converts the blockers and warnings of one simulated batch into findings and placements.
 fn record(
     batch: &[&Probe<'_>],
     report: PlanReport,
@@ -127,9 +127,9 @@ fn record(
             "RouteChanged" => Verdict::Changed,
             _ => continue,
         };
-        keys.get(&warning.object)
-            .into_iter()
-            .for_each(|key| findings.add(verdict, key, &warning.message));
+        if let Some(key) = keys.get(&warning.object) {
+            findings.add(verdict, key, &warning.message);
+        }
     }
     placement.nodes.extend(report.claim_nodes);
 }
@@ -192,6 +192,7 @@ fn split<'p, 'a>(probes: &'p [Probe<'a>]) -> Vec<Vec<&'p Probe<'a>>> {
         .collect()
 }
 
+/// Returns the object to simulate: without large values, allocated addresses, or anything that would keep pods from starting.
 fn build_probe(item: &Item, claims: &[&ObjectKey]) -> Value {
     let mut object = item.object.clone();
     object::set_annotation(&mut object, "kubectl.kubernetes.io/last-applied-configuration", None);

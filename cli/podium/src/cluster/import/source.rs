@@ -42,7 +42,7 @@ pub(super) struct Contents {
     pub(super) is_whole: bool,
 }
 
-/// Chooses all namespaces but the system's if nothing is named. `workloads` are in `kube-system`.
+/// Reads all restorable objects, and selects `namespaces` and the `workloads` of `kube-system`. If nothing is named, it selects all namespaces but the system's.
 pub(super) fn read(
     api: &Api,
     namespaces: &[String],
@@ -51,7 +51,7 @@ pub(super) fn read(
     for name in namespaces {
         api.read(&format!("/api/v1/namespaces/{}", escaped(name)))?;
     }
-    let mut all = Objects::new();
+    let mut objects = Objects::new();
     let everywhere = [String::new()];
     for collection in discovery::list_collections(api)? {
         let resource = &collection.resource;
@@ -67,31 +67,33 @@ pub(super) fn read(
             let kept = collection.list(api, scope)?.into_iter().filter(|object| {
                 trash::is_restorable(resource, object) || trash::is_history(resource, object)
             });
-            all.extend(kept.map(|object| (object::key_of(resource.clone(), &object), object)));
+            objects.extend(kept.map(|object| (object::key_of(resource.clone(), &object), object)));
         }
     }
-    let mut parts = BTreeSet::new();
+    let mut workload_parts = BTreeSet::new();
     for name in workloads {
-        parts.extend(system_workload::select(&all, name).with_context(|| {
+        workload_parts.extend(system_workload::select(&objects, name).with_context(|| {
             format!("kube-system has no Deployment, DaemonSet or StatefulSet {name}")
         })?);
     }
     Ok(Contents {
         aggregated_groups: discovery::list_aggregated_groups(api)?,
-        ..Contents::select(all, namespaces, &parts)
+        ..Contents::select(objects, namespaces, &workload_parts)
     })
 }
 
 /// Compares the Nodes, because a cluster that was restored from a backup has the other UIDs of its original.
 pub(super) fn is_same_cluster(source: &Api, destination: &Api) -> anyhow::Result<bool> {
-    let own = destination.items("/api/v1/nodes")?;
-    let others = source.items("/api/v1/nodes").context("cannot read the source cluster")?;
-    Ok(others.iter().any(|other| own.iter().any(|node| object::uid(node) == object::uid(other))))
+    let destination_nodes = destination.items("/api/v1/nodes")?;
+    let source_nodes = source.items("/api/v1/nodes").context("cannot read the source cluster")?;
+    Ok(source_nodes
+        .iter()
+        .any(|other| destination_nodes.iter().any(|node| object::uid(node) == object::uid(other))))
 }
 
 /// Reads the objects of the destination that the checks depend on, and the contents of `namespaces`.
 pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Result<Objects> {
-    let wanted = [
+    let cluster_wide = [
         resources::NAMESPACES,
         resources::STORAGE_CLASSES,
         resources::INGRESS_CLASSES,
@@ -112,7 +114,8 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
     let everywhere = [String::new()];
     for collection in discovery::list_collections(api)? {
         let resource = &collection.resource;
-        let scopes = if wanted.contains(resource) || ROUTE_GROUPS.contains(&&*resource.group) {
+        let scopes = if cluster_wide.contains(resource) || ROUTE_GROUPS.contains(&&*resource.group)
+        {
             &everywhere
         } else if collection.is_namespaced && trash::is_restorable(resource, &Value::Null) {
             namespaces
@@ -141,6 +144,7 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
 }
 
 impl Contents {
+    /// Moves the chosen namespaces, the keys in `parts`, and the shared objects that they need from `others` into the import.
     pub(super) fn select(
         mut others: Objects,
         namespaces: &[String],
@@ -204,7 +208,7 @@ impl Contents {
         object::annotation(object, RELEASE_NAMESPACE).is_some_and(|name| self.has_namespace(name))
     }
 
-    /// Returns whether it added any.
+    /// Imports the objects that the imported ones refer to, and returns whether there were any.
     fn add_referenced(&mut self) -> bool {
         let referenced: BTreeSet<ObjectKey> =
             self.objects.iter().flat_map(|(key, object)| list_references(key, object)).collect();

@@ -14,26 +14,27 @@ use crate::cluster::objects::{list, text};
 
 const RELEASE_NAME: &str = "meta.helm.sh/release-name";
 
-/// Returns `None` if the source has no such workload.
-pub(super) fn select(all: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
+/// Returns the keys of a workload and of the objects that it needs, or `None` if the source has no such workload.
+pub(super) fn select(objects: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
     let kinds = [resources::DEPLOYMENTS, resources::DAEMON_SETS, resources::STATEFUL_SETS];
     let (key, owner) = kinds
         .into_iter()
-        .find_map(|resource| all.get_key_value(&ObjectKey::new(resource, SYSTEM, name)))?;
+        .find_map(|resource| objects.get_key_value(&ObjectKey::new(resource, SYSTEM, name)))?;
     let mut selected = workload::list_inputs(owner);
     selected.insert(key.clone());
     selected.extend(Controller::read((key, owner)).iter().flat_map(Controller::list_references));
-    let nearby = || all.iter().filter(|(key, _)| ["", SYSTEM].contains(&key.namespace.as_str()));
+    let nearby =
+        || objects.iter().filter(|(key, _)| ["", SYSTEM].contains(&key.namespace.as_str()));
     selected.extend(
         nearby().filter(|(key, object)| is_part_of(owner, key, object)).map(|(key, _)| key.clone()),
     );
 
-    let roles = selected.iter().filter_map(|key| all.get(&find_role(all.get(key)?)));
+    let roles = selected.iter().filter_map(|key| objects.get(&find_role(objects.get(key)?)));
     let groups: BTreeSet<&str> = roles.flat_map(list_granted_groups).collect();
     let is_read = |key: &ObjectKey| {
         key.namespace == SYSTEM
             && groups.contains(&*key.resource.group)
-            && all.contains_key(&find_definition(key))
+            && objects.contains_key(&find_definition(key))
     };
     for (key, custom) in nearby().filter(|(key, _)| is_read(key)) {
         selected.insert(key.clone());
@@ -47,6 +48,7 @@ pub(super) fn select(all: &Objects, name: &str) -> Option<BTreeSet<ObjectKey>> {
     Some(selected)
 }
 
+/// Whether an object is in the Helm release of the workload `owner`, is used by it, selects it, or binds its account.
 fn is_part_of(owner: &Value, key: &ObjectKey, object: &Value) -> bool {
     let template = workload::find_template(owner);
     // Other pods share the default account.
@@ -57,9 +59,10 @@ fn is_part_of(owner: &Value, key: &ObjectKey, object: &Value) -> bool {
     };
     let release = if text(object, "/type") == "helm.sh/release.v1" {
         object::label(object, "name")
-    } else {
+    } else if object::annotation(object, RELEASE_NAMESPACE) == Some(SYSTEM) {
         object::annotation(object, RELEASE_NAME)
-            .filter(|_| object::annotation(object, RELEASE_NAMESPACE) == Some(SYSTEM))
+    } else {
+        None
     };
     let selects_pods = || {
         LabelSelector::from_object(&object["spec"]["podSelector"])

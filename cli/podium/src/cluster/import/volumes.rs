@@ -39,6 +39,7 @@ impl DataSource for Copier<'_> {
         preflight::check(self, items)
     }
 
+    /// Copies a claim's files and compares digests. Files in the new volume are removed only if an interrupted copy left them.
     fn copy(&self, item: &Item, claim: &Value, _: Option<&mut Value>) -> anyhow::Result<()> {
         let name = format_name(claim);
         let reader =
@@ -149,7 +150,7 @@ impl<'a> Copier<'a> {
         self.helpers.start(api, &reader)
     }
 
-    /// The pod decides where a volume is created, so it goes where the claim's workload will run.
+    /// Builds the pod that writes the copy. It decides where the volume is created, so it goes where the claim's workload will run.
     fn build_writer(&self, item: &Item, claim: &Value) -> anyhow::Result<Value> {
         let mut writer = self.helpers.build_pod(claim, false);
         let workload = &self.placement.templates.get(&item.key).unwrap_or(&Value::Null)["spec"];
@@ -160,9 +161,9 @@ impl<'a> Copier<'a> {
             "/apis/storage.k8s.io/v1/storageclasses/{}",
             escaped(text(claim, "/spec/storageClassName"))
         ))?;
-        let is_open = claim["spec"]["volumeName"].is_null()
+        let is_unplaced = claim["spec"]["volumeName"].is_null()
             && object::annotation(claim, SELECTED_NODE).is_none();
-        if is_open
+        if is_unplaced
             && class.is_some_and(|class| class["volumeBindingMode"] == "WaitForFirstConsumer")
             && let Some(node) = self.placement.nodes.get(&format_name(claim))
         {
@@ -171,7 +172,7 @@ impl<'a> Copier<'a> {
         Ok(writer)
     }
 
-    /// Returns the digest of the stream.
+    /// Streams the files from the reader to the writer, and returns the digest of the stream.
     fn transfer(
         &self,
         reader: &Helper<'_, '_>,
@@ -197,7 +198,7 @@ impl<'a> Copier<'a> {
         Ok(digest.finalize().to_string())
     }
 
-    /// Each pod reads its own files, so that no data crosses the network.
+    /// Returns the digest of each pod's volume. Each pod reads its own files, so that no data crosses the network.
     fn compute_digests(
         &self,
         helpers: [&Helper<'_, '_>; 2],
@@ -215,6 +216,7 @@ impl<'a> Copier<'a> {
         Ok(digests)
     }
 
+    /// Sets the new volume's reclaim policy to Retain if the original has that.
     fn keep_reclaim_policy(&self, item: &Item, claim: &Value) -> anyhow::Result<()> {
         let original = ObjectKey::new(
             resources::PERSISTENT_VOLUMES,

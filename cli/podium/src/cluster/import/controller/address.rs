@@ -17,15 +17,35 @@ const PRIVATE_WORDS: [&str; 7] =
 const ADDRESS_REQUESTS: [&str; 4] =
     [ADDRESSES, "/loadbalancerips", "lbipam.cilium.io/ips", "io.cilium/lb-ipam-ips"];
 
+/// Adds the class's address settings, and the network restrictions of the controller that the gateway would lose.
 pub(super) fn read(
     controller: &Controller<'_>,
     contents: &Contents,
     class: &str,
     settings: &mut Settings,
 ) {
-    let neighbours =
-        || contents.iter_all().filter(|(key, _)| key.namespace == controller.key.namespace);
-    let services = neighbours().filter(|(key, service)| {
+    read_services(controller, contents, class, settings);
+    read_policies(controller, contents, settings);
+    if list(controller.container, "/ports").iter().any(|port| port["hostIP"].is_string()) {
+        settings.lost_rules.insert("hostIP".to_owned());
+    }
+}
+
+fn list_namespace<'a>(
+    contents: &'a Contents,
+    namespace: &'a str,
+) -> impl Iterator<Item = (&'a ObjectKey, &'a Value)> {
+    contents.iter_all().filter(move |(key, _)| key.namespace == namespace)
+}
+
+/// Gives the class the address and the source ranges of the Service in front of the controller.
+fn read_services(
+    controller: &Controller<'_>,
+    contents: &Contents,
+    class: &str,
+    settings: &mut Settings,
+) {
+    let services = list_namespace(contents, &controller.key.namespace).filter(|(key, service)| {
         key.resource == resources::SERVICES
             && workload::is_selected_by(controller.workload, service)
     });
@@ -33,12 +53,12 @@ pub(super) fn read(
     let is_exposed = |service: &&&Value| {
         service["spec"]["type"] == "LoadBalancer" || !list(service, "/spec/externalIPs").is_empty()
     };
-    let mut set =
+    let mut annotate =
         |name: &str, value: &str| settings.annotations.insert(name.to_owned(), value.to_owned());
     let balancers: Vec<&Value> = services.iter().filter(is_exposed).copied().collect();
     let is_on_nodes = controller.uses_node_ports()
         || services.iter().any(|service| service["spec"]["type"] == "NodePort");
-    let has_rivals =
+    let has_other_controllers =
         contents.iter_all().filter_map(Controller::read).any(|other| other.key != controller.key);
     let service = balancers.first().copied().unwrap_or(&Value::Null);
     let spec = &service["spec"];
@@ -49,20 +69,20 @@ pub(super) fn read(
         .or(spec["loadBalancerIP"].as_str())
         .or(spec["externalIPs"][0].as_str())
     {
-        set(ADDRESSES, address);
+        annotate(ADDRESSES, address);
     } else if let Some(pool) = find_annotation(service, &["/address-pool"]) {
-        set(ADDRESS_POOL, pool);
+        annotate(ADDRESS_POOL, pool);
     } else if balancers.is_empty() && !services.is_empty() && !is_on_nodes {
-        set(SERVICE_TYPE, "ClusterIP");
-    } else if is_private || has_rivals {
+        annotate(SERVICE_TYPE, "ClusterIP");
+    } else if is_private || has_other_controllers {
         // Only the administrator knows which addresses are private.
-        set(ADDRESS_POOL, class);
+        annotate(ADDRESS_POOL, class);
     }
     let listed = list(spec, "/loadBalancerSourceRanges").iter().filter_map(Value::as_str);
     let ranges: Vec<&str> =
         listed.chain(find_annotation(service, &["/load-balancer-source-ranges"])).collect();
     if !ranges.is_empty() {
-        set(SOURCE_RANGES, &ranges.join(","));
+        annotate(SOURCE_RANGES, &ranges.join(","));
     }
     settings.lost_features.extend(
         balancers
@@ -70,14 +90,19 @@ pub(super) fn read(
             .skip(1)
             .map(|service| format!("the second address, of service/{}", object::name(service))),
     );
-    let foreign = neighbours().filter(|(key, object)| {
-        key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
-    });
-    settings.lost_rules.extend(foreign.map(|(key, _)| format_key(key)));
     let ports = list(spec, "/ports");
     if !ports.is_empty() && ports.iter().all(|port| port["port"] != 80) {
         settings.lost_rules.insert("a Service without port 80".to_owned());
     }
+}
+
+/// Finds the network policies that protect the controller, or that admit it but not the gateway.
+fn read_policies(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
+    let neighbours = || list_namespace(contents, &controller.key.namespace);
+    let foreign = neighbours().filter(|(key, object)| {
+        key.resource != resources::NETWORK_POLICIES && is_network_rule(object)
+    });
+    settings.lost_rules.extend(foreign.map(|(key, _)| format_key(key)));
     let exclusive = contents.objects.iter().filter(|(key, policy)| {
         key.resource == resources::NETWORK_POLICIES
             && admits_only_controller(policy, controller, contents)
@@ -98,9 +123,6 @@ pub(super) fn read(
             policies.iter().map(|policy| format!("networkpolicy/{}", object::name(policy))),
         );
     }
-    if list(controller.container, "/ports").iter().any(|port| port["hostIP"].is_string()) {
-        settings.lost_rules.insert("hostIP".to_owned());
-    }
 }
 
 /// Whether the NetworkPolicies of the controller's pods keep some clients from one of its HTTP ports.
@@ -109,26 +131,27 @@ fn restricts_clients(policies: &[&Value], controller: &Controller<'_>) -> bool {
         peer["ipBlock"]["cidr"] == "0.0.0.0/0" && peer["ipBlock"]["except"].is_null()
     };
     let rules = policies.iter().flat_map(|policy| list(policy, "/spec/ingress"));
-    let open = rules.filter(|rule| {
+    let open_rules = rules.filter(|rule| {
         list(rule, "/from").is_empty() || list(rule, "/from").iter().any(is_everyone)
     });
     let is_open = |names: &[&str]| {
         let declared = list(controller.container, "/ports")
             .iter()
             .find(|port| names.iter().any(|name| port["name"] == *name));
-        let is_meant = |port: &Value| {
-            declared.is_some_and(|own| {
-                own["name"] == port["port"] || own["containerPort"] == port["port"]
+        let matches_declared = |port: &Value| {
+            declared.is_some_and(|container_port| {
+                container_port["name"] == port["port"]
+                    || container_port["containerPort"] == port["port"]
             })
         };
-        open.clone().any(|rule| {
-            list(rule, "/ports").is_empty() || list(rule, "/ports").iter().any(is_meant)
+        open_rules.clone().any(|rule| {
+            list(rule, "/ports").is_empty() || list(rule, "/ports").iter().any(matches_declared)
         })
     };
     !is_open(&["http", "web"]) || !is_open(&["https", "websecure"])
 }
 
-/// NetworkPolicies see the gateway as a pod in `kube-system`.
+/// Whether a policy admits the controller's pods but not the gateway, which policies see as a pod in `kube-system`.
 fn admits_only_controller(
     policy: &Value,
     controller: &Controller<'_>,

@@ -38,22 +38,35 @@ const SCOPE_FLAGS: [&str; 3] =
 type Config<'a> = BTreeMap<&'a str, &'a str>;
 
 pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
-    let read_map = |reference: Option<&str>| -> Config<'_> {
-        let map = reference.and_then(|reference| {
-            contents.find(&controller.resolve(resources::CONFIG_MAPS, reference))
-        });
-        let entries = map.and_then(|map| map["data"].as_object()).into_iter().flatten();
-        entries
-            .map(|(key, value)| (key.as_str(), text(value, "").trim()))
-            .filter(|(_, value)| !value.is_empty())
-            .collect()
-    };
-    let mut config = read_map(controller.read_flag("--configmap"));
-    let added = read_map(config.remove("add-headers"));
-    let headers = take_response_headers(&mut config, &added);
-    settings
-        .annotations
-        .extend((!headers.is_empty()).then(|| (RESPONSE_HEADERS.to_owned(), headers.join("\n"))));
+    let mut config = read_config_map(controller, contents, controller.read_flag("--configmap"));
+    let added_headers = read_config_map(controller, contents, config.remove("add-headers"));
+    let headers = take_response_headers(&mut config, &added_headers);
+    if !headers.is_empty() {
+        settings.annotations.insert(RESPONSE_HEADERS.to_owned(), headers.join("\n"));
+    }
+    translate_config(config, settings);
+    translate_flags(controller, contents, settings);
+}
+
+/// Returns the non-empty entries of the ConfigMap `NAMESPACE/NAME`, or none if it is missing.
+fn read_config_map<'a>(
+    controller: &Controller<'_>,
+    contents: &'a Contents,
+    reference: Option<&str>,
+) -> Config<'a> {
+    let config_map = reference.and_then(|reference| {
+        contents.find(&controller.resolve(resources::CONFIG_MAPS, reference))
+    });
+    let entries =
+        config_map.and_then(|config_map| config_map["data"].as_object()).into_iter().flatten();
+    entries
+        .map(|(key, value)| (key.as_str(), text(value, "").trim()))
+        .filter(|(_, value)| !value.is_empty())
+        .collect()
+}
+
+/// Turns each key of the ConfigMap into an annotation, or records that it is lost or ignored.
+fn translate_config(config: Config<'_>, settings: &mut Settings) {
     let has_login = config.contains_key("global-auth-url");
     for (key, value) in config {
         match key {
@@ -86,6 +99,10 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
             _ => settings.ignored.extend([key.to_owned()]),
         }
     }
+}
+
+/// Takes over the default certificate, and records the flags and mounted files that the gateway cannot follow.
+fn translate_flags(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
     if let Some(reference) = controller.read_flag("--default-ssl-certificate") {
         let key = controller.resolve(resources::SECRETS, reference);
         settings
@@ -93,15 +110,13 @@ pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &
             .insert(DEFAULT_CERTIFICATE.to_owned(), format!("{}/{}", key.namespace, key.name));
     }
     for flag in ["--tcp-services-configmap", "--udp-services-configmap"] {
-        settings
-            .lost_features
-            .extend((!read_map(controller.read_flag(flag)).is_empty()).then(|| flag.to_owned()));
+        if !read_config_map(controller, contents, controller.read_flag(flag)).is_empty() {
+            settings.lost_features.insert(flag.to_owned());
+        }
     }
-    settings.ignored.extend(
-        controller
-            .read_flag("--default-backend-service")
-            .map(|_| "--default-backend-service".to_owned()),
-    );
+    if controller.read_flag("--default-backend-service").is_some() {
+        settings.ignored.insert("--default-backend-service".to_owned());
+    }
     let is_set = |flag: &&str| {
         controller
             .read_flag(flag)
@@ -129,10 +144,10 @@ fn take_response_headers(config: &mut Config<'_>, added: &Config<'_>) -> Vec<Str
         if take_switch("hsts-include-subdomains", true) { "; includeSubDomains" } else { "" };
     let preload = if take_switch("hsts-preload", false) { "; preload" } else { "" };
     let seconds = config.remove("hsts-max-age").unwrap_or("31536000");
-    let mut lines = Vec::from_iter(
-        has_hsts
-            .then(|| format!("Strict-Transport-Security: max-age={seconds}{subdomains}{preload}")),
-    );
+    let mut lines = Vec::new();
+    if has_hsts {
+        lines.push(format!("Strict-Transport-Security: max-age={seconds}{subdomains}{preload}"));
+    }
     let hidden = config.remove("hide-headers").unwrap_or_default().split(',').map(str::trim);
     lines.extend(hidden.filter(|name| !name.is_empty()).map(|name| format!("{name}:")));
     lines.extend(added.iter().map(|(name, value)| format!("{name}: {value}")));

@@ -22,6 +22,7 @@ const RULES: [&str; 7] = [
     "asdefault",
 ];
 
+/// Translates Traefik's flags and variables into annotations, and records the settings that the gateway lacks.
 pub(super) fn read(controller: &Controller<'_>, contents: &Contents, settings: &mut Settings) {
     let flags = list_arguments(controller.container)
         .map(|argument| argument.split_once('=').unwrap_or((argument, "")));

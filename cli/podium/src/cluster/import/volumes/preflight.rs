@@ -22,12 +22,13 @@ pub(super) fn check(copier: &Copier<'_>, items: &[Item]) -> anyhow::Result<()> {
     let mut space = Space::read(copier, items)?;
     for claim in &claims {
         check_claim(copier, claim, items)
-            .and_then(|()| space.take(copier, claim))
+            .and_then(|()| space.reserve(copier, claim))
             .with_context(|| format!("cannot copy the data of {}", claim.key))?;
     }
     check_destination_admission(copier, &claims, items)
 }
 
+/// Fails if a claim's files cannot be read in the source, or its volume cannot be placed here.
 fn check_claim(copier: &Copier<'_>, claim: &Item, items: &[Item]) -> anyhow::Result<()> {
     ensure!(
         !storage::is_block(&claim.original),
@@ -62,7 +63,7 @@ fn check_claim(copier: &Copier<'_>, claim: &Item, items: &[Item]) -> anyhow::Res
     Ok(())
 }
 
-/// The namespaces may not exist yet, so the pods are simulated.
+/// Fails if the destination would reject a temporary pod. The namespaces may not exist yet, so the pods are simulated.
 fn check_destination_admission(
     copier: &Copier<'_>,
     claims: &[&Item],
@@ -76,12 +77,8 @@ fn check_destination_admission(
         let mut pod = copier.helpers.build_pod(&claim.original, false);
         remove_fields(&mut pod, "/metadata", &["ownerReferences"]);
         pod["metadata"]["name"] = json!("podium-import");
-        let objects = namespace
-            .is_pending()
-            .then(|| namespace.object.clone())
-            .into_iter()
-            .chain([pod])
-            .collect();
+        let objects =
+            if namespace.is_pending() { vec![namespace.object.clone(), pod] } else { vec![pod] };
         // The report has said so if the cluster cannot simulate.
         let report =
             plan::fetch(copier.destination, &PlanRequest::Import { objects }).unwrap_or_default();
@@ -131,7 +128,8 @@ impl Space {
         Ok(Self { disks, classes })
     }
 
-    fn take(&mut self, copier: &Copier<'_>, claim: &Item) -> anyhow::Result<()> {
+    /// Subtracts a new built-in volume from the disk with the most space, or fails if it does not fit.
+    fn reserve(&mut self, copier: &Copier<'_>, claim: &Item) -> anyhow::Result<()> {
         let name = storage::class_of(&claim.object);
         let class = self.classes.iter().find(|class| {
             if name.is_empty() { storage::is_default(class) } else { object::name(class) == name }
