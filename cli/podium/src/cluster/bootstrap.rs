@@ -32,18 +32,24 @@ pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let (config, _) = config::decode_stored(&text).with_context(|| path.to_string())?;
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     let token = config.cluster.token.as_bytes();
-    let voters = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);
-    let told = progress::during("contacting the machines", || {
-        runtime.block_on(operator::form(token, voters, &options.machines, PeerTimeouts::default()))
+    let voter_token = config.cluster.voter_token.as_ref().map(config::Token::as_bytes);
+    let machine_names = progress::during("contacting the machines", || {
+        runtime.block_on(operator::form(
+            token,
+            voter_token,
+            &options.machines,
+            PeerTimeouts::default(),
+        ))
     })?;
-    let addresses: Vec<String> = options.machines.iter().map(|it| it.ip().to_string()).collect();
-    let words = format!(
+    let addresses: Vec<String> =
+        options.machines.iter().map(|machine| machine.ip().to_string()).collect();
+    let summary = format!(
         "{} will form a cluster once they reach each other; their consoles show the progress. Then run:\n\n  podium kubeconfig --merge --name {} --endpoint {}",
-        told.join(", "),
+        machine_names.join(", "),
         config.cluster.name,
         addresses.join(",")
     );
-    output::print_result(&json!({"machines": told}), words)
+    output::print_result(&json!({"machines": machine_names}), summary)
 }
 
 #[cfg(test)]

@@ -37,16 +37,17 @@ pub(crate) struct Options {
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
-    let asked =
-        api.send("POST", &format!("/page/pass?seconds={}", options.ttl.as_secs()), &Value::Null);
-    let given =
-        asked.with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
-    let link = link(&api.url(), text(&given, "/pass"), api.namespace());
-    let (user, ends) = (text(&given, "/user"), text(&given, "/ends"));
-    output::print_result(&json!({"link": link, "user": user, "ends": ends}), &link)?;
+    let path = format!("/page/pass?seconds={}", options.ttl.as_secs());
+    let session = api
+        .send("POST", &path, &Value::Null)
+        .with_context(|| format!("cannot create a login link for {}/page/", api.url()))?;
+    let link = build_link(&api.url(), text(&session, "/pass"), api.namespace());
+    let user = text(&session, "/user");
+    let expiry = text(&session, "/ends");
+    output::print_result(&json!({"link": link, "user": user, "ends": expiry}), &link)?;
     if !output::is_structured() {
-        let (user, minutes) =
-            (output::sanitize(user), options.ttl.as_secs().div_ceil(duration::MINUTE));
+        let user = output::sanitize(user);
+        let minutes = options.ttl.as_secs().div_ceil(duration::MINUTE);
         progress::note(format!(
             "Anyone with this link has read-only dashboard access as {user} for {minutes} min."
         ));
@@ -60,9 +61,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Builds the link. `home` is the initial namespace for users without cluster-wide access.
-fn link(server: &str, pass: &str, home: &str) -> String {
-    format!("{server}/page/#home={}&pass={}", escaped(home), escaped(pass))
+/// Builds the link. `namespace` is the initial namespace for users without cluster-wide access.
+fn build_link(server: &str, token: &str, namespace: &str) -> String {
+    format!("{server}/page/#home={}&pass={}", escaped(namespace), escaped(token))
 }
 
 #[cfg(test)]
@@ -71,7 +72,7 @@ mod tests {
 
     #[test]
     fn session_token_is_only_in_url_fragment() {
-        let link = link("https://10.0.2.11:6443", "a.b-_.c", "shop&pass=x");
+        let link = build_link("https://10.0.2.11:6443", "a.b-_.c", "shop&pass=x");
         assert_eq!(link, "https://10.0.2.11:6443/page/#home=shop%26pass%3Dx&pass=a.b-_.c");
     }
 }

@@ -77,8 +77,21 @@ impl MachineEntry {
     fn is_worker(&self) -> bool {
         self.role.as_ref().is_some_and(|role| role.eq_ignore_ascii_case("worker"))
     }
+
+    /// Returns the config fields that follow from the name, address and role.
+    fn to_config(&self) -> Value {
+        let mut config = json!({"machine": {"hostname": self.name}});
+        if let Some(address) = &self.address {
+            config["machine"]["network"] = json!({"address": address});
+        }
+        if self.is_worker() {
+            config["cluster"] = json!({"expect": 0, "manifests": null});
+        }
+        config
+    }
 }
 
+/// Builds and checks every machine's config, creating the cluster's secrets if needed, and only then writes the files.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let file_name = || options.file.display().to_string();
     let source = crate::config::read_text(&options.file)?;
@@ -86,20 +99,20 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     patch::check_numbers(&patch::parse_yaml(&source)?, &source).with_context(file_name)?;
     patch::check_values(&source).with_context(file_name)?;
     let patches = cluster.build_patches().with_context(file_name)?;
-    let open_image =
-        || OsImage::open(&Locations::from_environment().image(dir, options.image.as_deref())?);
-    let image = (options.iso || options.disk.is_some()).then(open_image).transpose()?;
+    let image = if options.iso || options.disk.is_some() {
+        Some(OsImage::open(&Locations::from_environment().image(dir, options.image.as_deref())?)?)
+    } else {
+        None
+    };
     let credentials =
         options.credentials.clone().unwrap_or_else(|| dir.join("clusters").join(&cluster.name));
     if !credentials.join("machine.yaml").try_exists()? {
-        new::create(
-            dir,
-            &new::Options::with_defaults(
-                cluster.name.clone(),
-                cluster.count_founders(),
-                credentials.clone(),
-            )?,
+        let defaults = new::Options::with_defaults(
+            cluster.name.clone(),
+            cluster.count_founders(),
+            credentials.clone(),
         )?;
+        new::create(dir, &defaults)?;
         progress::note(format!(
             "Created the secrets of a new cluster in {}. Save them, but not in git.",
             credentials.display()
@@ -108,11 +121,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let mut configs = Vec::new();
     let mut decoded = Vec::new();
     for (machine, patches) in cluster.machines.iter().zip(patches) {
-        let base = crate::config::read_text(&credentials.join(if machine.is_worker() {
-            "worker.yaml"
-        } else {
-            "machine.yaml"
-        }))?;
+        let template = if machine.is_worker() { "worker.yaml" } else { "machine.yaml" };
+        let base = crate::config::read_text(&credentials.join(template))?;
         let text = patch::apply(&base, &patches)
             .with_context(|| format!("{}: machine {}", file_name(), machine.name))?;
         let config = config::decode(&text)?;
@@ -134,29 +144,43 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         .with_context(|| options.out.display().to_string())?;
     let mut files = Vec::new();
     for (name, config) in &configs {
-        let mut write = |extension: &str, write: &dyn Fn(&Path) -> anyhow::Result<()>| {
-            let path = options.out.join(format!("{name}.{extension}"));
-            files.push(path.display().to_string());
-            progress::during(&format!("writing {}", path.display()), || {
-                secret::replace(&path, write)
-            })
-        };
-        write("yaml", &|path| secret::write(path, config))?;
-        if let Some((image, format)) = image.as_ref().zip(options.disk) {
-            write(format.extension(), &|path| {
-                podium_image::export::disk(
-                    &image.disk(),
-                    (format.into(), options.size),
-                    Some(config),
-                    path,
-                )
-            })?;
-        }
-        if let Some(image) = image.as_ref().filter(|_| options.iso) {
-            write("iso", &|path| write_iso(image, Some(config), &[], path))?;
-        }
+        files.extend(write_machine_files(options, image.as_ref(), name, config)?);
     }
     output::print_result(&json!({"files": files}), files.join("\n"))
+}
+
+/// Writes a machine's config and the requested boot media, and returns their paths.
+fn write_machine_files(
+    options: &Options,
+    image: Option<&OsImage>,
+    machine: &str,
+    config: &str,
+) -> anyhow::Result<Vec<String>> {
+    let mut files = Vec::new();
+    let mut write_file = |extension: &str, write: &dyn Fn(&Path) -> anyhow::Result<()>| {
+        let path = options.out.join(format!("{machine}.{extension}"));
+        files.push(path.display().to_string());
+        progress::during(&format!("writing {}", path.display()), || secret::replace(&path, write))
+    };
+    write_file("yaml", &|path| secret::write(path, config))?;
+    if let Some(image) = image
+        && let Some(format) = options.disk
+    {
+        write_file(format.extension(), &|path| {
+            podium_image::export::disk(
+                &image.disk(),
+                (format.into(), options.size),
+                Some(config),
+                path,
+            )
+        })?;
+    }
+    if let Some(image) = image
+        && options.iso
+    {
+        write_file("iso", &|path| write_iso(image, Some(config), &[], path))?;
+    }
+    Ok(files)
 }
 
 impl ClusterConfig {
@@ -198,26 +222,27 @@ impl ClusterConfig {
                 addresses.insert(address),
                 "machines[{index}].address: {address} is used twice"
             );
-            peers.extend(is_voter.then_some(address));
+            if is_voter {
+                peers.push(address);
+            }
         }
         if self.machines.iter().any(|machine| !machine.is_worker() && machine.address.is_none()) {
             peers.clear();
         }
         let common = parse_patch(self.common.as_ref()).context("common")?;
-        let build = |(index, machine): (usize, &MachineEntry)| {
+        let mut patches = Vec::new();
+        for (index, machine) in self.machines.iter().enumerate() {
             let defaults = json!({"cluster": {"peers": peers, "expect": self.count_founders()}});
-            let mut own = json!({"machine": {"hostname": machine.name}});
-            if let Some(address) = &machine.address {
-                own["machine"]["network"] = json!({"address": address});
-            }
-            if machine.is_worker() {
-                own["cluster"] = json!({"expect": 0, "manifests": null});
-            }
             let settings = parse_patch(machine.config.as_ref())
                 .with_context(|| format!("machines[{index}].config"))?;
-            Ok(vec![Patch::new(defaults)?, common.clone(), Patch::new(own)?, settings])
-        };
-        self.machines.iter().enumerate().map(build).collect()
+            patches.push(vec![
+                Patch::new(defaults)?,
+                common.clone(),
+                Patch::new(machine.to_config())?,
+                settings,
+            ]);
+        }
+        Ok(patches)
     }
 }
 

@@ -60,8 +60,8 @@ impl Options {
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let (result, words) = create(dir, options)?;
-    output::print_result(&result, words)
+    let (result, summary) = create(dir, options)?;
+    output::print_result(&result, summary)
 }
 
 /// Writes the files, and returns their description as JSON and as text.
@@ -96,20 +96,20 @@ pub(super) fn create(dir: &Path, options: &Options) -> anyhow::Result<(serde_jso
     let worker_file = folder.join("worker.yaml");
     secret::write(&config_file, &voter.to_yaml()?)?;
     voter.cluster.expect = Some(0);
-    let later_voters = folder.join("voter.yaml");
-    secret::write(&later_voters, &voter.to_yaml()?)?;
-    let later_voters = later_voters.display().to_string();
+    let voter_path = folder.join("voter.yaml");
+    secret::write(&voter_path, &voter.to_yaml()?)?;
+    let voter_path = voter_path.display().to_string();
     secret::write(&worker_file, &worker.to_yaml()?)?;
-    let [voters, workers, key] =
-        [config_file, worker_file, folder.join("admin.key")].map(|it| it.display().to_string());
+    let [founder_path, worker_path, key_path] =
+        [config_file, worker_file, folder.join("admin.key")].map(|path| path.display().to_string());
     let Options { name, expect, out, .. } = options;
-    let secrets = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
-    let words = format!(
-        "{voters}\n  Config for the first {expect} machines, which found the cluster.\n{later_voters}\n  Config for later voters, which can only join.\n{workers}\n  Config for worker-only machines. The configs can join for 30 days; after that, use `podium token`.\n{key}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
-        secrets.unwrap_or_default()
+    let credentials_flag = out.as_ref().map(|out| format!(" --credentials {}", out.display()));
+    let summary = format!(
+        "{founder_path}\n  Config for the first {expect} machines, which found the cluster.\n{voter_path}\n  Config for later voters, which can only join.\n{worker_path}\n  Config for worker-only machines. The configs can join for 30 days; after that, use `podium token`.\n{key_path}\n  The admin key. This is the only copy, and it cannot be recovered.\n\n{protections}\n\nOnce the cluster has formed, add it to your kubeconfig:\n\n  podium kubeconfig --merge --name {name}{} --endpoint ADDRESS",
+        credentials_flag.unwrap_or_default()
     );
     Ok((
-        json!({"machineConfig": voters, "voterConfig": later_voters, "workerConfig": workers, "adminKey": key}),
-        words,
+        json!({"machineConfig": founder_path, "voterConfig": voter_path, "workerConfig": worker_path, "adminKey": key_path}),
+        summary,
     ))
 }

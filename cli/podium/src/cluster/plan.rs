@@ -153,8 +153,12 @@ fn list_namespaces(request: &PlanRequest) -> BTreeSet<&str> {
     match request {
         PlanRequest::Delete { namespace, .. } => [namespace.as_str()].into(),
         PlanRequest::Apply { namespace, objects } => {
-            let own = objects.iter().map(|object| object["metadata"]["namespace"].as_str());
-            own.map(|own| own.filter(|own| !own.is_empty()).unwrap_or(namespace)).collect()
+            let explicit = objects.iter().map(|object| object["metadata"]["namespace"].as_str());
+            explicit
+                .map(|explicit| {
+                    explicit.filter(|explicit| !explicit.is_empty()).unwrap_or(namespace)
+                })
+                .collect()
         }
         _ => BTreeSet::new(),
     }
@@ -182,30 +186,15 @@ pub(super) fn render_fault_tolerance(result: &FaultTolerance) -> String {
     };
     let machines = result.single_points_of_failure.iter();
     let lines = machines.filter_map(|(name, blockers)| {
-        Some(format!("losing {name}: {}", sentence(blockers.first()?)))
+        Some(format!("losing {name}: {}", format_finding(blockers.first()?)))
     });
-    format!("survives the loss of any one machine: {verdict}{}", indented(lines.collect()))
+    format!("survives the loss of any one machine: {verdict}{}", format_list(lines.collect()))
 }
 
 fn render(report: &PlanReport) -> String {
-    let pods = report.pods.iter().map(|it| {
-        let to = if it.pending { "Pending" } else { it.to.as_deref().unwrap_or("(removed)") };
-        [
-            it.workload.as_str(),
-            it.pod.as_deref().unwrap_or("(new)"),
-            it.from.as_deref().unwrap_or_default(),
-            to,
-        ]
+    let ready = report.workloads.iter().map(|change| {
+        format!("{}: {} -> {}", change.workload, change.ready_before, change.ready_after)
     });
-    let pods = if report.pods.is_empty() {
-        String::new()
-    } else {
-        output::table(["WORKLOAD", "POD", "FROM", "TO"], pods)
-    };
-    let ready = report
-        .workloads
-        .iter()
-        .map(|it| format!("{}: {} -> {}", it.workload, it.ready_before, it.ready_after));
     let quorum = report.quorum;
     let verdict = match report.blockers.len() {
         0 => "No blockers".to_owned(),
@@ -216,25 +205,40 @@ fn render(report: &PlanReport) -> String {
     let mut text =
         format!("{verdict}. Quorum {state} with {} of {} voters.", quorum.available, quorum.voters);
     for (title, lines) in [
-        ("Blockers", report.blockers.iter().map(sentence).collect::<Vec<_>>()),
-        ("Warnings", report.warnings.iter().map(sentence).collect()),
+        ("Blockers", report.blockers.iter().map(format_finding).collect::<Vec<_>>()),
+        ("Warnings", report.warnings.iter().map(format_finding).collect()),
         ("Reboot order", report.reboots.chunks(10).map(|names| names.join(", ")).collect()),
-        ("Pods", pods.lines().map(str::to_owned).collect()),
+        ("Pods", render_pods(report)),
         ("Ready pods", ready.collect()),
         ("Not simulated", report.unknowns.clone()),
     ] {
         if !lines.is_empty() {
-            text += &format!("\n\n{title}:{}", indented(lines));
+            text += &format!("\n\n{title}:{}", format_list(lines));
         }
     }
     text
 }
 
-fn sentence(finding: &Finding) -> String {
+/// Returns the lines of the table of pods that move, or none if no pod does.
+fn render_pods(report: &PlanReport) -> Vec<String> {
+    if report.pods.is_empty() {
+        return Vec::new();
+    }
+    let rows = report.pods.iter().map(|change| {
+        let pod = change.pod.as_deref().unwrap_or("(new)");
+        let from = change.from.as_deref().unwrap_or_default();
+        let to =
+            if change.pending { "Pending" } else { change.to.as_deref().unwrap_or("(removed)") };
+        [change.workload.as_str(), pod, from, to]
+    });
+    output::table(["WORKLOAD", "POD", "FROM", "TO"], rows).lines().map(str::to_owned).collect()
+}
+
+fn format_finding(finding: &Finding) -> String {
     format!("{} {}", finding.object, finding.message)
 }
 
-fn indented(mut lines: Vec<String>) -> String {
+fn format_list(mut lines: Vec<String>) -> String {
     if lines.len() > MAX_ROWS {
         let omitted = lines.split_off(MAX_ROWS).len();
         lines.push(format!("and {omitted} more; `-o json` lists all"));

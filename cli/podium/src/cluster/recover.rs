@@ -24,7 +24,7 @@ const RECOVERY_TIMEOUT: Duration = Duration::from_secs(300);
 /// The other voters report a conflict a few seconds before the odd one has stopped and restarted.
 const DIVERGENCE_TIMEOUT: Duration = Duration::from_secs(20);
 /// Poll interval.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `podium cluster recover`.
 #[derive(Debug, Args)]
@@ -50,18 +50,21 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(name) = &options.keep {
         return keep_history(&api, name, options.confirmation);
     }
-    let found = survey(api.read(PATH)?)?;
-    if let Some(obstacle) = found.obstacle() {
+    let report = parse_report(api.read(PATH)?)?;
+    if let Some(obstacle) = report.obstacle() {
         bail!(obstacle);
     }
     if options.lost.is_empty() {
-        return output::print_result(&json!(found), known(&found) + &advice(&found));
+        return output::print_result(
+            &json!(report),
+            describe_state(&report) + &describe_options(&report),
+        );
     }
-    progress::note(known(&found));
-    if found.damaged.contains(&found.node) && !options.accept_data_loss {
+    progress::note(describe_state(&report));
+    if report.damaged.contains(&report.node) && !options.accept_data_loss {
         bail!(
             "nothing was changed: recovering from the damaged store of {} needs --accept-data-loss",
-            found.node
+            report.node
         );
     }
     options.confirmation.warn(&[format!(
@@ -70,14 +73,15 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     )])?;
     let path = format!("{PATH}?{LOST_PARAMETER}={}", options.lost.join(","));
     // One address may front several machines.
-    let survivor = survey(api.send("POST", &path, &Value::Null)?)?.node;
-    let begun = Instant::now();
+    let survivor = parse_report(api.send("POST", &path, &Value::Null)?)?.node;
+    let started = Instant::now();
     // The node may still be starting.
-    let leader = || api.read(PATH).and_then(survey).ok().and_then(|now| now.leader);
-    let what = format!("recovering on {survivor} without {}", options.lost.join(", "));
-    progress::during(&what, || {
-        progress::until(RECOVERY_TIMEOUT, PAUSE, || {
-            Ok(leader().filter(|leader| *leader == survivor))
+    let find_leader =
+        || api.read(PATH).and_then(parse_report).ok().and_then(|report| report.leader);
+    let activity = format!("recovering on {survivor} without {}", options.lost.join(", "));
+    progress::during(&activity, || {
+        progress::until(RECOVERY_TIMEOUT, POLL_INTERVAL, || {
+            Ok(find_leader().filter(|leader| *leader == survivor))
         })
     })?
     .ok_or_else(|| {
@@ -85,9 +89,9 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             "timed out waiting for {survivor} to become the leader; check its console"
         ))
     })?;
-    let seconds = begun.elapsed().as_secs_f64();
-    let words = format!("The cluster accepts writes again after {seconds:.0} s.");
-    output::print_result(&json!({"leader": survivor, "lost": options.lost}), words)
+    let seconds = started.elapsed().as_secs_f64();
+    let summary = format!("The cluster accepts writes again after {seconds:.0} s.");
+    output::print_result(&json!({"leader": survivor, "lost": options.lost}), summary)
 }
 
 /// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
@@ -95,10 +99,10 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
     let mut servers = api.split()?;
     // The last route to a voter wins. A healthy server is the best, because a diverged one restarts or stops serving the API.
     servers.sort_by_cached_key(is_healthy);
-    let found = progress::during("looking for diverged voters", || {
-        progress::until(DIVERGENCE_TIMEOUT, PAUSE, || Ok(find_divergence(&servers)))
+    let divergence = progress::during("looking for diverged voters", || {
+        progress::until(DIVERGENCE_TIMEOUT, POLL_INTERVAL, || Ok(find_divergence(&servers)))
     })?;
-    let Divergence { voters, mut diverged } = found.context(
+    let Divergence { voters, mut diverged } = divergence.context(
         "no voter that responds has diverged; `podium why` names such a voter, and --endpoint selects it",
     )?;
     ensure!(voters.contains(name), "--keep: {name} is not a voter");
@@ -113,7 +117,7 @@ fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Re
         ));
         confirmation.require(&format!("Keep the history of {name}?"))?;
         let path = format!("{PATH}?{LOST_PARAMETER}={lost}&machine={node}");
-        let response = survey(server.send("POST", &path, &Value::Null)?)?;
+        let response = parse_report(server.send("POST", &path, &Value::Null)?)?;
         if response.here.contains(node) {
             wait_until_led(server, node)?;
         } else {
@@ -134,59 +138,61 @@ struct Divergence<'a> {
 }
 
 fn find_divergence(servers: &[Api]) -> Option<Divergence<'_>> {
-    let mut found = Divergence { voters: BTreeSet::new(), diverged: BTreeMap::new() };
+    let mut divergence = Divergence { voters: BTreeSet::new(), diverged: BTreeMap::new() };
     for server in servers {
-        for report in survey_machines(server) {
-            found.voters.extend(report.here.iter().chain(&report.missing).cloned());
+        for report in collect_reports(server) {
+            divergence.voters.extend(report.here.iter().chain(&report.missing).cloned());
             if report.diverged {
-                found.diverged.insert(report.node.clone(), (server, report));
+                divergence.diverged.insert(report.node.clone(), (server, report));
             }
         }
     }
-    if found.diverged.is_empty() { None } else { Some(found) }
+    if divergence.diverged.is_empty() { None } else { Some(divergence) }
 }
 
 /// Collects the reports of the machines that act as voters and that this server can reach.
-fn survey_machines(server: &Api) -> Vec<QuorumReport> {
-    let Ok(own) = server.read(PATH).and_then(survey) else { return Vec::new() };
-    let mut names: BTreeSet<String> = own.here.iter().chain(&own.missing).cloned().collect();
+fn collect_reports(server: &Api) -> Vec<QuorumReport> {
+    let Ok(server_report) = server.read(PATH).and_then(parse_report) else { return Vec::new() };
+    let mut names: BTreeSet<String> =
+        server_report.here.iter().chain(&server_report.missing).cloned().collect();
     // A cluster that was rolled back lists later voters as workers. A true worker refuses the request.
-    if own.leader.is_some()
+    if server_report.leader.is_some()
         && let Ok(machines) = server.items(MACHINES)
     {
         names.extend(machines.iter().map(|machine| object::name(machine).to_owned()));
     }
-    names.iter().filter_map(|name| survey_machine(server, name).ok()).collect()
+    names.iter().filter_map(|name| read_machine_report(server, name).ok()).collect()
 }
 
-fn survey_machine(server: &Api, name: &str) -> anyhow::Result<QuorumReport> {
-    server.read(&format!("{PATH}?machine={}", escaped(name))).and_then(survey)
+fn read_machine_report(server: &Api, name: &str) -> anyhow::Result<QuorumReport> {
+    server.read(&format!("{PATH}?machine={}", escaped(name))).and_then(parse_report)
 }
 
 fn is_healthy(server: &Api) -> bool {
-    server.read(PATH).and_then(survey).is_ok_and(|report| !report.diverged)
+    server.read(PATH).and_then(parse_report).is_ok_and(|report| !report.diverged)
 }
 
 fn wait_until_led(server: &Api, voter: &str) -> anyhow::Result<()> {
     let find_leader = || {
-        let Ok(report) = survey_machine(server, voter) else { return Ok(None) };
+        let Ok(report) = read_machine_report(server, voter) else { return Ok(None) };
         let is_repaired = !report.diverged && !report.damaged.contains(&report.node);
         Ok(if is_repaired { report.leader } else { None })
     };
     let leader = progress::during(&format!("waiting for {voter}"), || {
-        progress::until(RECOVERY_TIMEOUT, PAUSE, find_leader)
+        progress::until(RECOVERY_TIMEOUT, POLL_INTERVAL, find_leader)
     })?;
     leader.map(drop).ok_or_else(|| {
         ExitReason::Late.because(format!("timed out waiting for {voter}; check its console"))
     })
 }
 
-fn survey(said: Value) -> anyhow::Result<QuorumReport> {
-    serde_json::from_value(said).context("parse the node's quorum report")
+fn parse_report(response: Value) -> anyhow::Result<QuorumReport> {
+    serde_json::from_value(response).context("parse the node's quorum report")
 }
 
-fn known(survey: &QuorumReport) -> String {
-    let QuorumReport { here, missing, since, revision, node, damaged, .. } = survey;
+/// Lists the reachable, missing and damaged voters, and says which writes a recovery would discard.
+fn describe_state(quorum: &QuorumReport) -> String {
+    let QuorumReport { here, missing, since, revision, node, damaged, .. } = quorum;
     let since = since.as_deref().unwrap_or("a moment ago");
     let mut report = format!("reachable  {}\nmissing    {}\n", here.join(", "), missing.join(", "));
     if !damaged.is_empty() {
@@ -206,16 +212,17 @@ fn known(survey: &QuorumReport) -> String {
         }
 }
 
-fn advice(survey: &QuorumReport) -> String {
-    let damaged_peers = survey.damaged.iter().filter(|name| **name != survey.node);
+/// Explains how to repair the quorum, or to recover without the missing voters.
+fn describe_options(quorum: &QuorumReport) -> String {
+    let damaged_peers = quorum.damaged.iter().filter(|name| **name != quorum.node);
     let mut missing =
-        survey.missing.iter().chain(damaged_peers).cloned().collect::<Vec<_>>().join(",");
-    if survey.damaged.contains(&survey.node) {
+        quorum.missing.iter().chain(damaged_peers).cloned().collect::<Vec<_>>().join(",");
+    if quorum.damaged.contains(&quorum.node) {
         missing.push_str(" --accept-data-loss");
     }
     format!(
         "\nRepair the missing voters if you can: the cluster resumes once a majority is back. Otherwise, recover without them:\n\n    podium cluster recover --lost {missing}\n\nMake sure that they are off or can reach {node}, or they will continue as a separate cluster. They can rejoin\nat any time as new machines, which deletes any data that only they have.\n",
-        node = survey.node,
+        node = quorum.node,
     )
 }
 
@@ -225,7 +232,7 @@ mod tests {
 
     #[test]
     fn recovery_report_lists_missing_voters_and_next_command() {
-        let survey = QuorumReport {
+        let parse_report = QuorumReport {
             node: "n1".to_owned(),
             since: Some("2026-11-21T10:34:26Z".to_owned()),
             here: vec!["n1".to_owned()],
@@ -233,7 +240,7 @@ mod tests {
             revision: 4711,
             ..QuorumReport::default()
         };
-        let said = known(&survey) + &advice(&survey);
+        let said = describe_state(&parse_report) + &describe_options(&parse_report);
         for words in [
             "missing    n2, n3\n",
             "since 2026-11-21T10:34:26Z,",
@@ -242,8 +249,8 @@ mod tests {
         ] {
             assert!(said.contains(words), "{words:?} in {said}");
         }
-        let survey = QuorumReport { damaged: vec!["n1".to_owned()], ..survey };
-        let report = known(&survey) + &advice(&survey);
+        let parse_report = QuorumReport { damaged: vec!["n1".to_owned()], ..parse_report };
+        let report = describe_state(&parse_report) + &describe_options(&parse_report);
         assert!(report.contains("n1 is damaged") && !report.contains("has all data"), "{report}");
         assert!(report.contains("--lost n2,n3 --accept-data-loss"), "{report}");
     }

@@ -22,7 +22,7 @@ use crate::connect::{Api, ClusterArgs};
 use crate::output;
 
 /// The API Service has the first address of the Service CIDR, and cluster DNS the tenth.
-const NAMES_AFTER_API: u32 = 9;
+const DNS_ADDRESS_OFFSET: u32 = 9;
 
 /// Options of `podium network trace`.
 #[derive(Debug, Args)]
@@ -51,18 +51,18 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     let pod = without_kind(&options.pod, &["po", "pod", "pods"]);
-    let target = target(&options.service, namespace).filter(|_| !pod.is_empty());
+    let target = if pod.is_empty() { None } else { parse_target(&options.service, namespace) };
     let target = target.ok_or_else(|| {
         ExitReason::Usage.because("expected a pod, and a Service as NAME[.NAMESPACE][:PORT]")
     })?;
     let pod = find_pod(&api, namespace, pod)?;
-    let steps = walk(&read(&api, (namespace, &pod), &target)?);
-    let end = steps.iter().find(|step| step.is_wrong());
+    let steps = walk(&read_inputs(&api, namespace, &pod, &target)?);
+    let failed_step = steps.iter().find(|step| step.is_wrong());
     output::print_result(
-        &json!({"steps": steps, "endsAt": end.map(|step| step.stage)}),
-        words(&steps),
+        &json!({"steps": steps, "endsAt": failed_step.map(|step| step.stage)}),
+        format_steps(&steps),
     )?;
-    if end.is_some() { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
+    if failed_step.is_some() { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 
 /// Returns the named pod, or a pod of the named workload, preferably a ready one.
@@ -104,11 +104,13 @@ fn without_kind<'a>(word: &'a str, kinds: &[&str]) -> &'a str {
     word.split_once('/').filter(|(kind, _)| kinds.contains(kind)).map_or(word, |(_, name)| name)
 }
 
-fn target<'a>(word: &'a str, home: &'a str) -> Option<Target<'a>> {
-    let word = without_kind(word, &["svc", "service", "services"]);
-    let (host, port) = word.split_once(':').map_or((word, None), |(host, port)| (host, Some(port)));
+/// Parses `[svc/]NAME[.NAMESPACE[.svc[.cluster.local]]][:PORT]`.
+fn parse_target<'a>(argument: &'a str, default_namespace: &'a str) -> Option<Target<'a>> {
+    let argument = without_kind(argument, &["svc", "service", "services"]);
+    let (host, port) =
+        argument.split_once(':').map_or((argument, None), |(host, port)| (host, Some(port)));
     let (name, namespace) = match host.trim_end_matches('.').split('.').collect::<Vec<_>>()[..] {
-        [name] => (name, home),
+        [name] => (name, default_namespace),
         [name, namespace]
         | [name, namespace, "svc"]
         | [name, namespace, "svc", "cluster", "local"] => (name, namespace),
@@ -121,46 +123,64 @@ fn target<'a>(word: &'a str, home: &'a str) -> Option<Target<'a>> {
     })
 }
 
-fn read(api: &Api, (home, pod): (&str, &str), target: &Target<'_>) -> anyhow::Result<PathInputs> {
-    let within = |group: &str, namespace: &str, rest: &str| {
+/// Fetches the objects that the trace needs. Those beyond the pod and the Service are left out if the user may not read them.
+fn read_inputs(
+    api: &Api,
+    pod_namespace: &str,
+    pod: &str,
+    target: &Target<'_>,
+) -> anyhow::Result<PathInputs> {
+    let in_namespace = |group: &str, namespace: &str, rest: &str| {
         format!("{group}/namespaces/{}{rest}", escaped(namespace))
     };
-    let slices = format!(
+    let slices_query = format!(
         "/endpointslices?labelSelector={}",
         escaped(&format!("{SERVICE_LABEL}={}", target.name))
     );
-    let mut facts = PathInputs {
-        pod: api.read(&within("/api/v1", home, &format!("/pods/{}", escaped(pod))))?,
-        service: api.read(&within(
+    let mut inputs = PathInputs {
+        pod: api.read(&in_namespace(
+            "/api/v1",
+            pod_namespace,
+            &format!("/pods/{}", escaped(pod)),
+        ))?,
+        service: api.read(&in_namespace(
             "/api/v1",
             target.namespace,
             &format!("/services/{}", escaped(target.name)),
         ))?,
         port: target.port.map(str::to_owned),
-        slices: api.items(&within("/apis/discovery.k8s.io/v1", target.namespace, &slices))?,
-        pods: api.items(&within("/api/v1", target.namespace, "/pods"))?,
+        slices: api.items(&in_namespace(
+            "/apis/discovery.k8s.io/v1",
+            target.namespace,
+            &slices_query,
+        ))?,
+        pods: api.items(&in_namespace("/api/v1", target.namespace, "/pods"))?,
         nodes: if_allowed(api.items(NODES))?,
         ..PathInputs::default()
     };
-    let on_node = escaped(&format!("spec.nodeName={}", text(&facts.pod, "/spec/nodeName")));
-    let neighbours = api.items(&within("/api/v1", home, &format!("/pods?fieldSelector={on_node}")));
-    facts.neighbours = if_allowed(neighbours)?.unwrap_or_default();
-    for namespace in BTreeSet::from([home, target.namespace, SYSTEM]) {
-        facts.namespaces.extend(if_allowed(api.read(&within("/api/v1", namespace, "")))?);
+    let on_node = escaped(&format!("spec.nodeName={}", text(&inputs.pod, "/spec/nodeName")));
+    let neighbours = api.items(&in_namespace(
+        "/api/v1",
+        pod_namespace,
+        &format!("/pods?fieldSelector={on_node}"),
+    ));
+    inputs.neighbours = if_allowed(neighbours)?.unwrap_or_default();
+    for namespace in BTreeSet::from([pod_namespace, target.namespace, SYSTEM]) {
+        inputs.namespaces.extend(if_allowed(api.read(&in_namespace("/api/v1", namespace, "")))?);
     }
-    let policies = BTreeSet::from([home, target.namespace]).into_iter();
+    let policies = BTreeSet::from([pod_namespace, target.namespace]).into_iter();
     let policies = policies.map(|namespace| {
-        api.items(&within("/apis/networking.k8s.io/v1", namespace, "/networkpolicies"))
+        api.items(&in_namespace("/apis/networking.k8s.io/v1", namespace, "/networkpolicies"))
     });
-    facts.policies =
-        if_allowed(policies.collect::<anyhow::Result<Vec<_>>>())?.map(|both| both.concat());
-    let first = if_allowed(api.read("/api/v1/namespaces/default/services/kubernetes"))?;
-    let first =
-        first.and_then(|service| text(&service, "/spec/clusterIP").parse::<Ipv4Addr>().ok());
-    facts.names = first.map(|first| {
-        IpAddr::V4(Ipv4Addr::from_bits(first.to_bits().wrapping_add(NAMES_AFTER_API)))
+    inputs.policies =
+        if_allowed(policies.collect::<anyhow::Result<Vec<_>>>())?.map(|lists| lists.concat());
+    let api_service = if_allowed(api.read("/api/v1/namespaces/default/services/kubernetes"))?;
+    let api_address =
+        api_service.and_then(|service| text(&service, "/spec/clusterIP").parse::<Ipv4Addr>().ok());
+    inputs.names = api_address.map(|api_address| {
+        IpAddr::V4(Ipv4Addr::from_bits(api_address.to_bits().wrapping_add(DNS_ADDRESS_OFFSET)))
     });
-    Ok(facts)
+    Ok(inputs)
 }
 
 fn if_allowed<T>(read: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
@@ -170,7 +190,7 @@ fn if_allowed<T>(read: anyhow::Result<T>) -> anyhow::Result<Option<T>> {
     }
 }
 
-fn words(steps: &[Step]) -> String {
+fn format_steps(steps: &[Step]) -> String {
     let mut lines = Vec::new();
     for step in steps {
         let mark = match step.outcome {
@@ -180,7 +200,9 @@ fn words(steps: &[Step]) -> String {
             Outcome::Ends => "ENDS",
         };
         lines.push(format!("{mark:<4}  {:<9}  {}", format!("{:?}", step.stage), step.said));
-        lines.extend(step.is_wrong().then(|| format!("{:17}Next: {}", "", step.next)));
+        if step.is_wrong() {
+            lines.push(format!("{:17}Next: {}", "", step.next));
+        }
     }
     if steps.iter().all(|step| step.outcome == Outcome::Passes) {
         lines.push(
@@ -198,11 +220,11 @@ mod tests {
     #[test]
     fn service_argument_accepts_dns_and_kubectl_forms() {
         let web = |namespace, port| Some(Target { name: "web", namespace, port });
-        assert_eq!(target("svc/web", "home"), web("home", None));
-        assert_eq!(target("web.shop:http", "home"), web("shop", Some("http")));
-        assert_eq!(target("web.shop.svc.cluster.local.:80", "home"), web("shop", Some("80")));
+        assert_eq!(parse_target("svc/web", "home"), web("home", None));
+        assert_eq!(parse_target("web.shop:http", "home"), web("shop", Some("http")));
+        assert_eq!(parse_target("web.shop.svc.cluster.local.:80", "home"), web("shop", Some("80")));
         for wrong in ["", "web:", ".shop", "www.example.com"] {
-            assert_eq!(target(wrong, "home"), None, "{wrong:?}");
+            assert_eq!(parse_target(wrong, "home"), None, "{wrong:?}");
         }
     }
 }

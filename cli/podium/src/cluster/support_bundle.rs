@@ -65,23 +65,24 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     });
     let missing = missing.with_context(|| path.to_string())?;
     bundle.0.finish().with_context(|| path.to_string())?;
-    let value = json!({"file": path.to_string(), "missing": missing.lines().collect::<Vec<_>>()});
-    let words =
+    let result = json!({"file": path.to_string(), "missing": missing.lines().collect::<Vec<_>>()});
+    let summary =
         format!("{missing}{path} has the machines' logs and states, and the cluster's events");
-    output::print_result(&value, words)
+    output::print_result(&result, summary)
 }
 
 /// Writes the bundle. Collection errors are both returned and included in it.
 fn collect(
-    ask: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
+    get: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
     bundle: &mut Bundle<impl Write>,
 ) -> anyhow::Result<String> {
-    let (mut machines, mut missing) = (Vec::new(), String::new());
+    let mut machines = Vec::new();
+    let mut missing = String::new();
     for (name, path, redact) in OBJECTS {
-        match json(ask, path, redact) {
+        match fetch_redacted(get, path, redact) {
             Ok(list) => {
                 if path == MACHINES {
-                    machines = names(&list);
+                    machines = list_names(&list);
                 }
                 bundle.add(&format!("objects/{name}.json"), &format!("{list:#}\n"))?;
             }
@@ -89,15 +90,15 @@ fn collect(
         }
     }
     for machine in machines {
-        match json(ask, &format!("{MACHINES}/{machine}/report"), redaction::urls) {
+        match fetch_redacted(get, &format!("{MACHINES}/{machine}/report"), redaction::urls) {
             Ok(report) => {
                 bundle.add(&format!("machines/{machine}/report.json"), &format!("{report:#}\n"))?;
             }
             Err(error) => writeln!(missing, "status of {machine}: {error:#}")?,
         }
         for boot in (1 - BOOTS..=0).rev() {
-            match ask(&format!("{MACHINES}/{machine}/log?boot={boot}"))
-                .and_then(|it| api::text(&it))
+            match get(&format!("{MACHINES}/{machine}/log?boot={boot}"))
+                .and_then(|response| api::text(&response))
             {
                 Ok(log) => bundle.add(&format!("machines/{machine}/boot{boot}.log"), &log)?,
                 // There are no earlier boots.
@@ -113,17 +114,17 @@ fn collect(
     Ok(missing)
 }
 
-fn json(
-    ask: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
+fn fetch_redacted(
+    get: &dyn Fn(&str) -> anyhow::Result<HttpResponse>,
     path: &str,
     redact: Redaction,
 ) -> anyhow::Result<Value> {
-    let mut value = api::json(&ask(path)?)?;
+    let mut value = api::json(&get(path)?)?;
     redact(&mut value);
     Ok(value)
 }
 
-fn names(list: &Value) -> Vec<String> {
+fn list_names(list: &Value) -> Vec<String> {
     let items = list["items"].as_array().into_iter().flatten();
     items.filter_map(|item| Some(item.pointer("/metadata/name")?.as_str()?.to_owned())).collect()
 }

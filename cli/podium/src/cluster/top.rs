@@ -41,15 +41,16 @@ pub(crate) struct Options {
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let (api, namespace) = (options.at.api(dir)?, options.namespace.clone());
-    let mut sight = ClusterSnapshot::read(&api, namespace.as_deref())?;
-    let is_watched = std::io::stdout().is_terminal()
+    let api = options.at.api(dir)?;
+    let namespace = options.namespace.clone();
+    let mut snapshot = ClusterSnapshot::read(&api, namespace.as_deref())?;
+    let is_interactive = std::io::stdout().is_terminal()
         && std::io::stdin().is_terminal()
-        && std::env::var_os("TERM").is_none_or(|it| it != "dumb");
-    if is_watched && !options.once && !output::is_structured() {
-        let look = move || ClusterSnapshot::read(&api, namespace.as_deref());
-        return live::show(sight, options.sort, options.interval, look);
+        && std::env::var_os("TERM").is_none_or(|term| term != "dumb");
+    if is_interactive && !options.once && !output::is_structured() {
+        let refresh = move || ClusterSnapshot::read(&api, namespace.as_deref());
+        return live::show(snapshot, options.sort, options.interval, refresh);
     }
-    sight.sort(options.sort);
-    output::print_result(&json!(sight), render::whole(&sight).join("\n"))
+    snapshot.sort(options.sort);
+    output::print_result(&json!(snapshot), render::render_all(&snapshot).join("\n"))
 }

@@ -6,7 +6,7 @@ use std::time::Duration;
 use clap::{Args, Subcommand};
 use jiff::Timestamp;
 use podium_client::exit::ExitReason;
-use podium_restore::trash::{Entry, Listing, PLACE, Query};
+use podium_restore::trash::{Entry, Listing, PLACE as SEARCH_SCOPE, Query};
 use podium_restore::{Input, Selector, find_key, format_key};
 use podium_types::trash;
 use serde_json::{Value, json};
@@ -93,9 +93,19 @@ fn list_entries(api: &Api) -> anyhow::Result<Listing> {
     finish(podium_restore::trash::list(&Client::new(api, &NoData)?))
 }
 
+/// Restores the selected deletions. If nothing is selected, it lists the trash.
 pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<()> {
-    let UndeleteArgs { selection, id, since, until, deleted_by, helm_release, all, run, at } =
-        arguments;
+    let UndeleteArgs {
+        selection,
+        id,
+        since,
+        until,
+        deleted_by,
+        helm_release,
+        all,
+        run: restore,
+        at,
+    } = arguments;
     let api = at.api(dir)?;
     let has_filter = *all
         || !id.is_empty()
@@ -103,7 +113,7 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
         || deleted_by.is_some()
         || helm_release.is_some();
     if selection.objects.is_empty() && !has_filter {
-        if run.replace || selection.empty_volumes {
+        if restore.replace || selection.empty_volumes {
             return Err(ExitReason::Usage.because(
                 "name the objects to restore, or select deletions with --id, --since or --all",
             ));
@@ -124,9 +134,9 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
         until: *until,
         release: helm_release.clone(),
     };
-    let outcome =
-        run.run(&Client::new(&api, &NoData)?, Input::Trash(&query), selection.to_options()?)?;
-    run.report(&outcome, json!({}))
+    let client = Client::new(&api, &NoData)?;
+    let outcome = restore.run(&client, Input::Trash(&query), selection.to_options()?)?;
+    restore.report(&outcome, json!({}))
 }
 
 fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
@@ -190,6 +200,7 @@ fn is_expired(entry: &Entry, retention: Duration, now: Timestamp) -> bool {
     retention.is_zero() || entry.time.checked_add(retention).is_ok_and(|expiry| expiry <= now)
 }
 
+/// Prints the retention, after setting it if `period` is given. A shorter one first shows the entries that it purges.
 fn set_retention(
     api: &Api,
     period: Option<&str>,
@@ -236,7 +247,7 @@ fn purge(api: &Api, arguments: &PurgeArgs) -> anyhow::Result<()> {
             entries.iter().flat_map(|entry| &entry.keys),
             selector,
             arguments.namespace.as_deref(),
-            PLACE,
+            SEARCH_SCOPE,
         )
         .map_err(add_exit_code)?;
         entries.retain(|entry| entry.keys.contains(&key));

@@ -98,12 +98,12 @@ fn list(dir: &Path, options: &ListOptions) -> anyhow::Result<()> {
     print(&state, persistent::describe(&api, volumes, Some(namespace))?)
 }
 
-fn print(state: &State, (all, table): (Value, String)) -> anyhow::Result<()> {
-    let survey = state.survey();
-    let mut value = json!(survey);
-    value["persistentVolumes"] = all;
-    let heading = if survey.volumes.is_empty() { "" } else { "\nReplicated volumes:\n" };
-    output::print_result(&value, table + heading + &draw(&survey, Timestamp::now()))
+fn print(state: &State, (persistent_volumes, table): (Value, String)) -> anyhow::Result<()> {
+    let report = state.build_report();
+    let mut result = json!(report);
+    result["persistentVolumes"] = persistent_volumes;
+    let heading = if report.volumes.is_empty() { "" } else { "\nReplicated volumes:\n" };
+    output::print_result(&result, table + heading + &format_report(&report, Timestamp::now()))
 }
 
 /// Replicated volumes and node readiness from the API.
@@ -169,86 +169,95 @@ impl State {
         Ok(Self { volumes, ready: ready_nodes.map(|node| node.metadata.name).collect() })
     }
 
-    fn survey(&self) -> VolumeReport<'_> {
-        let mut volumes: Vec<Volume<'_>> = self.volumes.iter().map(|it| self.tell(it)).collect();
+    /// Describes each volume, and what the loss of each machine would do to it.
+    fn build_report(&self) -> VolumeReport<'_> {
+        let mut volumes: Vec<Volume<'_>> =
+            self.volumes.iter().map(|volume| self.describe_volume(volume)).collect();
         volumes.sort_by_key(|volume| volume.claim);
         let mut machines: BTreeMap<&str, LossImpact<'_>> = BTreeMap::new();
         for volume in &volumes {
-            let living =
-                || volume.copies.iter().filter(|it| it.ready && it.state == CopyStanding::InSync);
-            for copy in living() {
-                let cost = machines.entry(copy.node).or_default();
-                match living().count() {
-                    1 => cost.closes.push(volume.claim),
-                    _ if volume.writer == Some(copy.node) => cost.moves.push(volume.claim),
-                    _ => cost.weakens.push(volume.claim),
+            let available = || {
+                volume
+                    .copies
+                    .iter()
+                    .filter(|replica| replica.ready && replica.state == CopyStanding::InSync)
+            };
+            for replica in available() {
+                let impact = machines.entry(replica.node).or_default();
+                match available().count() {
+                    1 => impact.closes.push(volume.claim),
+                    _ if volume.writer == Some(replica.node) => impact.moves.push(volume.claim),
+                    _ => impact.weakens.push(volume.claim),
                 }
             }
         }
         VolumeReport { volumes, machines }
     }
 
-    fn tell<'a>(&self, volume: &'a ReplicatedVolume) -> Volume<'a> {
+    fn describe_volume<'a>(&self, volume: &'a ReplicatedVolume) -> Volume<'a> {
         let ReplicatedVolume { metadata, spec, status } = volume;
         let replica = |copy: &'a CopyOrder| {
-            let (said, state) = (status.copy(copy.id), CopyStanding::of(volume, copy));
-            let stale_since = said.lag.since.as_ref().map(|it| it.0).filter(|_| said.was_in_sync);
+            let replica_status = status.copy(copy.id);
+            let state = CopyStanding::of(volume, copy);
+            let last_in_sync = replica_status.lag.since.as_ref().map(|time| time.0);
+            let stale_since = if replica_status.was_in_sync { last_in_sync } else { None };
             Replica {
                 node: &copy.node_name,
                 ready: self.ready.contains(&copy.node_name),
                 state,
                 stale_since,
-                behind_bytes: said.lag.bytes,
-                mixed: said.lag.mixed,
-                message: &said.message,
+                behind_bytes: replica_status.lag.bytes,
+                mixed: replica_status.lag.mixed,
+                message: &replica_status.message,
             }
         };
+        let primary = if status.serving { volume.writer() } else { None };
         Volume {
             name: metadata.name.as_deref().unwrap_or_default(),
             claim: &spec.claim,
             bytes: status.bytes,
             state: VolumeHealth::of(volume, |node| self.ready.contains(node)),
             wanted: spec.replicas,
-            writer: volume.writer().filter(|_| status.serving).map(|it| it.node_name.as_str()),
+            writer: primary.map(|replica| replica.node_name.as_str()),
             copies: spec.copies.iter().map(replica).collect(),
         }
     }
 }
 
-fn draw(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -> String {
-    let mut out: String = volumes.iter().map(|volume| volume.draw(now)).collect();
+fn format_report(VolumeReport { volumes, machines }: &VolumeReport<'_>, now: Timestamp) -> String {
+    let mut out: String = volumes.iter().map(|volume| volume.format(now)).collect();
     if !machines.is_empty() {
         out += "\nIf a machine were lost now:\n";
     }
     for (machine, LossImpact { closes, moves, weakens }) in machines {
-        let each = [
+        let effects = [
             (closes, "unavailable until it returns"),
             (moves, "fails over"),
             (weakens, "loses a replica"),
         ];
-        let some = each.iter().filter(|(claims, _)| !claims.is_empty());
-        let words: Vec<String> =
-            some.map(|(all, what)| format!("{what}: {}", all.join(", "))).collect();
+        let occurring = effects.iter().filter(|(claims, _)| !claims.is_empty());
+        let descriptions: Vec<String> =
+            occurring.map(|(claims, effect)| format!("{effect}: {}", claims.join(", "))).collect();
         // Writing to a String does not fail.
-        let _ = writeln!(out, "  {machine:8} {}", words.join("; "));
+        let _ = writeln!(out, "  {machine:8} {}", descriptions.join("; "));
     }
     out
 }
 
 impl Volume<'_> {
-    fn draw(&self, now: Timestamp) -> String {
+    fn format(&self, now: Timestamp) -> String {
         let Self { claim, state, wanted, .. } = self;
-        let head = format!("{claim}  {}  {wanted} replicas  {state:?}\n", size(self.bytes));
+        let heading = format!("{claim}  {}  {wanted} replicas  {state:?}\n", size(self.bytes));
         let line = |copy: &Replica<'_>| {
-            let writes = if self.writer == Some(copy.node) { ", primary" } else { "" };
-            format!("  {:8} {}{writes}\n", copy.node, copy.words(now))
+            let role = if self.writer == Some(copy.node) { ", primary" } else { "" };
+            format!("  {:8} {}{role}\n", copy.node, copy.describe(now))
         };
-        head + &self.copies.iter().map(line).collect::<String>()
+        heading + &self.copies.iter().map(line).collect::<String>()
     }
 }
 
 impl Replica<'_> {
-    fn words(&self, now: Timestamp) -> String {
+    fn describe(&self, now: Timestamp) -> String {
         let state = match self.state {
             CopyStanding::InSync => "in sync",
             CopyStanding::Syncing => "catching up",
@@ -258,17 +267,17 @@ impl Replica<'_> {
             CopyStanding::Lost => "lost",
             CopyStanding::Erasing => "to be erased",
         };
-        let ago = |then| table::age(now.duration_since(then).try_into().unwrap_or_default());
-        let all = [
+        let age = |then| table::age(now.duration_since(then).try_into().unwrap_or_default());
+        let details = [
             Some(state.to_owned()),
-            self.stale_since.map(|it| format!("last in sync {} ago ({it:.0})", ago(it))),
+            self.stale_since.map(|time| format!("last in sync {} ago ({time:.0})", age(time))),
             self.behind_bytes.map(|bytes| format!("{} behind", size(bytes))),
             (self.mixed && self.stale_since.is_some())
                 .then(|| "old and new blocks mixed".to_owned()),
             (!self.ready).then(|| "node not Ready".to_owned()),
             (!self.message.is_empty()).then(|| self.message.to_owned()),
         ];
-        all.into_iter().flatten().collect::<Vec<_>>().join(", ")
+        details.into_iter().flatten().collect::<Vec<_>>().join(", ")
     }
 }
 
@@ -307,8 +316,8 @@ mod tests {
     #[test]
     fn volume_report_shows_replicas_lag_and_failure_impact() {
         let expected = "shop/db  1Gi  2 replicas  Degraded\n  n1       in sync, primary\n  n2       stale, last in sync 5m ago (2026-01-01T12:00:00Z), 12Mi behind\nshop/log  1Gi  2 replicas  Protected\n  n1       in sync\n  n2       in sync, primary\n\nIf a machine were lost now:\n  n1       unavailable until it returns: shop/db; loses a replica: shop/log\n  n2       fails over: shop/log\n";
-        assert_eq!(draw(&state(&["n1", "n2"]).survey(), now()), expected);
-        let told = json!(state(&["n2"]).survey());
+        assert_eq!(format_report(&state(&["n1", "n2"]).build_report(), now()), expected);
+        let told = json!(state(&["n2"]).build_report());
         assert_eq!(told["volumes"][0]["state"], "Closed");
         assert_eq!(told["machines"]["n2"]["closes"], json!(["shop/log"]));
     }

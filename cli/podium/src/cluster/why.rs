@@ -24,7 +24,7 @@ const LOG_LINES_OF_ONE: usize = 15;
 const LOG_LINES_IN_LIST: usize = 5;
 const LOGS_IN_LIST: usize = 10;
 /// The kinds that are tried for a bare name.
-const GUESSES: [&str; 12] = [
+const CANDIDATE_KINDS: [&str; 12] = [
     "deployment",
     "statefulset",
     "daemonset",
@@ -39,7 +39,7 @@ const GUESSES: [&str; 12] = [
     "node",
 ];
 /// kubectl's short names, and names that are not a kind plus `s`.
-const SHORT: [(&str, &str); 20] = [
+const KIND_ALIASES: [(&str, &str); 20] = [
     ("cj", "cronjob"),
     ("claim", "persistentvolumeclaim"),
     ("deploy", "deployment"),
@@ -61,7 +61,7 @@ const SHORT: [(&str, &str); 20] = [
     ("sts", "statefulset"),
     ("svc", "service"),
 ];
-const OF_THE_CLUSTER: [&str; 8] = [
+const CLUSTER_SCOPED_KINDS: [&str; 8] = [
     "apiservice",
     "backupplan",
     "cluster",
@@ -92,26 +92,28 @@ type ObjectRef = (String, String);
 
 /// Prints the diagnosis. The exit code shows whether there is a problem.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let meant = meant(&options.about)?;
-    let (api, namespace) = (options.at.api(dir)?, options.namespace.as_deref());
+    let candidates = list_candidates(&options.about)?;
+    let api = options.at.api(dir)?;
+    let namespace = options.namespace.as_deref();
     api.reuse_connections();
-    if meant.is_empty() {
-        return all(&api, namespace);
+    if candidates.is_empty() {
+        return list_problems(&api, namespace);
     }
     let namespace = namespace.unwrap_or(api.namespace());
-    let Some(mut trouble) = worst(&api, namespace, &meant)? else {
+    let Some(mut trouble) = find_most_severe(&api, namespace, &candidates)? else {
         let about = options.about.join(" ");
         return Err(ExitReason::NotFound.because(format!(
             "there is no {about} to diagnose in namespace {namespace}; run `podium why` without arguments to list all problems"
         )));
     };
     report::attach_log(&api, &mut trouble, LOG_LINES_OF_ONE);
-    let [kind, name, home] =
+    let [kind, name, subject_namespace] =
         ["kind", "name", "namespace"].map(|field| text(&trouble["about"], &format!("/{field}")));
     let mut log_errors = Vec::new();
-    if trouble["log"].is_null() && !home.is_empty() {
-        log_errors =
-            log_errors::search(&api, Some(home), |pod| log_errors::belongs_to(pod, kind, name));
+    if trouble["log"].is_null() && !subject_namespace.is_empty() {
+        log_errors = log_errors::search(&api, Some(subject_namespace), |pod| {
+            log_errors::belongs_to(pod, kind, name)
+        });
     }
     let description = report::describe_one(&trouble, &log_errors)?;
     if !log_errors.is_empty() {
@@ -127,21 +129,23 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 }
 
 /// Returns the objects that the arguments could refer to.
-fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
-    let words: Vec<&str> = words.iter().flat_map(|it| it.split('/')).collect();
-    let named = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
-    Ok(match words[..] {
+fn list_candidates(arguments: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
+    let arguments: Vec<&str> = arguments.iter().flat_map(|argument| argument.split('/')).collect();
+    let to_ref = |kind: &str, name: &str| (kind.to_owned(), name.to_owned());
+    Ok(match arguments[..] {
         [] => Vec::new(),
-        ["upgrade"] => vec![named("clusterupgrade", "cluster")],
-        [part @ ("voters" | "controllers" | "pod-network")] => vec![named("cluster", part)],
-        [name] if !name.is_empty() => GUESSES.iter().map(|kind| named(kind, name)).collect(),
+        ["upgrade"] => vec![to_ref("clusterupgrade", "cluster")],
+        [part @ ("voters" | "controllers" | "pod-network")] => vec![to_ref("cluster", part)],
+        [name] if !name.is_empty() => {
+            CANDIDATE_KINDS.iter().map(|kind| to_ref(kind, name)).collect()
+        }
         [kind, name] if !kind.is_empty() && !name.is_empty() => {
             // Accepts `Deployments.apps`. A kind's singular may itself end in `s`.
             let kind = kind.split('.').next().unwrap_or(kind).to_lowercase();
-            match (SHORT.iter().find(|it| it.0 == kind), kind.strip_suffix('s')) {
-                (Some((_, long)), _) => vec![named(long, name)],
-                (None, Some(one)) => vec![named(one, name), named(&kind, name)],
-                (None, None) => vec![named(&kind, name)],
+            match (KIND_ALIASES.iter().find(|(alias, _)| *alias == kind), kind.strip_suffix('s')) {
+                (Some((_, long)), _) => vec![to_ref(long, name)],
+                (None, Some(singular)) => vec![to_ref(singular, name), to_ref(&kind, name)],
+                (None, None) => vec![to_ref(&kind, name)],
             }
         }
         _ => {
@@ -150,10 +154,10 @@ fn meant(words: &[String]) -> anyhow::Result<Vec<ObjectRef>> {
     })
 }
 
-fn path(namespace: &str, (kind, name): &ObjectRef) -> String {
+fn format_path(namespace: &str, (kind, name): &ObjectRef) -> String {
     let namespace = match &**kind {
         "namespace" => name,
-        kind if OF_THE_CLUSTER.contains(&kind) => SYSTEM,
+        kind if CLUSTER_SCOPED_KINDS.contains(&kind) => SYSTEM,
         _ => namespace,
     };
     format!(
@@ -164,31 +168,36 @@ fn path(namespace: &str, (kind, name): &ObjectRef) -> String {
 }
 
 /// Returns the most severe diagnosis among the candidates that exist. Permission errors count only if all candidates have one.
-fn worst(api: &Api, namespace: &str, meant: &[ObjectRef]) -> anyhow::Result<Option<Value>> {
-    let (mut found, mut denied) = (Vec::new(), Vec::new());
-    for named in meant {
-        match api.read(&path(namespace, named)) {
-            Ok(trouble) => found.push(trouble),
+fn find_most_severe(
+    api: &Api,
+    namespace: &str,
+    candidates: &[ObjectRef],
+) -> anyhow::Result<Option<Value>> {
+    let mut troubles = Vec::new();
+    let mut denied = Vec::new();
+    for candidate in candidates {
+        match api.read(&format_path(namespace, candidate)) {
+            Ok(trouble) => troubles.push(trouble),
             Err(error) if ExitReason::of(&error) == ExitReason::NotFound => {}
             Err(error) if ExitReason::of(&error) == ExitReason::Denied => denied.push(error),
             Err(error) => return Err(error),
         }
     }
-    if denied.len() == meant.len() {
+    if denied.len() == candidates.len() {
         return Err(denied.swap_remove(0));
     }
-    Ok(found.into_iter().min_by_key(rank))
+    Ok(troubles.into_iter().min_by_key(rank))
 }
 
 fn rank(trouble: &Value) -> usize {
-    SEVERITIES.iter().position(|it| trouble["severity"] == *it).unwrap_or_default()
+    SEVERITIES.iter().position(|severity| trouble["severity"] == *severity).unwrap_or_default()
 }
 
 /// Lists the problems of a namespace, or of all. Falls back to the context's namespace without cluster-wide permission.
-fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
+fn list_problems(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let read_namespace =
         |namespace: &str| api.read(&format!("{GROUP}/namespaces/{}/troubles", escaped(namespace)));
-    let (found, listed_namespace) = match namespace {
+    let (response, listed_namespace) = match namespace {
         Some(namespace) => (read_namespace(namespace)?, Some(namespace)),
         None => match api.read(&format!("{GROUP}/troubles")) {
             Err(error) if ExitReason::of(&error) == ExitReason::Denied => {
@@ -197,9 +206,10 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
             list => (list?, None),
         },
     };
-    let mut troubles = list(&found, "/items").to_vec();
-    let more = found["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
-    let is_wrong = more > 0 || troubles.iter().any(|trouble| trouble["severity"] != "Waiting");
+    let mut troubles = list(&response, "/items").to_vec();
+    let omitted = response["metadata"]["remainingItemCount"].as_u64().unwrap_or_default();
+    let has_problems =
+        omitted > 0 || troubles.iter().any(|trouble| trouble["severity"] != "Waiting");
     let with_log = troubles.iter_mut().filter(|trouble| trouble["log"].is_object());
     for trouble in with_log.take(LOGS_IN_LIST) {
         report::attach_log(api, trouble, LOG_LINES_IN_LIST);
@@ -217,13 +227,13 @@ fn all(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     if !api.is_stale() {
         log_errors = log_errors::search(api, listed_namespace, |pod| !is_shown(pod));
     }
-    let description = report::describe_list(&troubles, more, listed_namespace, &log_errors)?;
-    let mut result = json!({"troubles": troubles, "more": more});
+    let description = report::describe_list(&troubles, omitted, listed_namespace, &log_errors)?;
+    let mut result = json!({"troubles": troubles, "more": omitted});
     if !log_errors.is_empty() {
         result["logErrors"] = json!(log_errors);
     }
     output::print_result(&result, description)?;
-    if is_wrong { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
+    if has_problems { Err(ExitReason::Trouble.because("")) } else { Ok(()) }
 }
 
 #[cfg(test)]
@@ -234,8 +244,8 @@ mod tests {
     fn objects_are_named_as_for_kubectl() {
         let asked = |line: &str| {
             let words: Vec<String> = line.split(' ').map(str::to_owned).collect();
-            let first = meant(&words).ok()?.into_iter().next()?;
-            Some(path("shop", &first).replace("/apis/podium.dev/v1/namespaces/", ""))
+            let first = list_candidates(&words).ok()?.into_iter().next()?;
+            Some(format_path("shop", &first).replace("/apis/podium.dev/v1/namespaces/", ""))
         };
         for (line, expected) in [
             ("deploy/web", "shop/troubles/deployment.web"),

@@ -7,6 +7,7 @@ use anyhow::{bail, ensure};
 use podium_init::config::MachineConfig;
 use podium_init::config::diff::list_shared;
 
+/// Fails if the configs differ in a shared setting, repeat an address, lock a machine out, or disagree on `cluster.expect`.
 pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
     let founders: Vec<_> =
         machines.iter().filter(|(_, config)| config.cluster.expect > 0).collect();
@@ -14,11 +15,11 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
     for (name, config) in machines {
         let (first, reference) = &machines[0];
         let pairs = list_shared(config).into_iter().zip(list_shared(reference));
-        if let Some((own, other)) = pairs
+        if let Some((setting, other)) = pairs
             .into_iter()
-            .find(|(own, other)| own != other && !own.starts_with("cluster.firewall"))
+            .find(|(setting, other)| setting != other && !setting.starts_with("cluster.firewall"))
         {
-            bail!("{name} has {own}, but {first} has {other}; set the field in common");
+            bail!("{name} has {setting}, but {first} has {other}; set the field in common");
         }
         for address in list_addresses(config) {
             if let Some(other) = owners.insert(address, name) {
@@ -34,7 +35,8 @@ pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
         }
     }
     for (name, config) in &founders {
-        let (expect, count) = (config.cluster.expect as usize, founders.len());
+        let expect = config.cluster.expect as usize;
+        let count = founders.len();
         ensure!(
             config.cluster.expect == founders[0].1.cluster.expect,
             "cluster.expect: differs between {} and {name}",
@@ -63,7 +65,7 @@ fn list_addresses(config: &MachineConfig) -> Vec<IpAddr> {
         .collect()
 }
 
-/// An address from DHCP is not known yet.
+/// Whether a voter's firewall lets a machine join. An address from DHCP is not known yet, and counts as admitted.
 fn admits(voter: &MachineConfig, machine: &MachineConfig) -> bool {
     let Some(firewall) = &voter.cluster.firewall else { return true };
     let is_allowed = |address: &IpAddr| {

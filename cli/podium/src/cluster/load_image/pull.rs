@@ -22,7 +22,7 @@ pub(super) fn reference(argument: &Path) -> Option<Reference> {
         || text.starts_with(['.', '/', '-'])
         || ARCHIVE_EXTENSIONS.iter().any(|extension| text.ends_with(extension))
         || (!text.contains(':') && argument.parent().is_some_and(Path::is_dir));
-    text.parse().ok().filter(|_| !is_path)
+    if is_path { None } else { text.parse().ok() }
 }
 
 /// Pulls one architecture of the image into an unlinked temporary file.
@@ -30,7 +30,8 @@ pub(super) fn archive(reference: &Reference, architecture: &str) -> anyhow::Resu
     let directory = tempfile::tempdir()?;
     let path = directory.path().join("image.tar");
     let platform = Platform { architecture: architecture.to_owned(), ..Platform::host() };
-    let (config, credentials) = (Config::default(), credentials(reference));
+    let config = Config::default();
+    let credentials = credentials(reference);
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(podium_images::save(&config, reference, &platform, &credentials, &path))?;
     Ok(File::open(path)?)
@@ -38,10 +39,10 @@ pub(super) fn archive(reference: &Reference, architecture: &str) -> anyhow::Resu
 
 pub(crate) fn credentials(reference: &Reference) -> Vec<Credential> {
     let configs: Vec<_> =
-        config_files().filter_map(|it| std::fs::read_to_string(it).ok()).collect();
+        config_files().filter_map(|file| std::fs::read_to_string(file).ok()).collect();
     let server = if reference.host() == "docker.io" { DOCKER_HUB } else { reference.host() };
     let mut credentials = Vec::new();
-    for program in configs.iter().filter_map(|config| helper(config, server)) {
+    for program in configs.iter().filter_map(|config| find_helper(config, server)) {
         match run_helper(Command::new(&program), server) {
             Ok(credential) => credentials.extend(credential),
             // A locked keyring must not block the pull of a public image.
@@ -53,7 +54,7 @@ pub(crate) fn credentials(reference: &Reference) -> Vec<Credential> {
 }
 
 fn config_files() -> impl Iterator<Item = PathBuf> {
-    let path = |name| std::env::var_os(name).filter(|it| !it.is_empty()).map(PathBuf::from);
+    let path = |name| std::env::var_os(name).filter(|value| !value.is_empty()).map(PathBuf::from);
     let docker = path("DOCKER_CONFIG").or_else(|| Some(path("HOME")?.join(".docker")));
     let podman = path("REGISTRY_AUTH_FILE")
         .or_else(|| Some(path("XDG_RUNTIME_DIR")?.join("containers/auth.json")));
@@ -61,7 +62,7 @@ fn config_files() -> impl Iterator<Item = PathBuf> {
 }
 
 /// The credential helper that a Docker config selects for `server`.
-fn helper(config: &str, server: &str) -> Option<String> {
+fn find_helper(config: &str, server: &str) -> Option<String> {
     let config: Value = serde_json::from_str(config).ok()?;
     let name = config["credHelpers"][server].as_str().or(config["credsStore"].as_str())?;
     (!name.is_empty()).then(|| format!("docker-credential-{name}"))
@@ -77,7 +78,8 @@ fn run_helper(mut helper: Command, server: &str) -> anyhow::Result<Option<Creden
     }
     ensure!(output.status.success(), "{}", output.status);
     let login: Value = serde_json::from_slice(&output.stdout).context("its output is not JSON")?;
-    let field = |name: &str| login[name].as_str().filter(|it| !it.is_empty()).map(str::to_owned);
+    let field =
+        |name: &str| login[name].as_str().filter(|value| !value.is_empty()).map(str::to_owned);
     Ok(field("Username")
         .zip(field("Secret"))
         .map(|(username, password)| Credential { username, password }))
@@ -101,9 +103,9 @@ mod tests {
     #[test]
     fn per_registry_helper_overrides_the_default_store() {
         let config = r#"{"credsStore": "pass", "credHelpers": {"gcr.io": "gcloud", "a.test": ""}}"#;
-        assert_eq!(helper(config, "gcr.io").as_deref(), Some("docker-credential-gcloud"));
-        assert_eq!(helper(config, DOCKER_HUB).as_deref(), Some("docker-credential-pass"));
-        assert_eq!(helper(config, "a.test"), None);
+        assert_eq!(find_helper(config, "gcr.io").as_deref(), Some("docker-credential-gcloud"));
+        assert_eq!(find_helper(config, DOCKER_HUB).as_deref(), Some("docker-credential-pass"));
+        assert_eq!(find_helper(config, "a.test"), None);
     }
 
     #[test]

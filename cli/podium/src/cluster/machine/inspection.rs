@@ -56,6 +56,7 @@ pub(crate) struct CaptureArgs {
     count: u32,
 }
 
+/// Prints one of a machine's tables. In structured output, each row is an object with the columns as fields.
 pub(super) fn get(dir: &Path, GetArgs { machine, table }: &GetArgs) -> anyhow::Result<()> {
     let response =
         machine.at.api(dir)?.read(&format!("{}/inspect?what={table}", machine.path()))?;
@@ -64,25 +65,25 @@ pub(super) fn get(dir: &Path, GetArgs { machine, table }: &GetArgs) -> anyhow::R
         .iter()
         .map(|row| columns.iter().copied().zip(list(row, "").iter().cloned()));
     let objects: Value = rows.clone().map(Iterator::collect::<Value>).collect();
-    let mut cells = vec![
-        columns
-            .iter()
-            .map(|column| column.trim_end_matches("Bytes").to_ascii_uppercase())
-            .collect::<Vec<_>>(),
-    ];
+    let headings =
+        columns.iter().map(|column| column.trim_end_matches("Bytes").to_ascii_uppercase());
+    let mut cells = vec![headings.collect::<Vec<_>>()];
     cells.extend(rows.map(|row| row.map(|(column, value)| format_cell(column, &value)).collect()));
     output::print_result(&json!({table: objects}), output::align(&cells))
 }
 
 fn format_cell(column: &str, value: &Value) -> String {
-    match (value, value.as_f64().filter(|_| column.ends_with("Bytes"))) {
-        (_, Some(bytes)) if bytes >= f64::from(1 << 30) => {
-            format!("{:.1}Gi", bytes / f64::from(1 << 30))
-        }
-        (_, Some(bytes)) => format!("{:.1}Mi", bytes / f64::from(1 << 20)),
-        (Value::Null, _) => String::new(),
-        (Value::String(text), _) => text.replace(char::is_control, " "),
-        (other, _) => other.to_string(),
+    if column.ends_with("Bytes")
+        && let Some(bytes) = value.as_f64()
+    {
+        let (unit, suffix) =
+            if bytes >= f64::from(1 << 30) { (1 << 30, "Gi") } else { (1 << 20, "Mi") };
+        return format!("{:.1}{suffix}", bytes / f64::from(unit));
+    }
+    match value {
+        Value::Null => String::new(),
+        Value::String(text) => text.replace(char::is_control, " "),
+        other => other.to_string(),
     }
 }
 

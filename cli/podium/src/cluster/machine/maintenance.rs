@@ -29,7 +29,7 @@ pub(crate) struct AddressArgs {
 #[derive(Debug, Args)]
 struct VerifiedMachineArgs {
     #[command(flatten)]
-    at: AddressArgs,
+    target: AddressArgs,
     /// Fingerprint shown on the machine's console. Secrets are sent only if it matches.
     #[arg(long)]
     fingerprint: String,
@@ -62,56 +62,63 @@ pub(crate) struct UnlockArgs {
 }
 
 /// Sends one request, and returns the machine's fingerprint and response.
-fn ask(
-    (end, at): (&MaintenanceEndpoint, &AddressArgs),
+fn send_request(
+    endpoint: &MaintenanceEndpoint,
+    target: &AddressArgs,
     fingerprint: Option<&str>,
-    ask: &MaintenanceRequest,
+    request: &MaintenanceRequest,
     bytes: &[u8],
 ) -> anyhow::Result<(String, MaintenanceResponse)> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let asked = async {
+    let exchange = async {
         let session = match fingerprint {
-            Some(fingerprint) => end.connect_verified(at.address, fingerprint).await?,
-            None => end.connect_unverified(at.address).await?,
+            Some(fingerprint) => endpoint.connect_verified(target.address, fingerprint).await?,
+            None => endpoint.connect_unverified(target.address).await?,
         };
         anyhow::Ok((
             maintenance::shown(session.fingerprint),
-            maintenance::ask(session, ask, bytes).await?,
+            maintenance::ask(session, request, bytes).await?,
         ))
     };
-    let what = format!("contacting {}", at.address);
-    progress::during(&what, || runtime.block_on(asked)).map_err(|error| {
+    let activity = format!("contacting {}", target.address);
+    progress::during(&activity, || runtime.block_on(exchange)).map_err(|error| {
         if !error.chain().any(<dyn std::error::Error>::is::<std::io::Error>) {
-            return error.context(what);
+            return error.context(activity);
         }
         ExitReason::Unreachable
-            .because(format!("{what}: {error:#}; check the address on the machine's console"))
+            .because(format!("{activity}: {error:#}; check the address on the machine's console"))
     })
 }
 
 fn describe(
-    at: &AddressArgs,
+    target: &AddressArgs,
     fingerprint: Option<&str>,
 ) -> anyhow::Result<(String, MachineDescription)> {
-    match ask((&MaintenanceEndpoint::new()?, at), fingerprint, &MaintenanceRequest::Describe, &[])?
-    {
+    match send_request(
+        &MaintenanceEndpoint::new()?,
+        target,
+        fingerprint,
+        &MaintenanceRequest::Describe,
+        &[],
+    )? {
         (fingerprint, MaintenanceResponse::Description(description)) => {
             Ok((fingerprint, description))
         }
-        (_, other) => bail!("unexpected response from {}: {other:?}", at.address),
+        (_, other) => bail!("unexpected response from {}: {other:?}", target.address),
     }
 }
 
 impl VerifiedMachineArgs {
-    fn tell(
+    /// Sends a request after verifying the fingerprint, and returns the machine's confirmation message.
+    fn send(
         &self,
-        end: &MaintenanceEndpoint,
-        what: &MaintenanceRequest,
+        endpoint: &MaintenanceEndpoint,
+        request: &MaintenanceRequest,
         bytes: &[u8],
     ) -> anyhow::Result<String> {
-        match ask((end, &self.at), Some(&self.fingerprint), what, bytes)?.1 {
-            MaintenanceResponse::Done(said) => Ok(said),
-            MaintenanceResponse::Refused(why) => bail!("{why}"),
+        match send_request(endpoint, &self.target, Some(&self.fingerprint), request, bytes)?.1 {
+            MaintenanceResponse::Done(message) => Ok(message),
+            MaintenanceResponse::Refused(reason) => bail!("{reason}"),
             MaintenanceResponse::Taken | MaintenanceResponse::Description(_) => {
                 bail!("the machine is not waiting for a config")
             }
@@ -120,13 +127,14 @@ impl VerifiedMachineArgs {
 }
 
 /// Prints the machine's disks and network interfaces.
-pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
-    let (fingerprint, machine) = describe(at, None)?;
-    let waits = if machine.challenge.is_some() { "its disk recovery key" } else { "a config" };
-    let head = format!("{}, Podium {}, waits for {waits}", machine.hostname, machine.version);
-    let disks = machine.drives.iter().filter(|it| it.is_fixed).map(|drive| format!("disk {drive}"));
+pub(super) fn inspect(target: &AddressArgs) -> anyhow::Result<()> {
+    let (fingerprint, machine) = describe(target, None)?;
+    let awaited = if machine.challenge.is_some() { "its disk recovery key" } else { "a config" };
+    let heading = format!("{}, Podium {}, waits for {awaited}", machine.hostname, machine.version);
+    let disks =
+        machine.drives.iter().filter(|drive| drive.is_fixed).map(|drive| format!("disk {drive}"));
     let links = machine.ports.iter().map(|port| format!("link {port}"));
-    let lines = [head, format!("fingerprint {fingerprint}"), machine.hardware.clone()];
+    let lines = [heading, format!("fingerprint {fingerprint}"), machine.hardware.clone()];
     // The text comes from an unauthenticated machine.
     let lines = lines.into_iter().chain(disks).chain(links).map(|line| line.replace('\n', ""));
     let value = json!({
@@ -139,24 +147,25 @@ pub(super) fn inspect(at: &AddressArgs) -> anyhow::Result<()> {
 /// Sends the initial config.
 pub(super) fn set_up(options: &SetupArgs) -> anyhow::Result<()> {
     // Use one key for the image and the config, so that the machine installs no image from another client.
-    let (text, end) = (read_config(&options.file)?, MaintenanceEndpoint::new()?);
+    let text = read_config(&options.file)?;
+    let endpoint = MaintenanceEndpoint::new()?;
     if let Some(path) = &options.image {
         let image = std::fs::read(path).with_context(|| path.display().to_string())?;
-        options.machine.tell(
-            &end,
+        options.machine.send(
+            &endpoint,
             &MaintenanceRequest::Image { bytes: image.len() as u64 },
             &image,
         )?;
     }
-    let said = options.machine.tell(
-        &end,
+    let message = options.machine.send(
+        &endpoint,
         &MaintenanceRequest::Config { text, dry_run: options.dry_run },
         &[],
     )?;
-    let who = if options.dry_run { "Without --dry-run, the machine" } else { "The machine" };
+    let subject = if options.dry_run { "Without --dry-run, the machine" } else { "The machine" };
     output::print_result(
-        &json!({"message": said, "dryRun": options.dry_run}),
-        format!("{who} {said}"),
+        &json!({"message": message, "dryRun": options.dry_run}),
+        format!("{subject} {message}"),
     )
 }
 
@@ -165,8 +174,8 @@ pub(super) fn make_recovery_key(file: &Path) -> anyhow::Result<()> {
     let private = secret::random()?;
     secret::write(file, &format!("{}\n", STANDARD.encode(private)))?;
     let key = STANDARD.encode(sealing::public(private));
-    let words = format!("machine.state.encryption.recoveryKey: {key}");
-    output::print_result(&json!({"recoveryKey": key}), words)
+    let summary = format!("machine.state.encryption.recoveryKey: {key}");
+    output::print_result(&json!({"recoveryKey": key}), summary)
 }
 
 /// Responds to a locked disk's challenge with the recovery key.
@@ -174,10 +183,10 @@ pub(super) fn unlock(UnlockArgs { machine, key }: &UnlockArgs) -> anyhow::Result
     let text = std::fs::read_to_string(key).with_context(|| key.display().to_string())?;
     let private = STANDARD.decode(text.trim()).ok().and_then(|bytes| bytes.try_into().ok());
     let private = private.with_context(|| format!("{} is not a recovery key", key.display()))?;
-    let (_, description) = describe(&machine.at, Some(&machine.fingerprint))?;
+    let (_, description) = describe(&machine.target, Some(&machine.fingerprint))?;
     let challenge = description.challenge.context("the machine's disk is not locked")?;
     let secret = sealing::recover(private, challenge);
-    let said =
-        machine.tell(&MaintenanceEndpoint::new()?, &MaintenanceRequest::Unlock { secret }, &[])?;
-    output::print_result(&json!({"message": said}), format!("The machine {said}"))
+    let message =
+        machine.send(&MaintenanceEndpoint::new()?, &MaintenanceRequest::Unlock { secret }, &[])?;
+    output::print_result(&json!({"message": message}), format!("The machine {message}"))
 }

@@ -16,19 +16,21 @@ pub(super) enum Observation<T> {
     Finished(T),
 }
 
-/// Polls until the work has finished. The API server itself may restart, so only `limit` without any change ends the wait.
+/// Polls until the work has finished. The API server itself may restart, so only `stall_timeout` without any change ends the wait.
 pub(super) fn run<T>(
     advice: &str,
-    limit: Duration,
+    stall_timeout: Duration,
     mut observe: impl FnMut() -> anyhow::Result<Observation<T>>,
 ) -> anyhow::Result<T> {
     explain_interruption(format!("The cluster continues. {advice}"))?;
-    let mut shown = String::new();
+    let mut printed_state = String::new();
     loop {
-        let mut obstacle = shown.clone();
-        let change =
-            progress::until(limit, POLL_INTERVAL, || match progress::silently(&mut observe) {
-                Ok(Observation::Pending(state)) if state == shown || state.is_empty() => Ok(None),
+        let mut obstacle = printed_state.clone();
+        let change = progress::until(stall_timeout, POLL_INTERVAL, || {
+            match progress::silently(&mut observe) {
+                Ok(Observation::Pending(state)) if state == printed_state || state.is_empty() => {
+                    Ok(None)
+                }
                 Ok(observation) => Ok(Some(observation)),
                 Err(error)
                     if [ExitReason::Denied, ExitReason::NotFound]
@@ -40,16 +42,17 @@ pub(super) fn run<T>(
                     obstacle = format!("{error:#}");
                     Ok(None)
                 }
-            })?;
+            }
+        })?;
         match change {
             Some(Observation::Finished(result)) => return Ok(result),
-            Some(Observation::Pending(state)) => shown = state,
+            Some(Observation::Pending(state)) => printed_state = state,
             None => {
                 return Err(ExitReason::Late
                     .because(format!("timed out: {obstacle}. The cluster continues. {advice}")));
             }
         }
-        progress::note(&shown);
+        progress::note(&printed_state);
     }
 }
 

@@ -16,7 +16,7 @@ impl RunArgs {
         let rows = items.iter().map(describe);
         result["objects"] = rows.map(|[namespace, object, state, detail]| json!({"namespace": namespace, "object": object, "state": state, "detail": detail})).collect();
         result["replacedId"] = json!(outcome.replaced);
-        // A namespace or CRD that is merely needed is no news.
+        // Leave out existing namespaces and CRDs that are only dependencies.
         let requested = items.iter().filter(|item| {
             !(item.role == Role::Dependency
                 && item.is_container()
@@ -60,6 +60,7 @@ impl RunArgs {
     }
 }
 
+/// Explains why a restore is incomplete, and which flags complete it.
 fn list_remedies(outcome: &Outcome) -> Vec<String> {
     let format_keys = |items: &[&Item]| {
         items.iter().map(|item| format_key(&item.key)).collect::<Vec<_>>().join(",")
@@ -86,12 +87,12 @@ fn list_remedies(outcome: &Outcome) -> Vec<String> {
                 && !outcome.reserved.contains(&item.new_key())
         };
         let released: Vec<&Item> = outcome.items.iter().filter(is_released_copy).collect();
-        lines.extend((!released.is_empty()).then(|| {
-            format!(
+        if !released.is_empty() {
+            lines.push(format!(
                 "Pods may write to the restored volumes by then, so add --skip {}.",
                 format_keys(&released)
-            )
-        }));
+            ));
+        }
     }
     lines
 }
@@ -145,6 +146,7 @@ pub(super) fn format_undo(entry: &str) -> String {
     )
 }
 
+/// Returns an item's row: namespace, object, action and detail.
 fn describe(item: &Item) -> [String; 4] {
     let (state, detail) = match &item.state {
         State::Planned | State::Created => ("create", describe_volume(item).to_owned()),

@@ -43,10 +43,11 @@ impl<'a> Sender<'a> {
         })
     }
 
+    /// Sends the requests over several connections, and returns the results in order.
     pub(super) fn send_all(&self, requests: &[Request<'_>]) -> Vec<Result<Value, RestoreError>> {
-        let send_share = |share: &[Request<'_>]| {
+        let send_chunk = |chunk: &[Request<'_>]| {
             let mut results: Vec<Result<Value, RestoreError>> = Vec::new();
-            for request in share {
+            for request in chunk {
                 // Each further request could wait for its timeout.
                 let interruption = results
                     .last()
@@ -57,9 +58,9 @@ impl<'a> Sender<'a> {
             results
         };
         std::thread::scope(|scope| {
-            let shares = requests.chunks(requests.len().div_ceil(CONNECTIONS).max(1));
+            let chunks = requests.chunks(requests.len().div_ceil(CONNECTIONS).max(1));
             let threads: Vec<_> =
-                shares.map(|share| scope.spawn(move || send_share(share))).collect();
+                chunks.map(|chunk| scope.spawn(move || send_chunk(chunk))).collect();
             threads
                 .into_iter()
                 .flat_map(|thread| {
@@ -145,16 +146,17 @@ impl<'a> Sender<'a> {
         Ok(objects.into())
     }
 
+    /// Finds the resource of a kind, repeating discovery if it is not cached.
     fn find_collection(
         &self,
         Reference { api_version, kind, .. }: Reference<'_>,
     ) -> Result<Collection, RestoreError> {
         let mut versions = self.collections.lock().unwrap_or_else(PoisonError::into_inner);
-        let known = versions.entry(api_version.to_owned()).or_default();
-        if known.iter().all(|collection| collection.kind != kind) {
-            *known = discovery::read_version(self.api, api_version).map_err(interrupt)?;
+        let cached = versions.entry(api_version.to_owned()).or_default();
+        if cached.iter().all(|collection| collection.kind != kind) {
+            *cached = discovery::read_version(self.api, api_version).map_err(interrupt)?;
         }
-        let collection = known.iter().find(|collection| collection.kind == kind).cloned();
+        let collection = cached.iter().find(|collection| collection.kind == kind).cloned();
         collection.ok_or_else(|| RestoreError::Rejected {
             code: 404,
             message: format!("the cluster does not serve {kind} in {api_version}"),

@@ -55,7 +55,9 @@ fn read(path: &Path) -> anyhow::Result<Vec<Value>> {
         path.read_dir()?.map(|entry| Ok(entry?.path())).collect::<anyhow::Result<Vec<_>>>()?;
     files.retain(|file| {
         file.is_file()
-            && file.extension().is_some_and(|it| it == "yaml" || it == "yml" || it == "json")
+            && file.extension().is_some_and(|extension| {
+                extension == "yaml" || extension == "yml" || extension == "json"
+            })
     });
     files.sort();
     read_all(&files)

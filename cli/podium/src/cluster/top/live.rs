@@ -18,66 +18,72 @@ use crate::progress;
 const ENTER: &str = "\x1b[?1049h\x1b[?25l\x1b[?7l";
 const LEAVE: &str = "\x1b[?7h\x1b[?25h\x1b[?1049l";
 /// Poll interval for window resizes and signals.
-const TURN: Duration = Duration::from_millis(200);
+const POLL_INTERVAL: Duration = Duration::from_millis(200);
 
 enum UiEvent {
     Key(Key),
-    Sight(anyhow::Result<ClusterSnapshot>),
-    End,
+    Snapshot(anyhow::Result<ClusterSnapshot>),
+    Quit,
 }
 
-/// Shows `first`, then refreshes with `look` until the user quits.
+/// Shows `first`, then refreshes with `refresh` until the user quits.
 pub(super) fn show(
     first: ClusterSnapshot,
     order: SortOrder,
     interval: Duration,
-    look: impl Fn() -> anyhow::Result<ClusterSnapshot> + Send + 'static,
+    refresh: impl Fn() -> anyhow::Result<ClusterSnapshot> + Send + 'static,
 ) -> anyhow::Result<()> {
     let stop = Arc::new(AtomicBool::new(false));
     for signal in [SIGHUP, SIGINT, SIGTERM] {
         signal_hook::flag::register(signal, Arc::clone(&stop))?;
     }
     let _screen = Screen::enter()?;
-    let (tell, news) = mpsc::channel();
-    let keys = tell.clone();
-    std::thread::spawn(move || read_keys(&keys));
+    let (sender, events) = mpsc::channel();
+    let key_sender = sender.clone();
+    std::thread::spawn(move || read_keys(&key_sender));
     std::thread::spawn(move || {
-        let mut took = Duration::ZERO;
+        let mut read_time = Duration::ZERO;
         loop {
             // Keep the polling duty cycle below 50% on large or busy clusters.
-            std::thread::sleep(interval.max(took));
-            let begun = Instant::now();
-            if tell.send(UiEvent::Sight(progress::silently(&look))).is_err() {
+            std::thread::sleep(interval.max(read_time));
+            let started = Instant::now();
+            if sender.send(UiEvent::Snapshot(progress::silently(&refresh))).is_err() {
                 return;
             }
-            took = begun.elapsed();
+            read_time = started.elapsed();
         }
     });
-    draw(first, View { rows: 0, columns: 0, order, scrolled: 0, stale: None }, &news, &stop)
+    draw(first, View { rows: 0, columns: 0, order, scrolled: 0, stale: None }, &events, &stop)
 }
 
+/// Redraws the screen whenever the data, the view or the window size changes, until the user quits.
 fn draw(
-    mut sight: ClusterSnapshot,
+    mut snapshot: ClusterSnapshot,
     mut view: View,
-    news: &Receiver<UiEvent>,
+    events: &Receiver<UiEvent>,
     stop: &AtomicBool,
 ) -> anyhow::Result<()> {
-    let (term, mut drawn) = (Term::stdout(), None);
+    let term = Term::stdout();
+    let mut drawn_view = None;
     while !stop.load(Ordering::Relaxed) {
         let (rows, columns) = term.size();
         (view.rows, view.columns) = (rows.into(), columns.into());
-        if drawn.as_ref() != Some(&view) {
-            sight.sort(view.order);
-            let (lines, scrolled) = render::fitted(&sight, &view);
+        if drawn_view.as_ref() != Some(&view) {
+            snapshot.sort(view.order);
+            let (lines, scrolled) = render::render_screen(&snapshot, &view);
             view.scrolled = scrolled;
             write(&format!("\x1b[H\x1b[K{}", lines.join("\r\n\x1b[K")))?;
-            drawn = Some(view.clone());
+            drawn_view = Some(view.clone());
         }
-        match news.recv_timeout(TURN) {
-            Ok(UiEvent::Key(key)) => press(&mut view, &key),
-            Ok(UiEvent::Sight(Ok(new))) => (sight, view.stale, drawn) = (new, None, None),
-            Ok(UiEvent::Sight(Err(error))) => view.stale = Some(format!("{error:#}")),
-            Ok(UiEvent::End) => break,
+        match events.recv_timeout(POLL_INTERVAL) {
+            Ok(UiEvent::Key(key)) => handle_key(&mut view, &key),
+            Ok(UiEvent::Snapshot(Ok(new))) => {
+                snapshot = new;
+                view.stale = None;
+                drawn_view = None;
+            }
+            Ok(UiEvent::Snapshot(Err(error))) => view.stale = Some(format!("{error:#}")),
+            Ok(UiEvent::Quit) => break,
             Err(_) => {}
         }
     }
@@ -85,30 +91,31 @@ fn draw(
 }
 
 /// Reads keys, and leaves any input after the quit key for the shell.
-fn read_keys(tell: &Sender<UiEvent>) {
+fn read_keys(sender: &Sender<UiEvent>) {
     let term = Term::stdout();
     while let Ok(key) = term.read_key_raw() {
-        if matches!(key, Key::Char('q') | Key::CtrlC) || tell.send(UiEvent::Key(key)).is_err() {
+        if matches!(key, Key::Char('q') | Key::CtrlC) || sender.send(UiEvent::Key(key)).is_err() {
             break;
         }
     }
     // A closed channel means that the UI has already exited.
-    let _ = tell.send(UiEvent::End);
+    let _ = sender.send(UiEvent::Quit);
 }
 
-fn press(view: &mut View, key: &Key) {
-    let (order, at, page) = (view.order, view.scrolled, view.rows / 3);
+fn handle_key(view: &mut View, key: &Key) {
+    let View { order, scrolled: offset, .. } = *view;
+    let page = view.rows / 3;
     (view.order, view.scrolled) = match key {
         Key::Char('c') => (SortOrder::Cpu, 0),
         Key::Char('m') => (SortOrder::Memory, 0),
         Key::Char('r') => (SortOrder::Restarts, 0),
         Key::Char('n') => (SortOrder::Name, 0),
-        Key::ArrowDown | Key::Char('j') => (order, at + 1),
-        Key::ArrowUp | Key::Char('k') => (order, at.saturating_sub(1)),
-        Key::PageDown | Key::Char(' ') => (order, at + page),
-        Key::PageUp => (order, at.saturating_sub(page)),
+        Key::ArrowDown | Key::Char('j') => (order, offset + 1),
+        Key::ArrowUp | Key::Char('k') => (order, offset.saturating_sub(1)),
+        Key::PageDown | Key::Char(' ') => (order, offset + page),
+        Key::PageUp => (order, offset.saturating_sub(page)),
         Key::Home => (order, 0),
-        _ => (order, at),
+        _ => (order, offset),
     };
 }
 

@@ -21,7 +21,7 @@ use crate::{output, progress};
 /// Timeout for promotion, which takes a second, or longer under emulation.
 const PROMOTION_TIMEOUT: Duration = Duration::from_secs(120);
 /// Poll interval.
-const PAUSE: Duration = Duration::from_millis(500);
+const POLL_INTERVAL: Duration = Duration::from_millis(500);
 
 /// Options of `podium volume accept-loss`.
 #[derive(Debug, Args)]
@@ -72,61 +72,64 @@ enum Refusal {
     Resynchronizing(String),
 }
 
+/// Checks the chosen replica, warns of the loss, records the choice in the volume, and waits for the promotion.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
-    let (state, named) = (State::read(&api)?, &options.claim);
+    let state = State::read(&api)?;
+    let name = &options.claim;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     // A retained volume still names its old PVC, and a new PVC may have reused that name.
-    let claim = api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{named}"));
+    let claim = api.read(&format!("/api/v1/namespaces/{namespace}/persistentvolumeclaims/{name}"));
     let handle =
-        claim.as_ref().ok().and_then(|it| it["spec"]["volumeName"].as_str()).unwrap_or(named);
-    let volume = state.volumes.iter().find(|it| it.metadata.name.as_deref() == Some(handle));
+        claim.as_ref().ok().and_then(|claim| claim["spec"]["volumeName"].as_str()).unwrap_or(name);
+    let volume =
+        state.volumes.iter().find(|volume| volume.metadata.name.as_deref() == Some(handle));
     let volume = volume.ok_or_else(|| {
         ExitReason::NotFound.because(format!(
-            "{named} is neither a replicated volume nor a PVC bound to one in {namespace}"
+            "{name} is neither a replicated volume nor a PVC bound to one in {namespace}"
         ))
     })?;
-    let told = state.tell(volume).draw(Timestamp::now());
-    let word =
-        choose(&state, volume, options.keep.as_deref(), options.even_mixed).map_err(|why| {
-            ExitReason::Trouble.because(format!("{why}. Nothing was changed.\n\n{told}"))
+    let description = state.describe_volume(volume).format(Timestamp::now());
+    let loss =
+        choose(&state, volume, options.keep.as_deref(), options.even_mixed).map_err(|refusal| {
+            ExitReason::Trouble.because(format!("{refusal}. Nothing was changed.\n\n{description}"))
         })?;
-    progress::note(told);
+    progress::note(description);
     options.confirmation.warn(&[format!(
         "all writes to {} that this replica lacks will be lost",
         volume.spec.claim
     )])?;
     let path = format!("{VOLUMES}/{handle}");
-    let unchanged = json!({"resourceVersion": volume.metadata.resource_version});
-    let kept = options.keep.as_deref().unwrap_or_default();
-    let mut spec = json!({"acceptedLoss": word});
-    if !volume.spec.is_member(word.copy) {
+    let precondition = json!({"resourceVersion": volume.metadata.resource_version});
+    let machine = options.keep.as_deref().unwrap_or_default();
+    let mut spec = json!({"acceptedLoss": loss});
+    if !volume.spec.is_member(loss.copy) {
         let mut copies = volume.spec.copies.clone();
-        copies.retain(|copy| copy.node_name != kept);
+        copies.retain(|copy| copy.node_name != machine);
         copies.push(CopyOrder {
-            id: word.copy,
-            node_name: kept.to_owned(),
+            id: loss.copy,
+            node_name: machine.to_owned(),
             ..CopyOrder::default()
         });
         spec["copies"] = json!(copies);
-        spec["lastCopy"] = json!(word.copy);
+        spec["lastCopy"] = json!(loss.copy);
     }
-    api.send("PATCH", &path, &json!({"metadata": unchanged, "spec": spec}))?;
-    let is_taken = || -> anyhow::Result<Option<()>> {
-        let now: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;
-        Ok(now.is_in_sync(word.copy).then_some(()))
+    api.send("PATCH", &path, &json!({"metadata": precondition, "spec": spec}))?;
+    let poll_in_sync = || -> anyhow::Result<Option<()>> {
+        let current: ReplicatedVolume = serde_json::from_value(api.read(&path)?)?;
+        Ok(current.is_in_sync(loss.copy).then_some(()))
     };
-    progress::during(&format!("promoting the replica on {kept}"), || {
-        progress::until(PROMOTION_TIMEOUT, PAUSE, is_taken)
+    progress::during(&format!("promoting the replica on {machine}"), || {
+        progress::until(PROMOTION_TIMEOUT, POLL_INTERVAL, poll_in_sync)
     })?
     .ok_or_else(|| {
-        ExitReason::Late.because(format!("timed out promoting the replica on {kept}"))
+        ExitReason::Late.because(format!("timed out promoting the replica on {machine}"))
     })?;
-    let words = format!("{} now uses the replica on {kept}.", volume.spec.claim);
-    output::print_result(&json!({"volume": handle, "kept": kept}), words)
+    let words = format!("{} now uses the replica on {machine}.", volume.spec.claim);
+    output::print_result(&json!({"volume": handle, "kept": machine}), words)
 }
 
-/// A replica that the rolled-back store does not list gets a new ID.
+/// Chooses a replica of a volume that a rollback has suspended. One that the rolled-back store does not list gets a new ID.
 fn choose_after_rollback(
     state: &State,
     volume: &ReplicatedVolume,
@@ -151,29 +154,32 @@ fn choose(
     state: &State,
     volume: &ReplicatedVolume,
     keep: Option<&str>,
-    even_mixed: bool,
+    allows_inconsistent: bool,
 ) -> Result<AcceptedLoss, Refusal> {
     if let Some(reason) = volume.describe_suspension() {
         return choose_after_rollback(
             state,
             volume,
             keep.ok_or(Refusal::Suspended(reason))?,
-            even_mixed,
+            allows_inconsistent,
         );
     }
-    if state.tell(volume).state != VolumeHealth::Closed {
+    if state.describe_volume(volume).state != VolumeHealth::Closed {
         return Err(Refusal::NotClosed);
     }
     let node = keep.ok_or(Refusal::NoChoice)?;
     let copy = volume.spec.copy_on(node).ok_or_else(|| Refusal::NoReplica(node.to_owned()))?;
-    let (said, standing) = (volume.status.copy(copy.id), CopyStanding::of(volume, copy));
+    let replica_status = volume.status.copy(copy.id);
+    let replica_state = CopyStanding::of(volume, copy);
     if !state.ready.contains(node) {
         return Err(Refusal::NotReady(node.to_owned()));
     }
-    if !said.was_in_sync || !matches!(standing, CopyStanding::Stale | CopyStanding::Syncing) {
+    if !replica_status.was_in_sync
+        || !matches!(replica_state, CopyStanding::Stale | CopyStanding::Syncing)
+    {
         return Err(Refusal::NoData(node.to_owned()));
     }
-    if said.lag.mixed && !even_mixed {
+    if replica_status.lag.mixed && !allows_inconsistent {
         return Err(Refusal::Resynchronizing(node.to_owned()));
     }
     Ok(AcceptedLoss { copy: copy.id, epoch: volume.status.epoch })

@@ -52,6 +52,7 @@ struct VolumeFile {
     machine: String,
 }
 
+/// Lists the forgotten volumes, or creates the objects for one. All are validated before any is created.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let (mut files, is_complete) = list_files(&api)?;
@@ -62,15 +63,15 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let file = choose(&files, options.machine.as_deref(), is_complete)
         .with_context(|| format!("cannot adopt {name}"))?;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
-    let mark = format!("{namespace}/{claim}");
+    let claim_name = format!("{namespace}/{claim}");
     let mut missing = Vec::new();
     for (collection, mut request) in build_objects(file, files.len(), namespace, claim) {
-        object::set_annotation(&mut request, ADOPTED_FOR, Some(&mark));
+        object::set_annotation(&mut request, ADOPTED_FOR, Some(&claim_name));
         if let Some(live) = api.find(&format!("{collection}/{}", object::name(&request)))? {
-            let is_own = object::annotation(&live, ADOPTED_FOR) == Some(&mark)
+            let is_from_earlier_run = object::annotation(&live, ADOPTED_FOR) == Some(&claim_name)
                 && live["spec"]["volumeName"] == request["spec"]["volumeName"];
             ensure!(
-                is_own,
+                is_from_earlier_run,
                 "nothing was changed: the {} {} exists",
                 live["kind"].as_str().unwrap_or_default(),
                 object::name(&live)
@@ -83,12 +84,17 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     for (collection, request) in missing {
         api.send("POST", &collection, &request)?;
     }
-    let summary =
-        format!("{mark} has the data of {name} on {}. Its reclaim policy is Retain.", file.machine);
-    output::print_result(&json!({"volume": name, "claim": mark, "machine": file.machine}), summary)
+    let summary = format!(
+        "{claim_name} has the data of {name} on {}. Its reclaim policy is Retain.",
+        file.machine
+    );
+    output::print_result(
+        &json!({"volume": name, "claim": claim_name, "machine": file.machine}),
+        summary,
+    )
 }
 
-/// Also returns whether all machines have responded.
+/// Lists the volume files of all machines, and returns whether every machine has responded.
 fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
     let mut files = Vec::new();
     let mut is_complete = true;
@@ -112,8 +118,8 @@ fn list_files(api: &Api) -> anyhow::Result<(Vec<VolumeFile>, bool)> {
 }
 
 fn print_forgotten(api: &Api, mut files: Vec<VolumeFile>) -> anyhow::Result<()> {
-    let known = [api.items(ALLOTMENTS)?, api.items(VOLUMES)?].concat();
-    files.retain(|file| known.iter().all(|storage| object::name(storage) != file.name));
+    let recorded = [api.items(ALLOTMENTS)?, api.items(VOLUMES)?].concat();
+    files.retain(|file| recorded.iter().all(|storage| object::name(storage) != file.name));
     let describe = |file: &VolumeFile| {
         format!(
             "{}: {}, {}, on {}",
@@ -154,9 +160,10 @@ fn choose<'a>(
     let in_sync =
         files.iter().find(|file| newest.in_sync.split(',').any(|name| name == file.machine));
     let has_all_histories = is_complete && files.iter().all(|file| file.revision > 0);
-    in_sync
-        .filter(|_| has_all_histories)
-        .context("no replica is known to be the newest; choose one with --machine")
+    match in_sync {
+        Some(file) if has_all_histories => Ok(file),
+        _ => anyhow::bail!("no replica is known to be the newest; choose one with --machine"),
+    }
 }
 
 /// Returns the objects with the paths of their collections. A node keeps a file that it is asked to create.

@@ -90,10 +90,10 @@ pub(super) fn describe_one(trouble: &Value, log_errors: &[LogErrors]) -> anyhow:
     Ok(parts.join("\n"))
 }
 
-/// `more` counts the problems that the server has left out. `namespace` is `None` for a list of all namespaces.
+/// Formats a list of problems. `omitted` counts those that the server has left out, and `namespace` is `None` for all namespaces.
 pub(super) fn describe_list(
     troubles: &[Value],
-    more: u64,
+    omitted: u64,
     namespace: Option<&str>,
     log_errors: &[LogErrors],
 ) -> anyhow::Result<String> {
@@ -104,19 +104,22 @@ pub(super) fn describe_list(
         .partition(|trouble| trouble.acknowledged);
     let mut parts = Vec::new();
     for trouble in &open {
-        let is_named = namespace.is_some() || trouble.about.namespace.is_empty();
-        let place =
-            if is_named { String::new() } else { format!(" in {}", trouble.about.namespace) };
-        parts.push(trouble.describe(&place));
+        let is_namespace_obvious = namespace.is_some() || trouble.about.namespace.is_empty();
+        let scope = if is_namespace_obvious {
+            String::new()
+        } else {
+            format!(" in {}", trouble.about.namespace)
+        };
+        parts.push(trouble.describe(&scope));
     }
     parts.extend(log_errors.iter().map(LogErrors::describe));
-    if more > 0 {
-        parts.push(format!("{more} more are left out.\n"));
+    if omitted > 0 {
+        parts.push(format!("{omitted} more are left out.\n"));
     }
-    let place = namespace.map(|namespace| format!(" in namespace {namespace}")).unwrap_or_default();
+    let scope = namespace.map(|namespace| format!(" in namespace {namespace}")).unwrap_or_default();
     if parts.is_empty() {
-        parts.push(format!("Nothing is wrong{place}.\n"));
-    } else if more == 0 && open.iter().all(|trouble| trouble.severity == "Waiting") {
+        parts.push(format!("Nothing is wrong{scope}.\n"));
+    } else if omitted == 0 && open.iter().all(|trouble| trouble.severity == "Waiting") {
         parts.push("The above is in progress, or may be intended.\n".to_owned());
     }
     if !acknowledged.is_empty() {
@@ -129,14 +132,14 @@ pub(super) fn describe_list(
 }
 
 impl Trouble {
-    /// `place` names the namespace if the user did not.
-    fn describe(&self, place: &str) -> String {
+    /// Formats one problem with its evidence. `scope` names the namespace if the user did not.
+    fn describe(&self, scope: &str) -> String {
         let Self { reason, cause, next, .. } = self;
         if self.severity == "Fine" {
             return format!("{cause}\n");
         }
         let severity = if self.acknowledged { "Acknowledged" } else { &self.severity };
-        let mut lines = vec![format!("{severity}{place}: {reason}"), format!("  {cause}")];
+        let mut lines = vec![format!("{severity}{scope}: {reason}"), format!("  {cause}")];
         if !self.also_affects.is_empty() {
             lines.push(format!("  Also affects: {}", self.also_affects.join(", ")));
         }

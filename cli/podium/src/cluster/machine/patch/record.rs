@@ -20,7 +20,7 @@ use crate::connect::{Api, api};
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-/// Returns `None` if no machine needs a change, and the latest stored patch is the same.
+/// Stores a patch and returns its object, or `None` if no machine needs a change and the latest stored patch is the same.
 pub(super) fn store(
     api: &Api,
     selection: &Selection,
@@ -52,7 +52,7 @@ pub(super) fn store(
     Ok(created)
 }
 
-/// Takes the next number, also if another administrator stores a patch at the same time.
+/// Creates the patch under the next number, retrying if another administrator takes it. Returns `None` for a needless repeat.
 fn create(api: &Api, mut record: Value, has_changes: bool) -> anyhow::Result<Option<Value>> {
     loop {
         let stored = api
@@ -94,19 +94,19 @@ pub(super) fn find_failed(api: &Api, nodes: &[Value]) -> anyhow::Result<Option<S
     for machine in api.items(MACHINES)?.iter().filter(|machine| !is_expelled(machine)) {
         machines.insert(object::name(machine).to_owned(), PatchProgress::read(machine)?);
     }
-    let failed = api
-        .items(PATCHES)
-        .context("cannot list the config patches, which need Podium 0.3.0")?
-        .into_iter()
-        .find(|patch| {
-            let uid = object::uid(patch).to_owned();
-            let lacks = |progress: &PatchProgress| !progress.applied.contains(&uid);
-            machines.values().any(|progress| {
-                progress.failure.is_some() && progress.checked.contains(&uid) && lacks(progress)
-            }) && nodes.iter().any(|node| {
-                selects(patch, node) && machines.get(object::name(node)).is_some_and(lacks)
-            })
+    let patches =
+        api.items(PATCHES).context("cannot list the config patches, which need Podium 0.3.0")?;
+    let failed = patches.into_iter().find(|patch| {
+        let uid = object::uid(patch).to_owned();
+        let lacks_patch = |progress: &PatchProgress| !progress.applied.contains(&uid);
+        let has_failed = machines.values().any(|progress| {
+            progress.failure.is_some() && progress.checked.contains(&uid) && lacks_patch(progress)
         });
+        has_failed
+            && nodes.iter().any(|node| {
+                selects(patch, node) && machines.get(object::name(node)).is_some_and(lacks_patch)
+            })
+    });
     Ok(failed.map(|patch| format!("the patch {0} has failed; see `podium why`, and run `kubectl delete machineconfigpatch {0}`", object::name(&patch))))
 }
 

@@ -1,4 +1,4 @@
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::*;
 use crate::cluster::top::snapshot::Lists;
@@ -66,7 +66,7 @@ fn problems_and_unhealthy_rows_are_listed_first() {
 ! shop/worker    -       -  CrashLoopBackOff  0/1           4  n1
   shop/web     25m    10Mi  Running           1/1           0  n1
   shop/db       3m   200Mi  Running           1/1           0  n1";
-    assert_eq!(whole(&sight(0, SortOrder::Cpu)).join("\n"), expected);
+    assert_eq!(render_all(&sight(0, SortOrder::Cpu)).join("\n"), expected);
 }
 
 #[test]
@@ -80,7 +80,7 @@ fn each_sort_order_selects_expected_first_row() {
 
 #[test]
 fn scrolling_ends_with_the_last_pod() {
-    let (lines, scrolled) = fitted(&sight(40, SortOrder::Cpu), &view(24, 80, 1000));
+    let (lines, scrolled) = render_screen(&sight(40, SortOrder::Cpu), &view(24, 80, 1000));
     assert_eq!(scrolled, 30);
     assert!(lines[22].contains("shop/idle-39"), "{lines:#?}");
     assert!(lines[23].ends_with("31-43 of 43"), "{lines:#?}");
@@ -93,10 +93,10 @@ fn frame_fits_any_screen_with_untrusted_text() {
     sight.pods[0].state.name = "ä".repeat(253);
     for (rows, columns) in [(1, 1), (2, 0), (5, 3), (24, 80), (200, 400)] {
         let view = View { stale: Some("no answer".to_owned()), ..view(rows, columns, 7) };
-        let (lines, _) = fitted(&sight, &view);
+        let (lines, _) = render_screen(&sight, &view);
         assert_eq!(lines.len(), rows);
         assert!(lines.iter().all(|it| it.chars().count() <= columns && !it.contains('\u{1b}')));
     }
-    let screen = fitted(&sight, &view(24, 80, 0)).0.join("\n");
+    let screen = render_screen(&sight, &view(24, 80, 0)).0.join("\n");
     assert!(screen.contains("more lines") && screen.contains("shop/web"), "{screen}");
 }
