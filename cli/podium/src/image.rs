@@ -310,6 +310,7 @@ impl Format {
 }
 
 impl DiskArgs {
+    /// Writes a raw disk in the requested format, after converting its sector size if needed.
     fn write(&self, raw: &Path, config: Option<&str>, out: &Path) -> anyhow::Result<()> {
         let format = self.format;
         let format_by_extension = Format::infer(out);
@@ -426,6 +427,7 @@ fn print_file_name(path: &Path) -> anyhow::Result<()> {
     output::print_result(&json!({"file": file}), &file)
 }
 
+/// Builds the OS image, writes its manifest, and prints the checksums.
 fn build_image(dir: &Path, cache: PathBuf, options: BuildArgs) -> anyhow::Result<()> {
     let started = Instant::now();
     let executable = std::env::current_exe()?;

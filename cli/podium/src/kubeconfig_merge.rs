@@ -207,9 +207,9 @@ fn set_data(config: &mut Value, kind: &str, name: &str, fields: &Value) {
 }
 
 /// Returns whether two entries share a root CA, which identifies a cluster even during CA rotation.
-fn shares_root(one: &Value, other: &Value) -> bool {
-    let others = list_roots(other);
-    list_roots(one).iter().any(|root| others.contains(root))
+fn shares_root(cluster: &Value, other: &Value) -> bool {
+    let other_roots = list_roots(other);
+    list_roots(cluster).iter().any(|root| other_roots.contains(root))
 }
 
 fn list_roots(cluster: &Value) -> Vec<String> {

@@ -71,6 +71,7 @@ pub(crate) struct BundleArgs {
     image: Option<PathBuf>,
 }
 
+/// Builds a signed release directory from OS images and CLI executables.
 pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
     let ReleaseArgs { out, mut image, mut cli, project, url, source_contact, throw_away_key } =
         options;
@@ -116,6 +117,7 @@ pub(crate) fn release(dir: &Path, options: ReleaseArgs) -> anyhow::Result<()> {
     )
 }
 
+/// Builds a directory with everything that an offline installation needs.
 pub(crate) fn bundle(dir: &Path, options: BundleArgs) -> anyhow::Result<()> {
     let BundleArgs { out, apply, also, from, image } = options;
     let mut archived = Vec::new();

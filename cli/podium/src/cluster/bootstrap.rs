@@ -26,6 +26,7 @@ pub(crate) struct Options {
     machines: Vec<SocketAddr>,
 }
 
+/// Tells the listed machines to form a cluster, with the tokens from their config.
 pub(crate) fn run(options: &Options) -> anyhow::Result<()> {
     let path = options.config.display();
     let text = crate::config::read_text(&options.config)?;

@@ -35,6 +35,7 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
+/// Requests a dashboard session, and prints or opens its link.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let path = format!("/page/pass?seconds={}", options.ttl.as_secs());

@@ -124,42 +124,55 @@ pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
         );
     }
     progress::note(if run.dry_run { report } else { findings.format() });
-    anyhow::ensure!(
-        run.dry_run || refusals.is_empty(),
-        "nothing was copied, because {}",
-        refusals.join("; ")
-    );
-    anyhow::ensure!(
-        arguments.allow_unprotected || run.dry_run || !findings.has(Verdict::Unprotected),
-        "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
-         or protect them in another way and pass --allow-unprotected"
-    );
-    if !arguments.volumes && !run.dry_run {
-        reject_claims_with_data(&items)?;
+    if !run.dry_run {
+        check_obstacles(arguments, &refusals, &findings, &items)?;
     }
     let outcome = if arguments.volumes {
         let copier =
             volumes::Copier::new([&source, &destination], arguments, &contents.others, placement)?;
         let outcome = copier.helpers.clean_up_on_signal(|| {
-            run.run(&Client::new(&destination, &copier)?, Input::Saved(&selection), options)
+            run.restore_objects(
+                &Client::new(&destination, &copier)?,
+                Input::Saved(&selection),
+                options,
+            )
         })?;
         copier.check_for_writers(&outcome.items)?;
         outcome
     } else {
-        run.run(&Client::new(&destination, &NoData)?, Input::Saved(&selection), options)?
+        run.restore_objects(
+            &Client::new(&destination, &NoData)?,
+            Input::Saved(&selection),
+            options,
+        )?
     };
     run.report(&outcome, result)
 }
 
-fn reject_claims_with_data(items: &[Item]) -> anyhow::Result<()> {
-    match items.iter().find(|item| item.state != State::Excluded && item.volume != VolumePlan::None)
+/// Fails if the import needs a decision that the user has not made.
+fn check_obstacles(
+    arguments: &ImportArgs,
+    refusals: &[String],
+    findings: &Findings,
+    items: &[Item],
+) -> anyhow::Result<()> {
+    anyhow::ensure!(refusals.is_empty(), "nothing was copied, because {}", refusals.join("; "));
+    anyhow::ensure!(
+        arguments.allow_unprotected || !findings.has(Verdict::Unprotected),
+        "nothing was copied, because applications would lose their protection; leave the unprotected objects out with --skip, \
+         or protect them in another way and pass --allow-unprotected"
+    );
+    let claim_with_data =
+        items.iter().find(|item| item.state != State::Excluded && item.volume != VolumePlan::None);
+    if let Some(claim) = claim_with_data
+        && !arguments.volumes
     {
-        Some(claim) => Err(ExitReason::Usage.because(format!(
+        return Err(ExitReason::Usage.because(format!(
             "{} has data: pass --volumes to copy it, or --empty-volumes to start without it",
             claim.key
-        ))),
-        None => Ok(()),
+        )));
     }
+    Ok(())
 }
 
 /// Returns clients for the source and the destination.

@@ -49,6 +49,7 @@ struct AnnouncementSpec {
     nodes: Vec<String>,
 }
 
+/// Prints the admin kubeconfig, merges it into the user's, or removes it from there.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = options.secrets.name();
     if !options.merge && !options.remove {

@@ -141,7 +141,7 @@ pub(crate) struct ResetArgs {
     #[command(flatten)]
     machine: MachineArgs,
     #[command(flatten)]
-    what: WipeScope,
+    scope: WipeScope,
     #[command(flatten)]
     confirmation: Confirmation,
 }
@@ -238,10 +238,10 @@ fn delete_files(
 }
 
 /// Runs `podium machine reset`.
-fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> anyhow::Result<()> {
+fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> anyhow::Result<()> {
     let api = machine.at.api(dir)?;
     let name = &machine.machine;
-    let scope = match what {
+    let subject = match scope {
         WipeScope { images: true, .. } => "images",
         WipeScope { state: true, .. } => "state",
         WipeScope { .. } => "all",
@@ -249,10 +249,10 @@ fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> a
     let is_voter = machine.read(&api)?.is_voter();
     let is_alone = api.items(NODES)?.len() == 1;
     ensure!(
-        what.images || !is_voter || is_alone,
+        scope.images || !is_voter || is_alone,
         "cannot wipe {name} while it is a voter: run `podium machine demote {name}` first"
     );
-    let mut losses = vec![match what.images {
+    let mut losses = vec![match scope.images {
         true => format!("{name} reboots without its container images"),
         false => format!(
             "this erases the identity, the config, and the volumes and pod data on the system disk of {name}"
@@ -260,8 +260,8 @@ fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> a
     }];
     losses.extend(impact::list_losses(&api, name));
     confirmation.warn(&losses)?;
-    api.send("POST", &format!("{}/reset?what={scope}", machine.path()), &Value::Null)?;
-    let summary = if what.images {
+    api.send("POST", &format!("{}/reset?what={subject}", machine.path()), &Value::Null)?;
+    let summary = if scope.images {
         format!("{name} is rebooting and will pull its images again")
     } else {
         format!(
@@ -269,5 +269,5 @@ fn reset(dir: &Path, ResetArgs { machine, what, confirmation }: &ResetArgs) -> a
              revokes its tokens; use `podium token` to let it join again"
         )
     };
-    output::print_result(&json!({"machine": name, "forgets": scope}), summary)
+    output::print_result(&json!({"machine": name, "forgets": subject}), summary)
 }

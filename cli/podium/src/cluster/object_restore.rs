@@ -65,7 +65,7 @@ impl SelectionArgs {
 
 impl RunArgs {
     /// Restores the objects, and returns their final states, or the plan of a dry run.
-    pub(super) fn run(
+    pub(super) fn restore_objects(
         &self,
         client: &Client<'_>,
         input: Input<'_>,
@@ -88,10 +88,13 @@ impl RunArgs {
             });
             let replaced =
                 items.iter().filter(|item| item.state == State::Replace).count() + obsolete.count();
-            match items.iter().filter(|item| item.is_pending()).count() {
-                0 if replaced == 0 => {}
-                count if replaced == 0 => self.confirmation.require(&format!("Create {count} objects?"))?,
-                count => self.confirmation.require(&format!("Move {replaced} objects to the trash, restart their pods, and restore {count} objects?"))?,
+            let pending = items.iter().filter(|item| item.is_pending()).count();
+            if replaced > 0 {
+                self.confirmation.require(&format!(
+        "Move {replaced} objects to the trash, restart their pods, and restore {pending} objects?"
+    ))?;
+            } else if pending > 0 {
+                self.confirmation.require(&format!("Create {pending} objects?"))?;
             }
         }
         let result = progress::during("restoring", || finish(restore(client, input, &options)));

@@ -88,6 +88,7 @@ pub(crate) enum Command {
     },
 }
 
+/// Builds the request for a subcommand, prints the plan, and then fails if it has blockers.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     let (request, api) = match command {
         Command::Drain { machine, at } => (PlanRequest::Drain { machine }, at.api(dir)?),
@@ -191,6 +192,7 @@ pub(super) fn render_fault_tolerance(result: &FaultTolerance) -> String {
     format!("survives the loss of any one machine: {verdict}{}", format_list(lines.collect()))
 }
 
+/// Formats a plan: the verdict, and a section for each list that is not empty.
 fn render(report: &PlanReport) -> String {
     let ready = report.workloads.iter().map(|change| {
         format!("{}: {} -> {}", change.workload, change.ready_before, change.ready_after)

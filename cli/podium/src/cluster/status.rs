@@ -267,6 +267,7 @@ fn format_local(name: &str, rig: &RigStatus, objects: Option<&Objects>) -> Strin
     lines.join("\n") + "\n"
 }
 
+/// Formats a local machine's power state, role and health, with its console report and pods below.
 fn format_local_machine(machine: &MachineStatus, objects: Option<&Objects>) -> Vec<String> {
     let power = match (machine.on, machine.paused) {
         (false, _) => "off",

@@ -47,6 +47,7 @@ pub(crate) struct Options {
     out: PathBuf,
 }
 
+/// Writes the bundle, and prints what could not be collected.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     // Fail early, instead of overwriting a useful bundle with one that has only errors.

@@ -95,17 +95,8 @@ fn list_entries(api: &Api) -> anyhow::Result<Listing> {
 
 /// Restores the selected deletions. If nothing is selected, it lists the trash.
 pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<()> {
-    let UndeleteArgs {
-        selection,
-        id,
-        since,
-        until,
-        deleted_by,
-        helm_release,
-        all,
-        run: restore,
-        at,
-    } = arguments;
+    let UndeleteArgs { selection, id, since, until, deleted_by, helm_release, all, run, at } =
+        arguments;
     let api = at.api(dir)?;
     let has_filter = *all
         || !id.is_empty()
@@ -113,7 +104,7 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
         || deleted_by.is_some()
         || helm_release.is_some();
     if selection.objects.is_empty() && !has_filter {
-        if restore.replace || selection.empty_volumes {
+        if run.replace || selection.empty_volumes {
             return Err(ExitReason::Usage.because(
                 "name the objects to restore, or select deletions with --id, --since or --all",
             ));
@@ -135,10 +126,11 @@ pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<(
         release: helm_release.clone(),
     };
     let client = Client::new(&api, &NoData)?;
-    let outcome = restore.run(&client, Input::Trash(&query), selection.to_options()?)?;
-    restore.report(&outcome, json!({}))
+    let outcome = run.restore_objects(&client, Input::Trash(&query), selection.to_options()?)?;
+    run.report(&outcome, json!({}))
 }
 
+/// Prints the deletions in the trash, or those with objects in one namespace.
 fn print_entries(api: &Api, namespace: Option<&str>) -> anyhow::Result<()> {
     let Listing { retention_seconds, mut entries } = list_entries(api)?;
     if let Some(namespace) = namespace {
@@ -240,6 +232,7 @@ fn set_retention(
     output::print_result(&json!({"retentionSeconds": seconds}), text)
 }
 
+/// Permanently removes all deletions, or those that include one object, after confirmation.
 fn purge(api: &Api, arguments: &PurgeArgs) -> anyhow::Result<()> {
     let mut entries = list_entries(api)?.entries;
     if let Some(selector) = &arguments.object {

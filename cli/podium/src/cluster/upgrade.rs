@@ -253,6 +253,7 @@ fn choose_receiver(machines: &[Machine], leader: &str) -> Option<String> {
     Some(receiver.name().to_owned())
 }
 
+/// Sends an image file to a machine, which verifies it.
 fn upload(
     api: &Api,
     machine: &str,

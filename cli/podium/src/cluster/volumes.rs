@@ -76,6 +76,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     }
 }
 
+/// Prints all volumes, or the report of one namespace if that is requested or the user lacks cluster-wide access.
 fn list(dir: &Path, options: &ListOptions) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     if options.namespace.is_none() {
@@ -194,6 +195,7 @@ impl State {
         VolumeReport { volumes, machines }
     }
 
+    /// Summarizes a volume's health, its primary and the lag of each replica.
     fn describe_volume<'a>(&self, volume: &'a ReplicatedVolume) -> Volume<'a> {
         let ReplicatedVolume { metadata, spec, status } = volume;
         let replica = |copy: &'a CopyOrder| {
@@ -257,6 +259,7 @@ impl Volume<'_> {
 }
 
 impl Replica<'_> {
+    /// Formats the replica's state, with its lag and problems.
     fn describe(&self, now: Timestamp) -> String {
         let state = match self.state {
             CopyStanding::InSync => "in sync",

@@ -203,6 +203,7 @@ fn build_row<'a>(
     }
 }
 
+/// Formats one line for each machine, and the number of voter failures that the quorum tolerates.
 fn format_report(
     VoterReport { machines, voters, ready_voters, may_fail }: &VoterReport<'_>,
 ) -> String {

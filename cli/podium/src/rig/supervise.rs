@@ -129,6 +129,7 @@ enum LoopControl {
 }
 
 impl Supervisor {
+    /// Starts the cluster, and tells the client how many machines are on and what the host cannot provide.
     fn start(
         layout: Layout,
         mode: &StartMode,

@@ -128,6 +128,7 @@ fn describe(root: &BackupManifest) -> (Value, String) {
     (object, format!("{}  records: {records}, volumes: {}{failed}", root.name(), volumes.len()))
 }
 
+/// Prints a summary of each backup, and then fails if any cannot be read.
 pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     let (key, storage) = source.open()?;
     let reader = Reader { key: &key, storage: &*storage };
@@ -161,6 +162,7 @@ pub(super) fn list(source: &Source) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Deletes one backup from a bucket, after confirmation.
 pub(super) fn delete(DeleteArgs { source, confirmation }: &DeleteArgs) -> anyhow::Result<()> {
     let name = source
         .backup

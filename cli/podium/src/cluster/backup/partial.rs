@@ -74,8 +74,11 @@ pub(super) fn run(api: &Api, arguments: &Options, can_resume: bool) -> anyhow::R
             backup.root.name()
         ));
     }
-    let outcome =
-        arguments.run.run(&Client::new(api, &copier)?, Input::Saved(&selection), options)?;
+    let outcome = arguments.run.restore_objects(
+        &Client::new(api, &copier)?,
+        Input::Saved(&selection),
+        options,
+    )?;
     arguments.run.report(&outcome, json!({"backup": backup.root.name()}))
 }
 

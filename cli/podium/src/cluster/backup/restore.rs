@@ -185,19 +185,28 @@ fn restore_all(
             "the restore is incomplete, and no workloads run until it finishes; run the same command again to resume",
         )?;
     keys.update_kubeconfigs(api, &kubeconfigs).context("the restore is complete, but your kubeconfig lacks its CA: run `podium key rotate kubeconfig --name NAME`")?;
-    let moved =
-        restoring.places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n"));
-    let summary = format!(
-        "{}Restored {name}{}\nAny \
-         BackupPlan is suspended.{}{}",
-        moved.collect::<String>(),
-        if keys.has_authority() { RESTORED_CA } else { KEPT_CA },
-        if is_held { ON_HOLD } else { "" },
-        if is_paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" }
-    );
+    let summary = format_summary(&name, &restoring.places, &keys, is_held, is_paused);
     let result =
         json!({"backup": name, "places": restoring.places, "steps": steps.0, "held": is_held});
     report(&root, &claims, result, &summary)
+}
+
+fn format_summary(
+    backup: &str,
+    places: &BTreeMap<String, String>,
+    keys: &RestoredKeys,
+    is_held: bool,
+    is_paused: bool,
+) -> String {
+    let moves: String =
+        places.iter().map(|(old, new)| format!("The volumes of {old} are on {new}.\n")).collect();
+    let ca_note = if keys.has_authority() { RESTORED_CA } else { KEPT_CA };
+    let hold_note = if is_held { ON_HOLD } else { "" };
+    let pause_note =
+        if is_paused { "\nWorkloads are paused until `podium cluster resume`." } else { "" };
+    format!(
+        "{moves}Restored {backup}{ca_note}\nAny BackupPlan is suspended.{hold_note}{pause_note}"
+    )
 }
 
 /// Reads the backup's manifest, without the volumes that the user has excluded.

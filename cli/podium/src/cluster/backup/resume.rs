@@ -24,6 +24,7 @@ pub(crate) struct Options {
     at: ClusterArgs,
 }
 
+/// Resumes one namespace or all, and prints those in which anything was paused.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.at.api(dir)?;
     let namespaces = match &options.namespace {

@@ -298,6 +298,7 @@ impl<R: Read> Unpacker<'_, R> {
         Ok(self.root.join(path))
     }
 
+    /// Performs one message of the stream on the file system.
     fn apply(&mut self, message: Message) -> anyhow::Result<()> {
         match message {
             Message::Directory(path) => fs::create_dir_all(self.resolve(&path)?)?,

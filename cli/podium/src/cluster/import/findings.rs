@@ -52,7 +52,7 @@ impl Findings {
     }
 
     pub(super) fn has(&self, verdict: Verdict) -> bool {
-        self.details.keys().any(|(found, _)| *found == verdict)
+        self.details.keys().any(|(recorded, _)| *recorded == verdict)
     }
 
     /// Drops the findings about skipped objects, and counts the objects without any.

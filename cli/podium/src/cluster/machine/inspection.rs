@@ -87,6 +87,7 @@ fn format_cell(column: &str, value: &Value) -> String {
     }
 }
 
+/// Streams a machine's packets to a pcap file, or to stdout.
 pub(super) fn capture(dir: &Path, arguments: &CaptureArgs) -> anyhow::Result<()> {
     let CaptureArgs { machine, out, link, host, port, duration, count } = arguments;
     let seconds = duration.as_secs();

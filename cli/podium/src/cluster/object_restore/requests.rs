@@ -70,6 +70,7 @@ impl<'a> Sender<'a> {
         })
     }
 
+    /// Translates a request of the restore into its HTTP request.
     pub(super) fn send(&self, request: Request<'_>) -> Result<Value, RestoreError> {
         match request {
             Request::Get(object) => self.exchange("GET", &self.find_path(object)?, None),
@@ -176,6 +177,7 @@ impl<'a> Sender<'a> {
         self.exchange(method, path, Some(body))
     }
 
+    /// Sends one HTTP request. An error status becomes `Rejected`, and any other failure `Interrupted`.
     fn exchange(
         &self,
         method: &str,

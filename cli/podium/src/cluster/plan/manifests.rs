@@ -14,6 +14,7 @@ const MAX_FILE_BYTES: u64 = 3 << 20;
 /// The programs that build a kustomization, with their subcommands. kubectl comes first, because `kubectl apply -k` would use its version.
 const BUILDERS: [(&str, &str); 2] = [("kubectl", "kustomize"), ("kustomize", "build")];
 
+/// Builds a kustomization with the first of [`BUILDERS`] that is installed.
 pub(super) fn build_kustomization(directory: &Path) -> anyhow::Result<Vec<Value>> {
     for (program, subcommand) in BUILDERS {
         let mut command = Command::new(program);

@@ -125,8 +125,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     .ok_or_else(|| {
         ExitReason::Late.because(format!("timed out promoting the replica on {machine}"))
     })?;
-    let words = format!("{} now uses the replica on {machine}.", volume.spec.claim);
-    output::print_result(&json!({"volume": handle, "kept": machine}), words)
+    let summary = format!("{} now uses the replica on {machine}.", volume.spec.claim);
+    output::print_result(&json!({"volume": handle, "kept": machine}), summary)
 }
 
 /// Chooses a replica of a volume that a rollback has suspended. One that the rolled-back store does not list gets a new ID.

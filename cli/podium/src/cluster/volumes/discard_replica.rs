@@ -37,6 +37,7 @@ enum Refusal {
     BelowMinimum,
 }
 
+/// Marks a replica for erasure, if the others can do without it both before and after the confirmation.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.target.cluster.api(dir)?;
     let Target { namespace, claim, path, is_replicated } = options.target.resolve(&api)?;
@@ -72,6 +73,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"volume": metadata.name, "discarded": machine}), summary)
 }
 
+/// Returns the ID of the machine's replica, unless erasing it would endanger the volume.
 fn choose(state: &State, volume: &ReplicatedVolume, machine: &str) -> Result<CopyId, Refusal> {
     let id = volume
         .spec

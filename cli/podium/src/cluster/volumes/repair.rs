@@ -28,6 +28,7 @@ pub(super) struct Options {
     confirmation: Confirmation,
 }
 
+/// Requests a repair through an annotation, and with `--wait`, prints its result.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let api = options.target.cluster.api(dir)?;
     let Target { namespace, claim, path, .. } = options.target.resolve(&api)?;

@@ -28,6 +28,7 @@ pub(super) struct Target {
 }
 
 impl ClaimArgs {
+    /// Finds the Allotment or ReplicatedVolume that the claim is bound to.
     pub(super) fn resolve(&self, api: &Api) -> anyhow::Result<Target> {
         let namespace = self.namespace.as_deref().unwrap_or(api.namespace()).to_owned();
         let claim = self.claim.trim_start_matches("pvc/").to_owned();

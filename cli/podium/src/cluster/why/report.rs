@@ -69,6 +69,7 @@ pub(super) fn attach_log(api: &Api, trouble: &mut Value, lines: usize) {
     }
 }
 
+/// Formats the diagnosis of one object, with related problems and errors from its logs.
 pub(super) fn describe_one(trouble: &Value, log_errors: &[LogErrors]) -> anyhow::Result<String> {
     let trouble = Trouble::deserialize(trouble).context("cannot decode the diagnosis")?;
     let has_more = !trouble.related.is_empty() || !log_errors.is_empty();
