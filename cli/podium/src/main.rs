@@ -170,7 +170,7 @@ fn dispatch(dir: &Path, command: Command) -> anyhow::Result<()> {
         Command::Cluster(Cluster::New(options)) => new::run(dir, &options),
         Command::Cluster(Cluster::Generate(options)) => cluster::generate::run(dir, &options),
         Command::Cluster(Cluster::Bootstrap(options)) => bootstrap::run(&options),
-        Command::Cluster(Cluster::Voters(at)) => voters::list(dir, &at),
+        Command::Cluster(Cluster::Voters(cluster)) => voters::list(dir, &cluster),
         Command::Cluster(Cluster::Recover(options)) => recover::run(dir, &options),
         Command::Cluster(Cluster::Import(options)) => import::run(dir, &options),
         Command::Cluster(Cluster::Resume(options)) => backup::resume::run(dir, &options),

@@ -76,7 +76,7 @@ pub(crate) struct SetKeyArgs {
     #[arg(long)]
     replace: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options of `podium backup save`.
@@ -87,7 +87,7 @@ pub(crate) struct SaveArgs {
     #[command(flatten)]
     key: KeyFile,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options of `podium backup fetch`.
@@ -123,11 +123,11 @@ impl BackupSupport {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Key(options) => run_set_key(&options.at.api(dir)?, options),
-        Command::Save(options) => save(&options.at.api(dir)?, options),
-        Command::Now(arguments) => jobs::run_now(&arguments.at.api(dir)?, arguments),
-        Command::Cancel(at) => jobs::cancel(&at.api(dir)?),
-        Command::Prune(at) => jobs::prune(&at.api(dir)?),
+        Command::Key(options) => run_set_key(&options.cluster.api(dir)?, options),
+        Command::Save(options) => save(&options.cluster.api(dir)?, options),
+        Command::Now(arguments) => jobs::run_now(&arguments.cluster.api(dir)?, arguments),
+        Command::Cancel(cluster) => jobs::cancel(&cluster.api(dir)?),
+        Command::Prune(cluster) => jobs::prune(&cluster.api(dir)?),
         Command::Delete(arguments) => inspect::delete(arguments),
         Command::List(source) => inspect::list(source),
         Command::Check(source) => {
@@ -140,7 +140,7 @@ pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
         Command::Restore(options) => restore::run(dir, options),
         Command::Resume(options) => resume::run(dir, options),
         Command::Fetch(options) => fetch(options),
-        Command::TakeOver(at) => take_over::run(&at.api(dir)?),
+        Command::TakeOver(cluster) => take_over::run(&cluster.api(dir)?),
     }
 }
 

@@ -32,12 +32,12 @@ pub(crate) struct Options {
     #[arg(long)]
     open: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Requests a dashboard session, and prints or opens its link.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let path = format!("/page/pass?seconds={}", options.ttl.as_secs());
     let session = api
         .send("POST", &path, &Value::Null)

@@ -49,7 +49,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.rotate_keys {
         return stolen_machine::run(dir, options);
     }
-    let api = options.machine.at.api(dir)?;
+    let api = options.machine.cluster.api(dir)?;
     let name = &options.machine.machine;
     let machine = read_machine(&api, &options.machine)?;
     confirm(&api, options, &machine, Vec::new())?;

@@ -70,7 +70,7 @@ pub(crate) struct ImportArgs {
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Reads both clusters, adapts and simulates the objects, and reports the findings. Unless one is an obstacle, it then copies the named namespaces.
@@ -188,7 +188,7 @@ fn connect(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<[Api; 2]> {
     let source = kubeconfig::read(std::slice::from_ref(from), from_context.as_deref())
         .and_then(Api::new)
         .context("--from")?;
-    let destination = arguments.at.api(dir)?;
+    let destination = arguments.cluster.api(dir)?;
     if !namespaces.is_empty() && source::is_same_cluster(&source, &destination)? {
         return Err(ExitReason::Usage.because("--from names the destination itself; choose the destination with --context or --kubeconfig"));
     }

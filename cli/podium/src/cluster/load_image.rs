@@ -45,7 +45,7 @@ pub(crate) struct Options {
     #[arg(long = "as", value_name = "IMAGE", requires = "archives")]
     called: Option<String>,
     #[command(flatten)]
-    on: MachineSelection,
+    selection: MachineSelection,
 }
 
 /// Options of `podium image unload`.
@@ -54,7 +54,7 @@ pub(crate) struct UnloadArgs {
     /// Image name, as in a pod spec.
     image: String,
     #[command(flatten)]
-    on: MachineSelection,
+    selection: MachineSelection,
 }
 
 #[derive(Debug, Args)]
@@ -63,7 +63,7 @@ pub(crate) struct MachineSelection {
     #[arg(long, value_name = "NAMES", value_delimiter = ',')]
     machines: Vec<String>,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Open archives with their display names.
@@ -100,8 +100,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if options.called.is_some() && options.archives.len() > 1 {
         return Err(ExitReason::Usage.because("--as requires exactly one archive"));
     }
-    let api = options.on.at.api(dir)?;
-    let machines = select_machines(&api, &options.on.machines)?;
+    let api = options.selection.cluster.api(dir)?;
+    let machines = select_machines(&api, &options.selection.machines)?;
     let archives = Archives::open_lazily(&options.archives)?;
     let responses = match options.archives.is_empty() {
         true => request_all(&machines, |machine| api.read_as(&format_path(machine, None)))?,
@@ -111,15 +111,18 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"images": images}), table)
 }
 
-pub(crate) fn list_loaded(dir: &Path, on: MachineSelection) -> anyhow::Result<()> {
-    run(dir, &Options { archives: Vec::new(), called: None, on })
+pub(crate) fn list_loaded(dir: &Path, selection: MachineSelection) -> anyhow::Result<()> {
+    run(dir, &Options { archives: Vec::new(), called: None, selection })
 }
 
-pub(crate) fn unload(dir: &Path, UnloadArgs { image, on }: &UnloadArgs) -> anyhow::Result<()> {
-    let api = on.at.api(dir)?;
+pub(crate) fn unload(
+    dir: &Path,
+    UnloadArgs { image, selection }: &UnloadArgs,
+) -> anyhow::Result<()> {
+    let api = selection.cluster.api(dir)?;
     let unload =
         |machine: &str| api.send("DELETE", &format_path(machine, Some(image)), &Value::Null);
-    let responses = request_all(&select_machines(&api, &on.machines)?, unload)?;
+    let responses = request_all(&select_machines(&api, &selection.machines)?, unload)?;
     let unpinned = responses.iter().filter(|(_, response)| response["wasLoaded"] == true);
     let unpinned: Vec<&str> = unpinned.map(|(machine, _)| machine.as_str()).collect();
     if unpinned.is_empty() {

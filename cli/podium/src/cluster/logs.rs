@@ -26,7 +26,7 @@ const PAUSE: Duration = Duration::from_millis(200);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// Machine name. Defaults to a local cluster's first machine, or a cluster's only machine.
     machine: Option<String>,
     /// Boot to show: 0 is the latest, -1 the previous one.
@@ -71,9 +71,9 @@ impl Options {
 /// Prints the log of a pod, a local machine's console, or else the machine's log from the API.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     if let Some(pod) = &options.pod {
-        return show_pod(&options.at.api(dir)?, pod, options);
+        return show_pod(&options.cluster.api(dir)?, pod, options);
     }
-    let rig = options.at.rig(dir);
+    let rig = options.cluster.rig(dir);
     let machine = options.machine.clone().or_else(|| rig.as_ref().map(|_| machine_name(0)));
     let index = machine.as_deref().and_then(|name| parse_machine(name).ok());
     let console = rig.zip(index).map(|(rig, index)| rig.machine(index).join("console.log"));
@@ -82,7 +82,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     {
         return show_console(&console, options.follow, options.tail);
     }
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let machine = match machine {
         Some(name) => name,
         None => find_only_machine(&api)?,

@@ -36,7 +36,7 @@ pub(crate) struct MachineArgs {
     /// Machine name, as shown by `podium machine list`.
     pub(crate) machine: String,
     #[command(flatten)]
-    pub(crate) at: ClusterArgs,
+    pub(crate) cluster: ClusterArgs,
 }
 
 impl MachineArgs {
@@ -162,7 +162,7 @@ struct WipeScope {
 
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     match command {
-        Command::List(at) => list::run(dir, &at),
+        Command::List(cluster) => list::run(dir, &cluster),
         Command::Reboot(options) => power::run(dir, &options, power::Action::Reboot),
         Command::Shutdown(options) => power::run(dir, &options, power::Action::Shutdown),
         Command::Patch(options) => patch::run(dir, &options),
@@ -195,7 +195,7 @@ pub(crate) fn read_config(path: &Path) -> anyhow::Result<String> {
 
 /// Approves a pending machine, if it has the expected fingerprint.
 fn approve(dir: &Path, ApproveArgs { machine, fingerprint }: &ApproveArgs) -> anyhow::Result<()> {
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     let mut object = read_machine_json(&api, name)?;
     let spec = decode::<Machine>(&object)?.spec;
@@ -227,7 +227,7 @@ fn delete_files(
 ) -> anyhow::Result<()> {
     // Any other word would select a reset.
     anyhow::ensure!(path.starts_with('/'), "the path must be absolute, such as /var/app");
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     confirmation.require(&format!("Delete {path} on {name} for ever?"))?;
     api.send("POST", &format!("{}/reset?what={}", machine.path(), escaped(path)), &Value::Null)?;
@@ -239,7 +239,7 @@ fn delete_files(
 
 /// Runs `podium machine reset`.
 fn reset(dir: &Path, ResetArgs { machine, scope, confirmation }: &ResetArgs) -> anyhow::Result<()> {
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     let subject = match scope {
         WipeScope { images: true, .. } => "images",

@@ -21,7 +21,7 @@ use crate::output;
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// Machine names. Defaults to all.
     machines: Vec<String>,
     /// Show only packets from or to pods in this namespace.
@@ -79,7 +79,7 @@ struct ServiceSpec {
 
 /// Prints the dropped packets, newest first.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let DropReport { mut drops, errors } = match read_machines(&api, options) {
         Err(error) if ExitReason::of(&error) == ExitReason::Denied && !options.all.is_set() => {
             read_namespace(&api, options)?

@@ -27,7 +27,7 @@ pub(crate) enum Command {
         /// Name of the machine.
         machine: String,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Predict the effect of losing machines permanently.
     Lose {
@@ -38,7 +38,7 @@ pub(crate) enum Command {
         #[arg(long)]
         zone: Option<String>,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Predict the effect of a rolling OS upgrade.
     Upgrade {
@@ -46,7 +46,7 @@ pub(crate) enum Command {
         #[arg(long, value_parser = clap::value_parser!(u16).range(1..))]
         max_unavailable: Option<u16>,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Predict the effect of `kubectl apply`.
     Apply {
@@ -66,7 +66,7 @@ pub(crate) enum Command {
         #[arg(long, short)]
         namespace: Option<String>,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Predict the effect of `kubectl delete`.
     Delete {
@@ -77,46 +77,48 @@ pub(crate) enum Command {
         #[arg(long, short)]
         namespace: Option<String>,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Predict the effect of rebooting a machine without a drain.
     Reboot {
         /// The machine's name.
         machine: String,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
 }
 
 /// Builds the request for a subcommand, prints the plan, and then fails if it has blockers.
 pub(crate) fn run(dir: &Path, command: Command) -> anyhow::Result<()> {
     let (request, api) = match command {
-        Command::Drain { machine, at } => (PlanRequest::Drain { machine }, at.api(dir)?),
-        Command::Reboot { machine, at } => (PlanRequest::Reboot { machine }, at.api(dir)?),
-        Command::Delete { mut objects, namespace, at } => {
+        Command::Drain { machine, cluster } => (PlanRequest::Drain { machine }, cluster.api(dir)?),
+        Command::Reboot { machine, cluster } => {
+            (PlanRequest::Reboot { machine }, cluster.api(dir)?)
+        }
+        Command::Delete { mut objects, namespace, cluster } => {
             if let [kind, names @ ..] = &objects[..]
                 && !kind.contains('/')
                 && !names.is_empty()
             {
                 objects = names.iter().map(|name| format!("{kind}/{name}")).collect();
             }
-            let api = at.api(dir)?;
+            let api = cluster.api(dir)?;
             let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
             (PlanRequest::Delete { namespace, objects }, api)
         }
-        Command::Lose { machines, zone, at } => {
-            (PlanRequest::Lose { machines, zone }, at.api(dir)?)
+        Command::Lose { machines, zone, cluster } => {
+            (PlanRequest::Lose { machines, zone }, cluster.api(dir)?)
         }
-        Command::Upgrade { max_unavailable, at } => {
-            (PlanRequest::Upgrade { max_unavailable }, at.api(dir)?)
+        Command::Upgrade { max_unavailable, cluster } => {
+            (PlanRequest::Upgrade { max_unavailable }, cluster.api(dir)?)
         }
-        Command::Apply { filename, kustomize, namespace, at } => {
+        Command::Apply { filename, kustomize, namespace, cluster } => {
             let (flag, objects) = match kustomize {
                 Some(directory) => ("--kustomize", manifests::build_kustomization(&directory)?),
                 None => ("--file", manifests::read_all(&filename)?),
             };
             ensure!(!objects.is_empty(), "{flag}: the input contains no objects");
-            let api = at.api(dir)?;
+            let api = cluster.api(dir)?;
             let namespace = namespace.unwrap_or_else(|| api.namespace().to_owned());
             (PlanRequest::Apply { namespace, objects }, api)
         }

@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// Comma-separated names of all unreachable voters. If omitted, they are only listed.
     #[arg(long, value_delimiter = ',')]
     lost: Vec<String>,
@@ -46,7 +46,7 @@ pub(crate) struct Options {
 
 /// Reports the quorum status, or performs the recovery.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     if let Some(name) = &options.keep {
         return keep_history(&api, name, options.confirmation);
     }

@@ -34,7 +34,7 @@ pub(super) fn replace(dir: &Path, arguments: &ReplaceArgs) -> anyhow::Result<()>
     if !reinstall {
         return set_voting(dir, machine, VoterAction::Replace);
     }
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     let quorum = read_quorum(&api)?;
     // A voter whose Machine was already deleted is still a member of Raft.

@@ -76,7 +76,7 @@ pub(crate) struct CaArgs {
     #[arg(long, conflicts_with = "overlap")]
     now: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options for token signing key rotation.
@@ -86,7 +86,7 @@ pub(crate) struct TokenKeyArgs {
     #[arg(long)]
     now: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// The response to a renewal request.
@@ -103,13 +103,13 @@ struct Renewal {
 
 pub(crate) fn run(dir: &Path, command: &KeyCommand) -> anyhow::Result<()> {
     match command {
-        KeyCommand::List(at) => list_keys(dir, at),
+        KeyCommand::List(cluster) => list_keys(dir, cluster),
         KeyCommand::Rotate(command) => rotate(dir, command),
     }
 }
 
-fn list_keys(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
-    let keys = KeyStatus::decode(at.api(dir)?.read(PATH)?)?;
+fn list_keys(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
+    let keys = KeyStatus::decode(cluster.api(dir)?.read(PATH)?)?;
     let obstacles = propagation::list_obstacles(&keys, Scope::VotersAndPods);
     let notes: String =
         obstacles.iter().map(|obstacle| format!("Not complete: {obstacle}.\n")).collect();
@@ -118,13 +118,13 @@ fn list_keys(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
 
 fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
     match command {
-        RotateCommand::Status(at) => list_keys(dir, at),
+        RotateCommand::Status(cluster) => list_keys(dir, cluster),
         RotateCommand::Authority(options) => rotate_ca(dir, options),
         RotateCommand::Tokens(options) => rotate_token_key(dir, options),
         RotateCommand::Admin(options) => admin::run(dir, options),
         RotateCommand::StoreKeys(options) => super::store_keys::run(dir, options),
-        RotateCommand::Kubeconfig(at) => {
-            let (locked, api) = CredentialFiles::lock(dir, at)?;
+        RotateCommand::Kubeconfig(cluster) => {
+            let (locked, api) = CredentialFiles::lock(dir, cluster)?;
             api.read("/version")?;
             let (_, files) = renew(&api, &locked.kubeconfigs)?;
             output::print_result(&json!({"kubeconfigs": files}), describe_renewal(&files))
@@ -133,8 +133,11 @@ fn rotate(dir: &Path, command: &RotateCommand) -> anyhow::Result<()> {
 }
 
 /// Rotates the ServiceAccount signing key, and waits until the new key signs, or with `--now`, the old one is rejected.
-fn rotate_token_key(dir: &Path, TokenKeyArgs { now, at }: &TokenKeyArgs) -> anyhow::Result<()> {
-    let api = at.api(dir)?;
+fn rotate_token_key(
+    dir: &Path,
+    TokenKeyArgs { now, cluster }: &TokenKeyArgs,
+) -> anyhow::Result<()> {
+    let api = cluster.api(dir)?;
     api.read(PATH)?;
     send_command(&api, &format!("tokens?now={now}"))?;
     let keys = if *now {
@@ -151,8 +154,8 @@ fn rotate_token_key(dir: &Path, TokenKeyArgs { now, at }: &TokenKeyArgs) -> anyh
 }
 
 /// Rotates the CA, updates the user's kubeconfigs, and prints what other users must do.
-fn rotate_ca(dir: &Path, CaArgs { overlap, now, at }: &CaArgs) -> anyhow::Result<()> {
-    let (locked, api) = CredentialFiles::lock(dir, at)?;
+fn rotate_ca(dir: &Path, CaArgs { overlap, now, cluster }: &CaArgs) -> anyhow::Result<()> {
+    let (locked, api) = CredentialFiles::lock(dir, cluster)?;
     let can_cross_sign = KeyStatus::decode(api.read(PATH)?)?.authority.can_cross_sign;
     send_command(&api, &format!("authority?now={now}&overlapSeconds={}", overlap.as_secs()))?;
     let mut keys = wait_until_signing(&api, |keys| &keys.authority)?;

@@ -35,7 +35,7 @@ pub(crate) struct Options {
     #[arg(long, short)]
     namespace: Option<String>,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// A Service and an optional port.
@@ -48,7 +48,7 @@ struct Target<'a> {
 
 /// Prints the trace. The exit code shows whether connections would fail.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());
     let pod = without_kind(&options.pod, &["po", "pod", "pods"]);
     let target = if pod.is_empty() { None } else { parse_target(&options.service, namespace) };

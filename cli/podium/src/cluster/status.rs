@@ -28,14 +28,14 @@ pub(crate) struct Options {
     #[arg(long)]
     check: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Prints the status. With `--check`, it then fails unless the cluster is healthy.
-pub(crate) fn run(dir: &Path, Options { check, at }: &Options) -> anyhow::Result<()> {
-    let objects = match at.rig(dir) {
-        None => print_remote(&at.api(dir)?)?,
-        Some(layout) => print_local(&layout, || at.api(dir))?,
+pub(crate) fn run(dir: &Path, Options { check, cluster }: &Options) -> anyhow::Result<()> {
+    let objects = match cluster.rig(dir) {
+        None => print_remote(&cluster.api(dir)?)?,
+        Some(layout) => print_local(&layout, || cluster.api(dir))?,
     };
     if *check && let Some(failure) = objects.find_failure() {
         return Err(

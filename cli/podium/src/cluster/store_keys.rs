@@ -25,12 +25,12 @@ pub(crate) struct Options {
     #[arg(long = "start-encrypting", alias = "begin")]
     begin: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Requests the rotation and waits for the reachable voters.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     for machine in list_machines(&api)? {
         if let Some(number) = choose_next_number(&machine, options.begin) {
             let patch = json!({"metadata": {"annotations": {ANNOTATION: number.to_string()}}});

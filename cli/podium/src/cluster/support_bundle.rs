@@ -41,7 +41,7 @@ const _: () = assert!(BOOTS == podium_init::flight_recorder::BOOTS as i32);
 #[derive(Debug, Args)]
 pub(crate) struct Options {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// The file to write.
     #[arg(long, default_value = "podium-support.tar")]
     out: PathBuf,
@@ -49,7 +49,7 @@ pub(crate) struct Options {
 
 /// Writes the bundle, and prints what could not be collected.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     // Fail early, instead of overwriting a useful bundle with one that has only errors.
     if let Err(error) = api.read("/api")
         && matches!(ExitReason::of(&error), ExitReason::Unreachable | ExitReason::Denied)

@@ -45,7 +45,7 @@ pub(crate) struct TokenArgs {
     /// Token name, as shown by `podium token list`.
     token: String,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options of `podium token create`.
@@ -62,7 +62,7 @@ pub(crate) struct CreateArgs {
     #[arg(long)]
     config: Option<PathBuf>,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options of `podium token renew`.
@@ -134,10 +134,10 @@ struct Row<'a> {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Create(arguments) => create(&arguments.at.api(dir)?, arguments),
-        Command::List(at) => list(&at.api(dir)?),
-        Command::Revoke(TokenArgs { token, at }) => revoke(&at.api(dir)?, token),
-        Command::Renew(arguments) => run_renew(&arguments.token.at.api(dir)?, arguments),
+        Command::Create(arguments) => create(&arguments.cluster.api(dir)?, arguments),
+        Command::List(cluster) => list(&cluster.api(dir)?),
+        Command::Revoke(TokenArgs { token, cluster }) => revoke(&cluster.api(dir)?, token),
+        Command::Renew(arguments) => run_renew(&arguments.token.cluster.api(dir)?, arguments),
     }
 }
 

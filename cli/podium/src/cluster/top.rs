@@ -37,11 +37,11 @@ pub(crate) struct Options {
     #[arg(long)]
     once: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let namespace = options.namespace.clone();
     let mut snapshot = ClusterSnapshot::read(&api, namespace.as_deref())?;
     let is_interactive = std::io::stdout().is_terminal()

@@ -45,7 +45,7 @@ pub(crate) struct UndeleteArgs {
     #[command(flatten)]
     run: RunArgs,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -56,7 +56,7 @@ pub(crate) enum Command {
         #[arg(long, short)]
         namespace: Option<String>,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Show or set how long deleted objects and volumes are kept.
     Retention {
@@ -66,7 +66,7 @@ pub(crate) enum Command {
         #[command(flatten)]
         confirmation: Confirmation,
         #[command(flatten)]
-        at: ClusterArgs,
+        cluster: ClusterArgs,
     },
     /// Destructive: permanently remove deleted objects and erase their volumes.
     Purge(PurgeArgs),
@@ -86,7 +86,7 @@ pub(crate) struct PurgeArgs {
     #[command(flatten)]
     confirmation: Confirmation,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 fn list_entries(api: &Api) -> anyhow::Result<Listing> {
@@ -95,9 +95,9 @@ fn list_entries(api: &Api) -> anyhow::Result<Listing> {
 
 /// Restores the selected deletions. If nothing is selected, it lists the trash.
 pub(crate) fn undelete(dir: &Path, arguments: &UndeleteArgs) -> anyhow::Result<()> {
-    let UndeleteArgs { selection, id, since, until, deleted_by, helm_release, all, run, at } =
+    let UndeleteArgs { selection, id, since, until, deleted_by, helm_release, all, run, cluster } =
         arguments;
-    let api = at.api(dir)?;
+    let api = cluster.api(dir)?;
     let has_filter = *all
         || !id.is_empty()
         || since.or(*until).is_some()
@@ -179,11 +179,13 @@ fn format_entries(entries: &[Entry]) -> String {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::List { namespace, at } => print_entries(&at.api(dir)?, namespace.as_deref()),
-        Command::Retention { period, confirmation, at } => {
-            set_retention(&at.api(dir)?, period.as_deref(), *confirmation)
+        Command::List { namespace, cluster } => {
+            print_entries(&cluster.api(dir)?, namespace.as_deref())
         }
-        Command::Purge(arguments) => purge(&arguments.at.api(dir)?, arguments),
+        Command::Retention { period, confirmation, cluster } => {
+            set_retention(&cluster.api(dir)?, period.as_deref(), *confirmation)
+        }
+        Command::Purge(arguments) => purge(&arguments.cluster.api(dir)?, arguments),
     }
 }
 

@@ -84,7 +84,7 @@ pub(crate) struct Options {
     #[arg(long)]
     no_wait: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Subcommand)]
@@ -97,8 +97,8 @@ enum Command {
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // `status` excludes all other options, and without those nothing is changed.
     let api = match &options.command {
-        Some(Command::Status(at)) => at.api(dir)?,
-        None => options.at.api(dir)?,
+        Some(Command::Status(cluster)) => cluster.api(dir)?,
+        None => options.cluster.api(dir)?,
     };
     let current = read(&api)?;
     let machine_objects = api.items(MACHINES)?;

@@ -52,7 +52,7 @@ pub(crate) struct UserArgs {
     #[arg(value_parser = parse_user_name)]
     user: String,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Options that select a user and roles.
@@ -170,28 +170,31 @@ impl Destination {
 
 pub(crate) fn run(dir: &Path, command: &Command) -> anyhow::Result<()> {
     match command {
-        Command::Add(new) => add(&new.grant.person.at.api(dir)?, new),
-        Command::Grant(options) => grant(&options.person.at.api(dir)?, options),
+        Command::Add(new) => add(&new.grant.person.cluster.api(dir)?, new),
+        Command::Grant(options) => grant(&options.person.cluster.api(dir)?, options),
         Command::Revoke(RevokeArgs { person, groups }) => {
             let name = &person.user;
-            groups::leave(&person.at.api(dir)?, name, groups)?;
+            groups::leave(&person.cluster.api(dir)?, name, groups)?;
             output::print_result(
                 &json!({"user": name, "groups": groups}),
                 format!("removed {name} from {}", groups.join(", ")),
             )
         }
-        Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => {
-            issue_kubeconfig(&person.at.api(dir)?, &person.user, namespace.clone(), out.check()?)
-        }
-        Command::List(at) => {
-            let api = at.api(dir)?;
+        Command::Kubeconfig(KubeconfigArgs { person, namespace, out }) => issue_kubeconfig(
+            &person.cluster.api(dir)?,
+            &person.user,
+            namespace.clone(),
+            out.check()?,
+        ),
+        Command::List(cluster) => {
+            let api = cluster.api(dir)?;
             let people = api.items(PEOPLE)?;
             let bindings = list_bindings(&api)?;
             let rows = build_rows(&people, &bindings);
             output::print_result(&json!({"users": rows}), format_rows(&rows))
         }
-        Command::Remove(UserArgs { user, at }) => {
-            let api = at.api(dir)?;
+        Command::Remove(UserArgs { user, cluster }) => {
+            let api = cluster.api(dir)?;
             remove(&api, user)?;
             warn_of_bindings(&api, user);
             progress::note(

@@ -20,7 +20,7 @@ pub(crate) struct Options {
     #[arg(long)]
     client: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Like kubectl, prints the client's version even if the cluster is unreachable, and then fails.
@@ -28,7 +28,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let machines = if options.client {
         Ok(None)
     } else {
-        options.at.api(dir).and_then(|api| list_machines(&api)).map(Some)
+        options.cluster.api(dir).and_then(|api| list_machines(&api)).map(Some)
     };
     let mut result = json!({"client": {"version": CLIENT}});
     let mut summary = format!("Client: {CLIENT}\n");

@@ -43,7 +43,7 @@ pub(crate) struct Options {
 #[derive(Debug, Args)]
 struct ListOptions {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// Show only the volumes of this namespace's claims.
     #[arg(long, short)]
     namespace: Option<String>,
@@ -78,7 +78,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 
 /// Prints all volumes, or the report of one namespace if that is requested or the user lacks cluster-wide access.
 fn list(dir: &Path, options: &ListOptions) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     if options.namespace.is_none() {
         match State::read(&api) {
             Ok(state) => return print(&state, persistent::list(&api)?),

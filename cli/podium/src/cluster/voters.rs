@@ -61,8 +61,8 @@ struct VoterRow<'a> {
 }
 
 /// Prints the voters and each machine's eligibility.
-pub(crate) fn list(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
-    let api = at.api(dir)?;
+pub(crate) fn list(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
+    let api = cluster.api(dir)?;
     let machines = list_machines(&api)?;
     let nodes = list_nodes(&api)?;
     let quorum = read_quorum(&api)?;
@@ -131,7 +131,7 @@ pub(crate) fn set_voting(
     machine: &MachineArgs,
     action: VoterAction,
 ) -> anyhow::Result<()> {
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let name = &machine.machine;
     let (voting, outcome) = action.describe();
     // Read first, for a helpful error if the machine does not exist.

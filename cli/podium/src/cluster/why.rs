@@ -84,7 +84,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     _all: super::AllNamespaces,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// A kind in lower case, and a name.
@@ -93,7 +93,7 @@ type ObjectRef = (String, String);
 /// Prints the diagnosis. The exit code shows whether there is a problem.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let candidates = list_candidates(&options.about)?;
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let namespace = options.namespace.as_deref();
     api.reuse_connections();
     if candidates.is_empty() {

@@ -26,7 +26,7 @@ pub(crate) struct NowArgs {
     #[arg(long)]
     no_rehearsal: bool,
     #[command(flatten)]
-    pub(super) at: ClusterArgs,
+    pub(super) cluster: ClusterArgs,
 }
 
 /// Requests the BackupPlan's jobs that this cluster supports, and waits for them.

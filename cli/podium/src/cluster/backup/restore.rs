@@ -62,7 +62,7 @@ pub(crate) struct Options {
     #[arg(long, conflicts_with = "objects")]
     take_over: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 fn parse_placement(text: &str) -> anyhow::Result<(String, String)> {
@@ -105,7 +105,7 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         ));
     }
     let (key, storage) = options.source.open()?;
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let features = BackupSupport::read(&api)?;
     if is_partial || run.paused {
         ensure!(
@@ -156,7 +156,7 @@ fn restore_all(
     if earlier_run.is_none() {
         run.confirmation.warn(&[keys.describe(&users)])?;
     }
-    let kubeconfigs = options.at.kubeconfigs(dir);
+    let kubeconfigs = options.cluster.kubeconfigs(dir);
     let restoring = steps.run("clearing the cluster", || {
         let places = match earlier_run {
             Some(earlier_run) => earlier_run.places,

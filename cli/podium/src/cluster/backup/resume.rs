@@ -21,12 +21,12 @@ pub(crate) struct Options {
     #[arg(long, requires = "namespace")]
     force: bool,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// Resumes one namespace or all, and prints those in which anything was paused.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let namespaces = match &options.namespace {
         Some(name) => vec![api.read(&format!("/api/v1/namespaces/{}", escaped(name)))?],
         None => api.items("/api/v1/namespaces")?,

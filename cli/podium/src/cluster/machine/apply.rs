@@ -112,14 +112,14 @@ impl<'a> Config<'a> {
 
 /// Prints the machine's config.
 pub(super) fn show(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let api = machine.at.api(dir)?;
+    let api = machine.cluster.api(dir)?;
     let document = api.read(&Config::new(&api, &machine.machine).path)?;
     output::print_result(&document, text(&document, "/text"))
 }
 
 /// Confirms the active config.
 pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
-    let api = machine.at.api_with_local_machines(dir)?;
+    let api = machine.cluster.api_with_local_machines(dir)?;
     let config = Config::new(&api, &machine.machine);
     let active = config.read()?;
     if let Some(reason) = &active.rollback_reason {
@@ -138,7 +138,7 @@ pub(super) fn confirm(dir: &Path, machine: &MachineArgs) -> anyhow::Result<()> {
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let new = read_config(&options.file)?;
     let name = &options.machine.machine;
-    let api = options.machine.at.api_with_local_machines(dir)?;
+    let api = options.machine.cluster.api_with_local_machines(dir)?;
     let config = Config::new(&api, name);
     let before = config.read()?;
     let dry_run = options.trial.dry_run;

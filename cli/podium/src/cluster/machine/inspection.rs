@@ -59,7 +59,7 @@ pub(crate) struct CaptureArgs {
 /// Prints one of a machine's tables. In structured output, each row is an object with the columns as fields.
 pub(super) fn get(dir: &Path, GetArgs { machine, table }: &GetArgs) -> anyhow::Result<()> {
     let response =
-        machine.at.api(dir)?.read(&format!("{}/inspect?what={table}", machine.path()))?;
+        machine.cluster.api(dir)?.read(&format!("{}/inspect?what={table}", machine.path()))?;
     let columns: Vec<&str> = list(&response, "/columns").iter().filter_map(Value::as_str).collect();
     let rows = list(&response, "/rows")
         .iter()
@@ -107,7 +107,7 @@ pub(super) fn capture(dir: &Path, arguments: &CaptureArgs) -> anyhow::Result<()>
             write!(path, "&{name}={}", escaped(&value))?;
         }
     }
-    let packets = match machine.at.api(dir)?.follow(&path)? {
+    let packets = match machine.cluster.api(dir)?.follow(&path)? {
         Ok(packets) => packets,
         Err(refusal) => return api::text(&refusal).map(drop),
     };

@@ -9,8 +9,8 @@ use crate::cluster::objects::{Machine, Node, list_machines, list_nodes};
 use crate::connect::ClusterArgs;
 use crate::output;
 
-pub(super) fn run(dir: &Path, at: &ClusterArgs) -> anyhow::Result<()> {
-    let api = at.api(dir)?;
+pub(super) fn run(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
+    let api = cluster.api(dir)?;
     let machines = list_machines(&api)?;
     let nodes = list_nodes(&api)?;
     let ready_nodes = nodes.iter().filter(|node| node.is_ready()).map(Node::name).collect();

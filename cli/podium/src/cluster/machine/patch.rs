@@ -40,7 +40,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     confirmation: Confirmation,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 struct Change<'a> {
@@ -63,7 +63,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     {
         anyhow::bail!("{field}: must differ between machines, so name a single machine");
     }
-    let api = options.at.api_with_local_machines(dir)?;
+    let api = options.cluster.api_with_local_machines(dir)?;
     let nodes = options.selection.list_nodes(&api)?;
     let (changes, absent) =
         progress::during("checking the patch", || plan(&api, &nodes, &patch, options.trial))?;

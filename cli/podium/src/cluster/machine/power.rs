@@ -49,7 +49,7 @@ pub(crate) struct Options {
     #[command(flatten)]
     confirmation: Confirmation,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -97,7 +97,7 @@ struct Member {
 
 /// Reboots or shuts down one machine, several in turn, or the whole cluster.
 pub(super) fn run(dir: &Path, options: &Options, action: Action) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let power = Power { api: &api, action, timeout: options.timeout };
     let mut state = if options.wait { action.final_state() } else { action.transient_state() };
     if let [name] = options.selection.machine.as_slice() {
@@ -138,7 +138,7 @@ fn shut_down_cluster(
     if !options.wait {
         return Ok(());
     }
-    let local_cluster = options.at.rig(dir);
+    let local_cluster = options.cluster.rig(dir);
     // PID 1 unmounts the disks after the API server has stopped.
     power.wait("powering off", || match &local_cluster {
         Some(layout) => {

@@ -33,11 +33,11 @@ pub(crate) struct Options {
     #[arg(long, value_name = "FILE")]
     out: Option<PathBuf>,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
-pub(super) fn run(dir: &Path, Options { out, at }: &Options) -> anyhow::Result<()> {
-    let (files, api) = CredentialFiles::lock(dir, at)?;
+pub(super) fn run(dir: &Path, Options { out, cluster }: &Options) -> anyhow::Result<()> {
+    let (files, api) = CredentialFiles::lock(dir, cluster)?;
     let (api, updated) = replace_key(&api, &files, out.as_deref())?;
     let list: String = updated.iter().map(|file| format!("  {}\n", file.display())).collect();
     let mut keys = propagation::confirm(&api, Scope::Voters)

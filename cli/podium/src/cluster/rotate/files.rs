@@ -19,9 +19,9 @@ pub(super) struct CredentialFiles {
 
 impl CredentialFiles {
     /// Waits for the locks on the files' directories. Also returns a client with the credentials that the files then have.
-    pub(super) fn lock(dir: &Path, at: &ClusterArgs) -> anyhow::Result<(Self, Api)> {
-        let directory = at.folder(dir, &at.api(dir)?.context().name);
-        let kubeconfigs = at.kubeconfigs(dir);
+    pub(super) fn lock(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<(Self, Api)> {
+        let directory = cluster.folder(dir, &cluster.api(dir)?.context().name);
+        let kubeconfigs = cluster.kubeconfigs(dir);
         let key_file = directory.join("admin.key");
         let existing =
             kubeconfigs.iter().chain([&key_file]).filter_map(|file| file.canonicalize().ok());
@@ -39,7 +39,7 @@ impl CredentialFiles {
                 )),
             }
         }
-        Ok((Self { kubeconfigs, directory, _locks: locks }, at.api(dir)?))
+        Ok((Self { kubeconfigs, directory, _locks: locks }, cluster.api(dir)?))
     }
 
     /// Opens the credentials directory, if it has one of the cluster's admin keys.

@@ -72,7 +72,7 @@ impl Progress {
 /// Expels the machine and performs the remaining steps. The progress is saved after each, so that a second run resumes.
 pub(in crate::cluster) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     let name = &options.machine.machine;
-    let (files, api) = CredentialFiles::lock(dir, &options.machine.at)?;
+    let (files, api) = CredentialFiles::lock(dir, &options.machine.cluster)?;
     let machine = expulsion::read_machine(&api, &options.machine)?;
     let identity_key = machine.spec.identity_key.as_deref().unwrap_or_default();
     let identity = blake3::hash(identity_key.as_bytes()).to_hex();

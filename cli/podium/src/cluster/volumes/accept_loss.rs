@@ -27,7 +27,7 @@ const POLL_INTERVAL: Duration = Duration::from_millis(500);
 #[derive(Debug, Args)]
 pub(super) struct Options {
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
     /// Name of the PersistentVolumeClaim or its volume.
     claim: String,
     /// Namespace of the claim. Defaults to the context's.
@@ -74,7 +74,7 @@ enum Refusal {
 
 /// Checks the chosen replica, warns of the loss, records the choice in the volume, and waits for the promotion.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let state = State::read(&api)?;
     let name = &options.claim;
     let namespace = options.namespace.as_deref().unwrap_or(api.namespace());

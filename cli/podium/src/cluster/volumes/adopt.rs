@@ -34,7 +34,7 @@ pub(super) struct Options {
     #[arg(long, requires = "volume")]
     machine: Option<String>,
     #[command(flatten)]
-    at: ClusterArgs,
+    cluster: ClusterArgs,
 }
 
 /// A row of `podium machine get NAME volumes`.
@@ -54,7 +54,7 @@ struct VolumeFile {
 
 /// Lists the forgotten volumes, or creates the objects for one. All are validated before any is created.
 pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
-    let api = options.at.api(dir)?;
+    let api = options.cluster.api(dir)?;
     let (mut files, is_complete) = list_files(&api)?;
     let Some((name, claim)) = options.volume.as_ref().zip(options.claim.as_ref()) else {
         return print_forgotten(&api, files);
