@@ -1,7 +1,7 @@
 //! CLI commands that work on any cluster through its API.
 //!
-//! Each command flattens [`crate::connect::ClusterArgs`] into its options to get an API client, and prints its result with
-//! [`crate::output::print_result`]. None reads a local cluster's directory directly.
+//! Each command flattens [`crate::connect::ClusterArgs`] into its options to get an API client, and prints its result
+//! with [`crate::output::print_result`]. None reads a local cluster's directory directly.
 
 use std::net::SocketAddr;
 use std::path::Path;

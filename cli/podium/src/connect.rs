@@ -1,8 +1,8 @@
 //! Cluster selection, shared by all commands that use the API. The first match applies:
 //!
 //! 1. `--kubeconfig` or `--context`, as in kubectl.
-//! 2. `--name` or `--credentials`: a credentials directory. A local cluster knows its address; others need `--endpoint`, which by itself
-//!    selects the directory `demo` unless that is a local cluster.
+//! 2. `--name` or `--credentials`: a credentials directory. A local cluster knows its address; others need
+//!    `--endpoint`, which by itself selects the directory `demo` unless that is a local cluster.
 //! 3. `$KUBECONFIG`.
 //! 4. The local cluster `demo`, even if it is down, so that a command meant for it cannot reach another cluster.
 //! 5. `~/.kube/config`.
@@ -75,7 +75,8 @@ impl ClusterArgs {
         Api::new(context)
     }
 
-    /// Like [`Self::api`], and adds each machine of a local cluster as a server. The cluster's own address may lead to a worker.
+    /// Like [`Self::api`], and adds each machine of a local cluster as a server. The cluster's own address may lead to
+    /// a worker.
     pub(crate) fn api_with_local_machines(&self, dir: &Path) -> anyhow::Result<Api> {
         let api = self.api(dir)?;
         let Some(rig) = self.rig(dir) else { return Ok(api) };
@@ -213,7 +214,8 @@ impl SecretsDir {
     }
 }
 
-/// Returns whether the address is missing from the server's certificate, as with a cloud's public IP or a load balancer.
+/// Returns whether the address is missing from the server's certificate, as with a cloud's public IP or a load
+/// balancer.
 fn certificate_lacks_address(address: SocketAddr, authority: &str) -> bool {
     let session = HttpsClient::new(address, &address.ip().to_string(), authority)
         .and_then(|https| https.session_within(api::READ_LIMIT));

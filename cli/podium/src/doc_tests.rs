@@ -20,7 +20,8 @@ fn calls(command: &str) -> Vec<Vec<String>> {
     ours.map(|words| words.iter().take_while(is_own).cloned().collect()).collect()
 }
 
-/// Returns the parse error, if any. Inline mentions may omit required arguments or use placeholders; code blocks may not.
+/// Returns the parse error, if any. Inline mentions may omit required arguments or use placeholders; code blocks may
+/// not.
 fn refusal(words: &[String], is_in_a_sentence: bool) -> Option<String> {
     let known = words.iter().take_while(|word| *word != "…");
     let error = Arguments::try_parse_from(known).err()?;

@@ -25,7 +25,8 @@ pub(crate) fn parse(text: &str) -> Result<Duration, DurationError> {
     duration.ok_or_else(|| DurationError::Syntax(text.to_owned()))
 }
 
-/// Returns a parser of whole seconds, for a flag that took a plain number of `unit_seconds` in 0.3.0 and still accepts one.
+/// Returns a parser of whole seconds, for a flag that took a plain number of `unit_seconds` in 0.3.0 and still accepts
+/// one.
 pub(crate) fn parse_with_default_unit(
     unit_seconds: u64,
     range_seconds: RangeInclusive<u64>,

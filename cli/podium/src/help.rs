@@ -78,7 +78,8 @@ pub(crate) fn parse(
     Ok(Arguments { is_default_dir, ..Arguments::from_arg_matches(&matches)? })
 }
 
-/// Rewrites `capture -o FILE` to `capture --out FILE`. That spelling is older than the global `-o FORMAT`, and clap cannot declare both.
+/// Rewrites `capture -o FILE` to `capture --out FILE`. That spelling is older than the global `-o FORMAT`, and clap
+/// cannot declare both.
 fn with_capture_file(mut words: Vec<OsString>) -> Vec<OsString> {
     let mut rest = words.iter_mut().skip_while(|word| *word != "capture").peekable();
     while let Some(word) = rest.next() {

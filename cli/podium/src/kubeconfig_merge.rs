@@ -1,7 +1,8 @@
 //! Adds, updates and removes clusters in the user's kubeconfig.
 //!
-//! A cluster `demo` becomes the cluster and user `podium-demo`, and the context `demo` if that name is free. Other entries, the file mode
-//! and symlinks are preserved; comments are lost, as with kubectl. The file is replaced atomically under kubectl's lock.
+//! A cluster `demo` becomes the cluster and user `podium-demo`, and the context `demo` if that name is free. Other
+//! entries, the file mode and symlinks are preserved; comments are lost, as with kubectl. The file is replaced
+//! atomically under kubectl's lock.
 //!
 //! A local cluster records the files that it was merged into, and `up` and `down` change only those.
 
@@ -32,8 +33,8 @@ fn format_entry_name(cluster: &str) -> String {
     format!("{PREFIX}{cluster}")
 }
 
-/// Chooses the destination: the named file, the first in `$KUBECONFIG`, or `~/.kube/config`. Files that a local cluster in `dir`
-/// regenerates are skipped.
+/// Chooses the destination: the named file, the first in `$KUBECONFIG`, or `~/.kube/config`. Files that a local cluster
+/// in `dir` regenerates are skipped.
 pub(crate) fn choose_file(named: Option<&Path>, dir: &Path) -> anyhow::Result<PathBuf> {
     let local_clusters = dir.join("clusters").canonicalize().ok();
     let is_regenerated = |file: &PathBuf| {
@@ -277,8 +278,8 @@ fn as_rig(context: &Context) -> Context {
     context
 }
 
-/// Inserts the context and returns its name. A different cluster of that name is overwritten only if it is local, because the file may hold
-/// the last copy of its key.
+/// Inserts the context and returns its name. A different cluster of that name is overwritten only if it is local,
+/// because the file may hold the last copy of its key.
 fn insert_context(config: &mut Value, context: &Context) -> anyhow::Result<String> {
     let name = format_entry_name(&context.name);
     let may_overwrite = |stored: &Value| is_rig(stored) || shares_root(stored, &context.cluster);

@@ -1,4 +1,5 @@
-//! The commands of 0.3.0 that have moved under a noun. They are hidden, and are converted to their current form before they run.
+//! The commands of 0.3.0 that have moved under a noun. They are hidden, and are converted to their current form before
+//! they run.
 //!
 //! A command or flag that was only renamed keeps its old name as a clap alias instead.
 

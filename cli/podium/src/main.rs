@@ -1,7 +1,8 @@
 //! The `podium` command: OS images, local clusters and cluster administration.
 //!
-//! Commands for any cluster are in [`cluster`], and those for local clusters in [`rig`]. They share cluster selection ([`connect`]), result
-//! formatting ([`output`]), progress messages ([`progress`]) and exit codes ([`exit`]). Errors go to stderr with their cause chain.
+//! Commands for any cluster are in [`cluster`], and those for local clusters in [`rig`]. They share cluster selection
+//! ([`connect`]), result formatting ([`output`]), progress messages ([`progress`]) and exit codes ([`exit`]). Errors go
+//! to stderr with their cause chain.
 
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]
 

@@ -1,7 +1,8 @@
 //! Name Service Switch (NSS) setup for the statically linked CLI.
 //!
-//! Static glibc still loads the modules that the host's `nsswitch.conf` names, and with them the host's `libc.so.6`. If that is another
-//! version, the process crashes. The services `files` and `dns` are built in, so lookups are restricted to them.
+//! Static glibc still loads the modules that the host's `nsswitch.conf` names, and with them the host's `libc.so.6`. If
+//! that is another version, the process crashes. The services `files` and `dns` are built in, so lookups are restricted
+//! to them.
 
 #![allow(unsafe_code)]
 

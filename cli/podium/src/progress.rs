@@ -1,6 +1,7 @@
 //! Progress messages on stderr for operations that take over a second, and a polling helper.
 //!
-//! A terminal gets a transient line with the elapsed seconds. Other outputs get the line once, and its details every ten seconds.
+//! A terminal gets a transient line with the elapsed seconds. Other outputs get the line once, and its details every
+//! ten seconds.
 
 use std::collections::BTreeMap;
 use std::io::{IsTerminal as _, Write};

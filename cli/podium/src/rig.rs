@@ -1,4 +1,5 @@
-//! Commands that manage local clusters on this host, selected by `--name`. Commands for any cluster are in [`crate::cluster`].
+//! Commands that manage local clusters on this host, selected by `--name`. Commands for any cluster are in
+//! [`crate::cluster`].
 
 use std::path::Path;
 

@@ -1,7 +1,8 @@
 //! Compatibility tests: the public surface is compared with the snapshots in `cli/podium/surface/`.
 //!
-//! A snapshot has one line per entry, `ENTRY: PROPERTY PROPERTY`. Properties are worded as promises (`optional`, not `required`), so
-//! that an incompatible change always removes one. Snapshots may only grow. Help texts and descriptions are not part of them.
+//! A snapshot has one line per entry, `ENTRY: PROPERTY PROPERTY`. Properties are worded as promises (`optional`, not
+//! `required`), so that an incompatible change always removes one. Snapshots may only grow. Help texts and descriptions
+//! are not part of them.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};

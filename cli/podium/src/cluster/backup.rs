@@ -161,7 +161,8 @@ pub(super) fn read_key_fingerprint(api: &Api) -> anyhow::Result<Option<String>> 
     Ok(BackupSupport::read(api)?.fingerprint)
 }
 
-/// Sets the cluster's backup key from a file, which it creates if needed, and returns the fingerprint. `backup_timing` is empty, or a value such as [`wire::BACK_UP_NOW`].
+/// Sets the cluster's backup key from a file, which it creates if needed, and returns the fingerprint. `backup_timing`
+/// is empty, or a value such as [`wire::BACK_UP_NOW`].
 pub(super) fn set_key(
     api: &Api,
     file: &Path,

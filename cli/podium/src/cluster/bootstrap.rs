@@ -1,7 +1,7 @@
 //! `podium cluster bootstrap`: bootstraps a cluster with fewer machines than `cluster.expect`.
 //!
-//! Machines normally bootstrap once that many have discovered each other. If some will not arrive, an operator lists the rest. The token in
-//! their machine config authenticates the request.
+//! Machines normally bootstrap once that many have discovered each other. If some will not arrive, an operator lists
+//! the rest. The token in their machine config authenticates the request.
 
 use std::net::SocketAddr;
 use std::path::PathBuf;

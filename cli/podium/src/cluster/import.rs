@@ -73,7 +73,8 @@ pub(crate) struct ImportArgs {
     cluster: ClusterArgs,
 }
 
-/// Reads both clusters, adapts and simulates the objects, and reports the findings. Unless one is an obstacle, it then copies the named namespaces.
+/// Reads both clusters, adapts and simulates the objects, and reports the findings. Unless one is an obstacle, it then
+/// copies the named namespaces.
 pub(crate) fn run(dir: &Path, arguments: &ImportArgs) -> anyhow::Result<()> {
     let ImportArgs { namespaces, run, .. } = arguments;
     let [source, destination] = connect(dir, arguments)?;

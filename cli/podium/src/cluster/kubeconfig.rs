@@ -82,7 +82,8 @@ pub(super) fn build_portable_context(api: &Api) -> Context {
     context
 }
 
-/// Adds the voters' addresses if the client reaches a machine directly; behind a tunnel or load balancer they could belong to other hosts.
+/// Adds the voters' addresses if the client reaches a machine directly; behind a tunnel or load balancer they could
+/// belong to other hosts.
 /// An announced API address from a pool goes first, because kubectl uses only the first server.
 fn with_voters(
     mut urls: Vec<String>,

@@ -1,4 +1,5 @@
-//! `podium image load` and `podium image unload`: container images that this host uploads to the machines, from archives or pulled by name.
+//! `podium image load` and `podium image unload`: container images that this host uploads to the machines, from
+//! archives or pulled by name.
 //!
 //! Each machine gets the uncompressed file, and reads and checks it by itself. Nothing of it goes through the store.
 
@@ -158,7 +159,8 @@ pub(crate) fn unload_matching(api: &Api, matches: impl Fn(&str) -> bool + Sync) 
 }
 
 impl Archives {
-    /// Opens the archives for a local cluster that has not started yet. Images are pulled now, so that a wrong name fails early.
+    /// Opens the archives for a local cluster that has not started yet. Images are pulled now, so that a wrong name
+    /// fails early.
     pub(crate) fn open(paths: &[PathBuf]) -> anyhow::Result<Self> {
         Self::open_all(paths, true)
     }
@@ -213,7 +215,8 @@ impl Archives {
 }
 
 impl Source {
-    /// Opens an archive, or parses an image name, which `should_pull_now` pulls for this host's architecture. Returns `None` for a bundle without images.
+    /// Opens an archive, or parses an image name, which `should_pull_now` pulls for this host's architecture. Returns
+    /// `None` for a bundle without images.
     fn open(path: &Path, should_pull_now: bool) -> anyhow::Result<Option<Self>> {
         if let Some(image) = pull::reference(path) {
             let archive =

@@ -1,7 +1,7 @@
 //! `podium logs`: prints a machine's log, for the current or an earlier boot.
 //!
-//! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed machines. `--pod` prints a
-//! pod's log, which nodes keep for a day after deletion.
+//! For a local cluster it reads the serial console. Otherwise it uses the API, which also has the logs of failed
+//! machines. `--pod` prints a pod's log, which nodes keep for a day after deletion.
 
 pub(super) mod times;
 

@@ -7,7 +7,8 @@ use crate::connect::Api;
 use crate::connect::api::escaped;
 use crate::progress;
 
-/// Returns the requested namespace. Without one, returns that of the kubeconfig, and tells the user that the result is limited to it.
+/// Returns the requested namespace. Without one, returns that of the kubeconfig, and tells the user that the result is
+/// limited to it.
 pub(super) fn select_namespace<'a>(api: &'a Api, requested: Option<&'a str>) -> &'a str {
     if let Some(namespace) = requested {
         return namespace;

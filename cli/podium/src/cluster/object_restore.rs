@@ -1,4 +1,5 @@
-//! The part that `podium undelete`, `podium backup restore KIND/NAME` and `podium cluster import` share: shows the plan, asks, restores and reports.
+//! The part that `podium undelete`, `podium backup restore KIND/NAME` and `podium cluster import` share: shows the
+//! plan, asks, restores and reports.
 
 mod client;
 pub(super) mod discovery;

@@ -1,7 +1,8 @@
-//! `podium network drops`: lists the packets that node firewalls and NetworkPolicies dropped in the last ten minutes, with reasons.
+//! `podium network drops`: lists the packets that node firewalls and NetworkPolicies dropped in the last ten minutes,
+//! with reasons.
 //!
-//! Nodes report addresses. The CLI resolves them to the objects that the user may read. A user who may not query machines gets
-//! the API server's report for one namespace instead.
+//! Nodes report addresses. The CLI resolves them to the objects that the user may read. A user who may not query
+//! machines gets the API server's report for one namespace instead.
 
 use std::collections::BTreeMap;
 use std::path::Path;

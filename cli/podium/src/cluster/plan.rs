@@ -1,4 +1,5 @@
-//! `podium plan`: asks the cluster to simulate a drain, a machine failure, an upgrade or an apply, and prints the prediction.
+//! `podium plan`: asks the cluster to simulate a drain, a machine failure, an upgrade or an apply, and prints the
+//! prediction.
 
 mod manifests;
 

@@ -97,7 +97,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
 /// Recovers the quorum from `name` if that has diverged. Otherwise, the diverged voters discard their histories.
 fn keep_history(api: &Api, name: &str, confirmation: Confirmation) -> anyhow::Result<()> {
     let mut servers = api.split()?;
-    // The last route to a voter wins. A healthy server is the best, because a diverged one restarts or stops serving the API.
+    // The last route to a voter wins. A healthy server is the best, because a diverged one restarts or stops serving
+    // the API.
     servers.sort_by_cached_key(is_healthy);
     let divergence = progress::during("looking for diverged voters", || {
         progress::until(DIVERGENCE_TIMEOUT, POLL_INTERVAL, || Ok(find_divergence(&servers)))

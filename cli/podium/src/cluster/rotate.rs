@@ -1,7 +1,7 @@
 //! `podium key rotate`: online rotation of the cluster's CA and keys.
 //!
-//! The cluster completes a rotation by itself. An interrupted command only misses the kubeconfig update, which `podium key rotate kubeconfig`
-//! performs.
+//! The cluster completes a rotation by itself. An interrupted command only misses the kubeconfig update, which
+//! `podium key rotate kubeconfig` performs.
 
 mod admin;
 mod files;
@@ -208,7 +208,8 @@ pub(super) fn retry<T>(request: impl Fn() -> anyhow::Result<T>) -> anyhow::Resul
     progress::until(RETRY_TIMEOUT, POLL_INTERVAL, attempt)?.map_or_else(request, Ok)
 }
 
-/// Returns the context with the cluster's current CA, unless it cannot connect with that, as behind a proxy that terminates TLS.
+/// Returns the context with the cluster's current CA, unless it cannot connect with that, as behind a proxy that
+/// terminates TLS.
 pub(super) fn refresh_authority(api: &Api, context: Context) -> Context {
     let response = api.send("POST", &format!("{PATH}/renewal"), &Value::Null);
     let Ok(renewal) = response.and_then(|body| decode::<Renewal>(&body)) else {
@@ -260,7 +261,8 @@ fn wait_until_signing(
     })
 }
 
-/// Writes the new CA and user certificate into the files that have the old ones. Returns a client that uses them, and those files.
+/// Writes the new CA and user certificate into the files that have the old ones. Returns a client that uses them, and
+/// those files.
 fn renew(api: &Api, files: &[PathBuf]) -> anyhow::Result<(Api, Vec<PathBuf>)> {
     let NewKey { key_pem, request } = NewKey::make()?;
     let request = format!("renewal?request={}", URL_SAFE_NO_PAD.encode(request));

@@ -1,5 +1,5 @@
-//! `podium network trace`: traces connectivity from a pod to a Service. It fetches the objects and prints the steps that
-//! [`podium_diagnostics::service_path`] computes.
+//! `podium network trace`: traces connectivity from a pod to a Service. It fetches the objects and prints the steps
+//! that [`podium_diagnostics::service_path`] computes.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
@@ -123,7 +123,8 @@ fn parse_target<'a>(argument: &'a str, default_namespace: &'a str) -> Option<Tar
     })
 }
 
-/// Fetches the objects that the trace needs. Those beyond the pod and the Service are left out if the user may not read them.
+/// Fetches the objects that the trace needs. Those beyond the pod and the Service are left out if the user may not read
+/// them.
 fn read_inputs(
     api: &Api,
     pod_namespace: &str,

@@ -1,7 +1,7 @@
 //! `podium status`: overview of machines, roles, health and pods.
 //!
-//! For a local cluster it adds power and link state, and falls back to console output if the API is down. For other clusters it queries
-//! unhealthy machines for their own report.
+//! For a local cluster it adds power and link state, and falls back to console output if the API is down. For other
+//! clusters it queries unhealthy machines for their own report.
 
 use std::collections::BTreeMap;
 use std::path::Path;

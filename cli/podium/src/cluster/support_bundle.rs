@@ -1,7 +1,7 @@
 //! `podium cluster support-bundle`: collects machine logs, machine status and cluster objects into a support bundle.
 //!
-//! It never requests Secrets, ConfigMaps or machine configs, and keeps only the fields that are known to be safe. The bundle lists anything
-//! that could not be collected.
+//! It never requests Secrets, ConfigMaps or machine configs, and keeps only the fields that are known to be safe. The
+//! bundle lists anything that could not be collected.
 
 mod redaction;
 

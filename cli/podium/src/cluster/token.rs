@@ -223,7 +223,8 @@ fn renew(api: &Api, name: &str, limits: &TokenLimits) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Whether a reinstalled machine may use its token again: it has no revocation other than for that machine's own removal.
+/// Whether a reinstalled machine may use its token again: it has no revocation other than for that machine's own
+/// removal.
 pub(super) fn may_reopen(api: &Api, name: &str, machine: &str) -> anyhow::Result<bool> {
     let Some(token) = api.find(&format_path(name))? else { return Ok(false) };
     if TokenSpec::read(&token)?

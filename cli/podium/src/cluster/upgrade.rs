@@ -1,7 +1,7 @@
 //! `podium upgrade`: starts, monitors and rolls back OS upgrades.
 //!
-//! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine of its
-//! architecture, which verifies it and shares it with the others, bypassing the store.
+//! The command writes the ClusterUpgrade object and the cluster does the rest. An image file is uploaded to one machine
+//! of its architecture, which verifies it and shares it with the others, bypassing the store.
 
 use std::fs::File;
 use std::io::Read as _;
@@ -93,7 +93,8 @@ enum Command {
     Status(ClusterArgs),
 }
 
-/// Requests the upgrade, rollback or activation that the options select, and follows it. Without any, prints the status.
+/// Requests the upgrade, rollback or activation that the options select, and follows it. Without any, prints the
+/// status.
 pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     // `status` excludes all other options, and without those nothing is changed.
     let api = match &options.command {
@@ -201,7 +202,8 @@ fn upload_all(
     Ok(releases)
 }
 
-/// Uploads the file to one of `machines`, which verifies it and reports its version. In a mixed cluster, they may run it already.
+/// Uploads the file to one of `machines`, which verifies it and reports its version. In a mixed cluster, they may run
+/// it already.
 fn provide_image(
     api: &Api,
     file: &Path,

@@ -1,7 +1,7 @@
 //! `podium user`: manages users with their own kubeconfigs.
 //!
-//! A user is a Person object plus one binding per role. The Person lists the user's groups. The certificate is valid only while the
-//! Person exists, and the Person owns the bindings, so one deletion revokes everything.
+//! A user is a Person object plus one binding per role. The Person lists the user's groups. The certificate is valid
+//! only while the Person exists, and the Person owns the bindings, so one deletion revokes everything.
 
 mod groups;
 

@@ -1,6 +1,8 @@
-//! `podium volume`: lists PersistentVolumes, the placement and lag of their replicas, and the impact of losing each machine.
+//! `podium volume`: lists PersistentVolumes, the placement and lag of their replicas, and the impact of losing each
+//! machine.
 //!
-//! It reads only API objects, or the API server's report on one namespace. The submodules implement the commands that change a volume.
+//! It reads only API objects, or the API server's report on one namespace. The submodules implement the commands that
+//! change a volume.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::Write as _;
@@ -296,7 +298,8 @@ mod tests {
         "2026-01-01T12:05:00Z".parse().expect("a time")
     }
 
-    /// `shop/db` has its primary on n1 and a stale replica on n2. `shop/log` has its primary on n2 and is in sync on n1.
+    /// `shop/db` has its primary on n1 and a stale replica on n2. `shop/log` has its primary on n2 and is in sync on
+    /// n1.
     pub(super) fn state(ready: &[&str]) -> State {
         let volume = |name: &str, writer: u32, in_sync: &[u32], lag| {
             let copies = json!([{"id": 1, "nodeName": "n1"}, {"id": 2, "nodeName": "n2"}]);

@@ -1,7 +1,7 @@
 //! `podium cluster voters`, `promote`, `demote` and `replace`: control-plane membership.
 //!
-//! The cluster selects its voters from the eligible machines. These commands only set a Machine's `spec.voting`, and the leader changes the
-//! membership when it is safe.
+//! The cluster selects its voters from the eligible machines. These commands only set a Machine's `spec.voting`, and
+//! the leader changes the membership when it is safe.
 
 use std::path::Path;
 
@@ -74,7 +74,8 @@ pub(crate) fn list(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<()> {
     output::print_result(&json!(report), format_report(&report) + &explain_wait(&report, &nodes))
 }
 
-/// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines' own reports.
+/// Reads Raft's membership and the voters' reachability. Returns `None` if this user or server has only the Machines'
+/// own reports.
 pub(super) fn read_quorum(api: &Api) -> anyhow::Result<Option<QuorumReport>> {
     let response = api.get(recovery::PATH)?;
     match response.status {
@@ -152,7 +153,8 @@ pub(crate) fn set_voting(
     output::print_result(&json!({"machine": name, "voting": voting}), format!("{name} {outcome}"))
 }
 
-/// Joins Machines and Nodes. Raft's own `quorum` report, if there is one, overrides what the machines say of themselves.
+/// Joins Machines and Nodes. Raft's own `quorum` report, if there is one, overrides what the machines say of
+/// themselves.
 fn build_report<'a>(
     machines: &'a [Machine],
     nodes: &'a [Node],

@@ -167,7 +167,8 @@ fn format_path(namespace: &str, (kind, name): &ObjectRef) -> String {
     )
 }
 
-/// Returns the most severe diagnosis among the candidates that exist. Permission errors count only if all candidates have one.
+/// Returns the most severe diagnosis among the candidates that exist. Permission errors count only if all candidates
+/// have one.
 fn find_most_severe(
     api: &Api,
     namespace: &str,

@@ -1,7 +1,7 @@
 //! API client with failover between a cluster's servers.
 //!
-//! The last responsive server is tried first. An interrupted read is retried once on the next server. A write is resent only after a
-//! rejection for an expired token. A read prefers a server that has a leader.
+//! The last responsive server is tried first. An interrupted read is retried once on the next server. A write is resent
+//! only after a rejection for an expired token. A read prefers a server that has a leader.
 
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::sync::{Mutex, PoisonError};
@@ -174,7 +174,8 @@ impl Api {
         json(&self.request(method, path, media_type, body.as_bytes())?)
     }
 
-    /// Sends one request with a body of this media type. After a 401, it reloads credentials that can change and retries.
+    /// Sends one request with a body of this media type. After a 401, it reloads credentials that can change and
+    /// retries.
     pub(crate) fn request(
         &self,
         method: &str,
@@ -247,7 +248,8 @@ impl Api {
         Ok((index, session))
     }
 
-    /// Sends a request and reads its response. A read moves on to the next server once after a broken connection, and whenever a server has no leader.
+    /// Sends a request and reads its response. A read moves on to the next server once after a broken connection, and
+    /// whenever a server has no leader.
     fn exchange(
         &self,
         method: &str,

@@ -1,7 +1,7 @@
 //! API server address resolution and selection.
 //!
-//! Every machine serves the whole API. Attempts are staggered as in Happy Eyeballs (RFC 8305): the next starts when the previous one fails
-//! or is slow, and the first success wins.
+//! Every machine serves the whole API. Attempts are staggered as in Happy Eyeballs (RFC 8305): the next starts when the
+//! previous one fails or is slow, and the first success wins.
 
 use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::{Arc, mpsc};

@@ -15,8 +15,8 @@ pub(crate) struct BootProgress {
 }
 
 impl BootProgress {
-    /// Processes a console line and returns any progress message: an address, a failed phase, or a changed node report, which lists
-    /// discovered and missing peers during bootstrap.
+    /// Processes a console line and returns any progress message: an address, a failed phase, or a changed node report,
+    /// which lists discovered and missing peers during bootstrap.
     pub(crate) fn process_line(&mut self, line: &str) -> Option<String> {
         let (seconds, text) = parse_timestamp(line)?;
         if let Some((name, milliseconds, outcome)) = parse_phase(text) {
@@ -50,7 +50,8 @@ impl BootProgress {
     }
 }
 
-/// Whether a line from [`BootProgress::process_line`] is shown without `--verbose`: readiness, a failed phase, or a shutdown.
+/// Whether a line from [`BootProgress::process_line`] is shown without `--verbose`: readiness, a failed phase, or a
+/// shutdown.
 pub(crate) fn is_milestone(line: &str) -> bool {
     line.starts_with("ready") || line.starts_with("powering off") || line.contains(": !!")
 }
@@ -100,7 +101,8 @@ fn parse_phase(text: &str) -> Option<(&str, u64, &str)> {
     Some((name, milliseconds.parse().ok()?, outcome.trim()))
 }
 
-/// Tabulates each machine's phase durations in milliseconds, and the seconds from kernel start to its address and to readiness.
+/// Tabulates each machine's phase durations in milliseconds, and the seconds from kernel start to its address and to
+/// readiness.
 pub(crate) fn table(boots: &[(String, &BootProgress)]) -> String {
     let mut phase_names: Vec<&str> = Vec::new();
     for (name, _) in boots.iter().flat_map(|(_, boot)| &boot.phases) {

@@ -1,7 +1,8 @@
 //! Control protocol between the CLI and a local cluster's supervisor.
 //!
-//! Newline-delimited JSON over a Unix socket: the client sends one [`Request`], and the supervisor replies with [`Event`]s and closes. The
-//! cluster directory has a symlink to the socket, whose path is limited to 107 bytes (unix(7)).
+//! Newline-delimited JSON over a Unix socket: the client sends one [`Request`], and the supervisor replies with
+//! [`Event`]s and closes. The cluster directory has a symlink to the socket, whose path is limited to 107 bytes
+//! (unix(7)).
 
 use std::io::{BufRead as _, BufReader, Write as _};
 use std::os::unix::net::UnixStream;

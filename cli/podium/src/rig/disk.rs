@@ -25,8 +25,8 @@ pub(crate) fn mebibytes(text: &str) -> anyhow::Result<u64> {
     Ok(size)
 }
 
-/// Grows existing disks to the requested size, and returns the size for new ones. The machines must be off; each extends its STATE
-/// partition when it boots.
+/// Grows existing disks to the requested size, and returns the size for new ones. The machines must be off; each
+/// extends its STATE partition when it boots.
 pub(super) fn prepare(
     layout: &Layout,
     machines: u16,

@@ -1,4 +1,5 @@
-//! Outbound network options of `podium up` and `podium local snapshot load`, and the translation of the host's proxy settings.
+//! Outbound network options of `podium up` and `podium local snapshot load`, and the translation of the host's proxy
+//! settings.
 
 use std::ffi::OsString;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -62,7 +63,8 @@ impl Network {
         self.access_in(&variable)
     }
 
-    /// Builds the outbound settings from the proxy variables. A proxy on the host's loopback interface is reached through a port of the gateway.
+    /// Builds the outbound settings from the proxy variables. A proxy on the host's loopback interface is reached
+    /// through a port of the gateway.
     fn access_in(&self, environment: Environment<'_>) -> Access {
         let mut access = Access::default();
         if self.offline {

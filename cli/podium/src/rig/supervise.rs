@@ -1,7 +1,8 @@
 //! The supervisor process that owns a local cluster's network, registry and machines.
 //!
-//! It boots or restores the cluster and serves one control connection at a time, including fault requests during boot. It exits on request,
-//! on SIGTERM, or if its starting client disconnects before the cluster is ready. The kernel then kills its children.
+//! It boots or restores the cluster and serves one control connection at a time, including fault requests during boot.
+//! It exits on request, on SIGTERM, or if its starting client disconnects before the cluster is ready. The kernel then
+//! kills its children.
 
 use std::os::unix::net::UnixListener;
 use std::path::Path;
@@ -26,7 +27,8 @@ mod rig_state;
 
 use rig_state::RigState;
 
-/// Boot timeout. One emulated machine takes half a minute on a busy two-core host, and each additional machine adds to that.
+/// Boot timeout. One emulated machine takes half a minute on a busy two-core host, and each additional machine adds to
+/// that.
 const READY_LIMIT: Duration = Duration::from_secs(240);
 const READY_LIMIT_EACH: Duration = Duration::from_secs(60);
 /// Shutdown timeout: the default 30 s pod grace period plus emulation overhead.

@@ -266,7 +266,8 @@ pub(crate) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Gives LoadBalancer Services the addresses below the DHCP range. Pools are tried in name order, so the user's own come first.
+/// Gives LoadBalancer Services the addresses below the DHCP range. Pools are tried in name order, so the user's own
+/// come first.
 fn create_address_pool(dir: &Path, layout: &Layout) -> anyhow::Result<()> {
     const POOLS: &str = "/apis/podium.dev/v1/addresspools";
     let api = SecretsDir::for_local_cluster(layout).api(dir)?;

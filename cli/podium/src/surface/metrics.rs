@@ -1,5 +1,5 @@
-//! Metric names. Many appear only in certain cluster states, so they are collected from string literals in the source. The machine and
-//! container collectors compose their names, and are run instead.
+//! Metric names. Many appear only in certain cluster states, so they are collected from string literals in the source.
+//! The machine and container collectors compose their names, and are run instead.
 
 use std::fs;
 use std::path::Path;

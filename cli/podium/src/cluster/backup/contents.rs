@@ -176,7 +176,8 @@ pub(super) fn list(arguments: &ListArgs) -> anyhow::Result<()> {
     )
 }
 
-/// Writes the selected objects, machine configs and volumes into a new directory, and then fails if the backup lacks any.
+/// Writes the selected objects, machine configs and volumes into a new directory, and then fails if the backup lacks
+/// any.
 pub(super) fn extract(arguments: &ExtractArgs) -> anyhow::Result<()> {
     let ExtractArgs { source, objects, namespace, out, volumes } = arguments;
     let backup = Backup::open(source)?;

@@ -1,4 +1,5 @@
-//! The credentials that a restore makes valid. The target cannot know whether they were revoked after the backup was taken.
+//! The credentials that a restore makes valid. The target cannot know whether they were revoked after the backup was
+//! taken.
 
 use std::path::PathBuf;
 

@@ -1,4 +1,5 @@
-//! Sends a backup's volumes to the machines. A transfer continues from its last checkpoint, within one command or in the next.
+//! Sends a backup's volumes to the machines. A transfer continues from its last checkpoint, within one command or in
+//! the next.
 
 use std::collections::BTreeMap;
 use std::ops::Deref;
@@ -147,7 +148,8 @@ impl VolumeSender<'_> {
         Ok(self.read_reported_space()?.into_keys().find(has_file))
     }
 
-    /// Reads the free space of the machines that can receive volumes, waiting a while for those that have not reported it.
+    /// Reads the free space of the machines that can receive volumes, waiting a while for those that have not reported
+    /// it.
     fn read_reported_space(&self) -> anyhow::Result<FreeSpace> {
         let mut space = FreeSpace::new();
         progress::until(CAPACITY_TIMEOUT, RETRY_DELAY, || {
@@ -318,7 +320,8 @@ impl VolumeSender<'_> {
     }
 }
 
-/// Sends the chunks, given by offset, and joins adjacent ones into messages of about [`CHUNK_BYTES`]. Returns their size.
+/// Sends the chunks, given by offset, and joins adjacent ones into messages of about [`CHUNK_BYTES`]. Returns their
+/// size.
 fn send_chunks(
     session: &mut Session,
     mut chunks: Vec<(u64, impl Deref<Target = [u8]>)>,

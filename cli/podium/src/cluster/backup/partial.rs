@@ -1,4 +1,5 @@
-//! `podium backup restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a new one.
+//! `podium backup restore SOURCE KIND/NAME`: restores a part of a backup into a running cluster. Each volume becomes a
+//! new one.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -179,7 +180,8 @@ impl VolumeCopier<'_> {
         }
     }
 
-    /// Uploads the first replica and creates the ReplicatedVolume. A temporary snapshot, if one is needed, is erased once that replica has been cloned from it.
+    /// Uploads the first replica and creates the ReplicatedVolume. A temporary snapshot, if one is needed, is erased
+    /// once that replica has been cloned from it.
     fn copy_replicated(
         &self,
         volume: &Volume,

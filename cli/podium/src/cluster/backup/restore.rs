@@ -1,7 +1,7 @@
 //! `podium backup restore`: restores a backup into a new, empty cluster.
 //!
-//! The CLI reads the backup, so the machines need neither the bucket nor the key in advance. Progress is kept in the cluster's store: after
-//! an interruption the same command resumes and sends no data twice.
+//! The CLI reads the backup, so the machines need neither the bucket nor the key in advance. Progress is kept in the
+//! cluster's store: after an interruption the same command resumes and sends no data twice.
 
 use std::collections::BTreeMap;
 use std::path::Path;
@@ -344,7 +344,8 @@ impl Restore<'_> {
         Ok(serde_json::from_value(retry(|| post(self.api, wire::RESTORE, "", &request))?)?)
     }
 
-    /// Returns whether this run or an interrupted one has asked for paused workloads. The label of `kube-system` records that.
+    /// Returns whether this run or an interrupted one has asked for paused workloads. The label of `kube-system`
+    /// records that.
     fn settle_pause(&self, is_requested: bool, system: Records) -> anyhow::Result<bool> {
         if is_requested {
             let paused: Records = system.into_iter().map(podium_backup::restore::pause).collect();

@@ -1,4 +1,5 @@
-//! `podium backup take-over`: ends the restore hold ([`podium_types::restore_hold`]). It can be repeated after an interruption.
+//! `podium backup take-over`: ends the restore hold ([`podium_types::restore_hold`]). It can be repeated after an
+//! interruption.
 
 use anyhow::Context as _;
 use podium_types::restore_hold::{self, LABEL};

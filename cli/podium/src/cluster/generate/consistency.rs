@@ -7,7 +7,8 @@ use anyhow::{bail, ensure};
 use podium_init::config::MachineConfig;
 use podium_init::config::diff::list_shared;
 
-/// Fails if the configs differ in a shared setting, repeat an address, lock a machine out, or disagree on `cluster.expect`.
+/// Fails if the configs differ in a shared setting, repeat an address, lock a machine out, or disagree on
+/// `cluster.expect`.
 pub(super) fn check(machines: &[(&str, MachineConfig)]) -> anyhow::Result<()> {
     let founders: Vec<_> =
         machines.iter().filter(|(_, config)| config.cluster.expect > 0).collect();

@@ -1,4 +1,5 @@
-//! Removes what belongs to the source cluster's controllers and users, and adds StorageClasses under the names that the objects use. Does no I/O.
+//! Removes what belongs to the source cluster's controllers and users, and adds StorageClasses under the names that the
+//! objects use. Does no I/O.
 
 use std::collections::BTreeSet;
 
@@ -98,7 +99,8 @@ fn remove_finalizers(object: &mut Value) -> Vec<String> {
     removed.map(|name| format!("it loses the finalizer {}", text(&name, ""))).collect()
 }
 
-/// Removes the subjects that are not imported, because the same name may be another identity here. Describes each removal.
+/// Removes the subjects that are not imported, because the same name may be another identity here. Describes each
+/// removal.
 fn remove_subjects(
     binding: &mut Value,
     namespaces: &BTreeSet<String>,

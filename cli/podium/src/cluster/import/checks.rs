@@ -1,4 +1,5 @@
-//! Finds what a simulation cannot: add-ons that are built in, kinds that nothing acts on, and what stays behind. Does no I/O.
+//! Finds what a simulation cannot: add-ons that are built in, kinds that nothing acts on, and what stays behind. Does
+//! no I/O.
 
 use std::collections::BTreeSet;
 

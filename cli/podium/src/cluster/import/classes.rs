@@ -1,4 +1,5 @@
-//! Decides who serves each IngressClass and GatewayClass: its own controller if that is imported, or else the gateway. Does no I/O.
+//! Decides who serves each IngressClass and GatewayClass: its own controller if that is imported, or else the gateway.
+//! Does no I/O.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -123,7 +124,8 @@ fn list_classes(contents: &Contents, key: &ObjectKey, object: &Value) -> Vec<Obj
 }
 
 impl<'a> Planner<'a> {
-    /// Decides who serves a class, and adds the class to import. Returns a takeover if it passes from another controller to the gateway.
+    /// Decides who serves a class, and adds the class to import. Returns a takeover if it passes from another
+    /// controller to the gateway.
     fn plan_class(&mut self, key: &ObjectKey, routes: Vec<ObjectKey>) -> Option<Takeover> {
         let source_class = self.contents.find(key);
         let existing_class = self.find_present(key);

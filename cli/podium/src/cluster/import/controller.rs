@@ -1,4 +1,5 @@
-//! Finds the source's ingress controllers, and translates their settings into annotations of an IngressClass. Does no I/O.
+//! Finds the source's ingress controllers, and translates their settings into annotations of an IngressClass. Does no
+//! I/O.
 
 mod address;
 mod nginx;

@@ -1,7 +1,8 @@
-//! `podium volume-files`: turns a directory tree into a stream and back, with owners, modes, modification times, holes, hard links and
-//! extended attributes.
+//! `podium volume-files`: turns a directory tree into a stream and back, with owners, modes, modification times, holes,
+//! hard links and extended attributes.
 //!
-//! Equal trees give equal streams on any file system, so a digest of the stream verifies a copy. Both ends run the same program.
+//! Equal trees give equal streams on any file system, so a digest of the stream verifies a copy. Both ends run the same
+//! program.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -130,7 +131,8 @@ impl<W: Write> Packer<'_, W> {
         })?)
     }
 
-    /// Sends one directory entry, fills `children` for a directory, and returns the attributes. A further hard link has none.
+    /// Sends one directory entry, fills `children` for a directory, and returns the attributes. A further hard link has
+    /// none.
     fn add_entry(
         &mut self,
         path: &Path,

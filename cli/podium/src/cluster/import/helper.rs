@@ -86,7 +86,8 @@ impl<'a> Helpers<'a> {
         })
     }
 
-    /// Replaces any pod that an earlier import has left, waits until the new one runs, and installs the copy tool in it.
+    /// Replaces any pod that an earlier import has left, waits until the new one runs, and installs the copy tool in
+    /// it.
     pub(super) fn start(&self, api: &'a Api, pod: &Value) -> anyhow::Result<Helper<'_, 'a>> {
         let pods = format_collection("pods", pod);
         let selector =

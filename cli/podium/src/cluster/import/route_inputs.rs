@@ -1,4 +1,5 @@
-//! The Secrets and ConfigMaps that Ingresses take from other namespaces. ingress-nginx needs no grant for them. Does no I/O.
+//! The Secrets and ConfigMaps that Ingresses take from other namespaces. ingress-nginx needs no grant for them. Does no
+//! I/O.
 
 use podium_restore::Objects;
 use podium_types::gateway::annotations::find_nginx;

@@ -64,8 +64,8 @@ pub(super) fn share(
     }
 }
 
-/// Finds the routes that would get the requests of a route which stays behind. Its rule may be in the controller's settings, and it may
-/// be the login of other routes, so it counts even without annotations.
+/// Finds the routes that would get the requests of a route which stays behind. Its rule may be in the controller's
+/// settings, and it may be the login of other routes, so it counts even without annotations.
 pub(super) fn check(
     contents: &Contents,
     existing: &Objects,

@@ -192,7 +192,8 @@ fn split<'p, 'a>(probes: &'p [Probe<'a>]) -> Vec<Vec<&'p Probe<'a>>> {
         .collect()
 }
 
-/// Returns the object to simulate: without large values, allocated addresses, or anything that would keep pods from starting.
+/// Returns the object to simulate: without large values, allocated addresses, or anything that would keep pods from
+/// starting.
 fn build_probe(item: &Item, claims: &[&ObjectKey]) -> Value {
     let mut object = item.object.clone();
     object::set_annotation(&mut object, "kubectl.kubernetes.io/last-applied-configuration", None);

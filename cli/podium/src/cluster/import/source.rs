@@ -42,7 +42,8 @@ pub(super) struct Contents {
     pub(super) is_whole: bool,
 }
 
-/// Reads all restorable objects, and selects `namespaces` and the `workloads` of `kube-system`. If nothing is named, it selects all namespaces but the system's.
+/// Reads all restorable objects, and selects `namespaces` and the `workloads` of `kube-system`. If nothing is named, it
+/// selects all namespaces but the system's.
 pub(super) fn read(
     api: &Api,
     namespaces: &[String],
@@ -144,7 +145,8 @@ pub(super) fn read_destination(api: &Api, namespaces: &[String]) -> anyhow::Resu
 }
 
 impl Contents {
-    /// Moves the chosen namespaces, the keys in `parts`, and the shared objects that they need from `others` into the import.
+    /// Moves the chosen namespaces, the keys in `parts`, and the shared objects that they need from `others` into the
+    /// import.
     pub(super) fn select(
         mut others: Objects,
         namespaces: &[String],

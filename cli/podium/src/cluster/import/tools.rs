@@ -1,6 +1,7 @@
 //! The shell commands that read and write a volume in a temporary pod. They run in the volume's directory.
 //!
-//! BusyBox's tar loses large owner IDs, holes and extended attributes. So the pods run this program, which is static, or else GNU tar.
+//! BusyBox's tar loses large owner IDs, holes and extended attributes. So the pods run this program, which is static,
+//! or else GNU tar.
 
 use serde_json::Value;
 

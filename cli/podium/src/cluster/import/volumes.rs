@@ -39,7 +39,8 @@ impl DataSource for Copier<'_> {
         preflight::check(self, items)
     }
 
-    /// Copies a claim's files and compares digests. Files in the new volume are removed only if an interrupted copy left them.
+    /// Copies a claim's files and compares digests. Files in the new volume are removed only if an interrupted copy
+    /// left them.
     fn copy(&self, item: &Item, claim: &Value, _: Option<&mut Value>) -> anyhow::Result<()> {
         let name = format_name(claim);
         let reader =
@@ -150,7 +151,8 @@ impl<'a> Copier<'a> {
         self.helpers.start(api, &reader)
     }
 
-    /// Builds the pod that writes the copy. It decides where the volume is created, so it goes where the claim's workload will run.
+    /// Builds the pod that writes the copy. It decides where the volume is created, so it goes where the claim's
+    /// workload will run.
     fn build_writer(&self, item: &Item, claim: &Value) -> anyhow::Result<Value> {
         let mut writer = self.helpers.build_pod(claim, false);
         let workload = &self.placement.templates.get(&item.key).unwrap_or(&Value::Null)["spec"];

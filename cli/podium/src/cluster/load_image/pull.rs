@@ -1,4 +1,5 @@
-//! `podium image load IMAGE`: pulls an image into an archive on this host, with the credentials of `docker login` or `podman login`.
+//! `podium image load IMAGE`: pulls an image into an archive on this host, with the credentials of `docker login` or
+//! `podman login`.
 
 use std::fs::File;
 use std::io::Write as _;

@@ -1,7 +1,7 @@
 //! `podium machine config`, `apply` and `confirm`: machine config changes with automatic rollback.
 //!
-//! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, and only if the machine still reaches
-//! everything that it reached before.
+//! A machine reverts a new config unless it is confirmed. The CLI confirms through the cluster, and only if the machine
+//! still reaches everything that it reached before.
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -164,7 +164,8 @@ pub(super) fn try_config(
     options: TrialArgs,
 ) -> anyhow::Result<Vec<String>> {
     let name = config.name;
-    // The confirmation may travel through another machine, so it does not show that this one's firewall admits the administrator.
+    // The confirmation may travel through another machine, so it does not show that this one's firewall admits the
+    // administrator.
     let mut servers =
         if options.force || options.dry_run { Vec::new() } else { config.api.split()? };
     servers.retain(responds);
@@ -193,7 +194,8 @@ pub(super) fn responds(server: &Api) -> bool {
     server.get("/livez").is_ok()
 }
 
-/// Confirms the config once the machine runs it, passes its earlier checks, and `servers` respond. Fails with the reason for a rollback.
+/// Confirms the config once the machine runs it, passes its earlier checks, and `servers` respond. Fails with the
+/// reason for a rollback.
 pub(super) fn follow(
     config: &Config<'_>,
     digest: &str,

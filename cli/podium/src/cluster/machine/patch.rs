@@ -173,7 +173,8 @@ fn plan_change<'a>(
     Ok((!fields.is_empty()).then(|| Change { name, old, before: active.clone(), fields, new }))
 }
 
-/// Runs a check on a machine's config once no other is being tried. The leader may be applying an earlier patch, which restarts `node`.
+/// Runs a check on a machine's config once no other is being tried. The leader may be applying an earlier patch, which
+/// restarts `node`.
 fn when_settled<T>(
     config: &Config<'_>,
     check: impl Fn(&ActiveConfig) -> anyhow::Result<T>,

@@ -30,7 +30,8 @@ use crate::{duration, output, progress, rig};
 const OPERATIONS: &str = "/apis/podium.dev/v1/machineoperations";
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
-/// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not wait.
+/// The longest that a stage of `shutdown --all` waits: the grace period that a machine gives its pods. A UPS does not
+/// wait.
 const STAGE_TIMEOUT: Duration = Duration::from_secs(90);
 
 #[derive(Debug, Args)]
@@ -150,7 +151,8 @@ fn shut_down_cluster(
     })
 }
 
-/// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's, show nothing.
+/// Finds an API server's machine whose kernel still rejects connections. Other addresses, such as a load balancer's,
+/// show nothing.
 fn find_running_host(api: &Api, nodes: &[Value]) -> Option<String> {
     let is_machine = |address: &SocketAddr| {
         let mut entries =
@@ -217,7 +219,8 @@ impl Power<'_> {
         Ok(impact.describe(name).into_iter().next())
     }
 
-    /// Creates a MachineOperation and watches it: to its end, or without `should_wait`, until the first machine goes down.
+    /// Creates a MachineOperation and watches it: to its end, or without `should_wait`, until the first machine goes
+    /// down.
     fn run_operation(&self, names: &[&str], should_wait: bool) -> anyhow::Result<()> {
         let verb = self.action.verb();
         let request = json!({
@@ -382,7 +385,8 @@ impl Power<'_> {
         members.into_iter().try_for_each(|member| self.wait_until_done(&member.machine))
     }
 
-    /// Deletes the pods with volumes while all replicas and the quorum are still there. Their replacements wait for the next boot.
+    /// Deletes the pods with volumes while all replicas and the quorum are still there. Their replacements wait for the
+    /// next boot.
     fn close_volumes(&self, nodes: &[Value]) -> anyhow::Result<()> {
         nodes.iter().try_for_each(|node| drain::cordon(self.api, object::name(node)))?;
         let is_on_ready_node = |pod: &Value| {
@@ -421,7 +425,8 @@ impl Power<'_> {
         })
     }
 
-    /// Polls until `find_obstacle` finds none. Errors count as obstacles, because the API server itself may be rebooting.
+    /// Polls until `find_obstacle` finds none. Errors count as obstacles, because the API server itself may be
+    /// rebooting.
     fn wait(
         &self,
         activity: &str,

@@ -24,7 +24,8 @@ pub(super) struct Selection {
 }
 
 impl Selection {
-    /// Returns the selected Nodes in the order in which changing them risks least: workers, voters, and then the leader.
+    /// Returns the selected Nodes in the order in which changing them risks least: workers, voters, and then the
+    /// leader.
     pub(super) fn list_nodes(&self, api: &Api) -> anyhow::Result<Vec<Value>> {
         let mut nodes = api.items(&format!(
             "{NODES}?labelSelector={}",

@@ -16,7 +16,8 @@ pub(super) enum Observation<T> {
     Finished(T),
 }
 
-/// Polls until the work has finished. The API server itself may restart, so only `stall_timeout` without any change ends the wait.
+/// Polls until the work has finished. The API server itself may restart, so only `stall_timeout` without any change
+/// ends the wait.
 pub(super) fn run<T>(
     advice: &str,
     stall_timeout: Duration,

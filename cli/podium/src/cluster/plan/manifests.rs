@@ -11,7 +11,8 @@ use serde_json::Value;
 
 /// The API server's limit on a request body.
 const MAX_FILE_BYTES: u64 = 3 << 20;
-/// The programs that build a kustomization, with their subcommands. kubectl comes first, because `kubectl apply -k` would use its version.
+/// The programs that build a kustomization, with their subcommands. kubectl comes first, because `kubectl apply -k`
+/// would use its version.
 const BUILDERS: [(&str, &str); 2] = [("kubectl", "kustomize"), ("kustomize", "build")];
 
 /// Builds a kustomization with the first of [`BUILDERS`] that is installed.

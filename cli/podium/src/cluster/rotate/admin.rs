@@ -1,7 +1,8 @@
 //! `podium key rotate admin`: replaces the admin key.
 //!
-//! It registers the new key, tests it, writes it wherever the old key is stored, and then uses it to revoke all others. Both keys are valid
-//! until the last step, so an interruption never locks the user out, and a second run completes the rotation.
+//! It registers the new key, tests it, writes it wherever the old key is stored, and then uses it to revoke all others.
+//! Both keys are valid until the last step, so an interruption never locks the user out, and a second run completes the
+//! rotation.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -53,7 +54,8 @@ pub(super) fn run(dir: &Path, Options { out, cluster }: &Options) -> anyhow::Res
     )
 }
 
-/// Registers, tests and saves a new admin key, and then revokes the others. Returns a client with the new key, and the files that have it.
+/// Registers, tests and saves a new admin key, and then revokes the others. Returns a client with the new key, and the
+/// files that have it.
 pub(super) fn replace_key(
     api: &Api,
     files: &CredentialFiles,

@@ -18,7 +18,8 @@ pub(super) struct CredentialFiles {
 }
 
 impl CredentialFiles {
-    /// Waits for the locks on the files' directories. Also returns a client with the credentials that the files then have.
+    /// Waits for the locks on the files' directories. Also returns a client with the credentials that the files then
+    /// have.
     pub(super) fn lock(dir: &Path, cluster: &ClusterArgs) -> anyhow::Result<(Self, Api)> {
         let directory = cluster.folder(dir, &cluster.api(dir)?.context().name);
         let kubeconfigs = cluster.kubeconfigs(dir);

@@ -18,7 +18,8 @@ pub(super) enum Scope {
     VotersAndPods,
 }
 
-/// Waits until the old keys are rejected within `scope`, and returns the cluster's keys. A worker that is off only causes a warning.
+/// Waits until the old keys are rejected within `scope`, and returns the cluster's keys. A worker that is off only
+/// causes a warning.
 pub(super) fn confirm(api: &Api, scope: Scope) -> anyhow::Result<KeyStatus> {
     let mut keys = KeyStatus::default();
     let mut obstacles = Vec::new();

@@ -1,6 +1,7 @@
 //! `podium machine expel --rotate-keys`: expels a machine, and replaces the credentials that it had.
 //!
-//! The progress is kept on this computer, because the thief could forge it in the cluster. Without it, every step is repeated.
+//! The progress is kept on this computer, because the thief could forge it in the cluster. Without it, every step is
+//! repeated.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -31,7 +32,8 @@ use crate::{output, progress, secret};
 enum Step {
     /// First, because each backup has the other keys.
     BackupKey,
-    /// The CA, the token signing key and the admin key. Each gives access that can replace the others, so they are repeated together.
+    /// The CA, the token signing key and the admin key. Each gives access that can replace the others, so they are
+    /// repeated together.
     ApiKeys,
     /// An administrator can read them.
     ConfigTokens,
@@ -141,7 +143,8 @@ fn may_have_voted(machine: &Machine) -> bool {
         || machine.metadata.annotation(WAS_ELIGIBLE).is_some()
 }
 
-/// Checks the preconditions, and chooses the steps, the new secrets and the user's tasks. A machine that had the store had all keys.
+/// Checks the preconditions, and chooses the steps, the new secrets and the user's tasks. A machine that had the store
+/// had all keys.
 fn plan(
     api: &Api,
     options: &Options,

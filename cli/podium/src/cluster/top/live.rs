@@ -1,4 +1,5 @@
-//! Interactive mode of `podium top`. Input, API polling and drawing use separate threads, so keys work while the API is unresponsive.
+//! Interactive mode of `podium top`. Input, API polling and drawing use separate threads, so keys work while the API is
+//! unresponsive.
 
 use std::io::Write as _;
 use std::sync::Arc;

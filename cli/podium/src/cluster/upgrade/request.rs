@@ -31,7 +31,8 @@ fn update(api: &Api, desired: &Value) -> anyhow::Result<Value> {
     bail!("{ATTEMPTS} updates of the ClusterUpgrade conflicted with other changes")
 }
 
-/// Copies the request in `desired` to the current object, unless another client has changed the spec since `desired` was read.
+/// Copies the request in `desired` to the current object, unless another client has changed the spec since `desired`
+/// was read.
 fn rebase(desired: &Value, mut current: Value) -> anyhow::Result<Value> {
     let is_unchanged = |field: &str| desired["metadata"][field] == current["metadata"][field];
     ensure!(

@@ -37,8 +37,8 @@ pub(super) fn group_by_architecture(machines: Vec<Machine>) -> ByArchitecture<Ve
     fleet
 }
 
-/// Selects the image for each architecture of the cluster, and ignores the others. An image of unknown architecture is only for a cluster
-/// that has a single one; the machines check it.
+/// Selects the image for each architecture of the cluster, and ignores the others. An image of unknown architecture is
+/// only for a cluster that has a single one; the machines check it.
 fn assign<T>(
     offered: Vec<(Option<String>, T)>,
     fleet: &ByArchitecture<Vec<Machine>>,
@@ -151,8 +151,8 @@ pub(super) fn list_digests(spec: &Value) -> Vec<&str> {
     releases.chain([spec]).filter_map(|release| release["image"]["digest"].as_str()).collect()
 }
 
-/// Returns the releases for `--rollback`, or `None` to repeat a rollback that has failed or is under way. The previous releases of that one
-/// are those that the administrator wants to leave.
+/// Returns the releases for `--rollback`, or `None` to repeat a rollback that has failed or is under way. The previous
+/// releases of that one are those that the administrator wants to leave.
 pub(super) fn choose_rollback(
     upgrade: Option<&Value>,
     fleet: &ByArchitecture<Vec<Machine>>,
@@ -182,7 +182,8 @@ fn is_unfinished_rollback(upgrade: &Value, fleet: &ByArchitecture<Vec<Machine>>)
     !digests.is_empty() && is_rollback && fleet.values().flatten().any(lags)
 }
 
-/// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the image that it runs.
+/// Returns the previous releases that the ClusterUpgrade records. An architecture that it did not upgrade keeps the
+/// image that it runs.
 fn find_previous_releases(
     upgrade: Option<&Value>,
     fleet: &ByArchitecture<Vec<Machine>>,

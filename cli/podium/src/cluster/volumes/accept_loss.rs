@@ -1,5 +1,5 @@
-//! `podium volume accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost, or chooses a replica after a
-//! rollback of the cluster.
+//! `podium volume accept-loss`: recovers a volume from a stale replica after all in-sync replicas are lost, or chooses
+//! a replica after a rollback of the cluster.
 //!
 //! It first shows each replica's age, and changes nothing until one is chosen.
 
@@ -129,7 +129,8 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
     output::print_result(&json!({"volume": handle, "kept": machine}), summary)
 }
 
-/// Chooses a replica of a volume that a rollback has suspended. One that the rolled-back store does not list gets a new ID.
+/// Chooses a replica of a volume that a rollback has suspended. One that the rolled-back store does not list gets a new
+/// ID.
 fn choose_after_rollback(
     state: &State,
     volume: &ReplicatedVolume,

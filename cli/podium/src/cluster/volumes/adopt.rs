@@ -1,4 +1,5 @@
-//! `podium volume adopt`: recreates the objects of a volume that was created after the state to which the cluster was rolled back.
+//! `podium volume adopt`: recreates the objects of a volume that was created after the state to which the cluster was
+//! rolled back.
 
 use std::path::Path;
 

@@ -1,7 +1,7 @@
 //! Looks for recurring errors in the logs of ready pods, with the user's own permissions.
 //!
-//! A pod that cannot reach its database looks healthy in every object. What its log says is shown as evidence only: it changes no
-//! severity and no exit code.
+//! A pod that cannot reach its database looks healthy in every object. What its log says is shown as evidence only: it
+//! changes no severity and no exit code.
 
 use std::collections::BTreeMap;
 
@@ -63,7 +63,8 @@ pub(super) struct LogErrors {
     lines: Vec<String>,
 }
 
-/// Reads the logs of one ready pod of each owner. `namespace` is `None` for all namespaces. A log that cannot be read is left out.
+/// Reads the logs of one ready pod of each owner. `namespace` is `None` for all namespaces. A log that cannot be read
+/// is left out.
 pub(super) fn search(
     api: &Api,
     namespace: Option<&str>,

@@ -91,7 +91,8 @@ pub(super) fn describe_one(trouble: &Value, log_errors: &[LogErrors]) -> anyhow:
     Ok(parts.join("\n"))
 }
 
-/// Formats a list of problems. `omitted` counts those that the server has left out, and `namespace` is `None` for all namespaces.
+/// Formats a list of problems. `omitted` counts those that the server has left out, and `namespace` is `None` for all
+/// namespaces.
 pub(super) fn describe_list(
     troubles: &[Value],
     omitted: u64,

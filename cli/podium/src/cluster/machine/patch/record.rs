@@ -20,7 +20,8 @@ use crate::connect::{Api, api};
 pub(super) const PATCHES: &str = "/apis/podium.dev/v1/machineconfigpatches";
 const SECRETS: &str = "/api/v1/namespaces/kube-system/secrets";
 
-/// Stores a patch and returns its object, or `None` if no machine needs a change and the latest stored patch is the same.
+/// Stores a patch and returns its object, or `None` if no machine needs a change and the latest stored patch is the
+/// same.
 pub(super) fn store(
     api: &Api,
     selection: &Selection,
@@ -52,7 +53,8 @@ pub(super) fn store(
     Ok(created)
 }
 
-/// Creates the patch under the next number, retrying if another administrator takes it. Returns `None` for a needless repeat.
+/// Creates the patch under the next number, retrying if another administrator takes it. Returns `None` for a needless
+/// repeat.
 fn create(api: &Api, mut record: Value, has_changes: bool) -> anyhow::Result<Option<Value>> {
     loop {
         let stored = api

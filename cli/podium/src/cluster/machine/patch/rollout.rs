@@ -1,4 +1,5 @@
-//! Watches the leader apply a stored patch. The CLI itself only confirms a narrower API rule, and stores the patches that undo a failed one.
+//! Watches the leader apply a stored patch. The CLI itself only confirms a narrower API rule, and stores the patches
+//! that undo a failed one.
 
 use std::fmt::Write as _;
 use std::time::Duration;
