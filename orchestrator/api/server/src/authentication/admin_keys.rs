@@ -7,6 +7,9 @@
 //!
 //! An administrator can revoke only keys other than the one that authenticated the request, which prevents accidental lockout. A new key in
 //! a machine's config is always valid on that machine, so the owner of the machines can regain access.
+//!
+//! If the stored record cannot be parsed, every key counts as revoked, and nothing replaces the record. The
+//! administrator then restores an earlier backup into a new cluster.
 
 use std::collections::BTreeSet;
 
@@ -28,8 +31,9 @@ const ADMITTED_MAX: usize = 8;
 const REPORTED_MAX: usize = 8;
 
 /// The stored set of admin keys, identified by fingerprint ([`identity`]). Stored as JSON, so later releases can add fields.
+///
+/// Every release writes both lists. They have no default, or a record that lost `revoked` would revoke nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
-#[serde(default)]
 pub struct Administrators {
     /// Fingerprints of the added keys, oldest first.
     admitted: Vec<String>,
@@ -49,7 +53,7 @@ pub enum AdminKeyError {
     #[error("your key is no longer an admin key")]
     Unknown,
     #[error(
-        "the cluster's record of admin keys is unreadable: restore a backup into a new cluster"
+        "the cluster's record of admin keys is unreadable: restore an earlier backup into a new cluster that has a new admin key"
     )]
     Unreadable,
 }
@@ -91,6 +95,9 @@ impl Administrators {
     /// Returns the fingerprints of all valid keys.
     #[must_use]
     pub fn fingerprints(&self, configured: &AdminKey) -> BTreeSet<String> {
+        if self.is_unreadable {
+            return BTreeSet::new();
+        }
         let all = self.admitted.iter().cloned().chain([identity(&configured.0)]);
         all.filter(|it| !self.revoked.contains(it)).collect()
     }
@@ -160,6 +167,9 @@ impl Administrators {
     /// Returns the fingerprints of the keys that any machine accepts, or would accept as a voter.
     #[must_use]
     pub fn list_valid(&self, configured: &AdminKey, state: &View) -> BTreeSet<String> {
+        if self.is_unreadable {
+            return BTreeSet::new();
+        }
         let mut keys = self.fingerprints(configured);
         let machines = list_machines(state);
         keys.extend(
@@ -201,6 +211,10 @@ fn list_configured(machine: &serde_json::Value) -> impl Iterator<Item = String> 
 
 #[cfg(test)]
 mod tests {
+    use podium_store::{EphemeralStore, Operation, StoreHandle as _, Transaction, TransactionId};
+    use podium_types::ObjectKey;
+    use podium_types::kind::resources;
+
     use super::*;
 
     fn key(number: u8) -> AdminKey {
@@ -240,6 +254,36 @@ mod tests {
         let keys = Administrators::read(br#"{"revoked": 1}"#);
         assert!(!keys.include(&key(0), &key(0)));
         assert_ne!(keys.revocation_epoch(), Administrators::default().revocation_epoch());
+    }
+
+    #[test]
+    fn damaged_record_is_neither_trusted_nor_replaced() {
+        let configured = key(0);
+        let machine_key = ObjectKey::new(resources::MACHINES, "", "n1").storage_key();
+        let machine = serde_json::json!({"status": {"adminKeys": [identity(&configured.0)]}});
+        for record in ["", "null", "[]", "{}", r#"{"admitted": []}"#, r#"{"admitted": [], "rev"#] {
+            let operations = vec![
+                Operation::Put { key: KEY.into(), value: record.into() },
+                Operation::Put {
+                    key: machine_key.as_str().into(),
+                    value: machine.to_string().into(),
+                },
+            ];
+            let store = EphemeralStore::default();
+            let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+            futures::executor::block_on(store.transact(transaction)).expect("committed");
+            let state = store.local();
+            let keys = Administrators::of(&state);
+            assert!(!keys.include(&configured, &configured), "{record}");
+            assert_eq!(keys.list_valid(&configured, &state), BTreeSet::new(), "{record}");
+            assert_eq!(Administrators::load_for_update(&state), Err(AdminKeyError::Unreadable));
+        }
+    }
+
+    #[test]
+    fn record_with_an_unknown_field_is_readable() {
+        let keys = Administrators::read(br#"{"admitted": [], "revoked": [], "added": 1}"#);
+        assert!(keys.include(&key(0), &key(0)));
     }
 
     #[test]
