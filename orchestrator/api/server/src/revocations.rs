@@ -7,6 +7,7 @@ use podium_types::kind::resources;
 use podium_types::kinds::podium::join_token::FOUNDING;
 use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::{ObjectKey, object};
+use serde::de::IgnoredAny;
 use serde_json::Value;
 
 use crate::status::Status;
@@ -83,6 +84,15 @@ pub fn is_name_expelled(view: &View, name: &str) -> bool {
         str::from_utf8(&record.value).is_ok_and(|text| text.contains("Expelled"))
             && is_expelled(&parse(record))
     })
+}
+
+/// Whether the record of this Machine cannot be parsed, so that [`is_name_expelled`] may miss its expulsion. That function
+/// does not presume an expulsion, because a machine that reads of its own expulsion stops working.
+pub(crate) fn is_machine_unreadable(view: &View, name: &str) -> bool {
+    let key = ObjectKey::new(resources::MACHINES, "", name).storage_key();
+    let Some(record) = view.get(&key) else { return false };
+    let Ok(text) = str::from_utf8(&record.value) else { return true };
+    serde_json::from_str::<IgnoredAny>(text).is_err()
 }
 
 /// Returns the identity key, in base64, of the last deleted Machine with this name.

@@ -14,6 +14,7 @@ use serde::Deserialize;
 
 use super::{SERVICE_ACCOUNT_PREFIX, SERVICE_ACCOUNTS, User};
 use crate::authentication::tokens::{Claims, ObjectRef};
+use crate::revocations;
 
 /// Leeway for clock skew and for objects that are being deleted, as in Kubernetes.
 const LEEWAY_SECONDS: i64 = 60;
@@ -30,6 +31,10 @@ pub enum TokenError {
     Absent(GroupResource, String),
     #[error("the token belongs to the expelled machine {0:?}")]
     Expelled(String),
+    #[error(
+        "cannot check whether the machine {0:?} was expelled: its stored Machine is unreadable"
+    )]
+    UnreadableMachine(String),
 }
 
 /// The few fields of an object that token validation needs. Decoding entire objects on every request would be slow.
@@ -74,16 +79,24 @@ pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenE
     if let Some(secret) = &bound.secret {
         there(resources::SECRETS, &bound.namespace, secret)?;
     }
-    if let Some(node) = &bound.node
-        && crate::revocations::is_name_expelled(state, &node.name)
-    {
-        return Err(TokenError::Expelled(node.name.clone()));
+    if let Some(node) = &bound.node {
+        check_not_expelled(state, &node.name)?;
     }
     match (&bound.pod, &bound.node) {
         (Some(pod), _) => there(resources::PODS, &bound.namespace, pod),
         (None, Some(node)) => there(resources::NODES, "", node),
         (None, None) => Ok(()),
     }
+}
+
+fn check_not_expelled(state: &View, machine: &str) -> Result<(), TokenError> {
+    if revocations::is_name_expelled(state, machine) {
+        return Err(TokenError::Expelled(machine.to_owned()));
+    }
+    if revocations::is_machine_unreadable(state, machine) {
+        return Err(TokenError::UnreadableMachine(machine.to_owned()));
+    }
+    Ok(())
 }
 
 /// Returns the user of a validated token.
@@ -107,4 +120,30 @@ pub fn user(claims: &Claims) -> User {
     }
     let uid = Some(bound.serviceaccount.uid.clone());
     User { uid, extra, ..User::authenticated(name, groups) }
+}
+
+#[cfg(test)]
+mod tests {
+    use podium_store::{EphemeralStore, Operation, StoreHandle as _, Transaction, TransactionId};
+
+    use super::*;
+
+    #[test]
+    fn token_of_an_unreadable_machine_is_rejected() {
+        let unreadable = Err(TokenError::UnreadableMachine("n1".to_owned()));
+        for (record, expected) in [
+            (&br#"{"spec":{}}"#[..], Ok(())),
+            (br#"{"spec":{"voting":"Expelled"}}"#, Err(TokenError::Expelled("n1".to_owned()))),
+            (br#"{"spec":{"voting":"Expel"#, unreadable.clone()),
+            (b"{\"spec\":{\"voting\":\"Expelled\",\"os\":\"\xff\"}}", unreadable),
+        ] {
+            let key = ObjectKey::new(resources::MACHINES, "", "n1").storage_key();
+            let operations = vec![Operation::Put { key: key.into(), value: record.into() }];
+            let store = EphemeralStore::default();
+            let transaction = Transaction { id: TransactionId(1), guards: Vec::new(), operations };
+            futures::executor::block_on(store.transact(transaction)).expect("committed");
+            assert_eq!(check_not_expelled(&store.local(), "n1"), expected);
+            assert_eq!(check_not_expelled(&store.local(), "n2"), Ok(()));
+        }
+    }
 }
