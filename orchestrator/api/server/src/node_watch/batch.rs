@@ -62,19 +62,23 @@ impl WatchBatch {
             let changes = changes.cloned().collect();
             return vec![CacheUpdate::Changes { revision: self.revision, changes }];
         }
-        let (mut news, mut part, mut bytes) = (Vec::new(), Vec::new(), 0);
+        let mut updates = Vec::new();
+        let mut part = Vec::new();
+        let mut bytes = 0;
         for change in changes {
             let CacheChange::Put(record) = change else { continue };
             part.push(Record::clone(record));
             bytes += size(change);
             if bytes >= PART_BYTES {
-                news.push(CacheUpdate::Part(std::mem::take(&mut part)));
+                updates.push(CacheUpdate::Part(std::mem::take(&mut part)));
                 bytes = 0;
             }
         }
-        news.extend((!part.is_empty()).then_some(CacheUpdate::Part(part)));
-        news.push(CacheUpdate::Whole(self.revision));
-        news
+        if !part.is_empty() {
+            updates.push(CacheUpdate::Part(part));
+        }
+        updates.push(CacheUpdate::Whole(self.revision));
+        updates
     }
 }
 
@@ -83,7 +87,7 @@ impl BatchPart {
     #[must_use]
     pub fn changes(&self) -> &[CacheChange] {
         match self {
-            Self::Shared(parcel) => &parcel.changes,
+            Self::Shared(shared) => &shared.changes,
             Self::Own(changes) => changes,
         }
     }
@@ -92,7 +96,7 @@ impl BatchPart {
     #[must_use]
     pub fn bytes(&self) -> usize {
         match self {
-            Self::Shared(parcel) => parcel.bytes,
+            Self::Shared(shared) => shared.bytes,
             Self::Own(changes) => changes.iter().map(size).sum(),
         }
     }
@@ -156,11 +160,11 @@ impl SharedChanges {
 
 impl FromIterator<CacheChange> for SharedChanges {
     fn from_iter<I: IntoIterator<Item = CacheChange>>(changes: I) -> Self {
-        let mut parcel = Self::default();
+        let mut shared = Self::default();
         for (index, change) in changes.into_iter().enumerate() {
-            parcel.insert(index, change);
+            shared.insert(index, change);
         }
-        parcel
+        shared
     }
 }
 

@@ -13,7 +13,7 @@ use podium_store::{CacheChange, Record};
 use super::batch::{SharedChanges, key_of, size};
 
 /// Size of a shared batch, counting keys and values: twice the deflate window, and small enough to compress in a millisecond or two.
-const PARCEL_BYTES: usize = 64 * 1024;
+const BATCH_BYTES: usize = 64 * 1024;
 /// Size limit of the log of recent changes; the snapshot's size is used if it is larger. For a node further behind, a resync is cheaper.
 const LOG_BYTES: usize = 4 * 1024 * 1024;
 
@@ -55,7 +55,7 @@ impl BroadcastLog {
     /// Returns the record with this key from the state that all nodes receive.
     pub(super) fn get(&self, key: &str) -> Option<&Arc<Record>> {
         let (_, page) = self.pages.range::<str, _>((Unbounded, Included(key))).next_back()?;
-        match &page.changes()[place(page, key).ok()?] {
+        match &page.changes()[search(page, key).ok()?] {
             CacheChange::Put(record) => Some(record),
             CacheChange::Delete(_) => None,
         }
@@ -63,37 +63,41 @@ impl BroadcastLog {
 
     /// Sets or deletes a record in the state that all nodes receive.
     pub(super) fn set(&mut self, key: &Arc<str>, record: Option<Arc<Record>>) {
-        if self.get(key).map(|it| it.mod_revision) == record.as_ref().map(|it| it.mod_revision) {
+        if self.get(key).map(|record| record.mod_revision)
+            == record.as_ref().map(|record| record.mod_revision)
+        {
             return;
         }
         let put = record.map(CacheChange::Put);
-        self.place(key, put.clone());
+        self.update_page(key, put.clone());
         let change = put.unwrap_or_else(|| CacheChange::Delete(Arc::clone(key)));
         self.open.insert(self.open.changes().len(), change);
         self.end = self.end.saturating_add(1);
-        if self.open.bytes() >= PARCEL_BYTES {
+        if self.open.bytes() >= BATCH_BYTES {
             self.seal();
         }
     }
 
-    fn place(&mut self, key: &str, put: Option<CacheChange>) {
-        let mut before = self.pages.range_mut::<str, _>((Unbounded, Included(key)));
-        let Some((least, page)) = before.next_back() else { return };
-        let (least, page) = (Arc::clone(least), Arc::make_mut(page));
-        let found = place(page, key);
-        if let Ok(place) = found {
-            self.pages_bytes -= size(&page.remove(place));
+    /// Replaces or removes a key's record in its page. Then drops the page if it is empty, or splits it if it is too large.
+    fn update_page(&mut self, key: &str, put: Option<CacheChange>) {
+        let mut preceding = self.pages.range_mut::<str, _>((Unbounded, Included(key)));
+        let Some((lower_bound, page)) = preceding.next_back() else { return };
+        let lower_bound = Arc::clone(lower_bound);
+        let page = Arc::make_mut(page);
+        let position = search(page, key);
+        if let Ok(index) = position {
+            self.pages_bytes -= size(&page.remove(index));
         }
         if let Some(put) = put {
             self.pages_bytes += size(&put);
-            page.insert(found.unwrap_or_else(|place| place), put);
+            page.insert(position.unwrap_or_else(|index| index), put);
         }
         let count = page.changes().len();
-        if count == 0 && !least.is_empty() {
-            self.pages.remove(&least);
-        } else if count > 1 && page.bytes() > PARCEL_BYTES {
+        if count == 0 && !lower_bound.is_empty() {
+            self.pages.remove(&lower_bound);
+        } else if count > 1 && page.bytes() > BATCH_BYTES {
             let changes = page.changes().to_vec();
-            divide(least, &changes, &mut self.pages);
+            split_page(lower_bound, &changes, &mut self.pages);
         }
     }
 
@@ -112,13 +116,13 @@ impl BroadcastLog {
 
     /// Drops the log batches that precede the change with sequence number `number`.
     pub(super) fn trim_before(&mut self, number: u64) {
-        while self.log.front().is_some_and(|(first, parcel)| end_of(*first, parcel) <= number) {
+        while self.log.front().is_some_and(|(first, batch)| end_of(*first, batch) <= number) {
             self.drop_oldest();
         }
     }
 
     fn drop_oldest(&mut self) {
-        self.log_bytes -= self.log.pop_front().map_or(0, |(_, parcel)| parcel.bytes());
+        self.log_bytes -= self.log.pop_front().map_or(0, |(_, batch)| batch.bytes());
     }
 
     /// Returns true if the log still holds all changes from sequence number `number` onwards.
@@ -132,9 +136,9 @@ impl BroadcastLog {
         from: u64,
         to: u64,
     ) -> impl Iterator<Item = (&Arc<SharedChanges>, usize)> {
-        let start = self.log.partition_point(|(first, parcel)| end_of(*first, parcel) <= from);
+        let start = self.log.partition_point(|(first, batch)| end_of(*first, batch) <= from);
         let parcels = self.log.range(start..).take_while(move |(first, _)| *first < to);
-        parcels.map(move |(first, parcel)| (parcel, from.saturating_sub(*first) as usize))
+        parcels.map(move |(first, batch)| (batch, from.saturating_sub(*first) as usize))
     }
 
     /// Returns the changes from sequence number `from` onwards that are not in a log batch yet.
@@ -149,26 +153,26 @@ impl BroadcastLog {
 
 /// Splits pages until each is within the size limit or holds one record. Several large objects in one page could exceed a node's frame
 /// limit.
-fn divide(
-    least: Arc<str>,
+fn split_page(
+    lower_bound: Arc<str>,
     changes: &[CacheChange],
     pages: &mut BTreeMap<Arc<str>, Arc<SharedChanges>>,
 ) {
-    if changes.len() == 1 || changes.iter().map(size).sum::<usize>() <= PARCEL_BYTES {
-        pages.insert(least, Arc::new(changes.iter().cloned().collect()));
+    if changes.len() == 1 || changes.iter().map(size).sum::<usize>() <= BATCH_BYTES {
+        pages.insert(lower_bound, Arc::new(changes.iter().cloned().collect()));
         return;
     }
     let (front, back) = changes.split_at(changes.len() / 2);
-    divide(least, front, pages);
-    divide(Arc::clone(key_of(&back[0])), back, pages);
+    split_page(lower_bound, front, pages);
+    split_page(Arc::clone(key_of(&back[0])), back, pages);
 }
 
-fn end_of(first: u64, parcel: &SharedChanges) -> u64 {
-    first.saturating_add(parcel.changes().len() as u64)
+fn end_of(first: u64, batch: &SharedChanges) -> u64 {
+    first.saturating_add(batch.changes().len() as u64)
 }
 
 /// Binary-searches a page for a key.
-fn place(page: &SharedChanges, key: &str) -> Result<usize, usize> {
+fn search(page: &SharedChanges, key: &str) -> Result<usize, usize> {
     page.changes().binary_search_by(|change| (**key_of(change)).cmp(key))
 }
 
@@ -195,7 +199,7 @@ mod tests {
             common.set(&key, Some(Arc::new(record)));
             assert!(common.get(&key).is_some(), "{key}");
         }
-        assert!(common.pages().all(|it| it.changes().len() == 1 || it.bytes() <= PARCEL_BYTES));
+        assert!(common.pages().all(|it| it.changes().len() == 1 || it.bytes() <= BATCH_BYTES));
         assert_eq!(common.pages().map(|page| page.changes().len()).sum::<usize>(), 205);
     }
 }

@@ -17,99 +17,106 @@ use podium_types::{GroupResource, ObjectKey, custom_dns, namespace};
 
 use crate::stored::parse;
 
-static ALWAYS_NAMED: LazyLock<[Arc<str>; 3]> = LazyLock::new(|| {
+static ALWAYS_REFERENCED: LazyLock<[Arc<str>; 3]> = LazyLock::new(|| {
     [(CONFIG_MAPS, SETTINGS), (CONFIG_MAPS, custom_dns::CONFIG_MAP), (SECRETS, DEFAULT_CERTIFICATE)]
         .map(|(resource, name)| {
             ObjectKey::new(resource, namespace::SYSTEM, name).storage_key().into()
         })
 });
-static OF_NAMERS: LazyLock<[String; 3]> =
+static REFERRER_PREFIXES: LazyLock<[String; 3]> =
     LazyLock::new(|| WITH_CERTIFICATES.each_ref().map(prefix));
-static OF_CHARTER: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
+static SCOPE_PREFIXES: LazyLock<[String; 3]> = LazyLock::new(|| CHARTERING.each_ref().map(prefix));
 
 /// Index of referenced TLS Secrets, by store key.
 #[derive(Debug, Default)]
 pub(super) struct Certificates {
     /// The Secrets that each object references.
-    named_by: BTreeMap<Arc<str>, Vec<Arc<str>>>,
+    references: BTreeMap<Arc<str>, Vec<Arc<str>>>,
     /// All referenced Secrets, and whether each exists with the TLS type.
-    named: BTreeMap<Arc<str>, bool>,
+    referenced: BTreeMap<Arc<str>, bool>,
     /// The ConfigMaps that Ingresses reference.
     header_maps: BTreeSet<Arc<str>>,
 }
 
 impl Certificates {
     /// Builds the index from a view.
-    pub(super) fn of(view: &View) -> Self {
-        let mut all = Self::default();
-        all.read(view, OF_NAMERS.iter().flat_map(|prefix| view.range(prefix)));
-        all.settle(view);
-        all
+    pub(super) fn build(view: &View) -> Self {
+        let mut index = Self::default();
+        index.read(view, REFERRER_PREFIXES.iter().flat_map(|prefix| view.range(prefix)));
+        index.rebuild_referenced(view);
+        index
     }
 
     /// Returns the keys of all TLS Secrets that are sent to every node.
     pub(super) fn keys(&self) -> impl Iterator<Item = &Arc<str>> {
-        self.named.iter().filter(|(_, counts)| **counts).map(|(key, _)| key)
+        self.referenced.iter().filter(|(_, is_sent)| **is_sent).map(|(key, _)| key)
     }
 
     /// Returns true if this Secret is sent to every node.
     pub(super) fn include(&self, key: &str) -> bool {
-        self.named.get(key) == Some(&true)
+        self.referenced.get(key) == Some(&true)
     }
 
     /// Processes a changed key and returns the Secrets that were added or removed.
     pub(super) fn observe(&mut self, key: &Arc<str>, view: &View) -> Vec<Arc<str>> {
-        let is_among = |prefixes: &[String]| prefixes.iter().any(|it| key.starts_with(it));
-        if let Some(counted) = self.named.get_mut(key) {
-            let counts = is_needed(view, key, &self.header_maps);
-            let is_news = std::mem::replace(counted, counts) != counts;
-            return is_news.then(|| Arc::clone(key)).into_iter().collect();
+        let has_prefix_in =
+            |prefixes: &[String]| prefixes.iter().any(|prefix| key.starts_with(prefix));
+        if let Some(was_sent) = self.referenced.get_mut(key) {
+            let is_sent = is_needed(view, key, &self.header_maps);
+            let has_changed = std::mem::replace(was_sent, is_sent) != is_sent;
+            return if has_changed { vec![Arc::clone(key)] } else { Vec::new() };
         }
-        if !is_among(&*OF_NAMERS) && !is_among(&*OF_CHARTER) {
+        if !has_prefix_in(&*REFERRER_PREFIXES) && !has_prefix_in(&*SCOPE_PREFIXES) {
             return Vec::new();
         }
         let before: BTreeSet<Arc<str>> = self.keys().cloned().collect();
-        if is_among(&*OF_NAMERS) {
-            self.named_by.remove(key);
+        if has_prefix_in(&*REFERRER_PREFIXES) {
+            self.references.remove(key);
             self.read(view, view.get(key).into_iter());
-            self.settle(view);
+            self.rebuild_referenced(view);
         } else {
-            *self = Self::of(view);
+            *self = Self::build(view);
         }
         before.symmetric_difference(&self.keys().cloned().collect()).cloned().collect()
     }
 
+    /// Records the Secrets and ConfigMaps that each Ingress or Gateway references and may use.
     fn read<'a>(&mut self, view: &View, records: impl Iterator<Item = &'a Arc<Record>>) {
-        let mut charter = None;
+        let mut scope = None;
         for record in records {
             let Some(key) = ObjectKey::parse(&record.key) else { continue };
-            let charter = charter.get_or_insert_with(|| {
-                GatewayScope::read(|of| view.range(&prefix(of)).map(|it| parse(it)).collect())
+            let scope = scope.get_or_insert_with(|| {
+                GatewayScope::read(|resource| {
+                    view.range(&prefix(resource)).map(|record| parse(record)).collect()
+                })
             });
-            let secrets = charter.certificates(&key.resource, &parse(record));
+            let secrets = scope.certificates(&key.resource, &parse(record));
             let secrets = secrets.iter().map(|secret| secret.storage_key().into());
-            self.named_by.insert(Arc::clone(&record.key), secrets.collect());
+            self.references.insert(Arc::clone(&record.key), secrets.collect());
         }
     }
 
-    fn settle(&mut self, view: &View) {
-        let mut known = std::mem::take(&mut self.named);
+    /// Rebuilds the set of referenced objects. Parses only those that are new, or that became or ceased to be a header map.
+    fn rebuild_referenced(&mut self, view: &View) {
+        let mut previous = std::mem::take(&mut self.referenced);
         let [ingresses, config_maps] = [&INGRESSES, &CONFIG_MAPS].map(prefix);
-        let of_ingresses = self
-            .named_by
+        let ingress_references = self
+            .references
             .iter()
             .filter(|(object, _)| object.starts_with(&ingresses))
             .flat_map(|(_, keys)| keys);
         let header_maps =
-            of_ingresses.filter(|key| key.starts_with(&config_maps)).cloned().collect();
+            ingress_references.filter(|key| key.starts_with(&config_maps)).cloned().collect();
         for key in self.header_maps.symmetric_difference(&header_maps) {
-            known.remove(key);
+            previous.remove(key);
         }
         self.header_maps = header_maps;
-        for key in self.named_by.values().flatten().chain(&*ALWAYS_NAMED) {
-            let counts =
-                known.get(key).copied().unwrap_or_else(|| is_needed(view, key, &self.header_maps));
-            self.named.insert(Arc::clone(key), counts);
+        for key in self.references.values().flatten().chain(&*ALWAYS_REFERENCED) {
+            let is_sent = previous
+                .get(key)
+                .copied()
+                .unwrap_or_else(|| is_needed(view, key, &self.header_maps));
+            self.referenced.insert(Arc::clone(key), is_sent);
         }
     }
 }
@@ -118,12 +125,13 @@ fn prefix(resource: &GroupResource) -> String {
     ObjectKey::prefix(resource, None)
 }
 
+/// Whether a referenced Secret or ConfigMap exists and has content that the nodes need.
 fn is_needed(view: &View, key: &str, header_maps: &BTreeSet<Arc<str>>) -> bool {
-    let Some(object) = view.get(key).map(|it| parse(it)) else { return false };
+    let Some(object) = view.get(key).map(|record| parse(record)) else { return false };
     if key.starts_with(&prefix(&CONFIG_MAPS)) {
         object["data"][CA_KEY].is_string()
             || (header_maps.contains(key) && is_header_map(&object))
-            || ALWAYS_NAMED.iter().any(|named| **named == *key)
+            || ALWAYS_REFERENCED.iter().any(|referenced| **referenced == *key)
     } else {
         is_gateway_secret(&object)
     }

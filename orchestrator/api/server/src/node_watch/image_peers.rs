@@ -15,17 +15,21 @@ const SCANNED_NODES_MAX: usize = 512;
 #[must_use]
 pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);
-    let own = ObjectKey::new(resources::NODES, "", asker).storage_key();
-    let earlier = view.range(&prefix).take_while(|it| *it.key < *own);
-    let others = view.range_after(&prefix, &own).chain(earlier).take(SCANNED_NODES_MAX);
+    let own_key = ObjectKey::new(resources::NODES, "", asker).storage_key();
+    let earlier = view.range(&prefix).take_while(|record| *record.key < *own_key);
+    let others = view.range_after(&prefix, &own_key).chain(earlier).take(SCANNED_NODES_MAX);
     // A substring search is much cheaper than parsing hundreds of Nodes.
-    let listed = format!("\"{image}\"");
-    let having = others.filter(|it| str::from_utf8(&it.value).is_ok_and(|it| it.contains(&listed)));
-    let nodes = having.filter_map(|it| serde_json::from_slice::<Value>(&it.value).ok());
+    let quoted_image = format!("\"{image}\"");
+    let holders = others.filter(|record| {
+        str::from_utf8(&record.value).is_ok_and(|text| text.contains(&quoted_image))
+    });
+    let nodes = holders.filter_map(|record| serde_json::from_slice::<Value>(&record.value).ok());
     // Another architecture has other layers under the same name.
-    let own: Option<Value> = view.get(&own).and_then(|it| serde_json::from_slice(&it.value).ok());
-    let wanted = own.as_ref().and_then(architecture);
-    let nodes = nodes.filter(|node| wanted.is_none() || architecture(node) == wanted);
+    let own_node: Option<Value> =
+        view.get(&own_key).and_then(|record| serde_json::from_slice(&record.value).ok());
+    let own_architecture = own_node.as_ref().and_then(architecture);
+    let nodes =
+        nodes.filter(|node| own_architecture.is_none() || architecture(node) == own_architecture);
     nodes.filter(is_ready).take(PEERS_MAX).map(|node| object::name(&node).to_owned()).collect()
 }
 
@@ -36,5 +40,5 @@ fn architecture(node: &Value) -> Option<&str> {
 fn is_ready(node: &Value) -> bool {
     list_at(node, &["status", "conditions"])
         .iter()
-        .any(|it| it["type"] == "Ready" && it["status"] == "True")
+        .any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }

@@ -27,48 +27,48 @@ pub(super) fn is_trimmed(key: &str) -> bool {
 }
 
 /// Reduces a Node or Machine to the fields that other nodes need.
-pub(super) fn of(record: &Record) -> Record {
-    let whole = str::from_utf8(&record.value).unwrap_or_default();
-    let parts = pick(whole, ["metadata", "spec", "status"]).map(Option::unwrap_or_default);
+pub(super) fn trim(record: &Record) -> Record {
+    let text = str::from_utf8(&record.value).unwrap_or_default();
+    let parts = pick(text, ["metadata", "spec", "status"]).map(Option::unwrap_or_default);
     let [metadata, spec, status] = match record.key.starts_with(&*NODES) {
-        true => node(parts),
-        false => machine(parts),
+        true => trim_node(parts),
+        false => trim_machine(parts),
     };
     let parts = [("metadata", &*metadata), ("spec", &*spec), ("status", &*status)];
-    let value = object(chosen(whole, &["apiVersion", "kind"]).chain(parts));
+    let value = build_object(select_fields(text, &["apiVersion", "kind"]).chain(parts));
     Record { value: value.into_bytes().into(), ..record.clone() }
 }
 
-fn node([metadata, spec, status]: [&str; 3]) -> [String; 3] {
+fn trim_node([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     [
-        with_part(metadata, &["name"], ("labels", &[BEHIND_NAT])),
-        object(chosen(spec, &["podCIDR", "podCIDRs"])),
-        object(chosen(status, &["addresses"])),
+        select_with_nested(metadata, &["name"], ("labels", &[BEHIND_NAT])),
+        build_object(select_fields(spec, &["podCIDR", "podCIDRs"])),
+        build_object(select_fields(status, &["addresses"])),
     ]
 }
 
 /// Reduces a Machine to the fields that other nodes need. These include the OS slots, which show which peers have an OS image.
-fn machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
+fn trim_machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     [
-        with_part(metadata, &["name"], ("annotations", &[PROVEN_ADDRESSES])),
-        object(fields(spec).filter(|(name, _)| *name != "os")),
-        with_part(status, &["addresses", "voter"], ("os", &["running", "other"])),
+        select_with_nested(metadata, &["name"], ("annotations", &[PROVEN_ADDRESSES])),
+        build_object(fields(spec).filter(|(name, _)| *name != "os")),
+        select_with_nested(status, &["addresses", "voter"], ("os", &["running", "other"])),
     ]
 }
 
 /// Selects fields of an object and of one nested object.
-fn with_part(text: &str, names: &[&str], (part, inner): (&str, &[&str])) -> String {
-    let [below] = pick(text, [part]);
-    let below = object(chosen(below.unwrap_or_default(), inner));
-    object(chosen(text, names).chain([(part, &*below)]))
+fn select_with_nested(text: &str, names: &[&str], (part, inner): (&str, &[&str])) -> String {
+    let [nested] = pick(text, [part]);
+    let nested = build_object(select_fields(nested.unwrap_or_default(), inner));
+    build_object(select_fields(text, names).chain([(part, &*nested)]))
 }
 
-fn chosen<'a>(text: &'a str, names: &'a [&str]) -> impl Iterator<Item = (&'a str, &'a str)> {
+fn select_fields<'a>(text: &'a str, names: &'a [&str]) -> impl Iterator<Item = (&'a str, &'a str)> {
     fields(text).filter(move |(name, _)| names.contains(name))
 }
 
 /// Builds a JSON object, omitting fields that are empty objects.
-fn object<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> String {
+fn build_object<'a>(fields: impl Iterator<Item = (&'a str, &'a str)>) -> String {
     let fields = fields.filter(|(_, value)| *value != "{}");
     let fields: Vec<String> = fields.map(|(name, value)| format!("\"{name}\":{value}")).collect();
     format!("{{{}}}", fields.join(","))

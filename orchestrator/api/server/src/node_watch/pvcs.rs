@@ -35,33 +35,33 @@ impl PvcDependencies {
     /// Syncs the tracked PVCs with the keys that the node's pods reference.
     pub(super) fn follow<'a>(
         &mut self,
-        named: impl Iterator<Item = &'a Arc<str>>,
+        referenced: impl Iterator<Item = &'a Arc<str>>,
         node: &str,
         view: &View,
     ) {
         let prefix = ObjectKey::prefix(&resources::PERSISTENT_VOLUME_CLAIMS, None);
-        let claims: Keys = named.filter(|key| key.starts_with(&prefix)).cloned().collect();
+        let claims: Keys = referenced.filter(|key| key.starts_with(&prefix)).cloned().collect();
         self.0.retain(|claim, _| claims.contains(claim));
         for claim in claims {
-            self.0.entry(claim).or_insert_with_key(|claim| brought(claim, node, view));
+            self.0.entry(claim).or_insert_with_key(|claim| list_dependencies(claim, node, view));
         }
     }
 
     /// Recomputes PVCs that are stale or have a stale dependency. Returns true if any dependencies changed.
     pub(super) fn renew(&mut self, stale: &Keys, node: &str, view: &View) -> bool {
-        let mut differs = false;
+        let mut has_changed = false;
         for (claim, keys) in &mut self.0 {
             if stale.contains(claim) || !keys.is_disjoint(stale) {
-                let now = brought(claim, node, view);
-                differs |= now != *keys;
-                *keys = now;
+                let current = list_dependencies(claim, node, view);
+                has_changed |= current != *keys;
+                *keys = current;
             }
         }
-        differs
+        has_changed
     }
 }
 
-fn brought(claim: &str, node: &str, view: &View) -> Keys {
+fn list_dependencies(claim: &str, node: &str, view: &View) -> Keys {
     let keys =
         ObjectKey::parse(claim).map(|claim| pvcs::related_objects(&claim, node, &lookup(view)));
     keys.into_iter().flatten().map(|key| key.storage_key().into()).collect()

@@ -23,8 +23,9 @@ use super::{FeedError, Keys, NodeDetail, projection, pvcs};
 /// Store key prefix of all API objects.
 pub(super) const ROOT: &str = "/registry/";
 
-static COMMON: LazyLock<Vec<String>> =
-    LazyLock::new(|| CLUSTER_WIDE.iter().map(|it| ObjectKey::prefix(it, None)).collect());
+static COMMON: LazyLock<Vec<String>> = LazyLock::new(|| {
+    CLUSTER_WIDE.iter().map(|resource| ObjectKey::prefix(resource, None)).collect()
+});
 
 /// ID of a node's stream. A reconnecting node briefly has two.
 pub(super) type FollowerId = u64;
@@ -33,8 +34,10 @@ pub(super) type FollowerId = u64;
 pub(super) struct Router {
     view: View,
     common: BroadcastLog,
-    /// The next change's sequence number and the store revision, as of the last broadcast.
-    announced: (u64, Revision),
+    /// The next change's sequence number, as of the last broadcast.
+    announced_end: u64,
+    /// The store revision of the last broadcast.
+    announced_revision: Revision,
     certificates: Certificates,
     /// The state of each node that is subscribed or has objects assigned to it, by node name.
     nodes: BTreeMap<String, NodeSubscription>,
@@ -55,7 +58,7 @@ struct NodeSubscription {
 
 #[derive(Debug)]
 struct Follower {
-    share: NodeScope,
+    scope: NodeScope,
     /// The sequence number of the next change to send from the log shared by all nodes. `None` before the initial sync.
     cursor: Option<u64>,
     /// Whether the objects specific to this node may have changed since its last update.
@@ -68,8 +71,9 @@ impl Router {
     pub(super) fn new(view: View) -> Self {
         Self {
             common: BroadcastLog::new(),
-            announced: (0, view.revision()),
-            certificates: Certificates::of(&view),
+            announced_end: 0,
+            announced_revision: view.revision(),
+            certificates: Certificates::build(&view),
             view,
             nodes: BTreeMap::new(),
             followers: BTreeMap::new(),
@@ -101,9 +105,9 @@ impl Router {
         if view.revision() > self.view.revision() {
             let before = std::mem::replace(&mut self.view, view);
             let after = Revision(before.revision().0.saturating_add(skipped));
-            let keys = written(store, after, self.view.revision());
-            for key in keys.unwrap_or_else(|| differences(&before, &self.view)) {
-                self.certify(&key);
+            let keys = list_written(store, after, self.view.revision());
+            for key in keys.unwrap_or_else(|| list_differences(&before, &self.view)) {
+                self.update_certificates(&key);
                 self.learn(&key, &before);
             }
         }
@@ -112,12 +116,14 @@ impl Router {
 
     /// Processes a key that changed since `before`.
     pub(super) fn learn(&mut self, key: &Arc<str>, before: &View) {
-        if let Some(address) = NodeTarget::of(key) {
-            return self.readdress(key, address, before);
+        if let Some(target) = NodeTarget::for_key(key) {
+            return self.update_assignment(key, target, before);
         }
         if projection::is_trimmed(key) {
-            self.digest(key);
-        } else if COMMON.iter().any(|it| key.starts_with(it)) || self.certificates.include(key) {
+            self.update_trimmed(key);
+        } else if COMMON.iter().any(|prefix| key.starts_with(prefix))
+            || self.certificates.include(key)
+        {
             self.common.set(key, self.view.get(key).cloned());
         }
         self.notify_key_watchers(key, NodeScope::touch);
@@ -126,20 +132,23 @@ impl Router {
         }
     }
 
-    fn digest(&mut self, key: &Arc<str>) {
-        let digest = self.view.get(key).map(|record| Arc::new(projection::of(record)));
-        let is_there = digest.is_some();
-        if digest.as_ref().map(|it| &it.value) != self.common.get(key).map(|it| &it.value) {
-            self.common.set(key, digest);
+    /// Broadcasts the trimmed form of a changed Node or Machine if that differs, and marks the key for the nodes that receive it in full.
+    fn update_trimmed(&mut self, key: &Arc<str>) {
+        let trimmed = self.view.get(key).map(|record| Arc::new(projection::trim(record)));
+        let exists = trimmed.is_some();
+        if trimmed.as_ref().map(|record| &record.value)
+            != self.common.get(key).map(|record| &record.value)
+        {
+            self.common.set(key, trimmed);
         }
-        let build_update = if is_there { NodeScope::touch } else { NodeScope::withdraw };
+        let mark = if exists { NodeScope::touch } else { NodeScope::withdraw };
         for id in &self.full_detail {
-            touch(self.followers.get_mut(id), &mut self.woken, |share| build_update(share, key));
+            touch(self.followers.get_mut(id), &mut self.woken, |scope| mark(scope, key));
         }
     }
 
     /// Updates the set of TLS Secrets that are sent to every node, after a change to `key`.
-    fn certify(&mut self, key: &Arc<str>) {
+    fn update_certificates(&mut self, key: &Arc<str>) {
         for secret in self.certificates.observe(key, &self.view) {
             if self.certificates.include(&secret) {
                 self.common.set(&secret, self.view.get(&secret).cloned());
@@ -150,46 +159,52 @@ impl Router {
         }
     }
 
-    fn notify_key_watchers(&mut self, key: &Arc<str>, build_update: fn(&mut NodeScope, &Arc<str>)) {
+    fn notify_key_watchers(&mut self, key: &Arc<str>, mark: fn(&mut NodeScope, &Arc<str>)) {
         for id in self.key_watchers.get(key).into_iter().flatten() {
-            touch(self.followers.get_mut(id), &mut self.woken, |share| build_update(share, key));
+            touch(self.followers.get_mut(id), &mut self.woken, |scope| mark(scope, key));
         }
     }
 
-    fn readdress(&mut self, key: &Arc<str>, address: NodeTarget, before: &View) {
-        let nodes = |view: &View| view.get(key).map(|it| address.nodes(it)).unwrap_or_default();
-        let now = nodes(&self.view);
-        let mut stays = false;
-        for name in &now {
+    /// Marks a changed object for the nodes that it is assigned to, and withdraws it from those that had it in `before`.
+    fn update_assignment(&mut self, key: &Arc<str>, target: NodeTarget, before: &View) {
+        let assigned_nodes =
+            |view: &View| view.get(key).map(|record| target.nodes(record)).unwrap_or_default();
+        let current_nodes = assigned_nodes(&self.view);
+        let mut was_assigned = false;
+        for name in &current_nodes {
             let node = self.nodes.entry(name.clone()).or_default();
-            stays = !node.keys.insert(Arc::clone(key));
+            was_assigned = !node.keys.insert(Arc::clone(key));
             for id in &node.followers {
-                touch(self.followers.get_mut(id), &mut self.woken, |share| share.touch(key));
+                touch(self.followers.get_mut(id), &mut self.woken, |scope| scope.touch(key));
             }
         }
         // A single-node object that stays on its node has no previous node to notify.
-        if stays && address == NodeTarget::NodeName {
+        if was_assigned && target == NodeTarget::NodeName {
             return;
         }
-        for name in nodes(before).iter().filter(|name| !now.contains(name)) {
+        for name in assigned_nodes(before).iter().filter(|name| !current_nodes.contains(name)) {
             let Some(node) = self.nodes.get_mut(name) else { continue };
             node.keys.remove(key);
             for id in &node.followers {
-                touch(self.followers.get_mut(id), &mut self.woken, |share| share.withdraw(key));
+                touch(self.followers.get_mut(id), &mut self.woken, |scope| scope.withdraw(key));
             }
-            self.tidy(name);
+            self.remove_if_unused(name);
         }
     }
 
-    fn tidy(&mut self, name: &str) {
-        if self.nodes.get(name).is_some_and(|it| it.keys.is_empty() && it.followers.is_empty()) {
+    fn remove_if_unused(&mut self, name: &str) {
+        if self
+            .nodes
+            .get(name)
+            .is_some_and(|node| node.keys.is_empty() && node.followers.is_empty())
+        {
             self.nodes.remove(name);
         }
     }
 
     pub(super) fn join(&mut self, id: FollowerId, node: &str, detail: NodeDetail) {
-        let share = NodeScope::new(node, detail);
-        self.followers.insert(id, Follower { share, cursor: None, is_touched: true, waker: None });
+        let scope = NodeScope::new(node, detail);
+        self.followers.insert(id, Follower { scope, cursor: None, is_touched: true, waker: None });
         self.nodes.entry(node.to_owned()).or_default().followers.push(id);
         if detail == NodeDetail::Whole {
             self.full_detail.insert(id);
@@ -197,29 +212,30 @@ impl Router {
     }
 
     pub(super) fn leave(&mut self, id: FollowerId) {
-        let Some(Follower { share, .. }) = self.followers.remove(&id) else { return };
+        let Some(Follower { scope, .. }) = self.followers.remove(&id) else { return };
         self.full_detail.remove(&id);
-        for key in share.named() {
-            note_naming(&mut self.key_watchers, key, id, false);
+        for key in scope.named() {
+            set_key_watcher(&mut self.key_watchers, key, id, false);
         }
-        if let Some(node) = self.nodes.get_mut(share.node()) {
+        if let Some(node) = self.nodes.get_mut(scope.node()) {
             node.followers.retain(|other| *other != id);
         }
-        self.tidy(share.node());
+        self.remove_if_unused(scope.node());
     }
 
     /// Returns true if objects that all nodes receive have changed since the last broadcast.
     pub(super) fn has_pending_changes(&self) -> bool {
-        self.common.end() > self.announced.0
+        self.common.end() > self.announced_end
     }
 
     /// Wakes all subscribers, so that they receive the changes that are common to all nodes.
     pub(super) fn announce(&mut self) {
         self.common.seal();
-        self.announced = (self.common.end(), self.view.revision());
+        self.announced_end = self.common.end();
+        self.announced_revision = self.view.revision();
         let slowest = self.followers.values().filter_map(|follower| follower.cursor).min();
         self.common.trim_before(slowest.unwrap_or(u64::MAX));
-        self.woken.extend(self.followers.values_mut().filter_map(|it| it.waker.take()));
+        self.woken.extend(self.followers.values_mut().filter_map(|follower| follower.waker.take()));
     }
 
     /// Returns a node's next update, or registers its waker.
@@ -229,12 +245,16 @@ impl Router {
         waker: &Waker,
     ) -> Result<Option<WatchBatch>, FeedError> {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
-        let (end, revision) = self.announced;
-        match follower.cursor.filter(|_| !follower.is_touched) {
+        let end = self.announced_end;
+        let revision = self.announced_revision;
+        if follower.is_touched {
+            return self.build_update(id).map(Some);
+        }
+        match follower.cursor {
             None => self.build_update(id).map(Some),
             // Stop at the last broadcast, so that all nodes share the same batches.
             Some(cursor) if cursor < end => {
-                let pieces = follower.logged(&self.common, cursor, end)?;
+                let pieces = follower.read_log(&self.common, cursor, end)?;
                 Ok(Some(WatchBatch { revision, is_snapshot: false, pieces }))
             }
             Some(_) => {
@@ -247,34 +267,36 @@ impl Router {
     /// Builds the update that brings a node to the router's revision.
     pub(super) fn build_update(&mut self, id: FollowerId) -> Result<WatchBatch, FeedError> {
         let follower = self.followers.get_mut(&id).ok_or(FeedError::Ended)?;
-        let addressed = &self.nodes.get(follower.share.node()).ok_or(FeedError::Ended)?.keys;
-        let sources = Sources { view: &self.view, addressed, certificates: &self.certificates };
-        let (is_whole, end) = (follower.cursor.is_none(), self.common.end());
+        let assigned = &self.nodes.get(follower.scope.node()).ok_or(FeedError::Ended)?.keys;
+        let sources = Sources { view: &self.view, assigned, certificates: &self.certificates };
+        let is_snapshot = follower.cursor.is_none();
+        let end = self.common.end();
         let mut pieces: Vec<BatchPart> = match follower.cursor {
             None => {
-                follower.share.begin(sources);
-                self.common.pages().map(|page| follower.share.piece(page, 0)).collect()
+                follower.scope.begin(sources);
+                self.common.pages().map(|page| follower.scope.select_part(page, 0)).collect()
             }
             Some(cursor) => {
-                let mut pieces = follower.logged(&self.common, cursor, end)?;
-                pieces.push(follower.share.sift(self.common.unsealed(cursor)));
+                let mut pieces = follower.read_log(&self.common, cursor, end)?;
+                pieces.push(follower.scope.omit_trimmed(self.common.unsealed(cursor)));
                 pieces
             }
         };
-        (follower.cursor, follower.is_touched) = (Some(end), false);
-        let (own, renamed) = follower.share.changes(sources);
-        for key in &renamed {
-            note_naming(&mut self.key_watchers, key, id, follower.share.named().contains(key));
+        follower.cursor = Some(end);
+        follower.is_touched = false;
+        let (own_changes, toggled_keys) = follower.scope.changes(sources);
+        for key in &toggled_keys {
+            set_key_watcher(&mut self.key_watchers, key, id, follower.scope.named().contains(key));
         }
-        pieces.push(BatchPart::Own(own));
+        pieces.push(BatchPart::Own(own_changes));
         pieces.retain(|piece| !piece.changes().is_empty());
-        Ok(WatchBatch { revision: self.view.revision(), is_snapshot: is_whole, pieces })
+        Ok(WatchBatch { revision: self.view.revision(), is_snapshot, pieces })
     }
 }
 
 impl Follower {
     /// Returns the logged changes in `from..to` and advances the cursor.
-    fn logged(
+    fn read_log(
         &mut self,
         common: &BroadcastLog,
         from: u64,
@@ -284,38 +306,46 @@ impl Follower {
             return Err(FeedError::Behind);
         }
         self.cursor = Some(to);
-        Ok(common.sealed(from, to).map(|(parcel, from)| self.share.piece(parcel, from)).collect())
+        Ok(common
+            .sealed(from, to)
+            .map(|(batch, from)| self.scope.select_part(batch, from))
+            .collect())
     }
 }
 
 fn touch(
     follower: Option<&mut Follower>,
     woken: &mut Vec<Waker>,
-    build_update: impl FnOnce(&mut NodeScope),
+    mark: impl FnOnce(&mut NodeScope),
 ) {
     if let Some(follower) = follower {
-        build_update(&mut follower.share);
+        mark(&mut follower.scope);
         follower.is_touched = true;
         woken.extend(follower.waker.take());
     }
 }
 
-fn note_naming(
+/// Subscribes a stream to a key, or unsubscribes it. Drops a key that has no subscriber left.
+fn set_key_watcher(
     key_watchers: &mut BTreeMap<Arc<str>, BTreeSet<FollowerId>>,
     key: &Arc<str>,
     id: FollowerId,
-    names: bool,
+    is_watched: bool,
 ) {
-    if names {
+    if is_watched {
         key_watchers.entry(Arc::clone(key)).or_default().insert(id);
-    } else if key_watchers.get_mut(key).is_some_and(|all| all.remove(&id) && all.is_empty()) {
+    } else if key_watchers
+        .get_mut(key)
+        .is_some_and(|watchers| watchers.remove(&id) && watchers.is_empty())
+    {
         key_watchers.remove(key);
     }
 }
 
 /// Returns the keys written in `(after, up_to]`, unless that history was compacted.
-fn written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<Keys> {
-    let (mut watch, mut keys) = (store.watch(ROOT, after).ok()?, Keys::new());
+fn list_written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<Keys> {
+    let mut watch = store.watch(ROOT, after).ok()?;
+    let mut keys = Keys::new();
     while let Some(event) = watch.next().now_or_never() {
         let event = event.ok()?;
         if event.revision > up_to {
@@ -327,17 +357,18 @@ fn written(store: &dyn StoreHandle, after: Revision, up_to: Revision) -> Option<
 }
 
 /// Returns the keys whose records differ between two store views.
-fn differences(before: &View, now: &View) -> Keys {
-    let (mut old, mut keys) = (before.range(ROOT).peekable(), Keys::new());
-    for record in now.range(ROOT) {
-        while let Some(gone) = old.next_if(|old| old.key < record.key) {
-            keys.insert(Arc::clone(&gone.key));
+fn list_differences(before: &View, after: &View) -> Keys {
+    let mut old = before.range(ROOT).peekable();
+    let mut keys = Keys::new();
+    for record in after.range(ROOT) {
+        while let Some(deleted) = old.next_if(|old| old.key < record.key) {
+            keys.insert(Arc::clone(&deleted.key));
         }
-        let was = old.next_if(|old| old.key == record.key);
-        if was.is_none_or(|was| was.mod_revision != record.mod_revision) {
+        let previous = old.next_if(|old| old.key == record.key);
+        if previous.is_none_or(|previous| previous.mod_revision != record.mod_revision) {
             keys.insert(Arc::clone(&record.key));
         }
     }
-    keys.extend(old.map(|gone| Arc::clone(&gone.key)));
+    keys.extend(old.map(|deleted| Arc::clone(&deleted.key)));
     keys
 }

@@ -24,9 +24,9 @@ pub(super) struct NodeScope {
     node: String,
     detail: NodeDetail,
     /// The keys of the node's own Node and Machine.
-    itself: [Arc<str>; 2],
+    own_keys: [Arc<str>; 2],
     pods: BTreeMap<Arc<str>, Pod>,
-    brought: PvcDependencies,
+    pvc_dependencies: PvcDependencies,
     /// All keys watched by name, whether or not the object exists.
     named: Keys,
     /// The revision last sent for each key.
@@ -47,7 +47,7 @@ struct Pod {
 pub(super) struct Sources<'a> {
     pub(super) view: &'a View,
     /// The objects assigned to the node.
-    pub(super) addressed: &'a Keys,
+    pub(super) assigned: &'a Keys,
     pub(super) certificates: &'a Certificates,
 }
 
@@ -58,9 +58,9 @@ impl NodeScope {
         Self {
             node: node.to_owned(),
             detail,
-            itself: [resources::NODES, resources::MACHINES].map(key),
+            own_keys: [resources::NODES, resources::MACHINES].map(key),
             pods: BTreeMap::new(),
-            brought: PvcDependencies::default(),
+            pvc_dependencies: PvcDependencies::default(),
             named: Keys::new(),
             held: BTreeMap::new(),
             stale: Keys::new(),
@@ -77,11 +77,11 @@ impl NodeScope {
 
     /// Marks every key in the node's scope as possibly changed.
     pub(super) fn begin(&mut self, sources: Sources<'_>) {
-        self.stale.clone_from(sources.addressed);
+        self.stale.clone_from(sources.assigned);
         if self.detail == NodeDetail::Whole {
-            let all =
+            let records =
                 projection::prefixes().into_iter().flat_map(|prefix| sources.view.range(prefix));
-            self.stale.extend(all.map(|record| Arc::clone(&record.key)));
+            self.stale.extend(records.map(|record| Arc::clone(&record.key)));
         }
     }
 
@@ -105,25 +105,27 @@ impl NodeScope {
     }
 
     /// Returns a batch's changes from `from` onwards, without trimmed versions of objects that the node holds in full.
-    pub(super) fn piece(&self, parcel: &Arc<SharedChanges>, from: usize) -> BatchPart {
+    pub(super) fn select_part(&self, batch: &Arc<SharedChanges>, from: usize) -> BatchPart {
         let is_for_all = match self.detail {
-            NodeDetail::Digests => !self.itself.iter().any(|key| parcel.has_trimmed(key)),
-            NodeDetail::Whole => parcel.digests().is_empty(),
+            NodeDetail::Digests => !self.own_keys.iter().any(|key| batch.has_trimmed(key)),
+            NodeDetail::Whole => batch.digests().is_empty(),
         };
         match is_for_all && from == 0 {
-            true => BatchPart::Shared(Arc::clone(parcel)),
-            false => self.sift(&parcel.changes()[from..]),
+            true => BatchPart::Shared(Arc::clone(batch)),
+            false => self.omit_trimmed(&batch.changes()[from..]),
         }
     }
 
     /// Returns the changes without the trimmed versions of objects that the node holds in full.
-    pub(super) fn sift(&self, changes: &[CacheChange]) -> BatchPart {
-        BatchPart::Own(changes.iter().filter(|it| !self.holds_whole(key_of(it))).cloned().collect())
+    pub(super) fn omit_trimmed(&self, changes: &[CacheChange]) -> BatchPart {
+        BatchPart::Own(
+            changes.iter().filter(|change| !self.holds_whole(key_of(change))).cloned().collect(),
+        )
     }
 
     fn holds_whole(&self, key: &Arc<str>) -> bool {
         match self.detail {
-            NodeDetail::Digests => self.itself.contains(key),
+            NodeDetail::Digests => self.own_keys.contains(key),
             NodeDetail::Whole => projection::is_trimmed(key),
         }
     }
@@ -131,69 +133,72 @@ impl NodeScope {
     /// Returns the node-specific changes, to send after those common to all nodes, and the keys that started or stopped being watched.
     pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
         let mut stale = std::mem::take(&mut self.stale);
-        let mut names_others = self.named.is_empty();
+        let mut references_changed = self.named.is_empty();
         for key in stale.iter().filter(|key| key.starts_with(&*PODS)) {
-            let record = sources.addressed.get(key).and_then(|key| sources.view.get(key));
-            names_others |= self.read_pod(key, record);
+            let record = sources.assigned.get(key).and_then(|key| sources.view.get(key));
+            references_changed |= self.read_pod(key, record);
         }
-        names_others |= self.brought.renew(&stale, &self.node, sources.view);
-        let renamed = if names_others { self.name(sources.view) } else { Keys::new() };
-        stale.extend(renamed.iter().cloned());
-        let mut changes: Vec<_> = stale.iter().filter_map(|it| self.change(it, sources)).collect();
+        references_changed |= self.pvc_dependencies.renew(&stale, &self.node, sources.view);
+        let toggled_keys =
+            if references_changed { self.update_watched_keys(sources.view) } else { Keys::new() };
+        stale.extend(toggled_keys.iter().cloned());
+        let mut changes: Vec<_> =
+            stale.iter().filter_map(|key| self.take_change(key, sources)).collect();
         // Send a pod's dependencies before the pod, and delete them after it.
         changes.sort_by_key(|change| match change {
             CacheChange::Put(record) => u8::from(record.key.starts_with(&*PODS)),
-            CacheChange::Delete(key) => {
-                if key.starts_with(&*PODS) {
-                    2
-                } else {
-                    3
-                }
-            }
+            CacheChange::Delete(key) if key.starts_with(&*PODS) => 2,
+            CacheChange::Delete(_) => 3,
         });
-        (changes, renamed)
+        (changes, toggled_keys)
     }
 
     /// Returns true if the pod's references may have changed. Status-only changes skip decoding.
     fn read_pod(&mut self, key: &Arc<str>, record: Option<&Arc<Record>>) -> bool {
         let Some(record) = record else { return self.pods.remove(key).is_some() };
-        if let Some(known) = self.pods.get_mut(key)
-            && targeting::spec(&known.record) == targeting::spec(record)
+        if let Some(cached) = self.pods.get_mut(key)
+            && targeting::spec(&cached.record) == targeting::spec(record)
         {
-            known.record = Arc::clone(record);
+            cached.record = Arc::clone(record);
             return false;
         }
         let pod: Value = crate::stored::parse(record);
         let mut names = References::of(&pod["spec"]).keys(object::namespace(&pod));
         names.extend(node_scope::pvcs::of(&pod).iter().map(ObjectKey::storage_key));
-        let shared = |name: String| self.named.get(&*name).cloned().unwrap_or_else(|| name.into());
-        let names = names.into_iter().map(shared).collect();
+        let intern = |name: String| self.named.get(&*name).cloned().unwrap_or_else(|| name.into());
+        let names = names.into_iter().map(intern).collect();
         self.pods.insert(Arc::clone(key), Pod { record: Arc::clone(record), names });
         true
     }
 
     /// Recomputes the set of keys watched by name, and returns the keys that were added or removed.
-    fn name(&mut self, view: &View) -> Keys {
-        let of_pods = || self.pods.values().flat_map(|pod| &pod.names);
-        self.brought.follow(of_pods(), &self.node, view);
-        let named: Keys =
-            of_pods().chain(self.brought.keys()).chain(&self.itself).cloned().collect();
-        let renamed = named.symmetric_difference(&self.named).cloned().collect();
+    fn update_watched_keys(&mut self, view: &View) -> Keys {
+        let pod_references = || self.pods.values().flat_map(|pod| &pod.names);
+        self.pvc_dependencies.follow(pod_references(), &self.node, view);
+        let named: Keys = pod_references()
+            .chain(self.pvc_dependencies.keys())
+            .chain(&self.own_keys)
+            .cloned()
+            .collect();
+        let toggled_keys = named.symmetric_difference(&self.named).cloned().collect();
         self.named = named;
-        renamed
+        toggled_keys
     }
 
-    fn change(&mut self, key: &Arc<str>, sources: Sources<'_>) -> Option<CacheChange> {
-        let follows =
-            sources.addressed.contains(key) || self.named.contains(key) || self.holds_whole(key);
-        match follows.then(|| sources.view.get(key)).flatten() {
+    /// Returns the change, if any, that brings the node's copy of a key up to date, and records it as sent.
+    fn take_change(&mut self, key: &Arc<str>, sources: Sources<'_>) -> Option<CacheChange> {
+        let is_in_scope =
+            sources.assigned.contains(key) || self.named.contains(key) || self.holds_whole(key);
+        match is_in_scope.then(|| sources.view.get(key)).flatten() {
             Some(record) => {
-                let known = self.held.insert(Arc::clone(&record.key), record.mod_revision);
-                (known != Some(record.mod_revision)).then(|| CacheChange::Put(Arc::clone(record)))
+                let sent_revision = self.held.insert(Arc::clone(&record.key), record.mod_revision);
+                (sent_revision != Some(record.mod_revision))
+                    .then(|| CacheChange::Put(Arc::clone(record)))
             }
             None => {
-                let goes = self.held.remove(key).is_some() && !sources.certificates.include(key);
-                goes.then(|| CacheChange::Delete(Arc::clone(key)))
+                let is_removed =
+                    self.held.remove(key).is_some() && !sources.certificates.include(key);
+                is_removed.then(|| CacheChange::Delete(Arc::clone(key)))
             }
         }
     }

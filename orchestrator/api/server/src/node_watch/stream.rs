@@ -89,9 +89,9 @@ impl NodeWatches {
     pub async fn open(&self, node: &str, detail: NodeDetail) -> Result<NodeWatch, StoreError> {
         self.0.store.read().await?;
         let id = self.0.next_id.fetch_add(1, Ordering::Relaxed);
-        let _alone = self.0.opening.lock().await;
+        let _opening = self.0.opening.lock().await;
         while self.with(|router| router.join(id, node, detail)).is_none() {
-            let router = first_router(self.0.store.local()).await;
+            let router = build_router(self.0.store.local()).await;
             *self.lock() = Some(router);
         }
         self.catch_up();
@@ -107,7 +107,7 @@ impl NodeWatches {
     /// Reads the store whenever there are subscribers. Returns when the store is closed.
     pub async fn run<F: Future<Output = ()>>(self, sleep: impl Fn(Duration) -> F) {
         loop {
-            self.until(|_| true).await;
+            self.wait_until(|_| true).await;
             futures::select_biased! {
                 () = self.read(&sleep).fuse() => return self.end(),
                 () = self.announce(&sleep).fuse() => {}
@@ -132,7 +132,7 @@ impl NodeWatches {
     /// Broadcasts the changes that all nodes receive, without delay if the stream was idle. Never returns.
     async fn announce<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
-            self.until(Router::has_pending_changes).await;
+            self.wait_until(Router::has_pending_changes).await;
             self.with(Router::announce);
             sleep(PAUSE_EACH.saturating_mul(u32::try_from(self.followers()).unwrap_or(u32::MAX)))
                 .await;
@@ -164,10 +164,10 @@ impl NodeWatches {
     }
 
     /// Waits in the reader task until a router exists and satisfies the predicate.
-    async fn until(&self, holds: impl Fn(&Router) -> bool) {
+    async fn wait_until(&self, predicate: impl Fn(&Router) -> bool) {
         poll_fn(|context| {
             self.0.reader.register(context.waker());
-            match self.lock().as_ref().is_some_and(&holds) {
+            match self.lock().as_ref().is_some_and(&predicate) {
                 true => Poll::Ready(()),
                 false => Poll::Pending,
             }
@@ -182,20 +182,24 @@ impl NodeWatches {
         reached.unwrap_or_else(|| store.local().revision())
     }
 
-    /// Runs `work` on the router, if there is one.
+    /// Runs `work` on the router, if there is one. After unlocking, wakes the subscribers that have updates, and the reader task if its conditions changed.
     fn with<T>(&self, work: impl FnOnce(&mut Router) -> T) -> Option<T> {
-        let (done, woken, is_for_reader) = {
+        let (result, woken, must_wake_reader) = {
             let mut router = self.lock();
             let router = router.as_mut()?;
             let before = (router.has_pending_changes(), router.followers() > 0);
-            let done = work(router);
-            (done, router.woken(), before != (router.has_pending_changes(), router.followers() > 0))
+            let result = work(router);
+            (
+                result,
+                router.woken(),
+                before != (router.has_pending_changes(), router.followers() > 0),
+            )
         };
         woken.into_iter().for_each(std::task::Waker::wake);
-        if is_for_reader {
+        if must_wake_reader {
             self.0.reader.wake();
         }
-        Some(done)
+        Some(result)
     }
 
     fn lock(&self) -> MutexGuard<'_, Option<Router>> {
@@ -210,13 +214,14 @@ impl NodeWatch {
     /// # Errors
     /// Fails once the stream is closed.
     pub async fn next(&mut self, pause: impl Future<Output = ()>) -> Result<WatchBatch, FeedError> {
-        let (feeds, id) = (&self.feeds, self.id);
+        let feeds = &self.feeds;
+        let id = self.id;
         let update = poll_fn(|context| {
             let polled = feeds.with(|router| router.poll(id, context.waker()));
             polled.unwrap_or(Err(FeedError::Ended)).transpose().map_or(Poll::Pending, Poll::Ready)
         });
         match select(pin!(update), pin!(pause)).await {
-            Either::Left((telling, _)) => telling,
+            Either::Left((result, _)) => result,
             Either::Right(_) => {
                 feeds.catch_up();
                 feeds.with(|router| router.build_update(id)).unwrap_or(Err(FeedError::Ended))
@@ -232,22 +237,28 @@ impl Drop for NodeWatch {
 }
 
 /// Builds the router with one scan of all pods. Yields periodically, since there may be hundreds of thousands.
-async fn first_router(view: View) -> Router {
-    let (mut router, nothing) = (Router::new(view), View::default());
+async fn build_router(view: View) -> Router {
+    let mut router = Router::new(view);
+    let nothing = View::default();
     for (count, key) in router.first_keys().iter().enumerate() {
         router.learn(key, &nothing);
         if count % SCAN_BATCH == SCAN_BATCH - 1 {
-            let mut was_asked = false;
-            let next_turn = poll_fn(|context| match std::mem::replace(&mut was_asked, true) {
-                true => Poll::Ready(()),
-                false => {
-                    context.waker().wake_by_ref();
-                    Poll::Pending
-                }
-            });
-            next_turn.await;
+            yield_once().await;
         }
     }
     router.announce();
     router
+}
+
+/// Lets other tasks run, on any executor.
+async fn yield_once() {
+    let mut has_yielded = false;
+    poll_fn(|context| {
+        if std::mem::replace(&mut has_yielded, true) {
+            return Poll::Ready(());
+        }
+        context.waker().wake_by_ref();
+        Poll::Pending
+    })
+    .await;
 }

@@ -17,9 +17,8 @@ const KINDS: [(GroupResource, NodeTarget); 4] = [
     (resources::REPLICATED_VOLUMES, NodeTarget::Copies),
 ];
 
-static PREFIXES: LazyLock<[(String, NodeTarget); 4]> = LazyLock::new(|| {
-    KINDS.map(|(resource, address)| (ObjectKey::prefix(&resource, None), address))
-});
+static PREFIXES: LazyLock<[(String, NodeTarget); 4]> =
+    LazyLock::new(|| KINDS.map(|(resource, target)| (ObjectKey::prefix(&resource, None), target)));
 
 /// The field that assigns an object to nodes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -32,8 +31,8 @@ pub(super) enum NodeTarget {
 
 impl NodeTarget {
     /// Returns the assignment field for a store key, if its kind has one.
-    pub(super) fn of(key: &str) -> Option<Self> {
-        PREFIXES.iter().find(|(prefix, _)| key.starts_with(prefix)).map(|(_, address)| *address)
+    pub(super) fn for_key(key: &str) -> Option<Self> {
+        PREFIXES.iter().find(|(prefix, _)| key.starts_with(prefix)).map(|(_, target)| *target)
     }
 
     /// Returns the store key prefixes of all kinds whose objects are assigned to nodes.
@@ -50,6 +49,7 @@ impl NodeTarget {
                 name.filter(|name| !name.is_empty()).map(str::to_owned).into_iter().collect()
             }
             Self::Copies => {
+                // A malformed spec assigns the volume to no node.
                 let spec: Value = serde_json::from_str(spec).unwrap_or_default();
                 let copies = list_at(&spec, &["copies"]).iter();
                 copies.filter_map(|copy| str_at(copy, &["nodeName"])).map(str::to_owned).collect()
@@ -63,6 +63,8 @@ pub(super) fn spec(record: &Record) -> &str {
     str::from_utf8(&record.value).ok().and_then(|text| field(text, "spec")).unwrap_or_default()
 }
 
-fn field<'a>(object: &'a str, wanted: &str) -> Option<&'a str> {
-    fields(object).find(|(name, value)| *name == wanted && *value != "null").map(|(_, value)| value)
+fn field<'a>(object: &'a str, field_name: &str) -> Option<&'a str> {
+    fields(object)
+        .find(|(name, value)| *name == field_name && *value != "null")
+        .map(|(_, value)| value)
 }
