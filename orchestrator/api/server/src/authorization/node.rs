@@ -44,129 +44,160 @@ pub(super) struct NodeRequest<'a> {
     pub(super) fields: &'a str,
 }
 
+/// The reason why the Node authorizer does not allow a request.
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+pub(super) enum Denial {
+    /// No rule covers the request. The client is told RBAC's reason instead.
+    #[error("no rule of the Node authorizer covers the request")]
+    NoRule,
+    #[error("there is no machine '{0}' any more")]
+    MachineDeleted(String),
+    #[error("the machine '{0}' was expelled")]
+    MachineExpelled(String),
+    #[error("another machine has the name '{0}' now")]
+    NameReused(String),
+    #[error("node '{0}' may only change its own Node and Machine objects")]
+    OtherNode(String),
+    #[error("can only access node lease with the same name as the requesting node")]
+    OtherLease,
+    #[error("can only read resources of this type")]
+    ReadOnly,
+    #[error("can only read individual objects of this type, by name")]
+    NameRequired,
+    #[error("no relationship found between node '{0}' and this object")]
+    Unrelated(String),
+    #[error("can only list/watch {resource} with the field selector spec.nodeName={node}")]
+    SelectorRequired { resource: String, node: String },
+}
+
 /// Checks that the machine with this UID still owns the node name. Succeeds if the credential has no UID.
-pub(super) fn is_present(node: &str, uid: Option<&str>, state: &View) -> Result<(), String> {
+pub(super) fn check_owns_name(node: &str, uid: Option<&str>, state: &View) -> Result<(), Denial> {
     let Some(uid) = uid else { return Ok(()) };
     let key = ObjectKey::new(resources::MACHINES, "", node);
     let Some(record) = state.get(&key.storage_key()) else {
-        return Err(format!("there is no machine '{node}' any more"));
+        return Err(Denial::MachineDeleted(node.to_owned()));
     };
     let machine: Value = crate::stored::parse(record);
     if object::at(&machine, &["spec", "voting"]) == &json!(VoterEligibility::Expelled) {
-        return Err(format!("the machine '{node}' was expelled"));
+        return Err(Denial::MachineExpelled(node.to_owned()));
     }
     let key = object::str_at(&machine, &["spec", "identityKey"]).unwrap_or_default();
-    let known = STANDARD.decode(key).ok().filter(|key| !key.is_empty());
-    if known.is_some_and(|key| identity(&key) == uid) {
+    let public_key = STANDARD.decode(key).ok().filter(|key| !key.is_empty());
+    if public_key.is_some_and(|key| identity(&key) == uid) {
         return Ok(());
     }
-    Err(format!("another machine has the name '{node}' now"))
+    Err(Denial::NameReused(node.to_owned()))
 }
 
-/// Authorizes a node's request. The error is a human-readable reason, or empty.
+/// Authorizes a node's request. The module's documentation lists the rules.
 pub(super) fn authorize(
     node: &str,
     verb: &str,
     request: NodeRequest<'_>,
     state: &View,
-) -> Result<(), String> {
-    let reads = matches!(verb, "get" | "list" | "watch");
-    let changes = matches!(verb, "update" | "patch");
-    let only = |allowed: bool| if allowed { Ok(()) } else { Err(String::new()) };
+) -> Result<(), Denial> {
+    let is_read = matches!(verb, "get" | "list" | "watch");
+    let is_update = matches!(verb, "update" | "patch");
+    let allow_if = |allowed: bool| if allowed { Ok(()) } else { Err(Denial::NoRule) };
     // Console logs and the proxy subresource are for users only.
     let is_object = matches!(request.subresource, "" | "status");
     let resource = request.resource.stored_as();
     if [resources::NODES, resources::MACHINES].contains(resource) {
-        return match changes && request.name != node {
-            true => Err(format!("node '{node}' may only change its own Node and Machine objects")),
-            false => only(is_object && (reads || changes)),
+        return match is_update && request.name != node {
+            true => Err(Denial::OtherNode(node.to_owned())),
+            false => allow_if(is_object && (is_read || is_update)),
         };
     }
     if *resource == resources::SERVICE_ACCOUNTS {
         // The bound pod is in the request body, so admission checks it.
-        let token = (request.subresource, verb) == ("token", "create");
-        return only(token || (request.subresource.is_empty() && reads));
+        let requests_token = (request.subresource, verb) == ("token", "create");
+        return allow_if(requests_token || (request.subresource.is_empty() && is_read));
     }
     if CLUSTER_WIDE.contains(resource) {
-        return only(is_object && reads);
+        return allow_if(is_object && is_read);
     }
     if *resource == resources::LEASES && request.namespace == namespace::NODE_LEASES {
         return match verb {
             // The name is in the request body, so admission checks it.
             "create" => Ok(()),
-            _ if request.name == node => only(reads || changes || verb == "delete"),
-            _ => Err("can only access node lease with the same name as the requesting node".into()),
+            _ if request.name == node => allow_if(is_read || is_update || verb == "delete"),
+            _ => Err(Denial::OtherLease),
         };
     }
     if *resource == resources::EVENTS {
         return match verb {
             // A node reads an Event before incrementing its count.
-            "get" => read_event(node, request, state),
-            _ => only(verb == "create" || changes),
+            "get" => allow_event(node, request, state),
+            _ => allow_if(verb == "create" || is_update),
         };
     }
     if *resource == resources::PODS {
         return match (request.subresource, verb) {
-            ("" | "status", "get") => read_bound(node, request, state),
-            ("", "list" | "watch") => select_bound(node, request),
+            ("" | "status", "get") => allow_bound(node, request, state),
+            ("", "list" | "watch") => allow_bound_selector(node, request),
             ("", "delete") | ("status", "update" | "patch") => Ok(()),
-            _ => Err(String::new()),
+            _ => Err(Denial::NoRule),
         };
     }
     if *resource == resources::RESOURCE_CLAIMS && (request.subresource, verb) == ("", "get") {
-        return read_resource_claim(node, request, state);
+        return allow_resource_claim(node, request, state);
     }
     if *resource == resources::RESOURCE_SLICES && matches!(verb, "get" | "delete") {
-        return read_bound(node, request, state);
+        return allow_bound(node, request, state);
     }
     if *resource == resources::ALLOTMENTS {
         return match (request.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => read_bound(node, request, state),
-            _ => Err(String::new()),
+            ("", "get") | ("status", "update" | "patch") => allow_bound(node, request, state),
+            _ => Err(Denial::NoRule),
         };
     }
     if *resource == resources::REPLICATED_VOLUMES {
         return match (request.subresource, verb) {
-            ("", "get") | ("status", "update" | "patch") => read_copied(node, request, state),
-            _ => Err(String::new()),
+            ("", "get") | ("status", "update" | "patch") => {
+                allow_replica_holder(node, request, state)
+            }
+            _ => Err(Denial::NoRule),
         };
     }
     if *resource == resources::POD_CERTIFICATE_REQUESTS {
         return match (request.subresource, verb) {
             // The pod is in the request body, so admission checks it.
             ("", "create") => Ok(()),
-            ("", "get") => read_bound(node, request, state),
-            ("", "list" | "watch") => select_bound(node, request),
-            _ => Err(String::new()),
+            ("", "get") => allow_bound(node, request, state),
+            ("", "list" | "watch") => allow_bound_selector(node, request),
+            _ => Err(Denial::NoRule),
         };
     }
-    let referred = match References::may_include(resource) {
-        true => read_reference(node, reads, request, state),
-        false => Err(String::new()),
+    let by_reference = match References::may_include(resource) {
+        true => allow_referenced(node, is_read, request, state),
+        false => Err(Denial::NoRule),
     };
-    referred.or_else(|why| storage::allows(node, verb, request, state).then_some(()).ok_or(why))
+    if by_reference.is_err() && storage::allows(node, verb, request, state) {
+        return Ok(());
+    }
+    by_reference
 }
 
 /// Allows reading a single named object while a pod on the node references it.
-fn read_reference(
+fn allow_referenced(
     node: &str,
-    reads: bool,
+    is_read: bool,
     request: NodeRequest<'_>,
     state: &View,
-) -> Result<(), String> {
-    if !reads {
-        return Err("can only read resources of this type".into());
+) -> Result<(), Denial> {
+    if !is_read {
+        return Err(Denial::ReadOnly);
     }
-    match single(request).as_deref() {
-        None => Err("can only read individual objects of this type, by name".into()),
-        Some(name) if refers(node, NodeRequest { name, ..request }, state) => Ok(()),
-        Some(_) => Err(unrelated(node)),
+    match find_single_name(request).as_deref() {
+        None => Err(Denial::NameRequired),
+        Some(name) if is_referenced(node, NodeRequest { name, ..request }, state) => Ok(()),
+        Some(_) => Err(Denial::Unrelated(node.to_owned())),
     }
 }
 
 /// Allows reading a ResourceClaim that a pod on the node names or owns. References in a pod's status are ignored, because the node can
 /// write them.
-fn read_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+fn allow_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::RESOURCE_CLAIMS, request.namespace, request.name);
     let claim = lookup(state)(&key).unwrap_or_default();
     let owners = object::list_at(&claim, &["metadata", "ownerReferences"]);
@@ -174,18 +205,14 @@ fn read_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Re
     let is_used = state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let pod: Value = crate::stored::parse(record);
         let entries = object::list_at(&pod, &["spec", "resourceClaims"]);
-        entries.iter().any(|it| it["resourceClaimName"] == request.name)
-            || owners.iter().any(|it| it["uid"] == object::uid(&pod))
+        entries.iter().any(|entry| entry["resourceClaimName"] == request.name)
+            || owners.iter().any(|owner| owner["uid"] == object::uid(&pod))
     });
-    if is_used { Ok(()) } else { Err(unrelated(node)) }
-}
-
-fn unrelated(node: &str) -> String {
-    format!("no relationship found between node '{node}' and this object")
+    if is_used { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
 }
 
 /// Returns the name of the single requested object, from the path or, as in watches, from the field selector.
-fn single(request: NodeRequest<'_>) -> Option<String> {
+fn find_single_name(request: NodeRequest<'_>) -> Option<String> {
     if !request.name.is_empty() {
         return Some(request.name.to_owned());
     }
@@ -195,59 +222,64 @@ fn single(request: NodeRequest<'_>) -> Option<String> {
 }
 
 /// Allows access to a pod, PodCertificateRequest, ResourceSlice or Allotment that is bound to the node.
-fn read_bound(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+fn allow_bound(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(request.resource.stored_as().clone(), request.namespace, request.name);
-    is_own(node, &key, state)
+    allow_own(node, &key, state)
 }
 
 /// Allows reading a ReplicatedVolume that has a replica on the node or does not exist.
-fn read_copied(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+fn allow_replica_holder(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::REPLICATED_VOLUMES, "", request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let volume: Value = crate::stored::parse(record);
-    if has_copy_on(&volume, node) { Ok(()) } else { Err(unrelated(node)) }
+    if has_copy_on(&volume, node) { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
 }
 
 /// Allows access to an object whose `spec.nodeName` is the node, or that does not exist.
-fn is_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), String> {
+fn allow_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), Denial> {
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
-    if is_on(node, &record.value) { Ok(()) } else { Err(unrelated(node)) }
+    if is_on(node, &record.value) { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
 }
 
 /// Returns true if a stored object's `spec.nodeName` is the node. Parses nothing else, because this runs on every pod status update.
 fn is_on(node: &str, stored: &[u8]) -> bool {
     let [spec] = pick(str::from_utf8(stored).unwrap_or_default(), ["spec"]);
     let [name] = pick(spec.unwrap_or_default(), ["nodeName"]);
-    name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|it| it == node)
+    name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|name| name == node)
 }
 
 /// Allows reading Events about the node or its pods. Also allows Events about deleted pods, since those that concern this node came from
 /// the node itself.
-fn read_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), String> {
+fn allow_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::EVENTS, request.namespace, request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
     let event: Value = crate::stored::parse(record);
-    let about = |field| object::str_at(&event, &["involvedObject", field]).unwrap_or_default();
-    match about("kind") {
-        "Node" if about("name") == node => Ok(()),
-        "Pod" => {
-            is_own(node, &ObjectKey::new(resources::PODS, about("namespace"), about("name")), state)
-        }
-        _ => Err(unrelated(node)),
+    let involved = |field| object::str_at(&event, &["involvedObject", field]).unwrap_or_default();
+    match involved("kind") {
+        "Node" if involved("name") == node => Ok(()),
+        "Pod" => allow_own(
+            node,
+            &ObjectKey::new(resources::PODS, involved("namespace"), involved("name")),
+            state,
+        ),
+        _ => Err(Denial::Unrelated(node.to_owned())),
     }
 }
 
-fn select_bound(node: &str, request: NodeRequest<'_>) -> Result<(), String> {
+/// Allows a list or watch that selects only the objects bound to the node.
+fn allow_bound_selector(node: &str, request: NodeRequest<'_>) -> Result<(), Denial> {
     let selector = FieldSelector::parse(request.resource, request.fields);
     if selector.is_ok_and(|selector| selector.exact("spec.nodeName") == Some(node)) {
         return Ok(());
     }
-    let what = &request.resource.names.resource;
-    Err(format!("can only list/watch {what} with the field selector spec.nodeName={node}"))
+    Err(Denial::SelectorRequired {
+        resource: request.resource.names.resource.to_string(),
+        node: node.to_owned(),
+    })
 }
 
 /// Whether a pod on the node names the ConfigMap or Secret.
-fn refers(node: &str, request: NodeRequest<'_>, state: &View) -> bool {
+fn is_referenced(node: &str, request: NodeRequest<'_>, state: &View) -> bool {
     let prefix = ObjectKey::prefix(&resources::PODS, Some(request.namespace));
     state.range(&prefix).filter(|record| is_on(node, &record.value)).any(|record| {
         let Ok(pod) = serde_json::from_slice::<Value>(&record.value) else { return false };
@@ -320,7 +352,7 @@ mod tests {
             _ => "default",
         };
         let request = NodeRequest { resource: of(kind), subresource, namespace, name, fields };
-        authorize(node, verb, request, &state())
+        authorize(node, verb, request, &state()).map_err(|denial| denial.to_string())
     }
 
     fn ask(verb: &str, kind: &str, path: &str) -> bool {
@@ -372,8 +404,8 @@ mod tests {
         let state = store.local();
         let (this, that) = (identity(&[1, 2]), identity(&[3]));
         assert_eq!(this.len(), 64);
-        assert_eq!(is_present("n1", Some(&this), &state), Ok(()));
-        assert_eq!(is_present("n3", None, &state), Ok(()), "nothing was proven");
+        assert_eq!(check_owns_name("n1", Some(&this), &state), Ok(()));
+        assert_eq!(check_owns_name("n3", None, &state), Ok(()), "nothing was proven");
         for (node, uid, why) in [
             ("n1", that.as_str(), "another machine has the name 'n1' now"),
             ("n1", "", "another machine has the name 'n1' now"),
@@ -381,7 +413,10 @@ mod tests {
             ("n3", &this, "there is no machine 'n3' any more"),
             ("n4", &this, "the machine 'n4' was expelled"),
         ] {
-            assert_eq!(is_present(node, Some(uid), &state), Err(why.to_owned()));
+            assert_eq!(
+                check_owns_name(node, Some(uid), &state).map_err(|denial| denial.to_string()),
+                Err(why.to_owned())
+            );
         }
     }
 

@@ -101,18 +101,21 @@ impl RbacAuthorizer {
             }
             Subject::Object { resource, subresource, namespace, name } => {
                 // A field selector on the name makes this a request for that single object.
-                let selects = name.is_empty() && matches!(verb, "list" | "watch");
-                let fields = if selects { fields } else { "" };
+                let has_selector = name.is_empty() && matches!(verb, "list" | "watch");
+                let fields = if has_selector { fields } else { "" };
                 let selector = FieldSelector::parse(resource, fields).ok();
-                let selected = selector.as_ref().and_then(|it| it.exact("metadata.name"));
-                let (group, plural) = (&*resource.names.group, &*resource.names.resource);
+                let selected =
+                    selector.as_ref().and_then(|selector| selector.exact("metadata.name"));
+                let group = &*resource.names.group;
+                let plural = &*resource.names.resource;
                 let name = selected.unwrap_or(name);
-                let deed = ResourceAccess { verb, group, resource: plural, subresource, name };
-                self.evaluate(user, namespace, state, |rule| rule::allows(rule, deed))
+                let access = ResourceAccess { verb, group, resource: plural, subresource, name };
+                self.evaluate(user, namespace, state, |rule| rule::allows(rule, access))
             }
         }
     }
 
+    /// Allows the request if any rule of the user's roles in the namespace satisfies `allows`.
     fn evaluate(
         &self,
         user: &User,
@@ -121,19 +124,19 @@ impl RbacAuthorizer {
         allows: impl Fn(&PolicyRule) -> bool,
     ) -> Decision {
         let mut missing = Vec::new();
-        let found = self.each(user, namespace, state, |role, rules| match rules {
+        let is_allowed = self.any_role(user, namespace, state, |role, rules| match rules {
             Some(rules) => rules.iter().any(&allows),
             None => {
-                missing.push(absent(role));
+                missing.push(describe_missing(role));
                 false
             }
         });
-        if found {
+        if is_allowed {
             return Decision::Allow;
         }
         Decision::Deny(match missing.as_slice() {
             [] => String::new(),
-            [one] => format!("RBAC: {one}"),
+            [only] => format!("RBAC: {only}"),
             several => format!("RBAC: [{}]", several.join(", ")),
         })
     }
@@ -146,15 +149,16 @@ impl RbacAuthorizer {
         namespace: &str,
         state: &View,
     ) -> (Vec<PolicyRule>, Vec<String>) {
-        let (mut all, mut missing) = (Vec::new(), Vec::new());
-        self.each(user, namespace, state, |role, rules| {
+        let mut granted = Vec::new();
+        let mut missing = Vec::new();
+        self.any_role(user, namespace, state, |role, rules| {
             match rules {
-                Some(rules) => all.extend(rules.iter().cloned()),
-                None => missing.push(absent(role)),
+                Some(rules) => granted.extend(rules.iter().cloned()),
+                None => missing.push(describe_missing(role)),
             }
             false
         });
-        (all, missing)
+        (granted, missing)
     }
 
     /// Returns the rules of the role that a binding references, or `None` if it does not exist. An empty namespace means cluster scope.
@@ -168,24 +172,24 @@ impl RbacAuthorizer {
         self.rules_at(&RoleKey::new(role, namespace)?.stored, state)
     }
 
-    /// Visits each of the user's roles in the scope until one matches.
-    fn each(
+    /// Visits the user's cluster-wide roles, then those in the namespace, until `visit` returns true. Returns whether it did. A role that does not exist is visited without rules.
+    fn any_role(
         &self,
         user: &User,
         namespace: &str,
         state: &View,
-        mut will_do: impl FnMut(&RoleKey, Option<&[PolicyRule]>) -> bool,
+        mut visit: impl FnMut(&RoleKey, Option<&[PolicyRule]>) -> bool,
     ) -> bool {
         let bindings = ObjectKey::prefix(&resources::CLUSTER_ROLE_BINDINGS, Some(""));
         let state = if state.range(&bindings).next().is_some() { state } else { &BOOTSTRAP_VIEW };
         let in_namespace = || ObjectKey::prefix(&resources::ROLE_BINDINGS, Some(namespace));
-        let places = [Some(bindings), (!namespace.is_empty()).then(in_namespace)];
-        for place in places.into_iter().flatten() {
+        let prefixes = [Some(bindings), (!namespace.is_empty()).then(in_namespace)];
+        for prefix in prefixes.into_iter().flatten() {
             let bindings =
-                self.bindings.get_or_parse(&place, || state.range(&place), Bindings::read);
-            for role in bindings.of(user) {
+                self.bindings.get_or_parse(&prefix, || state.range(&prefix), Bindings::read);
+            for role in bindings.list_roles(user) {
                 let rules = self.rules_at(&role.stored, state);
-                if will_do(role, rules.as_ref().map(|rules| rules.as_slice())) {
+                if visit(role, rules.as_ref().map(|rules| rules.as_slice())) {
                     return true;
                 }
             }
@@ -207,8 +211,9 @@ impl RbacAuthorizer {
 }
 
 impl Bindings {
+    /// Indexes the roles of stored bindings by subject. Skips malformed bindings.
     fn read(records: &[Arc<Record>]) -> Self {
-        let mut all = BTreeMap::<_, BTreeSet<_>>::new();
+        let mut roles_by_subject = BTreeMap::<_, BTreeSet<_>>::new();
         for record in records {
             let Some(binding) = parse::<StoredBinding>(record) else { continue };
             let namespace = ObjectKey::parse(&record.key).map(|key| key.namespace);
@@ -216,14 +221,14 @@ impl Bindings {
             let Some(role) = RoleKey::new(&binding.role_ref, &namespace) else { continue };
             for subject in binding.subjects.iter().flatten() {
                 if let Some(holder) = BindingSubject::new(subject, &namespace) {
-                    all.entry(holder).or_default().insert(role.clone());
+                    roles_by_subject.entry(holder).or_default().insert(role.clone());
                 }
             }
         }
-        Self(all)
+        Self(roles_by_subject)
     }
 
-    fn of(&self, user: &User) -> impl Iterator<Item = &RoleKey> {
+    fn list_roles(&self, user: &User) -> impl Iterator<Item = &RoleKey> {
         let user_and_groups = iter::once(BindingSubject::User(user.name.clone()))
             .chain(user.groups.iter().cloned().map(BindingSubject::Group));
         user_and_groups.filter_map(|holder| self.0.get(&holder)).flatten()
@@ -237,8 +242,8 @@ impl BindingSubject {
             "User" => Some(Self::User(name)),
             "Group" => Some(Self::Group(name)),
             "ServiceAccount" => {
-                let given = subject.namespace.as_deref().filter(|given| !given.is_empty());
-                let namespace = given.unwrap_or(namespace);
+                let explicit = subject.namespace.as_deref().filter(|explicit| !explicit.is_empty());
+                let namespace = explicit.unwrap_or(namespace);
                 (!namespace.is_empty()).then(|| Self::User(account_name(namespace, &name)))
             }
             _ => None,
@@ -258,11 +263,11 @@ impl RoleKey {
     }
 }
 
-fn parse<Text: DeserializeOwned>(record: &Record) -> Option<Text> {
+fn parse<T: DeserializeOwned>(record: &Record) -> Option<T> {
     // A malformed object grants nothing.
     serde_json::from_slice(&record.value).ok()
 }
 
-fn absent(role: &RoleKey) -> String {
+fn describe_missing(role: &RoleKey) -> String {
     format!("{}.rbac.authorization.k8s.io {:?} not found", role.kind, role.name)
 }

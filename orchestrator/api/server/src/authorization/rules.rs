@@ -5,7 +5,7 @@ use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_store::View;
 use podium_types::kinds::rbac::rule::listed;
 
-use super::node::{self, NodeRequest};
+use super::node::{self, Denial, NodeRequest};
 use super::rbac::RbacAuthorizer;
 use super::{Attributes, Authorizer, Decision, PathRule, ResourceRule, Rules, Subject};
 use crate::authentication::{INTERNAL, MASTERS, User};
@@ -20,40 +20,42 @@ impl Authorizer for ClusterAuthorizer {
         ready(self.decide(request, &state)).boxed()
     }
 
+    /// Lists the rules that RBAC grants the user in a namespace, plus wildcard rules for a superuser.
     fn rules(&self, user: &User, namespace: &str, state: &View) -> Rules {
-        let all = || vec!["*".to_owned()];
-        let (held, missing) = self.roles.rules_of(user, namespace, state);
+        let wildcard = || vec!["*".to_owned()];
+        let (granted, missing) = self.roles.rules_of(user, namespace, state);
         let mut rules = Rules { evaluation_error: missing.join(", "), ..Rules::default() };
-        for rule in held {
-            let of = |part| listed(part).to_vec();
+        for rule in granted {
+            let to_list = |field| listed(field).to_vec();
             if listed(&rule.resources).is_empty() {
-                let (paths, verbs) = (of(&rule.non_resource_urls), rule.verbs);
+                let paths = to_list(&rule.non_resource_urls);
+                let verbs = rule.verbs;
                 rules.non_resource_rules.push(PathRule { verbs, paths });
             } else {
                 rules.resource_rules.push(ResourceRule {
-                    api_groups: of(&rule.api_groups),
-                    resources: of(&rule.resources),
-                    resource_names: of(&rule.resource_names),
+                    api_groups: to_list(&rule.api_groups),
+                    resources: to_list(&rule.resources),
+                    resource_names: to_list(&rule.resource_names),
                     verbs: rule.verbs,
                 });
             }
         }
         // A superuser needs no binding.
-        let is_all = |rule: &ResourceRule| {
-            [&rule.verbs, &rule.api_groups, &rule.resources] == [&all(); 3]
+        let allows_everything = |rule: &ResourceRule| {
+            [&rule.verbs, &rule.api_groups, &rule.resources] == [&wildcard(); 3]
                 && rule.resource_names.is_empty()
         };
-        if is_superuser(user) && !rules.resource_rules.iter().any(is_all) {
+        if is_superuser(user) && !rules.resource_rules.iter().any(allows_everything) {
             rules.resource_rules.insert(
                 0,
                 ResourceRule {
-                    verbs: all(),
-                    api_groups: all(),
-                    resources: all(),
+                    verbs: wildcard(),
+                    api_groups: wildcard(),
+                    resources: wildcard(),
                     resource_names: Vec::new(),
                 },
             );
-            rules.non_resource_rules.insert(0, PathRule { verbs: all(), paths: all() });
+            rules.non_resource_rules.insert(0, PathRule { verbs: wildcard(), paths: wildcard() });
         }
         rules.incomplete = !missing.is_empty();
         if user.as_node().is_some() {
@@ -66,45 +68,47 @@ impl Authorizer for ClusterAuthorizer {
 }
 
 impl ClusterAuthorizer {
+    /// Allows superusers, and otherwise asks the Node authorizer and then RBAC. If both deny, the former's reason is reported.
     fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
         if is_superuser(request.user) {
             return Decision::Allow;
         }
-        let reason = match decide_for_node(request, state) {
-            Some(Verdict::Allowed) => return Decision::Allow,
-            Some(Verdict::Unknown(reason)) => return Decision::Deny(reason),
-            Some(Verdict::Refused(reason)) => reason,
-            None => String::new(),
+        let node_denial = match decide_for_node(request, state) {
+            Some(NodeDecision::Allowed) => return Decision::Allow,
+            Some(NodeDecision::WrongMachine(denial)) => return Decision::Deny(denial.to_string()),
+            Some(NodeDecision::Refused(Denial::NoRule)) | None => None,
+            Some(NodeDecision::Refused(denial)) => Some(denial),
         };
-        match self.roles.decide(request, state) {
-            Decision::Deny(_) if !reason.is_empty() => Decision::Deny(reason),
-            decision => decision,
+        match (self.roles.decide(request, state), node_denial) {
+            (Decision::Deny(_), Some(denial)) => Decision::Deny(denial.to_string()),
+            (decision, _) => decision,
         }
     }
 }
 
 /// The Node authorizer's result.
-enum Verdict {
+enum NodeDecision {
     Allowed,
     /// The Node authorizer does not allow the request, but RBAC still may.
-    Refused(String),
+    Refused(Denial),
     /// The client is not the machine that owns the node name.
-    Unknown(String),
+    WrongMachine(Denial),
 }
 
 /// Returns `None` unless this is a resource request from a node.
-fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<Verdict> {
+fn decide_for_node(request: Attributes<'_>, state: &View) -> Option<NodeDecision> {
     let node = request.user.as_node()?;
     let Subject::Object { resource, subresource, namespace, name } = request.subject else {
         return None;
     };
-    if let Err(reason) = node::is_present(node, request.user.uid.as_deref(), state) {
-        return Some(Verdict::Unknown(reason));
+    if let Err(denial) = node::check_owns_name(node, request.user.uid.as_deref(), state) {
+        return Some(NodeDecision::WrongMachine(denial));
     }
-    let asked = NodeRequest { resource, subresource, namespace, name, fields: request.fields };
-    Some(match node::authorize(node, request.verb, asked, state) {
-        Ok(()) => Verdict::Allowed,
-        Err(reason) => Verdict::Refused(reason),
+    let node_request =
+        NodeRequest { resource, subresource, namespace, name, fields: request.fields };
+    Some(match node::authorize(node, request.verb, node_request, state) {
+        Ok(()) => NodeDecision::Allowed,
+        Err(denial) => NodeDecision::Refused(denial),
     })
 }
 

@@ -6,38 +6,41 @@ use podium_types::kind::resources;
 use podium_types::node_scope::{is_bound_to, pvcs};
 use serde_json::Value;
 
-use super::{NodeRequest, single};
+use super::{NodeRequest, find_single_name};
 use crate::stored_objects::lookup;
 
 /// Returns true if a storage rule allows the request.
 pub(super) fn allows(node: &str, verb: &str, request: NodeRequest<'_>, state: &View) -> bool {
     let resource = request.resource.stored_as();
-    let reads = matches!((request.subresource, verb), ("", "get" | "list" | "watch"));
+    let is_read = matches!((request.subresource, verb), ("", "get" | "list" | "watch"));
     if *resource == resources::CSI_NODES {
         // On create, the name is in the request body.
-        let is_own = verb == "create" || single(request).as_deref() == Some(node);
+        let is_own = verb == "create" || find_single_name(request).as_deref() == Some(node);
         return request.subresource.is_empty() && is_own && verb != "deletecollection";
     }
-    let key = || Some(ObjectKey::new(resource.clone(), request.namespace, single(request)?));
+    let key =
+        || Some(ObjectKey::new(resource.clone(), request.namespace, find_single_name(request)?));
     if *resource == resources::PERSISTENT_VOLUME_CLAIMS {
-        let of_status =
+        let is_status_access =
             matches!((request.subresource, verb), ("status", "get" | "update" | "patch"));
-        return (reads || of_status)
-            && key()
-                .is_some_and(|key| claims_on(node, Some(request.namespace), state).contains(&key));
+        return (is_read || is_status_access)
+            && key().is_some_and(|key| {
+                list_claims(node, Some(request.namespace), state).contains(&key)
+            });
     }
-    if !reads || !pvcs::may_be_related(resource) {
+    if !is_read || !pvcs::may_be_related(resource) {
         return false;
     }
-    let brings =
+    let depends_on =
         |claim, key: &ObjectKey| pvcs::related_objects(claim, node, &lookup(state)).contains(key);
-    let claims = claims_on(node, None, state);
-    key().is_some_and(|key| claims.iter().any(|claim| brings(claim, &key)))
+    let claims = list_claims(node, None, state);
+    key().is_some_and(|key| claims.iter().any(|claim| depends_on(claim, &key)))
 }
 
 /// Returns the PVCs of a node's pods, in one namespace or in all.
-fn claims_on(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectKey> {
-    let (prefix, name) = (ObjectKey::prefix(&resources::PODS, namespace), format!("\"{node}\""));
+fn list_claims(node: &str, namespace: Option<&str>, state: &View) -> Vec<ObjectKey> {
+    let prefix = ObjectKey::prefix(&resources::PODS, namespace);
+    let name = format!("\"{node}\"");
     // A substring check avoids parsing the many pods of other nodes.
     let texts = state.range(&prefix).filter_map(|record| std::str::from_utf8(&record.value).ok());
     let pods = texts.filter(|text| text.contains(&name)).map(serde_json::from_str::<Value>);

@@ -40,73 +40,83 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
         aggregate(name, &mut roles);
     }
     let roles = roles.into_iter().map(|role| (resources::CLUSTER_ROLES, role));
-    let bindings = bindings().into_iter().map(|it| (resources::CLUSTER_ROLE_BINDINGS, it));
-    let all = roles
+    let bindings =
+        bindings().into_iter().map(|binding| (resources::CLUSTER_ROLE_BINDINGS, binding));
+    let objects = roles
         .chain(bindings)
         .chain(cloud::objects())
         .chain([(resources::ROLES, authentication_reader())]);
-    all.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
+    objects.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
 }
 
 /// Returns the API writes that create missing default roles and bindings or add their missing parts. If one of the writes is a deletion,
 /// the caller must call this function again afterwards.
 #[must_use]
 pub fn reconcile(state: &View) -> Vec<Step> {
-    let step = |(key, wanted): (ObjectKey, Value)| {
-        let Some(record) = state.get(&key.storage_key()) else {
-            return Some(Step::Create { resource: key.resource, object: wanted });
-        };
-        let mut present: Value = serde_json::from_slice(&record.value).ok()?;
-        let leave = object::annotation(&present, AUTOUPDATE) == Some("false");
-        if leave || object::deletion_timestamp(&present).is_some() {
-            return None;
-        }
-        if present["roleRef"] != wanted["roleRef"] {
-            // A binding's `roleRef` is immutable.
-            let (uid, grace_seconds) = (object::uid(&present).to_owned(), None);
-            let propagation = Propagation::Background;
-            return Some(Step::Delete { key, uid, grace_seconds, propagation });
-        }
-        complete(&mut present, &wanted).then(|| {
-            object::set_resource_version(&mut present, Some(record.mod_revision.0));
-            Step::Update { key, subresource: None, object: present }
-        })
+    objects().into_iter().filter_map(|(key, default)| plan_step(state, key, default)).collect()
+}
+
+/// Returns the API write that brings one role or binding up to its `default`, if it needs one and has not opted out.
+fn plan_step(state: &View, key: ObjectKey, default: Value) -> Option<Step> {
+    let Some(record) = state.get(&key.storage_key()) else {
+        return Some(Step::Create { resource: key.resource, object: default });
     };
-    objects().into_iter().filter_map(step).collect()
+    let mut stored: Value = serde_json::from_slice(&record.value).ok()?;
+    let has_opted_out = object::annotation(&stored, AUTOUPDATE) == Some("false");
+    if has_opted_out || object::deletion_timestamp(&stored).is_some() {
+        return None;
+    }
+    if stored["roleRef"] != default["roleRef"] {
+        // A binding's `roleRef` is immutable.
+        let uid = object::uid(&stored).to_owned();
+        return Some(Step::Delete {
+            key,
+            uid,
+            grace_seconds: None,
+            propagation: Propagation::Background,
+        });
+    }
+    if !complete(&mut stored, &default) {
+        return None;
+    }
+    object::set_resource_version(&mut stored, Some(record.mod_revision.0));
+    Some(Step::Update { key, subresource: None, object: stored })
 }
 
 /// Adds to the stored role or binding `present` whatever it lacks from `wanted`. Returns true if anything changed.
-fn complete(present: &mut Value, wanted: &Value) -> bool {
-    let before = present.clone();
-    for (label, value) in object::labels(wanted) {
-        if object::label(present, label).is_none() {
-            object::set_label(present, label, Some(value));
+fn complete(stored: &mut Value, default: &Value) -> bool {
+    let before = stored.clone();
+    for (label, value) in object::labels(default) {
+        if object::label(stored, label).is_none() {
+            object::set_label(stored, label, Some(value));
         }
     }
-    if object::annotation(present, AUTOUPDATE).is_none() {
-        object::set_annotation(present, AUTOUPDATE, Some("true"));
+    if object::annotation(stored, AUTOUPDATE).is_none() {
+        object::set_annotation(stored, AUTOUPDATE, Some("true"));
     }
-    if wanted["aggregationRule"].is_null() {
-        let rules = |of: &Value| -> Vec<PolicyRule> {
-            serde_json::from_value(of["rules"].clone()).unwrap_or_default()
-        };
-        let missing = rule::missing(&rules(present), &rules(wanted));
-        add(present, "rules", missing.into_iter().map(|rule| json!(rule)).collect());
+    if default["aggregationRule"].is_null() {
+        let missing = rule::missing(&parse_rules(stored), &parse_rules(default));
+        add(stored, "rules", missing.into_iter().map(|rule| json!(rule)).collect());
     } else {
         // An aggregated role's rules derive from its selectors.
-        let aggregation = object::child_mut(object::map_of(present), "aggregationRule");
-        let mut chosen = Value::Object(aggregation.clone());
-        let selectors = object::list_at(wanted, &["aggregationRule", "clusterRoleSelectors"]);
-        add_missing(&mut chosen, "clusterRoleSelectors", selectors);
-        present["aggregationRule"] = chosen;
+        let aggregation = object::child_mut(object::map_of(stored), "aggregationRule");
+        let mut merged = Value::Object(aggregation.clone());
+        let selectors = object::list_at(default, &["aggregationRule", "clusterRoleSelectors"]);
+        add_missing(&mut merged, "clusterRoleSelectors", selectors);
+        stored["aggregationRule"] = merged;
     }
-    add_missing(present, "subjects", object::list_at(wanted, &["subjects"]));
-    *present != before
+    add_missing(stored, "subjects", object::list_at(default, &["subjects"]));
+    *stored != before
 }
 
-fn add_missing(object: &mut Value, field: &str, wanted: &[Value]) {
+/// Absent or malformed rules grant nothing, so they count as empty.
+fn parse_rules(role: &Value) -> Vec<PolicyRule> {
+    serde_json::from_value(role["rules"].clone()).unwrap_or_default()
+}
+
+fn add_missing(object: &mut Value, field: &str, required: &[Value]) {
     let present = object::list_at(object, &[field]);
-    let missing = wanted.iter().filter(|it| !present.contains(it)).cloned().collect();
+    let missing = required.iter().filter(|entry| !present.contains(entry)).cloned().collect();
     add(object, field, missing);
 }
 
@@ -123,10 +133,10 @@ fn add(object: &mut Value, field: &str, more: Vec<Value>) {
 
 /// Fills an aggregated role with the rules of the roles that it selects.
 fn aggregate(name: &str, roles: &mut [Value]) {
-    let typed = |role: &Value| serde_json::from_value::<ClusterRole>(role.clone()).ok();
-    let all: Vec<ClusterRole> = roles.iter().filter_map(typed).collect();
+    let parse = |role: &Value| serde_json::from_value::<ClusterRole>(role.clone()).ok();
+    let candidates: Vec<ClusterRole> = roles.iter().filter_map(parse).collect();
     let Some(role) = roles.iter_mut().find(|role| object::name(role) == name) else { return };
-    role["rules"] = json!(typed(role).and_then(|role| gather(&role, all.iter())));
+    role["rules"] = json!(parse(role).and_then(|role| gather(&role, candidates.iter())));
 }
 
 fn role(name: &str, rules: Vec<Value>) -> Value {
@@ -140,24 +150,24 @@ fn role(name: &str, rules: Vec<Value>) -> Value {
 }
 
 /// Labels a role for aggregation into `admin`, `edit` or `view`.
-fn aggregate_to(whole: &str, mut role: Value) -> Value {
-    object::set_label(&mut role, &format!("{GROUP}/aggregate-to-{whole}"), Some("true"));
+fn aggregate_to(aggregate: &str, mut role: Value) -> Value {
+    object::set_label(&mut role, &format!("{GROUP}/aggregate-to-{aggregate}"), Some("true"));
     role
 }
 
 /// Builds an aggregated ClusterRole.
-fn whole(name: &str) -> Value {
+fn aggregated_role(name: &str) -> Value {
     let mut role = role(name, Vec::new());
     let label = format!("{GROUP}/aggregate-to-{name}");
     role["aggregationRule"] = json!({"clusterRoleSelectors": [{"matchLabels": {label: "true"}}]});
     role
 }
 
-fn on(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
+fn allow(verbs: &[&str], group: &str, resources: &[&str]) -> Value {
     json!({"verbs": verbs, "apiGroups": [group], "resources": resources})
 }
 
-fn on_paths(paths: &[&str]) -> Value {
+fn allow_paths(paths: &[&str]) -> Value {
     let mut paths = paths.to_vec();
     paths.sort_unstable();
     json!({"verbs": ["get"], "nonResourceURLs": paths})
@@ -165,27 +175,28 @@ fn on_paths(paths: &[&str]) -> Value {
 
 /// Builds a role that may approve CSRs for one signer.
 fn approver(signer: &str) -> Value {
-    let mut rule = on(&["approve"], "certificates.k8s.io", &["signers"]);
+    let mut rule = allow(&["approve"], "certificates.k8s.io", &["signers"]);
     rule["resourceNames"] = json!([format!("kubernetes.io/{signer}")]);
     role(&format!("system:certificates.k8s.io:{signer}-approver"), vec![rule])
 }
 
+/// Builds the default ClusterRoles. The aggregated ones have no rules yet.
 fn cluster_roles() -> Vec<Value> {
     let all_paths = json!({"verbs": EVERYTHING, "nonResourceURLs": EVERYTHING});
-    let lives = ["/healthz", "/livez", "/readyz"];
+    let health_paths = ["/healthz", "/livez", "/readyz"];
     let mut roles = vec![
-        role("cluster-admin", vec![on(EVERYTHING, "*", EVERYTHING), all_paths]),
-        whole("admin"),
-        aggregate_to("admin", whole("edit")),
-        aggregate_to("edit", whole("view")),
-        aggregate_to("admin", role("system:aggregate-to-admin", for_admin())),
-        aggregate_to("edit", role("system:aggregate-to-edit", for_edit())),
-        aggregate_to("view", role("system:aggregate-to-view", for_view())),
+        role("cluster-admin", vec![allow(EVERYTHING, "*", EVERYTHING), all_paths]),
+        aggregated_role("admin"),
+        aggregate_to("admin", aggregated_role("edit")),
+        aggregate_to("edit", aggregated_role("view")),
+        aggregate_to("admin", role("system:aggregate-to-admin", admin_rules())),
+        aggregate_to("edit", role("system:aggregate-to-edit", edit_rules())),
+        aggregate_to("view", role("system:aggregate-to-view", view_rules())),
         role(
             "system:discovery",
-            vec![on_paths(
+            vec![allow_paths(
                 &[
-                    &lives[..],
+                    &health_paths[..],
                     &["/version", "/version/", "/openapi", "/openapi/*"],
                     &["/api", "/api/*", "/apis", "/apis/*"],
                 ]
@@ -195,41 +206,41 @@ fn cluster_roles() -> Vec<Value> {
         role(
             "system:basic-user",
             vec![
-                on(
+                allow(
                     CREATE,
                     "authorization.k8s.io",
                     &["selfsubjectaccessreviews", "selfsubjectrulesreviews"],
                 ),
-                on(CREATE, "authentication.k8s.io", &["selfsubjectreviews"]),
+                allow(CREATE, "authentication.k8s.io", &["selfsubjectreviews"]),
             ],
         ),
         role(
             "system:public-info-viewer",
-            vec![on_paths(&[&lives[..], &["/version", "/version/"]].concat())],
+            vec![allow_paths(&[&health_paths[..], &["/version", "/version/"]].concat())],
         ),
         role(
             MONITORING,
             vec![
-                on_paths(
+                allow_paths(
                     &[
-                        &lives[..],
+                        &health_paths[..],
                         &["/healthz/*", "/livez/*", "/readyz/*", "/metrics", "/metrics/slis"],
                     ]
                     .concat(),
                 ),
-                on(&["get"], "", &["nodes/metrics"]),
+                allow(&["get"], "", &["nodes/metrics"]),
             ],
         ),
         role(
             "system:service-account-issuer-discovery",
-            vec![on_paths(&[
+            vec![allow_paths(&[
                 "/.well-known/openid-configuration",
                 "/.well-known/openid-configuration/",
                 "/openid/v1/jwks",
                 "/openid/v1/jwks/",
             ])],
         ),
-        role(TRUST_DISCOVERY, vec![on(READ, "certificates.k8s.io", &["clustertrustbundles"])]),
+        role(TRUST_DISCOVERY, vec![allow(READ, "certificates.k8s.io", &["clustertrustbundles"])]),
     ];
     let signers = [
         "kube-apiserver-client",
@@ -238,44 +249,44 @@ fn cluster_roles() -> Vec<Value> {
         "legacy-unknown",
     ];
     roles.extend(signers.map(approver));
-    roles.extend(for_addons());
-    roles.extend(for_sidecars());
+    roles.extend(addon_roles());
+    roles.extend(sidecar_roles());
     roles
 }
 
 /// Roles that cluster add-ons expect.
-fn for_addons() -> [Value; 6] {
-    let events = || on(&["create", "patch", "update"], "", &["events"]);
+fn addon_roles() -> [Value; 6] {
+    let events = || allow(&["create", "patch", "update"], "", &["events"]);
     let read_update = &["get", "list", "watch", "update", "patch"];
-    let classes = || on(READ, "storage.k8s.io", &["storageclasses"]);
+    let classes = || allow(READ, "storage.k8s.io", &["storageclasses"]);
     let mut scheduler_lease =
-        on(&["get", "list", "update", "watch"], "coordination.k8s.io", &["leases"]);
+        allow(&["get", "list", "update", "watch"], "coordination.k8s.io", &["leases"]);
     scheduler_lease["resourceNames"] = json!(["kube-scheduler"]);
     let reviews = || {
         [
-            on(CREATE, "authentication.k8s.io", &["tokenreviews"]),
-            on(CREATE, "authorization.k8s.io", &["subjectaccessreviews"]),
+            allow(CREATE, "authentication.k8s.io", &["tokenreviews"]),
+            allow(CREATE, "authorization.k8s.io", &["subjectaccessreviews"]),
         ]
     };
     let mut scheduler = vec![
         events(),
-        on(&["create", "patch", "update"], "events.k8s.io", &["events"]),
+        allow(&["create", "patch", "update"], "events.k8s.io", &["events"]),
         scheduler_lease,
-        on(CREATE, "coordination.k8s.io", &["leases"]),
-        on(READ, "", &["namespaces", "nodes", "replicationcontrollers", "services"]),
-        on(READ, "", &["persistentvolumeclaims", "persistentvolumes"]),
-        on(&["delete", "get", "list", "watch"], "", &["pods"]),
-        on(CREATE, "", &["bindings", "pods/binding"]),
-        on(&["patch", "update"], "", &["pods/status"]),
-        on(READ, "apps", &["replicasets", "statefulsets"]),
-        on(READ, "resource.k8s.io", &["deviceclasses", "resourceclaims", "resourceslices"]),
-        on(
+        allow(CREATE, "coordination.k8s.io", &["leases"]),
+        allow(READ, "", &["namespaces", "nodes", "replicationcontrollers", "services"]),
+        allow(READ, "", &["persistentvolumeclaims", "persistentvolumes"]),
+        allow(&["delete", "get", "list", "watch"], "", &["pods"]),
+        allow(CREATE, "", &["bindings", "pods/binding"]),
+        allow(&["patch", "update"], "", &["pods/status"]),
+        allow(READ, "apps", &["replicasets", "statefulsets"]),
+        allow(READ, "resource.k8s.io", &["deviceclasses", "resourceclaims", "resourceslices"]),
+        allow(
             &["patch", "update"],
             "resource.k8s.io",
             &["resourceclaims", "resourceclaims/binding", "resourceclaims/status"],
         ),
-        on(READ, "policy", &["poddisruptionbudgets"]),
-        on(
+        allow(READ, "policy", &["poddisruptionbudgets"]),
+        allow(
             READ,
             "storage.k8s.io",
             &["csidrivers", "csinodes", "csistoragecapacities", "volumeattachments"],
@@ -287,28 +298,35 @@ fn for_addons() -> [Value; 6] {
         role("system:kube-scheduler", scheduler),
         role(
             "system:volume-scheduler",
-            vec![on(read_update, "", &["persistentvolumeclaims", "persistentvolumes"]), classes()],
+            vec![
+                allow(read_update, "", &["persistentvolumeclaims", "persistentvolumes"]),
+                classes(),
+            ],
         ),
         role(
             "system:persistent-volume-provisioner",
             vec![
-                on(&["create", "delete", "get", "list", "watch"], "", &["persistentvolumes"]),
-                on(&["get", "list", "update", "watch"], "", &["persistentvolumeclaims"]),
+                allow(&["create", "delete", "get", "list", "watch"], "", &["persistentvolumes"]),
+                allow(&["get", "list", "update", "watch"], "", &["persistentvolumeclaims"]),
                 classes(),
-                on(&["watch"], "", &["events"]),
+                allow(&["watch"], "", &["events"]),
                 events(),
             ],
         ),
         role(
             "system:node-problem-detector",
-            vec![on(&["get"], "", &["nodes"]), on(&["patch"], "", &["nodes/status"]), events()],
+            vec![
+                allow(&["get"], "", &["nodes"]),
+                allow(&["patch"], "", &["nodes/status"]),
+                events(),
+            ],
         ),
         role(
             "system:kubelet-api-admin",
             vec![
-                on(READ, "", &["nodes"]),
-                on(&["proxy"], "", &["nodes"]),
-                on(
+                allow(READ, "", &["nodes"]),
+                allow(&["proxy"], "", &["nodes"]),
+                allow(
                     EVERYTHING,
                     "",
                     &[
@@ -327,22 +345,22 @@ fn for_addons() -> [Value; 6] {
 }
 
 /// Roles for CSI sidecars whose manifests define none.
-fn for_sidecars() -> [Value; 2] {
+fn sidecar_roles() -> [Value; 2] {
     let change = &["get", "list", "patch", "update", "watch"];
-    let events = || on(&["create", "get", "list", "patch", "update", "watch"], "", &["events"]);
+    let events = || allow(&["create", "get", "list", "patch", "update", "watch"], "", &["events"]);
     let attacher = vec![
         events(),
-        on(change, "", &["persistentvolumes"]),
-        on(READ, "", &["nodes"]),
-        on(READ, "storage.k8s.io", &["csinodes"]),
-        on(change, "storage.k8s.io", &["volumeattachments", "volumeattachments/status"]),
+        allow(change, "", &["persistentvolumes"]),
+        allow(READ, "", &["nodes"]),
+        allow(READ, "storage.k8s.io", &["csinodes"]),
+        allow(change, "storage.k8s.io", &["volumeattachments", "volumeattachments/status"]),
     ];
     let provisioner = vec![
         events(),
-        on(&["create", "delete", "get", "list", "patch", "watch"], "", &["persistentvolumes"]),
-        on(change, "", &["persistentvolumeclaims"]),
-        on(READ, "", &["nodes"]),
-        on(READ, "storage.k8s.io", &["csinodes", "storageclasses", "volumeattachments"]),
+        allow(&["create", "delete", "get", "list", "patch", "watch"], "", &["persistentvolumes"]),
+        allow(change, "", &["persistentvolumeclaims"]),
+        allow(READ, "", &["nodes"]),
+        allow(READ, "storage.k8s.io", &["csinodes", "storageclasses", "volumeattachments"]),
     ];
     [
         role("system:csi-external-attacher", attacher),
@@ -351,23 +369,23 @@ fn for_sidecars() -> [Value; 2] {
 }
 
 /// Rules that `admin` adds to `edit`: granting access to the namespace.
-fn for_admin() -> Vec<Value> {
+fn admin_rules() -> Vec<Value> {
     vec![
-        on(CREATE, "authorization.k8s.io", &["localsubjectaccessreviews"]),
-        on(ALL, GROUP, &["rolebindings", "roles"]),
+        allow(CREATE, "authorization.k8s.io", &["localsubjectaccessreviews"]),
+        allow(ALL, GROUP, &["rolebindings", "roles"]),
     ]
 }
 
 /// Rules that `edit` adds to `view`: changing workloads, exec, and reading Secrets.
-fn for_edit() -> Vec<Value> {
+fn edit_rules() -> Vec<Value> {
     let streams = ["pods/attach", "pods/exec", "pods/portforward", "pods/proxy"];
     vec![
-        on(READ, "", &[&streams[..], &["secrets", "services/proxy"]].concat()),
-        on(&["impersonate"], "", &["serviceaccounts"]),
-        on(WRITE, "", &[&["pods"], &streams[..]].concat()),
-        on(&["get", "patch", "update"], "", &["pods/ephemeralcontainers", "pods/resize"]),
-        on(CREATE, "", &["pods/eviction", "serviceaccounts/token"]),
-        on(
+        allow(READ, "", &[&streams[..], &["secrets", "services/proxy"]].concat()),
+        allow(&["impersonate"], "", &["serviceaccounts"]),
+        allow(WRITE, "", &[&["pods"], &streams[..]].concat()),
+        allow(&["get", "patch", "update"], "", &["pods/ephemeralcontainers", "pods/resize"]),
+        allow(CREATE, "", &["pods/eviction", "serviceaccounts/token"]),
+        allow(
             WRITE,
             "",
             &[
@@ -382,7 +400,7 @@ fn for_edit() -> Vec<Value> {
                 "services/proxy",
             ],
         ),
-        on(
+        allow(
             WRITE,
             "apps",
             &[
@@ -396,11 +414,11 @@ fn for_edit() -> Vec<Value> {
                 "statefulsets/scale",
             ],
         ),
-        on(WRITE, "autoscaling", &["horizontalpodautoscalers"]),
-        on(WRITE, "batch", &["cronjobs", "jobs"]),
-        on(WRITE, "networking.k8s.io", &["ingresses", "networkpolicies"]),
+        allow(WRITE, "autoscaling", &["horizontalpodautoscalers"]),
+        allow(WRITE, "batch", &["cronjobs", "jobs"]),
+        allow(WRITE, "networking.k8s.io", &["ingresses", "networkpolicies"]),
         // Gateways open ports on all nodes, so only cluster administrators grant access to them.
-        on(
+        allow(
             WRITE,
             gateway::GROUP,
             &[
@@ -413,17 +431,17 @@ fn for_edit() -> Vec<Value> {
                 "udproutes",
             ],
         ),
-        on(WRITE, "resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"]),
-        on(WRITE, "policy", &["poddisruptionbudgets"]),
-        on(WRITE, "snapshot.storage.k8s.io", &["volumesnapshots"]),
-        on(ALL, "coordination.k8s.io", &["leases"]),
+        allow(WRITE, "resource.k8s.io", &["resourceclaims", "resourceclaimtemplates"]),
+        allow(WRITE, "policy", &["poddisruptionbudgets"]),
+        allow(WRITE, "snapshot.storage.k8s.io", &["volumesnapshots"]),
+        allow(ALL, "coordination.k8s.io", &["leases"]),
     ]
 }
 
 /// Rules of `view`: all namespaced reads that cannot escalate privileges, so no Secrets, roles or exec.
-fn for_view() -> Vec<Value> {
+fn view_rules() -> Vec<Value> {
     vec![
-        on(
+        allow(
             READ,
             "",
             &[
@@ -449,7 +467,7 @@ fn for_view() -> Vec<Value> {
                 "services/status",
             ],
         ),
-        on(
+        allow(
             READ,
             "apps",
             &[
@@ -467,10 +485,14 @@ fn for_view() -> Vec<Value> {
                 "statefulsets/status",
             ],
         ),
-        on(READ, "autoscaling", &["horizontalpodautoscalers", "horizontalpodautoscalers/status"]),
-        on(READ, "batch", &["cronjobs", "cronjobs/status", "jobs", "jobs/status"]),
-        on(READ, "discovery.k8s.io", &["endpointslices"]),
-        on(
+        allow(
+            READ,
+            "autoscaling",
+            &["horizontalpodautoscalers", "horizontalpodautoscalers/status"],
+        ),
+        allow(READ, "batch", &["cronjobs", "cronjobs/status", "jobs", "jobs/status"]),
+        allow(READ, "discovery.k8s.io", &["endpointslices"]),
+        allow(
             READ,
             gateway::GROUP,
             &[
@@ -485,22 +507,22 @@ fn for_view() -> Vec<Value> {
                 "udproutes",
             ],
         ),
-        on(READ, "metrics.k8s.io", &["pods"]),
-        on(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
-        on(READ, "podium.dev", &["troubles"]),
-        on(READ, "snapshot.storage.k8s.io", &["volumesnapshots"]),
-        on(
+        allow(READ, "metrics.k8s.io", &["pods"]),
+        allow(READ, "networking.k8s.io", &["ingresses", "ingresses/status", "networkpolicies"]),
+        allow(READ, "podium.dev", &["troubles"]),
+        allow(READ, "snapshot.storage.k8s.io", &["volumesnapshots"]),
+        allow(
             READ,
             "resource.k8s.io",
             &["resourceclaims", "resourceclaims/status", "resourceclaimtemplates"],
         ),
-        on(READ, "policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
+        allow(READ, "policy", &["poddisruptionbudgets", "poddisruptionbudgets/status"]),
     ]
 }
 
 /// The role that extension API servers need.
 fn authentication_reader() -> Value {
-    let mut rule = on(READ, "", &["configmaps"]);
+    let mut rule = allow(READ, "", &["configmaps"]);
     rule["resourceNames"] = json!(["extension-apiserver-authentication"]);
     let mut role = role("extension-apiserver-authentication-reader", vec![rule]);
     role["kind"] = json!("Role");
@@ -518,12 +540,13 @@ fn binding(name: &str, subjects: Vec<Value>) -> Value {
     binding
 }
 
+/// Binds the default roles to the built-in groups.
 fn bindings() -> Vec<Value> {
     let bind = |(name, groups): (&str, &[&str])| {
         let subject = |group: &&str| json!({"kind": "Group", "apiGroup": GROUP, "name": group});
         binding(name, groups.iter().map(subject).collect())
     };
-    let all: [(&str, &[&str]); 7] = [
+    let groups_by_role: [(&str, &[&str]); 7] = [
         ("cluster-admin", &[MASTERS]),
         (MONITORING, &[MONITORING]),
         ("system:discovery", &[AUTHENTICATED]),
@@ -532,5 +555,5 @@ fn bindings() -> Vec<Value> {
         ("system:service-account-issuer-discovery", &[SERVICE_ACCOUNTS]),
         (TRUST_DISCOVERY, &[SERVICE_ACCOUNTS]),
     ];
-    all.into_iter().map(bind).collect()
+    groups_by_role.into_iter().map(bind).collect()
 }

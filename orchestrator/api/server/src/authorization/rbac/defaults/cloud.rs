@@ -5,20 +5,20 @@ use podium_types::kind::resources;
 use podium_types::{GroupResource, namespace};
 use serde_json::{Value, json};
 
-use super::{READ, binding, on, role};
+use super::{READ, allow, binding, role};
 
 /// Returns the default roles and bindings for a cloud-controller-manager.
 pub(super) fn objects() -> impl Iterator<Item = (GroupResource, Value)> {
     let change = &["patch", "update"];
-    let of_nodes = vec![
-        on(&["delete", "get", "list", "patch", "update", "watch"], "", &["nodes"]),
-        on(change, "", &["nodes/status"]),
+    let node_rules = vec![
+        allow(&["delete", "get", "list", "patch", "update", "watch"], "", &["nodes"]),
+        allow(change, "", &["nodes/status"]),
     ];
-    let of_services =
-        vec![on(READ, "", &["nodes", "services"]), on(change, "", &["services/status"])];
-    let both = [("node-controller", of_nodes), ("service-controller", of_services)];
-    both.into_iter().flat_map(|(account, mut rules)| {
-        let events = |group| on(&["create", "patch", "update"], group, &["events"]);
+    let service_rules =
+        vec![allow(READ, "", &["nodes", "services"]), allow(change, "", &["services/status"])];
+    let controllers = [("node-controller", node_rules), ("service-controller", service_rules)];
+    controllers.into_iter().flat_map(|(account, mut rules)| {
+        let events = |group| allow(&["create", "patch", "update"], group, &["events"]);
         rules.extend(["", "events.k8s.io"].map(events));
         let name = format!("system:controller:{account}");
         let subject =
