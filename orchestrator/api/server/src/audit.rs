@@ -58,14 +58,14 @@ pub(crate) struct Auditor {
     /// Runtime for sink tasks, separate from the thread that serves unauthenticated clients.
     runtime: Handle,
     key: String,
-    setup: DecodeCache<Option<Arc<AuditConfig>>>,
-    folder: OnceLock<PathBuf>,
+    config: DecodeCache<Option<Arc<AuditConfig>>>,
+    directory: OnceLock<PathBuf>,
     /// One event queue per type of sink, indexed by [`Sink::queue_index`].
     queues: [Mutex<Queue>; 3],
     /// Number of queues being drained.
     busy: watch::Sender<usize>,
     closed: watch::Sender<bool>,
-    strangers: Mutex<UnauthenticatedBudget>,
+    unauthenticated_budget: Mutex<UnauthenticatedBudget>,
 }
 
 /// A parsed AuditLog.
@@ -88,50 +88,55 @@ impl Auditor {
             environment,
             runtime,
             key: ObjectKey::new(resources::AUDIT_LOGS, "", CLUSTER).storage_key(),
-            setup: DecodeCache::default(),
-            folder: OnceLock::new(),
+            config: DecodeCache::default(),
+            directory: OnceLock::new(),
             queues: Default::default(),
             busy: watch::Sender::new(0),
             closed: watch::Sender::new(false),
-            strangers: Mutex::default(),
+            unauthenticated_budget: Mutex::default(),
         })
     }
 
     /// Sets the directory for audit log files.
-    pub(crate) fn set_directory(&self, folder: PathBuf) {
+    pub(crate) fn set_directory(&self, directory: PathBuf) {
         // Repeated calls pass the same directory.
-        let _ = self.folder.set(folder);
+        let _ = self.directory.set(directory);
     }
 
     /// Starts auditing a request, if the policy selects it.
-    pub(crate) fn witness(
+    pub(crate) fn begin_request(
         self: &Arc<Self>,
         origin: &Origin<'_>,
         request_info: &RequestInfo,
     ) -> Option<Box<AuditContext>> {
-        let setup = self.setup()?;
-        let verdict = setup.policy.verdict(origin.user, request_info)?;
+        let config = self.read_config()?;
+        let decision = config.policy.evaluate(origin.user, request_info)?;
         let omitted = match origin.is_unauthenticated() {
             true => {
                 let now = self.environment.clock.now().monotonic;
-                self.strangers.lock().unwrap_or_else(PoisonError::into_inner).try_admit(now)?
+                self.unauthenticated_budget
+                    .lock()
+                    .unwrap_or_else(PoisonError::into_inner)
+                    .try_admit(now)?
             }
             false => 0,
         };
-        let witness =
-            AuditContext::begin((Arc::clone(self), setup), origin, request_info, verdict, omitted);
-        Some(Box::new(witness))
+        let context =
+            AuditContext::begin(Arc::clone(self), config, origin, request_info, decision, omitted);
+        Some(Box::new(context))
     }
 
-    fn setup(&self) -> Option<Arc<AuditConfig>> {
+    /// Returns the current configuration, or `None` if auditing is off.
+    fn read_config(&self) -> Option<Arc<AuditConfig>> {
         let state = self.environment.store.local();
         let record = state.get(&self.key)?;
         let read = || AuditConfig::read(&record.value).map(Arc::new);
-        Option::clone(&self.setup.get_or_parse(&self.key, || std::iter::once(record), |_| read()))
+        Option::clone(&self.config.get_or_parse(&self.key, || std::iter::once(record), |_| read()))
     }
 }
 
 impl AuditConfig {
+    /// Parses a stored AuditLog. Returns `None`, which turns auditing off, if it is malformed.
     fn read(record: &[u8]) -> Option<Self> {
         let object: Value = serde_json::from_slice(record).ok()?;
         let spec = &object["spec"];
@@ -139,14 +144,15 @@ impl AuditConfig {
             |error: &ViewError| tracing::error!(%error, "cannot parse the audit policy");
         let policy = from_value(&spec["policy"]).inspect_err(log_error).ok()?;
         let file = spec.get("file").map(|file| {
-            let number = |field| i64_at(file, &[field]).unwrap_or(1).unsigned_abs();
-            let file_bytes = number("maxSize").saturating_mul(1024 * 1024);
-            Sink::File(files::RetentionLimits { file_bytes, backups: number("maxBackups") })
+            let read_number = |field| i64_at(file, &[field]).unwrap_or(1).unsigned_abs();
+            let file_bytes = read_number("maxSize").saturating_mul(1024 * 1024);
+            Sink::File(files::RetentionLimits { file_bytes, backups: read_number("maxBackups") })
         });
-        let webhook =
-            spec.get("webhook").map(|it| Sink::Webhook(WebhookTarget::of(&it["clientConfig"])));
-        let log = bool_at(spec, &["machineLog"]).then_some(Sink::MachineLog);
-        let sinks = [file, webhook, log].into_iter().flatten().map(Arc::new).collect();
+        let webhook = spec
+            .get("webhook")
+            .map(|webhook| Sink::Webhook(WebhookTarget::of(&webhook["clientConfig"])));
+        let machine_log = bool_at(spec, &["machineLog"]).then_some(Sink::MachineLog);
+        let sinks = [file, webhook, machine_log].into_iter().flatten().map(Arc::new).collect();
         Some(Self { policy, sinks })
     }
 }
@@ -172,10 +178,14 @@ mod tests {
 
     #[test]
     fn unauthenticated_events_are_rate_limited_and_omissions_counted() {
-        let (mut strangers, begin) = (UnauthenticatedBudget::default(), Duration::from_secs(5000));
-        let written = (0..1000).filter_map(|_| strangers.try_admit(begin)).count();
+        let (mut unauthenticated_budget, begin) =
+            (UnauthenticatedBudget::default(), Duration::from_secs(5000));
+        let written = (0..1000).filter_map(|_| unauthenticated_budget.try_admit(begin)).count();
         assert_eq!(written, 200);
         let later = begin + UNAUTHENTICATED_INTERVAL;
-        assert_eq!((strangers.try_admit(later), strangers.try_admit(later)), (Some(800), None));
+        assert_eq!(
+            (unauthenticated_budget.try_admit(later), unauthenticated_budget.try_admit(later)),
+            (Some(800), None)
+        );
     }
 }

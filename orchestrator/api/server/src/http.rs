@@ -109,7 +109,7 @@ pub struct Server {
     clients: Clients,
     encodings: EncodingCache,
     openapi: openapi::DocumentCache,
-    turns: FlowController,
+    flow_control: FlowController,
     /// Set to true to close all watches and log streams.
     closing: watch::Sender<bool>,
 }
@@ -190,7 +190,7 @@ impl Server {
             clients,
             encodings: EncodingCache::default(),
             openapi: openapi::DocumentCache::default(),
-            turns: FlowController::new(limits.seating),
+            flow_control: FlowController::new(limits.seating),
             closing,
         })
     }
@@ -263,7 +263,7 @@ impl Server {
     /// Returns the number of requests queued in flow control.
     #[must_use]
     pub fn requests_waiting(&self) -> usize {
-        self.turns.waiting()
+        self.flow_control.waiting()
     }
 
     /// Closes all watches and log streams. New ones close immediately.
@@ -273,9 +273,12 @@ impl Server {
 
     /// Parses the request's attributes.
     fn request_info<Content>(&self, request: &Request<Content>) -> RequestInfo {
-        let server = self.aggregator.get().and_then(|it| it.server_of(request.uri().path()));
-        let reader = if server.is_some() { ServedBy::Aggregated } else { ServedBy::This };
-        RequestInfo::of(request.method(), request.uri(), reader)
+        let served_by = if self.is_aggregated(request.uri().path()) {
+            ServedBy::Aggregated
+        } else {
+            ServedBy::This
+        };
+        RequestInfo::parse(request.method(), request.uri(), served_by)
     }
 
     /// Handles one request. Errors become responses.
@@ -289,7 +292,8 @@ impl Server {
         if user.is_in(PEOPLE) && !is_on_record(user, &self.pipeline.store().local()) {
             return response::status(&Status::unauthorized());
         }
-        let user = match impersonation::user_of(&self.pipeline, request.headers(), user).await {
+        let user = match impersonation::resolve_user(&self.pipeline, request.headers(), user).await
+        {
             Ok(user) => user,
             Err(status) => return response::status(&status),
         };
@@ -312,10 +316,11 @@ impl Server {
         if let Some(open) = self.open_path.as_ref().filter(|open| open.path == context.path) {
             return answer_open(open, &context);
         }
-        let turn = self.turns.of(&context, &route, &self.pipeline.store().local());
-        if let Err(status) = turn.begin().await {
+        let admission =
+            self.flow_control.classify(&context, &route, &self.pipeline.store().local());
+        if let Err(status) = admission.begin().await {
             request_body::discard(incoming, &user, self.clients.limits.refused_body).await;
-            return turn.end(response::status(&status));
+            return admission.end(response::status(&status));
         }
         let is_long = long_requests::is_long(
             &context,
@@ -325,10 +330,10 @@ impl Server {
         );
         let reply = {
             let answer = pin!(self.answer(&context, &route, &parts, incoming));
-            let work = pin!(turn.work(answer));
+            let work = pin!(admission.work(answer));
             if is_long { podium_tasks::compute_in_turns(work).await } else { work.await }
         };
-        turn.end(reply)
+        admission.end(reply)
     }
 
     /// Handles a request that flow control has admitted.
@@ -341,7 +346,7 @@ impl Server {
     ) -> Reply {
         let memory = context.memory;
         let answer = match route {
-            _ if context.request_info.reader == ServedBy::Aggregated
+            _ if context.request_info.served_by == ServedBy::Aggregated
                 && let Some(aggregator) = self.aggregator.get()
                 && let Some(server) = aggregator.server_of(context.path) =>
             {
@@ -373,9 +378,10 @@ impl Server {
                 let answer = self.handle_resource(context, path, incoming).await;
                 let answer =
                     answer.map(|reply| compress::maybe_compress(reply, &parts.headers, memory));
-                let watches = parts.method == Method::GET && context.query.flag("watch");
-                match watches && websocket::is_requested(&parts.headers) {
-                    true => answer.and_then(|reply| watch_stream::by_socket(reply, parts.clone())),
+                let is_watch = parts.method == Method::GET && context.query.flag("watch");
+                match is_watch && websocket::is_requested(&parts.headers) {
+                    true => answer
+                        .and_then(|reply| watch_stream::serve_over_websocket(reply, parts.clone())),
                     false => answer,
                 }
             }
@@ -394,8 +400,8 @@ impl Server {
             Route::NotFound if non_resource::plan::serves(context.path) => {
                 self.handle_plan(context, incoming).await
             }
-            Route::NotFound if let Some(found) = self.backups_at(context.path) => {
-                self.handle_backups(context, found, incoming).await
+            Route::NotFound if let Some(backups) = self.backups_at(context.path) => {
+                self.handle_backups(context, backups, incoming).await
             }
             other => {
                 let answer = self.handle_path(context, other).await;
@@ -411,26 +417,31 @@ impl Server {
     /// Resolves a path to its route. If the resource is unknown, retries on the latest store state, because its CRD may just have been
     /// created through another API server.
     async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
+        let resolved = self.resolve_locally(path);
+        let is_unknown = matches!(resolved, (_, Route::NotFound | Route::NoResource));
+        if is_unknown
+            && path.starts_with("/apis/")
+            && !user.is_anonymous()
+            && !self.is_aggregated(path)
+        {
+            // If the read fails, fall back to the local state.
+            let _ = self.pipeline.view_or_last().await;
+            return self.resolve_locally(path);
+        }
+        resolved
+    }
+
+    fn resolve_locally(&self, path: &str) -> (Arc<Resources>, Route) {
         // A health check does not wait while changed CRDs are compiled.
         let is_health_check =
             ["/livez", "/readyz", "/healthz"].iter().any(|prefix| path.starts_with(prefix));
-        let by_now = || {
-            let resources =
-                if is_health_check { Arc::default() } else { self.pipeline.resources() };
-            let route = Route::parse(&resources, path);
-            (resources, route)
-        };
-        let is_of_another = || self.aggregator.get().is_some_and(|it| it.server_of(path).is_some());
-        match by_now() {
-            (_, Route::NotFound | Route::NoResource)
-                if path.starts_with("/apis/") && !user.is_anonymous() && !is_of_another() =>
-            {
-                // If the read fails, fall back to the local state.
-                let _ = self.pipeline.view_or_last().await;
-                by_now()
-            }
-            found => found,
-        }
+        let resources = if is_health_check { Arc::default() } else { self.pipeline.resources() };
+        let route = Route::parse(&resources, path);
+        (resources, route)
+    }
+
+    fn is_aggregated(&self, path: &str) -> bool {
+        self.aggregator.get().is_some_and(|aggregator| aggregator.server_of(path).is_some())
     }
 
     /// Handles a non-resource URL.
@@ -447,7 +458,8 @@ impl Server {
         if verb != "get" && !matches!(route, Route::NotFound | Route::NoResource) {
             return Err(Status::method_not_allowed_on_path());
         }
-        let remote = || self.aggregator.get().map(|it| it.remote()).unwrap_or_default();
+        let remote =
+            || self.aggregator.get().map(|aggregator| aggregator.remote()).unwrap_or_default();
         match route {
             Route::Root => Ok(discovery::root(context.resources)),
             Route::Api | Route::Apis | Route::Group(_) | Route::GroupVersion(..) => {
@@ -479,8 +491,8 @@ fn answer_open(open: &OpenPath, context: &RequestContext<'_>) -> Reply {
     if context.method != Method::GET {
         return response::status(&Status::method_not_allowed_on_path());
     }
-    let given = context.query.get(open.parameter).unwrap_or_default();
-    match (open.answer)(given) {
+    let value = context.query.get(open.parameter).unwrap_or_default();
+    match (open.answer)(value) {
         Some(answer) => response::json(&answer),
         None => response::status(&Status::bad_request(format!(
             "the query parameter {} is missing or malformed",

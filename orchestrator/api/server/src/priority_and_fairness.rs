@@ -12,5 +12,5 @@ mod dispatcher;
 mod flow_schemas;
 mod priority_level;
 
-pub(crate) use dispatcher::{DispatchResult, Dispatcher, RequestId, SeatRequest};
+pub(crate) use dispatcher::{DispatchResult, Dispatcher, LevelStats, RequestId, SeatRequest};
 pub(crate) use flow_schemas::{Policy, RequestDigest, RequestTarget, Schema};

@@ -42,13 +42,13 @@ impl Query {
 
     /// Returns the first value of a parameter. An empty value counts as absent.
     pub(crate) fn get(&self, name: &str) -> Option<&str> {
-        let found = self.pairs.iter().find(|(found, _)| found == name);
-        found.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
+        let pair = self.pairs.iter().find(|(key, _)| key == name);
+        pair.map(|(_, value)| value.as_str()).filter(|value| !value.is_empty())
     }
 
     /// Returns all values of a parameter.
     pub(crate) fn all<'a>(&'a self, name: &'a str) -> impl Iterator<Item = &'a str> {
-        self.pairs.iter().filter(move |(found, _)| found == name).map(|(_, value)| value.as_str())
+        self.pairs.iter().filter(move |(key, _)| key == name).map(|(_, value)| value.as_str())
     }
 
     /// Parses a boolean parameter. `true`, `1` and a bare name are true; `false`, `0` and absence are false.
@@ -77,29 +77,29 @@ impl Query {
 
 /// Percent-decodes text, optionally treating `+` as a space. Invalid UTF-8 becomes replacement characters.
 pub(crate) fn decode(text: &str, plus_is_space: bool) -> String {
-    let bytes = text.as_bytes();
-    let mut out = Vec::with_capacity(bytes.len());
-    let mut at = 0;
-    while let Some(byte) = bytes.get(at) {
-        let hex = || {
-            let digits = text.get(at + 1..at + 3)?;
-            digits
-                .bytes()
-                .all(|digit| digit.is_ascii_hexdigit())
-                .then(|| u8::from_str_radix(digits, 16).ok())?
-        };
-        match (byte, hex) {
-            (b'%', hex) if hex().is_some() => {
-                out.extend(hex());
-                at += 2;
+    let mut decoded = Vec::with_capacity(text.len());
+    let mut offset = 0;
+    while let Some(&byte) = text.as_bytes().get(offset) {
+        offset += 1;
+        match byte {
+            b'%' if let Some(escaped) = text.get(offset..offset + 2).and_then(parse_hex_byte) => {
+                decoded.push(escaped);
+                offset += 2;
             }
-            (b'+', _) if plus_is_space => out.push(b' '),
-            _ => out.push(*byte),
+            b'+' if plus_is_space => decoded.push(b' '),
+            _ => decoded.push(byte),
         }
-        at += 1;
     }
-    String::from_utf8(out)
+    String::from_utf8(decoded)
         .unwrap_or_else(|error| String::from_utf8_lossy(error.as_bytes()).into_owned())
+}
+
+fn parse_hex_byte(digits: &str) -> Option<u8> {
+    // `from_str_radix` also accepts a sign.
+    if !digits.bytes().all(|digit| digit.is_ascii_hexdigit()) {
+        return None;
+    }
+    u8::from_str_radix(digits, 16).ok()
 }
 
 #[cfg(test)]

@@ -16,7 +16,7 @@ pub(crate) struct RequestInfo {
     /// `None` for non-resource URLs.
     pub(crate) object: Option<Object>,
     /// The server that handles the request.
-    pub(crate) reader: ServedBy,
+    pub(crate) served_by: ServedBy,
 }
 
 /// The segments of a resource path. Absent ones are empty.
@@ -44,7 +44,8 @@ pub(crate) enum ServedBy {
 }
 
 impl RequestInfo {
-    pub(crate) fn of(method: &Method, uri: &Uri, reader: ServedBy) -> Self {
+    /// Parses the attributes of a request in the way that its server does.
+    pub(crate) fn parse(method: &Method, uri: &Uri, served_by: ServedBy) -> Self {
         let parts = uri.path().split('/').filter(|part| !part.is_empty());
         let parts: Vec<String> = parts.take(8).map(|part| decode(part, false)).collect();
         let mut parts: Vec<&str> = parts.iter().map(String::as_str).collect();
@@ -54,27 +55,27 @@ impl RequestInfo {
             ["apis", _, _, "watch" | "proxy", _, ..] => Some(parts.remove(3)),
             _ => None,
         };
-        let Some(mut object) = object(&parts, reader) else {
+        let Some(mut object) = parse_object(&parts, served_by) else {
             return Self {
                 verb: non_resource_verb(method),
                 path: uri.path().to_owned(),
                 object: None,
-                reader,
+                served_by,
             };
         };
         if path_verb == Some("proxy") {
             object.subresource.clear();
         }
-        let verb = path_verb.or_else(|| verb(method, uri, &mut object, reader));
+        let verb = path_verb.or_else(|| resolve_verb(method, uri, &mut object, served_by));
         let verb = verb.map_or_else(|| non_resource_verb(method), str::to_owned);
-        Self { verb, path: String::new(), object: Some(object), reader }
+        Self { verb, path: String::new(), object: Some(object), served_by }
     }
 
     /// Returns true for long-running requests.
     pub(crate) fn is_long_running(&self) -> bool {
         const STREAMS: [&str; 6] = ["attach", "audit", "exec", "log", "portforward", "proxy"];
-        let part = self.object.as_ref().map_or("", |it| &it.subresource);
-        self.verb == "watch" || STREAMS.contains(&part)
+        let subresource = self.object.as_ref().map_or("", |object| &object.subresource);
+        self.verb == "watch" || STREAMS.contains(&subresource)
     }
 }
 
@@ -83,14 +84,15 @@ pub(crate) fn non_resource_verb(method: &Method) -> String {
     if method == Method::HEAD { "get".to_owned() } else { method.as_str().to_ascii_lowercase() }
 }
 
-fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
+/// Parses the segments of a resource path. Returns `None` for a non-resource URL.
+fn parse_object(parts: &[&str], served_by: ServedBy) -> Option<Object> {
     let (group, version, rest) = match parts {
         ["api", version, rest @ ..] => ("", *version, rest),
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return None,
     };
     // Locally, a custom resource may be named `status`. Kubernetes' library treats `namespaces` specially in every group.
-    let has_namespaces = group.is_empty() || reader == ServedBy::Aggregated;
+    let has_namespaces = group.is_empty() || served_by == ServedBy::Aggregated;
     let (namespace, rest) = match rest {
         // A Namespace's namespace attribute is its own name.
         ["namespaces", name] | ["namespaces", name, "status" | "finalize", ..]
@@ -113,28 +115,35 @@ fn object(parts: &[&str], reader: ServedBy) -> Option<Object> {
 }
 
 /// Returns the request's verb. If a list or watch selects a single name, also sets that name in `object`.
-fn verb(method: &Method, uri: &Uri, object: &mut Object, reader: ServedBy) -> Option<&'static str> {
-    let is_one = !object.name.is_empty();
+fn resolve_verb(
+    method: &Method,
+    uri: &Uri,
+    object: &mut Object,
+    served_by: ServedBy,
+) -> Option<&'static str> {
+    let has_name = !object.name.is_empty();
     match *method {
         Method::GET | Method::HEAD => {}
         Method::POST => return Some("create"),
         Method::PUT => return Some("update"),
         Method::PATCH => return Some("patch"),
-        Method::DELETE => return Some(if is_one { "delete" } else { "deletecollection" }),
+        Method::DELETE => return Some(if has_name { "delete" } else { "deletecollection" }),
         _ => return None,
     }
     let query = Query::parse(uri.query().unwrap_or_default());
-    if is_one {
-        let watches = reader == ServedBy::This && object.subresource.is_empty();
-        return Some(if watches && query.flag("watch") { "watch" } else { "get" });
+    if has_name {
+        let can_watch = served_by == ServedBy::This && object.subresource.is_empty();
+        return Some(if can_watch && query.flag("watch") { "watch" } else { "get" });
     }
-    let name = query.get("fieldSelector").and_then(|selector| selected(selector, reader));
+    let name =
+        query.get("fieldSelector").and_then(|selector| find_selected_name(selector, served_by));
     name.unwrap_or_default().clone_into(&mut object.name);
     Some(if query.flag("watch") { "watch" } else { "list" })
 }
 
-fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
-    let term = match reader {
+/// Returns the object name to which a field selector restricts a request, if that is unambiguous.
+fn find_selected_name(selector: &str, served_by: ServedBy) -> Option<&str> {
+    let term = match served_by {
         // An escaped comma is not a separator. Misparsing it would let a rule for one name hide a full list.
         ServedBy::This if selector.contains('\\') => None,
         ServedBy::This => selector.split(',').find_map(|term| term.strip_prefix("metadata.name=")),
@@ -142,7 +151,7 @@ fn selected(selector: &str, reader: ServedBy) -> Option<&str> {
     }?;
     let name = term.strip_prefix('=').unwrap_or(term);
     // With more terms than this one, another server might drop the selector as malformed, and list all.
-    (reader == ServedBy::This || !name.contains([',', ';', '%', '\\', '='])).then_some(name)
+    (served_by == ServedBy::This || !name.contains([',', ';', '%', '\\', '='])).then_some(name)
 }
 
 #[cfg(test)]
@@ -150,10 +159,10 @@ mod tests {
     use super::*;
 
     /// Parses a request and formats the result as `verb group|resource|subresource|namespace|name`.
-    fn asked(request: &str, reader: ServedBy) -> String {
+    fn asked(request: &str, served_by: ServedBy) -> String {
         let (method, uri) = request.split_once(' ').expect("two words");
         let (method, uri) = (method.parse().expect("a method"), uri.parse().expect("a URI"));
-        let RequestInfo { verb, object, .. } = RequestInfo::of(&method, &uri, reader);
+        let RequestInfo { verb, object, .. } = RequestInfo::parse(&method, &uri, served_by);
         let object = object
             .map(|it| [it.api_group, it.resource, it.subresource, it.namespace, it.name].join("|"));
         format!("{verb} {}", object.unwrap_or_default()).trim().to_owned()

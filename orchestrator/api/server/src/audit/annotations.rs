@@ -54,7 +54,7 @@ pub(crate) fn note(add: impl FnOnce(&mut AuditAnnotations)) -> bool {
 }
 
 /// Runs a request's future with `notes` as its audit context.
-pub(super) async fn gather<Work: Future>(
+pub(super) async fn run_with_context<Work: Future>(
     notes: &Arc<Mutex<AuditAnnotations>>,
     mut work: Pin<&mut Work>,
 ) -> Work::Output {
@@ -104,7 +104,7 @@ impl AuditAnnotations {
             self.name = name.map(|name| cut(name, MESSAGE_BYTES).to_owned());
         }
         if let Some(objects) = self.objects {
-            self.body = objects.keep(body);
+            self.body = objects.redact(body);
             self.is_truncated |= self.body.is_none();
         }
     }
@@ -136,7 +136,10 @@ mod tests {
             go.send(()).expect("heard");
             note(|notes| notes.annotate("who", "second"))
         });
-        assert_eq!(block_on(join(gather(&first, waiting), gather(&second, telling))), (true, true));
+        assert_eq!(
+            block_on(join(run_with_context(&first, waiting), run_with_context(&second, telling))),
+            (true, true)
+        );
         assert!(!note(|_| panic!("there is no request")));
         for (notes, who) in [(first, "first"), (second, "second")] {
             assert_eq!(notes.lock().expect("not poisoned").annotations["who"], who);

@@ -16,7 +16,7 @@ use serde_json::{Map, Value, json};
 use super::annotations::{self, AuditAnnotations, cut};
 use super::objects::{OBJECT_BYTES, ObjectRedaction, is_secret};
 use super::policy::{AuditDecision, Level, Stage};
-use super::queue::{Sink, line};
+use super::queue::{Sink, serialize_event};
 use super::{AuditConfig, Auditor};
 use crate::authentication::{User, user_info};
 use crate::host_traits::{self, IdSource as _, SystemIds};
@@ -45,19 +45,19 @@ pub(crate) struct Origin<'a> {
 pub(crate) struct AuditContext {
     auditor: Arc<Auditor>,
     /// The audit configuration at the time the request arrived. A request that changes the configuration is audited under the old one.
-    setup: Arc<AuditConfig>,
-    verdict: AuditDecision,
+    config: Arc<AuditConfig>,
+    decision: AuditDecision,
     id: String,
     /// The fields shared by all of the request's audit events, kept as serialized JSON, which takes a fifth of the memory of a parsed
     /// value.
     event: Bytes,
     notes: Arc<Mutex<AuditAnnotations>>,
-    goes_on: bool,
+    is_long_running: bool,
     /// Whether the request is so sensitive that even its error message could quote a secret.
     is_secret: bool,
     code: Option<u16>,
     /// The buffered response body, if the audit level needs it and it is within the size limit.
-    answer: Option<Vec<u8>>,
+    response_body: Option<Vec<u8>>,
     response_object: Option<Value>,
 }
 
@@ -67,8 +67,9 @@ impl Origin<'_> {
     }
 
     /// Builds the event fields that are known when the request arrives.
-    fn event(&self, request_info: &RequestInfo, id: &str, now: &str) -> Value {
-        let is_exec = request_info.object.as_ref().is_some_and(|it| it.subresource == "exec");
+    fn build_event(&self, request_info: &RequestInfo, id: &str, now: &str) -> Value {
+        let is_exec =
+            request_info.object.as_ref().is_some_and(|object| object.subresource == "exec");
         let is_short = self.is_unauthenticated() || !is_exec;
         let uri = cut(self.uri, if is_short { SHORT_URI_BYTES } else { URI_BYTES });
         let mut event = json!({
@@ -92,42 +93,43 @@ impl Origin<'_> {
 impl AuditContext {
     /// Starts tracking a request. `left_out` is the number of unauthenticated requests omitted before it.
     pub(super) fn begin(
-        (auditor, setup): (Arc<Auditor>, Arc<AuditConfig>),
+        auditor: Arc<Auditor>,
+        config: Arc<AuditConfig>,
         origin: &Origin<'_>,
         request_info: &RequestInfo,
-        verdict: AuditDecision,
-        left_out: u64,
+        decision: AuditDecision,
+        omitted_requests: u64,
     ) -> Self {
         let object = request_info.object.as_ref();
-        let goes_on = request_info.is_long_running();
+        let is_long_running = request_info.is_long_running();
         let has_objects =
-            verdict.level >= Level::Request && !goes_on && !origin.is_unauthenticated();
-        let objects =
-            object.filter(|_| has_objects).and_then(|it| ObjectRedaction::of(it, &verdict));
+            decision.level >= Level::Request && !is_long_running && !origin.is_unauthenticated();
+        let objects = match object {
+            Some(object) if has_objects => ObjectRedaction::new(object, &decision),
+            _ => None,
+        };
         let mut notes = AuditAnnotations { objects, ..AuditAnnotations::default() };
-        if left_out > 0 {
-            notes.annotate("podium.dev/strangers-left-out", &left_out.to_string());
+        if omitted_requests > 0 {
+            notes.annotate("podium.dev/strangers-left-out", &omitted_requests.to_string());
         }
         let id = host_traits::uid(SystemIds.random());
-        let witness = Self {
-            event: line(&origin.event(
-                request_info,
-                &id,
-                &auditor.environment.clock.now().micro_time(),
-            )),
+        let now = auditor.environment.clock.now().micro_time();
+        let records_response = objects.is_some() && decision.level == Level::RequestResponse;
+        let context = Self {
+            event: serialize_event(&origin.build_event(request_info, &id, &now)),
             id,
-            answer: objects.filter(|_| verdict.level == Level::RequestResponse).map(|_| Vec::new()),
+            response_body: records_response.then(Vec::new),
             notes: Arc::new(Mutex::new(notes)),
             is_secret: object.is_some_and(is_secret),
             code: None,
             response_object: None,
             auditor,
-            setup,
-            verdict,
-            goes_on,
+            config,
+            decision,
+            is_long_running,
         };
-        witness.emit(Stage::RequestReceived);
-        witness
+        context.emit(Stage::RequestReceived);
+        context
     }
 
     /// Returns the request's unique audit ID.
@@ -137,27 +139,29 @@ impl AuditContext {
 
     /// Runs the request handler within this request's audit context.
     pub(crate) async fn follow<Work: Future>(&self, work: Pin<&mut Work>) -> Work::Output {
-        annotations::gather(&self.notes, work).await
+        annotations::run_with_context(&self.notes, work).await
     }
 
     /// Records the response status. Returns true if the response body must also be observed.
     pub(crate) fn response_started(&mut self, code: u16) -> bool {
         self.code = Some(code);
-        if self.goes_on {
+        if self.is_long_running {
             self.emit(Stage::ResponseStarted);
         }
-        self.goes_on || self.answer.is_some()
+        self.is_long_running || self.response_body.is_some()
     }
 
     /// Returns true if the audit event is to include the response body.
     pub(crate) fn records_response(&self) -> bool {
-        self.answer.is_some()
+        self.response_body.is_some()
     }
 
     /// Buffers a chunk of the response body.
-    pub(crate) fn record_chunk(&mut self, piece: &[u8]) {
-        match &mut self.answer {
-            Some(seen) if seen.len() + piece.len() <= OBJECT_BYTES => seen.extend_from_slice(piece),
+    pub(crate) fn record_chunk(&mut self, chunk: &[u8]) {
+        match &mut self.response_body {
+            Some(buffer) if buffer.len() + chunk.len() <= OBJECT_BYTES => {
+                buffer.extend_from_slice(chunk);
+            }
             Some(_) => self.discard_response(),
             None => {}
         }
@@ -165,7 +169,7 @@ impl AuditContext {
 
     /// Discards a response body that is too large for an event.
     pub(crate) fn discard_response(&mut self) {
-        if self.answer.take().is_some() {
+        if self.response_body.take().is_some() {
             self.notes().is_truncated = true;
         }
     }
@@ -173,18 +177,21 @@ impl AuditContext {
     /// Finishes the response body and decodes it with `read`.
     pub(crate) fn decode_response(&mut self, read: impl FnOnce(&Bytes) -> Option<Value>) {
         let objects = self.notes().objects;
-        let object = self.answer.take().and_then(|seen| read(&seen.into()));
-        self.response_object = object.zip(objects).and_then(|(object, how)| how.keep(object));
+        let object = self.response_body.take().and_then(|buffer| read(&buffer.into()));
+        self.response_object =
+            object.zip(objects).and_then(|(object, redaction)| redaction.redact(object));
     }
 
     fn notes(&self) -> MutexGuard<'_, AuditAnnotations> {
         self.notes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
+    /// Builds the event of a stage and queues it for all sinks, unless the policy omits the stage.
     fn emit(&self, stage: Stage) {
-        if self.verdict.omitted.contains(&stage) {
+        if self.decision.omitted.contains(&stage) {
             return;
         }
+        // Parsing cannot fail, because `begin` serialized these bytes.
         let mut event: Value = serde_json::from_slice(&self.event).unwrap_or_default();
         let notes = self.notes();
         event["stage"] = json!(stage);
@@ -205,11 +212,11 @@ impl AuditContext {
             }
         }
         // The machine log gets metadata only: it is copied elsewhere and more users can read it.
-        let (brief, whole): (Vec<_>, Vec<_>) =
-            self.setup.sinks.iter().partition(|sink| ***sink == Sink::MachineLog);
+        let (metadata_sinks, full_sinks): (Vec<_>, Vec<_>) =
+            self.config.sinks.iter().partition(|sink| ***sink == Sink::MachineLog);
         event["level"] = json!(Level::Metadata);
-        self.auditor.send(&brief, &event);
-        event["level"] = json!(self.verdict.level);
+        self.auditor.send(&metadata_sinks, &event);
+        event["level"] = json!(self.decision.level);
         for (field, object) in
             [("requestObject", &notes.body), ("responseObject", &self.response_object)]
         {
@@ -217,9 +224,10 @@ impl AuditContext {
                 event[field] = object.clone();
             }
         }
-        self.auditor.send(&whole, &event);
+        self.auditor.send(&full_sinks, &event);
     }
 
+    /// Adds the response status, the impersonated user and the authorization decision to an event.
     fn add_outcome(&self, event: &mut Value, notes: &AuditAnnotations) {
         let code = self.code.unwrap_or(CLIENT_CLOSED_REQUEST);
         let mut status = json!({"metadata": {}, "code": code});
@@ -230,7 +238,9 @@ impl AuditContext {
             status["message"] = json!(
                 "the client disconnected before the response; the request may have been executed"
             );
-        } else if let Some((reason, message)) = notes.refusal.as_ref().filter(|_| code >= 400) {
+        } else if let Some((reason, message)) = &notes.refusal
+            && code >= 400
+        {
             status["reason"] = json!(reason);
             if !self.is_secret {
                 status["message"] = json!(message);
@@ -244,10 +254,12 @@ impl AuditContext {
             event["objectRef"]["name"] = json!(name);
         }
         // A denial is not always final: a user without `escalate` may still grant permissions that they hold.
-        let denial = notes.denial.as_deref().filter(|_| matches!(code, 401 | 403));
-        let decision =
-            denial.map(|why| ("forbid", why)).or(notes.is_allowed.then_some(("allow", "")));
-        if let Some((decision, reason)) = decision {
+        let authorization = match notes.denial.as_deref() {
+            Some(reason) if matches!(code, 401 | 403) => Some(("forbid", reason)),
+            _ if notes.is_allowed => Some(("allow", "")),
+            _ => None,
+        };
+        if let Some((decision, reason)) = authorization {
             event["annotations"]["authorization.k8s.io/decision"] = json!(decision);
             event["annotations"]["authorization.k8s.io/reason"] = json!(reason);
         }

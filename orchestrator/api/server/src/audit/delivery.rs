@@ -12,7 +12,7 @@ use serde_json::Value;
 use tokio::task::spawn_blocking;
 use tokio::time::{sleep, timeout};
 
-use super::queue::{Queue, Sink, line};
+use super::queue::{Queue, Sink, serialize_event};
 use super::{Auditor, files};
 use crate::webhook_client::{CallError, CallLimits};
 
@@ -39,10 +39,10 @@ impl Auditor {
     pub(super) fn send(self: &Arc<Self>, sinks: &[&Arc<Sink>], event: &Value) {
         let mut text = None;
         for sink in sinks {
-            let text = text.get_or_insert_with(|| line(event)).clone();
+            let text = text.get_or_insert_with(|| serialize_event(event)).clone();
             if self.queue(sink.queue_index()).push(sink, event, text) {
                 self.busy.send_modify(|busy| *busy += 1);
-                self.runtime.spawn(Arc::clone(self).serve(sink.queue_index()));
+                self.runtime.spawn(Arc::clone(self).drain_queue(sink.queue_index()));
             }
         }
     }
@@ -56,16 +56,17 @@ impl Auditor {
         self.closed.send_replace(true);
     }
 
-    fn queue(&self, place: usize) -> MutexGuard<'_, Queue> {
-        self.queues[place].lock().unwrap_or_else(PoisonError::into_inner)
+    fn queue(&self, queue_index: usize) -> MutexGuard<'_, Queue> {
+        self.queues[queue_index].lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn serve(self: Arc<Self>, place: usize) {
+    /// Delivers the batches of one queue until it is empty.
+    async fn drain_queue(self: Arc<Self>, queue_index: usize) {
         loop {
             sleep(BATCH_DELAY).await;
-            let Some((sink, batch)) = self.queue(place).take() else { break };
+            let Some((sink, batch)) = self.queue(queue_index).take() else { break };
             if !self.deliver_with_retry(Arc::clone(&sink), &batch).await {
-                self.queue(place).count_dropped(&sink, batch.len());
+                self.queue(queue_index).count_dropped(&sink, batch.len());
             }
         }
         self.busy.send_modify(|busy| *busy -= 1);
@@ -73,34 +74,35 @@ impl Auditor {
 
     /// Delivers a batch with retries and returns whether it was accepted.
     async fn deliver_with_retry(&self, mut sink: Arc<Sink>, batch: &[Bytes]) -> bool {
-        let (mut pause, mut closed) = (BATCH_DELAY, self.closed.subscribe());
+        let mut backoff = BATCH_DELAY;
+        let mut closed = self.closed.subscribe();
         loop {
             match self.deliver(&sink, batch).await {
                 Ok(()) => return true,
-                Err(Failure::Permanent(why)) => {
+                Err(Failure::Permanent(reason)) => {
                     tracing::warn!(
                         sink = sink.name(),
-                        why,
+                        why = reason,
                         "audit sink rejected a batch of events"
                     );
                     return false;
                 }
-                Err(Failure::Transient(why)) if pause == BATCH_DELAY => {
+                Err(Failure::Transient(reason)) if backoff == BATCH_DELAY => {
                     tracing::warn!(
                         sink = sink.name(),
-                        why,
+                        why = reason,
                         "cannot deliver audit events; retrying"
                     );
                 }
                 Err(Failure::Transient(_)) => {}
             }
-            if timeout(pause, closed.wait_for(|closed| *closed)).await.is_ok() {
+            if timeout(backoff, closed.wait_for(|closed| *closed)).await.is_ok() {
                 return false;
             }
-            pause = BACKOFF_MAX.min(pause.saturating_mul(2));
-            let Some(setup) = self.setup() else { return false };
+            backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
+            let Some(config) = self.read_config() else { return false };
             let Some(current_sink) =
-                setup.sinks.iter().find(|it| it.queue_index() == sink.queue_index())
+                config.sinks.iter().find(|candidate| candidate.queue_index() == sink.queue_index())
             else {
                 return false;
             };
@@ -108,12 +110,14 @@ impl Auditor {
         }
     }
 
+    /// Makes one attempt to write a batch to a sink.
     async fn deliver(&self, sink: &Sink, batch: &[Bytes]) -> Result<(), Failure> {
         let lines = batch.to_vec();
         let written = match sink {
-            Sink::Webhook(callee) => {
+            Sink::Webhook(target) => {
                 let callbacks = &self.environment.callbacks;
-                return match callbacks.post(callee, list(batch), WEBHOOK_LIMITS).await {
+                return match callbacks.post(target, wrap_in_event_list(batch), WEBHOOK_LIMITS).await
+                {
                     Ok(_) | Err(CallError::TooLarge(_)) => Ok(()),
                     Err(error @ CallError::Refused(400 | 413 | 422)) => {
                         Err(Failure::Permanent(error.to_string()))
@@ -121,11 +125,12 @@ impl Auditor {
                     Err(error) => Err(Failure::Transient(error.to_string())),
                 };
             }
-            Sink::File(room) => {
-                let nowhere =
+            Sink::File(retention) => {
+                let no_directory =
                     || Failure::Permanent("this server has no audit log directory".to_owned());
-                let (folder, room) = (self.folder.get().ok_or_else(nowhere)?.clone(), *room);
-                spawn_blocking(move || files::append(&folder, room, &lines))
+                let directory = self.directory.get().ok_or_else(no_directory)?.clone();
+                let retention = *retention;
+                spawn_blocking(move || files::append(&directory, retention, &lines))
             }
             Sink::MachineLog => spawn_blocking(move || {
                 for line in lines {
@@ -140,7 +145,7 @@ impl Auditor {
 }
 
 /// Wraps a batch of serialized events in an audit EventList.
-fn list(batch: &[Bytes]) -> Bytes {
+fn wrap_in_event_list(batch: &[Bytes]) -> Bytes {
     let head = br#"{"kind":"EventList","apiVersion":"audit.k8s.io/v1","metadata":{},"items":["#;
     [&head[..], &batch.join(&b','), b"]}"].concat().into()
 }

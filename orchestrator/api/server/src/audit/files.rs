@@ -27,39 +27,47 @@ pub(super) struct RetentionLimits {
 }
 
 /// Streams all events currently in the directory, oldest first. A missing directory yields none.
-pub async fn read(folder: PathBuf) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
-    let files = spawn_blocking(move || open_all(&folder)).await??;
-    let pieces = |(file, bytes): (File, u64)| {
+pub async fn read(directory: PathBuf) -> io::Result<BoxStream<'static, io::Result<Bytes>>> {
+    let files = spawn_blocking(move || open_all(&directory)).await??;
+    let read_chunks = |(file, bytes): (File, u64)| {
         stream::try_unfold(tokio::fs::File::from_std(file).take(bytes), next_chunk)
     };
-    Ok(stream::iter(files).map(pieces).map(Ok::<_, io::Error>).try_flatten().boxed())
+    Ok(stream::iter(files).map(read_chunks).map(Ok::<_, io::Error>).try_flatten().boxed())
 }
 
 /// Appends either all of the lines or none.
-pub(super) fn append(folder: &Path, retention: RetentionLimits, lines: &[Bytes]) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(folder)?;
+pub(super) fn append(
+    directory: &Path,
+    retention: RetentionLimits,
+    lines: &[Bytes],
+) -> io::Result<()> {
+    DirBuilder::new().recursive(true).mode(0o700).create(directory)?;
     let mut text = lines.join(&b'\n');
     text.push(b'\n');
-    let numbers = numbers(folder)?;
+    let numbers = list_file_numbers(directory)?;
     let mut number = numbers.last().copied().unwrap_or(1);
-    let (mut file, mut bytes) = open(folder, number)?;
+    let (mut file, mut bytes) = open(directory, number)?;
     if bytes > 0 && bytes.saturating_add(text.len() as u64) > retention.file_bytes {
         number = number.saturating_add(1);
-        (file, bytes) = open(folder, number)?;
+        (file, bytes) = open(directory, number)?;
     }
     // Delete before writing, to free space on a full disk.
     for old in numbers.into_iter().filter(|old| number.saturating_sub(*old) > retention.backups) {
-        fs::remove_file(path(folder, old))?;
+        fs::remove_file(format_path(directory, old))?;
     }
     // A partial line would corrupt the next one. If truncation fails too, `open` terminates the line.
     file.write_all(&text).inspect_err(|_| drop(file.set_len(bytes)))
 }
 
 /// Opens a file for appending and returns its length. Terminates a partial line left by a power loss.
-fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
-    let mut file =
-        OpenOptions::new().read(true).append(true).create(true).open(path(folder, number))?;
-    let (bytes, mut last) = (file.metadata()?.len(), [b'\n']);
+fn open(directory: &Path, number: u64) -> io::Result<(File, u64)> {
+    let mut file = OpenOptions::new()
+        .read(true)
+        .append(true)
+        .create(true)
+        .open(format_path(directory, number))?;
+    let bytes = file.metadata()?.len();
+    let mut last = [b'\n'];
     if bytes > 0 {
         file.read_exact_at(&mut last, bytes.saturating_sub(1))?;
     }
@@ -71,11 +79,11 @@ fn open(folder: &Path, number: u64) -> io::Result<(File, u64)> {
 }
 
 /// Opens all log files and returns their lengths. Open files stay readable even if rotation deletes them.
-fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
-    let numbers = ignore_not_found(numbers(folder))?.unwrap_or_default();
+fn open_all(directory: &Path) -> io::Result<Vec<(File, u64)>> {
+    let numbers = ignore_not_found(list_file_numbers(directory))?.unwrap_or_default();
     let mut files = Vec::new();
     for number in numbers {
-        if let Some(file) = ignore_not_found(File::open(path(folder, number)))? {
+        if let Some(file) = ignore_not_found(File::open(format_path(directory, number)))? {
             let bytes = file.metadata()?.len();
             files.push((file, bytes));
         }
@@ -86,22 +94,22 @@ fn open_all(folder: &Path) -> io::Result<Vec<(File, u64)>> {
 async fn next_chunk(
     mut file: Take<tokio::fs::File>,
 ) -> io::Result<Option<(Bytes, Take<tokio::fs::File>)>> {
-    let mut piece = Vec::with_capacity(CHUNK_BYTES);
-    let bytes = file.read_buf(&mut piece).await?;
-    Ok((bytes > 0).then(|| (piece.into(), file)))
+    let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+    let bytes = file.read_buf(&mut chunk).await?;
+    Ok((bytes > 0).then(|| (chunk.into(), file)))
 }
 
-fn ignore_not_found<Found>(found: io::Result<Found>) -> io::Result<Option<Found>> {
-    match found {
+fn ignore_not_found<T>(result: io::Result<T>) -> io::Result<Option<T>> {
+    match result {
         Err(error) if error.kind() == ErrorKind::NotFound => Ok(None),
-        found => found.map(Some),
+        result => result.map(Some),
     }
 }
 
 /// Returns the numbers of the existing log files in ascending order.
-fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
+fn list_file_numbers(directory: &Path) -> io::Result<Vec<u64>> {
     let mut numbers = Vec::new();
-    for entry in fs::read_dir(folder)? {
+    for entry in fs::read_dir(directory)? {
         let name = entry?.file_name();
         numbers
             .extend(name.to_str().and_then(|name| name.strip_suffix(".log")?.parse::<u64>().ok()));
@@ -110,8 +118,8 @@ fn numbers(folder: &Path) -> io::Result<Vec<u64>> {
     Ok(numbers)
 }
 
-fn path(folder: &Path, number: u64) -> PathBuf {
-    folder.join(format!("{number}.log"))
+fn format_path(directory: &Path, number: u64) -> PathBuf {
+    directory.join(format!("{number}.log"))
 }
 
 #[cfg(test)]

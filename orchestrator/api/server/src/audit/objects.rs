@@ -13,21 +13,21 @@ const REDACTED: &str = "[redacted]";
 /// Redaction options for the request and response bodies in one request's audit events.
 #[derive(Debug, Clone, Copy)]
 pub(super) struct ObjectRedaction {
-    have_tokens: bool,
+    has_tokens: bool,
     omit_managed_fields: bool,
 }
 
 impl ObjectRedaction {
     /// Returns `None` if the body is not an API object.
-    pub(super) fn of(object: &Object, verdict: &AuditDecision) -> Option<Self> {
-        let have_tokens = have_tokens(object);
-        let omit_managed_fields = verdict.omits_managed_fields;
-        (!is_config(object)).then_some(Self { have_tokens, omit_managed_fields })
+    pub(super) fn new(object: &Object, decision: &AuditDecision) -> Option<Self> {
+        let has_tokens = has_tokens(object);
+        let omit_managed_fields = decision.omits_managed_fields;
+        (!is_config(object)).then_some(Self { has_tokens, omit_managed_fields })
     }
 
     /// Returns the redacted object, or `None` if it is too large.
-    pub(super) fn keep(self, mut object: Value) -> Option<Value> {
-        if self.have_tokens {
+    pub(super) fn redact(self, mut object: Value) -> Option<Value> {
+        if self.has_tokens {
             redact_tokens(&mut object);
         }
         if self.omit_managed_fields {
@@ -41,22 +41,22 @@ impl ObjectRedaction {
 
 /// Returns true if an error that quotes the request could leak a secret.
 pub(super) fn is_secret(object: &Object) -> bool {
-    is_config(object) || have_tokens(object) || matches!(names(object), ("", "secrets", _))
+    is_config(object) || has_tokens(object) || matches!(split_resource(object), ("", "secrets", _))
 }
 
 /// Whether the request is for a machine config, which contains the cluster's secrets.
 fn is_config(object: &Object) -> bool {
-    names(object) == ("podium.dev", "machines", "config")
+    split_resource(object) == ("podium.dev", "machines", "config")
 }
 
-fn have_tokens(object: &Object) -> bool {
+fn has_tokens(object: &Object) -> bool {
     matches!(
-        names(object),
+        split_resource(object),
         ("", "serviceaccounts", "token") | ("authentication.k8s.io", "tokenreviews", _)
     )
 }
 
-fn names(object: &Object) -> (&str, &str, &str) {
+fn split_resource(object: &Object) -> (&str, &str, &str) {
     (&object.api_group, &object.resource, &object.subresource)
 }
 

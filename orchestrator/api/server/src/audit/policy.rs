@@ -64,12 +64,12 @@ struct Resources {
 
 impl Policy {
     /// Returns `None` if the request is not audited. `user` is `None` if authentication failed.
-    pub(super) fn verdict(
+    pub(super) fn evaluate(
         &self,
         user: Option<&User>,
         request_info: &RequestInfo,
     ) -> Option<AuditDecision> {
-        let rule = self.rules.iter().find(|rule| rule.fits(user, request_info))?;
+        let rule = self.rules.iter().find(|rule| rule.matches_request(user, request_info))?;
         Some(AuditDecision {
             level: rule.level.filter(|level| *level != Level::None)?,
             omitted: self.omit_stages.iter().chain(&rule.omit_stages).copied().collect(),
@@ -79,50 +79,57 @@ impl Policy {
 }
 
 impl Rule {
-    fn fits(&self, user: Option<&User>, request_info: &RequestInfo) -> bool {
-        let is_about_objects = !self.resources.is_empty() || !self.namespaces.is_empty();
-        let fits_subject = match &request_info.object {
+    /// Whether the rule's target, verbs, users and groups all match. An empty list matches everything.
+    fn matches_request(&self, user: Option<&User>, request_info: &RequestInfo) -> bool {
+        let is_resource_rule = !self.resources.is_empty() || !self.namespaces.is_empty();
+        let matches_target = match &request_info.object {
             Some(object) => {
                 self.paths.is_empty()
-                    && any(&self.namespaces, |namespace| *namespace == object.namespace)
-                    && any(&self.resources, |resources| resources.fit(object))
+                    && is_empty_or_any(&self.namespaces, |namespace| *namespace == object.namespace)
+                    && is_empty_or_any(&self.resources, |resources| {
+                        resources.matches_object(object)
+                    })
             }
             None => {
-                !is_about_objects && any(&self.paths, |path| fits_path(path, &request_info.path))
+                !is_resource_rule
+                    && is_empty_or_any(&self.paths, |path| matches_path(path, &request_info.path))
             }
         };
-        fits_subject
-            && any(&self.verbs, |verb| *verb == request_info.verb)
-            && any(&self.users, |name| user.is_some_and(|user| user.name == *name))
-            && any(&self.user_groups, |group| user.is_some_and(|user| user.is_in(group)))
+        matches_target
+            && is_empty_or_any(&self.verbs, |verb| *verb == request_info.verb)
+            && is_empty_or_any(&self.users, |name| user.is_some_and(|user| user.name == *name))
+            && is_empty_or_any(&self.user_groups, |group| {
+                user.is_some_and(|user| user.is_in(group))
+            })
     }
 }
 
 impl Resources {
-    fn fit(&self, object: &Object) -> bool {
-        let fits = |pattern: &String| match pattern.split_once('/') {
+    /// Whether the group, resource and name of a request all match. An empty list matches everything.
+    fn matches_object(&self, object: &Object) -> bool {
+        let matches_pattern = |pattern: &String| match pattern.split_once('/') {
             None if pattern == "*" => true,
             None => *pattern == object.resource && object.subresource.is_empty(),
             // As in Kubernetes, this pattern also matches the resource itself.
             Some((resource, "*")) => resource == object.resource,
-            Some((resource, part)) => {
-                let is_of_it = resource == "*" || resource == object.resource;
-                is_of_it && !part.is_empty() && part == object.subresource
+            Some((resource, subresource)) => {
+                let is_same_resource = resource == "*" || resource == object.resource;
+                is_same_resource && !subresource.is_empty() && subresource == object.subresource
             }
         };
         (self.group == "*" || self.group == object.api_group)
-            && any(&self.resources, fits)
-            && any(&self.resource_names, |name| *name == object.name)
+            && is_empty_or_any(&self.resources, matches_pattern)
+            && is_empty_or_any(&self.resource_names, |name| *name == object.name)
     }
 }
 
-/// Returns true if the list is empty or any item satisfies `fits`.
-fn any<Item>(list: &[Item], fits: impl Fn(&Item) -> bool) -> bool {
-    list.is_empty() || list.iter().any(fits)
+/// Returns true if the list is empty or any item satisfies `matches`.
+fn is_empty_or_any<Item>(list: &[Item], matches: impl Fn(&Item) -> bool) -> bool {
+    list.is_empty() || list.iter().any(matches)
 }
 
-fn fits_path(pattern: &str, path: &str) -> bool {
-    pattern.strip_suffix('*').map_or(pattern == path, |front| path.starts_with(front))
+fn matches_path(pattern: &str, path: &str) -> bool {
+    pattern.strip_suffix('*').map_or(pattern == path, |prefix| path.starts_with(prefix))
 }
 
 #[cfg(test)]

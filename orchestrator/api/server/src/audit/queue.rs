@@ -54,33 +54,41 @@ impl Sink {
         }
     }
 
-    /// Returns the queue capacity and the batch size, in bytes.
-    fn bounds(&self) -> (usize, usize) {
+    /// Returns the capacity of the sink's queue.
+    fn capacity_bytes(&self) -> usize {
         match self {
             // About 6,000 events: minutes at typical load, seconds at peak write load.
-            Self::File(_) | Self::Webhook(_) => (4096 * KIB, 1024 * KIB),
+            Self::File(_) | Self::Webhook(_) => 4096 * KIB,
+            Self::MachineLog => 256 * KIB,
+        }
+    }
+
+    /// Returns the size limit of a batch.
+    fn batch_bytes(&self) -> usize {
+        match self {
+            Self::File(_) | Self::Webhook(_) => 1024 * KIB,
             // A serial console can print this much between batches. More would block other log writers.
-            Self::MachineLog => (256 * KIB, 2 * KIB),
+            Self::MachineLog => 2 * KIB,
         }
     }
 }
 
 /// Serializes an event for the sinks.
-pub(super) fn line(event: &Value) -> Bytes {
+pub(super) fn serialize_event(event: &Value) -> Bytes {
     event.to_string().into_bytes().into_boxed_slice().into()
 }
 
 impl Queue {
-    /// Queues an event's [`line`] unless the queue is full. Returns true if the caller must start a drain task.
+    /// Queues an event's serialized `text` unless the queue is full. Returns true if the caller must start a drain task.
     pub(super) fn push(&mut self, sink: &Arc<Sink>, event: &Value, mut text: Bytes) -> bool {
-        if self.bytes + text.len() > sink.bounds().0 {
+        if self.bytes + text.len() > sink.capacity_bytes() {
             self.count_dropped(sink, 1);
             return false;
         }
         if self.annotated_drops < self.dropped {
             let mut event = event.clone();
             event["annotations"]["podium.dev/dropped"] = self.dropped.to_string().into();
-            (text, self.annotated_drops) = (line(&event), self.dropped);
+            (text, self.annotated_drops) = (serialize_event(&event), self.dropped);
         }
         self.bytes += text.len();
         self.waiting.push_back((Arc::clone(sink), text));
@@ -93,11 +101,11 @@ impl Queue {
             (self.is_draining, self.waiting) = (false, VecDeque::new());
             return None;
         };
-        let (mut bytes, mut batch) = (first.len(), vec![first]);
-        while let Some((_, text)) = self
-            .waiting
-            .pop_front_if(|(of, text)| *of == sink && bytes + text.len() <= sink.bounds().1)
-        {
+        let mut bytes = first.len();
+        let mut batch = vec![first];
+        while let Some((_, text)) = self.waiting.pop_front_if(|(destination, text)| {
+            *destination == sink && bytes + text.len() <= sink.batch_bytes()
+        }) {
             bytes += text.len();
             batch.push(text);
         }
@@ -129,15 +137,18 @@ mod tests {
     fn dropped_events_are_counted_and_reported_in_the_next_event() {
         let (mut queue, sink) = (Queue::default(), Arc::new(Sink::MachineLog));
         let event = json!({"a": "x".repeat(KIB - 8)});
-        let begun = (0..300).filter(|_| queue.push(&sink, &event, line(&event))).count();
+        let begun = (0..300).filter(|_| queue.push(&sink, &event, serialize_event(&event))).count();
         assert_eq!((begun, queue.bytes, queue.dropped), (1, 256 * KIB, 44));
         assert_eq!(queue.take().expect("a batch").1.len(), 2);
         for _ in 0..2 {
-            queue.push(&sink, &json!({}), line(&json!({})));
+            queue.push(&sink, &json!({}), serialize_event(&json!({})));
         }
         let rest: Vec<Bytes> = std::iter::from_fn(|| queue.take()).flat_map(|it| it.1).collect();
         assert_eq!(rest[254..], [r#"{"annotations":{"podium.dev/dropped":"44"}}"#, "{}"]);
-        assert!(queue.bytes == 0 && queue.push(&sink, &event, line(&event)), "it begins anew");
+        assert!(
+            queue.bytes == 0 && queue.push(&sink, &event, serialize_event(&event)),
+            "it begins anew"
+        );
     }
 
     #[test]
@@ -145,7 +156,7 @@ mod tests {
         let mut queue = Queue::default();
         for backups in [1, 1, 2] {
             let sink = Arc::new(Sink::File(RetentionLimits { file_bytes: 1, backups }));
-            queue.push(&sink, &json!({}), line(&json!({})));
+            queue.push(&sink, &json!({}), serialize_event(&json!({})));
         }
         let sizes: Vec<usize> = std::iter::from_fn(|| queue.take()).map(|it| it.1.len()).collect();
         assert_eq!(sizes, [2, 1]);

@@ -98,8 +98,8 @@ impl Administrators {
         if self.is_unreadable {
             return BTreeSet::new();
         }
-        let all = self.admitted.iter().cloned().chain([identity(&configured.0)]);
-        all.filter(|it| !self.revoked.contains(it)).collect()
+        let fingerprints = self.admitted.iter().cloned().chain([identity(&configured.0)]);
+        fingerprints.filter(|fingerprint| !self.revoked.contains(fingerprint)).collect()
     }
 
     /// Returns a value that changes whenever a key is revoked, or `None` if none has been revoked.
@@ -123,14 +123,16 @@ impl Administrators {
         if self.is_revoked(key) {
             return Err(AdminKeyError::Revoked);
         }
-        let (new, own) = (identity(&key.0), caller.map(|it| identity(&it.0)));
-        self.admitted.retain(|it| *it != new);
+        let new_fingerprint = identity(&key.0);
+        let caller_fingerprint = caller.map(|caller| identity(&caller.0));
+        self.admitted.retain(|admitted| *admitted != new_fingerprint);
+        let is_evictable = |admitted: &String| Some(admitted) != caller_fingerprint.as_ref();
         if self.admitted.len() >= ADMITTED_MAX
-            && let Some(index) = self.admitted.iter().position(|it| Some(it) != own.as_ref())
+            && let Some(index) = self.admitted.iter().position(is_evictable)
         {
             self.admitted.remove(index);
         }
-        self.admitted.push(new);
+        self.admitted.push(new_fingerprint);
         Ok(())
     }
 
@@ -146,10 +148,10 @@ impl Administrators {
         if !self.include(caller, configured) {
             return Err(AdminKeyError::Unknown);
         }
-        let own = identity(&caller.0);
-        let all = self.fingerprints(configured);
-        self.revoked.extend(all.into_iter().filter(|it| *it != own));
-        self.admitted = vec![own];
+        let kept = identity(&caller.0);
+        let valid = self.fingerprints(configured);
+        self.revoked.extend(valid.into_iter().filter(|fingerprint| *fingerprint != kept));
+        self.admitted = vec![kept];
         Ok(())
     }
 

@@ -10,19 +10,22 @@ pub(crate) const TOKEN_PROTOCOL: &str = "base64url.bearer.authorization.k8s.io."
 
 /// Returns the request's bearer token, if any.
 pub(crate) fn bearer(headers: &HeaderMap) -> Option<String> {
-    let text = headers.get(AUTHORIZATION).and_then(|value| value.to_str().ok());
-    let token = text.and_then(|text| text.trim().split_once(' ')).and_then(|(scheme, token)| {
-        scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().to_owned())
-    });
-    let protocols = || {
-        let texts =
-            headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|it| it.to_str().ok());
-        let mut all = texts.flat_map(|text| text.split(',')).map(str::trim);
-        let token =
-            URL_SAFE_NO_PAD.decode(all.find_map(|it| it.strip_prefix(TOKEN_PROTOCOL))?).ok()?;
-        String::from_utf8(token).ok()
-    };
-    token.or_else(protocols).filter(|token| !token.is_empty())
+    let token = read_authorization(headers).or_else(|| read_websocket_protocol(headers));
+    token.filter(|token| !token.is_empty())
+}
+
+fn read_authorization(headers: &HeaderMap) -> Option<String> {
+    let text = headers.get(AUTHORIZATION)?.to_str().ok()?;
+    let (scheme, token) = text.trim().split_once(' ')?;
+    scheme.eq_ignore_ascii_case("bearer").then(|| token.trim().to_owned())
+}
+
+fn read_websocket_protocol(headers: &HeaderMap) -> Option<String> {
+    let lines =
+        headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|line| line.to_str().ok());
+    let mut protocols = lines.flat_map(|line| line.split(',')).map(str::trim);
+    let encoded = protocols.find_map(|protocol| protocol.strip_prefix(TOKEN_PROTOCOL))?;
+    String::from_utf8(URL_SAFE_NO_PAD.decode(encoded).ok()?).ok()
 }
 
 #[cfg(test)]

@@ -55,21 +55,22 @@ impl CertificateRequest {
     /// # Errors
     /// Fails if the CSR is malformed or not signed with its own key.
     pub fn from_der(der: &[u8]) -> Result<Self, RequestError> {
-        let read = X509CertificationRequest::from_der(der);
-        let (_, request) = read.map_err(|_| RequestError::Unreadable)?;
+        let parsed = X509CertificationRequest::from_der(der);
+        let (_, request) = parsed.map_err(|_| RequestError::Unreadable)?;
         request.verify_signature().map_err(|_| RequestError::Signature)?;
         let info = &request.certification_request_info;
-        let extensions = info.iter_attributes().filter_map(|it| match it.parsed_attribute() {
-            ParsedCriAttribute::ExtensionRequest(requested) => Some(&requested.extensions),
-            _ => None,
+        let extensions =
+            info.iter_attributes().filter_map(|attribute| match attribute.parsed_attribute() {
+                ParsedCriAttribute::ExtensionRequest(requested) => Some(&requested.extensions),
+                _ => None,
+            });
+        let names = extensions.flatten().find(|extension| {
+            matches!(extension.parsed_extension(), ParsedExtension::SubjectAlternativeName(_))
         });
-        let is_names =
-            |it: &ParsedExtension<'_>| matches!(it, ParsedExtension::SubjectAlternativeName(_));
-        let names = extensions.flatten().find(|it| is_names(it.parsed_extension()));
         Ok(Self {
             subject: info.subject.as_raw().to_vec(),
             key: info.subject_pki.raw.to_vec(),
-            alternative_names: names.map(|it| it.value.to_vec()),
+            alternative_names: names.map(|extension| extension.value.to_vec()),
         })
     }
 
@@ -77,7 +78,8 @@ impl CertificateRequest {
     #[must_use]
     pub fn organizations(&self) -> Vec<String> {
         let Ok((_, subject)) = X509Name::from_der(&self.subject) else { return Vec::new() };
-        let organizations = subject.iter_organization().filter_map(|it| it.as_str().ok());
+        let organizations =
+            subject.iter_organization().filter_map(|organization| organization.as_str().ok());
         organizations.map(str::to_owned).collect()
     }
 }

@@ -76,16 +76,17 @@ struct Root {
 }
 
 /// Returns the trusted CA certificates in DER, or `None` if the store has no CA.
-fn roots(state: &View) -> Option<Vec<Vec<u8>>> {
+fn read_roots(state: &View) -> Option<Vec<Vec<u8>>> {
+    // A malformed record or certificate yields no root, so nothing is trusted.
     let ring = serde_json::from_slice::<RotationRing<Root>>(&state.get(AUTHORITY)?.value).ok();
-    let all = ring.iter().flat_map(RotationRing::entries);
-    Some(all.flat_map(|it| pem::read(&it.key.certificate).unwrap_or_default()).collect())
+    let entries = ring.iter().flat_map(RotationRing::entries);
+    Some(entries.flat_map(|entry| pem::read(&entry.key.certificate).unwrap_or_default()).collect())
 }
 
 /// Returns true if a currently trusted root signed the certificate. Always true if the store has no CA, because the server then uses a
 /// fixed one.
 pub(crate) fn is_signed_by_trusted_ca(leaf: &CertificateDer<'_>, state: &View) -> bool {
-    let Some(roots) = roots(state) else { return true };
+    let Some(roots) = read_roots(state) else { return true };
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
     roots.iter().filter_map(|der| X509Certificate::from_der(der).ok()).any(|(_, root)| {
         root.subject() == leaf.issuer() && leaf.verify_signature(Some(root.public_key())).is_ok()
@@ -109,13 +110,13 @@ pub fn user_of(chain: Option<&[CertificateDer<'_>]>, admin: &AdminKey) -> User {
         Some(name) if !name.is_empty() => {
             // The internal group is reserved for in-process components.
             let groups = groups.filter(|group| *group != INTERNAL).map(str::to_owned);
-            User { uid: uid(subject), ..User::authenticated(name, groups) }
+            User { uid: read_uid(subject), ..User::authenticated(name, groups) }
         }
         Some(_) | None => User::anonymous(),
     }
 }
 
-fn uid(subject: &X509Name<'_>) -> Option<String> {
+fn read_uid(subject: &X509Name<'_>) -> Option<String> {
     let attribute = Oid::from(&UID_ATTRIBUTE).ok()?;
     let uid = subject.iter_by_oid(&attribute).next()?;
     // An undecodable UID matches no user.
@@ -153,7 +154,7 @@ impl ClientVerifier {
         admin: AdminKey,
         provider: Arc<CryptoProvider>,
     ) -> Result<Arc<Self>, CertificateError> {
-        let trust = Trust::Fixed(verifier([authority], &provider)?);
+        let trust = Trust::Fixed(build_verifier([authority], &provider)?);
         Ok(Arc::new(Self { trust, admin, provider }))
     }
 
@@ -168,7 +169,7 @@ impl ClientVerifier {
     }
 }
 
-fn verifier(
+fn build_verifier(
     authorities: impl IntoIterator<Item = CertificateDer<'static>>,
     provider: &Arc<CryptoProvider>,
 ) -> Result<Arc<dyn ClientCertVerifier>, CertificateError> {
@@ -191,29 +192,31 @@ impl ClientCertVerifier for ClientVerifier {
         &[]
     }
 
+    /// Accepts any certificate for a valid admin key, and otherwise verifies the chain against the cluster CA.
     fn verify_client_cert(
         &self,
         end_entity: &CertificateDer<'_>,
         intermediates: &[CertificateDer<'_>],
         now: UnixTime,
     ) -> Result<ClientCertVerified, rustls::Error> {
-        let cluster = match &self.trust {
+        let ca_verifier = match &self.trust {
             Trust::Fixed(_) if self.admin.is_of(end_entity) => {
                 return Ok(ClientCertVerified::assertion());
             }
-            Trust::Fixed(cluster) => Arc::clone(cluster),
+            Trust::Fixed(ca_verifier) => Arc::clone(ca_verifier),
             Trust::Stored(store) => {
                 let state = store.local();
-                let counts = |key| Administrators::of(&state).include(&key, &self.admin);
-                if AdminKey::of(end_entity).is_some_and(counts) {
+                let is_admin_key = |key| Administrators::of(&state).include(&key, &self.admin);
+                if AdminKey::of(end_entity).is_some_and(is_admin_key) {
                     return Ok(ClientCertVerified::assertion());
                 }
-                let roots = roots(&state).unwrap_or_default().into_iter().map(CertificateDer::from);
-                verifier(roots, &self.provider)
+                let roots =
+                    read_roots(&state).unwrap_or_default().into_iter().map(CertificateDer::from);
+                build_verifier(roots, &self.provider)
                     .map_err(|error| rustls::Error::General(error.to_string()))?
             }
         };
-        cluster.verify_client_cert(end_entity, intermediates, now)
+        ca_verifier.verify_client_cert(end_entity, intermediates, now)
     }
 
     fn verify_tls12_signature(

@@ -80,7 +80,9 @@ pub(crate) fn expiry(user: &User) -> Option<i64> {
 
 /// Returns true if a dashboard session may read this resource.
 pub(crate) fn reads(names: &GroupResource, subresource: &str) -> bool {
-    READABLE_RESOURCES.iter().any(|it| *it == (&*names.group, &*names.resource, subresource))
+    READABLE_RESOURCES
+        .iter()
+        .any(|readable| *readable == (&*names.group, &*names.resource, subresource))
 }
 
 #[cfg(test)]

@@ -78,7 +78,7 @@ pub(crate) struct OidcProviders {
     /// Runtime for key fetches. They run outside the thread that serves unauthenticated clients, and continue if the client disconnects.
     runtime: Handle,
     prefix: String,
-    read: DecodeCache<Vec<Arc<CachedProvider>>>,
+    parsed_providers: DecodeCache<Vec<Arc<CachedProvider>>>,
     /// The providers' key caches. They are kept when an IdentityProvider is updated, because the provider may be down at that time.
     caches: Mutex<Vec<Arc<KeyCache>>>,
 }
@@ -102,38 +102,43 @@ impl OidcProviders {
             cluster_issuer,
             runtime,
             prefix,
-            read: DecodeCache::default(),
+            parsed_providers: DecodeCache::default(),
             caches: Mutex::default(),
         }
     }
 
     /// Authenticates a token without blocking. Cheap checks run first, since any client can send a token.
     pub(crate) fn verify(&self, text: &str) -> Result<VerifiedToken, UnverifiedToken> {
-        let (state, now) =
-            (self.environment.store.local(), self.environment.clock.now().wall.as_second());
-        let all = self.all(&state);
-        let token = if all.is_empty() { None } else { Token::parse(text) };
+        let state = self.environment.store.local();
+        let now = self.environment.clock.now().wall.as_second();
+        let providers = self.list_providers(&state);
+        if providers.is_empty() {
+            return Err(SignInError::Unknown.into());
+        }
+        let token = Token::parse(text).ok_or(SignInError::Unknown)?;
         // Exclude service account tokens, which are valid only while their bound objects exist.
-        let token = token.filter(|token| token.claims["iss"] != self.cluster_issuer);
-        let token = token.ok_or(SignInError::Unknown)?;
-        let mut issuers = all.iter().filter(|it| it.provider.has_issued(&token.claims)).peekable();
+        if token.claims["iss"] == self.cluster_issuer {
+            return Err(SignInError::Unknown.into());
+        }
+        let mut issuers =
+            providers.iter().filter(|cached| cached.provider.has_issued(&token.claims)).peekable();
         issuers.peek().ok_or(SignInError::Unknown)?;
-        let known = issuers.find(|it| it.provider.is_audience(&token.claims));
-        let known = known.ok_or(SignInError::Audience)?;
-        let expires = provider::lifetime(&token.claims, now)?;
-        let keys = known.cache.keys(&self.environment, &self.runtime);
+        let issuer = issuers.find(|cached| cached.provider.is_audience(&token.claims));
+        let issuer = issuer.ok_or(SignInError::Audience)?;
+        let expires = provider::check_lifetime(&token.claims, now)?;
+        let keys = issuer.cache.keys(&self.environment, &self.runtime);
         if !keys.has_signed(&token) {
-            let error = known.cache.failure().map_or(SignInError::Signature, SignInError::Keys);
+            let error = issuer.cache.failure().map_or(SignInError::Signature, SignInError::Keys);
             return Err(UnverifiedToken {
                 error,
-                pending_refresh: known.cache.refresh(&self.environment, &self.runtime),
+                pending_refresh: issuer.cache.refresh(&self.environment, &self.runtime),
             });
         }
-        let user = known.provider.user(&token.claims)?;
+        let user = issuer.provider.user(&token.claims)?;
         if is_a_person(&user, &state) {
             return Err(SignInError::Reserved(user.name).into());
         }
-        Ok(VerifiedToken { user, expires, provider: Arc::clone(known), keys })
+        Ok(VerifiedToken { user, expires, provider: Arc::clone(issuer), keys })
     }
 
     /// Authenticates a token, waiting for a pending key refresh if needed.
@@ -144,42 +149,46 @@ impl OidcProviders {
         match self.verify(text) {
             Err(UnverifiedToken { pending_refresh: Some(pending_refresh), .. }) => {
                 pending_refresh.wait().await;
-                self.verify(text).map_err(|unproven| unproven.error)
+                self.verify(text).map_err(|rejection| rejection.error)
             }
-            opened => opened.map_err(|unproven| unproven.error),
+            result => result.map_err(|rejection| rejection.error),
         }
     }
 
     /// Returns true if an earlier validation still holds. Otherwise the token must be validated again.
-    pub(crate) fn is_still_valid(&self, pass: &VerifiedToken) -> bool {
+    pub(crate) fn is_still_valid(&self, token: &VerifiedToken) -> bool {
         let state = self.environment.store.local();
-        self.environment.clock.now().wall.as_second() < pass.expires
-            && self.all(&state).iter().any(|known| Arc::ptr_eq(known, &pass.provider))
-            && Arc::ptr_eq(&pass.provider.cache.keys(&self.environment, &self.runtime), &pass.keys)
-            && !is_a_person(&pass.user, &state)
+        self.environment.clock.now().wall.as_second() < token.expires
+            && self.list_providers(&state).iter().any(|cached| Arc::ptr_eq(cached, &token.provider))
+            && Arc::ptr_eq(
+                &token.provider.cache.keys(&self.environment, &self.runtime),
+                &token.keys,
+            )
+            && !is_a_person(&token.user, &state)
     }
 
     /// Returns all providers, sorted by name.
-    fn all(&self, state: &View) -> Arc<Vec<Arc<CachedProvider>>> {
-        self.read.get_or_parse(
+    fn list_providers(&self, state: &View) -> Arc<Vec<Arc<CachedProvider>>> {
+        self.parsed_providers.get_or_parse(
             &self.prefix,
             || state.range(&self.prefix),
             |records| self.load(records),
         )
     }
 
+    /// Parses the stored IdentityProviders. Providers with the same key source share a key cache, and keep their old one.
     fn load(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
-        let before = std::mem::take(&mut *caches);
-        let mut all = Vec::new();
+        let old_caches = std::mem::take(&mut *caches);
+        let mut providers = Vec::new();
         for provider in records.iter().filter_map(|record| Provider::read(&record.value)) {
             let source = provider.source();
-            let kept = before.iter().chain(caches.iter()).find(|cache| cache.source == source);
+            let kept = old_caches.iter().chain(caches.iter()).find(|cache| cache.source == source);
             let cache = kept.cloned().unwrap_or_else(|| Arc::new(KeyCache::new(source)));
             caches.push(Arc::clone(&cache));
-            all.push(Arc::new(CachedProvider { provider, cache }));
+            providers.push(Arc::new(CachedProvider { provider, cache }));
         }
-        all
+        providers
     }
 }
 

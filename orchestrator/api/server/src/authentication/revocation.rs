@@ -49,10 +49,10 @@ impl RevocationWatcher {
     pub(crate) async fn watch_keys(self: Arc<Self>) {
         let store = &self.store;
         loop {
-            let seen = store.local().revision();
+            let revision = store.local().revision();
             self.changes.send_replace(());
             let keys = [admin_keys::KEY, client_certificate::AUTHORITY, tokens::KEY];
-            crate::key_watch::of(&**store, &keys, seen).await;
+            crate::key_watch::of(&**store, &keys, revision).await;
         }
     }
 
@@ -68,7 +68,7 @@ impl RevocationWatcher {
                 .and_then(|keys| keys.ids().into_iter().next());
             return Some((User::anonymous(), ConnectionCredential::Tokens(signer)));
         };
-        let with_id = |mut user: User| {
+        let add_credential_id = |mut user: User| {
             if !user.is_anonymous() {
                 let id = format!("X509SHA256={}", super::identity(leaf));
                 user.extra
@@ -79,11 +79,11 @@ impl RevocationWatcher {
         let key = AdminKey::of(leaf)?;
         let administrators = Administrators::of(&self.store.local());
         if administrators.include(&key, &self.configured) {
-            return Some((with_id(User::admin()), ConnectionCredential::Key(key)));
+            return Some((add_credential_id(User::admin()), ConnectionCredential::Key(key)));
         }
-        let warrant = ConnectionCredential::Certificate(leaf.clone().into_owned());
-        (!administrators.is_revoked(&key) && self.is_valid(&warrant))
-            .then(|| (with_id(user_of(chain, &self.configured)), warrant))
+        let credential = ConnectionCredential::Certificate(leaf.clone().into_owned());
+        (!administrators.is_revoked(&key) && self.is_valid(&credential))
+            .then(|| (add_credential_id(user_of(chain, &self.configured)), credential))
     }
 
     /// Subscribes to key changes. Call this before authenticating the connection.
@@ -92,17 +92,18 @@ impl RevocationWatcher {
     }
 
     /// Completes when the credential is revoked.
-    pub(crate) async fn revoked(
+    pub(crate) async fn wait_for_revocation(
         self: Arc<Self>,
-        warrant: Arc<ConnectionCredential>,
+        credential: Arc<ConnectionCredential>,
         mut changes: watch::Receiver<()>,
     ) {
-        while changes.changed().await.is_ok() && self.is_valid(&warrant) {}
+        while changes.changed().await.is_ok() && self.is_valid(&credential) {}
     }
 
-    fn is_valid(&self, warrant: &ConnectionCredential) -> bool {
+    /// Whether the store still trusts a credential. For tokens this covers only the signing key, because each request verifies its own token.
+    fn is_valid(&self, credential: &ConnectionCredential) -> bool {
         let state = self.store.local();
-        match warrant {
+        match credential {
             ConnectionCredential::Key(key) => {
                 Administrators::of(&state).include(key, &self.configured)
             }

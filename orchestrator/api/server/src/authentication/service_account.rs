@@ -60,33 +60,46 @@ pub fn account_name(namespace: &str, name: &str) -> String {
 
 /// Checks a token's expiry and bound objects.
 pub fn check(claims: &Claims, state: &View, now: Timestamp) -> Result<(), TokenError> {
-    let (bound, now) = (&claims.bound, now.as_second());
+    let bound = &claims.bound;
+    let now = now.as_second();
     if now > claims.exp.saturating_add(LEEWAY_SECONDS) {
         return Err(TokenError::Expired);
     }
-    let there = |resource: GroupResource, namespace: &str, named: &ObjectRef| {
-        let key = ObjectKey::new(resource.clone(), namespace, named.name.clone());
-        let record = state.get(&key.storage_key());
-        let head =
-            record.and_then(|record| serde_json::from_slice::<PartialObject>(&record.value).ok());
-        let gone = |at: Timestamp| at.as_second() < now.saturating_sub(LEEWAY_SECONDS);
-        match head.map(|head| head.metadata) {
-            Some(it) if it.uid == named.uid && !it.deletion_timestamp.is_some_and(gone) => Ok(()),
-            _ => Err(TokenError::Absent(resource, named.name.clone())),
-        }
-    };
-    there(resources::SERVICE_ACCOUNTS, &bound.namespace, &bound.serviceaccount)?;
+
+    check_exists(state, now, resources::SERVICE_ACCOUNTS, &bound.namespace, &bound.serviceaccount)?;
     if let Some(secret) = &bound.secret {
-        there(resources::SECRETS, &bound.namespace, secret)?;
+        check_exists(state, now, resources::SECRETS, &bound.namespace, secret)?;
     }
     if let Some(node) = &bound.node {
         check_not_expelled(state, &node.name)?;
     }
     match (&bound.pod, &bound.node) {
-        (Some(pod), _) => there(resources::PODS, &bound.namespace, pod),
-        (None, Some(node)) => there(resources::NODES, "", node),
+        (Some(pod), _) => check_exists(state, now, resources::PODS, &bound.namespace, pod),
+        (None, Some(node)) => check_exists(state, now, resources::NODES, "", node),
         (None, None) => Ok(()),
     }
+}
+
+/// Checks that a bound object exists with the same UID, and that its deletion began at most the leeway before `now`.
+fn check_exists(
+    state: &View,
+    now: i64,
+    resource: GroupResource,
+    namespace: &str,
+    reference: &ObjectRef,
+) -> Result<(), TokenError> {
+    let key = ObjectKey::new(resource.clone(), namespace, reference.name.clone());
+    let record = state.get(&key.storage_key());
+    let object =
+        record.and_then(|record| serde_json::from_slice::<PartialObject>(&record.value).ok());
+    let is_past_leeway = |time: Timestamp| time.as_second() < now.saturating_sub(LEEWAY_SECONDS);
+    if let Some(PartialObject { metadata }) = object
+        && metadata.uid == reference.uid
+        && !metadata.deletion_timestamp.is_some_and(is_past_leeway)
+    {
+        return Ok(());
+    }
+    Err(TokenError::Absent(resource, reference.name.clone()))
 }
 
 fn check_not_expelled(state: &View, machine: &str) -> Result<(), TokenError> {
@@ -106,16 +119,16 @@ pub fn user(claims: &Claims) -> User {
     let groups = [SERVICE_ACCOUNTS.to_owned(), format!("{SERVICE_ACCOUNTS}:{}", bound.namespace)];
     let name = account_name(&bound.namespace, &bound.serviceaccount.name);
     let mut extra = BTreeMap::new();
-    let mut note = |what: &str, value: String| {
+    let mut add_extra = |key: &str, value: String| {
         if !value.is_empty() {
-            extra.insert(format!("authentication.kubernetes.io/{what}"), vec![value]);
+            extra.insert(format!("authentication.kubernetes.io/{key}"), vec![value]);
         }
     };
-    note("credential-id", format!("JTI={}", claims.jti));
-    for (kind, named) in [("pod", &bound.pod), ("node", &bound.node)] {
-        if let Some(named) = named {
-            note(&format!("{kind}-name"), named.name.clone());
-            note(&format!("{kind}-uid"), named.uid.clone());
+    add_extra("credential-id", format!("JTI={}", claims.jti));
+    for (kind, reference) in [("pod", &bound.pod), ("node", &bound.node)] {
+        if let Some(reference) = reference {
+            add_extra(&format!("{kind}-name"), reference.name.clone());
+            add_extra(&format!("{kind}-uid"), reference.uid.clone());
         }
     }
     let uid = Some(bound.serviceaccount.uid.clone());

@@ -67,8 +67,8 @@ impl KeyRing {
     /// Returns the keys, or `None` if the cluster has none yet.
     pub(crate) fn of(&self, state: &View) -> Option<Arc<Keys>> {
         let record = state.get(KEY)?;
-        let mut known = self.0.lock().unwrap_or_else(PoisonError::into_inner);
-        if let Some((revision, keys)) = &*known
+        let mut cached = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        if let Some((revision, keys)) = &*cached
             && *revision == record.mod_revision
         {
             return Some(Arc::clone(keys));
@@ -76,7 +76,7 @@ impl KeyRing {
         match Keys::read(&record.value) {
             Ok(keys) => {
                 let keys = Arc::new(keys);
-                *known = Some((record.mod_revision, Arc::clone(&keys)));
+                *cached = Some((record.mod_revision, Arc::clone(&keys)));
                 Some(keys)
             }
             Err(error) => {

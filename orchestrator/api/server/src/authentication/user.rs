@@ -90,13 +90,14 @@ impl User {
     /// Returns true if the user is in the group.
     #[must_use]
     pub fn is_in(&self, group: &str) -> bool {
-        self.groups.iter().any(|of| of == group)
+        self.groups.iter().any(|member_of| member_of == group)
     }
 
     /// Returns the node name if the user is a node. Returns `None` for the control plane's in-process components.
     #[must_use]
     pub fn as_node(&self) -> Option<&str> {
-        self.name.strip_prefix(NODE_PREFIX).filter(|_| self.is_in(NODES) && !self.is_in(INTERNAL))
+        let name = self.name.strip_prefix(NODE_PREFIX)?;
+        (self.is_in(NODES) && !self.is_in(INTERNAL)).then_some(name)
     }
 
     /// Returns true if the user is part of the cluster itself: an in-process component or a node.

@@ -18,6 +18,7 @@ mod availability;
 mod bootstrap;
 mod discovery;
 mod discovery_cache;
+mod error;
 mod health_check;
 mod identity;
 mod metrics;
@@ -66,7 +67,7 @@ pub struct Aggregator {
     front: OnceLock<Arc<dyn FrontProxy>>,
     registrations: DecodeCache<Option<Arc<Registration>>>,
     /// Cached discovery data, by APIService name.
-    catalogues: Mutex<BTreeMap<String, DiscoveryCache>>,
+    discovery_caches: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
     /// Per-namespace limit on concurrent autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
     metric_queries: KeyedSemaphore,
@@ -80,7 +81,7 @@ impl Aggregator {
             pipeline,
             front: OnceLock::new(),
             registrations: DecodeCache::default(),
-            catalogues: Mutex::default(),
+            discovery_caches: Mutex::default(),
             connections: proxy::Connections::new(),
             metric_queries: KeyedSemaphore::new(8),
         })
@@ -89,7 +90,7 @@ impl Aggregator {
     /// Monitors all registered servers. Never returns.
     pub async fn run(self: Arc<Self>, front: Arc<dyn FrontProxy>) {
         let front = self.front.get_or_init(|| front);
-        tokio::join!(self.monitor_all(), self.keep_fixtures(&**front));
+        tokio::join!(self.monitor_all(), self.reconcile_bootstrap_objects(&**front));
     }
 
     /// Returns the aggregated server, if any, for a resource path or OpenAPI path.
@@ -106,7 +107,7 @@ impl Aggregator {
         let view = self.pipeline.store().local();
         let record = view.get(&api_service::key(group, version).storage_key())?;
         // A version that contains a dot could form the name of a different APIService.
-        self.read(record).filter(|it| it.is_active() && it.group == group)
+        self.read(record).filter(|server| server.is_active() && server.group == group)
     }
 
     /// Returns all Service-backed APIServices, sorted by name.
@@ -115,19 +116,19 @@ impl Aggregator {
     }
 
     fn read(&self, record: &Arc<Record>) -> Option<Arc<Registration>> {
-        let read = |_: &[Arc<Record>]| Registration::read(record).map(Arc::new);
+        let parse = |_: &[Arc<Record>]| Registration::read(record).map(Arc::new);
         Option::clone(&self.registrations.get_or_parse(
             &record.key,
             || std::iter::once(record),
-            read,
+            parse,
         ))
     }
 
-    fn catalogues(&self) -> MutexGuard<'_, BTreeMap<String, DiscoveryCache>> {
-        self.catalogues.lock().unwrap_or_else(PoisonError::into_inner)
+    fn discovery_caches(&self) -> MutexGuard<'_, BTreeMap<String, DiscoveryCache>> {
+        self.discovery_caches.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
-    async fn changed(&self, prefix: &str, since: Revision) {
+    async fn wait_for_change(&self, prefix: &str, since: Revision) {
         crate::key_watch::of(&**self.pipeline.store(), &[prefix], since).await;
     }
 }

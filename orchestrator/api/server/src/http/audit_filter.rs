@@ -37,24 +37,17 @@ pub(super) fn begin<Content>(
         uri: request.uri().path_and_query().map_or("", PathAndQuery::as_str),
         agent: agent.unwrap_or_default(),
     };
-    server.auditor.witness(&origin, request_info)
+    server.auditor.begin_request(&origin, request_info)
 }
 
 /// Requests JSON in place of protobuf if the audit event includes the response. Clients select their decoder by the Content-Type.
-pub(super) fn request_readable_response(witness: &AuditContext, headers: &mut HeaderMap) {
-    if witness.records_response()
+pub(super) fn request_readable_response(audit: &AuditContext, headers: &mut HeaderMap) {
+    if audit.records_response()
         && let Entry::Occupied(values) = headers.entry(ACCEPT)
     {
         for value in values {
             let text = value.to_str().unwrap_or_default().to_owned();
-            let entries = text.split(',').map(|entry| {
-                match entry.trim_start().split_at_checked(protobuf::MEDIA_TYPE.len()) {
-                    Some((name, parameters)) if name.eq_ignore_ascii_case(protobuf::MEDIA_TYPE) => {
-                        format!("application/json{parameters}")
-                    }
-                    _ => entry.to_owned(),
-                }
-            });
+            let entries = text.split(',').map(replace_protobuf_with_json);
             if let Ok(readable) = entries.collect::<Vec<_>>().join(",").parse() {
                 *value = readable;
             }
@@ -62,35 +55,48 @@ pub(super) fn request_readable_response(witness: &AuditContext, headers: &mut He
     }
 }
 
+/// Rewrites one entry of an Accept header, keeping its parameters.
+fn replace_protobuf_with_json(entry: &str) -> String {
+    match entry.trim_start().split_at_checked(protobuf::MEDIA_TYPE.len()) {
+        Some((name, parameters)) if name.eq_ignore_ascii_case(protobuf::MEDIA_TYPE) => {
+            format!("application/json{parameters}")
+        }
+        _ => entry.to_owned(),
+    }
+}
+
 /// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection ends.
 pub(super) fn end(
-    mut witness: Box<AuditContext>,
+    mut audit: Box<AuditContext>,
     mut reply: Reply,
-    guest: &Authenticator,
+    authenticator: &Authenticator,
 ) -> Reply {
-    if let Ok(id) = HeaderValue::from_str(witness.id()) {
+    if let Ok(id) = HeaderValue::from_str(audit.id()) {
         reply.headers_mut().insert("audit-id", id);
     }
-    if !witness.response_started(reply.status().as_u16()) {
+    if !audit.response_started(reply.status().as_u16()) {
         return reply;
     }
     if reply.status() == StatusCode::SWITCHING_PROTOCOLS {
-        guest.end_with(witness);
+        authenticator.end_with(audit);
         return reply;
     }
     if reply.headers().contains_key(CONTENT_ENCODING) {
         // Only large responses are compressed.
-        witness.discard_response();
+        audit.discard_response();
     }
-    let is_yaml = reply.headers().get(CONTENT_TYPE).is_some_and(|it| it == "application/yaml");
-    reply.map(|body| AuditedBody { body, is_yaml, witness }.boxed_unsync())
+    let is_yaml = reply
+        .headers()
+        .get(CONTENT_TYPE)
+        .is_some_and(|content_type| content_type == "application/yaml");
+    reply.map(|body| AuditedBody { body, is_yaml, audit }.boxed_unsync())
 }
 
 /// A response body that reports its chunks to the audit context.
 struct AuditedBody {
     body: Body,
     is_yaml: bool,
-    witness: Box<AuditContext>,
+    audit: Box<AuditContext>,
 }
 
 impl hyper::body::Body for AuditedBody {
@@ -103,8 +109,8 @@ impl hyper::body::Body for AuditedBody {
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
         let frame = ready!(Pin::new(&mut this.body).poll_frame(context));
-        if let Some(piece) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
-            this.witness.record_chunk(piece);
+        if let Some(chunk) = frame.as_ref().and_then(|frame| frame.as_ref().ok()?.data_ref()) {
+            this.audit.record_chunk(chunk);
         }
         Poll::Ready(frame)
     }
@@ -121,9 +127,9 @@ impl hyper::body::Body for AuditedBody {
 impl Drop for AuditedBody {
     fn drop(&mut self) {
         let is_yaml = self.is_yaml;
-        self.witness.decode_response(|seen| match is_yaml {
-            true => body::lenient_yaml(seen),
-            false => serde_json::from_slice::<Value>(seen).ok(),
+        self.audit.decode_response(|bytes| match is_yaml {
+            true => body::lenient_yaml(bytes),
+            false => serde_json::from_slice::<Value>(bytes).ok(),
         });
     }
 }

@@ -55,9 +55,9 @@ impl Server {
                 .await;
             return reply;
         }
-        let is_fenced = is_browser(&request) && (user.is_anonymous() || !is_proxied(&request));
+        let needs_sandbox = is_browser(&request) && (user.is_anonymous() || !is_proxied(&request));
         let mut reply = self.handle(request, request_info, user, memory).await;
-        if is_fenced {
+        if needs_sandbox {
             // Append to the pod's own policy. Browsers enforce all of them.
             let headers = reply.headers_mut();
             headers.append(CONTENT_SECURITY_POLICY, HeaderValue::from_static("sandbox"));
@@ -81,7 +81,7 @@ impl Server {
         } else if request.uri().path() == sessions::PATH {
             return Some(
                 self.issue_session_token(request, caller)
-                    .unwrap_or_else(|it| response::status(&it)),
+                    .unwrap_or_else(|status| response::status(&status)),
             );
         } else if dashboard_session::expiry(caller.user).is_some() && !self.session_allows(request)
         {
@@ -118,7 +118,8 @@ fn is_cross_site<Body>(request: &Request<Body>) -> bool {
         return !matches!(site, "same-origin" | "none");
     }
     // Some browsers omit Fetch Metadata on WebSockets.
-    let own = request.uri().authority().map(Authority::as_str);
-    let own = own.or_else(|| header(request, HOST.as_str())).unwrap_or_default();
-    header(request, ORIGIN.as_str()).is_some_and(|it| it.strip_prefix("https://") != Some(own))
+    let host = request.uri().authority().map(Authority::as_str);
+    let host = host.or_else(|| header(request, HOST.as_str())).unwrap_or_default();
+    header(request, ORIGIN.as_str())
+        .is_some_and(|origin| origin.strip_prefix("https://") != Some(host))
 }

@@ -13,6 +13,7 @@ use super::{RequestContext, Server};
 use crate::status::Status;
 
 impl Server {
+    /// Issues a client certificate for the Person in the path, with the key of the PKCS#10 request in the body.
     pub(super) async fn certify(
         &self,
         context: &RequestContext<'_>,

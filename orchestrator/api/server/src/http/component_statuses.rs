@@ -17,6 +17,7 @@ use crate::status::Status;
 const COMPONENTS: [&str; 3] = ["controller-manager", "etcd-0", "scheduler"];
 
 impl Server {
+    /// Gets or lists the ComponentStatuses. All of them report whether the store can serve a read.
     pub(super) async fn read_component_statuses(
         &self,
         context: &RequestContext<'_>,
@@ -25,7 +26,8 @@ impl Server {
         if context.method != Method::GET || context.query.flag("watch") {
             return Err(Status::method_not_allowed_on_path());
         }
-        let (target, is_list) = (path.target(), path.name.is_empty());
+        let target = path.target();
+        let is_list = path.name.is_empty();
         let verb = if is_list { "list" } else { "get" };
         self.pipeline.authorize_target(context.user, verb, &target).await?;
         let view = self.view(context, &target)?;

@@ -21,15 +21,16 @@ static DIAGNOSIS_PERMITS: Semaphore = Semaphore::const_new(2);
 async fn run_blocking<T: Send + 'static>(
     diagnose: impl FnOnce() -> Result<T, Status> + Send + 'static,
 ) -> Result<T, Status> {
-    let place = DIAGNOSIS_PERMITS.acquire().await.map_err(Status::internal)?;
-    let taken = spawn_blocking(move || {
-        let _place = place;
+    let permit = DIAGNOSIS_PERMITS.acquire().await.map_err(Status::internal)?;
+    let task = spawn_blocking(move || {
+        let _permit = permit;
         contain(crate::panics::COMPONENT, diagnose).map_err(Status::internal)?
     });
-    taken.await.map_err(Status::internal)?
+    task.await.map_err(Status::internal)?
 }
 
 impl Server {
+    /// Diagnoses the cluster, and returns one Trouble or a list of them.
     pub(super) async fn troubles(
         &self,
         context: &RequestContext<'_>,
@@ -48,11 +49,11 @@ impl Server {
         let diagnose =
             self.pipeline.troubles(context.user, &target, &list_options(context)?).await?;
         let listing = run_blocking(diagnose).await?;
-        let more = listing.remaining.map(|more| {
-            format!("the list is truncated: {more} more Trouble objects are not shown")
+        let omitted = listing.remaining.map(|omitted| {
+            format!("the list is truncated: {omitted} more Trouble objects are not shown")
         });
         let mut reply = view.list(Arc::clone(&path.resource), listing).await?;
-        response::warn(&mut reply, more.as_slice());
+        response::warn(&mut reply, omitted.as_slice());
         Ok(reply)
     }
 }

@@ -26,40 +26,41 @@ const EXTRA: &str = "impersonate-extra-";
 const AUTHENTICATION: &str = "authentication.k8s.io";
 
 /// Returns the effective user: the sender or the impersonated user.
-pub(super) async fn user_of<'a>(
+pub(super) async fn resolve_user<'a>(
     pipeline: &Pipeline,
     headers: &HeaderMap,
     user: &'a User,
 ) -> Result<Cow<'a, User>, Status> {
-    let Some(wanted) = wanted(headers)? else { return Ok(Cow::Borrowed(user)) };
-    let ask = async |group: &str, resource: &str, part: &str, (namespace, name): (&str, &str)| {
-        let resource = &pipeline.resource_of(group, resource);
-        let subject = Subject::Object { resource, subresource: part, namespace, name };
-        pipeline.authorize(user, "impersonate", subject).await
-    };
-    match service_account(&wanted.name) {
-        Some(account) => ask("", "serviceaccounts", "", account).await?,
-        None => ask("", "users", "", ("", &wanted.name)).await?,
+    let Some(impersonated) = parse_headers(headers)? else { return Ok(Cow::Borrowed(user)) };
+    let authorize =
+        async |group: &str, resource: &str, subresource: &str, (namespace, name): (&str, &str)| {
+            let resource = &pipeline.resource_of(group, resource);
+            let subject = Subject::Object { resource, subresource, namespace, name };
+            pipeline.authorize(user, "impersonate", subject).await
+        };
+    match parse_service_account(&impersonated.name) {
+        Some(account) => authorize("", "serviceaccounts", "", account).await?,
+        None => authorize("", "users", "", ("", &impersonated.name)).await?,
     }
-    for group in &wanted.groups {
-        ask("", "groups", "", ("", group)).await?;
+    for group in &impersonated.groups {
+        authorize("", "groups", "", ("", group)).await?;
     }
-    if let Some(uid) = &wanted.uid {
-        ask(AUTHENTICATION, "uids", "", ("", uid)).await?;
+    if let Some(uid) = &impersonated.uid {
+        authorize(AUTHENTICATION, "uids", "", ("", uid)).await?;
     }
-    for (key, values) in &wanted.extra {
+    for (key, values) in &impersonated.extra {
         for value in values {
-            ask(AUTHENTICATION, "userextras", key, ("", value)).await?;
+            authorize(AUTHENTICATION, "userextras", key, ("", value)).await?;
         }
     }
-    let user = completed(wanted);
+    let user = add_implied_groups(impersonated);
     note(|notes| notes.impersonated = Some(user_info(&user)));
     Ok(Cow::Owned(user))
 }
 
 /// Parses the impersonation headers. Returns `None` if there are none.
-fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
-    let all = |name: &str| -> Vec<String> {
+fn parse_headers(headers: &HeaderMap) -> Result<Option<User>, Status> {
+    let read_values = |name: &str| -> Vec<String> {
         // Never skip a malformed value, or the request would run with the sender's permissions.
         let values = headers.get_all(name).iter();
         values.map(|value| String::from_utf8_lossy(value.as_bytes()).into_owned()).collect()
@@ -67,11 +68,12 @@ fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
     let mut extra = BTreeMap::new();
     for key in headers.keys() {
         if let Some(name) = key.as_str().strip_prefix(EXTRA) {
-            extra.insert(query::decode(name, false).to_lowercase(), all(key.as_str()));
+            extra.insert(query::decode(name, false).to_lowercase(), read_values(key.as_str()));
         }
     }
-    let (groups, uid) = (all(GROUP), all(UID).into_iter().next().filter(|uid| !uid.is_empty()));
-    match all(NAME).into_iter().next().filter(|name| !name.is_empty()) {
+    let groups = read_values(GROUP);
+    let uid = read_values(UID).into_iter().next().filter(|uid| !uid.is_empty());
+    match read_values(NAME).into_iter().next().filter(|name| !name.is_empty()) {
         Some(name) => Ok(Some(User { uid, extra, ..User::of(name, groups) })),
         None if groups.is_empty() && uid.is_none() && extra.is_empty() => Ok(None),
         None => Err(Status::bad_request(
@@ -81,19 +83,21 @@ fn wanted(headers: &HeaderMap) -> Result<Option<User>, Status> {
 }
 
 /// Extracts the namespace and name from a ServiceAccount's username.
-fn service_account(user: &str) -> Option<(&str, &str)> {
+fn parse_service_account(user: &str) -> Option<(&str, &str)> {
     let (namespace, name) = user.strip_prefix(SERVICE_ACCOUNT_PREFIX)?.split_once(':')?;
     (names::dns_label(namespace).is_empty() && names::dns_subdomain(name).is_empty())
         .then_some((namespace, name))
 }
 
 /// Adds the user's implied groups.
-fn completed(mut user: User) -> User {
+fn add_implied_groups(mut user: User) -> User {
     // The internal group is reserved for in-process components.
     user.groups.retain(|group| group != INTERNAL);
-    if let Some((namespace, _)) = service_account(&user.name).filter(|_| user.groups.is_empty()) {
-        let own = format!("{SERVICE_ACCOUNTS}:{namespace}");
-        user.groups = vec![SERVICE_ACCOUNTS.to_owned(), own];
+    if user.groups.is_empty()
+        && let Some((namespace, _)) = parse_service_account(&user.name)
+    {
+        let namespace_group = format!("{SERVICE_ACCOUNTS}:{namespace}");
+        user.groups = vec![SERVICE_ACCOUNTS.to_owned(), namespace_group];
     }
     let implied = if user.name == ANONYMOUS { UNAUTHENTICATED } else { AUTHENTICATED };
     if !user.is_in(UNAUTHENTICATED) && !user.is_in(implied) {
@@ -113,7 +117,7 @@ mod tests {
             let name: HeaderName = name.parse().expect("a name");
             (name, HeaderValue::from_str(value).expect("a value"))
         });
-        wanted(&headers.collect())
+        parse_headers(&headers.collect())
     }
 
     #[test]
@@ -125,7 +129,7 @@ mod tests {
             ("impersonate-uid", "7"),
             ("impersonate-extra-acme.com%2fproject", "x"),
         ]);
-        let user = completed(user.expect("good headers").expect("a user"));
+        let user = add_implied_groups(user.expect("good headers").expect("a user"));
         assert_eq!(user.groups, ["a", "system:authenticated"]);
         assert_eq!(
             (user.uid.as_deref(), &user.extra["acme.com/project"][..]),
@@ -141,7 +145,7 @@ mod tests {
     fn implied_groups_are_added() {
         let groups = |name: &str, groups: &[&str]| {
             let groups = groups.iter().map(|group| (*group).to_owned()).collect();
-            completed(User::of(name, groups)).groups.join(" ")
+            add_implied_groups(User::of(name, groups)).groups.join(" ")
         };
         assert_eq!(
             groups("system:serviceaccount:n:a", &[]),

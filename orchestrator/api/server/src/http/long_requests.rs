@@ -13,7 +13,7 @@ const LARGE_OBJECT_BYTES: usize = 64 * 1024;
 /// So does matching a selector against this many bytes.
 const LARGE_COLLECTION_BYTES: usize = 1 << 20;
 
-/// `body_bytes` is `None` for a body of unknown length.
+/// Whether a request may compute for long. `body_bytes` is `None` for a body of unknown length.
 pub(super) fn is_long(
     context: &RequestContext<'_>,
     route: &Route,
@@ -36,6 +36,7 @@ pub(super) fn is_long(
     }
 }
 
+/// Whether the request reads a large object, or scans a large collection.
 fn reads_much(context: &RequestContext<'_>, path: &ResourcePath, store: &dyn StoreHandle) -> bool {
     let target = path.target();
     if !target.name.is_empty() {

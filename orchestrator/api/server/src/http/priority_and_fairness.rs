@@ -58,19 +58,19 @@ pub(super) struct FlowController {
     prefixes: [String; 2],
     /// Randomized flow hashing, so that a client cannot choose a name that collides with another's queues.
     flows: RandomState,
-    desk: Arc<SeatAllocator>,
+    allocator: Arc<SeatAllocator>,
 }
 
 /// The allocator of API Priority and Fairness seats, shared by all requests.
 struct SeatAllocator {
     seating: SeatLimits,
     origin: Instant,
-    books: Mutex<AllocatorState>,
+    locked: Mutex<AllocatorState>,
     counts: Counts,
 }
 
 struct AllocatorState {
-    hall: Dispatcher,
+    dispatcher: Dispatcher,
     /// The policy that the dispatcher is configured with.
     policy: Option<Arc<Policy>>,
     last_ticket: u64,
@@ -89,15 +89,15 @@ pub(super) struct Classification {
 
 /// A request's seats or queue entry, released on drop.
 struct Seat {
-    desk: Arc<SeatAllocator>,
+    allocator: Arc<SeatAllocator>,
     claim: SeatRequest,
 }
 
 impl FlowController {
     pub(super) fn new(seating: SeatLimits) -> Self {
-        let hall = Dispatcher::new(seating.seats, seating.min_hold);
-        let books = Mutex::new(AllocatorState {
-            hall,
+        let dispatcher = Dispatcher::new(seating.seats, seating.min_hold);
+        let state = Mutex::new(AllocatorState {
+            dispatcher,
             policy: None,
             last_ticket: 0,
             wakers: BTreeMap::new(),
@@ -107,10 +107,10 @@ impl FlowController {
             policy: DecodeCache::default(),
             prefixes: kinds.map(|kind| ObjectKey::prefix(&kind, None)),
             flows: RandomState::new(),
-            desk: Arc::new(SeatAllocator {
+            allocator: Arc::new(SeatAllocator {
                 seating,
                 origin: Instant::now(),
-                books,
+                locked: state,
                 counts: Counts::new(),
             }),
         }
@@ -118,14 +118,16 @@ impl FlowController {
 
     /// How many requests wait for seats.
     pub(super) fn waiting(&self) -> usize {
-        self.desk.with(|books, _| books.hall.waiting())
+        self.allocator.update(|seats, _| seats.dispatcher.waiting())
     }
 
     /// Writes the metrics of all levels.
     pub(super) fn write(&self, page: &mut Exposition, state: &View) {
         let policy = self.read_policy(state);
-        self.desk.with(|books, now| books.configure(&policy, now));
-        self.desk.counts.write(page, &self.desk.with(|books, _| books.hall.levels()));
+        self.allocator.update(|seats, now| seats.configure(&policy, now));
+        self.allocator
+            .counts
+            .write(page, &self.allocator.update(|seats, _| seats.dispatcher.levels()));
     }
 
     fn read_policy(&self, state: &View) -> Arc<Policy> {
@@ -134,39 +136,39 @@ impl FlowController {
     }
 
     /// Classifies a request and estimates its seats.
-    pub(super) fn of(
+    pub(super) fn classify(
         &self,
         context: &RequestContext<'_>,
         route: &Route,
         state: &View,
     ) -> Classification {
-        let Some(asked) = work_estimate::of(context, route) else {
+        let Some(digest) = work_estimate::digest_request(context, route) else {
             return Classification::default();
         };
         let policy = self.read_policy(state);
-        let Some(schema) = policy.classify(asked) else { return Classification::default() };
+        let Some(schema) = policy.classify(digest) else { return Classification::default() };
         let Schema { name, uid, level, level_uid, .. } = schema;
         let uids = [uid, level_uid].map(|uid| HeaderValue::from_str(uid).ok());
         if schema.is_exempt {
             return Classification { uids, seat: None };
         }
-        let ticket = self.desk.with(|books, now| {
-            books.configure(&policy, now);
-            books.last_ticket = books.last_ticket.saturating_add(1);
-            RequestId(books.last_ticket)
+        let ticket = self.allocator.update(|seats, now| {
+            seats.configure(&policy, now);
+            seats.last_ticket = seats.last_ticket.saturating_add(1);
+            RequestId(seats.last_ticket)
         });
-        let flow = self.flows.hash_one((name, schema.distinguisher(asked)));
-        let widest = (self.desk.seating.seats / 2).saturating_add(1);
-        let width = work_estimate::width(context, route, asked.verb, state, widest);
+        let flow = self.flows.hash_one((name, schema.distinguisher(digest)));
+        let max_width = (self.allocator.seating.seats / 2).saturating_add(1);
+        let width = work_estimate::width(context, route, digest.verb, state, max_width);
         let claim = SeatRequest { ticket, level: Arc::clone(level), flow, width };
-        Classification { uids, seat: Some(Seat { desk: Arc::clone(&self.desk), claim }) }
+        Classification { uids, seat: Some(Seat { allocator: Arc::clone(&self.allocator), claim }) }
     }
 }
 
 impl AllocatorState {
     fn configure(&mut self, policy: &Arc<Policy>, now: Duration) {
-        if !self.policy.as_ref().is_some_and(|known| Arc::ptr_eq(known, policy)) {
-            self.hall.reconfigure(policy, now);
+        if !self.policy.as_ref().is_some_and(|current| Arc::ptr_eq(current, policy)) {
+            self.dispatcher.reconfigure(policy, now);
             self.policy = Some(Arc::clone(policy));
         }
     }
@@ -174,12 +176,12 @@ impl AllocatorState {
 
 impl SeatAllocator {
     /// Runs a closure under the lock, then wakes the requests that have been given seats.
-    fn with<Done>(&self, action: impl FnOnce(&mut AllocatorState, Duration) -> Done) -> Done {
-        let mut books = self.books.lock().unwrap_or_else(PoisonError::into_inner);
-        let done = action(&mut books, self.origin.elapsed());
-        let AllocatorState { hall, wakers, .. } = &mut *books;
-        hall.take_dispatched().for_each(|ticket| drop(wakers.remove(&ticket)));
-        done
+    fn update<T>(&self, action: impl FnOnce(&mut AllocatorState, Duration) -> T) -> T {
+        let mut locked = self.locked.lock().unwrap_or_else(PoisonError::into_inner);
+        let result = action(&mut locked, self.origin.elapsed());
+        let AllocatorState { dispatcher, wakers, .. } = &mut *locked;
+        dispatcher.take_dispatched().for_each(|ticket| drop(wakers.remove(&ticket)));
+        result
     }
 }
 
@@ -190,20 +192,23 @@ impl Classification {
     /// 429 if its queue is full, or it has waited too long.
     pub(super) async fn begin(&self) -> Result<(), Status> {
         let Some(seat) = &self.seat else { return Ok(()) };
-        let (level, counts, arrived) = (&seat.claim.level, &seat.desk.counts, Instant::now());
-        let (reason, why) = match timeout(seat.desk.seating.wait, seat.take(true)).await {
-            Ok(true) => {
-                counts.began(level, arrived.elapsed());
-                return Ok(());
-            }
-            Ok(false) => ("queue-full", "has no capacity for the request"),
-            Err(_) => ("time-out", "queued the request for too long"),
-        };
+        let level = &seat.claim.level;
+        let counts = &seat.allocator.counts;
+        let arrived = Instant::now();
+        let (reason, explanation) =
+            match timeout(seat.allocator.seating.wait, seat.acquire(true)).await {
+                Ok(true) => {
+                    counts.began(level, arrived.elapsed());
+                    return Ok(());
+                }
+                Ok(false) => ("queue-full", "has no capacity for the request"),
+                Err(_) => ("time-out", "queued the request for too long"),
+            };
         seat.leave();
         counts.refused(level, reason);
         podium_limits::sizing::API_SEATS.report();
         let message = format!(
-            "Too many requests, please try again later: the priority level {level:?} {why}"
+            "Too many requests, please try again later: the priority level {level:?} {explanation}"
         );
         Err(Status::retry_after(message, Duration::ZERO))
     }
@@ -212,14 +217,15 @@ impl Classification {
     pub(super) async fn work<Work: Future>(&self, mut work: Pin<&mut Work>) -> Work::Output {
         let Some(seat) = &self.seat else { return work.await };
         loop {
-            let step = poll_fn(|task| Poll::Ready(seat.working(|| work.as_mut().poll(task))));
+            let step =
+                poll_fn(|task| Poll::Ready(seat.run_as_working(|| work.as_mut().poll(task))));
             if let Poll::Ready(done) = step.await {
                 return done;
             }
             // Suspend until the inner future wakes this task.
             futures::pending!();
-            if !seat.desk.with(|books, _| books.hall.is_seated(seat.claim.ticket)) {
-                seat.take(false).await;
+            if !seat.allocator.update(|seats, _| seats.dispatcher.is_seated(seat.claim.ticket)) {
+                seat.acquire(false).await;
             }
         }
     }
@@ -231,35 +237,36 @@ impl Classification {
                 reply.headers_mut().insert(name, uid);
             }
         }
-        let is_made = reply.body().size_hint().exact().is_some();
-        let Some(seat) = self.seat.filter(|seat| seat.claim.width > 1 && !is_made) else {
+        let is_complete = reply.body().size_hint().exact().is_some();
+        let Some(seat) = self.seat else { return reply };
+        if is_complete || seat.claim.width <= 1 {
             return reply;
-        };
+        }
         seat.leave();
         reply.map(|body| {
             let rest = SeatedBody { body, seat: Some(seat), produced: VecDeque::new() };
-            let pieces =
+            let frames =
                 stream::unfold(rest, |mut rest| async { Some((rest.next().await?, rest)) });
-            StreamBody::new(pieces).boxed_unsync()
+            StreamBody::new(frames).boxed_unsync()
         })
     }
 }
 
 impl Seat {
     /// Waits for seats. Returns false if a new request is rejected.
-    async fn take(&self, is_new: bool) -> bool {
-        let (entry, wakeup) = self.desk.with(|books, now| {
-            let entry = books.hall.enter(&self.claim, is_new, now);
-            let wakeup = (entry == DispatchResult::Waiting).then(|| {
-                let (ring, wakeup) = oneshot::channel();
-                books.wakers.insert(self.claim.ticket, ring);
-                wakeup
-            });
-            (entry, wakeup)
+    async fn acquire(&self, is_new: bool) -> bool {
+        let (entry, wakeup) = self.allocator.update(|seats, now| {
+            let entry = seats.dispatcher.enter(&self.claim, is_new, now);
+            if entry != DispatchResult::Waiting {
+                return (entry, None);
+            }
+            let (waker, wakeup) = oneshot::channel();
+            seats.wakers.insert(self.claim.ticket, waker);
+            (entry, Some(wakeup))
         });
         if let Some(mut wakeup) = wakeup {
-            while timeout(self.desk.seating.min_hold, &mut wakeup).await.is_err() {
-                self.desk.with(|books, now| books.hall.dispatch(now));
+            while timeout(self.allocator.seating.min_hold, &mut wakeup).await.is_err() {
+                self.allocator.update(|seats, now| seats.dispatcher.dispatch(now));
             }
         }
         if entry != DispatchResult::Refused && self.claim.width > 1 {
@@ -270,17 +277,17 @@ impl Seat {
         entry != DispatchResult::Refused
     }
 
-    fn working<Done>(&self, work: impl FnOnce() -> Done) -> Done {
-        self.desk.with(|books, _| books.hall.work(self.claim.ticket, true));
+    fn run_as_working<T>(&self, work: impl FnOnce() -> T) -> T {
+        self.allocator.update(|seats, _| seats.dispatcher.work(self.claim.ticket, true));
         let done = work();
-        self.desk.with(|books, _| books.hall.work(self.claim.ticket, false));
+        self.allocator.update(|seats, _| seats.dispatcher.work(self.claim.ticket, false));
         done
     }
 
     fn leave(&self) {
-        self.desk.with(|books, now| {
-            books.wakers.remove(&self.claim.ticket);
-            books.hall.leave(self.claim.ticket, now);
+        self.allocator.update(|seats, now| {
+            seats.wakers.remove(&self.claim.ticket);
+            seats.dispatcher.leave(self.claim.ticket, now);
         });
     }
 }
@@ -303,15 +310,19 @@ struct SeatedBody {
 }
 
 impl SeatedBody {
+    /// Returns the next frame. While the initial content is being produced, takes seats for each batch of frames.
     async fn next(&mut self) -> BodyFrame {
-        if let Some(seat) = self.seat.take_if(|_| self.produced.is_empty()) {
-            seat.take(false).await;
-            let has_more = poll_fn(|task| Poll::Ready(seat.working(|| self.produce(task)))).await;
+        if self.produced.is_empty()
+            && let Some(seat) = self.seat.take()
+        {
+            seat.acquire(false).await;
+            let has_more =
+                poll_fn(|task| Poll::Ready(seat.run_as_working(|| self.produce(task)))).await;
             seat.leave();
             self.seat = has_more.then_some(seat);
         }
         match self.produced.pop_front() {
-            Some(piece) => piece,
+            Some(frame) => frame,
             None => self.body.frame().await,
         }
     }
@@ -320,11 +331,12 @@ impl SeatedBody {
     fn produce(&mut self, task: &mut task::Context<'_>) -> bool {
         let mut bytes = 0;
         while bytes < UNSENT_BYTES {
-            let Poll::Ready(piece) = Pin::new(&mut self.body).poll_frame(task) else {
+            let Poll::Ready(frame) = Pin::new(&mut self.body).poll_frame(task) else {
                 return false;
             };
-            let length = piece.as_ref().and_then(|it| Some(it.as_ref().ok()?.data_ref()?.len()));
-            self.produced.push_back(piece);
+            let length =
+                frame.as_ref().and_then(|frame| Some(frame.as_ref().ok()?.data_ref()?.len()));
+            self.produced.push_back(frame);
             let Some(length) = length else { return false };
             bytes += length;
         }

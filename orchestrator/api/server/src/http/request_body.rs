@@ -37,8 +37,8 @@ impl Server {
             Ok(()) => timeout(self.clients.limits.body, read(&mut incoming, context.memory)).await,
             Err(status) => Ok(Err(status)),
         };
-        let late = || Err(Status::timeout("timed out reading the request body"));
-        let received = received.unwrap_or_else(|_| late()).and_then(|body| {
+        let timed_out = || Err(Status::timeout("timed out reading the request body"));
+        let received = received.unwrap_or_else(|_| timed_out()).and_then(|body| {
             context.memory.require(self.stored_object_cost(target, &body))?;
             Ok(body)
         });
@@ -62,38 +62,39 @@ impl Server {
             return 0;
         }
         let view = self.pipeline.store().local();
-        let weigh = |json: &[u8]| decoded_size::of_json(json) + json.len() * BODY_WEIGHT;
+        let estimate = |json: &[u8]| decoded_size::of_json(json) + json.len() * BODY_WEIGHT;
         let stored = view.get(&target.key()).filter(|record| record.value.len() > LARGE_BYTES);
-        stored.map_or(0, |it| {
-            weigh(&it.value).min(decoded_size::BYTES_MAX).saturating_sub(weigh(body))
+        stored.map_or(0, |record| {
+            estimate(&record.value).min(decoded_size::BYTES_MAX).saturating_sub(estimate(body))
         })
     }
 }
 
+/// Reads a whole body within the size limits, and charges it and its decoded form to the client's memory budget.
 pub(super) async fn read(incoming: &mut Incoming, memory: &MemoryPermit) -> Result<Bytes, Status> {
-    let says = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
-    if says > BODY_BYTES {
+    let declared_bytes = usize::try_from(incoming.size_hint().lower()).unwrap_or(usize::MAX);
+    if declared_bytes > BODY_BYTES {
         return Err(Status::too_large(BODY_BYTES));
     }
-    let mut whole = BytesMut::new();
+    let mut body = BytesMut::new();
     while let Some(frame) = incoming.frame().await {
         let frame = frame.map_err(|error| {
             Status::bad_request(format!("error reading the body of the request: {error}"))
         })?;
         let Ok(data) = frame.into_data() else { continue };
-        if whole.len() + data.len() > BODY_BYTES {
+        if body.len() + data.len() > BODY_BYTES {
             return Err(Status::too_large(BODY_BYTES));
         }
         // Charge for received bytes, not the declared length, which is free to claim.
         memory.require(data.len() * BODY_WEIGHT)?;
-        whole.extend_from_slice(&data);
+        body.extend_from_slice(&data);
     }
-    let structure = decoded_size::of_json(&whole);
-    if structure > decoded_size::BYTES_MAX {
+    let decoded_bytes = decoded_size::of_json(&body);
+    if decoded_bytes > decoded_size::BYTES_MAX {
         return Err(Status::bad_request("the body of the request has too many parts"));
     }
-    memory.require(structure)?;
-    Ok(whole.freeze())
+    memory.require(decoded_bytes)?;
+    Ok(body.freeze())
 }
 
 /// Drains and discards the rest of a body, with a timeout.
@@ -102,16 +103,16 @@ pub(super) async fn discard(
     user: &User,
     time: Duration,
 ) {
-    let most_bytes = if user.is_anonymous() { UNAUTHENTICATED_DRAIN_BYTES } else { DRAIN_BYTES };
-    let rest = async {
+    let max_bytes = if user.is_anonymous() { UNAUTHENTICATED_DRAIN_BYTES } else { DRAIN_BYTES };
+    let draining = async {
         let mut read_bytes = 0;
-        while read_bytes < most_bytes {
+        while read_bytes < max_bytes {
             let Some(Ok(frame)) = incoming.frame().await else { return };
             read_bytes += frame.data_ref().map_or(0, Bytes::len);
         }
     };
     // Respond even if draining timed out.
-    let _ = timeout(time, rest).await;
+    let _ = timeout(time, draining).await;
 }
 
 #[cfg(test)]

@@ -42,7 +42,7 @@ pub(super) struct RequestMetrics {
 /// An in-flight request, recorded on drop.
 pub(super) struct RequestTimer {
     meter: Arc<RequestMetrics>,
-    class: RequestLabels,
+    labels: RequestLabels,
     began: Instant,
     code: u16,
     span: Option<Box<Span>>,
@@ -56,25 +56,28 @@ pub(super) fn begin<Content>(
     user: Option<&User>,
 ) -> RequestTimer {
     let user = user.filter(|user| !user.is_anonymous());
-    let mut class = RequestLabels {
-        verb: verb(request_info),
+    let mut labels = RequestLabels {
+        verb: label_verb(request_info),
         is_long_running: request_info.is_long_running(),
         ..RequestLabels::default()
     };
     match &request_info.object {
         Some(object) if user.is_some() => {
-            name(&mut class, request_info, object, &server.pipeline.resources());
+            set_resource_labels(&mut labels, request_info, object, &server.pipeline.resources());
         }
-        Some(_) => OTHER.clone_into(&mut class.resource),
+        Some(_) => OTHER.clone_into(&mut labels.resource),
         None => {
-            let known = PATHS.into_iter().find(|front| request_info.path.starts_with(*front));
-            class.subresource = known.unwrap_or(OTHER);
+            let prefix = PATHS.into_iter().find(|prefix| request_info.path.starts_with(*prefix));
+            labels.subresource = prefix.unwrap_or(OTHER);
         }
     }
     let meter = Arc::clone(&server.meter);
-    let span = meter.spans.get().zip(user).and_then(|it| span(it, request, request_info, &class));
-    meter.counts.begin(&class);
-    RequestTimer { meter, class, began: Instant::now(), code: CLIENT_CLOSED_REQUEST, span }
+    let span = match (meter.spans.get(), user) {
+        (Some(spans), Some(user)) => start_span(spans, user, request, request_info, &labels),
+        _ => None,
+    };
+    meter.counts.begin(&labels);
+    RequestTimer { meter, labels, began: Instant::now(), code: CLIENT_CLOSED_REQUEST, span }
 }
 
 impl RequestTimer {
@@ -96,8 +99,9 @@ impl RequestTimer {
 
 impl Drop for RequestTimer {
     fn drop(&mut self) {
-        let (time, code) = (self.began.elapsed(), self.code);
-        self.meter.counts.end(std::mem::take(&mut self.class), code, time);
+        let time = self.began.elapsed();
+        let code = self.code;
+        self.meter.counts.end(std::mem::take(&mut self.labels), code, time);
         if let Some((spans, span)) = self.meter.spans.get().zip(self.span.take()) {
             spans.add(Span { time, code, ..*span });
         }
@@ -105,10 +109,12 @@ impl Drop for RequestTimer {
 }
 
 /// Returns the verb label used in Kubernetes' metrics.
-fn verb(request_info: &RequestInfo) -> &'static str {
-    let part = request_info.object.as_ref().map_or("", |it| &it.subresource);
+fn label_verb(request_info: &RequestInfo) -> &'static str {
+    let subresource = request_info.object.as_ref().map_or("", |object| &object.subresource);
     match request_info.verb.as_str() {
-        _ if matches!(part, "attach" | "exec" | "log" | "portforward" | "proxy") => "CONNECT",
+        _ if matches!(subresource, "attach" | "exec" | "log" | "portforward" | "proxy") => {
+            "CONNECT"
+        }
         "get" => "GET",
         "list" => "LIST",
         "watch" => "WATCH",
@@ -121,55 +127,56 @@ fn verb(request_info: &RequestInfo) -> &'static str {
 }
 
 /// Sets the resource labels if the resource is served locally. Aggregated resources are unknown here.
-fn name(
-    class: &mut RequestLabels,
+fn set_resource_labels(
+    labels: &mut RequestLabels,
     request_info: &RequestInfo,
     object: &Object,
     resources: &Resources,
 ) {
-    class.scope = match object {
+    labels.scope = match object {
         _ if !object.name.is_empty() || request_info.verb == "create" => "resource",
         _ if !object.namespace.is_empty() => "namespace",
         _ => "cluster",
     };
     let Object { api_group, api_version, .. } = object;
     let served = resources.find(api_group, api_version, &object.resource);
-    if served.is_some() || request_info.reader == ServedBy::Aggregated {
-        (class.group, class.version) = (api_group.clone(), api_version.clone());
+    if served.is_some() || request_info.served_by == ServedBy::Aggregated {
+        (labels.group, labels.version) = (api_group.clone(), api_version.clone());
     }
-    served.map_or(OTHER, |_| &object.resource).clone_into(&mut class.resource);
-    class.is_built_in = served.is_some_and(|it| it.definition.custom.is_none());
+    served.map_or(OTHER, |_| &object.resource).clone_into(&mut labels.resource);
+    labels.is_built_in = served.is_some_and(|resource| resource.definition.custom.is_none());
     if !object.subresource.is_empty() {
-        let part = served.and_then(|it| it.subresource(&object.subresource));
-        class.subresource = part.map_or(OTHER, |it| it.name);
+        let subresource = served.and_then(|resource| resource.subresource(&object.subresource));
+        labels.subresource = subresource.map_or(OTHER, |subresource| subresource.name);
     }
 }
 
 /// Builds a span. Omits the query, which holds the `kubectl exec` command.
-fn span<Content>(
-    (spans, user): (&Arc<Spans>, &User),
+fn start_span<Content>(
+    spans: &Spans,
+    user: &User,
     request: &Request<Content>,
     request_info: &RequestInfo,
-    class: &RequestLabels,
+    labels: &RequestLabels,
 ) -> Option<Box<Span>> {
-    let parent = request.headers().get("traceparent").and_then(|it| it.to_str().ok());
+    let parent = request.headers().get("traceparent").and_then(|value| value.to_str().ok());
     let ids = spans.sample(parent, || SystemIds.random())?;
-    let about = match (class.resource.as_str(), class.subresource) {
+    let target = match (labels.resource.as_str(), labels.subresource) {
         ("", path) => path.to_owned(),
         (resource, "") => resource.to_owned(),
-        (resource, part) => format!("{resource}/{part}"),
+        (resource, subresource) => format!("{resource}/{subresource}"),
     };
     let attributes = [
         ("http.request.method", request.method().as_str()),
         ("url.path", request.uri().path()),
         ("url.scheme", "https"),
         ("user.name", user.name.as_str()),
-        ("k8s.namespace.name", request_info.object.as_ref().map_or("", |it| &it.namespace)),
+        ("k8s.namespace.name", request_info.object.as_ref().map_or("", |object| &object.namespace)),
     ];
     let attributes = attributes.into_iter().filter(|(_, text)| !text.is_empty());
     Some(Box::new(Span {
         ids,
-        name: format!("{} {about}", class.verb),
+        name: format!("{} {target}", labels.verb),
         began: SystemTime::UNIX_EPOCH.elapsed().unwrap_or_default(),
         time: Duration::ZERO,
         code: CLIENT_CLOSED_REQUEST,

@@ -30,6 +30,7 @@ use super::{RequestContext, Server, stale_reads, watch_stream};
 const MANAGER_BYTES: usize = 128;
 
 impl Server {
+    /// Dispatches a resource request by its method.
     pub(super) async fn handle_resource(
         &self,
         context: &RequestContext<'_>,
@@ -58,7 +59,7 @@ impl Server {
         target: Target<'_>,
         view: View,
     ) -> Result<Reply, Status> {
-        let requested = version(context)?;
+        let requested = parse_resource_version(context)?;
         let accepts_stale = view.form.shape == negotiate::Representation::Table
             || stale_reads::are_accepted(context.headers);
         if self.pipeline.leaderless().is_some()
@@ -95,6 +96,7 @@ impl Server {
         Ok(reply)
     }
 
+    /// Serves a watch, a get or a list.
     async fn read(
         &self,
         context: &RequestContext<'_>,
@@ -108,13 +110,14 @@ impl Server {
         if !target.name.is_empty() {
             let options = ReadOptions { resource_version };
             let object = self.pipeline.get(context.user, &target, &options).await?;
-            return Ok(view.object(200, rows_of(&target), &object));
+            return Ok(view.object(200, find_table_resource(&target), &object));
         }
         let options = ListOptions { resource_version, ..list_options(context)? };
         let listing = self.pipeline.list(context.user, &target, &options).await?;
         view.list(Arc::clone(&target.resource), listing).await
     }
 
+    /// Negotiates how the response's objects are rendered.
     pub(super) fn view(
         &self,
         context: &RequestContext<'_>,
@@ -137,6 +140,7 @@ impl Server {
         })
     }
 
+    /// Receives the body of a create, update or patch, executes it and renders the result. A POST goes to a collection, or to the subresource of a named object.
     async fn write(
         &self,
         context: &RequestContext<'_>,
@@ -144,27 +148,29 @@ impl Server {
         view: View,
         incoming: Incoming,
     ) -> Result<Reply, Status> {
-        let (single, part) = (!target.name.is_empty(), target.subresource.is_some());
-        let nowhere = target.resource.namespaced() && target.namespace.is_empty();
-        let options = write_options(context)?;
+        let has_name = !target.name.is_empty();
+        let has_subresource = target.subresource.is_some();
+        let lacks_namespace = target.resource.namespaced() && target.namespace.is_empty();
+        let options = parse_write_options(context)?;
         let verb = match *context.method {
-            Method::POST if single == part && !nowhere => "create",
-            Method::PUT if single => "update",
-            Method::PATCH if single => "patch",
+            Method::POST if has_name == has_subresource && !lacks_namespace => "create",
+            Method::PUT if has_name => "update",
+            Method::PATCH if has_name => "patch",
             _ => return Err(Status::method_not_allowed_on_path()),
         };
         let bytes = self.receive(context, verb, &target, incoming).await?;
-        let mut decided = self.decide(context, verb, &target, bytes.clone(), &options).await;
+        let mut result = self.execute_write(context, verb, &target, bytes.clone(), &options).await;
         // The view used for the write may contain a newer CRD than the one used for routing.
-        if decided.as_ref().is_err_and(Status::is_redefined)
+        if result.as_ref().is_err_and(Status::is_redefined)
             && let Route::Resource(path) = Route::parse(&self.pipeline.resources(), context.path)
         {
-            decided = self.decide(context, verb, &path.target(), bytes, &options).await;
+            result = self.execute_write(context, verb, &path.target(), bytes, &options).await;
         }
-        decided.map(|(code, written)| answer(&target, view, code, written))
+        result.map(|(code, written)| render_write(&target, view, code, written))
     }
 
-    async fn decide(
+    /// Decodes and executes a write. Returns the HTTP status code and the written object.
+    async fn execute_write(
         &self,
         context: &RequestContext<'_>,
         verb: &str,
@@ -192,6 +198,7 @@ impl Server {
         Ok((if is_new { 201 } else { 200 }, written))
     }
 
+    /// Executes a patch or a server-side apply. Returns the HTTP status code and the written object.
     async fn patch(
         &self,
         context: &RequestContext<'_>,
@@ -199,27 +206,29 @@ impl Server {
         bytes: &Bytes,
         options: &WriteOptions,
     ) -> Result<(u16, WriteResult), Status> {
-        let (query, user) = (&context.query, context.user);
+        let query = &context.query;
+        let user = context.user;
         if !body::is_applied(context.headers) {
             if query.get("force").is_some() {
                 let message = "Forbidden: may not be specified for non-apply patch";
-                return Err(patch_options("force", "FieldValueForbidden", message));
+                return Err(reject_patch_option("force", "FieldValueForbidden", message));
             }
             let patch = body::patch(context.headers, bytes, !target.kind().schema.is_custom())?;
             return Ok((200, self.pipeline.patch(user, target, &patch, options).await?));
         }
         if query.get("fieldManager").is_none() {
             let message = "Required value: is required for apply patch";
-            return Err(patch_options("fieldManager", "FieldValueRequired", message));
+            return Err(reject_patch_option("fieldManager", "FieldValueRequired", message));
         }
-        let (input, twice) = body::applied(bytes, options.field_validation)?;
+        let (input, duplicate_key_warning) = body::applied(bytes, options.field_validation)?;
         let force = query.flag("force");
         let (mut written, is_new) =
             self.pipeline.apply(user, target, input, force, options).await?;
-        written.warnings.extend(twice);
+        written.warnings.extend(duplicate_key_warning);
         Ok((if is_new { 201 } else { 200 }, written))
     }
 
+    /// Deletes an object or a collection. The options' warning is sent even if the deletion fails.
     async fn delete(
         &self,
         context: &RequestContext<'_>,
@@ -228,7 +237,7 @@ impl Server {
     ) -> Result<Reply, Status> {
         let verb = if target.name.is_empty() { "deletecollection" } else { "delete" };
         let bytes = self.receive(context, verb, &target, incoming).await?;
-        let options = delete_options(context, &body::options(context.headers, &bytes)?)?;
+        let options = parse_delete_options(context, &body::options(context.headers, &bytes)?)?;
         let result = self.delete_objects(context, &target, &options).await;
         let Some(warning) = options.warning(&target.resource) else { return result };
         let mut reply = result.unwrap_or_else(|status| response::status(&status));
@@ -236,6 +245,7 @@ impl Server {
         Ok(reply)
     }
 
+    /// Executes a deletion, and renders the deleted object or the list of them.
     async fn delete_objects(
         &self,
         context: &RequestContext<'_>,
@@ -252,11 +262,11 @@ impl Server {
         if target.resource.namespaced() && target.namespace.is_empty() {
             return Err(Status::method_not_allowed_on_path());
         }
-        let which = list_options(context)?;
+        let selection = list_options(context)?;
         let deleted =
-            self.pipeline.delete_collection(context.user, target, &which, options).await?;
-        let revision = deleted.iter().map(|one| one.revision).max().unwrap_or_default();
-        let items: Vec<_> = deleted.iter().map(|one| one.shown(&target.resource)).collect();
+            self.pipeline.delete_collection(context.user, target, &selection, options).await?;
+        let revision = deleted.iter().map(|item| item.revision).max().unwrap_or_default();
+        let items: Vec<_> = deleted.iter().map(|item| item.shown(&target.resource)).collect();
         let list = json!({
             "kind": target.resource.kind.list_name(), "apiVersion": target.resource.kind.api_version(),
             "metadata": {"resourceVersion": revision.to_string()}, "items": items,
@@ -264,6 +274,7 @@ impl Server {
         Ok(response::value(200, encoding, &list))
     }
 
+    /// Parses a watch's options and starts its response stream.
     async fn watch(
         &self,
         context: &RequestContext<'_>,
@@ -281,7 +292,7 @@ impl Server {
             label_selector: query.get("labelSelector").unwrap_or_default().to_owned(),
             field_selector,
             resource_version,
-            resource_version_match: version_match(context)?,
+            resource_version_match: parse_version_match(context)?,
             send_initial_events: query
                 .get("sendInitialEvents")
                 .map(|_| query.flag("sendInitialEvents")),
@@ -293,7 +304,7 @@ impl Server {
         let timeout = query.number::<i128>("timeoutSeconds")?.filter(|seconds| *seconds != 0);
         let timeout = timeout.map(|seconds| u64::try_from(seconds.max(0)).unwrap_or(u64::MAX));
         let selector_bytes = options.label_selector.len() + options.field_selector.len();
-        let wanted = watch_stream::WatchParams {
+        let parameters = watch_stream::WatchParams {
             memory: WatchMemory::new(context.memory, &self.clients.watches, selector_bytes),
             view,
             bookmarks: options.allow_bookmarks,
@@ -301,26 +312,27 @@ impl Server {
             timeout: timeout.map_or(watch_stream::DEFAULT_TIMEOUT, Duration::from_secs),
         };
         let clock = self.pipeline.clock().clone();
-        Ok(watch_stream::reply(watcher, wanted, clock, self.closing.subscribe()))
+        Ok(watch_stream::reply(watcher, parameters, clock, self.closing.subscribe()))
     }
 }
 
 /// Returns the resource whose Table columns apply to the target. `None` for kinds that are never stored.
-fn rows_of<'a>(target: &'a Target<'_>) -> Option<&'a Resource> {
-    let travels = target.subresource.as_ref().is_some_and(|part| part.kind.is_some());
-    (!travels).then_some(&*target.resource)
+fn find_table_resource<'a>(target: &'a Target<'_>) -> Option<&'a Resource> {
+    let has_other_kind =
+        target.subresource.as_ref().is_some_and(|subresource| subresource.kind.is_some());
+    (!has_other_kind).then_some(&*target.resource)
 }
 
-fn answer(target: &Target<'_>, view: View, code: u16, written: ServedWrite) -> Reply {
+fn render_write(target: &Target<'_>, view: View, code: u16, written: ServedWrite) -> Reply {
     let mut reply = match written.object.as_status() {
         Some(status) => response::value(code, view.form.encoding, status),
-        None => view.object(code, rows_of(target), &written.object),
+        None => view.object(code, find_table_resource(target), &written.object),
     };
     response::warn(&mut reply, &written.warnings);
     reply
 }
 
-fn version(context: &RequestContext<'_>) -> Result<Option<u64>, Status> {
+fn parse_resource_version(context: &RequestContext<'_>) -> Result<Option<u64>, Status> {
     let Some(text) = context.query.get("resourceVersion") else { return Ok(None) };
     text.parse().map(Some).map_err(|_| {
         Status::bad_request(format!(
@@ -329,7 +341,9 @@ fn version(context: &RequestContext<'_>) -> Result<Option<u64>, Status> {
     })
 }
 
-fn version_match(context: &RequestContext<'_>) -> Result<Option<ResourceVersionMatch>, Status> {
+fn parse_version_match(
+    context: &RequestContext<'_>,
+) -> Result<Option<ResourceVersionMatch>, Status> {
     match context.query.get("resourceVersionMatch") {
         None => Ok(None),
         Some("Exact") => Ok(Some(ResourceVersionMatch::Exact)),
@@ -362,13 +376,13 @@ pub(super) fn list_options(context: &RequestContext<'_>) -> Result<ListOptions, 
         // A negative limit means no limit.
         limit: query.number::<i128>("limit")?.and_then(|limit| limit.try_into().ok()),
         continue_token: query.get("continue").map(str::to_owned),
-        resource_version: version(context)?,
-        resource_version_match: version_match(context)?,
+        resource_version: parse_resource_version(context)?,
+        resource_version_match: parse_version_match(context)?,
     })
 }
 
 /// Parses `dryRun`. The only valid value is `All`.
-fn dry_run(context: &RequestContext<'_>) -> Result<bool, Status> {
+fn parse_dry_run(context: &RequestContext<'_>) -> Result<bool, Status> {
     match context.query.get("dryRun") {
         None => Ok(false),
         Some("All") => Ok(true),
@@ -381,7 +395,7 @@ fn dry_run(context: &RequestContext<'_>) -> Result<bool, Status> {
     }
 }
 
-fn write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
+fn parse_write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
     let field_validation = match context.query.get("fieldValidation") {
         None | Some("Warn") => FieldValidation::Warn,
         Some("Strict") => FieldValidation::Strict,
@@ -398,16 +412,16 @@ fn write_options(context: &RequestContext<'_>) -> Result<WriteOptions, Status> {
         }
     };
     Ok(WriteOptions {
-        dry_run: dry_run(context)?,
+        dry_run: parse_dry_run(context)?,
         field_validation,
-        manager: manager(context)?,
+        manager: parse_field_manager(context)?,
         restores: context.query.flag(RESTORE_PARAMETER),
         trash_entry: context.query.get(ENTRY_PARAMETER).map(str::to_owned),
     })
 }
 
 /// Returns the field manager: the `fieldManager` parameter, or the first part of the user agent.
-fn manager(context: &RequestContext<'_>) -> Result<String, Status> {
+fn parse_field_manager(context: &RequestContext<'_>) -> Result<String, Status> {
     let Some(name) = context.query.get("fieldManager") else {
         let agent = context.headers.get(USER_AGENT).and_then(|agent| agent.to_str().ok());
         let name = agent.unwrap_or_default().split('/').next().unwrap_or_default();
@@ -415,31 +429,31 @@ fn manager(context: &RequestContext<'_>) -> Result<String, Status> {
     };
     if name.len() > MANAGER_BYTES {
         let message = format!("Too long: may not be more than {MANAGER_BYTES} bytes");
-        return Err(patch_options("fieldManager", "FieldValueTooLong", &message));
+        return Err(reject_patch_option("fieldManager", "FieldValueTooLong", &message));
     }
-    if let Some((at, bad)) = name.char_indices().find(|(_, letter)| letter.is_control()) {
+    if let Some((position, control)) = name.char_indices().find(|(_, letter)| letter.is_control()) {
         let message = format!(
-            "Invalid value: {name:?}: invalid character U+{:04X} (at position {at})",
-            u32::from(bad)
+            "Invalid value: {name:?}: invalid character U+{:04X} (at position {position})",
+            u32::from(control)
         );
-        return Err(patch_options("fieldManager", "FieldValueInvalid", &message));
+        return Err(reject_patch_option("fieldManager", "FieldValueInvalid", &message));
     }
     Ok(name.to_owned())
 }
 
-fn patch_options(field: &str, reason: &str, message: &str) -> Status {
+fn reject_patch_option(field: &str, reason: &str, message: &str) -> Status {
     Status::invalid_field("PatchOptions.meta.k8s.io \"\"", field, reason, message)
 }
 
 /// Reads DeleteOptions from the body, or from the query if there is no body.
-fn delete_options(
+fn parse_delete_options(
     context: &RequestContext<'_>,
     body: &serde_json::Value,
 ) -> Result<DeleteOptions, Status> {
     let mut options = DeleteOptions::from_object(body)?;
     let query = &context.query;
     options.trash_entry = query.get(ENTRY_PARAMETER).map(str::to_owned);
-    options.dry_run |= dry_run(context)?;
+    options.dry_run |= parse_dry_run(context)?;
     if object::at(body, &["gracePeriodSeconds"]).is_null() {
         options.grace_period_seconds = query.number("gracePeriodSeconds")?;
     }

@@ -28,6 +28,7 @@ const CONCURRENCY: usize = 32;
 const REPORTED_FAILURES_MAX: usize = 8;
 
 impl Server {
+    /// Serves the metrics of one node or pod, or of a list. A list warns of the machines that did not respond.
     pub(super) async fn metrics(
         &self,
         context: &RequestContext<'_>,
@@ -36,25 +37,26 @@ impl Server {
         if context.method != Method::GET || context.query.flag("watch") {
             return Err(Status::method_not_allowed_on_path());
         }
-        let (target, is_one) = (path.target(), !path.name.is_empty());
+        let target = path.target();
+        let has_name = !path.name.is_empty();
         self.pipeline
-            .authorize_target(context.user, if is_one { "get" } else { "list" }, &target)
+            .authorize_target(context.user, if has_name { "get" } else { "list" }, &target)
             .await?;
         let view = self.view(context, &target)?;
         let mut listing = self.selected_objects(context, path).await?;
-        let silent = self.measure(path, &mut listing).await?;
-        if is_one {
-            let unknown = || Status::not_found(&path.resource.names, &path.name);
+        let failures = self.measure(path, &mut listing).await?;
+        if has_name {
+            let not_found = || Status::not_found(&path.resource.names, &path.name);
             let metrics = listing
                 .items
                 .first()
-                .ok_or_else(|| silent.into_iter().next().unwrap_or_else(unknown))?;
+                .ok_or_else(|| failures.into_iter().next().unwrap_or_else(not_found))?;
             return Ok(view.object(200, Some(&path.resource), metrics));
         }
-        let silent: Vec<String> =
-            silent.into_iter().take(REPORTED_FAILURES_MAX).map(|it| it.message).collect();
+        let failures: Vec<String> =
+            failures.into_iter().take(REPORTED_FAILURES_MAX).map(|status| status.message).collect();
         let mut reply = view.list(Arc::clone(&path.resource), listing).await?;
-        response::warn(&mut reply, &silent);
+        response::warn(&mut reply, &failures);
         Ok(reply)
     }
 
@@ -75,8 +77,8 @@ impl Server {
         if !path.name.is_empty() {
             options.field_selector = format!("metadata.name={}", path.name);
         }
-        let all = self.pipeline.collection(&kind, &path.namespace)?;
-        self.pipeline.list(&User::system("metrics"), &all, &options).await
+        let collection = self.pipeline.collection(&kind, &path.namespace)?;
+        self.pipeline.list(&User::system("metrics"), &collection, &options).await
     }
 
     /// Replaces objects with their metrics. Returns the errors of unresponsive machines.
@@ -86,34 +88,39 @@ impl Server {
         listing: &mut Listing,
     ) -> Result<Vec<Status>, Status> {
         let are_pods = path.resource.namespaced();
-        let machine = if are_pods { ["spec", "nodeName"] } else { ["metadata", "name"] };
-        let mut places = HashMap::<String, Vec<usize>>::new();
-        for (place, item) in listing.items.iter().enumerate() {
-            if let Some(machine) = object::str_at(&item.value(), &machine) {
-                places.entry(machine.to_owned()).or_default().push(place);
+        let machine_field = if are_pods { ["spec", "nodeName"] } else { ["metadata", "name"] };
+        let mut indexes = HashMap::<String, Vec<usize>>::new();
+        for (index, item) in listing.items.iter().enumerate() {
+            if let Some(machine) = object::str_at(&item.value(), &machine_field) {
+                indexes.entry(machine.to_owned()).or_default().push(index);
             }
         }
-        let machines = self.reached_machines()?;
-        let ask = |(name, places): (String, Vec<usize>)| async move {
-            (machines.usage(&name, StatsDetail::Load).await, places)
+        let machines = self.require_machines()?;
+        let query = |(name, indexes): (String, Vec<usize>)| async move {
+            (machines.usage(&name, StatsDetail::Load).await, indexes)
         };
-        let mut answers = stream::iter(places).map(ask).buffer_unordered(CONCURRENCY);
-        let of = if are_pods { pod_metrics::of } else { node_metrics::of };
-        let (mut found, mut silent) = (BTreeMap::<usize, Value>::new(), Vec::new());
-        while let Some((answer, places)) = answers.next().await {
-            match answer {
+        let mut responses = stream::iter(indexes).map(query).buffer_unordered(CONCURRENCY);
+        let build_metrics = if are_pods { pod_metrics::of } else { node_metrics::of };
+        let mut metrics_by_index = BTreeMap::<usize, Value>::new();
+        let mut failures = Vec::new();
+        while let Some((response, indexes)) = responses.next().await {
+            match response {
                 Ok(summary) => {
-                    let metrics =
-                        |place: usize| Some((place, of(&listing.items[place].value(), &summary)?));
-                    found.extend(places.into_iter().filter_map(metrics));
+                    for index in indexes {
+                        if let Some(metrics) =
+                            build_metrics(&listing.items[index].value(), &summary)
+                        {
+                            metrics_by_index.insert(index, metrics);
+                        }
+                    }
                 }
-                Err(status) => silent.push(status),
+                Err(status) => failures.push(status),
             }
         }
-        listing.items = found
+        listing.items = metrics_by_index
             .into_values()
-            .map(|it| ServedObject::made(Arc::clone(&path.resource), it))
+            .map(|metrics| ServedObject::made(Arc::clone(&path.resource), metrics))
             .collect();
-        Ok(silent)
+        Ok(failures)
     }
 }

@@ -73,23 +73,23 @@ pub(super) fn json_bytes(code: u16, bytes: Bytes) -> Reply {
 /// Builds a streamed response. An error in the stream aborts the connection.
 pub(super) fn stream(
     content_type: &'static str,
-    pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
+    chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static,
 ) -> Reply {
-    new(200, HeaderValue::from_static(content_type), streamed(pieces))
+    new(200, HeaderValue::from_static(content_type), streamed(chunks))
 }
 
 /// Builds a streamed text response. An error in the stream aborts the connection.
-pub(super) fn text_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
-    new(200, TEXT, streamed(pieces))
+pub(super) fn text_stream(chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
+    new(200, TEXT, streamed(chunks))
 }
 
 /// Builds a streamed binary response. An error in the stream aborts the connection.
-pub(super) fn byte_stream(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
-    new(200, HeaderValue::from_static("application/octet-stream"), streamed(pieces))
+pub(super) fn byte_stream(chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Reply {
+    new(200, HeaderValue::from_static("application/octet-stream"), streamed(chunks))
 }
 
-fn streamed(pieces: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
-    StreamBody::new(futures::TryStreamExt::map_ok(pieces, Frame::data)).boxed_unsync()
+fn streamed(chunks: impl Stream<Item = io::Result<Bytes>> + Send + 'static) -> Body {
+    StreamBody::new(futures::TryStreamExt::map_ok(chunks, Frame::data)).boxed_unsync()
 }
 
 pub(super) fn text(code: u16, text: impl Into<Bytes>) -> Reply {
@@ -137,7 +137,7 @@ pub(super) fn hash(content: &[u8]) -> String {
     Sha256::digest(content).iter().map(|byte| format!("{byte:02X}")).collect()
 }
 
-/// Quotes an alphanumeric hash as an ETag.
+/// Quotes an alphanumeric hash as an ETag. Such a hash is always a valid header value.
 pub(super) fn quoted(hash: &str) -> HeaderValue {
     HeaderValue::from_str(&format!("\"{hash}\"")).unwrap_or(HeaderValue::from_static("\"\""))
 }
@@ -146,9 +146,11 @@ pub(super) fn quoted(hash: &str) -> HeaderValue {
 pub(super) fn matches_etag(headers: &HeaderMap, tag: &HeaderValue) -> bool {
     let tag = tag.to_str().unwrap_or_default();
     let texts = headers.get_all(IF_NONE_MATCH).iter().filter_map(|value| value.to_str().ok());
-    let mut known = texts.flat_map(|text| text.split(',')).map(str::trim);
+    let mut candidate = texts.flat_map(|text| text.split(',')).map(str::trim);
     // A compressing proxy turns the ETag into a weak one.
-    known.any(|known| known == "*" || known.strip_prefix("W/").unwrap_or(known) == tag)
+    candidate.any(|candidate| {
+        candidate == "*" || candidate.strip_prefix("W/").unwrap_or(candidate) == tag
+    })
 }
 
 /// Adds `Warning` headers.

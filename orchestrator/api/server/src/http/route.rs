@@ -87,17 +87,19 @@ impl ResourcePath {
 
     /// Splits a proxy path into the API prefix and the unmodified backend path.
     pub(super) fn split<'a>(&self, path: &'a str) -> (String, &'a str) {
-        let group: usize = if self.resource.names.group.is_empty() { 2 } else { 3 };
-        let namespace: usize = if self.resource.namespaced() { 2 } else { 0 };
-        let (mut front, mut rest) = (String::new(), path);
-        for _ in 0..group + namespace + 3 {
-            let part = rest.trim_start_matches('/');
-            let end = part.find('/').unwrap_or(part.len());
-            front.push('/');
-            front.push_str(&part[..end]);
-            rest = &part[end..];
+        let group_segments: usize = if self.resource.names.group.is_empty() { 2 } else { 3 };
+        let namespace_segments: usize = if self.resource.namespaced() { 2 } else { 0 };
+        let mut prefix = String::new();
+        let mut rest = path;
+        // The other three segments are the resource, the name and `proxy`.
+        for _ in 0..group_segments + namespace_segments + 3 {
+            let trimmed = rest.trim_start_matches('/');
+            let end = trimmed.find('/').unwrap_or(trimmed.len());
+            prefix.push('/');
+            prefix.push_str(&trimmed[..end]);
+            rest = &trimmed[end..];
         }
-        (front, rest)
+        (prefix, rest)
     }
 
     /// Returns true if the request is forwarded to the machine itself, instead of being served from its Machine object.
@@ -160,6 +162,7 @@ impl Route {
         path.resource.definition.custom.as_ref().map_or(&[], |version| version.warning.as_slice())
     }
 
+    /// Maps a URL path to its endpoint. Empty segments are ignored.
     pub(super) fn parse(resources: &Resources, path: &str) -> Self {
         let parts: Vec<String> = path
             .split('/')
@@ -194,6 +197,7 @@ impl Route {
         Self::OpenApiDocument { group: group.to_owned(), version: version.to_owned() }
     }
 
+    /// Parses the segments after a group and version: `[watch/][namespaces/NAMESPACE/]RESOURCE[/NAME[/SUBRESOURCE]]`. Only a proxy subresource may be followed by more.
     fn in_group(resources: &Resources, group: &str, version: &str, rest: &[&str]) -> Self {
         if resources.of_group_version(group, version).next().is_none() {
             return Self::NotFound;
@@ -206,30 +210,37 @@ impl Route {
         let (namespace, rest) = match rest {
             [] => return Self::GroupVersion(group.to_owned(), version.to_owned()),
             ["namespaces", namespace, resource, rest @ ..]
-                if find("namespaces").is_none_or(|row| row.subresource(resource).is_none()) =>
+                if find("namespaces")
+                    .is_none_or(|served| served.subresource(resource).is_none()) =>
             {
                 (*namespace, [&[*resource], rest].concat())
             }
             rest => ("", rest.to_vec()),
         };
-        let (resource, name, part, goes_on) = match rest.as_slice() {
+        let (resource, name, subresource_name, has_more_segments) = match rest.as_slice() {
             [resource] => (resource, "", None, false),
             [resource, name] => (resource, *name, None, false),
-            [resource, name, part, more @ ..] => (resource, *name, Some(*part), !more.is_empty()),
+            [resource, name, subresource_name, more @ ..] => {
+                (resource, *name, Some(*subresource_name), !more.is_empty())
+            }
             _ => return Self::NoResource,
         };
-        let Some(row) = find(resource) else { return Self::NoResource };
-        let subresource = part.and_then(|part| row.subresource(part)).cloned();
-        if goes_on && !subresource.as_ref().is_some_and(|part| is_proxy_action(part.action)) {
+        let Some(served) = find(resource) else { return Self::NoResource };
+        let subresource = subresource_name
+            .and_then(|subresource_name| served.subresource(subresource_name))
+            .cloned();
+        if has_more_segments
+            && !subresource.as_ref().is_some_and(|subresource| is_proxy_action(subresource.action))
+        {
             return Self::NoResource;
         }
-        let misplaced = (!row.namespaced() && !namespace.is_empty())
-            || (row.namespaced() && namespace.is_empty() && !name.is_empty());
-        if misplaced || (part.is_some() && (is_watch || subresource.is_none())) {
+        let has_wrong_scope = (!served.namespaced() && !namespace.is_empty())
+            || (served.namespaced() && namespace.is_empty() && !name.is_empty());
+        if has_wrong_scope || (subresource_name.is_some() && (is_watch || subresource.is_none())) {
             return Self::NoResource;
         }
         Self::Resource(ResourcePath {
-            resource: Arc::clone(row),
+            resource: Arc::clone(served),
             namespace: namespace.to_owned(),
             name: name.to_owned(),
             subresource,

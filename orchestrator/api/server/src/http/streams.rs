@@ -11,3 +11,7 @@ mod port_forward;
 pub(super) mod proxy;
 pub(super) mod spdy;
 pub(super) mod websocket;
+
+pub(super) fn log_upgrade_failure(error: &hyper::Error) {
+    tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
+}

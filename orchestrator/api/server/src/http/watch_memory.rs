@@ -23,10 +23,10 @@ const PAUSES: u32 = 11;
 /// The memory reservations of one watch.
 pub(super) struct WatchMemory {
     /// The reservation in the client's memory pool. Empty once the watch has moved to the pool for idle watches.
-    own: MemoryPermit,
+    client_permit: MemoryPermit,
     /// The pool for idle watches and the bytes to reserve in it. `None` once the watch has tried to move there.
-    wanted: Option<(Quota<String>, usize)>,
-    place: Option<MemoryPermit>,
+    idle_request: Option<(Quota<String>, usize)>,
+    idle_permit: Option<MemoryPermit>,
 }
 
 /// An encoded event that holds its reservation until it is sent.
@@ -48,21 +48,21 @@ impl WatchMemory {
         watches: &Quota<String>,
         selector_bytes: usize,
     ) -> Self {
-        let wanted = Some((watches.clone(), WATCH_BYTES + selector_bytes * BODY_WEIGHT));
-        Self { own: request.transfer(), wanted, place: None }
+        let idle_request = Some((watches.clone(), WATCH_BYTES + selector_bytes * BODY_WEIGHT));
+        Self { client_permit: request.transfer(), idle_request, idle_permit: None }
     }
 
     /// Returns true if the watch has not yet tried to move to the memory pool for idle watches.
     pub(super) fn is_new(&self) -> bool {
-        self.wanted.is_some()
+        self.idle_request.is_some()
     }
 
     /// Moves the watch's reservation to the memory pool for idle watches, if that pool has room.
     pub(super) fn mark_idle(&mut self) {
-        let Some((watches, bytes)) = self.wanted.take() else { return };
-        self.place = watches.take(self.own.owner().clone(), bytes);
-        if self.place.is_some() {
-            drop(self.own.transfer());
+        let Some((watches, bytes)) = self.idle_request.take() else { return };
+        self.idle_permit = watches.take(self.client_permit.owner().clone(), bytes);
+        if self.idle_permit.is_some() {
+            drop(self.client_permit.transfer());
         }
     }
 
@@ -72,15 +72,16 @@ impl WatchMemory {
         &self,
         bytes: usize,
     ) -> Option<impl FnOnce(Bytes) -> Bytes + use<>> {
-        let (mut memory, mut pauses) = (None, 0..PAUSES);
+        let mut memory = None;
+        let mut attempts = 0..PAUSES;
         let bytes = bytes + EVENT_BYTES;
-        while let Some(place) = &self.place {
+        while let Some(idle_permit) = &self.idle_permit {
             // Fall back to the idle pool, so that a client that exhausts its class cannot terminate others' watches.
-            memory = self.own.sibling(bytes).or_else(|| place.sibling(bytes));
+            memory = self.client_permit.sibling(bytes).or_else(|| idle_permit.sibling(bytes));
             if memory.is_some() {
                 break;
             }
-            tokio::time::sleep(FIRST_PAUSE.saturating_mul(1_u32 << pauses.next()?)).await;
+            tokio::time::sleep(FIRST_PAUSE.saturating_mul(1_u32 << attempts.next()?)).await;
         }
         Some(move |line| match memory {
             Some(memory) => Bytes::from_owner(AccountedLine { line, _memory: memory }),

@@ -95,31 +95,31 @@ pub(super) struct WatchParams {
 /// Builds the streaming response.
 pub(super) fn reply(
     watcher: Watcher,
-    wanted: WatchParams,
+    parameters: WatchParams,
     clock: Arc<dyn Clock>,
     closing: watch::Receiver<bool>,
 ) -> Reply {
-    let deadline = Instant::now().saturating_add(wanted.timeout);
-    let content_type = match wanted.view.form.encoding {
+    let deadline = Instant::now().saturating_add(parameters.timeout);
+    let content_type = match parameters.view.form.encoding {
         Encoding::Protobuf => protobuf::WATCH_MEDIA_TYPE,
         Encoding::Json | Encoding::Yaml => "application/json",
     };
-    let watching = WatchStream {
+    let watch_stream = WatchStream {
         watcher,
-        memory: wanted.memory,
-        view: wanted.view,
+        memory: parameters.memory,
+        view: parameters.view,
         clock,
         first: true,
-        allows_bookmarks: wanted.bookmarks,
+        allows_bookmarks: parameters.bookmarks,
         deadline,
-        timer: Box::pin(sleep_until(next_wakeup(wanted.bookmarks, deadline))),
+        timer: Box::pin(sleep_until(next_wakeup(parameters.bookmarks, deadline))),
         closing,
-        leaderless: wanted.leaderless,
+        leaderless: parameters.leaderless,
         pacer: Pacer::default(),
         paused_until: None,
         has_ended: false,
     };
-    response::stream(content_type, chunks(Box::new(watching)))
+    response::stream(content_type, chunks(Box::new(watch_stream)))
 }
 
 fn next_wakeup(allows_bookmarks: bool, deadline: Instant) -> Instant {
@@ -130,7 +130,7 @@ fn next_wakeup(allows_bookmarks: bool, deadline: Instant) -> Instant {
 }
 
 /// Serves a watch over a WebSocket, one message per event, for browsers that cannot read a streaming response.
-pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
+pub(super) fn serve_over_websocket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     // The log subprotocols are accepted too. Events are always text messages.
     let protocols = &["", "binary.k8s.io", "base64.binary.k8s.io"];
     let (reply, _, socket) = websocket::upgrade(Request::from_parts(request, ()), protocols)?;
@@ -138,9 +138,7 @@ pub(super) fn by_socket(watch: Reply, request: Parts) -> Result<Reply, Status> {
     crate::panics::spawn(async move {
         match socket.await {
             Ok(socket) => websocket::send_all(socket, events.flat_map(messages)).await,
-            Err(error) => {
-                tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
-            }
+            Err(error) => super::streams::log_upgrade_failure(&error),
         }
     });
     Ok(reply)
@@ -153,14 +151,15 @@ fn messages(chunk: io::Result<Frame<Bytes>>) -> impl Stream<Item = Message> {
     stream::iter(texts.map(Message::Text).collect::<Vec<_>>())
 }
 
-fn chunks(watching: Box<WatchStream>) -> impl Stream<Item = io::Result<Bytes>> + Send {
-    stream::unfold(watching, |mut watching| async move {
-        let chunk = watching.next().await?;
-        Some((Ok(chunk), watching))
+fn chunks(watch_stream: Box<WatchStream>) -> impl Stream<Item = io::Result<Bytes>> + Send {
+    stream::unfold(watch_stream, |mut watch_stream| async move {
+        let chunk = watch_stream.next().await?;
+        Some((Ok(chunk), watch_stream))
     })
 }
 
 impl WatchStream {
+    /// Waits for the next batch of events or bookmark. Returns `None` when the watch has ended.
     async fn next(&mut self) -> Option<Bytes> {
         while !self.has_ended {
             if let Some(end) = self.paused_until.take() {
@@ -170,7 +169,7 @@ impl WatchStream {
                 self.has_ended = true;
                 return self.bookmark();
             }
-            let may_settle = self.memory.is_new() && self.watcher.bookmark().is_some();
+            let may_become_idle = self.memory.is_new() && self.watcher.bookmark().is_some();
             // Events first: a bookmark must not overtake one.
             tokio::select! {
                 biased;
@@ -185,7 +184,7 @@ impl WatchStream {
                         return Some(bookmark);
                     }
                 },
-                () = std::future::ready(()), if may_settle => self.memory.mark_idle(),
+                () = std::future::ready(()), if may_become_idle => self.memory.mark_idle(),
             }
         }
         None
@@ -194,7 +193,9 @@ impl WatchStream {
     /// Encodes an event together with those that are ready after it. Returns `None` if no memory is available; the watch then closes, and
     /// the client resumes before these events.
     async fn batch(&mut self, first: Result<WatchEvent, Status>) -> Option<Bytes> {
-        let (mut events, mut bytes, mut next) = (Vec::new(), 0, Some(first));
+        let mut events = Vec::new();
+        let mut bytes = 0;
+        let mut next = Some(first);
         let error = loop {
             match next {
                 Some(Ok(event)) => {
@@ -212,7 +213,10 @@ impl WatchStream {
     }
 
     fn bookmark(&mut self) -> Option<Bytes> {
-        let bookmark = self.watcher.bookmark().filter(|_| self.allows_bookmarks)?;
+        if !self.allows_bookmarks {
+            return None;
+        }
+        let bookmark = self.watcher.bookmark()?;
         Some(self.encode(&[bookmark], None))
     }
 

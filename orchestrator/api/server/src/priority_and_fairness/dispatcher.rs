@@ -50,6 +50,14 @@ pub(crate) enum DispatchResult {
     Refused,
 }
 
+/// The current load of one priority level.
+pub(crate) struct LevelStats {
+    pub(crate) name: Arc<str>,
+    pub(crate) nominal_seats: u64,
+    pub(crate) used_seats: u64,
+    pub(crate) queued_requests: u64,
+}
+
 /// Assigns API Priority and Fairness seats (units of concurrency) to requests.
 #[derive(Debug)]
 pub(crate) struct Dispatcher {
@@ -59,13 +67,13 @@ pub(crate) struct Dispatcher {
     levels: BTreeMap<Arc<str>, PriorityLevel>,
     waiting: BTreeMap<RequestId, (Arc<str>, QueuePosition)>,
     seated: BTreeMap<RequestId, ExecutingRequest>,
-    take_dispatched: Vec<RequestId>,
+    dispatched: Vec<RequestId>,
 }
 
 #[derive(Debug)]
 struct ExecutingRequest {
     level: Arc<str>,
-    place: QueuePosition,
+    position: QueuePosition,
     since: Duration,
     /// Whether a thread is running the request.
     is_working: bool,
@@ -73,8 +81,14 @@ struct ExecutingRequest {
 
 impl Dispatcher {
     pub(crate) fn new(seats: u64, min_hold: Duration) -> Self {
-        let (levels, waiting, seated) = Default::default();
-        Self { seats, min_hold, levels, waiting, seated, take_dispatched: Vec::new() }
+        Self {
+            seats,
+            min_hold,
+            levels: BTreeMap::new(),
+            waiting: BTreeMap::new(),
+            seated: BTreeMap::new(),
+            dispatched: Vec::new(),
+        }
     }
 
     /// Redistributes seats for a new policy. Requests of a deleted level continue without seats.
@@ -82,19 +96,22 @@ impl Dispatcher {
         self.divide(&policy.levels, now);
     }
 
+    /// Divides the seats between the levels by their shares, and releases the requests of all other levels.
     fn divide(&mut self, levels: &BTreeMap<Arc<str>, LevelConfig>, now: Duration) {
         self.levels.retain(|name, _| levels.contains_key(name));
-        self.seated.retain(|_, sitting| levels.contains_key(&sitting.level));
+        self.seated.retain(|_, request| levels.contains_key(&request.level));
         self.waiting.retain(|ticket, (level, _)| {
             let stays = levels.contains_key(level);
-            self.take_dispatched.extend((!stays).then_some(*ticket));
+            if !stays {
+                self.dispatched.push(*ticket);
+            }
             stays
         });
-        let shares = levels.values().map(|terms| terms.shares).sum::<u64>().max(1);
-        for (name, terms) in levels {
+        let shares = levels.values().map(|config| config.shares).sum::<u64>().max(1);
+        for (name, config) in levels {
             let level = self.levels.entry(Arc::clone(name)).or_default();
-            level.terms = *terms;
-            level.nominal = self.seats.saturating_mul(terms.shares).div_ceil(shares).max(1);
+            level.config = *config;
+            level.nominal = self.seats.saturating_mul(config.shares).div_ceil(shares).max(1);
         }
         self.dispatch(now);
     }
@@ -107,13 +124,14 @@ impl Dispatcher {
         now: Duration,
     ) -> DispatchResult {
         let Some(level) = self.levels.get_mut(&claim.level) else { return DispatchResult::Seated };
-        let place = level.push(claim.ticket, claim.flow, claim.width);
-        self.waiting.insert(claim.ticket, (Arc::clone(&claim.level), place));
+        let position = level.push(claim.ticket, claim.flow, claim.width);
+        self.waiting.insert(claim.ticket, (Arc::clone(&claim.level), position));
         self.dispatch(now);
         if !self.waiting.contains_key(&claim.ticket) {
             return DispatchResult::Seated;
         }
-        if is_new && self.levels.get(&claim.level).is_some_and(|it| it.is_overfull(place)) {
+        if is_new && self.levels.get(&claim.level).is_some_and(|level| level.is_overfull(position))
+        {
             self.leave(claim.ticket, now);
             return DispatchResult::Refused;
         }
@@ -123,18 +141,18 @@ impl Dispatcher {
     /// Releases a request's seats or removes it from its queue.
     pub(crate) fn leave(&mut self, ticket: RequestId, now: Duration) {
         self.release(ticket, now);
-        if let Some((level, place)) = self.waiting.remove(&ticket)
+        if let Some((level, position)) = self.waiting.remove(&ticket)
             && let Some(level) = self.levels.get_mut(&level)
         {
-            level.withdraw(place);
+            level.withdraw(position);
         }
         self.dispatch(now);
     }
 
     /// Records whether a thread is running the request.
     pub(crate) fn work(&mut self, ticket: RequestId, is_working: bool) {
-        if let Some(sitting) = self.seated.get_mut(&ticket) {
-            sitting.is_working = is_working;
+        if let Some(request) = self.seated.get_mut(&ticket) {
+            request.is_working = is_working;
         }
     }
 
@@ -147,15 +165,19 @@ impl Dispatcher {
         self.waiting.len()
     }
 
-    /// Returns each level's nominal seats, used seats and queued requests.
-    pub(crate) fn levels(&self) -> Vec<(Arc<str>, [u64; 3])> {
-        let numbers = |level: &PriorityLevel| [level.nominal, level.used, level.waiting as u64];
-        self.levels.iter().map(|(name, level)| (Arc::clone(name), numbers(level))).collect()
+    pub(crate) fn levels(&self) -> Vec<LevelStats> {
+        let stats = self.levels.iter().map(|(name, level)| LevelStats {
+            name: Arc::clone(name),
+            nominal_seats: level.nominal,
+            used_seats: level.used,
+            queued_requests: level.waiting as u64,
+        });
+        stats.collect()
     }
 
     /// Removes and returns the requests that were given seats since the last call.
     pub(crate) fn take_dispatched(&mut self) -> impl Iterator<Item = RequestId> {
-        self.take_dispatched.drain(..)
+        self.dispatched.drain(..)
     }
 
     /// Gives seats to all queued requests that fit. While requests are queued, call this whenever a running request may have passed its
@@ -165,26 +187,34 @@ impl Dispatcher {
         if self.waiting.is_empty() {
             return;
         }
-        let is_idle =
-            |it: &ExecutingRequest| !it.is_working && now.saturating_sub(it.since) >= self.min_hold;
-        let idle: Vec<RequestId> =
-            self.seated.iter().filter(|(_, it)| is_idle(it)).map(|(ticket, _)| *ticket).collect();
+        let is_idle = |request: &ExecutingRequest| {
+            !request.is_working && now.saturating_sub(request.since) >= self.min_hold
+        };
+        let idle: Vec<RequestId> = self
+            .seated
+            .iter()
+            .filter(|(_, request)| is_idle(request))
+            .map(|(ticket, _)| *ticket)
+            .collect();
         if !idle.is_empty() {
             idle.into_iter().for_each(|ticket| self.release(ticket, now));
             self.fill(now);
         }
     }
 
+    /// Seats queued requests until no other fits.
     fn fill(&mut self, now: Duration) {
-        while let Some((level, place)) = self.next().and_then(|it| self.waiting.remove(&it)) {
+        while let Some((level, position)) =
+            self.next().and_then(|ticket| self.waiting.remove(&ticket))
+        {
             if let Some(level) = self.levels.get_mut(&level) {
-                level.seat(place);
+                level.seat(position);
             }
             self.seated.insert(
-                place.ticket,
-                ExecutingRequest { level, place, since: now, is_working: false },
+                position.ticket,
+                ExecutingRequest { level, position, since: now, is_working: false },
             );
-            self.take_dispatched.push(place.ticket);
+            self.dispatched.push(position.ticket);
         }
     }
 
@@ -195,20 +225,22 @@ impl Dispatcher {
         }
         let lent: u64 = self.levels.values().map(PriorityLevel::lends).sum();
         let borrowed: u64 = self.levels.values().map(PriorityLevel::borrowed).sum();
-        let turns = self.levels.values().filter(|level| level.waiting > 0).filter_map(|level| {
-            let offered = lent.saturating_sub(borrowed.saturating_sub(level.borrowed()));
-            let load = level.used.saturating_mul(1000).checked_div(level.nominal)?;
-            Some((load, level.next(level.capacity(offered))?.ticket))
-        });
-        turns.min().map(|(_, ticket)| ticket)
+        let candidates =
+            self.levels.values().filter(|level| level.waiting > 0).filter_map(|level| {
+                let offered = lent.saturating_sub(borrowed.saturating_sub(level.borrowed()));
+                let load = level.used.saturating_mul(1000).checked_div(level.nominal)?;
+                Some((load, level.next(level.capacity(offered))?.ticket))
+            });
+        candidates.min().map(|(_, ticket)| ticket)
     }
 
     fn release(&mut self, ticket: RequestId, now: Duration) {
-        let Some(ExecutingRequest { level, place, since, .. }) = self.seated.remove(&ticket) else {
+        let Some(ExecutingRequest { level, position, since, .. }) = self.seated.remove(&ticket)
+        else {
             return;
         };
         if let Some(level) = self.levels.get_mut(&level) {
-            level.release(place, now.saturating_sub(since).as_micros() as u64);
+            level.release(position, now.saturating_sub(since).as_micros() as u64);
         }
     }
 }

@@ -64,48 +64,40 @@ impl Policy {
         let stored = records.iter().filter_map(|record| {
             Some((ObjectKey::parse(&record.key)?, serde_json::from_slice(&record.value).ok()?))
         });
-        Self::of(stored)
+        Self::from_objects(stored)
     }
 
-    fn of(stored: impl Iterator<Item = (ObjectKey, Value)>) -> Self {
+    /// Builds the policy from the stored objects and the mandatory ones.
+    fn from_objects(stored: impl Iterator<Item = (ObjectKey, Value)>) -> Self {
         let mandatory =
             builtin::objects().into_iter().filter(|(key, _)| builtin::is_mandatory(&key.name));
-        let mut all: BTreeMap<ObjectKey, Value> = mandatory.collect();
-        all.extend(stored);
-        let of = |resource| all.iter().filter(move |(key, _)| key.resource == resource);
-        let schema = |(key, object): (&ObjectKey, &Value)| {
-            let spec: FlowSchemaSpec = from_value(&object["spec"]).ok()?;
-            let named = spec.priority_level_configuration.name.as_str();
-            let level = all.get(&ObjectKey::new(resources::PRIORITY_LEVELS, "", named))?;
-            Some(Schema {
-                name: key.name.clone(),
-                uid: object::uid(object).to_owned(),
-                level: named.into(),
-                level_uid: object::uid(level).to_owned(),
-                is_exempt: level["spec"]["type"] == "Exempt",
-                spec,
-            })
-        };
-        let mut schemas: Vec<Schema> = of(resources::FLOW_SCHEMAS).filter_map(schema).collect();
+        let mut objects: BTreeMap<ObjectKey, Value> = mandatory.collect();
+        objects.extend(stored);
+        let list = |resource| objects.iter().filter(move |(key, _)| key.resource == resource);
+        let mut schemas: Vec<Schema> = list(resources::FLOW_SCHEMAS)
+            .filter_map(|(key, object)| Schema::parse(key, object, &objects))
+            .collect();
         // The stable sort keeps ties in name order.
         schemas.sort_by_key(|schema| schema.spec.matching_precedence);
-        let levels = of(resources::PRIORITY_LEVELS);
-        let levels = levels.map(|(key, object)| (key.name.as_str().into(), terms(&object["spec"])));
+        let levels = list(resources::PRIORITY_LEVELS);
+        let levels = levels
+            .map(|(key, object)| (key.name.as_str().into(), parse_level_config(&object["spec"])));
         Self { schemas, levels: levels.collect() }
     }
 
     /// Returns the first matching schema, or `catch-all` for a user without groups.
     pub(crate) fn classify(&self, request: RequestDigest<'_>) -> Option<&Schema> {
         let matches =
-            |schema: &&Schema| schema.spec.rules.iter().flatten().any(|it| request.is_in(it));
-        let last = || self.schemas.iter().find(|schema| schema.name == builtin::CATCH_ALL);
-        self.schemas.iter().find(matches).or_else(last)
+            |schema: &&Schema| schema.spec.rules.iter().flatten().any(|rule| request.matches(rule));
+        let catch_all = || self.schemas.iter().find(|schema| schema.name == builtin::CATCH_ALL);
+        self.schemas.iter().find(matches).or_else(catch_all)
     }
 }
 
-fn terms(spec: &Value) -> LevelConfig {
-    let part = if spec["type"] == "Exempt" { &spec["exempt"] } else { &spec["limited"] };
-    let number = |path: &[&str]| i64_at(part, path).and_then(|it| u64::try_from(it).ok());
+fn parse_level_config(spec: &Value) -> LevelConfig {
+    let settings = if spec["type"] == "Exempt" { &spec["exempt"] } else { &spec["limited"] };
+    let number =
+        |path: &[&str]| i64_at(settings, path).and_then(|number| u64::try_from(number).ok());
     let queuing = |field| number(&["limitResponse", "queuing", field]);
     LevelConfig {
         shares: number(&["nominalConcurrencyShares"]).unwrap_or_default(),
@@ -118,6 +110,25 @@ fn terms(spec: &Value) -> LevelConfig {
 }
 
 impl Schema {
+    /// Returns `None` if the FlowSchema is malformed, or if its priority level is not among `objects`.
+    fn parse(
+        key: &ObjectKey,
+        object: &Value,
+        objects: &BTreeMap<ObjectKey, Value>,
+    ) -> Option<Self> {
+        let spec: FlowSchemaSpec = from_value(&object["spec"]).ok()?;
+        let level_name = spec.priority_level_configuration.name.as_str();
+        let level = objects.get(&ObjectKey::new(resources::PRIORITY_LEVELS, "", level_name))?;
+        Some(Self {
+            name: key.name.clone(),
+            uid: object::uid(object).to_owned(),
+            level: level_name.into(),
+            level_uid: object::uid(level).to_owned(),
+            is_exempt: level["spec"]["type"] == "Exempt",
+            spec,
+        })
+    }
+
     /// Returns the request's flow distinguisher.
     pub(crate) fn distinguisher<'a>(&self, request: RequestDigest<'a>) -> &'a str {
         let method = self.spec.distinguisher_method.as_ref().map(|method| method.type_.as_str());
@@ -130,53 +141,66 @@ impl Schema {
 }
 
 impl RequestDigest<'_> {
-    fn is_in(&self, rule: &PolicyRulesWithSubjects) -> bool {
-        rule.subjects.iter().any(|subject| self.is_of(subject))
-            && (rule.resource_rules.iter().flatten().any(|it| self.is_on_objects(it))
-                || rule.non_resource_rules.iter().flatten().any(|it| self.is_on_path(it)))
+    fn matches(&self, rule: &PolicyRulesWithSubjects) -> bool {
+        rule.subjects.iter().any(|subject| self.matches_subject(subject))
+            && (rule.resource_rules.iter().flatten().any(|rule| self.matches_resource_rule(rule))
+                || rule
+                    .non_resource_rules
+                    .iter()
+                    .flatten()
+                    .any(|rule| self.matches_path_rule(rule)))
     }
 
-    fn is_of(&self, subject: &Subject) -> bool {
+    /// Whether the subject names the request's user, one of its groups or its ServiceAccount. `*` matches any name.
+    fn matches_subject(&self, subject: &Subject) -> bool {
         let user = self.user;
-        let account = user.name.strip_prefix(SERVICE_ACCOUNT).and_then(|it| it.split_once(':'));
-        subject.user.as_ref().is_some_and(|it| it.name == "*" || it.name == user.name)
-            || subject.group.as_ref().is_some_and(|it| it.name == "*" || user.is_in(&it.name))
-            || subject.service_account.as_ref().zip(account).is_some_and(|(it, (place, name))| {
-                it.namespace == place && (it.name == "*" || it.name == name)
-            })
+        if subject.user.as_ref().is_some_and(|named| named.name == "*" || named.name == user.name)
+            || subject
+                .group
+                .as_ref()
+                .is_some_and(|group| group.name == "*" || user.is_in(&group.name))
+        {
+            return true;
+        }
+        let Some(account) = &subject.service_account else { return false };
+        let Some(qualified_name) = user.name.strip_prefix(SERVICE_ACCOUNT) else { return false };
+        qualified_name.split_once(':').is_some_and(|(namespace, name)| {
+            account.namespace == namespace && (account.name == "*" || account.name == name)
+        })
     }
 
-    fn is_on_objects(&self, rule: &ResourcePolicyRule) -> bool {
+    /// Whether the rule covers the request's namespace, verb, API group and resource.
+    fn matches_resource_rule(&self, rule: &ResourcePolicyRule) -> bool {
         let RequestTarget::Objects { group, resource, part, namespace } = self.about else {
             return false;
         };
-        let is_it = |named: &String| {
-            named == "*" || named.split_once('/').unwrap_or((named, "")) == (resource, part)
+        let matches_resource = |pattern: &String| {
+            pattern == "*" || pattern.split_once('/').unwrap_or((pattern, "")) == (resource, part)
         };
-        let is_there = match namespace {
+        let matches_namespace = match namespace {
             "" => rule.cluster_scope == Some(true),
-            _ => names(rule.namespaces.as_deref().unwrap_or_default(), namespace),
+            _ => includes(rule.namespaces.as_deref().unwrap_or_default(), namespace),
         };
-        is_there
-            && names(&rule.verbs, self.verb)
-            && names(&rule.api_groups, group)
-            && rule.resources.iter().any(is_it)
+        matches_namespace
+            && includes(&rule.verbs, self.verb)
+            && includes(&rule.api_groups, group)
+            && rule.resources.iter().any(matches_resource)
     }
 
-    fn is_on_path(&self, rule: &NonResourcePolicyRule) -> bool {
+    fn matches_path_rule(&self, rule: &NonResourcePolicyRule) -> bool {
         let RequestTarget::Path(path) = self.about else { return false };
         let covers = |url: &String| {
-            let folder = url.trim_end_matches('*').trim_end_matches('/');
+            let prefix = url.trim_end_matches('*').trim_end_matches('/');
             url == "*"
                 || url == path
-                || path.strip_prefix(folder).is_some_and(|it| it.starts_with('/'))
+                || path.strip_prefix(prefix).is_some_and(|rest| rest.starts_with('/'))
         };
-        names(&rule.verbs, self.verb) && rule.non_resource_urls.iter().any(covers)
+        includes(&rule.verbs, self.verb) && rule.non_resource_urls.iter().any(covers)
     }
 }
 
-fn names(list: &[String], wanted: &str) -> bool {
-    list.iter().any(|named| named == "*" || named == wanted)
+fn includes(list: &[String], value: &str) -> bool {
+    list.iter().any(|pattern| pattern == "*" || pattern == value)
 }
 
 #[cfg(test)]
@@ -217,7 +241,7 @@ mod tests {
         let paths = json!({"subjects": [{"kind": "User", "user": {"name": "bob"}}], "nonResourceRules": [
             {"verbs": ["get"], "nonResourceURLs": ["/openapi/*", "/version"]},
         ]});
-        let policy = Policy::of(builtin::objects().into_iter().chain([
+        let policy = Policy::from_objects(builtin::objects().into_iter().chain([
             schema("dangling", 2, "nowhere", &statuses),
             schema("second", 50, "system", &statuses),
             schema("first", 50, "system", &statuses),

@@ -26,12 +26,12 @@ pub(super) struct LevelConfig {
 
 #[derive(Debug, Default)]
 pub(super) struct PriorityLevel {
-    pub(super) terms: LevelConfig,
+    pub(super) config: LevelConfig,
     /// Nominal seats. At least one, so that admitted requests can finish.
     pub(super) nominal: u64,
     /// Seats in use by all requests. The next field counts only requests that use several seats.
     pub(super) used: u64,
-    pub(super) used_widely: u64,
+    pub(super) used_by_wide: u64,
     pub(super) waiting: usize,
     /// The queues that have requests, or whose accumulated service is ahead of the virtual time.
     queues: BTreeMap<u64, Queue>,
@@ -58,7 +58,7 @@ pub(super) struct QueuePosition {
 impl PriorityLevel {
     /// Returns the number of seats that the level can lend now.
     pub(super) fn lends(&self) -> u64 {
-        let lendable = percent(self.nominal, self.terms.lendable_percent);
+        let lendable = percent(self.nominal, self.config.lendable_percent);
         if self.waiting > 0 { 0 } else { lendable.min(self.nominal.saturating_sub(self.used)) }
     }
 
@@ -68,19 +68,17 @@ impl PriorityLevel {
 
     /// Returns the seat limit when other levels offer `offered` seats.
     pub(super) fn capacity(&self, offered: u64) -> u64 {
-        let most = self.terms.borrowing_percent.map_or(offered, |it| percent(self.nominal, it));
-        self.nominal.saturating_add(most.min(offered))
+        let borrowing_limit =
+            self.config.borrowing_percent.map_or(offered, |limit| percent(self.nominal, limit));
+        self.nominal.saturating_add(borrowing_limit.min(offered))
     }
 
     /// Adds a request to its flow's shortest queue. A request gets at most just over half of the level's seats, so that two of the widest
     /// requests never run together and one always leaves seats free.
     pub(super) fn push(&mut self, ticket: RequestId, flow: u64, width: u64) -> QueuePosition {
-        let load = |index: &u64| {
-            let load = |it: &Queue| (it.waiting.len(), it.served.max(self.clock));
-            self.queues.get(index).map_or((0, self.clock), load)
-        };
-        let hand = deal(flow, self.terms.queues, self.terms.hand);
-        let index = hand.into_iter().min_by_key(load).unwrap_or_default();
+        let hand = deal(flow, self.config.queues, self.config.hand);
+        let index =
+            hand.into_iter().min_by_key(|index| self.measure_load(*index)).unwrap_or_default();
         let width = width.clamp(1, (self.nominal / 2).saturating_add(1));
         let queue = self.queues.entry(index).or_default();
         if queue.waiting.is_empty() {
@@ -91,77 +89,91 @@ impl PriorityLevel {
         QueuePosition { ticket, queue: index, width }
     }
 
+    /// Returns a queue's length and, to break ties, the service that it has received.
+    fn measure_load(&self, index: u64) -> (usize, u64) {
+        match self.queues.get(&index) {
+            Some(queue) => (queue.waiting.len(), queue.served.max(self.clock)),
+            None => (0, self.clock),
+        }
+    }
+
     /// Returns true if the request's queue exceeds its length limit.
-    pub(super) fn is_overfull(&self, place: QueuePosition) -> bool {
-        let queue = self.queues.get(&place.queue);
-        queue.is_some_and(|queue| queue.waiting.len() as u64 > self.terms.length)
+    pub(super) fn is_overfull(&self, position: QueuePosition) -> bool {
+        let queue = self.queues.get(&position.queue);
+        queue.is_some_and(|queue| queue.waiting.len() as u64 > self.config.length)
     }
 
     /// Returns the next request to dispatch, if it fits.
     pub(super) fn next(&self, capacity: u64) -> Option<QueuePosition> {
-        let first = self.first(|_| true)?;
+        let first = self.find_earliest(|_| true)?;
         // Wide requests occupy a thread, and borrowed seats add no threads. An idle level always admits one, even if it has since shrunk.
-        let widely = self.used_widely.saturating_add(first.width);
-        let is_too_wide = first.width > 1 && widely > self.nominal;
+        let wide_seats = self.used_by_wide.saturating_add(first.width);
+        let is_too_wide = first.width > 1 && wide_seats > self.nominal;
         if self.used == 0 || (self.used.saturating_add(first.width) <= capacity && !is_too_wide) {
             return Some(first);
         }
         // Narrow requests may overtake the wide one if it will still fit once the earlier wide requests finish.
-        let narrowly = self.used.saturating_sub(self.used_widely);
-        let has_capacity = self.used < capacity && narrowly.saturating_add(first.width) < capacity;
-        self.first(|width| width == 1).filter(|_| has_capacity)
+        let narrow_seats = self.used.saturating_sub(self.used_by_wide);
+        let has_capacity =
+            self.used < capacity && narrow_seats.saturating_add(first.width) < capacity;
+        if has_capacity { self.find_earliest(|width| width == 1) } else { None }
     }
 
     /// Returns the queue head with the earliest virtual finish time.
-    fn first(&self, wanted: impl Fn(u64) -> bool) -> Option<QueuePosition> {
+    fn find_earliest(&self, accepts_width: impl Fn(u64) -> bool) -> Option<QueuePosition> {
         let heads = self.queues.iter().filter_map(|(index, queue)| {
             let (&ticket, &width) = queue.waiting.first_key_value()?;
-            let place = QueuePosition { ticket, queue: *index, width };
-            wanted(width)
-                .then_some((queue.served.saturating_add(width.saturating_mul(GUESS_MICROS)), place))
+            let position = QueuePosition { ticket, queue: *index, width };
+            accepts_width(width).then_some((
+                queue.served.saturating_add(width.saturating_mul(GUESS_MICROS)),
+                position,
+            ))
         });
-        heads.min_by_key(|(end, place)| (*end, place.ticket)).map(|(_, place)| place)
+        heads
+            .min_by_key(|(finish_time, position)| (*finish_time, position.ticket))
+            .map(|(_, position)| position)
     }
 
     /// Removes a request from its queue and gives it its seats.
-    pub(super) fn seat(&mut self, place: QueuePosition) {
-        let Some(queue) = self.queues.get_mut(&place.queue) else { return };
-        queue.waiting.remove(&place.ticket);
+    pub(super) fn seat(&mut self, position: QueuePosition) {
+        let Some(queue) = self.queues.get_mut(&position.queue) else { return };
+        queue.waiting.remove(&position.ticket);
         queue.seated += 1;
         self.clock = self.clock.max(queue.served);
-        queue.served = queue.served.saturating_add(place.width.saturating_mul(GUESS_MICROS));
+        queue.served = queue.served.saturating_add(position.width.saturating_mul(GUESS_MICROS));
         self.waiting -= 1;
-        self.used = self.used.saturating_add(place.width);
-        self.used_widely =
-            self.used_widely.saturating_add(if place.width > 1 { place.width } else { 0 });
+        self.used = self.used.saturating_add(position.width);
+        self.used_by_wide =
+            self.used_by_wide.saturating_add(if position.width > 1 { position.width } else { 0 });
     }
 
     /// Removes a queued request.
-    pub(super) fn withdraw(&mut self, place: QueuePosition) {
-        let Some(queue) = self.queues.get_mut(&place.queue) else { return };
-        queue.waiting.remove(&place.ticket);
+    pub(super) fn withdraw(&mut self, position: QueuePosition) {
+        let Some(queue) = self.queues.get_mut(&position.queue) else { return };
+        queue.waiting.remove(&position.ticket);
         self.waiting -= 1;
-        self.forget();
+        self.drop_idle_queues();
     }
 
     /// Releases seats that were held for `held_micros`.
-    pub(super) fn release(&mut self, place: QueuePosition, held_micros: u64) {
-        let Some(queue) = self.queues.get_mut(&place.queue) else { return };
+    pub(super) fn release(&mut self, position: QueuePosition, held_micros: u64) {
+        let Some(queue) = self.queues.get_mut(&position.queue) else { return };
         queue.seated -= 1;
         queue.served = queue
             .served
-            .saturating_add(place.width.saturating_mul(held_micros))
-            .saturating_sub(place.width.saturating_mul(GUESS_MICROS));
-        self.used = self.used.saturating_sub(place.width);
-        self.used_widely =
-            self.used_widely.saturating_sub(if place.width > 1 { place.width } else { 0 });
-        self.forget();
+            .saturating_add(position.width.saturating_mul(held_micros))
+            .saturating_sub(position.width.saturating_mul(GUESS_MICROS));
+        self.used = self.used.saturating_sub(position.width);
+        self.used_by_wide =
+            self.used_by_wide.saturating_sub(if position.width > 1 { position.width } else { 0 });
+        self.drop_idle_queues();
     }
 
     /// Drops idle queues. Past service is irrelevant when no request is waiting.
-    fn forget(&mut self) {
+    fn drop_idle_queues(&mut self) {
         let is_ahead = |queue: &Queue| self.waiting > 0 && queue.served > self.clock;
-        self.queues.retain(|_, it| it.seated > 0 || !it.waiting.is_empty() || is_ahead(it));
+        self.queues
+            .retain(|_, queue| queue.seated > 0 || !queue.waiting.is_empty() || is_ahead(queue));
     }
 
     #[cfg(test)]
@@ -181,15 +193,16 @@ fn percent(seats: u64, percent: u64) -> u64 {
 )]
 pub(super) fn deal(mut flow: u64, queues: u64, hand: u64) -> Vec<u64> {
     let mut dealt = Vec::new();
-    for left in (1..=queues).rev().take(hand as usize) {
-        let (mut card, mut place) = (flow % left, 0);
-        flow /= left;
+    for remaining in (1..=queues).rev().take(hand as usize) {
+        let mut card = flow % remaining;
+        let mut position = 0;
+        flow /= remaining;
         // The card indexes the queues that have not been dealt yet.
-        while dealt.get(place).is_some_and(|taken| *taken <= card) {
+        while dealt.get(position).is_some_and(|taken| *taken <= card) {
             card += 1;
-            place += 1;
+            position += 1;
         }
-        dealt.insert(place, card);
+        dealt.insert(position, card);
     }
     dealt
 }

@@ -10,12 +10,12 @@ fn asked(text: &str) -> RequestInfo {
     let mut next = || words.next().expect("a word");
     let (verb, first) = (next(), next());
     if first.starts_with('/') {
-        return RequestInfo { verb, path: first, object: None, reader: ServedBy::This };
+        return RequestInfo { verb, path: first, object: None, served_by: ServedBy::This };
     }
     let (resource, subresource, namespace, name) = (next(), next(), next(), next());
     let object =
         Object { api_group: first, resource, subresource, namespace, name, ..Object::default() };
-    RequestInfo { verb, path: String::new(), object: Some(object), reader: ServedBy::This }
+    RequestInfo { verb, path: String::new(), object: Some(object), served_by: ServedBy::This }
 }
 
 fn policy(policy: Value) -> Policy {
@@ -53,7 +53,7 @@ fn rules_match_as_in_kubernetes() {
         rule["level"] = json!("Metadata");
         let policy = policy(json!({"rules": [rule]}));
         let fits =
-            |text| if policy.verdict(Some(&anna), &asked(text)).is_some() { '1' } else { '0' };
+            |text| if policy.evaluate(Some(&anna), &asked(text)).is_some() { '1' } else { '0' };
         assert_eq!(all.into_iter().map(fits).collect::<String>(), expected, "{rule}");
     }
 }
@@ -67,12 +67,12 @@ fn first_matching_rule_wins_and_inherits_policy_omissions() {
             {"level": "RequestResponse"},
         ]}),
     );
-    assert_eq!(policy.verdict(Some(&User::admin()), &asked("get /version")), None);
+    assert_eq!(policy.evaluate(Some(&User::admin()), &asked("get /version")), None);
     let omitted = vec![Stage::RequestReceived, Stage::ResponseStarted];
     let second = AuditDecision { level: Level::Request, omitted, omits_managed_fields: false };
-    assert_eq!(policy.verdict(None, &asked("get /version")), Some(second));
+    assert_eq!(policy.evaluate(None, &asked("get /version")), Some(second));
     let omitted = vec![Stage::RequestReceived];
     let third =
         AuditDecision { level: Level::RequestResponse, omitted, omits_managed_fields: true };
-    assert_eq!(policy.verdict(None, &asked("post /version")), Some(third));
+    assert_eq!(policy.evaluate(None, &asked("post /version")), Some(third));
 }

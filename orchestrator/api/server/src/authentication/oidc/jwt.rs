@@ -53,15 +53,16 @@ enum PublicKey {
 }
 
 impl<'a> Token<'a> {
+    /// Splits and decodes a compact JWT. Returns `None` if it is too long, is malformed or has critical extensions.
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         if text.len() > TOKEN_BYTES_MAX {
             return None;
         }
         let (signed, signature) = text.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
-        let header: Header = serde_json::from_slice(&bytes(header)?).ok()?;
-        let claims: Value = serde_json::from_slice(&bytes(claims)?).ok()?;
-        let signature = bytes(signature)?;
+        let header: Header = serde_json::from_slice(&decode_base64url(header)?).ok()?;
+        let claims: Value = serde_json::from_slice(&decode_base64url(claims)?).ok()?;
+        let signature = decode_base64url(signature)?;
         (header.crit.is_empty() && claims.is_object()).then_some(Self {
             header,
             claims,
@@ -86,18 +87,20 @@ impl KeySet {
 }
 
 impl Key {
+    /// Parses a JWK. Returns `None` unless it is a signing key for RSA, P-256 or P-384.
     fn read(key: &Value) -> Option<Self> {
         let text = |field: &str| key[field].as_str().unwrap_or_default();
-        let part = |field: &str| bytes(text(field).trim_end_matches('='));
+        let decode_field = |field: &str| decode_base64url(text(field).trim_end_matches('='));
         // Some providers add a leading sign byte.
-        let number = |field| Some(part(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
-        let point = || Some([vec![4], part("x")?, part("y")?].concat());
+        let decode_integer =
+            |field| Some(decode_field(field)?.into_iter().skip_while(|byte| *byte == 0).collect());
+        let decode_point = || Some([vec![4], decode_field("x")?, decode_field("y")?].concat());
         let public = match (text("use"), text("kty"), text("crv")) {
             ("" | "sig", "RSA", _) => {
-                PublicKey::Rsa { modulus: number("n")?, exponent: number("e")? }
+                PublicKey::Rsa { modulus: decode_integer("n")?, exponent: decode_integer("e")? }
             }
-            ("" | "sig", "EC", "P-256") => PublicKey::P256(point()?),
-            ("" | "sig", "EC", "P-384") => PublicKey::P384(point()?),
+            ("" | "sig", "EC", "P-256") => PublicKey::P256(decode_point()?),
+            ("" | "sig", "EC", "P-384") => PublicKey::P384(decode_point()?),
             _ => return None,
         };
         Some(Self { id: text("kid").to_owned(), algorithm: text("alg").to_owned(), public })
@@ -105,11 +108,13 @@ impl Key {
 }
 
 impl PublicKey {
+    /// Verifies the token's signature, provided that the token's algorithm fits this type of key.
     fn has_signed(&self, token: &Token<'_>) -> bool {
-        let (signed, signature) = (token.signed.as_bytes(), &token.signature);
+        let signed = token.signed.as_bytes();
+        let signature = &token.signature;
         let verified = match (self, token.header.alg.as_str()) {
             (Self::Rsa { modulus, exponent }, algorithm) => {
-                let how = match algorithm {
+                let parameters = match algorithm {
                     "RS256" => &signature::RSA_PKCS1_2048_8192_SHA256,
                     "RS384" => &signature::RSA_PKCS1_2048_8192_SHA384,
                     "RS512" => &signature::RSA_PKCS1_2048_8192_SHA512,
@@ -118,7 +123,8 @@ impl PublicKey {
                     "PS512" => &signature::RSA_PSS_2048_8192_SHA512,
                     _ => return false,
                 };
-                RsaPublicKeyComponents { n: modulus, e: exponent }.verify(how, signed, signature)
+                RsaPublicKeyComponents { n: modulus, e: exponent }
+                    .verify(parameters, signed, signature)
             }
             (Self::P256(point), "ES256") => {
                 UnparsedPublicKey::new(&signature::ECDSA_P256_SHA256_FIXED, point)
@@ -134,7 +140,7 @@ impl PublicKey {
     }
 }
 
-fn bytes(part: &str) -> Option<Vec<u8>> {
+fn decode_base64url(part: &str) -> Option<Vec<u8>> {
     URL_SAFE_NO_PAD.decode(part).ok()
 }
 

@@ -15,7 +15,7 @@ use tokio::runtime::Handle;
 use super::jwt::KeySet;
 use crate::environment::Environment;
 use crate::webhook_client::{
-    CallLimits, ServerLocation, WebhookClient, WebhookRequest, WebhookTarget,
+    CallError, CallLimits, ServerLocation, WebhookClient, WebhookRequest, WebhookTarget,
 };
 
 /// Minimum interval between refreshes. A new key may stay unknown for this long.
@@ -45,10 +45,25 @@ pub(super) struct KeyCache {
 struct State {
     keys: Arc<KeySet>,
     fetched_at: Option<Duration>,
-    asked_at: Option<Duration>,
-    coming: Option<PendingFetch>,
+    requested_at: Option<Duration>,
+    pending: Option<PendingFetch>,
     /// The error of the last refresh.
     failure: Option<String>,
+}
+
+/// Error from fetching a provider's keys.
+#[derive(Debug, thiserror::Error)]
+enum FetchError {
+    #[error("{url}: {source}")]
+    Request { url: String, source: CallError },
+    #[error("{url}: {source}")]
+    Json { url: String, source: serde_json::Error },
+    #[error("the issuer in {discovery} does not match {issuer}")]
+    IssuerMismatch { discovery: String, issuer: String },
+    #[error("the OIDC discovery document {discovery} has no jwks_uri with an https URL")]
+    NoJwksUri { discovery: String },
+    #[error("the JWKS at {url} has no keys")]
+    NoKeys { url: String },
 }
 
 /// Handle to an in-flight refresh.
@@ -96,39 +111,49 @@ impl KeyCache {
         environment: &Environment,
         runtime: &Handle,
     ) -> Option<PendingFetch> {
-        let (mut state, now) = (self.state(), environment.clock.now().monotonic);
-        if state.coming.is_some()
-            || state.asked_at.is_some_and(|at| now < at.saturating_add(INTERVAL))
+        let mut state = self.state();
+        let now = environment.clock.now().monotonic;
+        if state.pending.is_some()
+            || state.requested_at.is_some_and(|at| now < at.saturating_add(INTERVAL))
         {
-            return state.coming.clone();
+            return state.pending.clone();
         }
-        let (done, coming) = oneshot::channel();
-        (state.asked_at, state.coming) = (Some(now), Some(PendingFetch(coming.shared())));
-        let (cache, callbacks) = (Arc::clone(self), Arc::clone(&environment.callbacks));
+        let (done, completion) = oneshot::channel();
+        state.requested_at = Some(now);
+        state.pending = Some(PendingFetch(completion.shared()));
+        let cache = Arc::clone(self);
+        let callbacks = Arc::clone(&environment.callbacks);
         runtime.spawn(async move {
             let fetched = cache.source.fetch(&*callbacks).await;
-            cache.take(fetched, now);
+            cache.finish_refresh(fetched, now);
             drop(done);
         });
-        state.coming.clone()
+        state.pending.clone()
     }
 
-    fn take(&self, fetched: Result<KeySet, String>, asked_at: Duration) {
+    /// Stores the result of a refresh. A failure keeps the cached keys, and is logged only if the previous refresh succeeded.
+    fn finish_refresh(&self, fetched: Result<KeySet, FetchError>, requested_at: Duration) {
         let mut state = self.state();
-        state.coming = None;
+        state.pending = None;
         match fetched {
             Ok(keys) => {
-                (state.fetched_at, state.failure) = (Some(asked_at), None);
+                state.fetched_at = Some(requested_at);
+                state.failure = None;
                 if *state.keys != keys {
                     state.keys = Arc::new(keys);
                 }
             }
-            Err(why) => {
+            Err(error) => {
+                let message = error.to_string();
                 if state.failure.is_none() {
                     let issuer = &self.source.issuer;
-                    tracing::warn!(issuer, why, "cannot fetch the keys of an identity provider");
+                    tracing::warn!(
+                        issuer,
+                        why = message,
+                        "cannot fetch the keys of an identity provider"
+                    );
                 }
-                state.failure = Some(why);
+                state.failure = Some(message);
             }
         }
     }
@@ -139,27 +164,30 @@ impl KeyCache {
 }
 
 impl Source {
-    async fn fetch(&self, callbacks: &dyn WebhookClient) -> Result<KeySet, String> {
-        let about = self.get(callbacks, &self.discovery).await?;
-        if about["issuer"] != self.issuer {
-            return Err(format!("the issuer in {} does not match {}", self.discovery, self.issuer));
+    /// Fetches the discovery document, and then the key set that it refers to.
+    async fn fetch(&self, callbacks: &dyn WebhookClient) -> Result<KeySet, FetchError> {
+        let document = self.get(callbacks, &self.discovery).await?;
+        if document["issuer"] != self.issuer {
+            return Err(FetchError::IssuerMismatch {
+                discovery: self.discovery.clone(),
+                issuer: self.issuer.clone(),
+            });
         }
-        let Some(url) = about["jwks_uri"].as_str().filter(|url| url.starts_with("https://")) else {
-            return Err(format!(
-                "the OIDC discovery document {} has no jwks_uri with an https URL",
-                self.discovery
-            ));
+        let Some(url) = document["jwks_uri"].as_str().filter(|url| url.starts_with("https://"))
+        else {
+            return Err(FetchError::NoJwksUri { discovery: self.discovery.clone() });
         };
-        KeySet::read(&self.get(callbacks, url).await?)
-            .ok_or_else(|| format!("the JWKS at {url} has no keys"))
+        let key_set = self.get(callbacks, url).await?;
+        KeySet::read(&key_set).ok_or_else(|| FetchError::NoKeys { url: url.to_owned() })
     }
 
-    async fn get(&self, callbacks: &dyn WebhookClient, url: &str) -> Result<Value, String> {
+    async fn get(&self, callbacks: &dyn WebhookClient, url: &str) -> Result<Value, FetchError> {
         let authorities = self.authorities.clone().into_bytes();
-        let callee = WebhookTarget { place: ServerLocation::Url(url.to_owned()), authorities };
+        let target = WebhookTarget { place: ServerLocation::Url(url.to_owned()), authorities };
         let call = WebhookRequest { follow_redirects: true, ..WebhookRequest::default() };
-        let text = callbacks.send(&callee, call, FETCH_LIMITS).await;
-        let text = text.map_err(|error| format!("{url}: {error}"))?;
-        serde_json::from_slice(&text).map_err(|error| format!("{url}: {error}"))
+        let text = callbacks.send(&target, call, FETCH_LIMITS).await;
+        let text = text.map_err(|source| FetchError::Request { url: url.to_owned(), source })?;
+        serde_json::from_slice(&text)
+            .map_err(|source| FetchError::Json { url: url.to_owned(), source })
     }
 }

@@ -88,34 +88,37 @@ impl Provider {
     pub(super) fn is_audience(&self, claims: &Value) -> bool {
         one_or_more(&claims["aud"])
             .iter()
-            .any(|it| self.issuer.audiences.iter().any(|own| it == own))
+            .any(|audience| self.issuer.audiences.iter().any(|accepted| audience == accepted))
     }
 
     /// Maps the claims of a verified token to a user.
     pub(super) fn user(&self, claims: &Value) -> Result<User, SignInError> {
-        let wrong = |claim: &str| SignInError::Claim(claim.to_owned());
+        let invalid_claim = |claim: &str| SignInError::Claim(claim.to_owned());
         for RequiredClaim { claim, required_value } in &self.claim_validation_rules {
             if claims[claim] != *required_value {
-                return Err(wrong(claim));
+                return Err(invalid_claim(claim));
             }
         }
         let Mappings { username, groups, uid } = &self.claim_mappings;
         // An unverified email address proves nothing.
-        if username.claim == "email" && claims.get("email_verified").is_some_and(|it| *it != true) {
-            return Err(wrong("email_verified"));
+        if username.claim == "email"
+            && claims.get("email_verified").is_some_and(|verified| *verified != true)
+        {
+            return Err(invalid_claim("email_verified"));
         }
-        let name = username.name(&claims[&username.claim])?;
+        let name = username.map_name(&claims[&username.claim])?;
         if is_reserved(&name) || name == User::admin().name {
             return Err(SignInError::Reserved(name));
         }
-        let listed =
+        let claimed_groups =
             if groups.claim.is_empty() { &[][..] } else { one_or_more(&claims[&groups.claim]) };
         // A group with an unsafe name is dropped, so that it does not lock its members out.
-        let listed = listed.iter().filter(|group| group.as_str().is_none_or(is_safe_name));
-        let listed = listed.map(|group| groups.name(group));
-        let mut groups = listed.collect::<Result<Vec<_>, _>>()?;
+        let claimed_groups =
+            claimed_groups.iter().filter(|group| group.as_str().is_none_or(is_safe_name));
+        let claimed_groups = claimed_groups.map(|group| groups.map_name(group));
+        let mut groups = claimed_groups.collect::<Result<Vec<_>, _>>()?;
         groups.retain(|group| !is_reserved(group));
-        let uid = (!uid.claim.is_empty()).then(|| uid.name(&claims[&uid.claim])).transpose()?;
+        let uid = (!uid.claim.is_empty()).then(|| uid.map_name(&claims[&uid.claim])).transpose()?;
         let credential = claims["jti"].as_str().map(|id| {
             ("authentication.kubernetes.io/credential-id".to_owned(), vec![format!("JTI={id}")])
         });
@@ -129,7 +132,7 @@ impl Provider {
 
 impl Mapping {
     /// Validates a user or group name from a claim, and adds the prefix.
-    fn name(&self, value: &Value) -> Result<String, SignInError> {
+    fn map_name(&self, value: &Value) -> Result<String, SignInError> {
         let text = value.as_str().filter(|text| is_safe_name(text));
         let text = text.ok_or_else(|| SignInError::Claim(self.claim.clone()))?;
         Ok(format!("{}{text}", self.prefix))
@@ -143,7 +146,7 @@ fn is_safe_name(text: &str) -> bool {
 }
 
 /// Checks that a token is currently valid and returns its expiry. Times are Unix seconds.
-pub(super) fn lifetime(claims: &Value, now: i64) -> Result<i64, SignInError> {
+pub(super) fn check_lifetime(claims: &Value, now: i64) -> Result<i64, SignInError> {
     let time = |claim: &str| {
         let seconds = claims[claim].as_f64().ok_or_else(|| SignInError::Claim(claim.to_owned()));
         seconds.map(|seconds| seconds as i64)

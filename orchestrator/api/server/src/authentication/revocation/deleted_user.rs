@@ -20,21 +20,23 @@ const UNKNOWN_USER_GRACE: Duration = Duration::from_secs(5);
 pub(crate) type DisconnectSignal = Shared<BoxFuture<'static, ()>>;
 
 /// Returns a future that completes when the user is deleted. It never completes for users that cannot be deleted.
-pub(crate) fn of(user: &User, store: &Arc<dyn StoreHandle>) -> DisconnectSignal {
+pub(crate) fn watch_deletion(user: &User, store: &Arc<dyn StoreHandle>) -> DisconnectSignal {
     let Some(key) = person::record_of(user) else { return pending().boxed().shared() };
-    let (user, store) = (user.clone(), Arc::clone(store));
-    async move { removed(&user, &key, &*store).await }.boxed().shared()
+    let user = user.clone();
+    let store = Arc::clone(store);
+    async move { wait_for_deletion(&user, &key, &*store).await }.boxed().shared()
 }
 
 /// Combines two futures into one that completes as soon as either does.
-pub(crate) fn or(
-    one: DisconnectSignal,
+pub(crate) fn combine(
+    signal: DisconnectSignal,
     other: impl Future<Output = ()> + Send + 'static,
 ) -> DisconnectSignal {
-    select(one, other.boxed()).map(drop).boxed().shared()
+    select(signal, other.boxed()).map(drop).boxed().shared()
 }
 
-async fn removed(user: &User, key: &str, store: &dyn StoreHandle) {
+/// Completes when the user is no longer on record, or when the user's record at `key` cannot be watched.
+async fn wait_for_deletion(user: &User, key: &str, store: &dyn StoreHandle) {
     if !person::is_on_record(user, &store.local()) {
         tokio::time::sleep(UNKNOWN_USER_GRACE).await;
     }

@@ -125,7 +125,7 @@ impl Keys {
     /// Loads a stored record. Fails if it has no keys or an invalid one.
     pub fn read(record: &[u8]) -> Result<Self, KeyError> {
         let ring = StoredKey::ring(record)?;
-        ring.entries().map(|it| Key::read(&it.key)).collect::<Result<_, _>>().map(Self)
+        ring.entries().map(|entry| Key::read(&entry.key)).collect::<Result<_, _>>().map(Self)
     }
 
     /// Returns the key IDs, with the signing key first.
@@ -154,9 +154,9 @@ impl Keys {
     ) -> Result<String, KeyError> {
         let key = self.0.first().ok_or(KeyError::None)?;
         let header = json!({"alg": ALGORITHM, "kid": key.id, "typ": token_type});
-        let part = |text: &str| URL_SAFE_NO_PAD.encode(text);
+        let encode = |text: &str| URL_SAFE_NO_PAD.encode(text);
         let signed =
-            format!("{}.{}", part(&header.to_string()), part(&serde_json::to_string(claims)?));
+            format!("{}.{}", encode(&header.to_string()), encode(&serde_json::to_string(claims)?));
         let signature = key.pair.sign(&SystemRandom::new(), signed.as_bytes())?;
         Ok(format!("{signed}.{}", URL_SAFE_NO_PAD.encode(signature)))
     }
@@ -168,26 +168,26 @@ impl Keys {
     }
 
     /// Verifies a token with the given `typ` header. Rejects other types.
-    pub(crate) fn verify_as<Said: DeserializeOwned>(
+    pub(crate) fn verify_as<Payload: DeserializeOwned>(
         &self,
         token_type: &str,
         token: &str,
-    ) -> Option<Said> {
+    ) -> Option<Payload> {
         if token.len() > TOKEN_BYTES_MAX {
             return None;
         }
         let (signed, signature) = token.rsplit_once('.')?;
         let (header, claims) = signed.split_once('.')?;
-        let bytes = |part: &str| URL_SAFE_NO_PAD.decode(part).ok();
-        let header = bytes(header)?;
+        let decode = |part: &str| URL_SAFE_NO_PAD.decode(part).ok();
+        let header = decode(header)?;
         let header: Header<'_> = serde_json::from_slice(&header).ok()?;
-        let signature = bytes(signature)?;
+        let signature = decode(signature)?;
         let key = self.0.iter().find(|key| key.id == header.kid && header.typ == token_type)?;
         let public = UnparsedPublicKey::new(&ECDSA_P256_SHA256_FIXED, key.pair.public_key());
         if header.alg != ALGORITHM || public.verify(signed.as_bytes(), &signature).is_err() {
             return None;
         }
-        serde_json::from_slice(&bytes(claims)?).ok()
+        serde_json::from_slice(&decode(claims)?).ok()
     }
 
     /// Returns the public keys as a JWK Set (RFC 7517) for external verifiers.
@@ -199,8 +199,8 @@ impl Keys {
 }
 
 impl Key {
-    fn read(kept: &StoredKey) -> Result<Self, KeyError> {
-        let private = STANDARD.decode(&kept.private);
+    fn read(stored: &StoredKey) -> Result<Self, KeyError> {
+        let private = STANDARD.decode(&stored.private);
         let private = private.map_err(|error| KeyError::Rejected(error.to_string()))?;
         let random = SystemRandom::new();
         let pair = EcdsaKeyPair::from_pkcs8(&ECDSA_P256_SHA256_FIXED_SIGNING, &private, &random)?;

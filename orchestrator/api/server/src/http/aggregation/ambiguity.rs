@@ -7,6 +7,7 @@ use crate::query::decode;
 use crate::request_info::RequestInfo;
 use crate::status::Status;
 
+/// Rejects encoded slashes, empty and dot segments, and methods that have no clear verb for the path.
 pub(super) fn reject(
     method: &Method,
     path: &str,
@@ -39,7 +40,7 @@ mod tests {
     fn code(method: &str, path: &str) -> Option<u16> {
         let (method, path) = (method.parse().expect("a method"), format!("/apis/g/v{path}"));
         let request_info =
-            RequestInfo::of(&method, &path.parse().expect("a URI"), ServedBy::Aggregated);
+            RequestInfo::parse(&method, &path.parse().expect("a URI"), ServedBy::Aggregated);
         reject(&method, &path, &request_info).err().map(|status| status.code)
     }
 

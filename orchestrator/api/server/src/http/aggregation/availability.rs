@@ -21,25 +21,29 @@ pub(super) fn ready_addresses(
     port: u16,
 ) -> Result<Vec<String>, Availability> {
     let ObjectKey { namespace, name, .. } = service;
-    let called = format!("service/{name} in {namespace:?}");
+    let description = format!("service/{name} in {namespace:?}");
     let service = view.get(&service.storage_key()).map(|record| parse(record));
-    let service = service.ok_or_else(|| ("ServiceNotFound", format!("{called} is not present")))?;
+    let service =
+        service.ok_or_else(|| ("ServiceNotFound", format!("{description} is not present")))?;
     let number = port.to_string();
-    let port = service_endpoints::port_name(&service, &number)
-        .map_err(|_| ("ServicePortError", format!("{called} is not listening on port {port}")))?;
+    let port = service_endpoints::port_name(&service, &number).map_err(|_| {
+        ("ServicePortError", format!("{description} is not listening on port {port}"))
+    })?;
     let prefix = slices(namespace);
-    let is_its =
-        |it: &Value| object::label(it, "kubernetes.io/service-name") == Some(name.as_str());
-    let slices: Vec<Value> = view.range(&prefix).map(|it| parse(it)).filter(is_its).collect();
+    let is_of_service =
+        |slice: &Value| object::label(slice, "kubernetes.io/service-name") == Some(name.as_str());
+    let slices: Vec<Value> =
+        view.range(&prefix).map(|record| parse(record)).filter(is_of_service).collect();
     if slices.is_empty() {
-        return Err(("EndpointsNotFound", format!("cannot find endpointslices for {called}")));
+        return Err(("EndpointsNotFound", format!("cannot find endpointslices for {description}")));
     }
     let ready = service_endpoints::ready(&slices, port, namespace);
     if ready.is_empty() {
-        let why = format!("endpointslices for {called} have no addresses with port name {port:?}");
-        return Err(("MissingEndpoints", why));
+        let message =
+            format!("endpointslices for {description} have no addresses with port name {port:?}");
+        return Err(("MissingEndpoints", message));
     }
-    Ok(ready.iter().map(|it| format!("{}:{}", it.address, it.port)).collect())
+    Ok(ready.iter().map(|endpoint| format!("{}:{}", endpoint.address, endpoint.port)).collect())
 }
 
 /// Returns the store key prefix of a namespace's EndpointSlices.
@@ -55,13 +59,16 @@ pub(super) fn set_condition(
 ) -> Option<Step> {
     let object = parse(record);
     let status = if [PASSED, LOCAL.0].contains(&reason) { "True" } else { "False" };
-    let known = availability(&object).filter(|it| it["status"] == status);
-    if known.is_some_and(|it| it["reason"] == reason && it["message"] == message) {
+    let current = availability(&object).filter(|condition| condition["status"] == status);
+    if current
+        .is_some_and(|condition| condition["reason"] == reason && condition["message"] == message)
+    {
         return None;
     }
-    let since = known.map_or_else(|| now.time().into(), |it| it["lastTransitionTime"].clone());
+    let since = current
+        .map_or_else(|| now.time().into(), |condition| condition["lastTransitionTime"].clone());
     let mut conditions = list_at(&object, &["status", "conditions"]).to_vec();
-    conditions.retain(|it| it["type"] != AVAILABLE);
+    conditions.retain(|condition| condition["type"] != AVAILABLE);
     let condition = json!({"type": AVAILABLE, "status": status, "reason": reason, "message": message, "lastTransitionTime": since});
     conditions.insert(0, condition);
     let metadata =

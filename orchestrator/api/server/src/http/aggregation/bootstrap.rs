@@ -28,10 +28,13 @@ const MANAGED: &str = "kube-aggregator.kubernetes.io/automanaged";
 const BACKOFF_MAX: Duration = Duration::from_secs(60);
 
 impl Aggregator {
-    pub(super) async fn keep_fixtures(&self, front: &dyn FrontProxy) {
-        let (store, mut pause) = (self.pipeline.store(), RETRY_DELAY);
+    /// While this voter leads, keeps the ConfigMap and the local APIServices up to date. Never returns.
+    pub(super) async fn reconcile_bootstrap_objects(&self, front: &dyn FrontProxy) {
+        let store = self.pipeline.store();
+        let mut backoff = RETRY_DELAY;
         let config_map = ObjectKey::new(resources::CONFIG_MAPS, namespace::SYSTEM, CONFIG_MAP);
-        let (stored, all) = (config_map.storage_key(), prefix());
+        let config_map_key = config_map.storage_key();
+        let api_services = prefix();
         loop {
             let standing = store.standing();
             if !standing.leads {
@@ -39,28 +42,28 @@ impl Aggregator {
                 continue;
             }
             let view = store.local();
-            let seen = view.revision();
-            let mut steps = local_services(&view, self.pipeline.now());
-            steps.extend(authentication(&view, &config_map, front));
+            let revision = view.revision();
+            let mut steps = plan_local_services(&view, self.pipeline.now());
+            steps.extend(plan_config_map(&view, &config_map, front));
             drop(view);
-            let made =
+            let results =
                 step_executor::make_all(&self.pipeline, &User::system("aggregator"), steps).await;
-            if let Some(status) = made.into_iter().find_map(Result::err) {
+            if let Some(status) = results.into_iter().find_map(Result::err) {
                 // In a new cluster the namespace may not be there yet.
                 tracing::debug!(
                     message = status.message,
                     "cannot write the aggregation layer's ConfigMap and APIServices yet"
                 );
-                tokio::time::sleep(pause).await;
-                pause = BACKOFF_MAX.min(pause.saturating_mul(2));
+                tokio::time::sleep(backoff).await;
+                backoff = BACKOFF_MAX.min(backoff.saturating_mul(2));
                 continue;
             }
-            pause = RETRY_DELAY;
+            backoff = RETRY_DELAY;
             tokio::select! {
-                () = self.changed(&all, seen) => {}
-                () = self.changed(&stored, seen) => {}
-                () = self.changed(AUTHORITY, seen) => {}
-                () = self.changed(FRONT_PROXY_AUTHORITY, seen) => {}
+                () = self.wait_for_change(&api_services, revision) => {}
+                () = self.wait_for_change(&config_map_key, revision) => {}
+                () = self.wait_for_change(AUTHORITY, revision) => {}
+                () = self.wait_for_change(FRONT_PROXY_AUTHORITY, revision) => {}
                 _ = store.standing_other_than(standing) => {}
             }
         }
@@ -68,8 +71,8 @@ impl Aggregator {
 }
 
 /// Returns the API write that updates the `extension-apiserver-authentication` ConfigMap, if needed. Unrelated keys are kept.
-fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Option<Step> {
-    let list = |one: &str| json!([one]).to_string();
+fn plan_config_map(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Option<Step> {
+    let list = |item: &str| json!([item]).to_string();
     let data = json!({
         "client-ca-file": front.clients_pem(),
         "requestheader-client-ca-file": front.authority_pem(),
@@ -85,32 +88,33 @@ fn authentication(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Optio
             json!({"apiVersion": "v1", "kind": "ConfigMap", "metadata": metadata, "data": data});
         return Some(Step::Create { resource: resources::CONFIG_MAPS, object });
     };
-    let present = parse(record);
-    let is_true = data.as_object()?.iter().all(|(name, value)| present["data"][name] == *value);
-    let patch = json!({"metadata": {"uid": object::uid(&present)}, "data": data});
-    (!is_true).then(|| Step::Patch { key: key.clone(), subresource: None, patch })
+    let stored = parse(record);
+    let is_current = data.as_object()?.iter().all(|(name, value)| stored["data"][name] == *value);
+    let patch = json!({"metadata": {"uid": object::uid(&stored)}, "data": data});
+    (!is_current).then(|| Step::Patch { key: key.clone(), subresource: None, patch })
 }
 
 /// Returns the API writes that sync local APIServices with this release and mark them all available.
-fn local_services(view: &View, now: Now) -> Vec<Step> {
-    let built_in = kinds::served().iter().map(|it| (&*it.kind.group, &*it.kind.version));
+fn plan_local_services(view: &View, now: Now) -> Vec<Step> {
+    let built_in =
+        kinds::served().iter().map(|resource| (&*resource.kind.group, &*resource.kind.version));
     let mut missing: BTreeMap<String, (&str, &str)> = built_in
         .filter(|(group, version)| is_reserved(group, version))
         .map(|(group, version)| (api_service::key(group, version).name, (group, version)))
         .collect();
     let mut steps = Vec::new();
     for record in view.range(&prefix()) {
-        let present = parse(record);
-        let is_built_in = missing.remove(object::name(&present)).is_some();
-        if !is_built_in && present["spec"]["service"].is_object() {
+        let stored = parse(record);
+        let is_built_in = missing.remove(object::name(&stored)).is_some();
+        if !is_built_in && stored["spec"]["service"].is_object() {
             continue;
         }
-        if is_built_in || object::label(&present, MANAGED) != Some("onstart") {
+        if is_built_in || object::label(&stored, MANAGED) != Some("onstart") {
             steps.extend(availability::set_condition(record, LOCAL, now));
-        } else if object::deletion_timestamp(&present).is_none() {
+        } else if object::deletion_timestamp(&stored).is_none() {
             steps.push(Step::Delete {
-                key: object::key_of(api_service::RESOURCE, &present),
-                uid: object::uid(&present).to_owned(),
+                key: object::key_of(api_service::RESOURCE, &stored),
+                uid: object::uid(&stored).to_owned(),
                 grace_seconds: None,
                 propagation: Propagation::Background,
             });
@@ -118,14 +122,14 @@ fn local_services(view: &View, now: Now) -> Vec<Step> {
     }
     let create = |(name, (group, version)): (String, (&str, &str))| Step::Create {
         resource: api_service::RESOURCE,
-        object: local_service(&name, group, version),
+        object: build_local_service(&name, group, version),
     };
     steps.extend(missing.into_iter().map(create));
     steps
 }
 
-fn local_service(name: &str, group: &str, version: &str) -> Value {
-    let mut spec = json!({"version": version, "groupPriorityMinimum": BUILT_IN.0, "versionPriority": BUILT_IN.1});
+fn build_local_service(name: &str, group: &str, version: &str) -> Value {
+    let mut spec = json!({"version": version, "groupPriorityMinimum": BUILT_IN.group, "versionPriority": BUILT_IN.version});
     if !group.is_empty() {
         spec["group"] = group.into();
     }

@@ -7,6 +7,7 @@ use serde::Deserialize;
 use serde::de::IgnoredAny;
 use serde_json::{Value, json};
 
+use super::error::BackendError;
 use super::proxy::CONNECT_TIMEOUT;
 use super::{Aggregator, Registration};
 use crate::authentication::{MASTERS, User};
@@ -46,19 +47,19 @@ struct Documents {
 }
 
 /// The user that Kubernetes uses for discovery requests. Aggregated servers allow this user's group without a SubjectAccessReview.
-fn user() -> User {
+fn aggregator_user() -> User {
     User::authenticated("system:kube-aggregator", [MASTERS.to_owned()])
 }
 
 impl Aggregator {
     /// Fetches a server's discovery data.
-    pub(super) async fn list(&self, server: &Registration) -> Result<DiscoveryCache, String> {
+    pub(super) async fn list(&self, server: &Registration) -> Result<DiscoveryCache, BackendError> {
         let list: List = match self
-            .get(server, &user(), &format!("/{}", server.path()), CONNECT_TIMEOUT)
+            .get(server, &aggregator_user(), &format!("/{}", server.path()), CONNECT_TIMEOUT)
             .await
         {
             // The server is still available, and clients query its discovery directly.
-            Err(why) if why == super::proxy::TOO_LARGE => return Ok(DiscoveryCache::default()),
+            Err(BackendError::TooLarge) => return Ok(DiscoveryCache::default()),
             list => list?,
         };
         let rows = list.resources.unwrap_or_default().into();
@@ -67,7 +68,7 @@ impl Aggregator {
 
     async fn has_document(&self, server: &Registration) -> bool {
         let documents =
-            self.get::<Documents>(server, &user(), "/openapi/v3", CONNECT_TIMEOUT).await;
+            self.get::<Documents>(server, &aggregator_user(), "/openapi/v3", CONNECT_TIMEOUT).await;
         documents.is_ok_and(|documents| documents.paths.contains_key(&server.path()))
     }
 }
@@ -75,11 +76,11 @@ impl Aggregator {
 impl DiscoveryCache {
     /// Returns the resources and their subresources in aggregated discovery format.
     pub(super) fn resources(&self, server: &Registration) -> Vec<Value> {
-        let mut all = BTreeMap::new();
+        let mut by_name = BTreeMap::new();
         for row in self.rows.iter() {
-            let (name, part) = row.name.split_once('/').unwrap_or((&row.name, ""));
+            let (name, subresource) = row.name.split_once('/').unwrap_or((&row.name, ""));
             // Metrics are subresources whose parent resources are not listed.
-            let resource = all.entry(name).or_insert_with(|| {
+            let resource = by_name.entry(name).or_insert_with(|| {
                 let scope = if row.namespaced { "Namespaced" } else { "Cluster" };
                 let kind = json!({"group": "", "version": "", "kind": ""});
                 json!({"resource": name, "scope": scope, "responseKind": kind, "singularResource": "", "verbs": []})
@@ -90,22 +91,26 @@ impl DiscoveryCache {
                 "kind": row.kind,
             });
             let verbs = json!(row.verbs.as_deref().unwrap_or_default());
-            if part.is_empty() {
-                (resource["responseKind"], resource["verbs"]) = (kind, verbs);
+            if subresource.is_empty() {
+                resource["responseKind"] = kind;
+                resource["verbs"] = verbs;
                 resource["singularResource"] = json!(row.singular_name);
                 for (field, list) in
                     [("shortNames", &row.short_names), ("categories", &row.categories)]
                 {
-                    list.iter().for_each(|list| resource[field] = json!(list));
+                    if let Some(list) = list {
+                        resource[field] = json!(list);
+                    }
                 }
                 continue;
             }
-            let part = json!({"subresource": part, "responseKind": kind, "verbs": verbs});
+            let subresource =
+                json!({"subresource": subresource, "responseKind": kind, "verbs": verbs});
             match &mut resource["subresources"] {
-                Value::Array(parts) => parts.push(part),
-                none => *none = json!([part]),
+                Value::Array(subresources) => subresources.push(subresource),
+                absent => *absent = json!([subresource]),
             }
         }
-        all.into_values().collect()
+        by_name.into_values().collect()
     }
 }

@@ -30,19 +30,28 @@ const ATTEMPTS: usize = 3;
 
 /// The result of the last probe.
 struct Check {
-    /// The probe's inputs: target, whether TLS verification was skipped, and pod addresses.
-    inputs: (WebhookTarget, bool, Vec<String>),
-    verdict: Availability,
+    inputs: ProbeInputs,
+    availability: Availability,
     next: Instant,
+}
+
+/// The settings on which a probe's result depends.
+#[derive(PartialEq)]
+struct ProbeInputs {
+    target: WebhookTarget,
+    insecure_skip_verify: bool,
+    pod_addresses: Vec<String>,
 }
 
 impl Aggregator {
     /// Runs one health check task for each registered aggregated server.
     pub(super) async fn monitor_all(self: &Arc<Self>) {
-        let (mut tasks, mut attended, all) = (JoinSet::new(), BTreeMap::new(), prefix());
+        let mut tasks = JoinSet::new();
+        let mut running = BTreeMap::new();
+        let api_services = prefix();
         loop {
-            let seen = self.sync_tasks(&mut tasks, &mut attended);
-            self.changed(&all, seen).await;
+            let revision = self.sync_tasks(&mut tasks, &mut running);
+            self.wait_for_change(&api_services, revision).await;
         }
     }
 
@@ -50,120 +59,136 @@ impl Aggregator {
     fn sync_tasks(
         self: &Arc<Self>,
         tasks: &mut JoinSet<()>,
-        attended: &mut BTreeMap<String, AbortHandle>,
+        running: &mut BTreeMap<String, AbortHandle>,
     ) -> Revision {
         let view = self.pipeline.store().local();
         let servers = self.registered(&view);
         let is_gone = |name: &String| servers.iter().all(|server| server.name != *name);
-        attended.extract_if(.., |name, _| is_gone(name)).for_each(|(_, task)| task.abort());
-        self.catalogues().retain(|name, _| !is_gone(name));
+        running.extract_if(.., |name, _| is_gone(name)).for_each(|(_, task)| task.abort());
+        self.discovery_caches().retain(|name, _| !is_gone(name));
         while tasks.try_join_next().is_some() {}
         for server in &servers {
             let key = api_service::key(&server.group, &server.version).storage_key();
-            let task = attended.entry(server.name.clone());
+            let task = running.entry(server.name.clone());
             task.or_insert_with(|| tasks.spawn(Arc::clone(self).monitor(key)));
         }
         view.revision()
     }
 
+    /// Keeps checking the APIService at a store key. On the leader, also writes its Available condition.
     async fn monitor(self: Arc<Self>, key: String) {
-        let (store, mut last) = (self.pipeline.store(), None);
+        let store = self.pipeline.store();
+        let mut last = None;
         loop {
-            let (view, standing) = (store.local(), store.standing());
-            let (seen, record) = (view.revision(), view.get(&key).cloned());
-            let found = record.and_then(|record| Some((self.read(&record)?, record)));
-            let Some((server, record)) = found else {
+            let view = store.local();
+            let standing = store.standing();
+            let revision = view.revision();
+            let record = view.get(&key).cloned();
+            let registered = record.and_then(|record| Some((self.read(&record)?, record)));
+            let Some((server, record)) = registered else {
                 drop(view);
-                self.changed(&key, seen).await;
+                self.wait_for_change(&key, revision).await;
                 continue;
             };
-            let ServerLocation::Service { namespace, name, port, .. } = &server.callee.place else {
+            let ServerLocation::Service { namespace, name, port, .. } = &server.target.place else {
                 return;
             };
             let service = ObjectKey::new(resources::SERVICES, namespace, name);
             let pods = availability::ready_addresses(&view, &service, *port);
             drop(view);
-            let ((reason, message), mut next) = self.evaluate(&server, pods, &mut last).await;
+            let ((reason, message), mut next_check) = self.evaluate(&server, pods, &mut last).await;
             let step =
                 availability::set_condition(&record, (reason, &message), self.pipeline.now());
-            if let Some(step) = step.filter(|_| standing.leads)
+            if let Some(step) = step
+                && standing.leads
                 && !self.write(step).await
             {
-                next = Instant::now().saturating_add(RETRY_DELAY);
+                next_check = Instant::now().saturating_add(RETRY_DELAY);
             }
-            let (service, slices) = (service.storage_key(), availability::slices(namespace));
+            let service = service.storage_key();
+            let slices = availability::slices(namespace);
             tokio::select! {
-                () = self.changed(&key, seen) => {}
-                () = self.changed(&service, seen) => {}
-                () = self.changed(&slices, seen) => {}
+                () = self.wait_for_change(&key, revision) => {}
+                () = self.wait_for_change(&service, revision) => {}
+                () = self.wait_for_change(&slices, revision) => {}
                 _ = store.standing_other_than(standing) => {}
-                () = sleep_until(next) => {}
+                () = sleep_until(next_check) => {}
             }
         }
     }
 
-    /// Returns a server's availability and the time of the next check.
+    /// Returns a server's availability and the time of the next check. Reuses the `last` probe until it expires or its inputs change.
     async fn evaluate(
         &self,
         server: &Registration,
         pods: Result<Vec<String>, Availability>,
         last: &mut Option<Check>,
     ) -> (Availability, Instant) {
-        let known = last.take();
+        let previous = last.take();
         let inputs = match pods {
-            Ok(pods) => (server.callee.clone(), server.trusts_anybody, pods),
-            Err(verdict) => {
+            Ok(pod_addresses) => ProbeInputs {
+                target: server.target.clone(),
+                insecure_skip_verify: server.insecure_skip_verify,
+                pod_addresses,
+            },
+            Err(availability) => {
                 self.mark_stale(server);
-                return (verdict, Instant::now().saturating_add(PROBE_INTERVAL));
+                return (availability, Instant::now().saturating_add(PROBE_INTERVAL));
             }
         };
-        let check = match known.filter(|it| it.inputs == inputs && Instant::now() < it.next) {
+        let check = match previous
+            .filter(|check| check.inputs == inputs && Instant::now() < check.next)
+        {
             Some(check) => check,
             None => {
-                let verdict = self.check(server).await;
-                let pause =
-                    if verdict.0 == PASSED { PROBE_INTERVAL } else { FAILURE_PROBE_INTERVAL };
-                Check { inputs, verdict, next: Instant::now().saturating_add(pause) }
+                let availability = self.check(server).await;
+                let interval =
+                    if availability.0 == PASSED { PROBE_INTERVAL } else { FAILURE_PROBE_INTERVAL };
+                Check { inputs, availability, next: Instant::now().saturating_add(interval) }
             }
         };
         let check = last.insert(check);
-        (check.verdict.clone(), check.next)
+        (check.availability.clone(), check.next)
     }
 
     /// Fetches and caches a server's discovery data.
     async fn check(&self, server: &Registration) -> Availability {
-        let mut why = String::new();
+        let mut last_error = String::new();
         for _ in 0..ATTEMPTS {
             match self.list(server).await {
-                Ok(catalogue) => {
-                    self.catalogues().insert(server.name.clone(), catalogue);
+                Ok(discovery) => {
+                    self.discovery_caches().insert(server.name.clone(), discovery);
                     return (PASSED, "all checks passed".to_owned());
                 }
-                Err(error) => why = error,
+                Err(error) => last_error = error.to_string(),
             }
         }
         self.mark_stale(server);
         let path = server.path();
-        ("FailedDiscoveryCheck", format!("failing or missing response from /{path}: {why}"))
+        ("FailedDiscoveryCheck", format!("failing or missing response from /{path}: {last_error}"))
     }
 
     /// Marks the server's discovery data as stale. Stale data is still served.
     fn mark_stale(&self, server: &Registration) {
-        self.catalogues().entry(server.name.clone()).or_default().is_fresh = false;
+        self.discovery_caches().entry(server.name.clone()).or_default().is_fresh = false;
     }
 
     /// Executes an API write and returns whether it succeeded.
     async fn write(&self, step: Step) -> bool {
-        let made = step_executor::make_reported(
+        let result = step_executor::make_reported(
             &self.pipeline,
             &User::system("aggregator"),
             "aggregator",
             step,
         )
         .await;
-        made.inspect_err(|status| {
-            tracing::debug!(message = status.message, "cannot update the APIService status yet");
-        })
-        .is_ok()
+        result
+            .inspect_err(|status| {
+                tracing::debug!(
+                    message = status.message,
+                    "cannot update the APIService status yet"
+                );
+            })
+            .is_ok()
     }
 }

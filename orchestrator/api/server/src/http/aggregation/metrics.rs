@@ -13,7 +13,8 @@ use serde::Deserialize;
 use serde_json::Value;
 
 use super::Aggregator;
-use super::identity::escaped;
+use super::error::BackendError;
+use super::identity::escape;
 use crate::scaling;
 
 /// The custom and external metrics API groups, each with its supported versions, preferred first.
@@ -22,6 +23,22 @@ const EXTERNAL: (&str, &[&str]) = ("external.metrics.k8s.io", &["v1beta1"]);
 
 /// Query timeout, including queueing. Shorter than the autoscaler's ten-second sync period.
 const QUERY_TIMEOUT: Duration = Duration::from_secs(8);
+
+#[derive(Debug, thiserror::Error)]
+enum MetricError {
+    #[error("no APIService of {0} is available")]
+    Unavailable(&'static str),
+    #[error("{0}")]
+    UnknownKind(String),
+    #[error("invalid metric query: a name {0}")]
+    InvalidName(String),
+    #[error("the metrics API did not respond within {:?}", QUERY_TIMEOUT)]
+    TimedOut,
+    #[error(transparent)]
+    Backend(#[from] BackendError),
+    #[error("a metric value is not a valid quantity")]
+    InvalidValue,
+}
 
 /// The response fields common to all versions of the custom and external metrics APIs.
 #[derive(Deserialize)]
@@ -48,60 +65,80 @@ impl Aggregator {
     ///
     /// # Errors
     /// Returns a message for the autoscaler's condition.
-    pub async fn read_metric(&self, namespace: &str, question: &MetricQuery) -> MetricResult {
-        let (group, versions) = match question.about {
+    pub async fn read_metric(&self, namespace: &str, query: &MetricQuery) -> MetricResult {
+        self.fetch_samples(namespace, query).await.map_err(|error| error.to_string())
+    }
+
+    /// Queries the preferred version of the metrics API that is available.
+    async fn fetch_samples(
+        &self,
+        namespace: &str,
+        query: &MetricQuery,
+    ) -> Result<Vec<MetricSample>, MetricError> {
+        let (group, versions) = match query.about {
             MetricSubject::External => EXTERNAL,
             MetricSubject::Pods(_) | MetricSubject::Object(_) => CUSTOM,
         };
-        let server =
-            versions.iter().find_map(|it| self.server(group, it).filter(|it| it.is_available));
-        let server = server.ok_or_else(|| format!("no APIService of {group} is available"))?;
-        let path = format!("/{}/namespaces/{namespace}/{}", server.path(), self.rest(question)?);
-        let ask = async {
-            let _turn = self.metric_queries.acquire(namespace).await;
+        let server = versions
+            .iter()
+            .find_map(|version| self.server(group, version).filter(|server| server.is_available));
+        let server = server.ok_or(MetricError::Unavailable(group))?;
+        let path =
+            format!("/{}/namespaces/{namespace}/{}", server.path(), self.format_path(query)?);
+        let fetching = async {
+            let _permit = self.metric_queries.acquire(namespace).await;
             self.get(&server, &scaling::user(), &path, QUERY_TIMEOUT).await
         };
-        let late = |_| format!("the metrics API did not respond within {QUERY_TIMEOUT:?}");
-        let values: Values = tokio::time::timeout(QUERY_TIMEOUT, ask).await.map_err(late)??;
-        values.items.unwrap_or_default().into_iter().map(reading).collect()
+
+        let values: Values = tokio::time::timeout(QUERY_TIMEOUT, fetching)
+            .await
+            .map_err(|_| MetricError::TimedOut)??;
+        values.items.unwrap_or_default().into_iter().map(parse_sample).collect()
     }
 
     /// Builds the part of the URL after the namespace.
-    fn rest(&self, MetricQuery { metric, series, about }: &MetricQuery) -> Result<String, String> {
-        let (metric, series) = (segment(metric)?, escaped(series));
-        let of = match about {
+    fn format_path(
+        &self,
+        MetricQuery { metric, series, about }: &MetricQuery,
+    ) -> Result<String, MetricError> {
+        let metric = escape_segment(metric)?;
+        let series = escape(series);
+        let subject = match about {
             MetricSubject::External => return Ok(format!("{metric}?labelSelector={series}")),
             MetricSubject::Pods(pods) => {
-                let pods = escaped(pods);
+                let pods = escape(pods);
                 return Ok(format!(
                     "pods/*/{metric}?labelSelector={pods}&metricLabelSelector={series}"
                 ));
             }
             // Always use the autoscaler's own namespace, whatever name is given.
-            MetricSubject::Object(named) if named.group.is_empty() && named.kind == "Namespace" => {
+            MetricSubject::Object(reference)
+                if reference.group.is_empty() && reference.kind == "Namespace" =>
+            {
                 "metrics".to_owned()
             }
-            MetricSubject::Object(named) => {
-                let resource = scaling::resource_of(&self.pipeline, named)?;
-                format!("{}/{}", resource.names, segment(&named.name)?)
+            MetricSubject::Object(reference) => {
+                let resource = scaling::resource_of(&self.pipeline, reference)
+                    .map_err(|error| MetricError::UnknownKind(error.to_string()))?;
+                format!("{}/{}", resource.names, escape_segment(&reference.name)?)
             }
         };
-        Ok(format!("{of}/{metric}?metricLabelSelector={series}"))
+        Ok(format!("{subject}/{metric}?metricLabelSelector={series}"))
     }
 }
 
-fn segment(name: &str) -> Result<String, String> {
+fn escape_segment(name: &str) -> Result<String, MetricError> {
     match names::path_segment(name).first() {
-        Some(reason) => Err(format!("invalid metric query: a name {reason}")),
-        None => Ok(escaped(name)),
+        Some(reason) => Err(MetricError::InvalidName(reason.to_string())),
+        None => Ok(escape(name)),
     }
 }
 
-fn reading(item: Item) -> Result<MetricSample, String> {
+fn parse_sample(item: Item) -> Result<MetricSample, MetricError> {
     let value = match &item.value {
         Value::String(text) => Quantity::parse(text),
         other => Quantity::parse(&other.to_string()),
     };
-    let value = value.map_err(|_| "a metric value is not a valid quantity")?;
+    let value = value.map_err(|_| MetricError::InvalidValue)?;
     Ok(MetricSample { of: item.described_object.name, value_milli: value.milli_value() })
 }

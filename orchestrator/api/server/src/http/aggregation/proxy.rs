@@ -23,68 +23,68 @@ use crate::http::{Reply, RequestContext, Server, request_body};
 use crate::request_info::{Object, RequestInfo};
 use crate::status::Status;
 use crate::streams::{Connection, Reader};
-use crate::webhook_client::{CallError, CallLimits, ServerLocation, TlsOptions, WebhookRequest};
+use crate::webhook_client::{CallLimits, ServerLocation, TlsOptions, WebhookRequest};
 
+use super::error::BackendError;
 use super::{Aggregator, Registration, ambiguity, identity};
 
-/// Error message for an oversized response.
-pub(super) const TOO_LARGE: &str = "the response is too large";
 /// Timeout for connecting and for discovery, as in Kubernetes.
 pub(super) const CONNECT_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for the response headers of requests other than discovery, as in Kubernetes. The body has no timeout.
 const RESPONSE_TIMEOUT: Duration = Duration::from_secs(60);
 /// Size limit for responses that this server parses: a metric for thousands of pods, or a list of ten thousand metrics.
 const RESPONSE_BYTES_MAX: usize = 2 << 20;
-/// Length limit for error messages, which may quote the response and end up in conditions.
-const ERROR_CHARS_MAX: usize = 300;
 
 /// Per-user limits on connections for proxied requests, with a separate pool for each class of request.
 pub(super) struct Connections {
-    usual: Quota<String>,
-    of_documents: Quota<String>,
-    of_administrators: Quota<String>,
+    resources: Quota<String>,
+    discovery: Quota<String>,
+    administrators: Quota<String>,
 }
 
 impl Connections {
     pub(super) fn new() -> Self {
-        let [usual, of_documents, of_administrators] = [
+        let [resources, discovery, administrators] = [
             &sizing::AGGREGATED_REQUESTS,
             &sizing::AGGREGATED_DISCOVERY_REQUESTS,
             &sizing::AGGREGATED_ADMIN_REQUESTS,
         ]
         .map(Quota::new)
         .map(group_by_namespace);
-        Self { usual, of_documents, of_administrators }
+        Self { resources, discovery, administrators }
     }
 
     fn take(&self, user: &User, request_info: &RequestInfo) -> Result<QuotaPermit<String>, Status> {
-        let class = match request_info.object.is_none() {
-            _ if user.is_in(MASTERS) => &self.of_administrators,
-            true => &self.of_documents,
-            false => &self.usual,
+        let class = if user.is_in(MASTERS) {
+            &self.administrators
+        } else if request_info.object.is_none() {
+            &self.discovery
+        } else {
+            &self.resources
         };
         Ok(class.require(user.name.clone(), 1)?)
     }
 }
 
 impl Server {
+    /// Authorizes a request and proxies it to an aggregated API server, under the client's identity.
     pub(in crate::http) async fn handle_remote(
         &self,
         context: &RequestContext<'_>,
         (aggregator, server): (&Aggregator, &Registration),
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
-        let reached = async {
+        let connecting = async {
             let request_info = context.request_info;
             ambiguity::reject(context.method, context.path, request_info)?;
             aggregator.authorize(context, server).await?;
-            let limit =
+            let response_timeout =
                 if request_info.object.is_none() { CONNECT_TIMEOUT } else { RESPONSE_TIMEOUT };
-            let place = aggregator.connections.take(context.user, request_info)?;
-            Ok((aggregator.connect(server, place).await?, limit))
+            let permit = aggregator.connections.take(context.user, request_info)?;
+            Ok((aggregator.connect(server, permit).await?, response_timeout))
         };
-        let (connection, limit) = match reached.await {
-            Ok(reached) => reached,
+        let (connection, response_timeout) = match connecting.await {
+            Ok(connected) => connected,
             Err(status) => {
                 let time = self.clients.limits.refused_body;
                 request_body::discard(request.into_body(), context.user, time).await;
@@ -92,21 +92,22 @@ impl Server {
             }
         };
         let client = request.extensions().get::<IpAddr>().copied();
-        let way = ProxyRoute {
+        let route = ProxyRoute {
             prefix: String::new(),
             rest: context.path,
             client,
             memory: context.memory,
         };
-        let passed =
-            exchange::relay(connection, &way, request, |it| identity::name(it, context.user));
-        let late = |_| {
+        let relaying = exchange::relay(connection, &route, request, |headers| {
+            identity::set_user(headers, context.user)
+        });
+        let timed_out = |_| {
             Status::timeout(format!(
                 "timed out waiting for a response from APIService {}",
                 server.name
             ))
         };
-        let reply = timeout(limit, passed).await.map_err(late)??;
+        let reply = timeout(response_timeout, relaying).await.map_err(timed_out)??;
         if reply.status().is_redirection() && reply.headers().contains_key(LOCATION) {
             // Clients would follow the redirect and send their credentials.
             return Err(exchange::unreachable("it answers with a redirection"));
@@ -134,7 +135,7 @@ impl Aggregator {
     async fn connect(
         &self,
         server: &Registration,
-        place: QuotaPermit<String>,
+        permit: QuotaPermit<String>,
     ) -> Result<Connection, Status> {
         if !server.is_available {
             return Err(Status::service_unavailable(format!(
@@ -142,69 +143,56 @@ impl Aggregator {
                 server.name
             )));
         }
-        let manners = self.manners(server).map_err(exchange::unreachable)?;
-        let opened =
-            self.pipeline.outside().callbacks.connect(&server.callee, &manners, CONNECT_TIMEOUT);
+        let tls_options = self.build_tls_options(server).map_err(exchange::unreachable)?;
+        let opened = self.pipeline.outside().callbacks.connect(
+            &server.target,
+            &tls_options,
+            CONNECT_TIMEOUT,
+        );
         let Connection { reader, writer } =
-            opened.await.map_err(|error| exchange::unreachable(describe_error(error)))?;
-        Ok(Connection { reader: Box::pin(PermitReader { reader, _place: place }), writer })
+            opened.await.map_err(|error| exchange::unreachable(BackendError::from(error)))?;
+        Ok(Connection { reader: Box::pin(PermitReader { reader, _permit: permit }), writer })
     }
 
-    fn manners(&self, server: &Registration) -> Result<TlsOptions, String> {
-        let front =
-            self.front.get().ok_or("the API server has no front-proxy client certificate yet")?;
+    fn build_tls_options(&self, server: &Registration) -> Result<TlsOptions, BackendError> {
+        let front = self.front.get().ok_or(BackendError::NoCertificate)?;
         Ok(TlsOptions {
-            certificate: Some(front.certificate()?),
-            insecure_skip_verify: server.trusts_anybody,
+            certificate: Some(front.certificate().map_err(BackendError::Certificate)?),
+            insecure_skip_verify: server.insecure_skip_verify,
         })
     }
 
-    /// Sends a GET as `user` with a timeout and decodes the response. Errors are human-readable messages.
+    /// Sends a GET as `user` with a timeout and decodes the response.
     pub(super) async fn get<T: DeserializeOwned>(
         &self,
         server: &Registration,
         user: &User,
-        request_info: &str,
-        time: Duration,
-    ) -> Result<T, String> {
-        let mut callee = server.callee.clone();
-        if let ServerLocation::Service { path, .. } = &mut callee.place {
-            request_info.clone_into(path);
+        path: &str,
+        timeout: Duration,
+    ) -> Result<T, BackendError> {
+        let mut target = server.target.clone();
+        if let ServerLocation::Service { path: service_path, .. } = &mut target.place {
+            path.clone_into(service_path);
         }
-        let mut call =
-            WebhookRequest { tls_options: self.manners(server)?, ..WebhookRequest::default() };
-        identity::name(&mut call.headers, user).map_err(|status| status.message)?;
-        let patience = CallLimits { time, response_bytes_max: RESPONSE_BYTES_MAX };
-        let body = self.pipeline.outside().callbacks.send(&callee, call, patience).await;
-        let body = body.map_err(describe_error)?;
+        let mut call = WebhookRequest {
+            tls_options: self.build_tls_options(server)?,
+            ..WebhookRequest::default()
+        };
+        identity::set_user(&mut call.headers, user)
+            .map_err(|status| BackendError::Identity(status.message))?;
+        let limits = CallLimits { time: timeout, response_bytes_max: RESPONSE_BYTES_MAX };
+        let body = self.pipeline.outside().callbacks.send(&target, call, limits).await?;
         if decoded_size::of_json(&body) > decoded_size::BYTES_MAX {
-            return Err(TOO_LARGE.to_owned());
+            return Err(BackendError::TooLarge);
         }
-        serde_json::from_slice(&body).map_err(|error| {
-            format!("cannot read the aggregated API server's response: {error}")
-                .chars()
-                .take(ERROR_CHARS_MAX)
-                .collect()
-        })
-    }
-}
-
-/// Formats a call error without the webhook-specific prefix.
-fn describe_error(error: CallError) -> String {
-    match error {
-        CallError::Unreachable(why) => why,
-        CallError::TooSlow(time) => {
-            format!("the aggregated API server did not respond within {time:?}")
-        }
-        CallError::TooLarge(_) => TOO_LARGE.to_owned(),
-        other => other.to_string(),
+        serde_json::from_slice(&body).map_err(BackendError::Malformed)
     }
 }
 
 /// A response reader that holds its connection slot until dropped.
 struct PermitReader {
     reader: Reader,
-    _place: QuotaPermit<String>,
+    _permit: QuotaPermit<String>,
 }
 
 impl AsyncRead for PermitReader {

@@ -14,9 +14,9 @@ pub(in crate::http) struct Registration {
     pub(super) version: String,
     pub(super) group_priority: i64,
     pub(super) version_priority: i64,
-    pub(super) callee: WebhookTarget,
+    pub(super) target: WebhookTarget,
     /// The APIService's `insecureSkipTLSVerify`.
-    pub(super) trusts_anybody: bool,
+    pub(super) insecure_skip_verify: bool,
     /// The Available condition, as last written by the leader.
     pub(super) is_available: bool,
 }
@@ -26,16 +26,18 @@ impl Registration {
     pub(super) fn read(record: &Record) -> Option<Self> {
         let object: Value = serde_json::from_slice(&record.value).ok()?;
         let spec = object.get("spec").filter(|spec| spec["service"].is_object())?;
-        let (group, version) = (str_at(spec, &["group"])?, str_at(spec, &["version"])?);
+        let group = str_at(spec, &["group"])?;
+        let version = str_at(spec, &["version"])?;
         (!is_reserved(group, version)).then(|| Self {
             name: object::name(&object).to_owned(),
             group: group.to_owned(),
             version: version.to_owned(),
             group_priority: i64_at(spec, &["groupPriorityMinimum"]).unwrap_or_default(),
             version_priority: i64_at(spec, &["versionPriority"]).unwrap_or_default(),
-            callee: WebhookTarget::of(spec),
-            trusts_anybody: bool_at(spec, &["insecureSkipTLSVerify"]),
-            is_available: availability(&object).is_some_and(|it| it["status"] == "True"),
+            target: WebhookTarget::of(spec),
+            insecure_skip_verify: bool_at(spec, &["insecureSkipTLSVerify"]),
+            is_available: availability(&object)
+                .is_some_and(|condition| condition["status"] == "True"),
         })
     }
 

@@ -54,9 +54,9 @@ impl Server {
         let query = Query::parse(request.uri().query().unwrap_or_default());
         let seconds = query.number("seconds")?.unwrap_or(dashboard_session::DEFAULT_SECONDS);
         if !(1..=dashboard_session::SECONDS_MAX).contains(&seconds) {
-            let most = dashboard_session::SECONDS_MAX;
+            let max_seconds = dashboard_session::SECONDS_MAX;
             return Err(Status::bad_request(format!(
-                "invalid value for query parameter seconds: the session lifetime must be from 1 to {most}"
+                "invalid value for query parameter seconds: the session lifetime must be from 1 to {max_seconds}"
             )));
         }
         let keys = self.pipeline.token_keys().ok_or_else(|| {
@@ -64,15 +64,16 @@ impl Server {
                 "this cluster cannot issue tokens until all its nodes support them",
             )
         })?;
-        let end = self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
-        let end = end.map_err(Status::internal)?;
-        let named = person::for_dashboard_session(user, &self.pipeline.store().local());
-        let text =
-            dashboard_session::issue(&keys, &named, end.as_second()).map_err(Status::internal)?;
-        let mut given =
-            response::json(&json!({"pass": text, "user": user.name, "ends": print_time(end)}));
-        given.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
-        Ok(given)
+        let expiry =
+            self.pipeline.now().wall.checked_add(SignedDuration::from_secs(seconds.into()));
+        let expiry = expiry.map_err(Status::internal)?;
+        let session_user = person::for_dashboard_session(user, &self.pipeline.store().local());
+        let token = dashboard_session::issue(&keys, &session_user, expiry.as_second())
+            .map_err(Status::internal)?;
+        let mut reply =
+            response::json(&json!({"pass": token, "user": user.name, "ends": print_time(expiry)}));
+        reply.headers_mut().insert(CACHE_CONTROL, HeaderValue::from_static("no-store"));
+        Ok(reply)
     }
 
     /// Returns true if a session token may make this request. WebSockets are excluded because nothing would close them on expiry.
@@ -86,8 +87,9 @@ impl Server {
                 method == Method::POST
             }
             Route::Resource(path) => {
-                let part = path.subresource.as_ref().map_or("", |part| part.name);
-                method == Method::GET && dashboard_session::reads(&path.resource.names, part)
+                let subresource =
+                    path.subresource.as_ref().map_or("", |subresource| subresource.name);
+                method == Method::GET && dashboard_session::reads(&path.resource.names, subresource)
             }
             // Discovery.
             Route::GroupVersion(..) => method == Method::GET,
@@ -96,15 +98,17 @@ impl Server {
     }
 
     /// Closes a streaming response when the session expires or its Person is deleted.
-    pub(super) fn until_session_expires(&self, reply: Reply, user: &User, end: i64) -> Reply {
+    pub(super) fn until_session_expires(&self, reply: Reply, user: &User, expiry: i64) -> Reply {
         if reply.body().size_hint().exact().is_some() {
             return reply;
         }
-        let left = end.saturating_sub(self.pipeline.now().wall.as_second());
-        let left = Duration::from_secs(left.try_into().unwrap_or_default());
-        let removed = deleted_user::of(user, self.pipeline.store());
-        let over = select(Box::pin(tokio::time::sleep(left)), removed);
-        reply.map(|body| StreamBody::new(BodyStream::new(body).take_until(over)).boxed_unsync())
+        let remaining = expiry.saturating_sub(self.pipeline.now().wall.as_second());
+        let remaining = Duration::from_secs(remaining.try_into().unwrap_or_default());
+        let deletion = deleted_user::watch_deletion(user, self.pipeline.store());
+        let session_end = select(Box::pin(tokio::time::sleep(remaining)), deletion);
+        reply.map(|body| {
+            StreamBody::new(BodyStream::new(body).take_until(session_end)).boxed_unsync()
+        })
     }
 }
 

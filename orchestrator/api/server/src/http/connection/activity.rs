@@ -79,10 +79,10 @@ impl Activity {
     pub(super) async fn timed_out(&self) -> CloseReason {
         loop {
             let idle = *self.idle.lock().unwrap_or_else(PoisonError::into_inner);
-            let check_timeouts = self.lock().check_timeouts(Instant::now(), idle, self.stall);
-            match check_timeouts {
-                Ok(again) => sleep_until(again).await,
-                Err(timed_out) => return timed_out,
+            let checked = self.lock().check_timeouts(Instant::now(), idle, self.stall);
+            match checked {
+                Ok(deadline) => sleep_until(deadline).await,
+                Err(reason) => return reason,
             }
         }
     }
@@ -101,18 +101,18 @@ impl State {
         stall: Duration,
     ) -> Result<Instant, CloseReason> {
         if self.requests.is_empty() {
-            let end = self.quiet_since.saturating_add(idle);
-            return if now >= end { Err(CloseReason::Idle) } else { Ok(end) };
+            let deadline = self.quiet_since.saturating_add(idle);
+            return if now >= deadline { Err(CloseReason::Idle) } else { Ok(deadline) };
         }
         let oldest = self.requests.values().flatten().min();
-        let end =
+        let deadline =
             oldest.map_or(now.saturating_add(idle.min(stall)), |since| since.saturating_add(stall));
-        if now >= end { Err(CloseReason::Stalled) } else { Ok(end) }
+        if now >= deadline { Err(CloseReason::Stalled) } else { Ok(deadline) }
     }
 }
 
 impl InFlightRequest {
-    fn waits_since(&self, since: Option<Instant>) {
+    fn set_unread_since(&self, since: Option<Instant>) {
         self.activity.lock().requests.insert(self.number, since);
     }
 }
@@ -144,7 +144,7 @@ impl ResponseBody {
     }
 
     /// Returns the next chunk. All but the last are copied, so that they do not keep the entire buffer allocated.
-    fn piece(&mut self) -> Bytes {
+    fn take_chunk(&mut self) -> Bytes {
         if self.rest.len() <= UNSENT_BYTES {
             return std::mem::take(&mut self.rest);
         }
@@ -156,13 +156,14 @@ impl hyper::body::Body for ResponseBody {
     type Data = Bytes;
     type Error = io::Error;
 
+    /// Returns the next chunk, and starts the stall timeout, which the next poll stops.
     fn poll_frame(
         self: Pin<&mut Self>,
         context: &mut Context<'_>,
     ) -> Poll<Option<Result<Frame<Bytes>, io::Error>>> {
         let this = self.get_mut();
         // Being polled means that the previous chunk was consumed.
-        this.in_flight.waits_since(None);
+        this.in_flight.set_unread_since(None);
         while this.rest.is_empty() {
             // The status is already sent, so a panic can only break off the response.
             let poll = || Pin::new(&mut this.body).poll_frame(context);
@@ -174,8 +175,8 @@ impl hyper::body::Body for ResponseBody {
                 ended => return Poll::Ready(ended),
             }
         }
-        this.in_flight.waits_since(Some(Instant::now()));
-        Poll::Ready(Some(Ok(Frame::data(this.piece()))))
+        this.in_flight.set_unread_since(Some(Instant::now()));
+        Poll::Ready(Some(Ok(Frame::data(this.take_chunk()))))
     }
 
     fn is_end_stream(&self) -> bool {
@@ -183,7 +184,8 @@ impl hyper::body::Body for ResponseBody {
     }
 
     fn size_hint(&self) -> SizeHint {
-        let (rest, body) = (self.rest.len() as u64, self.body.size_hint());
+        let rest = self.rest.len() as u64;
+        let body = self.body.size_hint();
         let mut hint = SizeHint::new();
         hint.set_lower(body.lower().saturating_add(rest));
         if let Some(upper) = body.upper() {

@@ -31,7 +31,7 @@ pub(in crate::http) struct Clients {
     pub(in crate::http) limits: Limits,
     /// Memory pool for idle watches.
     pub(in crate::http) watches: Quota<String>,
-    strangers: UnauthenticatedPool<Closer>,
+    unauthenticated: UnauthenticatedPool<Closer>,
     unauthenticated_memory: Quota<String>,
     users: Class,
     people: Class,
@@ -51,7 +51,7 @@ struct Class {
 /// An unauthenticated connection.
 pub(super) struct PendingConnection {
     pub(super) address: IpAddr,
-    place: ConnectionSlot<Closer>,
+    slot: ConnectionSlot<Closer>,
     displaced: oneshot::Receiver<Infallible>,
 }
 
@@ -67,8 +67,8 @@ pub(super) struct Client {
 /// A connection's permit against its connection limit, held for the lifetime of the socket.
 #[expect(dead_code, reason = "held, not read")]
 pub(super) enum ConnectionPermit {
-    Stranger(ConnectionSlot<Closer>),
-    Known(QuotaPermit<String>, ConnectionSlot<Disconnect, String>),
+    Unauthenticated(ConnectionSlot<Closer>),
+    Authenticated(QuotaPermit<String>, ConnectionSlot<Disconnect, String>),
 }
 
 /// Closes an authenticated connection when dropped.
@@ -113,7 +113,7 @@ impl Clients {
                 &sizing::API_WATCH_BYTES,
                 limits.watches_bytes,
             )),
-            strangers: UnauthenticatedPool::with_size(
+            unauthenticated: UnauthenticatedPool::with_size(
                 &sizing::API_HANDSHAKES,
                 limits.unauthenticated.connections,
             ),
@@ -144,7 +144,11 @@ impl Clients {
     /// Admits or queues an unauthenticated connection.
     pub(super) fn arrive(&self, address: IpAddr) -> PendingConnection {
         let (closer, displaced) = oneshot::channel();
-        PendingConnection { address, place: self.strangers.enqueue(address, closer), displaced }
+        PendingConnection {
+            address,
+            slot: self.unauthenticated.enqueue(address, closer),
+            displaced,
+        }
     }
 
     /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its connection limit.
@@ -156,32 +160,34 @@ impl Clients {
     ) -> Option<(Client, ConnectionPermit, EvictionSignal)> {
         if user.is_anonymous() {
             let name = source(arrival.address).to_string();
-            let (allowance, memory) =
-                (self.limits.unauthenticated, self.unauthenticated_memory.clone());
+            let allowance = self.limits.unauthenticated;
+            let memory = self.unauthenticated_memory.clone();
             let client = Client { user, allowance, memory, name };
             return Some((
                 client,
-                ConnectionPermit::Stranger(arrival.place),
+                ConnectionPermit::Unauthenticated(arrival.slot),
                 EvictionSignal(Some(arrival.displaced)),
             ));
         }
-        let client = self.known(user)?;
-        let place = self.place(&client, disconnect).ok()?;
-        Some((client, place, EvictionSignal(None)))
+        let client = self.find_client(user)?;
+        let permit = self.acquire_permit(&client, disconnect).ok()?;
+        Some((client, permit, EvictionSignal(None)))
     }
 
     /// Returns the client for an authenticated user, or `None` for an anonymous one.
-    pub(super) fn known(&self, user: User) -> Option<Client> {
+    pub(super) fn find_client(&self, user: User) -> Option<Client> {
         if user.is_anonymous() {
             return None;
         }
         let class = self.class(&user);
-        let (allowance, memory, name) = (class.allowance, class.memory.clone(), user.name.clone());
+        let allowance = class.allowance;
+        let memory = class.memory.clone();
+        let name = user.name.clone();
         Some(Client { user, allowance, memory, name })
     }
 
     /// Takes a connection permit for an authenticated client. `disconnect` is notified if a client with fewer connections takes it over.
-    pub(super) fn place(
+    pub(super) fn acquire_permit(
         &self,
         client: &Client,
         disconnect: &Arc<Notify>,
@@ -191,12 +197,12 @@ impl Clients {
         let owner = find_namespace_prefix(&client.name).unwrap_or(&client.name);
         let slot =
             class.slots.try_enter(owner.to_owned(), || Disconnect(Arc::clone(disconnect)))?;
-        Ok(ConnectionPermit::Known(permit, slot))
+        Ok(ConnectionPermit::Authenticated(permit, slot))
     }
 
     /// Closes an unauthenticated connection to free a file descriptor. Returns false if there is none.
     pub(super) fn close_unauthenticated(&self) -> bool {
-        self.strangers.close_one()
+        self.unauthenticated.close_one()
     }
 
     /// Returns the total memory held by unauthenticated requests.
@@ -222,7 +228,7 @@ impl Clients {
 
 impl PendingConnection {
     pub(super) async fn wait_for_admission(&self) {
-        self.place.wait_for_admission(tokio::time::sleep).await;
+        self.slot.wait_for_admission(tokio::time::sleep).await;
     }
 
     /// Completes when the connection is evicted.
@@ -264,11 +270,11 @@ mod tests {
     #[test]
     fn nodes_and_admins_can_connect_when_other_connection_pools_are_full() {
         let clients = Clients::new(Limits::default());
-        let strangers: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
+        let unauthenticated: Vec<_> = (0..=255).map(|host| clients.arrive(address(host))).collect();
         let mut held = Vec::new();
         let mut enter = |user: User| {
             let entered = clients.identify(clients.arrive(address(1)), user, &Arc::default());
-            held.extend(entered.map(|(client, place, _)| (client.take(), place)));
+            held.extend(entered.map(|(client, slot, _)| (client.take(), slot)));
             held.len()
         };
         for number in 0..1000 {
@@ -278,7 +284,7 @@ mod tests {
         assert_eq!(enter(User::authenticated("another", [])), users);
         assert_eq!(enter(User::node("n1", None)), users + 1);
         assert_eq!(enter(User::admin()), users + 2);
-        drop(strangers);
+        drop(unauthenticated);
     }
 
     #[test]
@@ -286,8 +292,8 @@ mod tests {
         let clients = Clients::new(Limits::default());
         let enter = |name: String, group: &str| {
             clients
-                .place(
-                    &clients.known(User::authenticated(name, [group.to_owned()]))?,
+                .acquire_permit(
+                    &clients.find_client(User::authenticated(name, [group.to_owned()]))?,
                     &Arc::default(),
                 )
                 .ok()
@@ -324,7 +330,10 @@ mod tests {
                 let user =
                     User::authenticated(format!("system:serviceaccount:{namespace}:{number}"), []);
                 let disconnect = Arc::default();
-                Some((clients.place(&clients.known(user)?, &disconnect).ok()?, disconnect))
+                Some((
+                    clients.acquire_permit(&clients.find_client(user)?, &disconnect).ok()?,
+                    disconnect,
+                ))
             };
             (0..).map_while(connect).collect::<Vec<_>>()
         };

@@ -5,7 +5,6 @@
 //! so a legitimate client still authenticates quickly.
 
 use std::future::pending;
-use std::io;
 
 use futures::future::{Either, select};
 use hyper::rt::Executor;
@@ -21,20 +20,22 @@ impl HandshakeThread {
         let mut builder = Builder::new_multi_thread();
         // Sockets stay with the runtime that has accepted them.
         let built = builder.worker_threads(1).thread_name("strangers").enable_time().build();
-        let log_error = |error: &io::Error| tracing::warn!(%error, "cannot start the thread for unauthenticated clients; using the shared threads");
-        Self(built.inspect_err(log_error).ok())
+        if let Err(error) = &built {
+            tracing::warn!(%error, "cannot start the thread for unauthenticated clients; using the shared threads");
+        }
+        Self(built.ok())
     }
 
     pub(super) fn handle(&self) -> Handle {
-        self.0.as_ref().map_or_else(Handle::current, |own| own.handle().clone())
+        self.0.as_ref().map_or_else(Handle::current, |runtime| runtime.handle().clone())
     }
 }
 
 impl Drop for HandshakeThread {
     fn drop(&mut self) {
-        if let Some(own) = self.0.take() {
+        if let Some(runtime) = self.0.take() {
             // Blocking is not allowed in the async context that drops this.
-            own.shutdown_background();
+            runtime.shutdown_background();
         }
     }
 }
@@ -45,19 +46,19 @@ pub(super) async fn serve(
     connection: impl Future<Output = ()> + Send + 'static,
     mut authenticated: watch::Receiver<bool>,
 ) {
-    let beginning = async move {
-        let known = async {
+    let until_authenticated = async move {
+        let authentication = async {
             if authenticated.wait_for(|authenticated| *authenticated).await.is_err() {
                 // The connection is closing anyway.
                 pending::<()>().await;
             }
         };
-        match select(Box::pin(connection), Box::pin(known)).await {
+        match select(Box::pin(connection), Box::pin(authentication)).await {
             Either::Left(_) => None,
             Either::Right(((), connection)) => Some(connection),
         }
     };
-    if let Some(connection) = run(thread, beginning).await.flatten() {
+    if let Some(connection) = run(thread, until_authenticated).await.flatten() {
         connection.await;
     }
 }
@@ -72,16 +73,20 @@ pub(super) struct RequestExecutor {
 
 impl<Work: Future<Output = ()> + Send + 'static> Executor<Work> for RequestExecutor {
     fn execute(&self, work: Work) {
-        let is_known = *self.authenticated.borrow();
-        drop(if is_known { self.main_runtime.spawn(work) } else { podium_tasks::spawn(work) });
+        let is_authenticated = *self.authenticated.borrow();
+        drop(if is_authenticated {
+            self.main_runtime.spawn(work)
+        } else {
+            podium_tasks::spawn(work)
+        });
     }
 }
 
 /// Runs `work` on `thread` and cancels it if the caller is dropped. Returns `None` if it was aborted.
-pub(super) async fn run<Done: Send + 'static>(
+pub(super) async fn run<T: Send + 'static>(
     thread: &Handle,
-    work: impl Future<Output = Done> + Send + 'static,
-) -> Option<Done> {
+    work: impl Future<Output = T> + Send + 'static,
+) -> Option<T> {
     let mut task = JoinSet::new();
     task.spawn_on(work, thread);
     task.join_next().await?.ok()

@@ -34,28 +34,28 @@ pub(in crate::http) struct Authenticator {
     client: Arc<Client>,
     activity: Arc<Activity>,
     /// The connection's guards. They are owned by the socket, which may outlive this struct.
-    held: Weak<Mutex<ConnectionGuards>>,
+    guards: Weak<Mutex<ConnectionGuards>>,
     authenticated: watch::Sender<bool>,
     disconnect: Arc<Notify>,
     /// Set when a request authenticates the connection, until that request is processed.
-    is_fresh: AtomicBool,
+    is_newly_authenticated: AtomicBool,
     /// The last valid service account token, cached because clients resend the same one.
-    shown: Mutex<Option<Arc<PresentedToken>>>,
+    last_service_account_token: Mutex<Option<Arc<PresentedToken>>>,
     /// The last valid OIDC token.
-    passed: Mutex<Option<Passed>>,
+    last_oidc_token: Mutex<Option<CachedOidcToken>>,
 }
 
 /// Resources released when the socket closes.
 #[allow(dead_code, reason = "held, not read")]
 pub(super) struct ConnectionGuards {
-    place: ConnectionPermit,
+    permit: ConnectionPermit,
     /// Audit context of the request that upgraded the connection.
-    witness: Option<Box<AuditContext>>,
+    audit: Option<Box<AuditContext>>,
 }
 
 impl From<ConnectionPermit> for ConnectionGuards {
-    fn from(place: ConnectionPermit) -> Self {
-        Self { place, witness: None }
+    fn from(permit: ConnectionPermit) -> Self {
+        Self { permit, audit: None }
     }
 }
 
@@ -69,39 +69,39 @@ pub(super) struct PresentedToken {
 }
 
 /// A validated OIDC token.
-struct Passed {
+struct CachedOidcToken {
     text: String,
-    pass: VerifiedToken,
+    verified: VerifiedToken,
     client: Arc<Client>,
 }
 
 /// The result of authenticating a request.
 pub(super) enum AuthenticationResult {
     /// Final result: an authenticated or anonymous client, or an error if the token is invalid or its user is over a limit.
-    Certain(Result<Arc<Client>, Status>),
+    Final(Result<Arc<Client>, Status>),
     /// The object that the token is bound to is not in this server's store: it was deleted or has not replicated yet.
-    Doubtful(Arc<PresentedToken>),
+    ObjectMissing(Arc<PresentedToken>),
     /// The token may be signed by a key that is being fetched from its provider.
-    Early(String, PendingFetch),
+    KeyPending(String, PendingFetch),
 }
 
 impl Authenticator {
     pub(super) fn new(
         client: Client,
         activity: Arc<Activity>,
-        held: &Arc<Mutex<ConnectionGuards>>,
+        guards: &Arc<Mutex<ConnectionGuards>>,
         authenticated: watch::Sender<bool>,
         disconnect: Arc<Notify>,
     ) -> Self {
         Self {
             client: Arc::new(client),
             activity,
-            held: Arc::downgrade(held),
+            guards: Arc::downgrade(guards),
             authenticated,
             disconnect,
-            is_fresh: AtomicBool::new(false),
-            shown: Mutex::new(None),
-            passed: Mutex::new(None),
+            is_newly_authenticated: AtomicBool::new(false),
+            last_service_account_token: Mutex::new(None),
+            last_oidc_token: Mutex::new(None),
         }
     }
 
@@ -111,19 +111,23 @@ impl Authenticator {
     }
 
     /// Authenticates a request from its headers without blocking.
-    pub(super) fn sender(&self, server: &Server, headers: &HeaderMap) -> AuthenticationResult {
+    pub(super) fn authenticate(
+        &self,
+        server: &Server,
+        headers: &HeaderMap,
+    ) -> AuthenticationResult {
         let token = if self.client.user.is_anonymous() { bearer(headers) } else { None };
         let Some(token) = token else {
-            return AuthenticationResult::Certain(Ok(Arc::clone(&self.client)));
+            return AuthenticationResult::Final(Ok(Arc::clone(&self.client)));
         };
-        let Some(shown) = self.open(server, &token) else {
+        let Some(presented) = self.verify_signature(server, &token) else {
             return self
                 .authenticate_session(server, &token)
                 .unwrap_or_else(|| self.authenticate_oidc(server, token));
         };
-        match server.pipeline.check_token(&shown.claims) {
-            Err(TokenError::Absent(..)) => AuthenticationResult::Doubtful(shown),
-            checked => AuthenticationResult::Certain(self.validate(server, &shown, checked)),
+        match server.pipeline.check_token(&presented.claims) {
+            Err(TokenError::Absent(..)) => AuthenticationResult::ObjectMissing(presented),
+            checked => AuthenticationResult::Final(self.validate(server, &presented, checked)),
         }
     }
 
@@ -131,15 +135,15 @@ impl Authenticator {
     pub(super) async fn reauthenticate(
         &self,
         server: &Server,
-        shown: &PresentedToken,
+        presented: &PresentedToken,
     ) -> Result<Arc<Client>, Status> {
-        let checked = server.pipeline.check_token_fresh(&shown.claims).await?;
-        self.validate(server, shown, checked)
+        let checked = server.pipeline.check_token_fresh(&presented.claims).await?;
+        self.validate(server, presented, checked)
     }
 
     /// Returns true if the connection has become authenticated since the last call.
-    pub(super) fn is_fresh(&self) -> bool {
-        self.is_fresh.swap(false, Ordering::Relaxed)
+    pub(super) fn take_newly_authenticated(&self) -> bool {
+        self.is_newly_authenticated.swap(false, Ordering::Relaxed)
     }
 
     /// Returns true if the request exceeds the stream limit for unauthenticated clients.
@@ -148,14 +152,14 @@ impl Authenticator {
         server: &Server,
         sender: &AuthenticationResult,
     ) -> bool {
-        let is_stranger = match sender {
-            AuthenticationResult::Certain(Ok(client)) => client.user.is_anonymous(),
+        let is_unauthenticated = match sender {
+            AuthenticationResult::Final(Ok(client)) => client.user.is_anonymous(),
             // A valid signature is not enough: tokens of deleted pods have one too.
-            AuthenticationResult::Certain(Err(_))
-            | AuthenticationResult::Doubtful(_)
-            | AuthenticationResult::Early(..) => !*self.authenticated.borrow(),
+            AuthenticationResult::Final(Err(_))
+            | AuthenticationResult::ObjectMissing(_)
+            | AuthenticationResult::KeyPending(..) => !*self.authenticated.borrow(),
         };
-        is_stranger
+        is_unauthenticated
             && self.activity.in_flight() > server.clients.limits.unauthenticated.streams as usize
     }
 
@@ -169,35 +173,37 @@ impl Authenticator {
     }
 
     /// Keeps an upgrade request's audit context alive until the connection closes.
-    pub(in crate::http) fn end_with(&self, witness: Box<AuditContext>) {
-        if let Some(held) = self.held.upgrade() {
-            held.lock().unwrap_or_else(PoisonError::into_inner).witness = Some(witness);
+    pub(in crate::http) fn end_with(&self, audit: Box<AuditContext>) {
+        if let Some(guards) = self.guards.upgrade() {
+            guards.lock().unwrap_or_else(PoisonError::into_inner).audit = Some(audit);
         }
     }
 
     /// Authenticates an OIDC token. Does not wait.
     fn authenticate_oidc(&self, server: &Server, text: String) -> AuthenticationResult {
         let providers = &server.providers;
-        let mut known = self.passed.lock().unwrap_or_else(PoisonError::into_inner);
-        let holds = |it: &&Passed| it.text == text && providers.is_still_valid(&it.pass);
-        if let Some(passed) = known.as_ref().filter(holds) {
-            return AuthenticationResult::Certain(self.promote(server, &passed.client));
+        let mut cached = self.last_oidc_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reusable = |entry: &&CachedOidcToken| {
+            entry.text == text && providers.is_still_valid(&entry.verified)
+        };
+        if let Some(entry) = cached.as_ref().filter(is_reusable) {
+            return AuthenticationResult::Final(self.promote(server, &entry.client));
         }
-        let pass = match providers.verify(&text) {
-            Ok(pass) => pass,
-            Err(UnverifiedToken { pending_refresh: Some(coming), .. }) => {
-                return AuthenticationResult::Early(text, coming);
+        let verified = match providers.verify(&text) {
+            Ok(verified) => verified,
+            Err(UnverifiedToken { pending_refresh: Some(pending_fetch), .. }) => {
+                return AuthenticationResult::KeyPending(text, pending_fetch);
             }
             Err(UnverifiedToken { error, .. }) => {
                 tracing::debug!(%error, "rejected a bearer token");
-                return AuthenticationResult::Certain(Err(Status::unauthorized()));
+                return AuthenticationResult::Final(Err(Status::unauthorized()));
             }
         };
-        let Some(client) = server.clients.known(pass.user.clone()) else {
-            return AuthenticationResult::Certain(Err(Status::unauthorized()));
+        let Some(client) = server.clients.find_client(verified.user.clone()) else {
+            return AuthenticationResult::Final(Err(Status::unauthorized()));
         };
-        let passed = known.insert(Passed { text, pass, client: Arc::new(client) });
-        AuthenticationResult::Certain(self.promote(server, &passed.client))
+        let entry = cached.insert(CachedOidcToken { text, verified, client: Arc::new(client) });
+        AuthenticationResult::Final(self.promote(server, &entry.client))
     }
 
     /// Retries OIDC authentication after the key refresh. Until then the request and its memory count against the limits for
@@ -206,13 +212,13 @@ impl Authenticator {
         &self,
         server: &Server,
         text: String,
-        coming: PendingFetch,
+        pending_fetch: PendingFetch,
     ) -> Result<Arc<Client>, Status> {
         let _memory = self.client.take()?;
-        coming.wait().await;
+        pending_fetch.wait().await;
         match self.authenticate_oidc(server, text) {
-            AuthenticationResult::Certain(asks) => asks,
-            AuthenticationResult::Doubtful(_) | AuthenticationResult::Early(..) => {
+            AuthenticationResult::Final(result) => result,
+            AuthenticationResult::ObjectMissing(_) | AuthenticationResult::KeyPending(..) => {
                 Err(Status::unauthorized())
             }
         }
@@ -224,39 +230,42 @@ impl Authenticator {
         let keys = pipeline.token_keys()?;
         let user = dashboard_session::verify(&keys, text, pipeline.now().wall.as_second())?;
         if !person::is_on_record(&user, &pipeline.store().local()) {
-            return Some(AuthenticationResult::Certain(Err(Status::unauthorized())));
+            return Some(AuthenticationResult::Final(Err(Status::unauthorized())));
         }
-        let client = Arc::new(server.clients.known(user)?);
-        Some(AuthenticationResult::Certain(self.promote(server, &client)))
+        let client = Arc::new(server.clients.find_client(user)?);
+        Some(AuthenticationResult::Final(self.promote(server, &client)))
     }
 
-    fn open(&self, server: &Server, text: &str) -> Option<Arc<PresentedToken>> {
+    /// Verifies a service account token's signature and audience, unless it is the cached one.
+    fn verify_signature(&self, server: &Server, text: &str) -> Option<Arc<PresentedToken>> {
         let keys = server.pipeline.token_keys()?;
-        let mut known = self.shown.lock().unwrap_or_else(PoisonError::into_inner);
-        let same =
-            |shown: &&Arc<PresentedToken>| shown.text == text && Arc::ptr_eq(&shown.keys, &keys);
-        if let Some(shown) = known.as_ref().filter(same) {
-            return Some(Arc::clone(shown));
+        let mut cached =
+            self.last_service_account_token.lock().unwrap_or_else(PoisonError::into_inner);
+        let is_reusable = |presented: &&Arc<PresentedToken>| {
+            presented.text == text && Arc::ptr_eq(&presented.keys, &keys)
+        };
+        if let Some(presented) = cached.as_ref().filter(is_reusable) {
+            return Some(Arc::clone(presented));
         }
         let claims = keys.open(text).filter(Claims::is_for_the_api)?;
-        let client = Arc::new(server.clients.known(service_account::user(&claims))?);
-        let shown = Arc::new(PresentedToken { text: text.to_owned(), keys, claims, client });
-        *known = Some(Arc::clone(&shown));
-        Some(shown)
+        let client = Arc::new(server.clients.find_client(service_account::user(&claims))?);
+        let presented = Arc::new(PresentedToken { text: text.to_owned(), keys, claims, client });
+        *cached = Some(Arc::clone(&presented));
+        Some(presented)
     }
 
     fn validate(
         &self,
         server: &Server,
-        shown: &PresentedToken,
+        presented: &PresentedToken,
         checked: Result<(), TokenError>,
     ) -> Result<Arc<Client>, Status> {
-        let user = &shown.client.user.name;
+        let user = &presented.client.user.name;
         if let Err(error) = checked {
             tracing::debug!(user, %error, "rejected a bearer token");
             return Err(Status::unauthorized());
         }
-        self.promote(server, &shown.client)
+        self.promote(server, &presented.client)
     }
 
     /// Marks the connection as authenticated, so that its user's limits apply.
@@ -264,13 +273,13 @@ impl Authenticator {
         if *self.authenticated.borrow() {
             return Ok(Arc::clone(client));
         }
-        let place = server.clients.place(client, &self.disconnect)?;
+        let permit = server.clients.acquire_permit(client, &self.disconnect)?;
         self.activity.set_idle_timeout(client.allowance.idle);
-        self.is_fresh.store(true, Ordering::Relaxed);
+        self.is_newly_authenticated.store(true, Ordering::Relaxed);
         // Set this first, because releasing the unauthenticated slot looks like an eviction.
         self.authenticated.send_replace(true);
-        if let Some(held) = self.held.upgrade() {
-            held.lock().unwrap_or_else(PoisonError::into_inner).place = place;
+        if let Some(guards) = self.guards.upgrade() {
+            guards.lock().unwrap_or_else(PoisonError::into_inner).permit = permit;
         }
         Ok(Arc::clone(client))
     }

@@ -107,7 +107,7 @@ impl Limits {
 impl Default for Limits {
     fn default() -> Self {
         let connections = sizing::API_CONNECTIONS.quota();
-        let known = ClientLimits {
+        let administrators = ClientLimits {
             connections: QuotaLimits { each: connections.all, ..connections },
             memory_bytes: sizing::API_ADMIN_REQUEST_BYTES.quota(),
             // Informers use one stream per watch.
@@ -129,19 +129,19 @@ impl Default for Limits {
             users: ClientLimits {
                 connections,
                 memory_bytes: sizing::API_REQUEST_BYTES.quota(),
-                ..known
+                ..administrators
             },
             people: ClientLimits {
                 connections,
                 memory_bytes: sizing::API_PERSON_REQUEST_BYTES.quota(),
-                ..known
+                ..administrators
             },
             nodes: ClientLimits {
                 connections: sizing::API_NODE_CONNECTIONS.quota(),
                 memory_bytes: sizing::API_REQUEST_BYTES.quota(),
-                ..known
+                ..administrators
             },
-            administrators: known,
+            administrators,
             watches_bytes: sizing::API_WATCH_BYTES.quota(),
             seating: SeatLimits {
                 seats: sizing::API_SEATS.get() as u64,

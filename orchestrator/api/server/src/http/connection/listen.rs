@@ -76,10 +76,10 @@ pub struct TlsParts {
 /// Shared state for authenticating and serving connections.
 struct ConnectionAcceptor {
     acceptor: TlsAcceptor,
-    warrants: Arc<RevocationWatcher>,
+    revocations: Arc<RevocationWatcher>,
     server: Arc<Server>,
     /// Runtime for unauthenticated clients, on which every connection starts.
-    aside: Handle,
+    handshake_runtime: Handle,
 }
 
 /// A connection after its TLS handshake.
@@ -87,6 +87,9 @@ struct Accepted {
     stream: TlsStream<TcpStream>,
     /// The node whose kubelet port the client connected to, if any.
     kubelet_node: Option<String>,
+    user: User,
+    credential: Arc<ConnectionCredential>,
+    arrival: PendingConnection,
 }
 
 /// Builds the API server's TLS configuration: HTTP/2 and HTTP/1.1, with optional client certificates.
@@ -135,18 +138,18 @@ pub async fn serve(
     admin: AdminKey,
     shutdown: impl Future<Output = ()>,
 ) {
-    let aside = HandshakeThread::start();
-    let warrants = RevocationWatcher::new(Arc::clone(server.pipeline.store()), admin);
+    let thread = HandshakeThread::start();
+    let revocations = RevocationWatcher::new(Arc::clone(server.pipeline.store()), admin);
     // These tasks are aborted when this function returns.
     let mut background = JoinSet::new();
-    background.spawn(Arc::clone(&warrants).watch_keys());
-    let door = ConnectionAcceptor {
+    background.spawn(Arc::clone(&revocations).watch_keys());
+    let listener_state = ConnectionAcceptor {
         acceptor,
-        warrants,
+        revocations,
         server: Arc::clone(&server),
-        aside: aside.handle(),
+        handshake_runtime: thread.handle(),
     };
-    let door = Arc::new(door);
+    let listener_state = Arc::new(listener_state);
     let mut shutdown = std::pin::pin!(shutdown);
     let mut connections = JoinSet::new();
     let mut last_logged = None;
@@ -160,14 +163,14 @@ pub async fn serve(
         match accepted {
             Ok((stream, remote)) => {
                 let arrival = server.clients.arrive(remote.ip().to_canonical());
-                connections.spawn(enter(Arc::clone(&door), stream, arrival));
+                connections.spawn(admit_and_serve(Arc::clone(&listener_state), stream, arrival));
             }
             Err(error) => handle_accept_error(&server.clients, &error, &mut last_logged).await,
         }
     }
     server.close_streams();
-    let all = async { while connections.join_next().await.is_some() {} };
-    if timeout(CLOSE_GRACE_PERIOD, all).await.is_err() {
+    let draining = async { while connections.join_next().await.is_some() {} };
+    if timeout(CLOSE_GRACE_PERIOD, draining).await.is_err() {
         tracing::info!("connections were still open at shutdown");
     }
     connections.shutdown().await;
@@ -189,28 +192,39 @@ async fn handle_accept_error(
 }
 
 /// Authenticates and serves a connection. Authenticated clients move to the main runtime.
-async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: PendingConnection) {
+async fn admit_and_serve(
+    listener_state: Arc<ConnectionAcceptor>,
+    stream: TcpStream,
+    arrival: PendingConnection,
+) {
     arrival.wait_for_admission().await;
-    let changes = door.warrants.changes();
-    let shaking = {
-        let door = Arc::clone(&door);
-        async move { handshake(&door, stream, arrival).await }
+    let changes = listener_state.revocations.changes();
+    let handshaking = {
+        let listener_state = Arc::clone(&listener_state);
+        async move { handshake(&listener_state, stream, arrival).await }
     };
-    let shaken = handshake_thread::run(&door.aside, shaking).await.flatten();
-    let Some((stream, (user, warrant), arrival)) = shaken else { return };
-    let warrant = Arc::new(warrant);
-    let ended = Arc::clone(&door.warrants).revoked(Arc::clone(&warrant), changes);
-    let dismissal = deleted_user::or(deleted_user::of(&user, door.server.pipeline.store()), ended);
-    let (server, is_unauthenticated) = (Arc::clone(&door.server), user.is_anonymous());
-    let (proven, begins_known) = watch::channel(false);
-    let beginner =
-        RequestExecutor { main_runtime: Handle::current(), authenticated: begins_known.clone() };
+    let Some(accepted) =
+        handshake_thread::run(&listener_state.handshake_runtime, handshaking).await.flatten()
+    else {
+        return;
+    };
+    let Accepted { user, credential, .. } = &accepted;
+    let revocation = Arc::clone(&listener_state.revocations)
+        .wait_for_revocation(Arc::clone(credential), changes);
+    let disconnect_signal = deleted_user::combine(
+        deleted_user::watch_deletion(user, listener_state.server.pipeline.store()),
+        revocation,
+    );
+    let server = Arc::clone(&listener_state.server);
+    let is_unauthenticated = user.is_anonymous();
+    let (authenticated_sender, authenticated) = watch::channel(false);
+    let executor =
+        RequestExecutor { main_runtime: Handle::current(), authenticated: authenticated.clone() };
     let serving = async move {
-        connection(stream, (user, arrival), (warrant, dismissal), &server, (proven, beginner))
-            .await;
+        serve_requests(accepted, disconnect_signal, &server, authenticated_sender, executor).await;
     };
     if is_unauthenticated {
-        handshake_thread::serve(&door.aside, serving, begins_known).await;
+        handshake_thread::serve(&listener_state.handshake_runtime, serving, authenticated).await;
     } else {
         serving.await;
     }
@@ -218,10 +232,10 @@ async fn enter(door: Arc<ConnectionAcceptor>, stream: TcpStream, arrival: Pendin
 
 /// Performs the TLS handshake. Returns `None` on timeout or eviction.
 async fn handshake(
-    ConnectionAcceptor { acceptor, warrants, server, .. }: &ConnectionAcceptor,
+    ConnectionAcceptor { acceptor, revocations, server, .. }: &ConnectionAcceptor,
     mut stream: TcpStream,
     mut arrival: PendingConnection,
-) -> Option<(Accepted, (User, ConnectionCredential), PendingConnection)> {
+) -> Option<Accepted> {
     let interval = KEEPALIVE_INTERVAL.checked_div(3).unwrap_or_default();
     let keepalive = TcpKeepalive::new().with_time(KEEPALIVE_INTERVAL).with_interval(interval);
     // Send small watch events immediately and detect dead peers. If the options cannot be set, both are merely slower.
@@ -230,20 +244,21 @@ async fn handshake(
     let mut closing = server.closing.subscribe();
     let accepting = async {
         let kubelet_node = kubelet::read_preamble(&mut stream).await?;
-        acceptor.accept(stream).await.map(|stream| Accepted { stream, kubelet_node })
+        acceptor.accept(stream).await.map(|stream| (stream, kubelet_node))
     };
-    let shaken = tokio::select! {
-        shaken = timeout(server.clients.limits.handshake, accepting) => shaken,
+    let result = tokio::select! {
+        result = timeout(server.clients.limits.handshake, accepting) => result,
         () = arrival.displaced() => {
             tracing::debug!("evicted a connection during its TLS handshake");
             return None;
         }
         () = closed(&mut closing) => return None,
     };
-    match shaken {
-        Ok(Ok(accepted)) => {
-            let user = warrants.authenticate(accepted.stream.get_ref().1.peer_certificates())?;
-            Some((accepted, user, arrival))
+    match result {
+        Ok(Ok((stream, kubelet_node))) => {
+            let (_, session) = stream.get_ref();
+            let (user, credential) = revocations.authenticate(session.peer_certificates())?;
+            Some(Accepted { stream, kubelet_node, user, credential: Arc::new(credential), arrival })
         }
         Ok(Err(error)) => {
             tracing::debug!(%error, "a TLS handshake failed");
@@ -257,17 +272,19 @@ async fn handshake(
 }
 
 /// Serves requests until the connection closes or times out.
-async fn connection(
-    Accepted { stream, kubelet_node }: Accepted,
-    (user, arrival): (User, PendingConnection),
-    (warrant, dismissal): (Arc<ConnectionCredential>, DisconnectSignal),
+async fn serve_requests(
+    Accepted { stream, kubelet_node, user, credential, arrival }: Accepted,
+    disconnect_signal: DisconnectSignal,
     server: &Arc<Server>,
-    (proven, beginner): (watch::Sender<bool>, RequestExecutor),
+    authenticated_sender: watch::Sender<bool>,
+    executor: RequestExecutor,
 ) {
-    let (name, address) = (user.name.clone(), arrival.address);
+    let name = user.name.clone();
+    let address = arrival.address;
     let disconnect = Arc::new(tokio::sync::Notify::new());
-    let dismissal = deleted_user::or(dismissal, Arc::clone(&disconnect).notified_owned());
-    let Some((client, held, mut displaced)) = server.clients.identify(arrival, user, &disconnect)
+    let disconnect_signal =
+        deleted_user::combine(disconnect_signal, Arc::clone(&disconnect).notified_owned());
+    let Some((client, guards, mut displaced)) = server.clients.identify(arrival, user, &disconnect)
     else {
         return tracing::debug!(
             user = name,
@@ -277,84 +294,101 @@ async fn connection(
     let limits = &server.clients.limits;
     let activity = Activity::new(client.allowance.idle, limits.stall);
     let is_unauthenticated = client.user.is_anonymous();
-    let builder =
-        http(&if is_unauthenticated { limits.pre_auth() } else { client.allowance }, beginner);
-    let held = Arc::new(Mutex::new(ConnectionGuards::from(held)));
-    let guest =
-        Arc::new(Authenticator::new(client, Arc::clone(&activity), &held, proven, disconnect));
-    let refused = Arc::new(tokio::sync::Notify::new());
+    let builder = build_http_settings(
+        &if is_unauthenticated { limits.pre_auth() } else { client.allowance },
+        executor,
+    );
+    let guards = Arc::new(Mutex::new(ConnectionGuards::from(guards)));
+    let authenticator = Arc::new(Authenticator::new(
+        client,
+        Arc::clone(&activity),
+        &guards,
+        authenticated_sender,
+        disconnect,
+    ));
+    let close_request = Arc::new(tokio::sync::Notify::new());
     let service = service_fn(|mut request: Request<Incoming>| {
-        let (server, guest) = (Arc::clone(server), Arc::clone(&guest));
-        let under_way = activity.begin();
-        let sender = match contain(COMPONENT, || guest.sender(&server, request.headers())) {
-            Ok(sender) if !guest.exceeds_stream_limit(&server, &sender) => sender,
+        let server = Arc::clone(server);
+        let authenticator = Arc::clone(&authenticator);
+        let in_flight = activity.begin();
+        let authentication = match contain(COMPONENT, || {
+            authenticator.authenticate(&server, request.headers())
+        }) {
+            Ok(authentication) if !authenticator.exceeds_stream_limit(&server, &authentication) => {
+                authentication
+            }
             rejected => {
                 // Drop the request so that the rejection task stays small.
                 drop(request);
                 let status = rejected.map_or_else(Status::internal, |_| Status::busy());
                 let reply =
-                    response::status(&status).map(|body| ResponseBody::new(body, under_way, None));
+                    response::status(&status).map(|body| ResponseBody::new(body, in_flight, None));
                 return Either::Left(ready(Ok::<_, Infallible>(reply)));
             }
         };
         if let Some(node) = &kubelet_node {
             let Some(uri) = kubelet::proxy_uri(node, request.uri()) else {
                 let reply =
-                    response::not_found().map(|body| ResponseBody::new(body, under_way, None));
+                    response::not_found().map(|body| ResponseBody::new(body, in_flight, None));
                 return Either::Left(ready(Ok(reply)));
             };
             *request.uri_mut() = uri;
         }
         // The client address is forwarded to proxy backends.
         request.extensions_mut().insert(address);
-        request.extensions_mut().insert(Arc::clone(&warrant));
+        request.extensions_mut().insert(Arc::clone(&credential));
         let is_multiplexed = request.version() == http::Version::HTTP_2;
         let is_head = request.method() == http::Method::HEAD;
-        let refused = Arc::clone(&refused);
-        let answering =
-            async move {
-                let answering = std::pin::pin!(answer(&server, &guest, sender, request));
-                let (mut reply, memory) = or_internal_error(answering).await;
-                if is_head && is_multiplexed {
-                    // hyper drops the body only for HTTP/1.
-                    *reply.body_mut() = response::empty(200).into_body();
-                }
-                if reply.status() == 503 && server.pipeline.leaderless().is_some() {
-                    // The client's next connection may reach a voter that has a leader.
-                    match is_multiplexed {
-                        true => refused.notify_one(),
-                        false => drop(reply.headers_mut().insert(
-                            http::header::CONNECTION,
-                            http::HeaderValue::from_static("close"),
-                        )),
-                    }
-                }
-                Ok(reply.map(|body| ResponseBody::new(body, under_way, memory)))
-            };
+        let close_request = Arc::clone(&close_request);
+        let answering = async move {
+            let answering =
+                std::pin::pin!(answer(&server, &authenticator, authentication, request));
+            let (mut reply, memory) = or_internal_error(answering).await;
+            if is_head && is_multiplexed {
+                // hyper drops the body only for HTTP/1.
+                *reply.body_mut() = response::empty(200).into_body();
+            }
+            if reply.status() == 503 && server.pipeline.leaderless().is_some() {
+                // The client's next connection may reach a voter that has a leader.
+                request_close(&mut reply, is_multiplexed, &close_request);
+            }
+            Ok(reply.map(|body| ResponseBody::new(body, in_flight, memory)))
+        };
         Either::Right(Box::pin(answering))
     });
-    let socket = TokioIo::new(Socket::new(stream, held, dismissal.clone()));
+    let socket = TokioIo::new(Socket::new(stream, guards, disconnect_signal.clone()));
     let mut connection = std::pin::pin!(builder.serve_connection_with_upgrades(socket, service));
     let mut closing = server.closing.subscribe();
-    let ended = tokio::select! {
-        ended = connection.as_mut() => ended,
-        () = guest.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
-        () = dismissal => return tracing::debug!(user = name, "closing connection: user deleted, credential revoked or slot reassigned"),
-        over = activity.timed_out() => match over {
-            CloseReason::Idle => close(connection, &guest, &mut displaced).await,
+    let result = tokio::select! {
+        result = connection.as_mut() => result,
+        () = authenticator.displaced(&mut displaced) => return tracing::debug!("evicted an unauthenticated connection"),
+        () = disconnect_signal => return tracing::debug!(user = name, "closing connection: user deleted, credential revoked or slot reassigned"),
+        reason = activity.timed_out() => match reason {
+            CloseReason::Idle => close(connection, &authenticator, &mut displaced).await,
             CloseReason::Stalled => return tracing::debug!(user = name, "closing connection: client is not reading responses"),
         },
-        () = kubelet_idle(&activity), if kubelet_node.is_some() => close(connection, &guest, &mut displaced).await,
-        () = refused.notified() => close(connection, &guest, &mut displaced).await,
-        () = closed(&mut closing) => close(connection, &guest, &mut displaced).await,
+        () = wait_until_idle(&activity), if kubelet_node.is_some() => close(connection, &authenticator, &mut displaced).await,
+        () = close_request.notified() => close(connection, &authenticator, &mut displaced).await,
+        () = closed(&mut closing) => close(connection, &authenticator, &mut displaced).await,
     };
-    if let Err(error) = ended {
+    if let Err(error) = result {
         tracing::debug!(error, "client connection closed with an error");
     }
 }
 
+/// Closes the connection after this response: by a header for HTTP/1, and by a graceful shutdown for HTTP/2.
+fn request_close(reply: &mut Reply, is_multiplexed: bool, close_request: &tokio::sync::Notify) {
+    if is_multiplexed {
+        close_request.notify_one();
+    } else {
+        reply
+            .headers_mut()
+            .insert(http::header::CONNECTION, http::HeaderValue::from_static("close"));
+    }
+}
+
 /// Completes when a periodic check finds no request in flight.
-async fn kubelet_idle(activity: &Activity) {
+async fn wait_until_idle(activity: &Activity) {
     loop {
         tokio::time::sleep(kubelet::IDLE_CHECK_INTERVAL).await;
         if activity.in_flight() == 0 {
@@ -366,19 +400,22 @@ async fn kubelet_idle(activity: &Activity) {
 /// Stops accepting requests and gives in-flight ones a grace period.
 async fn close<Connection: GracefulConnection>(
     mut connection: std::pin::Pin<&mut Connection>,
-    guest: &Authenticator,
+    authenticator: &Authenticator,
     displaced: &mut EvictionSignal,
 ) -> Result<(), Connection::Error> {
     connection.as_mut().graceful_shutdown();
     tokio::select! {
         ended = timeout(CLOSE_GRACE_PERIOD, connection) => ended.unwrap_or(Ok(())),
-        () = guest.displaced(displaced) => Ok(()),
+        () = authenticator.displaced(displaced) => Ok(()),
     }
 }
 
 /// Builds the HTTP server settings for a client class.
-fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<RequestExecutor> {
-    let mut builder = auto::Builder::new(beginner);
+fn build_http_settings(
+    allowance: &ClientLimits,
+    executor: RequestExecutor,
+) -> auto::Builder<RequestExecutor> {
+    let mut builder = auto::Builder::new(executor);
     builder
         .http1()
         .timer(TokioTimer::new())
@@ -402,36 +439,42 @@ fn http(allowance: &ClientLimits, beginner: RequestExecutor) -> auto::Builder<Re
 /// Handles one request, unless the client exceeds its in-flight limits.
 async fn answer(
     server: &Server,
-    guest: &Authenticator,
-    sender: AuthenticationResult,
+    authenticator: &Authenticator,
+    authentication: AuthenticationResult,
     mut request: Request<Incoming>,
 ) -> (Reply, Option<MemoryPermit>) {
-    let asks = match sender {
-        AuthenticationResult::Certain(asks) => asks,
-        AuthenticationResult::Doubtful(shown) => guest.reauthenticate(server, &shown).await,
-        AuthenticationResult::Early(token, coming) => {
-            guest.wait_for_keys(server, token, coming).await
+    let authenticated = match authentication {
+        AuthenticationResult::Final(authenticated) => authenticated,
+        AuthenticationResult::ObjectMissing(token) => {
+            authenticator.reauthenticate(server, &token).await
+        }
+        AuthenticationResult::KeyPending(token, pending_fetch) => {
+            authenticator.wait_for_keys(server, token, pending_fetch).await
         }
     };
-    if guest.is_fresh() {
+    if authenticator.take_newly_authenticated() {
         // Let the connection move to the main runtime before doing any work.
         yield_now().await;
     }
-    let client = Arc::clone(asks.as_ref().unwrap_or(guest.client()));
+    let client = Arc::clone(authenticated.as_ref().unwrap_or(authenticator.client()));
     let sender =
         crate::authentication::person::add_groups(&client.user, &**server.pipeline.store());
-    let (asked, user) = (server.request_info(&request), asks.is_ok().then_some(&*sender));
-    let metered = request_metrics::begin(server, &request, &asked, user);
-    let witness = audit_filter::begin(server, &request, &asked, user);
-    if let Some(witness) = &witness {
-        audit_filter::request_readable_response(witness, request.headers_mut());
+    let request_info = server.request_info(&request);
+    let user = authenticated.is_ok().then_some(&*sender);
+    let timer = request_metrics::begin(server, &request, &request_info, user);
+    let audit = audit_filter::begin(server, &request, &request_info, user);
+    if let Some(audit) = &audit {
+        audit_filter::request_readable_response(audit, request.headers_mut());
     }
     let work = async {
-        match asks.and_then(|client| Ok(client.take()?)) {
+        match authenticated.and_then(|client| Ok(client.take()?)) {
             Ok(memory) => {
-                let is_certified = !guest.client().user.is_anonymous();
-                let asker = Requester { user: &sender, is_certified, memory: &memory };
-                (server.handle_with_browser_checks(request, &asked, asker).await, Some(memory))
+                let is_certified = !authenticator.client().user.is_anonymous();
+                let requester = Requester { user: &sender, is_certified, memory: &memory };
+                (
+                    server.handle_with_browser_checks(request, &request_info, requester).await,
+                    Some(memory),
+                )
             }
             Err(status) => {
                 let time = server.clients.limits.refused_body;
@@ -443,14 +486,14 @@ async fn answer(
     let work = std::pin::pin!(work);
     // A boundary of its own, so that the 500 reaches the audit log and the metrics.
     let work = std::pin::pin!(or_internal_error(work));
-    let (reply, memory) = match witness {
+    let (reply, memory) = match audit {
         None => work.await,
-        Some(witness) => {
-            let (reply, memory) = witness.follow(work).await;
-            (audit_filter::end(witness, reply, guest), memory)
+        Some(audit) => {
+            let (reply, memory) = audit.follow(work).await;
+            (audit_filter::end(audit, reply, authenticator), memory)
         }
     };
-    (metered.end(reply), memory)
+    (timer.end(reply), memory)
 }
 
 /// Turns a panic into a 500 response.

@@ -18,21 +18,21 @@ use crate::authentication::revocation::deleted_user::DisconnectSignal;
 pub(super) struct Socket<Stream> {
     stream: Stream,
     /// The signal that closes the connection when its user is revoked. `None` once it has fired.
-    dismissal: Option<DisconnectSignal>,
-    _held: Arc<Mutex<ConnectionGuards>>,
+    disconnect_signal: Option<DisconnectSignal>,
+    _guards: Arc<Mutex<ConnectionGuards>>,
 }
 
 impl<Stream> Socket<Stream> {
     pub(super) fn new(
         stream: Stream,
-        held: Arc<Mutex<ConnectionGuards>>,
-        dismissal: DisconnectSignal,
+        guards: Arc<Mutex<ConnectionGuards>>,
+        disconnect_signal: DisconnectSignal,
     ) -> Self {
-        Self { stream, dismissal: Some(dismissal), _held: held }
+        Self { stream, disconnect_signal: Some(disconnect_signal), _guards: guards }
     }
 
     fn check(&self) -> io::Result<()> {
-        match self.dismissal {
+        match self.disconnect_signal {
             Some(_) => Ok(()),
             None => Err(io::Error::new(
                 io::ErrorKind::ConnectionAborted,
@@ -49,8 +49,12 @@ impl<Stream: AsyncRead + Unpin> AsyncRead for Socket<Stream> {
         buffer: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
         // Every protocol has a pending read, so waking the reader is enough.
-        if self.dismissal.as_mut().is_some_and(|it| it.poll_unpin(context).is_ready()) {
-            self.dismissal = None;
+        if self
+            .disconnect_signal
+            .as_mut()
+            .is_some_and(|signal| signal.poll_unpin(context).is_ready())
+        {
+            self.disconnect_signal = None;
         }
         self.check()?;
         Pin::new(&mut self.stream).poll_read(context, buffer)

@@ -40,7 +40,7 @@ pub(in crate::http) fn input(
     match media_type(headers).as_str() {
         "" | "application/json" => Ok((Input::Json(body), None)),
         "application/yaml" | "application/x-yaml" => {
-            yaml_input(&body, validation, |why| DecodeError::Strict(vec![why]).message(kind))
+            yaml_input(&body, validation, |reason| DecodeError::Strict(vec![reason]).message(kind))
         }
         PROTOBUF if kind.schema.has_protobuf() => Ok((Input::Object(protobuf(kind, &body)?), None)),
         PROTOBUF => Err(Status::unsupported_media_type(CUSTOM_OBJECTS)),
@@ -92,7 +92,7 @@ pub(in crate::http) fn applied(
     if serde_json::from_slice::<IgnoredAny>(body).is_ok() {
         return Ok((Input::Json(body.clone()), None));
     }
-    yaml_input(body, validation, |why| format!("error strict decoding patch: {why}"))
+    yaml_input(body, validation, |reason| format!("error strict decoding patch: {reason}"))
 }
 
 /// Decodes a YAML object. The last of duplicate keys wins, unless validation is strict.
@@ -103,7 +103,7 @@ fn yaml_input(
 ) -> Result<(Input, Option<String>), Status> {
     let duplicate = match first_document(body, DuplicateKeyPolicy::Error) {
         Ok(object) => return Ok((Input::Object(object), None)),
-        Err(error) => error,
+        Err(error) => error.to_string(),
     };
     let input = Input::Object(yaml(body)?);
     match validation {
@@ -170,24 +170,35 @@ fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
 }
 
 fn yaml(body: &Bytes) -> Result<Value, Status> {
-    first_document(body, DuplicateKeyPolicy::LastWins).map_err(|why| {
-        Status::bad_request(format!("error decoding the body of the request: {why}"))
+    first_document(body, DuplicateKeyPolicy::LastWins).map_err(|reason| {
+        Status::bad_request(format!("error decoding the body of the request: {reason}"))
     })
 }
 
+#[derive(Debug, thiserror::Error)]
+enum YamlError {
+    #[error(transparent)]
+    Encoding(#[from] std::str::Utf8Error),
+    #[error("{}", describe_syntax_error(.0))]
+    Syntax(#[source] Box<serde_saphyr::Error>),
+}
+
+fn describe_syntax_error(error: &serde_saphyr::Error) -> String {
+    match error.without_snippet() {
+        // Clients match on this wording.
+        serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
+            format!("line {}: key {key:?} already set in map", location.line())
+        }
+        _ => error.to_string(),
+    }
+}
+
 /// Returns the first document of a YAML stream. Kubernetes ignores the others.
-fn first_document(body: &Bytes, duplicate_keys: DuplicateKeyPolicy) -> Result<Value, String> {
-    let text = str::from_utf8(body).map_err(|error| error.to_string())?;
+fn first_document(body: &Bytes, duplicate_keys: DuplicateKeyPolicy) -> Result<Value, YamlError> {
+    let text = str::from_utf8(body)?;
     let documents: Vec<Json> =
-        serde_saphyr::from_multiple_with_options(text, yaml_options(duplicate_keys)).map_err(
-            |error| match error.without_snippet() {
-                // Clients match on this wording.
-                serde_saphyr::Error::DuplicateMappingKey { key: Some(key), location } => {
-                    format!("line {}: key {key:?} already set in map", location.line())
-                }
-                _ => error.to_string(),
-            },
-        )?;
+        serde_saphyr::from_multiple_with_options(text, yaml_options(duplicate_keys))
+            .map_err(|error| YamlError::Syntax(Box::new(error)))?;
     Ok(documents.into_iter().next().map(|Json(document)| document).unwrap_or_default())
 }
 

@@ -61,7 +61,8 @@ impl EncodingCache {
             return Ok(entry.encoded.clone());
         }
         let encoded = encode()?;
-        let (mut state, bytes) = (self.lock(), encoded.len() + ENTRY_BYTES);
+        let mut state = self.lock();
+        let bytes = encoded.len() + ENTRY_BYTES;
         let is_first = state.bytes == 0;
         let capacity_bytes = API_ENCODING_CACHE_BYTES.get();
         match when_full {

@@ -29,17 +29,17 @@ pub(in crate::http) fn maybe_compress(
     headers: &HeaderMap,
     memory: &MemoryPermit,
 ) -> Reply {
-    let whole = reply.body().size_hint().exact();
-    let large = reply.extensions().get::<LargeResponse>().is_some()
-        || whole.is_some_and(|bytes| bytes >= THRESHOLD_BYTES as u64);
+    let exact_bytes = reply.body().size_hint().exact();
+    let is_large = reply.extensions().get::<LargeResponse>().is_some()
+        || exact_bytes.is_some_and(|bytes| bytes >= THRESHOLD_BYTES as u64);
     let is_encoded = reply.headers().contains_key(CONTENT_ENCODING);
-    if !large || is_encoded || !accepts_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
+    if !is_large || is_encoded || !accepts_gzip(headers) || !memory.grow(COMPRESSOR_BYTES) {
         return reply;
     }
     let (mut parts, body) = reply.into_parts();
     parts.headers.insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
     parts.headers.append(VARY, HeaderValue::from_static("Accept-Encoding"));
-    Response::from_parts(parts, compressed(body))
+    Response::from_parts(parts, compress_body(body))
 }
 
 /// Returns true if `Accept-Encoding` lists gzip with a non-zero quality.
@@ -52,31 +52,32 @@ pub(in crate::http) fn accepts_gzip(headers: &HeaderMap) -> bool {
     })
 }
 
-fn compressed(body: Body) -> Body {
+/// Wraps a body in a gzip encoder. The stream ends after the first error.
+fn compress_body(body: Body) -> Body {
     // Use the fastest level, as Kubernetes does. Higher levels gain little on JSON.
     let encoder = GzEncoder::new(Vec::new(), Compression::fast());
-    let pieces = stream::unfold(Some((body, encoder)), |packing| async move {
-        let (mut body, mut encoder) = packing?;
+    let frames = stream::unfold(Some((body, encoder)), |state| async move {
+        let (mut body, mut encoder) = state?;
         loop {
-            let piece = match body.frame().await {
+            let chunk = match body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
                     Ok(data) => encoder.write_all(&data).map(|()| take(encoder.get_mut())),
                     Err(trailers) => return Some((Ok(trailers), Some((body, encoder)))),
                 },
                 Some(Err(error)) => return Some((Err(error), None)),
-                None => return Some((encoder.finish().map(framed), None)),
+                None => return Some((encoder.finish().map(into_frame), None)),
             };
-            match piece {
-                Ok(piece) if piece.is_empty() => {}
-                Ok(piece) => return Some((Ok(framed(piece)), Some((body, encoder)))),
+            match chunk {
+                Ok(chunk) if chunk.is_empty() => {}
+                Ok(chunk) => return Some((Ok(into_frame(chunk)), Some((body, encoder)))),
                 Err(error) => return Some((Err::<_, io::Error>(error), None)),
             }
         }
     });
-    StreamBody::new(pieces).boxed_unsync()
+    StreamBody::new(frames).boxed_unsync()
 }
 
-fn framed(piece: Vec<u8>) -> Frame<Bytes> {
+fn into_frame(piece: Vec<u8>) -> Frame<Bytes> {
     Frame::data(piece.into())
 }
 

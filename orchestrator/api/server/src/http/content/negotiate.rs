@@ -45,7 +45,7 @@ pub(in crate::http) struct AcceptEntry<'a> {
 
 impl AcceptEntry<'_> {
     pub(in crate::http) fn parameter(&self, name: &str) -> Option<&str> {
-        self.parameters.iter().find(|(found, _)| *found == name).map(|(_, value)| *value)
+        self.parameters.iter().find(|(key, _)| *key == name).map(|(_, value)| *value)
     }
 }
 
@@ -86,14 +86,14 @@ pub(in crate::http) fn form(
             meta_version: "v1",
         });
     }
-    let fits = |form: &ResponseFormat| match (form.encoding, form.shape) {
+    let is_available = |form: &ResponseFormat| match (form.encoding, form.shape) {
         (Encoding::Protobuf, Representation::Whole) => available.protobuf,
         (Encoding::Protobuf, Representation::Metadata) => available.metadata_protobuf,
         (Encoding::Protobuf, Representation::Table) => false,
         (_, shape) => available.table || shape != Representation::Table,
     };
-    let found = entries.find_map(|entry| supported(&entry).filter(fits));
-    found.ok_or_else(|| Status::not_acceptable(SUPPORTED))
+    let selected = entries.find_map(|entry| parse_format(&entry).filter(is_available));
+    selected.ok_or_else(|| Status::not_acceptable(SUPPORTED))
 }
 
 /// Negotiates the encoding of a response that has only one representation, such as an error. Falls back to JSON.
@@ -110,16 +110,17 @@ pub(in crate::http) fn encoding_of(entry: &AcceptEntry<'_>) -> Option<Encoding> 
     }
 }
 
-fn supported(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
+/// Parses an Accept entry. Returns `None` if no response has that format.
+fn parse_format(entry: &AcceptEntry<'_>) -> Option<ResponseFormat> {
     let is_protobuf = entry.media_type == protobuf::MEDIA_TYPE;
     let encoding = encoding_of(entry).or(is_protobuf.then_some(Encoding::Protobuf))?;
     let meta_version = if entry.parameter("v") == Some("v1beta1") { "v1beta1" } else { "v1" };
-    let meta =
+    let is_meta_group =
         entry.parameter("g") == Some("meta.k8s.io") && entry.parameter("v") == Some(meta_version);
     let shape = match entry.parameter("as") {
         None => Representation::Whole,
-        Some("Table") if meta => Representation::Table,
-        Some("PartialObjectMetadata" | "PartialObjectMetadataList") if meta => {
+        Some("Table") if is_meta_group => Representation::Table,
+        Some("PartialObjectMetadata" | "PartialObjectMetadataList") if is_meta_group => {
             Representation::Metadata
         }
         Some(_) => return None,

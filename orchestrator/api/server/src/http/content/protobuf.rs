@@ -53,13 +53,13 @@ pub(super) fn object(code: u16, kind: &Kind, message: &[u8]) -> Reply {
 pub(super) async fn list(
     kind: &Kind,
     listing: Listing,
-    item: impl Fn(&ServedObject) -> Result<Bytes, Status> + Send + Sync + 'static,
+    encode_item: impl Fn(&ServedObject) -> Result<Bytes, Status> + Send + Sync + 'static,
 ) -> Result<Reply, Status> {
     let metadata = list_metadata(&listing);
     let mut length = metadata.len();
     for (index, object) in listing.items.iter().enumerate() {
         yield_periodically(index).await;
-        length += Message::field_length(LIST_ITEMS, item(object)?.len());
+        length += Message::field_length(LIST_ITEMS, encode_item(object)?.len());
     }
     let mut head =
         Some([protobuf_envelope(kind.api_version(), &kind.list_name(), length), metadata].concat());
@@ -70,12 +70,12 @@ pub(super) async fn list(
         while chunk.as_bytes().len() < CHUNK_BYTES
             && let Some(object) = items.next()
         {
-            match item(&object) {
+            match encode_item(&object) {
                 Ok(message) => chunk.bytes(LIST_ITEMS, &message),
                 Err(status) => return Some(Err(io::Error::other(status.message))),
             }
         }
-        Some(Bytes::from(chunk.into_bytes())).filter(|it| !it.is_empty()).map(Ok)
+        Some(Bytes::from(chunk.into_bytes())).filter(|bytes| !bytes.is_empty()).map(Ok)
     });
     Ok(response::stream(MEDIA_TYPE, stream::iter(chunks)))
 }

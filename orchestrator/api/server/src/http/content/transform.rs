@@ -108,8 +108,8 @@ impl View {
                 protobuf::list(&kind, listing, encode).await?
             }
             Encoding::Yaml => {
-                let whole: Vec<Bytes> = self.chunks(resource, listing).collect();
-                let list = serde_json::from_slice(&whole.concat()).map_err(Status::internal)?;
+                let chunks: Vec<Bytes> = self.chunks(resource, listing).collect();
+                let list = serde_json::from_slice(&chunks.concat()).map_err(Status::internal)?;
                 response::value(200, Encoding::Yaml, &list)
             }
         };
@@ -119,6 +119,7 @@ impl View {
         Ok(reply)
     }
 
+    /// Lazily renders a list as JSON, in chunks of about [`CHUNK_BYTES`].
     fn chunks(
         self,
         resource: Arc<Resource>,
@@ -126,24 +127,24 @@ impl View {
     ) -> impl Iterator<Item = Bytes> + Send + 'static {
         let head = self.head(&resource, &listing);
         let mut items = listing.items.into_iter().enumerate();
-        let mut piece = head.into_bytes();
-        let mut ended = false;
+        let mut chunk = head.into_bytes();
+        let mut has_ended = false;
         std::iter::from_fn(move || {
-            if ended {
+            if has_ended {
                 return None;
             }
-            while piece.len() < CHUNK_BYTES {
+            while chunk.len() < CHUNK_BYTES {
                 let Some((index, item)) = items.next() else {
-                    piece.extend_from_slice(b"]}\n");
-                    ended = true;
+                    chunk.extend_from_slice(b"]}\n");
+                    has_ended = true;
                     break;
                 };
                 if index > 0 {
-                    piece.push(b',');
+                    chunk.push(b',');
                 }
-                piece.extend_from_slice(&self.shared_item(&item, WhenFull::Keep));
+                chunk.extend_from_slice(&self.shared_item(&item, WhenFull::Keep));
             }
-            Some(Bytes::from(std::mem::take(&mut piece)))
+            Some(Bytes::from(std::mem::take(&mut chunk)))
         })
     }
 
@@ -159,7 +160,8 @@ impl View {
         }
         match self.form.shape {
             Representation::Whole => {
-                let (kind, version) = (resource.kind.list_name(), resource.kind.api_version());
+                let kind = resource.kind.list_name();
+                let version = resource.kind.api_version();
                 format!(
                     r#"{{"kind":"{kind}","apiVersion":"{version}","metadata":{metadata},"items":["#
                 )
@@ -229,7 +231,8 @@ impl View {
         event: &WatchEvent,
         first: bool,
     ) -> Result<(), Status> {
-        let (event_type, object) = (event.kind.as_str(), &event.object);
+        let event_type = event.kind.as_str();
+        let object = &event.object;
         match (self.form.encoding, self.form.shape) {
             (Encoding::Protobuf, _) => {
                 let message = self.shared_message(object, WhenFull::Clear)?;
@@ -247,7 +250,8 @@ impl View {
 
     /// Appends the ERROR event that ends a watch.
     pub(in crate::http) fn push_error(&self, out: &mut Vec<u8>, status: &Status) {
-        let (json, kind) = (status.to_json().to_string(), Kind::machinery("Status"));
+        let json = status.to_json().to_string();
+        let kind = Kind::machinery("Status");
         if self.form.encoding != Encoding::Protobuf {
             push_line(out, "ERROR", json.as_bytes());
         } else if let Ok(message) = protobuf::message(&kind, json.as_bytes()) {
@@ -255,16 +259,18 @@ impl View {
         }
     }
 
+    /// Renders a Table with one row. Only the first event of a watch needs the column definitions.
     fn table_of_one(
         &self,
         resource: Option<&Resource>,
         object: &ServedObject,
-        columns: bool,
+        with_columns: bool,
     ) -> Bytes {
         let rules = resource.map_or(&DefaultRules as &dyn Rules, Resource::rules);
-        let columns = if columns { json!(rules.columns()) } else { Value::Null };
+        let columns = if with_columns { json!(rules.columns()) } else { Value::Null };
         let meta_version = self.form.meta_version;
-        let (row, object) = (self.row(resource, object), object.value());
+        let row = self.row(resource, object);
+        let object = object.value();
         let metadata = json!({"resourceVersion": object["metadata"]["resourceVersion"]});
         format!(
             r#"{{"kind":"Table","apiVersion":"meta.k8s.io/{meta_version}","metadata":{metadata},"columnDefinitions":{columns},"rows":[{row}]}}"#
@@ -272,6 +278,7 @@ impl View {
         .into()
     }
 
+    /// Renders a Table row: the cells, and as much of the object as the client asked for.
     fn row(&self, resource: Option<&Resource>, object: &ServedObject) -> String {
         let value = object.value();
         let cells = Value::from(match resource {

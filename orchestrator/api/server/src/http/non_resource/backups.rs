@@ -53,16 +53,19 @@ impl Server {
         path: &'a str,
     ) -> Option<(&'a dyn Backups, &'a str)> {
         let backups = &**self.backups.get()?;
-        Some((backups, path.strip_prefix(backups.place().0)?))
+        let (prefix, _) = backups.place();
+        Some((backups, path.strip_prefix(prefix)?))
     }
 
+    /// Streams an administrator's request to the backup handler, and rejects all other users.
     pub(in crate::http) async fn handle_backups(
         &self,
         context: &RequestContext<'_>,
         (backups, path): (&dyn Backups, &str),
         incoming: Incoming,
     ) -> Result<Reply, Status> {
-        let (user, method): (_, &Method) = (context.user, context.method);
+        let user = context.user;
+        let method: &Method = context.method;
         if !user.is_in(MASTERS) {
             return Err(Status::forbidden_path(
                 &user.name,
@@ -70,12 +73,13 @@ impl Server {
                 context.path,
             ));
         }
-        let about = context.query.get(backups.place().1).unwrap_or_default();
-        let ask =
+        let (_, parameter) = backups.place();
+        let about = context.query.get(parameter).unwrap_or_default();
+        let handle =
             |body| backups.answer(BackupRequest { method: method.as_str(), path, about, body });
-        Ok(match self.upload(context, incoming, ask).await? {
+        Ok(match self.upload(context, incoming, handle).await? {
             BackupResponse::Document(value) => response::json(&value),
-            BackupResponse::Stream(pieces) => response::byte_stream(pieces),
+            BackupResponse::Stream(chunks) => response::byte_stream(chunks),
         })
     }
 }

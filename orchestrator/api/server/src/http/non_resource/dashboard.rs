@@ -57,15 +57,15 @@ const HEADERS: [(&str, &str); 6] = [
 
 struct File {
     name: &'static str,
-    form: &'static str,
+    content_type: &'static str,
     content: &'static [u8],
     /// The compressed asset. Computed only once, on first use, because unauthenticated clients can request it.
     prepared: OnceLock<CompressedAsset>,
 }
 
 struct CompressedAsset {
-    tag: HeaderValue,
-    packed: Option<Bytes>,
+    etag: HeaderValue,
+    gzipped: Option<Bytes>,
 }
 
 /// Serves a dashboard asset or a redirect to it. Returns `None` for other requests.
@@ -73,12 +73,13 @@ pub(in crate::http) fn answer<Body>(request: &Request<Body>) -> Option<Reply> {
     if !matches!(*request.method(), Method::GET | Method::HEAD) {
         return None;
     }
-    let (path, headers) = (request.uri().path(), request.headers());
-    let wants_a_page = || negotiate::accepted(headers).any(|it| it.media_type == "text/html");
-    if path == "/page" || (path == "/" && wants_a_page()) {
-        let mut moved = response::empty(302);
-        moved.headers_mut().insert(LOCATION, HeaderValue::from_static(HOME));
-        return Some(moved);
+    let path = request.uri().path();
+    let headers = request.headers();
+    let accepts_html = || negotiate::accepted(headers).any(|entry| entry.media_type == "text/html");
+    if path == "/page" || (path == "/" && accepts_html()) {
+        let mut redirect = response::empty(302);
+        redirect.headers_mut().insert(LOCATION, HeaderValue::from_static(HOME));
+        return Some(redirect);
     }
     let name = path.strip_prefix(HOME)?;
     FILES.iter().find(|file| file.name == name).map(|file| file.reply(headers))
@@ -100,26 +101,27 @@ impl Server {
 }
 
 impl File {
-    const fn new(name: &'static str, form: &'static str, content: &'static [u8]) -> Self {
-        Self { name, form, content, prepared: OnceLock::new() }
+    const fn new(name: &'static str, content_type: &'static str, content: &'static [u8]) -> Self {
+        Self { name, content_type, content, prepared: OnceLock::new() }
     }
 
-    fn reply(&self, asked: &HeaderMap) -> Reply {
-        let CompressedAsset { tag, packed } = self.prepared.get_or_init(|| self.prepare());
-        let form = HeaderValue::from_static(self.form);
-        let mut reply = match packed {
-            _ if response::matches_etag(asked, tag) => response::empty(304),
-            Some(packed) if compress::accepts_gzip(asked) => {
-                let mut reply = response::bytes(form, packed.clone());
+    /// Serves the asset, compressed if the client accepts gzip, or 304 if the client has it.
+    fn reply(&self, request_headers: &HeaderMap) -> Reply {
+        let CompressedAsset { etag, gzipped } = self.prepared.get_or_init(|| self.prepare());
+        let content_type = HeaderValue::from_static(self.content_type);
+        let mut reply = match gzipped {
+            _ if response::matches_etag(request_headers, etag) => response::empty(304),
+            Some(gzipped) if compress::accepts_gzip(request_headers) => {
+                let mut reply = response::bytes(content_type, gzipped.clone());
                 reply.headers_mut().insert(CONTENT_ENCODING, HeaderValue::from_static("gzip"));
                 reply
             }
-            _ => response::bytes(form, self.content),
+            _ => response::bytes(content_type, self.content),
         };
         let headers = reply.headers_mut();
         // The ETag is weak because both content encodings share it.
-        let weak = HeaderValue::from_bytes(&[b"W/", tag.as_bytes()].concat());
-        headers.insert(ETAG, weak.unwrap_or_else(|_| tag.clone()));
+        let weak = HeaderValue::from_bytes(&[b"W/", etag.as_bytes()].concat());
+        headers.insert(ETAG, weak.unwrap_or_else(|_| etag.clone()));
         for (name, value) in HEADERS {
             headers.insert(name, HeaderValue::from_static(value));
         }
@@ -127,9 +129,9 @@ impl File {
     }
 
     fn prepare(&self) -> CompressedAsset {
-        let mut packer = GzEncoder::new(Vec::new(), Compression::default());
-        let packed = packer.write_all(self.content).and_then(|()| packer.finish());
-        let packed = packed.ok().map(|packed| Bytes::copy_from_slice(&packed));
-        CompressedAsset { tag: response::tag(self.content), packed }
+        let mut encoder = GzEncoder::new(Vec::new(), Compression::default());
+        let gzipped = encoder.write_all(self.content).and_then(|()| encoder.finish());
+        let gzipped = gzipped.ok().map(|gzipped| Bytes::copy_from_slice(&gzipped));
+        CompressedAsset { etag: response::tag(self.content), gzipped }
     }
 }

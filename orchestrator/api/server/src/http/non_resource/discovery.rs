@@ -42,16 +42,18 @@ pub(in crate::http) fn root(resources: &Resources) -> Reply {
     response::json(&json!({"paths": paths}))
 }
 
+/// Serves a discovery document, with the groups of aggregated servers merged in, or 304 if the client has it.
 pub(in crate::http) fn answer(
     route: &Route,
     context: &RequestContext<'_>,
     remote: &AggregatedServers,
 ) -> Result<Reply, Status> {
-    let (headers, resources) = (context.headers, context.resources);
-    let form = DiscoveryFormat::of(headers, matches!(route, Route::Api | Route::Apis))?;
+    let headers = context.headers;
+    let resources = context.resources;
+    let format = DiscoveryFormat::negotiate(headers, matches!(route, Route::Api | Route::Apis))?;
     let value = match route {
-        Route::Api if form == DiscoveryFormat::Aggregated => group_list(resources, str::is_empty),
-        Route::Apis if form == DiscoveryFormat::Aggregated => {
+        Route::Api if format == DiscoveryFormat::Aggregated => group_list(resources, str::is_empty),
+        Route::Apis if format == DiscoveryFormat::Aggregated => {
             remote.among_resources(group_list(resources, |group| !group.is_empty()))
         }
         Route::Api => {
@@ -64,10 +66,10 @@ pub(in crate::http) fn answer(
             json!({"kind": "APIGroupList", "apiVersion": "v1", "groups": groups})
         }
         Route::Group(name) => {
-            let is_own = !name.is_empty() && groups(resources).contains(&name.as_str());
-            let own = is_own.then(|| api_group(resources, name)).into_iter().collect();
-            let mut all = remote.among_groups(own).into_iter();
-            let Some(mut group) = all.find(|group| group["name"] == *name) else {
+            let is_local = !name.is_empty() && groups(resources).contains(&name.as_str());
+            let local = is_local.then(|| api_group(resources, name)).into_iter().collect();
+            let mut merged = remote.among_groups(local).into_iter();
+            let Some(mut group) = merged.find(|group| group["name"] == *name) else {
                 return Ok(response::not_found());
             };
             group["kind"] = json!("APIGroup");
@@ -80,8 +82,8 @@ pub(in crate::http) fn answer(
     let text = value.to_string();
     // Metrics adapters list tens of thousands of resources.
     context.memory.require(text.len())?;
-    let tag = response::tag(format!("{form:?}{text}").as_bytes());
-    let mut reply = match form {
+    let tag = response::tag(format!("{format:?}{text}").as_bytes());
+    let mut reply = match format {
         _ if response::matches_etag(headers, &tag) => response::empty(304),
         DiscoveryFormat::Aggregated => response::bytes(HeaderValue::from_static(AGGREGATED), text),
         DiscoveryFormat::Legacy(Encoding::Json) => response::json_bytes(200, text.into()),
@@ -102,18 +104,18 @@ enum DiscoveryFormat {
 
 impl DiscoveryFormat {
     /// Selects the first supported format that the client accepts. Older aggregated versions are unsupported.
-    fn of(headers: &HeaderMap, can_aggregate: bool) -> Result<Self, Status> {
-        let aggregated = |entry: &AcceptEntry<'_>| {
+    fn negotiate(headers: &HeaderMap, can_aggregate: bool) -> Result<Self, Status> {
+        let is_aggregated = |entry: &AcceptEntry<'_>| {
             entry.media_type == "application/json"
                 && entry.parameter("as") == Some("APIGroupDiscoveryList")
                 && entry.parameter("g") == Some("apidiscovery.k8s.io")
                 && entry.parameter("v") == Some("v2")
         };
-        let found = accepted(headers).find(|entry| {
-            can_aggregate && aggregated(entry)
+        let selected = accepted(headers).find(|entry| {
+            can_aggregate && is_aggregated(entry)
                 || entry.parameter("as").is_none() && encoding_of(entry).is_some()
         });
-        match found {
+        match selected {
             Some(entry) if entry.parameter("as").is_some() => Ok(Self::Aggregated),
             Some(entry) => Ok(Self::Legacy(encoding_of(&entry).unwrap_or(Encoding::Json))),
             None => Ok(Self::Legacy(
@@ -134,22 +136,23 @@ fn groups(resources: &Resources) -> Vec<&str> {
 }
 
 fn versions<'a>(resources: &'a Resources, group: &str) -> Vec<&'a str> {
-    let all = resources.group_versions().into_iter();
-    all.filter(|served| served.0 == group).map(|(_, version)| version).collect()
+    let served = resources.group_versions().into_iter();
+    served.filter(|(served_group, _)| *served_group == group).map(|(_, version)| version).collect()
 }
 
-fn group_list(resources: &Resources, wanted: impl Fn(&str) -> bool) -> Value {
-    let groups = groups(resources).into_iter().filter(|group| wanted(group));
+fn group_list(resources: &Resources, includes_group: impl Fn(&str) -> bool) -> Value {
+    let groups = groups(resources).into_iter().filter(|group| includes_group(group));
     let items: Vec<Value> = groups.map(|group| group_discovery(resources, group)).collect();
     json!({
         "kind": "APIGroupDiscoveryList", "apiVersion": "apidiscovery.k8s.io/v2", "metadata": {}, "items": items,
     })
 }
 
+/// Builds the aggregated discovery entry of one group.
 fn group_discovery(resources: &Resources, group: &str) -> Value {
     let versions = versions(resources, group).into_iter().map(|version| {
-        let own = resources.of_group_version(group, version);
-        let resources: Vec<Value> = own.map(|resource| resource_discovery(resource)).collect();
+        let served = resources.of_group_version(group, version);
+        let resources: Vec<Value> = served.map(|resource| resource_discovery(resource)).collect();
         json!({"version": version, "freshness": "Current", "resources": resources})
     });
     let metadata = if group.is_empty() {
@@ -164,39 +167,40 @@ fn verbs(verbs: &[Verb]) -> Value {
     verbs.iter().map(|verb| verb.as_str()).collect()
 }
 
-fn resource_discovery(row: &Resource) -> Value {
-    let subresources = row.definition.subresources.iter().map(|part| {
-        let kind = part.kind.as_ref().unwrap_or(&row.kind);
+/// Builds the aggregated discovery entry of one resource, with its subresources.
+fn resource_discovery(resource: &Resource) -> Value {
+    let subresources = resource.definition.subresources.iter().map(|subresource| {
+        let kind = subresource.kind.as_ref().unwrap_or(&resource.kind);
         json!({
-            "subresource": part.name, "verbs": verbs(part.verbs),
-            "responseKind": {"group": kind.group, "version": kind.version, "kind": response_kind(row, part)},
+            "subresource": subresource.name, "verbs": verbs(subresource.verbs),
+            "responseKind": {"group": kind.group, "version": kind.version, "kind": response_kind(resource, subresource)},
         })
     });
     let mut discovery = json!({
-        "resource": row.names.resource,
-        "responseKind": {"group": row.kind.group, "version": row.kind.version, "kind": row.kind.name},
-        "scope": if row.namespaced() { "Namespaced" } else { "Cluster" },
-        "singularResource": row.definition.names.singular,
-        "verbs": verbs(row.definition.verbs),
+        "resource": resource.names.resource,
+        "responseKind": {"group": resource.kind.group, "version": resource.kind.version, "kind": resource.kind.name},
+        "scope": if resource.namespaced() { "Namespaced" } else { "Cluster" },
+        "singularResource": resource.definition.names.singular,
+        "verbs": verbs(resource.definition.verbs),
     });
-    let lists = lists_of(row);
+    let lists = lists_of(resource);
     for (field, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
         discovery[field] = json!(list);
     }
-    if !row.definition.subresources.is_empty() {
+    if !resource.definition.subresources.is_empty() {
         discovery["subresources"] = subresources.collect();
     }
     discovery
 }
 
-fn lists_of(row: &Resource) -> [(&'static str, &Vec<Name>); 2] {
-    let names = &row.definition.names;
+fn lists_of(resource: &Resource) -> [(&'static str, &Vec<Name>); 2] {
+    let names = &resource.definition.names;
     [("shortNames", &names.short), ("categories", &names.categories)]
 }
 
 /// Returns the kind that discovery lists for a subresource. Streaming and proxy subresources list an options kind, which is never sent.
-fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
-    match part.action {
+fn response_kind<'a>(resource: &'a Resource, subresource: &'a Subresource) -> &'a str {
+    match subresource.action {
         Action::Exec => "PodExecOptions",
         Action::Attach => "PodAttachOptions",
         Action::PortForward => "PodPortForwardOptions",
@@ -220,7 +224,7 @@ fn response_kind<'a>(row: &'a Resource, part: &'a Subresource) -> &'a str {
         | Action::MachinePower
         | Action::MachineInspect
         | Action::MachineCapture
-        | Action::PersonCertificate => &part.kind.as_ref().unwrap_or(&row.kind).name,
+        | Action::PersonCertificate => &subresource.kind.as_ref().unwrap_or(&resource.kind).name,
     }
 }
 
@@ -237,33 +241,36 @@ fn hash_storage_version(kind: &podium_types::Kind) -> String {
     STANDARD.encode(&digest[..8])
 }
 
+/// Builds the legacy APIResourceList of a group version. Each subresource is an entry of its own.
 fn resource_list(served: &Resources, group: &str, version: &str) -> Value {
     let mut resources = Vec::new();
-    for row in served.of_group_version(group, version) {
-        let mut resource = json!({
-            "name": row.names.resource, "singularName": row.definition.names.singular, "namespaced": row.namespaced(),
-            "kind": row.kind.name, "verbs": verbs(row.definition.verbs),
+    for resource in served.of_group_version(group, version) {
+        let mut entry = json!({
+            "name": resource.names.resource, "singularName": resource.definition.names.singular, "namespaced": resource.namespaced(),
+            "kind": resource.kind.name, "verbs": verbs(resource.definition.verbs),
         });
-        let lists = lists_of(row);
+        let lists = lists_of(resource);
         for (field, list) in lists.into_iter().filter(|(_, list)| !list.is_empty()) {
-            resource[field] = json!(list);
+            entry[field] = json!(list);
         }
-        if let Some(stored) =
-            served.stored(row.stored_as()).filter(|_| row.has(podium_types::resource::Verb::Watch))
+        if resource.has(Verb::Watch)
+            && let Some(stored) = served.stored(resource.stored_as())
         {
-            resource["storageVersionHash"] = json!(hash_storage_version(&stored.kind));
+            entry["storageVersionHash"] = json!(hash_storage_version(&stored.kind));
         }
-        resources.push(resource);
-        for part in &row.definition.subresources {
-            let mut resource = json!({
-                "name": format!("{}/{}", row.names.resource, part.name), "singularName": "",
-                "namespaced": row.namespaced(), "kind": response_kind(row, part), "verbs": verbs(part.verbs),
+        resources.push(entry);
+        for subresource in &resource.definition.subresources {
+            let mut entry = json!({
+                "name": format!("{}/{}", resource.names.resource, subresource.name), "singularName": "",
+                "namespaced": resource.namespaced(), "kind": response_kind(resource, subresource), "verbs": verbs(subresource.verbs),
             });
-            if let Some(kind) = part.kind.as_ref().filter(|kind| kind.group != row.kind.group) {
-                resource["group"] = json!(kind.group);
-                resource["version"] = json!(kind.version);
+            if let Some(kind) =
+                subresource.kind.as_ref().filter(|kind| kind.group != resource.kind.group)
+            {
+                entry["group"] = json!(kind.group);
+                entry["version"] = json!(kind.version);
             }
-            resources.push(resource);
+            resources.push(entry);
         }
     }
     let name = if group.is_empty() { version.to_owned() } else { format!("{group}/{version}") };
@@ -280,7 +287,7 @@ mod tests {
     fn first_supported_discovery_format_wins() {
         let of = |accept: &str, can_aggregate| {
             let headers = HeaderMap::from_iter([(ACCEPT, accept.parse().expect("a header"))]);
-            DiscoveryFormat::of(&headers, can_aggregate).map_err(|status| status.code)
+            DiscoveryFormat::negotiate(&headers, can_aggregate).map_err(|status| status.code)
         };
         let (v2, v2beta1) = (
             "application/json;g=apidiscovery.k8s.io;v=v2;as=APIGroupDiscoveryList",
@@ -309,7 +316,7 @@ mod tests {
             assert_eq!(of(accept, true), Err(406), "{accept}");
         }
         assert_eq!(
-            DiscoveryFormat::of(&HeaderMap::new(), true),
+            DiscoveryFormat::negotiate(&HeaderMap::new(), true),
             json.map_err(|_: u16| Status::unauthorized())
         );
     }

@@ -28,11 +28,11 @@ pub fn version() -> Value {
 /// Serves `/livez`, `/readyz`, `/healthz` and their individual checks.
 pub(in crate::http) fn answer(server: &Server, name: &str, query: &Query) -> Reply {
     let mut parts = name.split('/');
-    let which = parts.next().unwrap_or_default();
-    let checks = checks(server, which == "livez");
+    let endpoint = parts.next().unwrap_or_default();
+    let checks = run_checks(server, endpoint == "livez");
     match parts.next() {
-        None => whole(which, &checks, query.flag("verbose")),
-        Some(one) => match checks.iter().find(|(name, _)| *name == one) {
+        None => report_all(endpoint, &checks, query.flag("verbose")),
+        Some(check_name) => match checks.iter().find(|(name, _)| *name == check_name) {
             Some((_, true)) => response::text(200, "ok"),
             Some((name, false)) => {
                 response::text(500, format!("internal server error: {name} failed"))
@@ -47,15 +47,15 @@ pub(in crate::http) fn answer_metrics(server: &Server) -> Reply {
     let mut page = Exposition::default();
     page.gauge("kubernetes_healthcheck", "Whether a health check passes.");
     for endpoint in ["healthz", "livez", "readyz"] {
-        for (name, passes) in checks(server, endpoint == "livez") {
+        for (name, passes) in run_checks(server, endpoint == "livez") {
             page.count(&[("name", name), ("type", endpoint)], passes.into());
         }
     }
-    super::prometheus::marked(response::text(200, page.into_text()))
+    super::prometheus::mark_as_metrics(response::text(200, page.into_text()))
 }
 
 /// Runs the checks. A server is live if it responds, and ready if its store can serve.
-fn checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
+fn run_checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
     let mut checks = vec![("ping", true)];
     if !alive_only {
         let status = server.pipeline.store().status();
@@ -70,22 +70,23 @@ fn checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
     checks
 }
 
-fn whole(which: &str, checks: &[(&str, bool)], verbose: bool) -> Reply {
-    let good = checks.iter().all(|(name, good)| *good || *name == QUOTA_CHECK);
-    if good && !verbose {
+/// Reports the result of all checks, with a line for each if one fails or `verbose` is set. The quota check does not count.
+fn report_all(endpoint: &str, checks: &[(&str, bool)], verbose: bool) -> Reply {
+    let passes = checks.iter().all(|(name, passes)| *passes || *name == QUOTA_CHECK);
+    if passes && !verbose {
         return response::text(200, "ok");
     }
-    let line = |(name, good): &(&str, bool)| {
-        if *good {
+    let format_line = |(name, passes): &(&str, bool)| {
+        if *passes {
             format!("[+]{name} ok\n")
         } else {
             format!("[-]{name} failed: reason withheld\n")
         }
     };
-    let lines: String = checks.iter().map(line).collect();
-    if good {
-        response::text(200, format!("{lines}{which} check passed\n"))
+    let lines: String = checks.iter().map(format_line).collect();
+    if passes {
+        response::text(200, format!("{lines}{endpoint} check passed\n"))
     } else {
-        response::text(500, format!("{lines}{which} check failed\n"))
+        response::text(500, format!("{lines}{endpoint} check failed\n"))
     }
 }

@@ -43,6 +43,7 @@ pub(in crate::http) fn parse(path: &str) -> Option<Report<'_>> {
 }
 
 impl Server {
+    /// Serves a report to a user who may list its resource in the namespace.
     pub(in crate::http) async fn report_namespace(
         &self,
         context: &RequestContext<'_>,
@@ -65,7 +66,7 @@ impl Server {
                 let scope = drops::Scope::read(&state, namespace, pod_range);
                 // Holding the view would pin deleted data while the machines respond.
                 drop(state);
-                scope.report(self.reached_machines()?, self.pipeline.now().wall).await
+                scope.report(self.require_machines()?, self.pipeline.now().wall).await
             }
         };
         Ok(response::json(&document))

@@ -39,7 +39,9 @@ pub(in crate::http) fn index(resources: &Resources, remote: &AggregatedServers) 
     for (path, has_document) in remote.documents() {
         paths.remove(&path);
         let url = json!({"serverRelativeURL": format!("/openapi/v3/{path}")});
-        paths.extend(has_document.then_some((path, url)));
+        if has_document {
+            paths.insert(path, url);
+        }
     }
     response::json(&json!({"paths": paths}))
 }
@@ -53,18 +55,18 @@ pub(in crate::http) async fn document(
 ) -> Result<Reply, Status> {
     let mut documents = documents(context.resources).iter();
     let Some(Document { hash, .. }) =
-        documents.find(|it| it.group == group && it.version == version)
+        documents.find(|document| document.group == group && document.version == version)
     else {
         return Ok(response::not_found());
     };
-    if let Some(asked) = context.query.get("hash")
-        && asked != hash
+    if let Some(requested_hash) = context.query.get("hash")
+        && requested_hash != hash
     {
-        let mut moved = response::empty(301);
+        let mut redirect = response::empty(301);
         let url = format!("/openapi/v3/{}?hash={hash}", path_of(group, version));
         let location = HeaderValue::from_str(&url).map_err(Status::internal)?;
-        moved.headers_mut().insert(LOCATION, location);
-        return Ok(moved);
+        redirect.headers_mut().insert(LOCATION, location);
+        return Ok(redirect);
     }
     let id = DocumentId { name: path_of(group, version), content_type: "application/json" };
     let generate = || build(context.resources, group, version).into();
@@ -84,21 +86,28 @@ fn path_of(group: &str, version: &str) -> String {
 /// only once.
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
-        let document = |(group, version): (&str, &str)| {
-            let mut made_of = format!("{}{group}/{version}", built_in_hash()).into_bytes();
-            for resource in resources.of_group_version(group, version) {
-                let kind = &resource.kind;
-                let parts = resource.definition.subresources.iter().map(|part| part.name);
-                let names = (&resource.names.resource, &kind.name, kind.list_name());
-                let said = (names, resource.namespaced(), parts.collect::<Vec<_>>());
-                made_of.extend(format!("{said:?}").bytes());
-                made_of.extend(kind.schema.digest().unwrap_or_default());
-            }
-            let hash = response::hash(&made_of);
-            Document { group: group.to_owned(), version: version.to_owned(), hash }
+        let document = |(group, version): (&str, &str)| Document {
+            group: group.to_owned(),
+            version: version.to_owned(),
+            hash: hash_inputs(resources, group, version),
         };
         resources.group_versions().into_iter().map(document).collect()
     })
+}
+
+/// Hashes everything from which the document of a group version is generated.
+fn hash_inputs(resources: &Resources, group: &str, version: &str) -> String {
+    let mut inputs = format!("{}{group}/{version}", built_in_hash()).into_bytes();
+    for resource in resources.of_group_version(group, version) {
+        let kind = &resource.kind;
+        let subresources =
+            resource.definition.subresources.iter().map(|subresource| subresource.name);
+        let names = (&resource.names.resource, &kind.name, kind.list_name());
+        let description = (names, resource.namespaced(), subresources.collect::<Vec<_>>());
+        inputs.extend(format!("{description:?}").bytes());
+        inputs.extend(kind.schema.digest().unwrap_or_default());
+    }
+    response::hash(&inputs)
 }
 
 /// Returns the hash of this release's built-in document content.
@@ -106,56 +115,65 @@ fn built_in_hash() -> &'static str {
     static HASH: OnceLock<String> = OnceLock::new();
     HASH.get_or_init(|| {
         let resources = Resources::built_in();
-        let all = resources.group_versions().into_iter();
-        let all = all
+        let hashes = resources
+            .group_versions()
+            .into_iter()
             .map(|(group, version)| response::hash(build(&resources, group, version).as_bytes()));
-        response::hash(all.collect::<String>().as_bytes())
+        response::hash(hashes.collect::<String>().as_bytes())
     })
 }
 
 /// Builds a document directly as text. A JSON tree would need many times the memory.
 fn build(resources: &Resources, group: &str, version: &str) -> String {
-    let own = || resources.of_group_version(group, version).map(AsRef::as_ref);
-    let paths: Map<String, Value> = own().flat_map(own_paths).collect();
+    let served = || resources.of_group_version(group, version).map(AsRef::as_ref);
+    let paths: Map<String, Value> = served().flat_map(build_paths).collect();
     let info = json!({"title": "Podium", "version": GIT_VERSION});
-    let (paths, schemas) = (Value::Object(paths), schemas(own()));
+    let paths = Value::Object(paths);
+    let schemas = schemas(served());
     format!(
         r#"{{"openapi":"3.0.0","info":{info},"paths":{paths},"components":{{"schemas":{schemas}}}}}"#
     )
 }
 
 /// Returns a resource's paths and operations.
-fn own_paths(row: &Resource) -> Map<String, Value> {
+fn build_paths(resource: &Resource) -> Map<String, Value> {
     let mut paths = Map::new();
-    let root = format!("/{}", path_of(&row.kind.group, &row.kind.version));
-    let plural = &row.names.resource;
-    let collection = if row.namespaced() {
-        paths.insert(format!("{root}/{plural}"), item(row, &[("get", Verb::List)], &[]));
+    let root = format!("/{}", path_of(&resource.kind.group, &resource.kind.version));
+    let plural = &resource.names.resource;
+    let collection = if resource.namespaced() {
+        paths.insert(
+            format!("{root}/{plural}"),
+            build_path_item(resource, &[("get", Verb::List)], &[]),
+        );
         format!("{root}/namespaces/{{namespace}}/{plural}")
     } else {
         format!("{root}/{plural}")
     };
-    let scope: &[&str] = if row.namespaced() { &["namespace"] } else { &[] };
-    let on_all = [("get", Verb::List), ("post", Verb::Create), ("delete", Verb::DeleteCollection)];
-    paths.insert(collection.clone(), item(row, &on_all, scope));
-    let on_one = [
+    let scope: &[&str] = if resource.namespaced() { &["namespace"] } else { &[] };
+    let collection_operations =
+        [("get", Verb::List), ("post", Verb::Create), ("delete", Verb::DeleteCollection)];
+    paths.insert(collection.clone(), build_path_item(resource, &collection_operations, scope));
+    let object_operations = [
         ("get", Verb::Get),
         ("put", Verb::Update),
         ("patch", Verb::Patch),
         ("delete", Verb::Delete),
     ];
     let names = [scope, &["name"]].concat();
-    paths.insert(format!("{collection}/{{name}}"), item(row, &on_one, &names));
+    paths.insert(
+        format!("{collection}/{{name}}"),
+        build_path_item(resource, &object_operations, &names),
+    );
     // For create-only resources, most paths have no operation.
     paths.retain(|_, item| ["get", "post", "put"].iter().any(|method| item.get(method).is_some()));
     paths
 }
 
 /// Builds a path item with its operations and path parameters.
-fn item(row: &Resource, operations: &[(&str, Verb)], parameters: &[&str]) -> Value {
+fn build_path_item(resource: &Resource, operations: &[(&str, Verb)], parameters: &[&str]) -> Value {
     let mut item = Map::new();
-    for (method, verb) in operations.iter().filter(|(_, verb)| row.has(*verb)) {
-        item.insert((*method).to_owned(), operation(row, *verb));
+    for (method, verb) in operations.iter().filter(|(_, verb)| resource.has(*verb)) {
+        item.insert((*method).to_owned(), operation(resource, *verb));
     }
     let parameter = |name: &&str| json!({"name": name, "in": "path", "required": true, "schema": {"type": "string", "uniqueItems": true}});
     if !parameters.is_empty() {
@@ -164,28 +182,29 @@ fn item(row: &Resource, operations: &[(&str, Verb)], parameters: &[&str]) -> Val
     Value::Object(item)
 }
 
-fn operation(row: &Resource, verb: Verb) -> Value {
+/// Builds the OpenAPI operation for one verb of a resource.
+fn operation(resource: &Resource, verb: Verb) -> Value {
     let reference = |name: &str| json!({"$ref": format!("#/components/schemas/{name}")});
     let content = |name: &str| json!({"application/json": {"schema": reference(name)}});
-    let whole = row.kind.schema.definition();
-    let list = list_schema_name(&row.kind);
-    let (action, answer) = match verb {
-        Verb::List => ("list", list.as_str()),
-        Verb::Create => ("post", whole),
-        Verb::Update => ("put", whole),
-        Verb::Patch => ("patch", whole),
-        Verb::Delete => ("delete", whole),
-        Verb::DeleteCollection => ("deletecollection", list.as_str()),
-        Verb::Get | Verb::Watch => ("get", whole),
+    let object_schema = resource.kind.schema.definition();
+    let list_schema = list_schema_name(&resource.kind);
+    let (action, response_schema) = match verb {
+        Verb::List => ("list", list_schema.as_str()),
+        Verb::Create => ("post", object_schema),
+        Verb::Update => ("put", object_schema),
+        Verb::Patch => ("patch", object_schema),
+        Verb::Delete => ("delete", object_schema),
+        Verb::DeleteCollection => ("deletecollection", list_schema.as_str()),
+        Verb::Get | Verb::Watch => ("get", object_schema),
     };
     let mut operation = json!({
         "x-kubernetes-action": action,
-        "x-kubernetes-group-version-kind": {"group": row.kind.group, "version": row.kind.version, "kind": row.kind.name},
-        "responses": {"200": {"description": "OK", "content": content(answer)}},
+        "x-kubernetes-group-version-kind": {"group": resource.kind.group, "version": resource.kind.version, "kind": resource.kind.name},
+        "responses": {"200": {"description": "OK", "content": content(response_schema)}},
     });
     match verb {
         Verb::Create | Verb::Update => {
-            operation["requestBody"] = json!({"content": content(whole)});
+            operation["requestBody"] = json!({"content": content(object_schema)});
         }
         Verb::Patch => {
             let any = json!({"schema": {"type": "object"}});

@@ -28,8 +28,8 @@ pub(in crate::http) fn keys(pipeline: &Pipeline) -> Reply {
     answer("application/jwk-set+json", &value)
 }
 
-fn answer(form: &'static str, value: &Value) -> Reply {
-    let mut reply = response::bytes(HeaderValue::from_static(form), value.to_string());
+fn answer(content_type: &'static str, value: &Value) -> Reply {
+    let mut reply = response::bytes(HeaderValue::from_static(content_type), value.to_string());
     let caching = HeaderValue::from_static("public, max-age=3600");
     reply.headers_mut().insert(CACHE_CONTROL, caching);
     reply

@@ -62,6 +62,7 @@ pub(in crate::http) fn serves(path: &str) -> bool {
 }
 
 impl Server {
+    /// Serves the fault tolerance result, or simulates the plan in the request body.
     pub(in crate::http) async fn handle_plan(
         &self,
         context: &RequestContext<'_>,
@@ -100,6 +101,7 @@ impl Server {
         }
     }
 
+    /// Returns the scope in which the user may plan: the cluster, or else the namespaces that the query names.
     async fn authorize_plan(&self, context: &RequestContext<'_>) -> Result<PlanScope, Status> {
         let Err(denial) = self.authorize_reported(context.user, "").await else {
             return Ok(PlanScope::Cluster);
@@ -133,6 +135,7 @@ impl Server {
     }
 }
 
+/// Writes the metrics of the fault tolerance check.
 pub(super) fn write_metrics(page: &mut Exposition, result: &FaultTolerance) {
     if let Some(survives) = result.survives() {
         page.gauge(

@@ -34,24 +34,25 @@ impl Server {
     pub async fn own_metrics(&self) -> Result<impl Iterator<Item = String> + Send + use<>, Status> {
         let mut page = Exposition::default();
         self.meter.counts.write(&mut page);
-        self.turns.write(&mut page, &self.pipeline.store().local());
+        self.flow_control.write(&mut page, &self.pipeline.store().local());
         if let Some(planner) = self.planner.get()
             && self.pipeline.leaderless().is_none()
         {
             super::plan::write_metrics(&mut page, &planner.fault_tolerance().await);
         }
-        let (pipeline, more) = (self.pipeline.clone(), self.more_metrics.get().map(Arc::clone));
+        let pipeline = self.pipeline.clone();
+        let extra_metrics = self.more_metrics.get().map(Arc::clone);
         // This scans every store key.
         let write = move || {
             let state = pipeline.store().local();
             page.gauge("kubernetes_build_info", "Kubernetes version that this server reports.");
             page.count(&[("git_version", GIT_VERSION), ("major", "1"), ("minor", "37")], 1);
             pipeline.outside().webhook_calls.write(&mut page);
-            objects(&mut page, &pipeline, &state);
-            store(&mut page, &pipeline);
+            write_object_counts(&mut page, &pipeline, &state);
+            write_store_metrics(&mut page, &pipeline);
             write_troubles(&mut page, &pipeline.diagnose(state.clone()));
-            if let Some(more) = more {
-                more.write(&mut page, &state);
+            if let Some(extra_metrics) = extra_metrics {
+                extra_metrics.write(&mut page, &state);
             }
             crate::panics::write_metrics(&mut page);
             process::write(&mut page);
@@ -59,37 +60,41 @@ impl Server {
         };
         let rest = spawn_blocking(|| contain(crate::panics::COMPONENT, write));
         let rest = rest.await.map_err(Status::internal)?.map_err(Status::internal)?;
-        Ok(self.meter.counts.pieces().chain([rest]).filter(|piece| !piece.is_empty()))
+        Ok(self.meter.counts.pieces().chain([rest]).filter(|chunk| !chunk.is_empty()))
     }
 }
 
 pub(in crate::http) async fn answer(server: &Server) -> Result<Reply, Status> {
-    let pieces = server.own_metrics().await?.map(|piece| Ok(Bytes::from(piece)));
-    Ok(marked(response::text_stream(stream::iter(pieces))))
+    let chunks = server.own_metrics().await?.map(|chunk| Ok(Bytes::from(chunk)));
+    Ok(mark_as_metrics(response::text_stream(stream::iter(chunks))))
 }
 
 /// Marks a response as Prometheus text, and as worth compressing.
-pub(in crate::http) fn marked(mut reply: Reply) -> Reply {
-    let form = HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
-    reply.headers_mut().insert(CONTENT_TYPE, form);
+pub(in crate::http) fn mark_as_metrics(mut reply: Reply) -> Reply {
+    let content_type = HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
+    reply.headers_mut().insert(CONTENT_TYPE, content_type);
     reply.extensions_mut().insert(LargeResponse);
     reply
 }
 
-fn objects(page: &mut Exposition, pipeline: &Pipeline, state: &View) {
+fn write_object_counts(page: &mut Exposition, pipeline: &Pipeline, state: &View) {
     page.gauge("apiserver_storage_objects", "Number of stored objects.");
     let resources = pipeline.resources();
-    for resource in resources.all_stored().filter(|it| it.definition.question.is_none()) {
+    for resource in resources.all_stored().filter(|resource| resource.definition.question.is_none())
+    {
         let names = resource.stored_as();
         let count = state.range(&ObjectKey::prefix(names, None)).count();
         page.count(&[("resource", &names.to_string())], count as u64);
     }
 }
 
-fn store(page: &mut Exposition, pipeline: &Pipeline) {
+/// Writes this member's store metrics, under etcd's names where etcd has them.
+fn write_store_metrics(page: &mut Exposition, pipeline: &Pipeline) {
     let status = pipeline.store().status();
-    let (bytes, quota) = (status.state_bytes as u64, pipeline.store_quota());
-    let (leads, learns) = (status.role == Role::Leader, status.role == Role::Learner);
+    let bytes = status.state_bytes as u64;
+    let quota = pipeline.store_quota();
+    let leads = status.role == Role::Leader;
+    let learns = status.role == Role::Learner;
     for (name, value, help) in [
         ("apiserver_storage_size_bytes", bytes, "Size of the store's keys and values in bytes."),
         (
@@ -138,6 +143,7 @@ fn store(page: &mut Exposition, pipeline: &Pipeline) {
     }
 }
 
+/// Writes the number of diagnosed problems by namespace, reason and severity.
 fn write_troubles(page: &mut Exposition, report: &podium_diagnostics::TroubleReport) {
     let mut counts = std::collections::BTreeMap::<_, u64>::new();
     for trouble in &report.troubles {

@@ -43,7 +43,7 @@ pub(in crate::http) async fn answer(
     };
     let report = match (context.query.get("machine"), lost) {
         (Some(name), lost) => {
-            server.reached_machines()?.order(name, MachineCommand::Recover { lost }).await?
+            server.require_machines()?.order(name, MachineCommand::Recover { lost }).await?
         }
         (None, Some(lost)) => recovery.recover(lost).await?,
         (None, None) => recovery.survey().await,

@@ -36,7 +36,7 @@ const OVERLAP_SECONDS: u32 = 30 * 24 * 3600;
 /// Executes rotation commands.
 pub trait Rotation: Send + Sync {
     /// Executes a command and returns the resulting keys.
-    fn execute(&self, order: RotationRequest) -> BoxFuture<'_, Result<Value, Status>>;
+    fn execute(&self, request: RotationRequest) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
 /// An authorized rotation command.
@@ -73,30 +73,30 @@ impl Server {
         context: &RequestContext<'_>,
         parts: &Parts,
     ) -> Result<Reply, Status> {
-        let warrant = parts.extensions.get::<Arc<ConnectionCredential>>().map(Arc::as_ref);
+        let credential = parts.extensions.get::<Arc<ConnectionCredential>>().map(Arc::as_ref);
         let verb = request_info::non_resource_verb(context.method);
-        let what = (&*verb, context.path.strip_prefix(PATH).unwrap_or_default());
-        let renews = what == ("post", "/renewal") && !context.user.is_anonymous();
-        if !renews {
+        let endpoint = (&*verb, context.path.strip_prefix(PATH).unwrap_or_default());
+        let is_renewal = endpoint == ("post", "/renewal") && !context.user.is_anonymous();
+        if !is_renewal {
             self.pipeline.authorize(context.user, &verb, Subject::Path(context.path)).await?;
         }
         let unavailable =
             || Status::service_unavailable("this server does not support key rotation");
         let rotation = self.rotation.get().ok_or_else(unavailable)?;
-        if renews {
+        if is_renewal {
             let mut answer = rotation.execute(RotationRequest::Renew).await?;
-            answer["certificate"] = json!(self.renew_person(context, warrant)?);
+            answer["certificate"] = json!(self.renew_person(context, credential)?);
             return Ok(response::json(&answer));
         }
-        let key = match warrant {
-            Some(ConnectionCredential::Key(key)) => Some(key.clone()),
+        let admin_key = match credential {
+            Some(ConnectionCredential::Key(admin_key)) => Some(admin_key.clone()),
             Some(ConnectionCredential::Certificate(_) | ConnectionCredential::Tokens(_)) | None => {
                 None
             }
         };
-        let by_key = key.is_some();
-        let mut answer = rotation.execute(order(what, context, key)?).await?;
-        answer["byAdministratorKey"] = json!(by_key);
+        let uses_admin_key = admin_key.is_some();
+        let mut answer = rotation.execute(parse_command(endpoint, context, admin_key)?).await?;
+        answer["byAdministratorKey"] = json!(uses_admin_key);
         Ok(response::json(&answer))
     }
 
@@ -104,15 +104,15 @@ impl Server {
     fn renew_person(
         &self,
         context: &RequestContext<'_>,
-        warrant: Option<&ConnectionCredential>,
+        credential: Option<&ConnectionCredential>,
     ) -> Result<Option<String>, Status> {
-        let Some(ConnectionCredential::Certificate(leaf)) = warrant else { return Ok(None) };
+        let Some(ConnectionCredential::Certificate(leaf)) = credential else { return Ok(None) };
         let user = user_of(Some(std::slice::from_ref(leaf)), &AdminKey(Vec::new()));
-        let is_own = user.name == context.user.name
+        let is_same_user = user.name == context.user.name
             && user.uid == context.user.uid
             && user.groups.iter().all(|group| context.user.is_in(group));
-        let is_person = is_own && user.is_in(PEOPLE);
-        match (self.certifier.get(), user.uid.as_deref(), request(context)?) {
+        let is_person = is_same_user && user.is_in(PEOPLE);
+        match (self.certifier.get(), user.uid.as_deref(), decode_csr(context)?) {
             (Some(certifier), Some(uid), Some(request)) if is_person => {
                 let renewed = certifier.certify_person(&user.name, uid, &request)?;
                 // Check last: a request in flight while its CA is retired must not obtain a certificate from the new CA.
@@ -128,13 +128,14 @@ impl Server {
     }
 }
 
-fn order(
-    what: (&str, &str),
+/// Maps a verb and the path below [`PATH`] to a rotation command. `caller` is the admin key of the connection, if any.
+fn parse_command(
+    endpoint: (&str, &str),
     context: &RequestContext<'_>,
     caller: Option<AdminKey>,
 ) -> Result<RotationRequest, Status> {
     let now = context.query.flag("now");
-    match what {
+    match endpoint {
         ("get", "") => Ok(RotationRequest::List),
         ("post", "/authority") if now && caller.is_none() => Err(Status::not_allowed(
             "immediate rotation (now=true) may invalidate your own certificate, so it requires the administrator's key",
@@ -145,13 +146,13 @@ fn order(
         }
         ("post", "/tokens") => Ok(RotationRequest::Tokens { now }),
         ("post", "/administrator") => {
-            let key = request(context)?.and_then(|request| AdminKey::requested(&request));
-            let none = || {
+            let key = decode_csr(context)?.and_then(|request| AdminKey::requested(&request));
+            let invalid_request = || {
                 Status::bad_request(
                     "query parameter request: must be a PKCS#10 request signed with its own key",
                 )
             };
-            Ok(RotationRequest::Admit { key: key.ok_or_else(none)?, asker: caller })
+            Ok(RotationRequest::Admit { key: key.ok_or_else(invalid_request)?, asker: caller })
         }
         ("post", "/revocation") => caller.map(RotationRequest::KeepOnly).ok_or_else(|| {
             Status::not_allowed(
@@ -162,7 +163,7 @@ fn order(
     }
 }
 
-fn request(context: &RequestContext<'_>) -> Result<Option<Vec<u8>>, Status> {
+fn decode_csr(context: &RequestContext<'_>) -> Result<Option<Vec<u8>>, Status> {
     let bytes = context.query.get("request").map(|text| URL_SAFE_NO_PAD.decode(text));
     bytes.transpose().map_err(|_| {
         Status::bad_request("invalid value for query parameter request: must be base64url-encoded")

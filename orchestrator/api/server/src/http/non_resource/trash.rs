@@ -19,6 +19,7 @@ fn parse_id(path: &str) -> Option<&str> {
     path.strip_prefix(PATH)?.strip_prefix('/')
 }
 
+/// Lists, reads or purges trash entries for an administrator.
 pub(in crate::http) async fn answer(
     pipeline: &Pipeline,
     context: &RequestContext<'_>,

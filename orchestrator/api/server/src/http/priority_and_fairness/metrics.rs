@@ -1,9 +1,10 @@
 //! API Priority and Fairness metrics, with kube-apiserver's names.
 
-use std::sync::Arc;
 use std::time::Duration;
 
 use podium_telemetry::{Exposition, Histogram, Series};
+
+use crate::priority_and_fairness::LevelStats;
 
 /// Queue wait times and rejection counts.
 pub(super) struct Counts {
@@ -25,8 +26,8 @@ impl Counts {
         self.refusals.change([level, reason], |count| *count = count.saturating_add(1));
     }
 
-    /// Writes the metrics. `levels` comes from [`crate::priority_and_fairness::Dispatcher::levels`].
-    pub(super) fn write(&self, page: &mut Exposition, levels: &[(Arc<str>, [u64; 3])]) {
+    /// Writes the metrics.
+    pub(super) fn write(&self, page: &mut Exposition, levels: &[LevelStats]) {
         page.counter(
             "apiserver_flowcontrol_dispatched_requests_total",
             "Number of requests dispatched by flow control.",
@@ -42,19 +43,26 @@ impl Counts {
             "Number of requests rejected with 429 by flow control.",
         );
         self.refusals.each(|labels, count| page.count(labels, *count));
-        let gauges = [
-            ("apiserver_flowcontrol_nominal_limit_seats", "Nominal seats of each priority level."),
-            ("apiserver_flowcontrol_current_executing_seats", "Seats in use per priority level."),
-            (
-                "apiserver_flowcontrol_current_inqueue_requests",
-                "Queued requests per priority level.",
-            ),
-        ];
-        for (place, (name, help)) in gauges.into_iter().enumerate() {
-            page.gauge(name, help);
-            for (level, numbers) in levels {
-                page.count(&[("priority_level", &**level)], numbers[place]);
-            }
+        page.gauge(
+            "apiserver_flowcontrol_nominal_limit_seats",
+            "Nominal seats of each priority level.",
+        );
+        for level in levels {
+            page.count(&[("priority_level", &*level.name)], level.nominal_seats);
+        }
+        page.gauge(
+            "apiserver_flowcontrol_current_executing_seats",
+            "Seats in use per priority level.",
+        );
+        for level in levels {
+            page.count(&[("priority_level", &*level.name)], level.used_seats);
+        }
+        page.gauge(
+            "apiserver_flowcontrol_current_inqueue_requests",
+            "Queued requests per priority level.",
+        );
+        for level in levels {
+            page.count(&[("priority_level", &*level.name)], level.queued_requests);
         }
     }
 }

@@ -17,67 +17,77 @@ const SEAT_BYTES: usize = 16 * 1024;
 const OBJECT_BYTES: usize = 1024;
 
 /// Returns the attributes for classification, or `None` if the request is exempt.
-pub(super) fn of<'a>(context: &RequestContext<'a>, route: &Route) -> Option<RequestDigest<'a>> {
-    let passes_on =
+pub(super) fn digest_request<'a>(
+    context: &RequestContext<'a>,
+    route: &Route,
+) -> Option<RequestDigest<'a>> {
+    let is_relayed =
         |path: &ResourcePath| path.streams() || path.is_proxy() || path.is_machine_request();
-    if context.user.is_anonymous() || matches!(route, Route::Resource(path) if passes_on(path)) {
+    if context.user.is_anonymous() || matches!(route, Route::Resource(path) if is_relayed(path)) {
         return None;
     }
     let request_info = context.request_info;
-    let about = request_info.object.as_ref().map_or(RequestTarget::Path(context.path), |it| {
+    let about = request_info.object.as_ref().map_or(RequestTarget::Path(context.path), |object| {
         RequestTarget::Objects {
-            group: &it.api_group,
-            resource: &it.resource,
-            part: &it.subresource,
-            namespace: &it.namespace,
+            group: &object.api_group,
+            resource: &object.resource,
+            part: &object.subresource,
+            namespace: &object.namespace,
         }
     });
     Some(RequestDigest { user: context.user, verb: &request_info.verb, about })
 }
 
-/// Estimates the seats that a request needs from the amount of data that it scans, up to `most`.
+/// Estimates the seats that a request needs from the amount of data that it scans, up to `max_seats`.
 pub(super) fn width(
     context: &RequestContext<'_>,
     route: &Route,
     verb: &str,
     state: &View,
-    most: u64,
+    max_seats: u64,
 ) -> u64 {
-    let (Route::Resource(path), query) = (route, &context.query) else { return 1 };
+    let Route::Resource(path) = route else { return 1 };
+    let query = &context.query;
     if path.is_trouble() {
         // Diagnosis mainly scans pods. Cluster-level problems may involve any pod.
-        let namespace = Some(path.namespace.as_str()).filter(|it| !["", SYSTEM].contains(it));
-        return seats(state, &ObjectKey::prefix(&resources::PODS, namespace), None, most);
+        let namespace = Some(path.namespace.as_str()).filter(|name| !["", SYSTEM].contains(name));
+        return estimate_seats(
+            state,
+            &ObjectKey::prefix(&resources::PODS, namespace),
+            None,
+            max_seats,
+        );
     }
     let reads_all = match verb {
         "list" | "deletecollection" => true,
         "watch" => {
             query.flag("sendInitialEvents")
-                || query.get("resourceVersion").is_none_or(|it| it == "0")
+                || query.get("resourceVersion").is_none_or(|version| version == "0")
         }
         _ => false,
     };
     let fields = query.get("fieldSelector");
-    let names_one = fields.is_some_and(|it| it.starts_with("metadata.name=") && !it.contains(','));
-    if !reads_all || names_one || !path.name.is_empty() {
+    let selects_one_name = fields
+        .is_some_and(|selector| selector.starts_with("metadata.name=") && !selector.contains(','));
+    if !reads_all || selects_one_name || !path.name.is_empty() {
         return 1;
     }
     // One page of a filtered list may require a full scan.
     let is_paged = verb == "list" && fields.is_none() && query.get("labelSelector").is_none();
     let limit =
         query.number::<usize>("limit").ok().flatten().filter(|limit| *limit > 0 && is_paged);
-    let namespace = Some(path.namespace.as_str()).filter(|it| !it.is_empty());
+    let namespace = Some(path.namespace.as_str()).filter(|name| !name.is_empty());
     let prefix = ObjectKey::prefix(path.resource.stored_as(), namespace);
-    seats(state, &prefix, limit, most)
+    estimate_seats(state, &prefix, limit, max_seats)
 }
 
 /// Returns the seats for scanning a prefix, up to `limit` objects.
-fn seats(state: &View, prefix: &str, limit: Option<usize>, most: u64) -> u64 {
+fn estimate_seats(state: &View, prefix: &str, limit: Option<usize>, max_seats: u64) -> u64 {
     let mut bytes = 0;
     for record in state.range(prefix).take(limit.unwrap_or(usize::MAX)) {
         bytes += record.value.len().max(OBJECT_BYTES);
-        if (bytes / SEAT_BYTES) as u64 >= most {
-            return most;
+        if (bytes / SEAT_BYTES) as u64 >= max_seats {
+            return max_seats;
         }
     }
     (bytes / SEAT_BYTES).max(1) as u64

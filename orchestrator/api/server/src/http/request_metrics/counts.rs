@@ -42,7 +42,7 @@ pub(in crate::http) struct Counts(Mutex<CounterState>);
 #[derive(Default)]
 struct CounterState {
     classes: BTreeMap<RequestLabels, RequestStats>,
-    /// In-flight requests, indexed by [`RequestLabels::kind`].
+    /// In-flight requests, indexed by [`RequestLabels::in_flight_index`].
     in_flight: [u64; 4],
 }
 
@@ -54,7 +54,7 @@ struct RequestStats {
 
 impl RequestLabels {
     /// Returns the request's index in the in-flight counters, which distinguish reads, writes, watches and streams.
-    fn kind(&self) -> usize {
+    fn in_flight_index(&self) -> usize {
         match (self.is_long_running, self.verb) {
             (false, "GET" | "LIST") => 0,
             (false, _) => 1,
@@ -78,19 +78,23 @@ impl RequestLabels {
 
 impl Counts {
     pub(super) fn begin(&self, class: &RequestLabels) {
-        let mut books = self.books();
-        books.in_flight[class.kind()] = books.in_flight[class.kind()].saturating_add(1);
+        let mut state = self.lock();
+        state.in_flight[class.in_flight_index()] =
+            state.in_flight[class.in_flight_index()].saturating_add(1);
     }
 
+    /// Records a completed request. Once the label sets are used up, new ones share a catch-all set.
     pub(super) fn end(&self, mut class: RequestLabels, code: u16, time: Duration) {
-        let mut books = self.books();
-        books.in_flight[class.kind()] = books.in_flight[class.kind()].saturating_sub(1);
+        let mut state = self.lock();
+        state.in_flight[class.in_flight_index()] =
+            state.in_flight[class.in_flight_index()].saturating_sub(1);
         let capacity = if class.is_built_in && code < 400 { CLASSES_MAX } else { CLASSES_MAX / 2 };
         // Two classes with equal labels would produce a duplicate series.
         let is_timed = !std::mem::take(&mut class.is_long_running);
         class.is_built_in = false;
-        if books.classes.len() >= capacity && !books.classes.contains_key(&class) {
-            let (verb, scope) = (class.verb, class.scope);
+        if state.classes.len() >= capacity && !state.classes.contains_key(&class) {
+            let verb = class.verb;
+            let scope = class.scope;
             class = RequestLabels {
                 resource: OTHER.to_owned(),
                 verb,
@@ -98,17 +102,17 @@ impl Counts {
                 ..RequestLabels::default()
             };
         }
-        let tally = books.classes.entry(class).or_default();
-        let has_room = tally.codes.len() < CODES_MAX || tally.codes.contains_key(&code);
+        let stats = state.classes.entry(class).or_default();
+        let has_room = stats.codes.len() < CODES_MAX || stats.codes.contains_key(&code);
         let code = if has_room { code } else { code.saturating_sub(code % 100) };
-        let total = tally.codes.entry(code).or_default();
+        let total = stats.codes.entry(code).or_default();
         *total = total.saturating_add(1);
-        tally.times.observe(time, u32::from(is_timed));
+        stats.times.observe(time, u32::from(is_timed));
     }
 
     /// Writes the in-flight gauges.
     pub(in crate::http) fn write(&self, page: &mut Exposition) {
-        let [reads, writes, watches, streams] = self.books().in_flight;
+        let [reads, writes, watches, streams] = self.lock().in_flight;
         page.gauge("apiserver_current_inflight_requests", "Number of in-flight requests.");
         page.count(&[("request_kind", "mutating")], writes);
         page.count(&[("request_kind", "readOnly")], reads);
@@ -122,10 +126,11 @@ impl Counts {
 
     /// Lazily renders the metrics of completed requests in chunks, since they may total megabytes.
     pub(in crate::http) fn pieces(&self) -> impl Iterator<Item = String> + Send + use<> {
-        let all: Arc<[(RequestLabels, RequestStats)]> =
-            self.books().classes.clone().into_iter().collect();
+        let snapshot: Arc<[(RequestLabels, RequestStats)]> =
+            self.lock().classes.clone().into_iter().collect();
         once(TOTAL).chain(DURATIONS).flat_map(move |family| {
-            let (all, mut head) = (Arc::clone(&all), Exposition::default());
+            let snapshot = Arc::clone(&snapshot);
+            let mut head = Exposition::default();
             match family {
                 TOTAL => head.counter(family, "Number of completed requests."),
                 _ => head.histogram(
@@ -133,17 +138,19 @@ impl Counts {
                     "Request latency in seconds, excluding watches and streams.",
                 ),
             };
-            let firsts = (0..all.len()).step_by(PIECE_CLASSES);
-            once(head.into_text()).chain(firsts.map(move |first| piece(family, &all[first..])))
+            let chunk_starts = (0..snapshot.len()).step_by(PIECE_CLASSES);
+            once(head.into_text())
+                .chain(chunk_starts.map(move |first| render_chunk(family, &snapshot[first..])))
         })
     }
 
-    fn books(&self) -> MutexGuard<'_, CounterState> {
+    fn lock(&self) -> MutexGuard<'_, CounterState> {
         self.0.lock().unwrap_or_else(PoisonError::into_inner)
     }
 }
 
-fn piece(family: &str, classes: &[(RequestLabels, RequestStats)]) -> String {
+/// Renders one metric family for the first [`PIECE_CLASSES`] label sets.
+fn render_chunk(family: &str, classes: &[(RequestLabels, RequestStats)]) -> String {
     let mut page = Exposition::within(family);
     for (class, RequestStats { codes, times }) in classes.iter().take(PIECE_CLASSES) {
         let labels = class.labels();
@@ -179,7 +186,7 @@ mod tests {
         (200..1000).for_each(|code| count("pods".to_owned(), true, code));
         let text: String = counts.pieces().collect();
         let totals: Vec<&str> = text.lines().filter(|it| it.starts_with(TOTAL)).collect();
-        assert_eq!(counts.books().classes.len(), CLASSES_MAX / 2 + 2);
+        assert_eq!(counts.lock().classes.len(), CLASSES_MAX / 2 + 2);
         assert_eq!(totals.iter().filter(|it| it.contains("\"pods\"")).count(), CODES_MAX + 7);
         let value = |line: &&str| line.rsplit(' ').next()?.parse::<u64>().ok();
         assert_eq!(totals.iter().filter_map(value).sum::<u64>(), 4800, "none is lost");

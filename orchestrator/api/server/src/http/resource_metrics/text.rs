@@ -6,17 +6,19 @@ use podium_types::kinds::metrics::summary::{Load, PodStats, Summary};
 type Family = (&'static str, fn(&Load) -> f64);
 
 const FAMILIES: [Family; 2] = [
-    ("counter", |it| it.cpu.usage_core_nano_seconds as f64 / 1e9),
-    ("gauge", |it| it.memory.working_set_bytes as f64),
+    ("counter", |load| load.cpu.usage_core_nano_seconds as f64 / 1e9),
+    ("gauge", |load| load.memory.working_set_bytes as f64),
 ];
 
+/// Renders the CPU and memory use of a node, its pods and their containers.
 pub(in crate::http) fn resource(summary: &Summary) -> String {
-    let (mut pods, mut containers) = (Vec::new(), Vec::new());
+    let mut pods = Vec::new();
+    let mut containers = Vec::new();
     let mut lines = vec!["# TYPE container_start_time_seconds gauge".to_owned()];
-    for PodStats { pod_ref, load, containers: own, .. } in &summary.pods {
+    for PodStats { pod_ref, load, containers: pod_containers, .. } in &summary.pods {
         let pod = format!("namespace={:?},pod={:?}", pod_ref.namespace, pod_ref.name);
         pods.push((format!("{{{pod}}}"), load));
-        for container in own {
+        for container in pod_containers {
             let labels = format!("{{container={:?},{pod}}}", container.name);
             lines.push(format!(
                 "container_start_time_seconds{labels} {}",
@@ -26,14 +28,14 @@ pub(in crate::http) fn resource(summary: &Summary) -> String {
         }
     }
     let node = vec![(String::new(), &summary.node.load)];
-    for (names, all) in [
+    for (names, series) in [
         (["container_cpu_usage_seconds_total", "container_memory_working_set_bytes"], containers),
         (["node_cpu_usage_seconds_total", "node_memory_working_set_bytes"], node),
         (["pod_cpu_usage_seconds_total", "pod_memory_working_set_bytes"], pods),
     ] {
         for (name, (kind, value)) in names.into_iter().zip(FAMILIES) {
             lines.push(format!("# TYPE {name} {kind}"));
-            for (labels, load) in &all {
+            for (labels, load) in &series {
                 lines.push(format!(
                     "{name}{labels} {} {}",
                     value(load),

@@ -17,34 +17,34 @@ impl Server {
         container: &str,
     ) -> Result<(), Status> {
         let query = &context.query;
-        let streams = |kind: &str| {
+        let stream_options = |kind: &str| {
             let flag = |name| query.flag(name).then_some(true);
             json!({
                 "kind": kind, "container": container,
                 "stdin": flag("stdin"), "stdout": flag("stdout"), "stderr": flag("stderr"), "tty": flag("tty"),
             })
         };
-        let proxy = |kind: &str| json!({"kind": kind, "path": path.split(context.path).1});
+        let proxy_options = |kind: &str| json!({"kind": kind, "path": path.split(context.path).1});
         let mut options = match path.subresource.as_ref().map(|part| part.action) {
             Some(Action::Exec) => {
-                let mut options = streams("PodExecOptions");
+                let mut options = stream_options("PodExecOptions");
                 options["command"] = query.all("command").collect();
                 options
             }
-            Some(Action::Attach) => streams("PodAttachOptions"),
+            Some(Action::Attach) => stream_options("PodAttachOptions"),
             Some(Action::PortForward) => {
                 let ports = query.all("ports").flat_map(|ports| ports.split(','));
                 let ports: Value = ports.filter_map(|port| port.parse::<u16>().ok()).collect();
                 json!({"kind": "PodPortForwardOptions", "ports": ports})
             }
-            Some(Action::PodProxy) => proxy("PodProxyOptions"),
-            Some(Action::ServiceProxy) => proxy("ServiceProxyOptions"),
-            Some(Action::NodeProxy) => proxy("NodeProxyOptions"),
+            Some(Action::PodProxy) => proxy_options("PodProxyOptions"),
+            Some(Action::ServiceProxy) => proxy_options("ServiceProxyOptions"),
+            Some(Action::NodeProxy) => proxy_options("NodeProxyOptions"),
             _ => return Ok(()),
         };
         options["apiVersion"] = json!("v1");
-        let is_said = |value: &Value| !value.is_null() && value != "" && *value != json!([]);
-        object::map_of(&mut options).retain(|_, value| is_said(value));
+        let is_set = |value: &Value| !value.is_null() && value != "" && *value != json!([]);
+        object::map_of(&mut options).retain(|_, value| is_set(value));
         self.pipeline.admit_action(context.user, &path.target(), &mut options, None).await.map(drop)
     }
 }

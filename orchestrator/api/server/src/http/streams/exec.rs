@@ -16,6 +16,7 @@ use crate::streams::{ExecExit, ExecRequest, ExecSession, TerminalSize};
 use super::{spdy, websocket};
 
 impl Server {
+    /// Starts an exec or attach session, and relays it over SPDY or a WebSocket in a task of its own.
     pub(in crate::http) async fn run(
         &self,
         context: &RequestContext<'_>,
@@ -26,7 +27,7 @@ impl Server {
     ) -> Result<Reply, Status> {
         let query = &context.query;
         let tty = query.flag("tty");
-        let wanted = ExecRequest {
+        let options = ExecRequest {
             container,
             command: query.all("command").map(str::to_owned).collect(),
             stdin: query.flag("stdin"),
@@ -34,53 +35,53 @@ impl Server {
             stderr: query.flag("stderr") && !tty,
             tty,
         };
-        if !attach && wanted.command.is_empty() {
+        if !attach && options.command.is_empty() {
             return Err(Status::bad_request(
                 "you must specify at least 1 command for the container",
             ));
         }
-        if !(wanted.stdin || wanted.stdout || wanted.stderr) {
+        if !(options.stdin || options.stdout || options.stderr) {
             return Err(Status::bad_request(
                 "you must specify at least 1 of stdin, stdout, stderr",
             ));
         }
-        let lost = |error| tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
+
         if spdy::is_requested(request.headers()) {
             let (reply, protocol, connection) = spdy::upgrade(request, &streams::PROTOCOLS)?;
-            let session = self.session(pod, wanted.clone(), attach).await;
+            let session = self.start_session(pod, options.clone(), attach).await;
             crate::panics::spawn(async move {
                 match connection.await {
-                    Ok(connection) => streams::relay(connection, session, &wanted, protocol).await,
-                    Err(error) => lost(error),
+                    Ok(connection) => streams::relay(connection, session, &options, protocol).await,
+                    Err(error) => super::log_upgrade_failure(&error),
                 }
             });
             return Ok(reply);
         }
         let (reply, protocol, socket) = websocket::upgrade(request, &channels::PROTOCOLS)?;
-        let first = channels::first(&wanted);
-        let session = self.session(pod, wanted, attach).await;
+        let first_channel = channels::select_first_channel(&options);
+        let session = self.start_session(pod, options, attach).await;
         crate::panics::spawn(async move {
             match socket.await {
-                Ok(socket) => channels::relay(socket, session, first, protocol).await,
-                Err(error) => lost(error),
+                Ok(socket) => channels::relay(socket, session, first_channel, protocol).await,
+                Err(error) => super::log_upgrade_failure(&error),
             }
         });
         Ok(reply)
     }
 
     /// Starts a session. Errors are reported inside the session, because clients treat an HTTP error as an unsupported protocol.
-    async fn session(&self, pod: &Value, wanted: ExecRequest, attach: bool) -> ExecSession {
+    async fn start_session(&self, pod: &Value, options: ExecRequest, attach: bool) -> ExecSession {
         let session = if attach {
-            self.streams.attach(pod, wanted).await
+            self.streams.attach(pod, options).await
         } else {
-            self.streams.exec(pod, wanted).await
+            self.streams.exec(pod, options).await
         };
-        session.unwrap_or_else(refused)
+        session.unwrap_or_else(failed_session)
     }
 }
 
 /// Returns a session that fails immediately.
-fn refused(status: Status) -> ExecSession {
+fn failed_session(status: Status) -> ExecSession {
     let exit = Box::pin(std::future::ready(ExecExit::Failed(status.message)));
     ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit }
 }
@@ -92,14 +93,17 @@ struct Size {
     height: u16,
 }
 
-fn size_of(bytes: &[u8]) -> Option<TerminalSize> {
+fn parse_size(bytes: &[u8]) -> Option<TerminalSize> {
     let size: Size = serde_json::from_slice(bytes).ok()?;
     Some(TerminalSize { columns: size.width, rows: size.height })
 }
 
+fn failure(message: String, reason: &str, details: Value) -> Value {
+    json!({"metadata": {}, "status": "Failure", "message": message, "reason": reason, "details": details})
+}
+
 /// Returns the final message: a Status from protocol v4 on, and plain error text before that.
-fn ending(exit: ExecExit, protocol: &str) -> Option<String> {
-    let failure = |message: String, reason: &str, details: Value| json!({"metadata": {}, "status": "Failure", "message": message, "reason": reason, "details": details});
+fn format_exit(exit: ExecExit, protocol: &str) -> Option<String> {
     let status = match exit {
         ExecExit::Code(0) => json!({"metadata": {}, "status": "Success"}),
         ExecExit::Code(code) => {
@@ -107,9 +111,9 @@ fn ending(exit: ExecExit, protocol: &str) -> Option<String> {
             let message = format!("command terminated with non-zero exit code: exit status {code}");
             failure(message, "NonZeroExitCode", json!({"causes": [cause]}))
         }
-        ExecExit::Failed(why) => {
-            let cause = json!({"message": why});
-            let mut status = failure(why, "InternalError", json!({"causes": [cause]}));
+        ExecExit::Failed(message) => {
+            let cause = json!({"message": message});
+            let mut status = failure(message, "InternalError", json!({"causes": [cause]}));
             status["code"] = json!(500);
             status
         }
@@ -124,19 +128,19 @@ fn ending(exit: ExecExit, protocol: &str) -> Option<String> {
 mod tests {
     use serde_json::{Value, json};
 
-    use super::{ExecExit, TerminalSize, ending, size_of};
+    use super::{ExecExit, TerminalSize, format_exit, parse_size};
 
     #[test]
     fn exit_codes_use_the_format_kubectl_expects() {
-        let v5 = |exit| ending(exit, "v5.channel.k8s.io").expect("a Status");
+        let v5 = |exit| format_exit(exit, "v5.channel.k8s.io").expect("a Status");
         let status: Value = serde_json::from_str(&v5(ExecExit::Code(7))).expect("JSON");
         assert_eq!(status["reason"], "NonZeroExitCode");
         assert_eq!(status["details"]["causes"], json!([{"reason": "ExitCode", "message": "7"}]));
         assert_eq!(v5(ExecExit::Code(0)), r#"{"metadata":{},"status":"Success"}"#);
         assert!(v5(ExecExit::Failed("no such file".to_owned())).contains("no such file"));
         for old in ["", "channel.k8s.io", "v2.channel.k8s.io", "v3.channel.k8s.io"] {
-            assert_eq!(ending(ExecExit::Code(0), old), None);
-            let text = ending(ExecExit::Code(7), old).expect("a text");
+            assert_eq!(format_exit(ExecExit::Code(0), old), None);
+            let text = format_exit(ExecExit::Code(7), old).expect("a text");
             assert!(text.ends_with("exit status 7"), "{text}");
         }
     }
@@ -144,8 +148,8 @@ mod tests {
     #[test]
     fn terminal_sizes_parse_and_invalid_ones_are_ignored() {
         let size = TerminalSize { columns: 80, rows: 24 };
-        assert_eq!(size_of(br#"{"Width":80,"Height":24}"#), Some(size));
-        assert_eq!(size_of(b"{}"), None);
-        assert_eq!(size_of(br#"{"Width":80000,"Height":24}"#), None);
+        assert_eq!(parse_size(br#"{"Width":80,"Height":24}"#), Some(size));
+        assert_eq!(parse_size(b"{}"), None);
+        assert_eq!(parse_size(br#"{"Width":80000,"Height":24}"#), None);
     }
 }

@@ -25,6 +25,7 @@ const BINARY: &str = "binary.k8s.io";
 const BASE64: &str = "base64.binary.k8s.io";
 
 impl Server {
+    /// Streams a container's log as a response body, or over a WebSocket if the client asks for one.
     pub(in crate::http) async fn log(
         &self,
         context: &RequestContext<'_>,
@@ -37,35 +38,34 @@ impl Server {
             return Ok(response::empty(204));
         }
         let follows = options.follow;
-        let pieces = self.streams.logs(pod, options).await?;
+        let chunks = self.streams.logs(pod, options).await?;
         let mut closing = self.closing.subscribe();
-        let end = Box::pin(async move { closed(&mut closing).await });
+        let shutdown = Box::pin(async move { closed(&mut closing).await });
         if websocket::is_requested(request.headers()) {
             let (reply, protocol, socket) = websocket::upgrade(request, &[BINARY, BASE64, ""])?;
             crate::panics::spawn(async move {
-                let piece = |piece: std::io::Result<Bytes>| {
-                    let piece = piece.ok()?;
-                    Some(match protocol {
-                        BASE64 => Message::text(STANDARD.encode(&piece)),
-                        _ => Message::Binary(piece),
-                    })
-                };
                 // An empty message signals the start, and an error ends the stream.
-                let pieces = stream::iter([Ok(Bytes::new())]).chain(pieces.take_until(end));
-                let pieces = pieces.map(piece).take_while(|piece| ready(piece.is_some()));
-                let pieces = pieces.filter_map(ready);
+                let chunks = stream::iter([Ok(Bytes::new())]).chain(chunks.take_until(shutdown));
+                let chunks = chunks.map(Result::ok).take_while(|chunk| ready(chunk.is_some()));
+                let chunks =
+                    chunks.filter_map(ready).map(move |chunk| encode_message(protocol, chunk));
                 match socket.await {
-                    Ok(socket) => websocket::send_all(socket, pieces).await,
-                    Err(error) => {
-                        tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
-                    }
+                    Ok(socket) => websocket::send_all(socket, chunks).await,
+                    Err(error) => super::log_upgrade_failure(&error),
                 }
             });
             return Ok(reply);
         }
         if !follows {
-            return Ok(response::text_stream(pieces));
+            return Ok(response::text_stream(chunks));
         }
-        Ok(response::text_stream(pieces.take_until(end)))
+        Ok(response::text_stream(chunks.take_until(shutdown)))
+    }
+}
+
+fn encode_message(protocol: &str, chunk: Bytes) -> Message {
+    match protocol {
+        BASE64 => Message::text(STANDARD.encode(&chunk)),
+        _ => Message::Binary(chunk),
     }
 }

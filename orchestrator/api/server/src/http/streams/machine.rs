@@ -36,6 +36,7 @@ const CONFIG_BYTES_MAX: usize = 192 * 1024;
 const TRIAL_SECONDS: u32 = 40;
 
 impl Server {
+    /// Authorizes a request for a Machine's subresource, and forwards it to the machine.
     pub(in crate::http) async fn handle_machine(
         &self,
         context: &RequestContext<'_>,
@@ -70,8 +71,8 @@ impl Server {
         } else {
             self.pipeline.object_for_stream(context.user, verb, &target).await?;
         }
-        let machines = self.reached_machines()?;
-        let order = match action {
+        let machines = self.require_machines()?;
+        let command = match action {
             Some(Action::MachineImage) => {
                 return self.take_image(context, machines, path, request).await;
             }
@@ -83,7 +84,7 @@ impl Server {
             }
             Some(Action::MachineConfig) if method == Method::GET => MachineCommand::ShowConfig,
             Some(Action::MachineConfig) => {
-                let digest = needed(context, "digest")?;
+                let digest = require_parameter(context, "digest")?;
                 let client = request.extensions().get::<std::net::IpAddr>().copied();
                 let active = machines.order(&path.name, MachineCommand::ShowConfig).await?;
                 if active["onTrial"] == true && active["digest"] != digest {
@@ -94,7 +95,7 @@ impl Server {
                 MachineCommand::KeepConfig { digest }
             }
             Some(Action::MachineInspect) => {
-                let table = Inspection::Table(needed(context, "what")?);
+                let table = Inspection::Table(require_parameter(context, "what")?);
                 return Ok(response::text_stream(machines.inspect(&path.name, table).await?));
             }
             Some(Action::MachineCapture) => {
@@ -102,20 +103,23 @@ impl Server {
                     machines.inspect(&path.name, parse_capture(context)?).await?,
                 ));
             }
-            Some(Action::MachinePower) => match needed(context, "action")? {
+            Some(Action::MachinePower) => match require_parameter(context, "action")? {
                 what if what == "reboot" || what == "shutdown" => MachineCommand::Reset { what },
                 _ => return Err(Status::bad_request("action: must be reboot or shutdown")),
             },
             Some(Action::MachineDrops) => MachineCommand::ShowDrops,
-            Some(Action::MachineReset) => MachineCommand::Reset { what: needed(context, "what")? },
+            Some(Action::MachineReset) => {
+                MachineCommand::Reset { what: require_parameter(context, "what")? }
+            }
             _ => return self.machine_log(context, &path.name).await,
         };
         if context.query.get("dryRun").is_some() {
             return Err(Status::bad_request("dry run is supported only when applying a config"));
         }
-        Ok(response::json(&machines.order(&path.name, order).await?))
+        Ok(response::json(&machines.order(&path.name, command).await?))
     }
 
+    /// Sends a config to the machine, which rolls it back unless it is confirmed in time.
     async fn try_config(
         &self,
         context: &RequestContext<'_>,
@@ -136,14 +140,15 @@ impl Server {
         for config in yaml_documents(text) {
             VersionGate::check_config(&self.pipeline.store().local(), &path.name, &config)?;
         }
-        let order = MachineCommand::TryConfig {
+        let command = MachineCommand::TryConfig {
             text: text.to_owned(),
             seconds: context.query.number("trialSeconds")?.unwrap_or(TRIAL_SECONDS),
             dry_run: context.query.get("dryRun").is_some(),
         };
-        Ok(response::json(&self.reached_machines()?.order(&path.name, order).await?))
+        Ok(response::json(&self.require_machines()?.order(&path.name, command).await?))
     }
 
+    /// Lists, loads or unloads a machine's container images.
     async fn container_images(
         &self,
         context: &RequestContext<'_>,
@@ -160,23 +165,25 @@ impl Server {
         if context.query.get("dryRun").is_some() {
             return Err(Status::bad_request("dry run is supported only when applying a config"));
         }
-        let machines = self.reached_machines()?;
-        let order = match *context.method {
+        let machines = self.require_machines()?;
+        let command = match *context.method {
             Method::GET => MachineCommand::ShowImages,
-            Method::DELETE => MachineCommand::UnloadImage { name: needed(context, "name")? },
+            Method::DELETE => {
+                MachineCommand::UnloadImage { name: require_parameter(context, "name")? }
+            }
             _ => {
                 let name = context.query.get("name").map(str::to_owned);
-                let archive = ImageArchive { bytes: length(context)?, name };
+                let archive = ImageArchive { bytes: parse_content_length(context)?, name };
                 let load = |body| machines.load_images(&path.name, archive, body);
                 let images = self.upload(context, incoming, load).await?;
                 return Ok(response::json(&json!({"images": images})));
             }
         };
-        Ok(response::json(&machines.order(&path.name, order).await?))
+        Ok(response::json(&machines.order(&path.name, command).await?))
     }
 
     /// Returns the client that forwards requests to machines.
-    pub(in crate::http) fn reached_machines(&self) -> Result<&dyn MachineStreams, Status> {
+    pub(in crate::http) fn require_machines(&self) -> Result<&dyn MachineStreams, Status> {
         let unavailable = || Status::service_unavailable("this server cannot connect to machines");
         self.machines.get().map(|machines| &**machines).ok_or_else(unavailable)
     }
@@ -187,8 +194,8 @@ impl Server {
         context: &RequestContext<'_>,
         machine: &str,
     ) -> Result<Reply, Status> {
-        let options = boot_log(context)?;
-        let lines = self.reached_machines()?.log(machine, options).await?;
+        let options = parse_log_options(context)?;
+        let lines = self.require_machines()?.log(machine, options).await?;
         let mut closing = self.closing.subscribe();
         let end = Box::pin(async move { closed(&mut closing).await });
         Ok(match options.follow {
@@ -197,6 +204,7 @@ impl Server {
         })
     }
 
+    /// Streams an OS image from the request body to the machine.
     async fn take_image(
         &self,
         context: &RequestContext<'_>,
@@ -205,33 +213,33 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let text = |name| context.query.get(name).map(str::to_owned);
-        let digest = needed(context, "digest")?;
-        let bytes = length(context)?;
+        let digest = require_parameter(context, "digest")?;
+        let bytes = parse_content_length(context)?;
         let image = OsImage { digest, signature: text("signature"), ..OsImage::default() };
         let take = |body| machines.take_image(&path.name, image, bytes, body);
         self.upload(context, request.into_body(), take).await?;
         Ok(response::json(&status::success(&path.resource.names, &path.name, "")))
     }
 
-    /// Streams a request body to `take`, which may reject it at any time.
+    /// Streams a request body to `consume`, which may reject it at any time.
     pub(in crate::http) async fn upload<T, F: Future<Output = Result<T, Status>>>(
         &self,
         context: &RequestContext<'_>,
         body: Incoming,
-        take: impl FnOnce(ImageBody) -> F,
+        consume: impl FnOnce(ImageBody) -> F,
     ) -> Result<T, Status> {
-        let asks_first = context.headers.contains_key(EXPECT);
+        let expects_continue = context.headers.contains_key(EXPECT);
         let upload = Arc::new(Mutex::new(Upload { body, is_read: false }));
-        let taken = take(read(Arc::clone(&upload))).await;
-        if taken.is_err() {
+        let result = consume(read(Arc::clone(&upload))).await;
+        if result.is_err() {
             let mut upload = upload.lock().await;
-            if upload.is_read || !asks_first {
+            if upload.is_read || !expects_continue {
                 // Drain the body, with a timeout. A client that is still writing when the connection closes may never see the error.
-                let rest = async { while let Some(Ok(_)) = upload.body.frame().await {} };
-                let _ = timeout(self.clients.limits.body, rest).await;
+                let draining = async { while let Some(Ok(_)) = upload.body.frame().await {} };
+                let _ = timeout(self.clients.limits.body, draining).await;
             }
         }
-        taken
+        result
     }
 }
 
@@ -263,17 +271,18 @@ async fn next_chunk(upload: &mut Upload) -> Option<io::Result<Bytes>> {
     }
 }
 
-fn length(context: &RequestContext<'_>) -> Result<u64, Status> {
-    let length = context.headers.get(CONTENT_LENGTH).and_then(|it| it.to_str().ok()?.parse().ok());
+fn parse_content_length(context: &RequestContext<'_>) -> Result<u64, Status> {
+    let length =
+        context.headers.get(CONTENT_LENGTH).and_then(|value| value.to_str().ok()?.parse().ok());
     length.ok_or_else(|| Status::bad_request("an image upload requires the Content-Length header"))
 }
 
-fn needed(context: &RequestContext<'_>, parameter: &str) -> Result<String, Status> {
+fn require_parameter(context: &RequestContext<'_>, parameter: &str) -> Result<String, Status> {
     let missing = || Status::bad_request(format!("the query parameter {parameter} is missing"));
     context.query.get(parameter).map(str::to_owned).ok_or_else(missing)
 }
 
-fn boot_log(context: &RequestContext<'_>) -> Result<BootLog, Status> {
+fn parse_log_options(context: &RequestContext<'_>) -> Result<BootLog, Status> {
     let query = &context.query;
     let boot: i32 = query.number("boot")?.unwrap_or_default();
     if boot > 0 {
@@ -283,6 +292,7 @@ fn boot_log(context: &RequestContext<'_>) -> Result<BootLog, Status> {
     Ok(BootLog { boot, follow: query.flag("follow"), tail_lines: query.number("tailLines")? })
 }
 
+/// Parses the options of a packet capture.
 fn parse_capture(context: &RequestContext<'_>) -> Result<Inspection, Status> {
     let query = &context.query;
     let seconds = query.number("seconds")?.unwrap_or(10);

@@ -96,13 +96,13 @@ impl Output {
     /// Forwards `reader` until EOF or until the client disconnects.
     pub(super) async fn copy_from(&self, reader: Option<Reader>) {
         let Some(mut reader) = reader else { return };
-        let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
+        let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
         // A PTY returns an error instead of EOF after its process exits.
-        while reader.read_buf(&mut piece).await.is_ok_and(|count| count > 0) {
-            if self.send(&piece).await.is_err() {
+        while reader.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
+            if self.send(&buffer).await.is_err() {
                 return;
             }
-            piece.clear();
+            buffer.clear();
         }
     }
 }

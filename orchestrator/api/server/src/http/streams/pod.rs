@@ -14,6 +14,7 @@ use crate::status::Status;
 const DEFAULT_CONTAINER: &str = "kubectl.kubernetes.io/default-container";
 
 impl Server {
+    /// Authorizes and admits a log, exec, attach or port-forward request, and passes it to its handler.
     pub(in crate::http) async fn handle_stream(
         &self,
         context: &RequestContext<'_>,
@@ -21,22 +22,22 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let action = path.subresource.as_ref().map(|part| part.action);
-        let reads = action == Some(Action::Log);
+        let is_log = action == Some(Action::Log);
         let target = path.target();
         match *context.method {
             Method::GET => self.pipeline.authorize_target(context.user, "get", &target).await?,
-            Method::POST if !reads => {}
+            Method::POST if !is_log => {}
             _ => return Err(Status::method_not_allowed_on_path()),
         }
-        if reads && context.query.flag("deleted") {
+        if is_log && context.query.flag("deleted") {
             return self.deleted_log(context, &target).await;
         }
         // Read-only users must not run commands, even though a WebSocket starts with a GET.
-        let verb = if reads { "get" } else { "create" };
+        let verb = if is_log { "get" } else { "create" };
         let pod = self.pipeline.object_for_stream(context.user, verb, &target).await?;
         let is_scheduled =
             !object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty();
-        if !is_scheduled && !reads {
+        if !is_scheduled && !is_log {
             let name = object::name(&pod);
             return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
         }
@@ -54,28 +55,29 @@ impl Server {
 }
 
 /// Selects the requested container, the only container, or the pod's default container.
-pub(in crate::http) fn container(pod: &Value, asked: Option<&str>) -> Result<String, Status> {
+pub(in crate::http) fn container(pod: &Value, requested: Option<&str>) -> Result<String, Status> {
     let names = |field| {
         object::list_at(pod, &["spec", field])
             .iter()
             .filter_map(|container| container.get("name").and_then(Value::as_str))
             .collect::<Vec<_>>()
     };
-    let (containers, init) = (names("containers"), names("initContainers"));
+    let containers = names("containers");
+    let init = names("initContainers");
     let name = object::name(pod);
-    let asked = asked.or_else(|| {
+    let requested = requested.or_else(|| {
         object::annotation(pod, DEFAULT_CONTAINER).filter(|name| containers.contains(name))
     });
-    match (asked, containers.as_slice()) {
-        (Some(asked), _)
-            if containers.contains(&asked)
-                || init.contains(&asked)
-                || names("ephemeralContainers").contains(&asked) =>
+    match (requested, containers.as_slice()) {
+        (Some(requested), _)
+            if containers.contains(&requested)
+                || init.contains(&requested)
+                || names("ephemeralContainers").contains(&requested) =>
         {
-            Ok(asked.to_owned())
+            Ok(requested.to_owned())
         }
-        (Some(asked), _) => {
-            Err(Status::bad_request(format!("container {asked} is not valid for pod {name}")))
+        (Some(requested), _) => {
+            Err(Status::bad_request(format!("container {requested} is not valid for pod {name}")))
         }
         (None, [only]) => Ok((*only).to_owned()),
         (None, several) => {
@@ -102,7 +104,7 @@ mod tests {
         let one = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}], "initContainers": [{"name": "i"}]}});
         assert_eq!(container(&one, None), Ok("a".to_owned()));
         assert_eq!(container(&one, Some("i")), Ok("i".to_owned()));
-        let message = |pod, asked| container(pod, asked).map_err(|status| status.message);
+        let message = |pod, requested| container(pod, requested).map_err(|status| status.message);
         assert_eq!(message(&one, Some("x")), Err("container x is not valid for pod p".to_owned()));
         let mut two = json!({"metadata": {"name": "p"}, "spec": {"containers": [{"name": "a"}, {"name": "b"}]}});
         assert_eq!(

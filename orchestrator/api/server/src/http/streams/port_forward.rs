@@ -17,7 +17,7 @@ use serde_json::Value;
 use crate::http::response::Reply;
 use crate::http::{RequestContext, Server};
 use crate::status::Status;
-use crate::streams::{Connection, PodStreams};
+use crate::streams::PodStreams;
 
 use super::multiplex::{self, Input, Output};
 use super::websocket::ChannelEncoding;
@@ -37,26 +37,26 @@ struct Target {
 }
 
 impl Target {
-    /// Connects to a port. Errors use the kubelet's wording.
-    async fn connect(&self, port: u16) -> Result<Connection, String> {
-        let connected = self.streams.connect(&self.pod, port).await;
-        connected.map_err(|status| {
-            let (name, uid) = (object::name(&self.pod), object::uid(&self.pod));
-            format!("error forwarding port {port} to pod {name}, uid {uid}: {}", status.message)
-        })
-    }
-
-    /// Forwards a stream over a new connection. Connect errors go to `errors`.
+    /// Forwards a stream over a new connection. Connect errors go to `errors`, in the kubelet's wording.
     async fn forward(&self, port: u16, input: &mut Input, output: &Output, errors: &Output) {
-        match self.connect(port).await {
+        match self.streams.connect(&self.pod, port).await {
             Ok(connection) => multiplex::join(input, output, connection).await,
-            // Sending fails only if the client has disconnected.
-            Err(why) => drop(errors.send(why.as_bytes()).await),
+            Err(status) => {
+                let name = object::name(&self.pod);
+                let uid = object::uid(&self.pod);
+                let message = format!(
+                    "error forwarding port {port} to pod {name}, uid {uid}: {}",
+                    status.message
+                );
+                // Sending fails only if the client has disconnected.
+                let _ = errors.send(message.as_bytes()).await;
+            }
         }
     }
 }
 
 impl Server {
+    /// Upgrades the connection to SPDY or a WebSocket, and forwards its streams in a task of its own.
     pub(super) fn forward(
         &self,
         context: &RequestContext<'_>,
@@ -64,13 +64,13 @@ impl Server {
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
         let target = Target { streams: Arc::clone(&self.streams), pod: pod.clone() };
-        let lost = |error| tracing::debug!(%error, "failed to upgrade the connection to a streaming protocol");
+
         if spdy::is_requested(request.headers()) {
             let (reply, _, connection) = spdy::upgrade(request, &[SPDY])?;
             crate::panics::spawn(async move {
                 match connection.await {
                     Ok(connection) => spdy_streams::serve(connection, target).await,
-                    Err(error) => lost(error),
+                    Err(error) => super::log_upgrade_failure(&error),
                 }
             });
             return Ok(reply);
@@ -85,9 +85,15 @@ impl Server {
                     spdy_streams::serve(websocket::joined(socket), target).await;
                 }
                 Ok(socket) => {
-                    channels::serve(socket, &ports, &target, ChannelEncoding::of(protocol)).await;
+                    channels::serve(
+                        socket,
+                        &ports,
+                        &target,
+                        ChannelEncoding::for_protocol(protocol),
+                    )
+                    .await;
                 }
-                Err(error) => lost(error),
+                Err(error) => super::log_upgrade_failure(&error),
             }
         });
         Ok(reply)
@@ -95,7 +101,7 @@ impl Server {
 }
 
 /// Parses the requested ports from repeated or comma-separated parameters.
-fn ports<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
+fn ports<'a>(parameters: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
     let parse = |text: &str| {
         text.parse().ok().filter(|port| *port > 0).ok_or_else(|| {
             Status::bad_request(format!(
@@ -104,7 +110,7 @@ fn ports<'a>(given: impl Iterator<Item = &'a str>) -> Result<Vec<u16>, Status> {
         })
     };
     let ports: Vec<u16> =
-        given.flat_map(|text| text.split(',')).map(parse).collect::<Result<_, _>>()?;
+        parameters.flat_map(|text| text.split(',')).map(parse).collect::<Result<_, _>>()?;
     match ports.len() {
         0 => Err(Status::bad_request("query parameter \"ports\" is required")),
         count if count > PORTS_MAX => Err(Status::bad_request(format!(

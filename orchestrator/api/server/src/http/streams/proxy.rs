@@ -53,8 +53,8 @@ impl<'a> ProxyTarget<'a> {
             [scheme, name, port] => (*scheme, *name, *port),
             _ => return None,
         };
-        let known = matches!(scheme, "http" | "https") && !name.is_empty();
-        known.then_some(Self { tls: scheme == "https", name, port })
+        let is_valid = matches!(scheme, "http" | "https") && !name.is_empty();
+        is_valid.then_some(Self { tls: scheme == "https", name, port })
     }
 }
 
@@ -73,14 +73,15 @@ enum ProxyBackend<'a> {
 }
 
 impl Server {
+    /// Proxies a request to a pod, or serves it from a node's kubelet API.
     pub(in crate::http) async fn handle_proxy(
         &self,
         context: &RequestContext<'_>,
         path: &ResourcePath,
         request: Request<Incoming>,
     ) -> Result<Reply, Status> {
-        let resolve_backend = match self.resolve_backend(context, path).await {
-            Ok(resolve_backend) => resolve_backend,
+        let backend = match self.resolve_backend(context, path).await {
+            Ok(backend) => backend,
             Err(status) => {
                 let time = self.clients.limits.refused_body;
                 request_body::discard(request.into_body(), context.user, time).await;
@@ -88,15 +89,15 @@ impl Server {
             }
         };
         let (prefix, rest) = path.split(context.path);
-        match resolve_backend {
-            ProxyBackend::Node(name) => self.ask_node(context, name, rest, request).await,
+        match backend {
+            ProxyBackend::Node(name) => self.serve_kubelet_api(context, name, rest, request).await,
             ProxyBackend::Pod(_) if rest.is_empty() && is_page_load(context) => {
                 redirect(&prefix, request.uri().query())
             }
-            ProxyBackend::Pod(door) => {
+            ProxyBackend::Pod(endpoint) => {
                 let client = request.extensions().get::<IpAddr>().copied();
-                let way = ProxyRoute { prefix, rest, client, memory: context.memory };
-                exchange::proxy_to_pod(&*self.streams, door, way, request).await
+                let route = ProxyRoute { prefix, rest, client, memory: context.memory };
+                exchange::proxy_to_pod(&*self.streams, endpoint, route, request).await
             }
         }
     }
@@ -112,22 +113,22 @@ impl Server {
             // As in Kubernetes, the authorized name includes scheme and port, so a role can allow one port of one pod.
             self.pipeline.authorize_target(context.user, verb, &path.target()).await?;
         }
-        let called = ProxyTarget::parse(&path.name).ok_or_else(|| {
+        let destination = ProxyTarget::parse(&path.name).ok_or_else(|| {
             let kind = &path.resource.definition.names.singular;
             Status::bad_request(format!("invalid {kind} request {:?}", path.name))
         })?;
-        let target = Target { name: called.name, subresource: None, ..path.target() };
+        let target = Target { name: destination.name, subresource: None, ..path.target() };
         let object = self.pipeline.object(&target).await?;
         self.admit_connection(context, path, "").await?;
         match path.subresource.as_ref().map(|part| part.action) {
             Some(Action::NodeProxy) => {
-                node::check_port(&called)?;
-                Ok(ProxyBackend::Node(called.name))
+                node::check_port(&destination)?;
+                Ok(ProxyBackend::Node(destination.name))
             }
             Some(Action::ServiceProxy) => {
-                Ok(ProxyBackend::Pod(self.service_endpoint(&object, &called).await?))
+                Ok(ProxyBackend::Pod(self.service_endpoint(&object, &destination).await?))
             }
-            _ => Ok(ProxyBackend::Pod(pod_endpoint(object, &called)?)),
+            _ => Ok(ProxyBackend::Pod(pod_endpoint(object, &destination)?)),
         }
     }
 
@@ -139,8 +140,12 @@ impl Server {
         path: &ResourcePath,
         verb: &str,
     ) -> bool {
-        let is_node = path.subresource.as_ref().is_some_and(|it| it.action == Action::NodeProxy);
-        let (resource, name) = (&*path.resource, path.name.as_str());
+        let is_node = path
+            .subresource
+            .as_ref()
+            .is_some_and(|subresource| subresource.action == Action::NodeProxy);
+        let resource = &*path.resource;
+        let name = path.name.as_str();
         let Some(subresource) = node::subresource(path.split(context.path).1) else { return false };
         let subject = Subject::Object { resource, subresource, namespace: "", name };
         is_node && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
@@ -151,10 +156,11 @@ impl Server {
     async fn service_endpoint(
         &self,
         service: &Value,
-        called: &ProxyTarget<'_>,
+        destination: &ProxyTarget<'_>,
     ) -> Result<PodPort, Status> {
-        let (namespace, name) = (object::namespace(service), object::name(service));
-        let port = service_endpoints::port_name(service, called.port)?;
+        let namespace = object::namespace(service);
+        let name = object::name(service);
+        let port = service_endpoints::port_name(service, destination.port)?;
         let options = ListOptions {
             label_selector: format!("kubernetes.io/service-name={name}"),
             resource_version: Some(0),
@@ -174,7 +180,7 @@ impl Server {
             if let Ok(pod) = pod
                 && service_endpoints::has_address(&pod, endpoint.address)
             {
-                return Ok(PodPort { pod, port: endpoint.port, tls: called.tls });
+                return Ok(PodPort { pod, port: endpoint.port, tls: destination.tls });
             }
         }
         Err(Status::service_unavailable(format!("no endpoints available for service {name:?}")))
@@ -196,24 +202,25 @@ fn verb(method: &Method) -> Option<&'static str> {
 }
 
 /// Selects the requested port, else the pod's first declared port, else the scheme's default.
-fn pod_endpoint(pod: Value, called: &ProxyTarget<'_>) -> Result<PodPort, Status> {
+fn pod_endpoint(pod: Value, destination: &ProxyTarget<'_>) -> Result<PodPort, Status> {
     let declared = || {
         let containers = object::list_at(&pod, &["spec", "containers"]);
-        let first = containers.iter().find_map(|it| object::list_at(it, &["ports"]).first());
+        let first =
+            containers.iter().find_map(|container| object::list_at(container, &["ports"]).first());
         first.and_then(|port| object::i64_at(port, &["containerPort"]))
     };
-    let port = match called.port {
-        "" => u16::try_from(declared().unwrap_or(if called.tls { 443 } else { 80 })).ok(),
+    let port = match destination.port {
+        "" => u16::try_from(declared().unwrap_or(if destination.tls { 443 } else { 80 })).ok(),
         port => port.parse().ok(),
     };
-    let port = port
-        .filter(|port| *port > 0)
-        .ok_or_else(|| Status::bad_request(format!("{:?} is not a port number", called.port)))?;
+    let port = port.filter(|port| *port > 0).ok_or_else(|| {
+        Status::bad_request(format!("{:?} is not a port number", destination.port))
+    })?;
     if object::str_at(&pod, &["spec", "nodeName"]).unwrap_or_default().is_empty() {
         let name = object::name(&pod);
         return Err(Status::bad_request(format!("pod {name} does not have a host assigned")));
     }
-    Ok(PodPort { pod, port, tls: called.tls })
+    Ok(PodPort { pod, port, tls: destination.tls })
 }
 
 /// Returns true for page loads, whose relative links need a trailing slash after the proxy root.
@@ -224,9 +231,9 @@ fn is_page_load(context: &RequestContext<'_>) -> bool {
 fn redirect(prefix: &str, query: Option<&str>) -> Result<Reply, Status> {
     let query = query.map(|query| format!("?{query}")).unwrap_or_default();
     let location = HeaderValue::from_str(&format!("{prefix}/{query}")).map_err(Status::internal)?;
-    let mut moved = response::empty(301);
-    moved.headers_mut().insert(http::header::LOCATION, location);
-    Ok(moved)
+    let mut reply = response::empty(301);
+    reply.headers_mut().insert(http::header::LOCATION, location);
+    Ok(reply)
 }
 
 #[cfg(test)]
@@ -237,13 +244,13 @@ mod tests {
 
     #[test]
     fn proxy_target_parses_scheme_and_port() {
-        let called = |tls, name, port| Some(ProxyTarget { tls, name, port });
+        let destination = |tls, name, port| Some(ProxyTarget { tls, name, port });
         for (text, expected) in [
-            ("a", called(false, "a", "")),
-            ("a:80", called(false, "a", "80")),
-            ("http:a:web", called(false, "a", "web")),
-            ("https:a:", called(true, "a", "")),
-            ("https:a", called(false, "https", "a")),
+            ("a", destination(false, "a", "")),
+            ("a:80", destination(false, "a", "80")),
+            ("http:a:web", destination(false, "a", "web")),
+            ("https:a:", destination(true, "a", "")),
+            ("https:a", destination(false, "https", "a")),
             ("", None),
             (":80", None),
             ("ftp:a:21", None),

@@ -56,7 +56,7 @@ pub(in crate::http) fn is_requested(headers: &HeaderMap) -> bool {
 /// 400 if no offered subprotocol is supported.
 pub(in crate::http) fn upgrade(
     mut request: Request<Incoming>,
-    ours: &[&'static str],
+    supported: &[&'static str],
 ) -> Result<
     (Reply, &'static str, impl Future<Output = hyper::Result<TokioIo<Upgraded>>> + Send + use<>),
     Status,
@@ -64,17 +64,17 @@ pub(in crate::http) fn upgrade(
     // One header line for each protocol, or one for all.
     let lines = request.headers().get_all(PROTOCOL).iter().filter_map(|line| line.to_str().ok());
     let offered: Vec<&str> = lines.flat_map(|line| line.split(',')).map(str::trim).collect();
-    let known = |offered: &&str| ours.iter().find(|ours| *ours == offered).copied();
-    let Some(protocol) = offered.iter().find_map(known) else {
+    let find_supported = |offered: &&str| supported.iter().find(|name| *name == offered).copied();
+    let Some(protocol) = offered.iter().find_map(find_supported) else {
         let message =
-            format!("none of the stream protocols {offered:?} is supported, only {ours:?}");
+            format!("none of the stream protocols {offered:?} is supported, only {supported:?}");
         return Err(Status::bad_request(message));
     };
     let mut reply = response::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
-    let answers = reply.headers_mut();
-    answers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
-    answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
-    answers.insert(PROTOCOL, HeaderValue::from_static(protocol));
+    let reply_headers = reply.headers_mut();
+    reply_headers.insert(UPGRADE, HeaderValue::from_static("SPDY/3.1"));
+    reply_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    reply_headers.insert(PROTOCOL, HeaderValue::from_static(protocol));
     let upgrade = hyper::upgrade::on(&mut request);
     Ok((reply, protocol, async move { Ok(TokioIo::new(upgrade.await?)) }))
 }

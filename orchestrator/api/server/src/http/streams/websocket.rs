@@ -35,7 +35,7 @@ pub(in crate::http) type Socket = WebSocketStream<TokioIo<Upgraded>>;
 /// Returns true if a comma-separated header contains `word`.
 pub(super) fn has_word(headers: &HeaderMap, name: http::header::HeaderName, word: &str) -> bool {
     let texts = headers.get_all(name).iter().filter_map(|value| value.to_str().ok());
-    texts.flat_map(|text| text.split(',')).any(|found| found.trim().eq_ignore_ascii_case(word))
+    texts.flat_map(|text| text.split(',')).any(|item| item.trim().eq_ignore_ascii_case(word))
 }
 
 /// Whether a request asks for a WebSocket.
@@ -50,41 +50,41 @@ fn offered(headers: &HeaderMap) -> Vec<&str> {
     texts.flat_map(|text| text.split(',')).map(str::trim).collect()
 }
 
-/// Negotiates a subprotocol and returns the response and a future of the socket. An empty name in `ours` matches clients that offer none.
+/// Negotiates a subprotocol and returns the response and a future of the socket. An empty name in `supported` matches clients that offer none.
 ///
 /// # Errors
 /// 400 if the request is not a WebSocket upgrade or offers no supported subprotocol.
 pub(in crate::http) fn upgrade<B>(
     mut request: Request<B>,
-    ours: &[&'static str],
+    supported: &[&'static str],
 ) -> Result<
     (Reply, &'static str, impl Future<Output = hyper::Result<Socket>> + Send + use<B>),
     Status,
 > {
     let headers = request.headers();
-    let key = headers.get(SEC_WEBSOCKET_KEY);
-    let (true, Some(key)) = (is_requested(headers), key) else {
-        return Err(Status::bad_request("Upgrade request required"));
+    let key = match headers.get(SEC_WEBSOCKET_KEY) {
+        Some(key) if is_requested(headers) => key,
+        _ => return Err(Status::bad_request("Upgrade request required")),
     };
     let mut offered = offered(headers);
     if offered.is_empty() {
         offered.push("");
     }
-    let Some(protocol) = ours.iter().find(|ours| offered.contains(ours)) else {
+    let Some(protocol) = supported.iter().find(|name| offered.contains(name)) else {
         let message =
-            format!("none of the WebSocket protocols {offered:?} is supported, only {ours:?}");
+            format!("none of the WebSocket protocols {offered:?} is supported, only {supported:?}");
         return Err(Status::bad_request(message));
     };
     let mut reply = response::empty(StatusCode::SWITCHING_PROTOCOLS.as_u16());
-    let answers = reply.headers_mut();
-    answers.insert(UPGRADE, HeaderValue::from_static("websocket"));
-    answers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
+    let reply_headers = reply.headers_mut();
+    reply_headers.insert(UPGRADE, HeaderValue::from_static("websocket"));
+    reply_headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     if !protocol.is_empty() {
-        answers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
+        reply_headers.insert(SEC_WEBSOCKET_PROTOCOL, HeaderValue::from_static(protocol));
     }
     let accept =
         HeaderValue::from_str(&derive_accept_key(key.as_bytes())).map_err(Status::internal)?;
-    answers.insert(SEC_WEBSOCKET_ACCEPT, accept);
+    reply_headers.insert(SEC_WEBSOCKET_ACCEPT, accept);
     let upgrade = hyper::upgrade::on(&mut request);
     let socket = async move {
         let upgraded = TokioIo::new(upgrade.await?);
@@ -151,11 +151,11 @@ pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
 
 /// Adapts a socket's binary messages to a byte stream. Skips empty messages, which kubectl sends.
 pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
-    let (ours, theirs) = duplex(2 * CHUNK_BYTES);
+    let (socket_end, caller_end) = duplex(2 * CHUNK_BYTES);
     podium_tasks::spawn(async move {
         let (mut sink, mut messages) = socket.split();
-        let (mut reader, mut writer) = split(ours);
-        let take = async {
+        let (mut reader, mut writer) = split(socket_end);
+        let receive = async {
             while let Some(Ok(message)) = messages.next().await {
                 match message.into() {
                     ClientMessage::Bytes(bytes) if writer.write_all(&bytes).await.is_err() => {
@@ -166,20 +166,20 @@ pub(in crate::http) fn joined(socket: Socket) -> DuplexStream {
                 }
             }
         };
-        let write = async {
-            let mut piece = BytesMut::with_capacity(CHUNK_BYTES);
-            while reader.read_buf(&mut piece).await.is_ok_and(|count| count > 0) {
-                if sink.send(Message::Binary(piece.split().freeze())).await.is_err() {
+        let send = async {
+            let mut buffer = BytesMut::with_capacity(CHUNK_BYTES);
+            while reader.read_buf(&mut buffer).await.is_ok_and(|count| count > 0) {
+                if sink.send(Message::Binary(buffer.split().freeze())).await.is_err() {
                     return;
                 }
-                piece.reserve(CHUNK_BYTES);
+                buffer.reserve(CHUNK_BYTES);
             }
             close(sink).await;
         };
         tokio::select! {
-            () = take => {}
-            () = write => {}
+            () = receive => {}
+            () = send => {}
         }
     });
-    theirs
+    caller_end
 }

@@ -121,7 +121,7 @@ fn idle_seats_are_reclaimed_for_queued_requests() {
     assert_eq!(seated, [true, false, true, false]);
 }
 
-fn terms() -> impl Strategy<Value = LevelConfig> {
+fn config() -> impl Strategy<Value = LevelConfig> {
     let borrowing = prop::option::of(0..200_u64);
     (0..40_u64, 0..=100_u64, borrowing, 1..6_u64, 1..4_u64, 0..4_u64).prop_map(
         |(shares, lendable_percent, borrowing_percent, queues, hand, length)| LevelConfig {
@@ -153,7 +153,7 @@ fn happening() -> impl Strategy<Value = Operation> {
         3 => any::<usize>().prop_map(Operation::GoOn),
         3 => any::<usize>().prop_map(Operation::Work),
         2 => (0..40_u64).prop_map(Operation::Pass),
-        1 => prop::collection::vec(terms(), 1..4).prop_map(Operation::Divide),
+        1 => prop::collection::vec(config(), 1..4).prop_map(Operation::Divide),
     ]
 }
 
@@ -184,10 +184,10 @@ impl Scenario {
 
     fn check(&self, is_as_it_began: bool) {
         let hall = &self.hall;
-        let lendable = |it: &PriorityLevel| (it.nominal * it.terms.lendable_percent + 50) / 100;
+        let lendable = |it: &PriorityLevel| (it.nominal * it.config.lendable_percent + 50) / 100;
         for (name, level) in &hall.levels {
             let own = hall.seated.values().filter(|it| it.level == *name);
-            assert_eq!(level.used, own.map(|it| it.place.width).sum::<u64>());
+            assert_eq!(level.used, own.map(|it| it.position.width).sum::<u64>());
             let widths = || hall.waiting.values().filter(|it| it.0 == *name).map(|it| it.1.width);
             assert_eq!(level.waiting, widths().count());
             assert!(
@@ -197,7 +197,7 @@ impl Scenario {
             assert!(level.waiting == 0 || level.used > 0, "waits for nobody");
             let others = hall.levels.values().map(lendable).sum::<u64>() - lendable(level);
             assert!(!is_as_it_began || level.used <= level.capacity(others));
-            assert!(!is_as_it_began || level.used_widely <= level.nominal);
+            assert!(!is_as_it_began || level.used_by_wide <= level.nominal);
         }
         let borrowed: u64 = hall.levels.values().map(PriorityLevel::borrowed).sum();
         assert!(!is_as_it_began || borrowed <= hall.levels.values().map(lendable).sum());
@@ -217,7 +217,7 @@ proptest! {
     #[test]
     fn seats_are_bounded_without_starvation_or_leaks(
         seats in 1..24_u64,
-        levels in prop::collection::vec(terms(), 1..4),
+        levels in prop::collection::vec(config(), 1..4),
         happenings in prop::collection::vec(happening(), 0..120),
     ) {
         let (mut story, mut is_as_it_began) = (Scenario::new(seats, &levels), true);
@@ -227,7 +227,7 @@ proptest! {
             story.check(is_as_it_began);
         }
         let waited: BTreeSet<RequestId> = story.hall.waiting.keys().copied().collect();
-        story.hall.take_dispatched.clear();
+        story.hall.dispatched.clear();
         while !story.hall.seated.is_empty() {
             story.finish(|_| 100);
         }

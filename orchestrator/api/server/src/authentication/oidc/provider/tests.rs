@@ -98,6 +98,6 @@ fn issuer_audience_and_lifetime_are_checked() {
         (json!({"exp": "2000"}), Err(SignInError::Claim("exp".to_owned()))),
         (json!({}), Err(SignInError::Claim("exp".to_owned()))),
     ] {
-        assert_eq!(lifetime(&claims, 1000), expected, "{claims}");
+        assert_eq!(check_lifetime(&claims, 1000), expected, "{claims}");
     }
 }

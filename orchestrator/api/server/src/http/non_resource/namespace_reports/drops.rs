@@ -69,6 +69,7 @@ struct VisibleFlow<'a> {
 }
 
 impl Scope {
+    /// Collects the addresses of the namespace's pods, and the cluster's address ranges.
     pub(super) fn read(state: &View, namespace: &str, pod_range: Option<Cidr>) -> Self {
         let pods = super::list(state, &resources::PODS, namespace);
         let mut cluster_ranges: Vec<IpNet> =
@@ -89,11 +90,11 @@ impl Scope {
         let hosts: BTreeSet<&str> = self.pods.values().map(|pod| pod.machine.as_str()).collect();
         let queries: Vec<_> = hosts.into_iter().map(|host| query(machines, host)).collect();
         let responses: Vec<_> = stream::iter(queries).buffer_unordered(CONCURRENCY).collect().await;
-        let mut silent = BTreeMap::new();
+        let mut unresponsive = BTreeMap::new();
         let mut totals = BTreeMap::<VisibleFlow<'_>, (u64, u32)>::new();
         for (machine, flows) in responses {
             let Some(flows) = flows else {
-                silent.insert(machine, "the machine did not respond");
+                unresponsive.insert(machine, "the machine did not respond");
                 continue;
             };
             for flow in flows {
@@ -113,10 +114,10 @@ impl Scope {
         }
         let names: BTreeMap<_, _> =
             self.pods.iter().map(|(address, pod)| (address.to_string(), &pod.name)).collect();
-        json!({"drops": drops, "silent": silent, "pods": names})
+        json!({"drops": drops, "silent": unresponsive, "pods": names})
     }
 
-    /// Returns `None` if the drop does not belong to the namespace.
+    /// Hides the addresses of a flow that the namespace must not see. Returns `None` if the drop does not belong to the namespace.
     fn redact<'a>(
         &self,
         machine: &'a str,

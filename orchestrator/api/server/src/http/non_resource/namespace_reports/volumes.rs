@@ -10,6 +10,7 @@ use serde_json::{Map, Value, json};
 
 use crate::stored_objects::lookup;
 
+/// Builds the report: the bound PersistentVolumes, their ReplicatedVolumes, and which of the replicas' nodes are Ready.
 pub(super) fn report(state: &View, namespace: &str) -> Value {
     let mut persistent = Vec::new();
     let mut replicated = Vec::new();

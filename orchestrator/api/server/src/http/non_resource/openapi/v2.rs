@@ -16,7 +16,7 @@ use crate::http::response::{self, Reply};
 use crate::registry::Resources;
 use crate::status::Status;
 
-use super::{DocumentCache, DocumentId, documents, own_paths};
+use super::{DocumentCache, DocumentId, build_paths, documents};
 
 /// Protobuf media types that kubectl accepts. `@` is invalid in a media type, so responses use the second.
 const PROTOBUF_MEDIA_TYPES: [&str; 2] = [
@@ -24,24 +24,26 @@ const PROTOBUF_MEDIA_TYPES: [&str; 2] = [
     "application/com.github.proto-openapi.spec.v2.v1.0+protobuf",
 ];
 
+/// Negotiates between JSON, which is the default, and protobuf. Fails if the client accepts neither.
 fn wants_protobuf(context: &RequestContext<'_>) -> Result<bool, Status> {
     let is_protobuf = |media_type: &str| PROTOBUF_MEDIA_TYPES.contains(&media_type);
-    let json =
+    let is_json =
         |media_type: &str| matches!(media_type, "application/json" | "*/*" | "application/*");
-    let mut wanted = accepted(context.headers).map(|entry| entry.media_type).peekable();
-    let form = match wanted.peek().is_none() {
+    let mut media_types = accepted(context.headers).map(|entry| entry.media_type).peekable();
+    let selected = match media_types.peek().is_none() {
         true => Some("*/*".to_owned()),
-        false => wanted.find(|it| is_protobuf(it) || json(it)),
+        false => media_types.find(|media_type| is_protobuf(media_type) || is_json(media_type)),
     };
-    let Some(form) = form else {
+    let Some(selected) = selected else {
         return Err(Status::not_acceptable(&format!(
             "application/json, {}",
             PROTOBUF_MEDIA_TYPES[0]
         )));
     };
-    Ok(is_protobuf(&form))
+    Ok(is_protobuf(&selected))
 }
 
+/// Serves the document from the cache, generating it if needed.
 pub(in crate::http) async fn document(
     cache: &DocumentCache,
     context: &RequestContext<'_>,
@@ -49,12 +51,13 @@ pub(in crate::http) async fn document(
     let is_protobuf = wants_protobuf(context)?;
     // The ETag changes whenever a v3 document does.
     let hashes = documents(context.resources).iter().map(|document| document.hash.as_str());
-    let all = hashes.chain([if is_protobuf { "protobuf" } else { "json" }]).collect::<String>();
-    let tag = response::tag(all.as_bytes());
+    let etag_input =
+        hashes.chain([if is_protobuf { "protobuf" } else { "json" }]).collect::<String>();
+    let tag = response::tag(etag_input.as_bytes());
     let content_type = if is_protobuf { PROTOBUF_MEDIA_TYPES[1] } else { "application/json" };
     let generate = || match is_protobuf {
         true => protobuf::document(context.resources).into(),
-        false => text(context.resources).into(),
+        false => render_json(context.resources).into(),
     };
     cache.serve(context, DocumentId { name: "v2".to_owned(), content_type }, tag, generate).await
 }
@@ -63,7 +66,8 @@ fn info() -> Value {
     json!({"title": "Podium", "version": GIT_VERSION})
 }
 
-fn text(resources: &Resources) -> String {
+/// Renders the document as JSON, one path and one definition at a time.
+fn render_json(resources: &Resources) -> String {
     let mut text = format!(r#"{{"swagger":"2.0","info":{},"paths":{{"#, info());
     let mut comma = "";
     let mut add = |text: &mut String, name: &str, value: &Value| {
@@ -83,17 +87,17 @@ fn text(resources: &Resources) -> String {
 }
 
 /// Visits each path and its path item.
-fn each_path(resources: &Resources, mut take: impl FnMut(&str, &Value)) {
+fn each_path(resources: &Resources, mut visit: impl FnMut(&str, &Value)) {
     for resource in resources.all() {
-        for (path, item) in own_paths(resource) {
-            take(&path, &path_item(&item));
+        for (path, item) in build_paths(resource) {
+            visit(&path, &path_item(&item));
         }
     }
 }
 
-fn path_item(newer: &Value) -> Value {
+fn path_item(v3: &Value) -> Value {
     let mut item = Map::new();
-    for (name, value) in newer.as_object().into_iter().flatten() {
+    for (name, value) in v3.as_object().into_iter().flatten() {
         let value = match value {
             Value::Array(parameters) => parameters.iter().map(parameter).collect(),
             operation => self::operation(operation),
@@ -104,10 +108,10 @@ fn path_item(newer: &Value) -> Value {
 }
 
 /// Converts an OpenAPI v3 parameter to v2 by inlining its schema.
-fn parameter(newer: &Value) -> Value {
-    let mut parameter = newer.clone();
+fn parameter(v3: &Value) -> Value {
+    let mut parameter = v3.clone();
     if let Some(Value::Object(schema)) =
-        parameter.as_object_mut().and_then(|it| it.remove("schema"))
+        parameter.as_object_mut().and_then(|fields| fields.remove("schema"))
     {
         for (name, value) in schema {
             parameter[name] = value;
@@ -116,11 +120,12 @@ fn parameter(newer: &Value) -> Value {
     parameter
 }
 
-fn operation(newer: &Value) -> Value {
-    let mut operation = newer.clone();
+/// Converts an OpenAPI v3 operation to v2, in which the request body is a parameter.
+fn operation(v3: &Value) -> Value {
+    let mut operation = v3.clone();
     let mut parameters: Vec<Value> =
-        newer["parameters"].as_array().into_iter().flatten().map(parameter).collect();
-    if let Value::Object(content) = &newer["requestBody"]["content"] {
+        v3["parameters"].as_array().into_iter().flatten().map(parameter).collect();
+    if let Value::Object(content) = &v3["requestBody"]["content"] {
         operation["consumes"] = content.keys().cloned().collect();
         let schema = content.get("application/json").map_or_else(
             // A patch may be anything.
@@ -133,13 +138,14 @@ fn operation(newer: &Value) -> Value {
         operation.remove("requestBody");
         operation.insert("parameters".to_owned(), parameters.into());
     }
-    let answer = reference(&newer["responses"]["200"]["content"]["application/json"]["schema"]);
+    let response_schema =
+        reference(&v3["responses"]["200"]["content"]["application/json"]["schema"]);
     operation["produces"] = json!(["application/json", "application/yaml"]);
-    operation["responses"] = json!({"200": {"description": "OK", "schema": answer}});
+    operation["responses"] = json!({"200": {"description": "OK", "schema": response_schema}});
     operation
 }
 
-fn reference(newer: &Value) -> Value {
-    let name = newer["$ref"].as_str().and_then(|it| it.strip_prefix("#/components/schemas/"));
+fn reference(v3: &Value) -> Value {
+    let name = v3["$ref"].as_str().and_then(|target| target.strip_prefix("#/components/schemas/"));
     json!({"$ref": format!("#/definitions/{}", name.unwrap_or_default())})
 }

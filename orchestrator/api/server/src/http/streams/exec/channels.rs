@@ -14,7 +14,7 @@ use crate::http::streams::multiplex::CHUNK_BYTES;
 use crate::http::streams::websocket::{self, ChannelEncoding, ClientMessage, Socket};
 use crate::streams::{ExecRequest, ExecSession, Reader, TerminalSize, Writer};
 
-use super::{ending, size_of};
+use super::{format_exit, parse_size};
 
 /// Subprotocols in order of preference. A client that names none gets v1.
 pub(super) const PROTOCOLS: [&str; 6] = [
@@ -39,8 +39,8 @@ fn message(encoding: ChannelEncoding, channel: u8, bytes: &[u8]) -> Message {
 
 /// Returns the channel on which to send the initial empty message: the first channel that the client reads, even if no process started.
 /// Clients treat any message on the status channel as the process's exit.
-pub(super) fn first(wanted: &ExecRequest) -> u8 {
-    match (wanted.stdout, wanted.stderr) {
+pub(super) fn select_first_channel(options: &ExecRequest) -> u8 {
+    match (options.stdout, options.stderr) {
         (true, _) => STDOUT,
         (false, true) => STDERR,
         (false, false) => ERROR,
@@ -48,16 +48,21 @@ pub(super) fn first(wanted: &ExecRequest) -> u8 {
 }
 
 /// Copies data in both directions until the process exits or the client disconnects.
-pub(super) async fn relay(socket: Socket, session: ExecSession, first: u8, protocol: &'static str) {
-    let encoding = ChannelEncoding::of(protocol);
+pub(super) async fn relay(
+    socket: Socket,
+    session: ExecSession,
+    first_channel: u8,
+    protocol: &'static str,
+) {
+    let encoding = ChannelEncoding::for_protocol(protocol);
     let (mut sink, stream) = socket.split();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
     let output = async move {
         // Kubernetes clients may wait for this initial message.
-        sink.send(message(encoding, first, b"")).await.ok()?;
+        sink.send(message(encoding, first_channel, b"")).await.ok()?;
         let mut sink = send_output(sink, encoding, stdout, stderr).await?;
-        if let Some(ended) = ending(exit.await, protocol) {
-            sink.send(message(encoding, ERROR, ended.as_bytes())).await.ok()?;
+        if let Some(status) = format_exit(exit.await, protocol) {
+            sink.send(message(encoding, ERROR, status.as_bytes())).await.ok()?;
         }
         websocket::close(sink).await;
         Some(())
@@ -65,7 +70,7 @@ pub(super) async fn relay(socket: Socket, session: ExecSession, first: u8, proto
     tokio::select! {
         biased;
         _ = output => {}
-        () = take_input(stream, encoding, stdin, resize) => {}
+        () = forward_input(stream, encoding, stdin, resize) => {}
     }
 }
 
@@ -76,25 +81,26 @@ async fn send_output(
     mut stdout: Option<Reader>,
     mut stderr: Option<Reader>,
 ) -> Option<SplitSink<Socket, Message>> {
-    let (mut out, mut err) = (BytesMut::new(), BytesMut::new());
+    let mut out = BytesMut::new();
+    let mut err = BytesMut::new();
     while stdout.is_some() || stderr.is_some() {
-        let (channel, buffer, ended) = tokio::select! {
-            ended = piece(&mut stdout, &mut out) => (STDOUT, &mut out, ended),
-            ended = piece(&mut stderr, &mut err) => (STDERR, &mut err, ended),
+        let (channel, buffer, is_eof) = tokio::select! {
+            is_eof = read_chunk(&mut stdout, &mut out) => (STDOUT, &mut out, is_eof),
+            is_eof = read_chunk(&mut stderr, &mut err) => (STDERR, &mut err, is_eof),
         };
-        if ended {
+        if is_eof {
             *(if channel == STDOUT { &mut stdout } else { &mut stderr }) = None;
             continue;
         }
-        let piece = message(encoding, channel, buffer);
+        let framed = message(encoding, channel, buffer);
         buffer.clear();
-        sink.send(piece).await.ok()?;
+        sink.send(framed).await.ok()?;
     }
     Some(sink)
 }
 
 /// Reads a chunk into `buffer`, which must be empty, and returns true at EOF. Never completes if `reader` is `None`.
-async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
+async fn read_chunk(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
     let Some(reader) = reader else { return std::future::pending().await };
     buffer.reserve(CHUNK_BYTES);
     // A PTY returns an error instead of EOF after its process exits.
@@ -102,7 +108,7 @@ async fn piece(reader: &mut Option<Reader>, buffer: &mut BytesMut) -> bool {
 }
 
 /// Forwards the client's input until the client disconnects. Closing stdin does not terminate the process.
-async fn take_input(
+async fn forward_input(
     mut stream: SplitStream<Socket>,
     encoding: ChannelEncoding,
     mut stdin: Option<Writer>,
@@ -117,7 +123,7 @@ async fn take_input(
         match encoding.read(&bytes) {
             Some((STDIN, data)) => write(&mut stdin, &data).await,
             Some((RESIZE, size)) => {
-                if let (Some(resize), Some(size)) = (&resize, size_of(&size)) {
+                if let (Some(resize), Some(size)) = (&resize, parse_size(&size)) {
                     // Sending fails only if the process has exited.
                     let _ = resize.send(size);
                 }

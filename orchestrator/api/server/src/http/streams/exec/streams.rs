@@ -10,7 +10,7 @@ use crate::http::streams::multiplex::{Input, Output};
 use crate::http::streams::spdy::{self, Stream};
 use crate::streams::{ExecRequest, ExecSession, TerminalSize};
 
-use super::{ending, size_of};
+use super::{format_exit, parse_size};
 
 /// Timeout for the client to open its streams.
 const STREAM_CREATION_TIMEOUT: Duration = Duration::from_secs(30);
@@ -24,27 +24,30 @@ pub(super) const PROTOCOLS: [&str; 4] =
 pub(super) async fn relay(
     connection: impl AsyncRead + AsyncWrite,
     session: ExecSession,
-    wanted: &ExecRequest,
+    options: &ExecRequest,
     protocol: &str,
 ) {
-    let resizes = wanted.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");
-    let flags = [wanted.stdin, wanted.stdout, wanted.stderr, resizes];
+    let resizes = options.tty && matches!(protocol, "v4.channel.k8s.io" | "v3.channel.k8s.io");
+    let flags = [options.stdin, options.stdout, options.stderr, resizes];
     let count = 1 + flags.iter().filter(|flag| **flag).count();
-    let converse = |opened| async {
-        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, all(opened, count)).await {
+    let handle_streams = |opened| async {
+        match tokio::time::timeout(STREAM_CREATION_TIMEOUT, collect_streams(opened, count)).await {
             Ok(streams) => run_session(streams, session, protocol).await,
             Err(_) => tracing::debug!(
                 "the exec or attach client did not open all the streams that it requested"
             ),
         }
     };
-    if let Err(error) = spdy::serve(connection, converse).await {
+    if let Err(error) = spdy::serve(connection, handle_streams).await {
         tracing::debug!(%error, "client disconnected before its process exited");
     }
 }
 
 /// Collects the client's streams by type. The client opens them sequentially and waits for each reply.
-async fn all(mut opened: mpsc::Receiver<Stream>, count: usize) -> BTreeMap<String, Stream> {
+async fn collect_streams(
+    mut opened: mpsc::Receiver<Stream>,
+    count: usize,
+) -> BTreeMap<String, Stream> {
     let mut streams = BTreeMap::new();
     while streams.len() < count
         && let Some(stream) = opened.recv().await
@@ -55,23 +58,28 @@ async fn all(mut opened: mpsc::Receiver<Stream>, count: usize) -> BTreeMap<Strin
     streams
 }
 
+/// Connects the client's streams to the process. Sends the exit status after all output, and then closes the streams.
 async fn run_session(mut streams: BTreeMap<String, Stream>, session: ExecSession, protocol: &str) {
-    let mut take = |kind| streams.remove(kind).map(|it: Stream| (it.input, it.output)).unzip();
+    let mut take =
+        |kind| streams.remove(kind).map(|stream: Stream| (stream.input, stream.output)).unzip();
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
-    let (input, input_end) = take("stdin");
-    let ((_, output), (_, errors)) = (take("stdout"), take("stderr"));
-    let (sizes, sizes_end) = take("resize");
-    let (_, ended) = take("error");
+    let (input, stdin_reply) = take("stdin");
+    let (_, output) = take("stdout");
+    let (_, errors) = take("stderr");
+    let (sizes, resize_reply) = take("resize");
+    let (_, status_stream) = take("error");
     let send_output = async {
-        let send = async |output: &Option<Output>, from| {
+        let send = async |output: &Option<Output>, reader| {
             if let Some(output) = output {
-                output.copy_from(from).await;
+                output.copy_from(reader).await;
             }
         };
         tokio::join!(send(&output, stdout), send(&errors, stderr));
-        if let (Some(ending), Some(ended)) = (ending(exit.await, protocol), &ended) {
+        if let (Some(status), Some(status_stream)) =
+            (format_exit(exit.await, protocol), &status_stream)
+        {
             // Sending fails only if the client has disconnected.
-            let _ = ended.send(ending.as_bytes()).await;
+            let _ = status_stream.send(status.as_bytes()).await;
         }
     };
     let receive_input = async {
@@ -80,7 +88,7 @@ async fn run_session(mut streams: BTreeMap<String, Stream>, session: ExecSession
                 input.feed(stdin).await;
             }
         };
-        tokio::join!(feed, resized(sizes, resize));
+        tokio::join!(feed, forward_resizes(sizes, resize));
         // The connection task detects a client disconnect.
         std::future::pending::<()>().await;
     };
@@ -88,20 +96,23 @@ async fn run_session(mut streams: BTreeMap<String, Stream>, session: ExecSession
         () = send_output => {}
         () = receive_input => {}
     }
-    for output in [output, errors, input_end, sizes_end, ended].into_iter().flatten() {
+    for output in [output, errors, stdin_reply, resize_reply, status_stream].into_iter().flatten() {
         output.finish().await;
     }
 }
 
 /// Forwards terminal resizes, one JSON line each.
-async fn resized(sizes: Option<Input>, resize: Option<mpsc::UnboundedSender<TerminalSize>>) {
+async fn forward_resizes(
+    sizes: Option<Input>,
+    resize: Option<mpsc::UnboundedSender<TerminalSize>>,
+) {
     let (Some(mut sizes), Some(resize)) = (sizes, resize) else { return };
     let mut line = Vec::new();
     while let Ok(Some(part)) = sizes.next().await {
         for byte in part {
             match byte {
                 b'\n' => {
-                    if let Some(size) = size_of(&line) {
+                    if let Some(size) = parse_size(&line) {
                         // Sending fails only if the process has exited.
                         let _ = resize.send(size);
                     }
@@ -144,9 +155,10 @@ mod tests {
             exit: Box::pin(async move { program.await.expect("no panic") }),
         };
         let (mut client, server) = duplex(1024);
-        let wanted = ExecRequest { stdin: true, stdout: true, tty: true, ..ExecRequest::default() };
+        let options =
+            ExecRequest { stdin: true, stdout: true, tty: true, ..ExecRequest::default() };
         let served =
-            tokio::spawn(async move { relay(server, session, &wanted, PROTOCOLS[0]).await });
+            tokio::spawn(async move { relay(server, session, &options, PROTOCOLS[0]).await });
         let mut encoder = Encoder::default();
         for (stream, kind) in [(1, "error"), (3, "stdin"), (5, "stdout"), (7, "resize")] {
             let open = encoder.open(stream, &[("streamtype", kind)]);
@@ -167,9 +179,9 @@ mod tests {
         let exit = Box::pin(std::future::ready(ExecExit::Failed("not today".to_owned())));
         let session = ExecSession { stdin: None, stdout: None, stderr: None, resize: None, exit };
         let (mut client, server) = duplex(1024);
-        let wanted = ExecRequest { stdout: true, tty: true, ..ExecRequest::default() };
+        let options = ExecRequest { stdout: true, tty: true, ..ExecRequest::default() };
         let served =
-            tokio::spawn(async move { relay(server, session, &wanted, "channel.k8s.io").await });
+            tokio::spawn(async move { relay(server, session, &options, "channel.k8s.io").await });
         let mut encoder = Encoder::default();
         for (stream, kind) in [(1, "error"), (3, "stdout")] {
             let open = encoder.open(stream, &[("streamtype", kind)]);

@@ -37,13 +37,13 @@ impl Server {
     ) -> Result<Reply, Status> {
         let container = context.query.get("container").unwrap_or_default().to_owned();
         let mut options = options::parse(&context.query, self.pipeline.now().wall, container)?;
-        let (created, candidates) = self.candidates(target).await?;
+        let (created, candidates) = self.list_candidates(target).await?;
         // An earlier namespace with this name may have belonged to another tenant.
         options.since = options.since.max(created);
-        let ask = |pod| self.last_line(pod, &options);
-        let answers: Vec<_> =
-            stream::iter(candidates).map(ask).buffer_unordered(CONCURRENCY).collect().await;
-        if let Some((_, pod)) = answers.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
+        let query = |pod| self.read_last_line_time(pod, &options);
+        let responses: Vec<_> =
+            stream::iter(candidates).map(query).buffer_unordered(CONCURRENCY).collect().await;
+        if let Some((_, pod)) = responses.iter().flatten().flatten().max_by_key(|(time, _)| *time) {
             // Any node can claim to have the log, so report its source.
             let source =
                 format!("the deleted pod's log was provided by node {}", pod["spec"]["nodeName"]);
@@ -51,7 +51,8 @@ impl Server {
             response::warn(&mut reply, &[source]);
             return Ok(reply);
         }
-        let refusal = answers.into_iter().filter_map(Result::err).min_by_key(|it| it.code);
+        let refusal =
+            responses.into_iter().filter_map(Result::err).min_by_key(|status| status.code);
         Err(refusal.unwrap_or_else(|| {
             let mut status = Status::not_found(&resources::PODS, target.name);
             status.message = format!("no node has logs of a deleted pod named {:?}", target.name);
@@ -60,13 +61,14 @@ impl Server {
     }
 
     /// Returns the namespace's creation time and a pod stub for each node.
-    async fn candidates(
+    async fn list_candidates(
         &self,
         target: &Target<'_>,
     ) -> Result<(Option<Timestamp>, Vec<Value>), Status> {
         let view = self.pipeline.view_or_last().await?;
         let namespace = view.get(&ObjectKey::of_namespace(target.namespace).storage_key());
-        let namespace = namespace.and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
+        let namespace =
+            namespace.and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
         let namespace =
             namespace.ok_or_else(|| Status::not_found(&resources::NAMESPACES, target.namespace))?;
         let metadata = json!({"namespace": target.namespace, "name": target.name});
@@ -78,31 +80,36 @@ impl Server {
     }
 
     /// Returns the time of the last log line on the pod's node, together with the pod.
-    async fn last_line(
+    async fn read_last_line_time(
         &self,
         pod: Value,
-        wanted: &LogOptions,
+        requested: &LogOptions,
     ) -> Result<Option<(Timestamp, Value)>, Status> {
         let options = LogOptions {
             tail_lines: Some(1),
             timestamps: true,
             limit_bytes: Some(TIME_BYTES),
             output: None,
-            ..wanted.clone()
+            ..requested.clone()
         };
-        let first = async {
+        let reading = async {
             self.streams.logs(&pod, options).await?.try_next().await.map_err(Status::internal)
         };
-        let _turn = QUERY_PERMITS.acquire().await.map_err(Status::internal)?;
-        let late = |_| {
+        let _permit = QUERY_PERMITS.acquire().await.map_err(Status::internal)?;
+        let timed_out = |_| {
             Status::service_unavailable(format!(
                 "cannot read the deleted pod's log: node {} did not respond",
                 pod["spec"]["nodeName"]
             ))
         };
-        let line: Bytes =
-            tokio::time::timeout(NODE_TIMEOUT, first).await.map_err(late)??.unwrap_or_default();
-        let time = String::from_utf8_lossy(&line).split(' ').next().and_then(|it| it.parse().ok());
+        let line: Bytes = tokio::time::timeout(NODE_TIMEOUT, reading)
+            .await
+            .map_err(timed_out)??
+            .unwrap_or_default();
+        let time = String::from_utf8_lossy(&line)
+            .split(' ')
+            .next()
+            .and_then(|timestamp| timestamp.parse().ok());
         Ok(time.map(|time| (time, pod)))
     }
 }

@@ -20,7 +20,7 @@ pub(super) fn parse(
         container,
         follow: query.flag("follow"),
         previous: query.flag("previous"),
-        since: since(query, now)?,
+        since: parse_since(query, now)?,
         tail_lines: tail_lines
             .map_err(|_| invalid("tailLines", tail, "must be greater than or equal to 0"))?,
         timestamps: query.flag("timestamps"),
@@ -28,16 +28,17 @@ pub(super) fn parse(
             Some(..1) => return Err(invalid("limitBytes", limit, "must be greater than 0")),
             limit => limit.and_then(|bytes| u64::try_from(bytes).ok()),
         },
-        output: output(query.get("stream"), tail)?,
+        output: parse_stream(query.get("stream"), tail)?,
     })
 }
 
-fn since(query: &Query, now: Timestamp) -> Result<Option<Timestamp>, Status> {
+/// Returns the start time that `sinceSeconds` or `sinceTime` specifies.
+fn parse_since(query: &Query, now: Timestamp) -> Result<Option<Timestamp>, Status> {
     let seconds: Option<i64> = query.number("sinceSeconds")?;
     match (seconds, query.get("sinceTime")) {
         (Some(_), Some(_)) => {
-            let why = "at most one of `sinceTime` or `sinceSeconds` may be specified";
-            Err(forbidden("sinceSeconds", why))
+            let reason = "at most one of `sinceTime` or `sinceSeconds` may be specified";
+            Err(forbidden("sinceSeconds", reason))
         }
         (Some(..1), None) => Err(invalid("sinceSeconds", seconds, "must be greater than 0")),
         (Some(seconds), None) => Ok(now.checked_sub(SignedDuration::from_secs(seconds)).ok()),
@@ -45,14 +46,15 @@ fn since(query: &Query, now: Timestamp) -> Result<Option<Timestamp>, Status> {
             Some(time) => Ok(Some(time)),
             None => {
                 let message = format!("Invalid value: {text:?}: not a time");
-                Err(refused("sinceTime", "FieldValueInvalid", &message))
+                Err(reject_field("sinceTime", "FieldValueInvalid", &message))
             }
         },
         (None, None) => Ok(None),
     }
 }
 
-fn output(name: Option<&str>, tail: Option<i64>) -> Result<Option<LogOutput>, Status> {
+/// Parses the `stream` parameter. `None` selects both stdout and stderr.
+fn parse_stream(name: Option<&str>, tail: Option<i64>) -> Result<Option<LogOutput>, Status> {
     let output = match name {
         None | Some("All") => return Ok(None),
         Some("Stdout") => LogOutput::Stdout,
@@ -60,29 +62,29 @@ fn output(name: Option<&str>, tail: Option<i64>) -> Result<Option<LogOutput>, St
         Some(other) => {
             let supported = r#"supported values: "All", "Stderr", "Stdout""#;
             let message = format!("Unsupported value: {other:?}: {supported}");
-            return Err(refused("stream", "FieldValueNotSupported", &message));
+            return Err(reject_field("stream", "FieldValueNotSupported", &message));
         }
     };
     match tail {
         None => Ok(Some(output)),
         // The tail is taken before lines are filtered by stream.
         Some(_) => {
-            let why = "`tailLines` and specific `stream` are mutually exclusive for now";
-            Err(forbidden("stream", why))
+            let reason = "`tailLines` and specific `stream` are mutually exclusive for now";
+            Err(forbidden("stream", reason))
         }
     }
 }
 
-fn invalid(field: &str, value: Option<i64>, why: &str) -> Status {
-    let message = format!("Invalid value: {}: {why}", value.unwrap_or_default());
-    refused(field, "FieldValueInvalid", &message)
+fn invalid(field: &str, value: Option<i64>, reason: &str) -> Status {
+    let message = format!("Invalid value: {}: {reason}", value.unwrap_or_default());
+    reject_field(field, "FieldValueInvalid", &message)
 }
 
-fn forbidden(field: &str, why: &str) -> Status {
-    refused(field, "FieldValueForbidden", &format!("Forbidden: {why}"))
+fn forbidden(field: &str, reason: &str) -> Status {
+    reject_field(field, "FieldValueForbidden", &format!("Forbidden: {reason}"))
 }
 
-fn refused(field: &str, reason: &str, message: &str) -> Status {
+fn reject_field(field: &str, reason: &str, message: &str) -> Status {
     Status::invalid_field("PodLogOptions \"\"", field, reason, message)
 }
 

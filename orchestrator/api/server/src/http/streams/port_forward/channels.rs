@@ -26,21 +26,24 @@ pub(super) async fn serve(
 ) {
     let (sink, stream) = socket.split();
     let (messages, waiting) = mpsc::channel(MESSAGES_WAITING);
-    let (inputs, connections): (Vec<_>, Vec<_>) = (0_u32..)
-        .step_by(2)
-        .zip(ports)
-        .map(|(data, port)| {
-            let (parts, input) = multiplex::input();
-            let output =
-                |stream| Output { stream, frames: messages.clone(), frame: message, _permit: None };
-            (parts, forward(target, *port, input, [output(data), output(data.saturating_add(1))]))
-        })
-        .unzip();
+    let mut inputs = Vec::with_capacity(ports.len());
+    let mut connections = Vec::with_capacity(ports.len());
+    for (data_channel, port) in (0_u32..).step_by(2).zip(ports) {
+        let (chunks, input) = multiplex::input();
+        let outputs = [data_channel, data_channel.saturating_add(1)].map(|stream| Output {
+            stream,
+            frames: messages.clone(),
+            frame: message,
+            _permit: None,
+        });
+        inputs.push(chunks);
+        connections.push(forward(target, *port, input, outputs));
+    }
     // The connections hold the other senders, so the queue closes with the last connection.
     drop(messages);
     tokio::select! {
         _ = future::join(future::join_all(connections), send(sink, waiting, encoding)) => {}
-        () = take(stream, &inputs, encoding) => {}
+        () = forward_input(stream, &inputs, encoding) => {}
     }
 }
 
@@ -72,7 +75,7 @@ async fn send(
 }
 
 /// Forwards the client's input until the client disconnects.
-async fn take(
+async fn forward_input(
     mut stream: SplitStream<Socket>,
     inputs: &[mpsc::Sender<StreamChunk>],
     encoding: ChannelEncoding,
@@ -85,9 +88,11 @@ async fn take(
         };
         let Some((channel, bytes)) = encoding.read(&bytes) else { continue };
         // Clients do not send on error channels.
-        if let Some(parts) = inputs.get(usize::from(channel / 2)).filter(|_| channel % 2 == 0) {
+        if channel % 2 == 0
+            && let Some(chunks) = inputs.get(usize::from(channel / 2))
+        {
             // Sending fails only if the connection has closed.
-            let _ = parts.send(StreamChunk::Data(bytes)).await;
+            let _ = chunks.send(StreamChunk::Data(bytes)).await;
         }
     }
 }

@@ -21,18 +21,19 @@ pub(super) async fn serve(connection: impl AsyncRead + AsyncWrite, target: Targe
     }
 }
 
+/// Pairs the streams that have the same request ID, and forwards each pair in a task of its own.
 async fn join_pairs(mut opened: mpsc::Receiver<Stream>, target: Arc<Target>) {
-    let mut alone: BTreeMap<String, Stream> = BTreeMap::new();
+    let mut unpaired: BTreeMap<String, Stream> = BTreeMap::new();
     let mut connections = JoinSet::new();
     while let Some(stream) = opened.recv().await {
         while connections.try_join_next().is_some() {}
         let request = stream.headers.get("requestid").cloned().unwrap_or_default();
-        let Some(other) = alone.remove(&request) else {
-            alone.insert(request, stream);
+        let Some(other) = unpaired.remove(&request) else {
+            unpaired.insert(request, stream);
             continue;
         };
         let is_data =
-            |stream: &Stream| stream.headers.get("streamtype").is_some_and(|it| it == "data");
+            |stream: &Stream| stream.headers.get("streamtype").is_some_and(|kind| kind == "data");
         let (data, errors) = if is_data(&other) { (other, stream) } else { (stream, other) };
         let forward = Box::pin(forward(Arc::clone(&target), data, errors));
         connections.spawn(contain_future(crate::panics::COMPONENT, forward));

@@ -5,6 +5,7 @@ use tokio::io::{AsyncWriteExt as _, duplex, split};
 use crate::http::streams::spdy::client::{Encoder, read_streams, send};
 
 use super::*;
+use crate::streams::Connection;
 
 /// A fake pod that sends its port number and echoes input. Port 81 is closed.
 struct EchoPod;

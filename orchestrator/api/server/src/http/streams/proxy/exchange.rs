@@ -74,28 +74,29 @@ pub(super) fn upgrades(headers: &HeaderMap) -> bool {
 /// Proxies a request to a pod.
 pub(super) async fn proxy_to_pod(
     streams: &dyn PodStreams,
-    door: PodPort,
+    endpoint: PodPort,
     route: ProxyRoute<'_>,
     mut request: Request<Incoming>,
 ) -> Result<Reply, Status> {
-    let reached = streams.reach(&door.pod, door.port).await;
+    let reached = streams.reach(&endpoint.pod, endpoint.port).await;
     let connection = reached.map_err(|status| unreachable(&status.message))?;
-    let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
-    let request = outgoing(request, &route, client.is_some())?;
-    let links = LinkRewriter::new(route.prefix, [own_name(request.headers()), own_address(&door)]);
+    let client_upgrade = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
+    let request = build_backend_request(request, &route, client_upgrade.is_some())?;
+    let links =
+        LinkRewriter::new(route.prefix, [own_name(request.headers()), own_address(&endpoint)]);
     let stream = tokio::io::join(connection.reader, connection.writer);
-    let answered = if door.tls {
+    let result = if endpoint.tls {
         let secured = timeout(HANDSHAKE_LIMIT, tls::connect(stream)).await;
         let secured = secured.map_err(|_| unreachable("the TLS handshake timed out"))?;
         exchange(secured.map_err(unreachable)?, request).await
     } else {
         exchange(stream, request).await
     };
-    let response = answered.map_err(unreachable)?;
+    let response = result.map_err(unreachable)?;
     if response.status() != StatusCode::SWITCHING_PROTOCOLS {
-        return Ok(incoming(response, links, route.memory));
+        return Ok(build_client_response(response, links, route.memory));
     }
-    switch(client, response)
+    complete_upgrade(client_upgrade, response)
 }
 
 /// Proxies a request to a connected API server. `add` edits the request headers; the response is unmodified.
@@ -103,22 +104,25 @@ pub(in crate::http) async fn relay(
     connection: Connection,
     route: &ProxyRoute<'_>,
     mut request: Request<Incoming>,
-    add: impl FnOnce(&mut HeaderMap) -> Result<(), Status>,
+    edit_headers: impl FnOnce(&mut HeaderMap) -> Result<(), Status>,
 ) -> Result<Reply, Status> {
-    let client = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
-    let mut request = outgoing(request, route, client.is_some())?;
-    add(request.headers_mut())?;
+    let client_upgrade = upgrades(request.headers()).then(|| hyper::upgrade::on(&mut request));
+    let mut request = build_backend_request(request, route, client_upgrade.is_some())?;
+    edit_headers(request.headers_mut())?;
     let stream = tokio::io::join(connection.reader, connection.writer);
     let mut response = exchange(stream, request).await.map_err(unreachable)?;
     if response.status() == StatusCode::SWITCHING_PROTOCOLS {
-        return switch(client, response);
+        return complete_upgrade(client_upgrade, response);
     }
     strip_hop_by_hop(response.headers_mut());
     Ok(response.map(|body| body.map_err(io::Error::other).boxed_unsync()))
 }
 
 /// Completes a protocol upgrade that the pod accepted.
-fn switch(client: Option<OnUpgrade>, mut response: Response<Incoming>) -> Result<Reply, Status> {
+fn complete_upgrade(
+    client: Option<OnUpgrade>,
+    mut response: Response<Incoming>,
+) -> Result<Reply, Status> {
     let client = client
         .ok_or_else(|| unreachable("the backend switched protocols without an upgrade request"))?;
     crate::panics::spawn(join(client, hyper::upgrade::on(&mut response)));
@@ -126,8 +130,8 @@ fn switch(client: Option<OnUpgrade>, mut response: Response<Incoming>) -> Result
         .map(|_| http_body_util::Empty::new().map_err(|never| match never {}).boxed_unsync()))
 }
 
-pub(in crate::http) fn unreachable(why: impl std::fmt::Display) -> Status {
-    Status::service_unavailable(format!("error trying to reach service: {why}"))
+pub(in crate::http) fn unreachable(reason: impl std::fmt::Display) -> Status {
+    Status::service_unavailable(format!("error trying to reach service: {reason}"))
 }
 
 async fn exchange<S>(stream: S, request: Request<Incoming>) -> hyper::Result<Response<Incoming>>
@@ -153,14 +157,14 @@ async fn join(client: OnUpgrade, pod: OnUpgrade) {
 }
 
 /// Builds the request to the pod.
-fn outgoing(
+fn build_backend_request(
     request: Request<Incoming>,
     route: &ProxyRoute<'_>,
     upgrades: bool,
 ) -> Result<Request<Incoming>, Status> {
     let (parts, body) = request.into_parts();
     let mut headers = parts.headers;
-    let protocol = headers.get(UPGRADE).filter(|_| upgrades).cloned();
+    let protocol = if upgrades { headers.get(UPGRADE).cloned() } else { None };
     strip_hop_by_hop(&mut headers);
     // This server sends `100 Continue` itself once the pod reads the body.
     headers.remove(EXPECT);
@@ -169,14 +173,16 @@ fn outgoing(
         headers.insert(UPGRADE, protocol);
         headers.insert(CONNECTION, HeaderValue::from_static("Upgrade"));
     }
-    if let (false, Some(authority)) = (headers.contains_key(HOST), parts.uri.authority()) {
+    if !headers.contains_key(HOST)
+        && let Some(authority) = parts.uri.authority()
+    {
         // HTTP/2 carries the host in `:authority`.
-        headers.insert(HOST, text(authority.as_str())?);
+        headers.insert(HOST, parse_header_value(authority.as_str())?);
     }
     join_lines(&mut headers, COOKIE, b"; ");
-    headers.insert(FORWARDED_URI, text(parts.uri.path())?);
+    headers.insert(FORWARDED_URI, parse_header_value(parts.uri.path())?);
     if let Some(client) = route.client {
-        headers.append(FORWARDED_FOR, text(&client.to_canonical().to_string())?);
+        headers.append(FORWARDED_FOR, parse_header_value(&client.to_canonical().to_string())?);
         join_lines(&mut headers, FORWARDED_FOR, b", ");
     }
     let path = if route.rest.is_empty() { "/" } else { route.rest };
@@ -199,17 +205,18 @@ fn strip_credentials(headers: &mut HeaderMap) {
         headers.remove(name);
     }
     // Browsers send tokens as a WebSocket subprotocol.
-    let lines = headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|it| it.to_str().ok());
+    let lines =
+        headers.get_all(SEC_WEBSOCKET_PROTOCOL).iter().filter_map(|value| value.to_str().ok());
     let protocols = lines.flat_map(|line| line.split(',')).map(str::trim);
     let others: Vec<&str> = protocols.filter(|name| !name.starts_with(TOKEN_PROTOCOL)).collect();
-    let others = HeaderValue::from_str(&others.join(", ")).ok().filter(|it| !it.is_empty());
+    let others = HeaderValue::from_str(&others.join(", ")).ok().filter(|value| !value.is_empty());
     headers.remove(SEC_WEBSOCKET_PROTOCOL);
     if let Some(others) = others {
         headers.insert(SEC_WEBSOCKET_PROTOCOL, others);
     }
 }
 
-fn text(text: &str) -> Result<HeaderValue, Status> {
+fn parse_header_value(text: &str) -> Result<HeaderValue, Status> {
     HeaderValue::from_str(text).map_err(|error| Status::bad_request(error.to_string()))
 }
 
@@ -242,13 +249,17 @@ fn own_name(headers: &HeaderMap) -> String {
 }
 
 /// Returns the pod's `IP:port`, which it may use in links.
-fn own_address(door: &PodPort) -> String {
-    let address = str_at(&door.pod, &["status", "podIP"]).unwrap_or_default();
-    format!("{address}:{}", door.port)
+fn own_address(endpoint: &PodPort) -> String {
+    let address = str_at(&endpoint.pod, &["status", "podIP"]).unwrap_or_default();
+    format!("{address}:{}", endpoint.port)
 }
 
 /// Builds the client's response, rewriting links to go through the proxy.
-fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPermit) -> Reply {
+fn build_client_response(
+    response: Response<Incoming>,
+    links: LinkRewriter,
+    memory: &MemoryPermit,
+) -> Reply {
     let (mut parts, body) = response.into_parts();
     strip_hop_by_hop(&mut parts.headers);
     for name in CORS_HEADERS {
@@ -256,13 +267,13 @@ fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPe
     }
     let body = body.map_err(io::Error::other).boxed_unsync();
     if let Some(location) = parts.headers.get_mut(LOCATION) {
-        let through = location.to_str().ok().and_then(|location| links.rewrite(location));
-        if let Some(Ok(through)) = through.map(|through| HeaderValue::from_str(&through)) {
-            *location = through;
+        let rewritten = location.to_str().ok().and_then(|location| links.rewrite(location));
+        if let Some(Ok(rewritten)) = rewritten.map(|rewritten| HeaderValue::from_str(&rewritten)) {
+            *location = rewritten;
         }
         return Response::from_parts(parts, body);
     }
-    let Some(coding) = coding(&parts.headers, memory) else {
+    let Some(coding) = detect_html_encoding(&parts.headers, memory) else {
         return Response::from_parts(parts, body);
     };
     // Rewriting changes the length.
@@ -271,7 +282,10 @@ fn incoming(response: Response<Incoming>, links: LinkRewriter, memory: &MemoryPe
 }
 
 /// Returns an HTML response's content encoding. `None` if it is not HTML or cannot be decoded.
-fn coding(headers: &HeaderMap, memory: &MemoryPermit) -> Option<html_rewrite::ContentEncoding> {
+fn detect_html_encoding(
+    headers: &HeaderMap,
+    memory: &MemoryPermit,
+) -> Option<html_rewrite::ContentEncoding> {
     let text = |name| headers.get(name).and_then(|value: &HeaderValue| value.to_str().ok());
     let media_type = text(CONTENT_TYPE)?.split(';').next()?.trim();
     if !media_type.eq_ignore_ascii_case("text/html") {

@@ -74,32 +74,32 @@ impl ContentEncoding {
 
 /// Wraps an HTML body to rewrite its links.
 pub(super) fn rewritten(body: Body, links: LinkRewriter, coding: ContentEncoding) -> Body {
-    let page = HtmlRewriter { links, pending: Vec::new(), until: None };
-    let passing = Some((body, RewriteStream { page, coding }));
-    let pieces = stream::unfold(passing, |passing| async move {
-        let (mut body, mut passing) = passing?;
+    let page = HtmlRewriter { links, pending: Vec::new(), terminator: None };
+    let state = Some((body, RewriteStream { page, coding }));
+    let chunks = stream::unfold(state, |state| async move {
+        let (mut body, mut rewriter) = state?;
         loop {
             tokio::task::yield_now().await;
-            let piece = match body.frame().await {
+            let chunk = match body.frame().await {
                 Some(Ok(frame)) => match frame.into_data() {
-                    Ok(data) => passing.piece(&data),
-                    Err(trailers) => return Some((Ok(trailers), Some((body, passing)))),
+                    Ok(data) => rewriter.rewrite_chunk(&data),
+                    Err(trailers) => return Some((Ok(trailers), Some((body, rewriter)))),
                 },
                 Some(Err(error)) => return Some((Err(error), None)),
-                None => return Some((passing.end().map(framed), None)),
+                None => return Some((rewriter.end().map(into_frame), None)),
             };
-            match piece {
-                Ok(piece) if piece.is_empty() => {}
-                Ok(piece) => return Some((Ok(framed(piece)), Some((body, passing)))),
+            match chunk {
+                Ok(chunk) if chunk.is_empty() => {}
+                Ok(chunk) => return Some((Ok(into_frame(chunk)), Some((body, rewriter)))),
                 Err(error) => return Some((Err(error), None)),
             }
         }
     });
-    StreamBody::new(pieces).boxed_unsync()
+    StreamBody::new(chunks).boxed_unsync()
 }
 
-fn framed(piece: Vec<u8>) -> Frame<Bytes> {
-    Frame::data(piece.into())
+fn into_frame(chunk: Vec<u8>) -> Frame<Bytes> {
+    Frame::data(chunk.into())
 }
 
 struct RewriteStream {
@@ -108,20 +108,21 @@ struct RewriteStream {
 }
 
 impl RewriteStream {
-    fn piece(&mut self, piece: &[u8]) -> io::Result<Vec<u8>> {
+    /// Rewrites a chunk, decompressing and compressing it again if the page is gzipped. Returns the output that is ready.
+    fn rewrite_chunk(&mut self, chunk: &[u8]) -> io::Result<Vec<u8>> {
         let ContentEncoding::Gzip(coding) = &mut self.coding else {
-            return Ok(self.page.piece(piece));
+            return Ok(self.page.rewrite_chunk(chunk));
         };
         let Gzip { decoder, encoder } = &mut **coding;
         let mut unpacked_bytes = 0;
-        for part in piece.chunks(PACKED_BYTES) {
+        for part in chunk.chunks(PACKED_BYTES) {
             decoder.write_all(part)?;
             decoder.flush()?;
             unpacked_bytes += decoder.get_ref().len();
             if unpacked_bytes > UNPACKED_BYTES_MAX {
                 return Err(io::Error::other("the decompressed page is too large"));
             }
-            encoder.write_all(&self.page.piece(&take(decoder.get_mut())))?;
+            encoder.write_all(&self.page.rewrite_chunk(&take(decoder.get_mut())))?;
         }
         Ok(take(encoder.get_mut()))
     }
@@ -130,7 +131,7 @@ impl RewriteStream {
         let Self { mut page, coding } = self;
         let ContentEncoding::Gzip(coding) = coding else { return Ok(page.pending) };
         let Gzip { decoder, mut encoder } = *coding;
-        let last = page.piece(&decoder.finish()?);
+        let last = page.rewrite_chunk(&decoder.finish()?);
         encoder.write_all(&last)?;
         encoder.write_all(&page.pending)?;
         encoder.finish()
@@ -143,18 +144,18 @@ struct HtmlRewriter {
     /// An incomplete token from the previous chunk.
     pending: Vec<u8>,
     /// Terminator of the current comment or raw text element.
-    until: Option<&'static [u8]>,
+    terminator: Option<&'static [u8]>,
 }
 
 impl HtmlRewriter {
     /// Consumes a chunk and returns the output that is ready.
-    fn piece(&mut self, piece: &[u8]) -> Vec<u8> {
-        self.pending.extend_from_slice(piece);
+    fn rewrite_chunk(&mut self, chunk: &[u8]) -> Vec<u8> {
+        self.pending.extend_from_slice(chunk);
         let bytes = take(&mut self.pending);
         let mut out = Vec::with_capacity(bytes.len());
         let mut rest = &bytes[..];
         while !rest.is_empty() {
-            let length = self.next(rest, &mut out);
+            let length = self.write_token(rest, &mut out);
             if length == 0 {
                 break;
             }
@@ -165,22 +166,22 @@ impl HtmlRewriter {
     }
 
     /// Writes the next token and returns its length, or 0 if it is incomplete.
-    fn next(&mut self, rest: &[u8], out: &mut Vec<u8>) -> usize {
+    fn write_token(&mut self, rest: &[u8], out: &mut Vec<u8>) -> usize {
         let write = |out: &mut Vec<u8>, length: usize| {
             out.extend_from_slice(&rest[..length]);
             length
         };
-        if let Some(end) = self.until {
-            let found = rest.windows(end.len()).position(|part| part.eq_ignore_ascii_case(end));
-            if found.is_some() {
-                self.until = None;
+        if let Some(end) = self.terminator {
+            let position = rest.windows(end.len()).position(|part| part.eq_ignore_ascii_case(end));
+            if position.is_some() {
+                self.terminator = None;
             }
             // The chunk may end with part of the terminator.
-            let length = found.unwrap_or((rest.len() + 1).saturating_sub(end.len()));
-            return match (length, found) {
+            let length = position.unwrap_or((rest.len() + 1).saturating_sub(end.len()));
+            return match (length, position) {
                 // A comment includes its terminator. An element's end tag is parsed normally.
                 (_, Some(at)) if end == COMMENT_END => write(out, at + end.len()),
-                (0, Some(_)) => self.next(rest, out),
+                (0, Some(_)) => self.write_token(rest, out),
                 _ => write(out, length),
             };
         }
@@ -189,7 +190,7 @@ impl HtmlRewriter {
             return write(out, text.unwrap_or(rest.len()));
         }
         if rest.starts_with(b"<!--") {
-            self.until = Some(COMMENT_END);
+            self.terminator = Some(COMMENT_END);
             return write(out, 4);
         }
         if b"<!--".starts_with(rest) {
@@ -200,10 +201,10 @@ impl HtmlRewriter {
         }
         match Tag::read(rest) {
             Some(tag) => {
-                self.until = TEXT_ENDS
+                self.terminator = TEXT_ENDS
                     .into_iter()
                     .find(|end| end[2..].eq_ignore_ascii_case(&rest[1..tag.name_end]));
-                self.tag(&rest[..tag.end], &tag, out);
+                self.write_tag(&rest[..tag.end], &tag, out);
                 tag.end
             }
             // Flush everything, because rescanning after each `<` would be quadratic.
@@ -212,17 +213,21 @@ impl HtmlRewriter {
         }
     }
 
-    fn tag(&self, bytes: &[u8], tag: &Tag, out: &mut Vec<u8>) {
+    /// Writes a tag with the links in its URL attributes rewritten.
+    fn write_tag(&self, bytes: &[u8], tag: &Tag, out: &mut Vec<u8>) {
         let mut written = 0;
         for (name, value) in &tag.attributes {
             let name = &bytes[name.clone()];
-            if !URL_ATTRIBUTES.iter().any(|known| name.eq_ignore_ascii_case(known.as_bytes())) {
+            if !URL_ATTRIBUTES
+                .iter()
+                .any(|attribute| name.eq_ignore_ascii_case(attribute.as_bytes()))
+            {
                 continue;
             }
             let link = std::str::from_utf8(&bytes[value.clone()]).ok();
-            if let Some(through) = link.and_then(|link| self.links.rewrite(link)) {
+            if let Some(rewritten) = link.and_then(|link| self.links.rewrite(link)) {
                 out.extend_from_slice(&bytes[written..value.start]);
-                out.extend_from_slice(through.as_bytes());
+                out.extend_from_slice(rewritten.as_bytes());
                 written = value.end;
             }
         }
@@ -231,11 +236,11 @@ impl HtmlRewriter {
 }
 
 /// Rewrites a page in chunks, for the fuzzer.
-pub(in crate::http) fn pass(pieces: &[&[u8]]) {
+pub(in crate::http) fn pass(chunks: &[&[u8]]) {
     let links = LinkRewriter::new("/folder".to_owned(), ["site".to_owned(), String::new()]);
-    let mut page = HtmlRewriter { links, pending: Vec::new(), until: None };
-    for piece in pieces {
-        page.piece(piece);
+    let mut page = HtmlRewriter { links, pending: Vec::new(), terminator: None };
+    for chunk in chunks {
+        page.rewrite_chunk(chunk);
     }
 }
 
@@ -251,13 +256,14 @@ struct Tag {
 impl Tag {
     /// Parses a tag that starts with `<` and a letter. Returns `None` if it is incomplete.
     fn read(bytes: &[u8]) -> Option<Self> {
-        let find = |from: usize, is_it: &dyn Fn(u8) -> bool| {
-            let found = bytes.get(from..)?.iter().position(|byte| is_it(*byte))?;
-            Some(from + found)
+        let find = |from: usize, predicate: &dyn Fn(u8) -> bool| {
+            let offset = bytes.get(from..)?.iter().position(|byte| predicate(*byte))?;
+            Some(from + offset)
         };
         let is_space = |byte: u8| byte.is_ascii_whitespace();
         let name_end = find(1, &|byte| is_space(byte) || b"/>".contains(&byte))?;
-        let (mut at, mut attributes) = (name_end, Vec::new());
+        let mut at = name_end;
+        let mut attributes = Vec::new();
         loop {
             at = find(at, &|byte| !is_space(byte) && byte != b'/')?;
             if bytes[at] == b'>' {
@@ -298,17 +304,17 @@ mod tests {
 
     fn page() -> HtmlRewriter {
         let links = LinkRewriter::new("/p".to_owned(), ["own".to_owned(), String::new()]);
-        HtmlRewriter { links, pending: Vec::new(), until: None }
+        HtmlRewriter { links, pending: Vec::new(), terminator: None }
     }
 
     /// Rewrites a page in chunks of `size` bytes.
     fn cut(html: &str, size: usize, coding: ContentEncoding) -> Vec<u8> {
-        let mut passing = RewriteStream { page: page(), coding };
+        let mut rewriter = RewriteStream { page: page(), coding };
         let mut out = Vec::new();
-        for piece in html.as_bytes().chunks(size) {
-            out.extend(passing.piece(piece).expect("written"));
+        for chunk in html.as_bytes().chunks(size) {
+            out.extend(rewriter.rewrite_chunk(chunk).expect("written"));
         }
-        out.extend(passing.end().expect("written"));
+        out.extend(rewriter.end().expect("written"));
         out
     }
 
@@ -335,12 +341,12 @@ mod tests {
         read::GzEncoder::new(PAGE.as_bytes(), Compression::best())
             .read_to_end(&mut packed)
             .expect("packed");
-        let mut passing = RewriteStream { page: page(), coding: ContentEncoding::gzip() };
+        let mut rewriter = RewriteStream { page: page(), coding: ContentEncoding::gzip() };
         let mut out = Vec::new();
-        for piece in packed.chunks(50) {
-            out.extend(passing.piece(piece).expect("written"));
+        for chunk in packed.chunks(50) {
+            out.extend(rewriter.rewrite_chunk(chunk).expect("written"));
         }
-        out.extend(passing.end().expect("written"));
+        out.extend(rewriter.end().expect("written"));
         let mut unpacked = String::new();
         read::GzDecoder::new(&out[..]).read_to_string(&mut unpacked).expect("packed");
         assert_eq!(unpacked, REWRITTEN);
@@ -350,7 +356,7 @@ mod tests {
     fn unterminated_markup_is_not_buffered_without_limit() {
         let mut page = page();
         let endless = format!("<a title=\"{}", "<a".repeat(TAG_BYTES_MAX));
-        assert_eq!(page.piece(endless.as_bytes()), endless.as_bytes());
+        assert_eq!(page.rewrite_chunk(endless.as_bytes()), endless.as_bytes());
         assert_eq!(page.pending, b"");
     }
 

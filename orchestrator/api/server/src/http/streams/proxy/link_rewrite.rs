@@ -17,8 +17,8 @@ impl LinkRewriter {
     /// Rewrites a link. Returns `None` if it is relative, external or already prefixed.
     pub(super) fn rewrite(&self, link: &str) -> Option<String> {
         let path = self.own_path(link)?;
-        let knows = path.strip_prefix(&*self.prefix);
-        if knows.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#'])) {
+        let after_prefix = path.strip_prefix(&*self.prefix);
+        if after_prefix.is_some_and(|rest| rest.is_empty() || rest.starts_with(['/', '?', '#'])) {
             return None;
         }
         let slash = if path.starts_with('/') { "" } else { "/" };
@@ -27,16 +27,18 @@ impl LinkRewriter {
 
     /// Returns the path of a link to the pod's own host.
     fn own_path<'a>(&self, link: &'a str) -> Option<&'a str> {
-        let behind = |scheme: &str| {
+        let strip_scheme = |scheme: &str| {
             let (start, rest) = link.split_at_checked(scheme.len())?;
             start.eq_ignore_ascii_case(scheme).then_some(rest)
         };
-        let Some(site) = behind("http://").or_else(|| behind("https://")).or_else(|| behind("//"))
+        let Some(site) = strip_scheme("http://")
+            .or_else(|| strip_scheme("https://"))
+            .or_else(|| strip_scheme("//"))
         else {
             return link.starts_with('/').then_some(link);
         };
         let (host, path) = site.split_at(site.find(['/', '?', '#']).unwrap_or(site.len()));
-        self.hosts.iter().any(|own| !own.is_empty() && own == host).then_some(path)
+        self.hosts.iter().any(|own_host| !own_host.is_empty() && own_host == host).then_some(path)
     }
 }
 

@@ -31,19 +31,19 @@ const LOG: &str = "machine.log";
 const SERVED: &str = "/containerLogs/NAMESPACE/POD/CONTAINER, /healthz, /logs/, /metrics, /metrics/cadvisor, /metrics/dns, /metrics/gateway, /metrics/node, /metrics/resource, /pods and /stats/summary";
 
 /// Rejects any port but the kubelet's.
-pub(super) fn check_port(called: &ProxyTarget<'_>) -> Result<(), Status> {
-    if matches!(called.port, "" | PORT) {
+pub(super) fn check_port(destination: &ProxyTarget<'_>) -> Result<(), Status> {
+    if matches!(destination.port, "" | PORT) {
         return Ok(());
     }
     let message = format!(
         "cannot proxy to port {} of a node: only the kubelet port {PORT} is supported",
-        called.port
+        destination.port
     );
     Err(Status::bad_request(message))
 }
 
 /// Maps a node path to its metrics endpoint.
-fn page(path: &str) -> Option<MetricsEndpoint> {
+fn find_metrics_endpoint(path: &str) -> Option<MetricsEndpoint> {
     match path {
         "/metrics" => Some(MetricsEndpoint::Agent),
         "/metrics/cadvisor" => Some(MetricsEndpoint::Containers),
@@ -62,12 +62,13 @@ pub(super) fn subresource(path: &str) -> Option<&'static str> {
         "/stats/summary" => Some("stats"),
         "/logs" | "/logs/gateway.log" | "/logs/machine.log" => Some("log"),
         "/metrics/resource" => Some("metrics"),
-        _ => page(path).map(|_| "metrics"),
+        _ => find_metrics_endpoint(path).map(|_| "metrics"),
     }
 }
 
 impl Server {
-    pub(super) async fn ask_node(
+    /// Serves a read-only kubelet API path for a node.
+    pub(super) async fn serve_kubelet_api(
         &self,
         context: &RequestContext<'_>,
         node: &str,
@@ -77,10 +78,11 @@ impl Server {
         if !matches!(*context.method, Method::GET | Method::HEAD) {
             return Err(Status::method_not_allowed_on_path());
         }
-        if let Some(page) = page(path) {
-            let text = response::text_stream(self.reached_machines()?.metrics(node, page).await?);
+        if let Some(endpoint) = find_metrics_endpoint(path) {
+            let text =
+                response::text_stream(self.require_machines()?.metrics(node, endpoint).await?);
             return Ok(compress::maybe_compress(
-                prometheus::marked(text),
+                prometheus::mark_as_metrics(text),
                 context.headers,
                 context.memory,
             ));
@@ -89,23 +91,23 @@ impl Server {
         let parts: Vec<String> = parts.map(|part| decode(part, false)).collect();
         match parts.iter().map(String::as_str).collect::<Vec<_>>().as_slice() {
             ["healthz"] | ["healthz", "ping"] => {
-                self.reached_machines()?.report(node).await?;
+                self.require_machines()?.report(node).await?;
                 Ok(response::text(200, "ok"))
             }
             ["stats", "summary"] => {
-                let depth = if context.query.flag("only_cpu_and_memory") {
+                let detail = if context.query.flag("only_cpu_and_memory") {
                     StatsDetail::Load
                 } else {
                     StatsDetail::All
                 };
-                Ok(response::json(&json!(self.reached_machines()?.usage(node, depth).await?)))
+                Ok(response::json(&json!(self.require_machines()?.usage(node, detail).await?)))
             }
             ["metrics", "resource"] => {
-                let summary = self.reached_machines()?.usage(node, StatsDetail::Load).await?;
+                let summary = self.require_machines()?.usage(node, StatsDetail::Load).await?;
                 let form = http::HeaderValue::from_static(podium_telemetry::CONTENT_TYPE);
                 Ok(response::bytes(form, resource_metrics::text::resource(&summary)))
             }
-            ["pods"] => self.pods_of(node).await,
+            ["pods"] => self.list_pods(node).await,
             ["containerLogs", namespace, pod, name] => {
                 let pods = self.pipeline.collection(&resources::PODS, namespace)?;
                 let pod = self.pipeline.object(&Target { name: pod, ..pods }).await?;
@@ -122,7 +124,7 @@ impl Server {
             }
             ["logs", "gateway.log"] => {
                 let lines =
-                    self.reached_machines()?.metrics(node, MetricsEndpoint::GatewayLog).await?;
+                    self.require_machines()?.metrics(node, MetricsEndpoint::GatewayLog).await?;
                 Ok(response::text_stream(lines))
             }
             ["logs", LOG] => self.machine_log(context, node).await,
@@ -132,7 +134,8 @@ impl Server {
         }
     }
 
-    async fn pods_of(&self, node: &str) -> Result<Reply, Status> {
+    /// Lists the node's pods as JSON.
+    async fn list_pods(&self, node: &str) -> Result<Reply, Status> {
         let pods = self.pipeline.collection(&resources::PODS, "")?;
         let options = ListOptions {
             field_selector: format!("spec.nodeName={node}"),

@@ -15,8 +15,8 @@ pub(super) async fn connect<S>(stream: S) -> io::Result<TlsStream<S>>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let manners = TlsOptions { certificate: None, insecure_skip_verify: true };
-    let connector = connector(&[], "", &manners).map_err(io::Error::other)?;
+    let options = TlsOptions { certificate: None, insecure_skip_verify: true };
+    let connector = connector(&[], "", &options).map_err(io::Error::other)?;
     // An IP address as the server name suppresses SNI.
     let no_sni = ServerName::IpAddress(Ipv4Addr::UNSPECIFIED.into());
     connector.connect(no_sni, stream).await

@@ -117,8 +117,9 @@ impl Decoder {
         Some(Frame::Data { stream: rest.stream, part, last: rest.last && length == 0 })
     }
 
+    /// Decodes the body of a control frame. Returns `None` for one that needs no action.
     fn control(&mut self, kind: u32, last: bool, body: &[u8]) -> Result<Option<Frame>, SpdyError> {
-        let number = || {
+        let read_id = || {
             let word = body.first_chunk::<4>().ok_or(SpdyError::Frame)?;
             Ok(u32::from_be_bytes(*word) & !CONTROL)
         };
@@ -126,16 +127,16 @@ impl Decoder {
             SYN_STREAM => {
                 // Skip the associated stream ID and the priority.
                 let headers = self.headers.read(body.get(10..).ok_or(SpdyError::Frame)?)?;
-                Some(Frame::Open { stream: number()?, headers, last })
+                Some(Frame::Open { stream: read_id()?, headers, last })
             }
             SYN_REPLY | HEADERS => {
                 // The headers are unused, but later blocks depend on the compression state.
                 self.headers.read(body.get(4..).ok_or(SpdyError::Frame)?)?;
-                let stream = number()?;
+                let stream = read_id()?;
                 last.then(|| Frame::Data { stream, part: Bytes::new(), last })
             }
-            RST_STREAM => Some(Frame::Reset { stream: number()? }),
-            PING => Some(Frame::Ping(number()?)),
+            RST_STREAM => Some(Frame::Reset { stream: read_id()? }),
+            PING => Some(Frame::Ping(read_id()?)),
             // Ignore SETTINGS, WINDOW_UPDATE and GOAWAY.
             _ => None,
         })

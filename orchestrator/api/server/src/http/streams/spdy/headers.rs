@@ -29,17 +29,17 @@ impl HeaderReader {
         let mut plain = Vec::with_capacity(HEADER_BYTES_MAX);
         while !block.is_empty() {
             let before = self.0.total_in();
-            let done = self.0.decompress_vec(block, &mut plain, FlushDecompress::Sync);
-            let taken =
+            let result = self.0.decompress_vec(block, &mut plain, FlushDecompress::Sync);
+            let consumed_bytes =
                 usize::try_from(self.0.total_in().saturating_sub(before)).unwrap_or(usize::MAX);
-            block = block.get(taken..).unwrap_or_default();
-            match done {
+            block = block.get(consumed_bytes..).unwrap_or_default();
+            match result {
                 Err(error) if error.needs_dictionary().is_some() => {
                     self.0.set_dictionary(DICTIONARY).map_err(|_| SpdyError::Headers)?;
                 }
                 Err(_) => return Err(SpdyError::Headers),
                 Ok(_) if plain.len() >= HEADER_BYTES_MAX => return Err(SpdyError::TooLarge),
-                Ok(_) if taken == 0 => return Err(SpdyError::Headers),
+                Ok(_) if consumed_bytes == 0 => return Err(SpdyError::Headers),
                 Ok(_) => {}
             }
         }
@@ -50,21 +50,21 @@ impl HeaderReader {
 /// Parses a pair count followed by length-prefixed names and values.
 fn parse(mut plain: &[u8]) -> Option<Headers> {
     let mut headers = Headers::new();
-    for _ in 0..number(&mut plain)? {
-        let name = text(&mut plain)?;
-        headers.insert(name, text(&mut plain)?);
+    for _ in 0..read_u32(&mut plain)? {
+        let name = read_string(&mut plain)?;
+        headers.insert(name, read_string(&mut plain)?);
     }
     Some(headers)
 }
 
-fn number(plain: &mut &[u8]) -> Option<u32> {
+fn read_u32(plain: &mut &[u8]) -> Option<u32> {
     let (bytes, rest) = plain.split_first_chunk::<4>()?;
     *plain = rest;
     Some(u32::from_be_bytes(*bytes))
 }
 
-fn text(plain: &mut &[u8]) -> Option<String> {
-    let length = number(plain)? as usize;
+fn read_string(plain: &mut &[u8]) -> Option<String> {
+    let length = read_u32(plain)? as usize;
     let (bytes, rest) = plain.split_at_checked(length)?;
     *plain = rest;
     std::str::from_utf8(bytes).ok().map(str::to_owned)

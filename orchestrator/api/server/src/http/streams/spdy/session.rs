@@ -37,16 +37,16 @@ where
     let (frames, waiting) = mpsc::channel(FRAMES_WAITING);
     let work = work(streams);
     // Both futures hold frame senders. The writer finishes once they are dropped.
-    let both = async {
+    let serving = async {
         tokio::select! {
-            result = Incoming::new(opened, frames).take(&mut reader) => result,
+            result = Incoming::new(opened, frames).read_frames(&mut reader) => result,
             () = work => Ok(()),
         }
     };
-    tokio::try_join!(both, write(writer, waiting))?;
+    tokio::try_join!(serving, write(writer, waiting))?;
     // Closing with unread input causes a TCP reset, which discards sent data.
-    let mut nowhere = tokio::io::sink();
-    let rest = tokio::io::copy(&mut reader, &mut nowhere);
+    let mut sink = tokio::io::sink();
+    let rest = tokio::io::copy(&mut reader, &mut sink);
     let _ = tokio::time::timeout(LINGER, rest).await;
     Ok(())
 }
@@ -70,23 +70,23 @@ async fn write(
 struct Incoming {
     opened: mpsc::Sender<Stream>,
     frames: mpsc::Sender<Bytes>,
-    places: Arc<Semaphore>,
+    stream_permits: Arc<Semaphore>,
     streams: BTreeMap<u32, mpsc::Sender<StreamChunk>>,
     replied: bool,
 }
 
 impl Incoming {
     fn new(opened: mpsc::Sender<Stream>, frames: mpsc::Sender<Bytes>) -> Self {
-        let places = Arc::new(Semaphore::new(PORT_FORWARD_STREAMS.get()));
-        Self { opened, frames, places, streams: BTreeMap::new(), replied: false }
+        let stream_permits = Arc::new(Semaphore::new(PORT_FORWARD_STREAMS.get()));
+        Self { opened, frames, stream_permits, streams: BTreeMap::new(), replied: false }
     }
 
     /// Reads and dispatches frames. Also returns an error at EOF, so that other tasks stop waiting for the client.
-    async fn take(mut self, reader: &mut (impl AsyncRead + Unpin)) -> Result<(), SpdyError> {
+    async fn read_frames(mut self, reader: &mut (impl AsyncRead + Unpin)) -> Result<(), SpdyError> {
         let mut decoder = Decoder::default();
         loop {
             while let Some(frame) = decoder.next()? {
-                self.frame(frame).await?;
+                self.dispatch(frame).await?;
             }
             decoder.bytes.reserve(CHUNK_BYTES);
             let read = reader.read_buf(&mut decoder.bytes).await;
@@ -96,7 +96,8 @@ impl Incoming {
         }
     }
 
-    async fn frame(&mut self, frame: Frame) -> Result<(), SpdyError> {
+    /// Acts on one frame from the client.
+    async fn dispatch(&mut self, frame: Frame) -> Result<(), SpdyError> {
         match frame {
             Frame::Open { stream, headers, last } => self.open(stream, headers, last).await?,
             Frame::Data { stream, part, last } => {
@@ -117,12 +118,15 @@ impl Incoming {
         Ok(())
     }
 
+    /// Accepts a new stream and passes it on, or refuses it if its ID is in use or there are too many.
     async fn open(&mut self, stream: u32, headers: Headers, last: bool) -> Result<(), SpdyError> {
         self.streams.retain(|_, parts| !parts.is_closed());
-        let place =
-            Arc::clone(&self.places).try_acquire_owned().map_err(|_| PORT_FORWARD_STREAMS.report());
-        let (Ok(place), false) = (place, self.streams.contains_key(&stream)) else {
-            return self.send_frame(frame::refuse(stream)).await;
+        let permit = Arc::clone(&self.stream_permits)
+            .try_acquire_owned()
+            .map_err(|_| PORT_FORWARD_STREAMS.report());
+        let permit = match permit {
+            Ok(permit) if !self.streams.contains_key(&stream) => permit,
+            _ => return self.send_frame(frame::refuse(stream)).await,
         };
         let (parts, input) = multiplex::input();
         if last {
@@ -135,7 +139,7 @@ impl Incoming {
             stream,
             frames: self.frames.clone(),
             frame: frame::data,
-            _permit: Some(place),
+            _permit: Some(permit),
         };
         self.opened.send(Stream { headers, input, output }).await.map_err(|_| SpdyError::Broken)
     }

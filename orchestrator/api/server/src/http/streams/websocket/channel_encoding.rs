@@ -15,7 +15,7 @@ pub(in crate::http) enum ChannelEncoding {
 
 impl ChannelEncoding {
     /// Returns the encoding of a subprotocol such as `v4.base64.channel.k8s.io`.
-    pub(in crate::http) fn of(protocol: &str) -> Self {
+    pub(in crate::http) fn for_protocol(protocol: &str) -> Self {
         if protocol.contains("base64") { Self::Base64 } else { Self::Binary }
     }
 

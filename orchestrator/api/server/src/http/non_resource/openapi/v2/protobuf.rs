@@ -13,10 +13,10 @@ use crate::registry::Resources;
 pub(super) fn document(resources: &Resources) -> Vec<u8> {
     let mut document = Message::default();
     document.bytes(1, b"2.0");
-    let mut about = Message::default();
-    about.text(1, &info()["title"]);
-    about.text(2, &info()["version"]);
-    document.message(2, &about);
+    let mut info_message = Message::default();
+    info_message.text(1, &info()["title"]);
+    info_message.text(2, &info()["version"]);
+    document.message(2, &info_message);
     each_path(resources, |path, item| {
         document.message(8, &Message::of(2, &named(path, &path_item(item))));
     });
@@ -98,7 +98,11 @@ fn schema(schema: &Value) -> Message {
             "pattern" => message.text(13, value),
             "required" => message.texts(19, value),
             "enum" => {
-                value.as_array().into_iter().flatten().for_each(|it| message.message(20, &any(it)));
+                value
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .for_each(|allowed| message.message(20, &any(allowed)));
             }
             "additionalProperties" => {
                 let mut item = Message::default();
@@ -146,7 +150,7 @@ fn bound(message: &mut Message, name: &str, value: &Value) {
         "exclusiveMinimum" => message.flag(10, value),
         "uniqueItems" => message.flag(16, value),
         _ => {
-            let amount = AMOUNTS.iter().find(|(known, _)| *known == name);
+            let amount = AMOUNTS.iter().find(|(keyword, _)| *keyword == name);
             if let (Some((_, field)), Some(amount)) = (amount, value.as_u64()) {
                 message.number(*field, amount);
             }
@@ -158,8 +162,8 @@ fn bound(message: &mut Message, name: &str, value: &Value) {
 fn path_item(item: &Value) -> Message {
     let mut message = Message::default();
     for (field, method) in [(2, "get"), (3, "put"), (4, "post"), (5, "delete"), (8, "patch")] {
-        if let Some(Value::Object(found)) = item.get(method) {
-            message.message(field, &operation(found));
+        if let Some(Value::Object(fields)) = item.get(method) {
+            message.message(field, &operation(fields));
         }
     }
     parameters(&mut message, 9, &item["parameters"]);
@@ -175,10 +179,10 @@ fn operation(operation: &Map<String, Value>) -> Message {
     parameters(&mut message, 8, field("parameters"));
     let mut responses = Message::default();
     for (code, response) in field("responses").as_object().into_iter().flatten() {
-        let mut answer = Message::default();
-        answer.text(1, &response["description"]);
-        answer.message(2, &Message::of(1, &schema(&response["schema"])));
-        responses.message(1, &named(code, &Message::of(1, &answer)));
+        let mut encoded = Message::default();
+        encoded.text(1, &response["description"]);
+        encoded.message(2, &Message::of(1, &schema(&response["schema"])));
+        responses.message(1, &named(code, &Message::of(1, &encoded)));
     }
     message.message(9, &responses);
     message.extensions(13, operation);
@@ -189,23 +193,24 @@ fn operation(operation: &Map<String, Value>) -> Message {
 #[allow(clippy::arithmetic_side_effects, reason = "constant field numbers")]
 fn parameters(message: &mut Message, field: u32, parameters: &Value) {
     for parameter in parameters.as_array().into_iter().flatten() {
-        let (mut own, place) = (Message::default(), parameter["in"].as_str());
-        let item = if place == Some("body") {
-            own.text(2, &parameter["name"]);
-            own.text(3, &parameter["in"]);
-            own.flag(4, &parameter["required"]);
-            own.message(5, &schema(&parameter["schema"]));
-            Message::of(1, &own)
+        let mut fields = Message::default();
+        let location = parameter["in"].as_str();
+        let item = if location == Some("body") {
+            fields.text(2, &parameter["name"]);
+            fields.text(3, &parameter["in"]);
+            fields.flag(4, &parameter["required"]);
+            fields.message(5, &schema(&parameter["schema"]));
+            Message::of(1, &fields)
         } else {
-            own.flag(1, &parameter["required"]);
-            own.text(2, &parameter["in"]);
-            own.text(3, &parameter["description"]);
-            own.text(4, &parameter["name"]);
+            fields.flag(1, &parameter["required"]);
+            fields.text(2, &parameter["in"]);
+            fields.text(3, &parameter["description"]);
+            fields.text(4, &parameter["name"]);
             // Query parameters have an extra `allowEmptyValue` field, which shifts later field numbers by one.
-            let (kind, later) = if place == Some("path") { (4, 0) } else { (3, 1) };
-            own.text(5 + later, &parameter["type"]);
-            own.flag(19 + later, &parameter["uniqueItems"]);
-            Message::of(2, &Message::of(kind, &own))
+            let (variant, shift) = if location == Some("path") { (4, 0) } else { (3, 1) };
+            fields.text(5 + shift, &parameter["type"]);
+            fields.flag(19 + shift, &parameter["uniqueItems"]);
+            Message::of(2, &Message::of(variant, &fields))
         };
         message.message(field, &Message::of(1, &item));
     }
