@@ -6,8 +6,8 @@
 //!    authorizer, admission ── notes                                                       └─► the machine's log
 //! ```
 //!
-//! The AuditLog object named `cluster` holds the configuration, which each API server reads from its own copy of the store. If there is no
-//! such object, auditing costs one lookup per request.
+//! The AuditLog object named `cluster` holds the configuration, which each API server reads from its own copy of the
+//! store. If there is no such object, auditing costs one lookup per request.
 //!
 //! Invariants:
 //! - Requests never wait for a sink. Events that a sink cannot accept in time are dropped, counted and reported.
@@ -46,10 +46,11 @@ use queue::{Queue, Sink};
 
 pub(crate) use context::{AuditContext, Origin};
 
-/// Rate limit for auditing unauthenticated requests: one per interval. At this rate the default log files hold several days of events.
+/// Rate limit for auditing unauthenticated requests: one per interval. At this rate the default log files hold several
+/// days of events.
 const UNAUTHENTICATED_INTERVAL: Duration = Duration::from_secs(1);
-/// Burst size for auditing unauthenticated requests. It is large because a client with an expired token still requests every discovery
-/// document.
+/// Burst size for auditing unauthenticated requests. It is large because a client with an expired token still requests
+/// every discovery document.
 const UNAUTHENTICATED_BURST: u32 = 200;
 
 /// The audit backend of one API server.
@@ -158,7 +159,8 @@ impl AuditConfig {
 }
 
 impl UnauthenticatedBudget {
-    /// Returns `None` if the rate limit is exceeded. Otherwise returns the number of events omitted since the last allowed one.
+    /// Returns `None` if the rate limit is exceeded. Otherwise returns the number of events omitted since the last
+    /// allowed one.
     fn try_admit(&mut self, now: Duration) -> Option<u64> {
         let spent_until = self.spent_until.max(now).saturating_add(UNAUTHENTICATED_INTERVAL);
         if spent_until

@@ -9,11 +9,11 @@
 //!                                                    └─► machine log, report, image; metrics ──► MachineStreams
 //! ```
 //!
-//! Lists and watches are streamed, so a response is never fully buffered and a slow client blocks no others. Resource use is bounded per
-//! client class ([`Limits`]), and the body of an unauthorized request is not read.
+//! Lists and watches are streamed, so a response is never fully buffered and a slow client blocks no others. Resource
+//! use is bounded per client class ([`Limits`]), and the body of an unauthorized request is not read.
 //!
-//! Flow control (`priority_and_fairness`) runs after routing. Request attributes are parsed once, and `audit_filter` and `request_metrics`
-//! wrap the handler. `browser`, which serves the dashboard, runs first.
+//! Flow control (`priority_and_fairness`) runs after routing. Request attributes are parsed once, and `audit_filter`
+//! and `request_metrics` wrap the handler. `browser`, which serves the dashboard, runs first.
 
 mod aggregation;
 mod audit_filter;
@@ -117,7 +117,8 @@ pub struct Server {
 /// Handler that maps a query parameter value to a response.
 pub type QueryHandler = dyn Fn(&str) -> Option<serde_json::Value> + Send + Sync;
 
-/// An unauthenticated GET endpoint outside the API. It proves this server's identity to a client that does not trust it yet.
+/// An unauthenticated GET endpoint outside the API. It proves this server's identity to a client that does not trust it
+/// yet.
 pub struct OpenPath {
     /// The endpoint's path, such as `/podium/v1/authority`.
     pub path: &'static str,
@@ -142,7 +143,8 @@ struct RequestContext<'a> {
 }
 
 impl Server {
-    /// Creates a server for a pipeline, using `streams` to reach containers. Background tasks run on the calling runtime.
+    /// Creates a server for a pipeline, using `streams` to reach containers. Background tasks run on the calling
+    /// runtime.
     #[must_use]
     pub fn new(pipeline: Pipeline, streams: Arc<dyn PodStreams>) -> Arc<Self> {
         Self::with_limits(pipeline, streams, None, Limits::default())
@@ -414,8 +416,8 @@ impl Server {
         reply
     }
 
-    /// Resolves a path to its route. If the resource is unknown, retries on the latest store state, because its CRD may just have been
-    /// created through another API server.
+    /// Resolves a path to its route. If the resource is unknown, retries on the latest store state, because its CRD may
+    /// just have been created through another API server.
     async fn route(&self, user: &User, path: &str) -> (Arc<Resources>, Route) {
         let resolved = self.resolve_locally(path);
         let is_unknown = matches!(resolved, (_, Route::NotFound | Route::NoResource));

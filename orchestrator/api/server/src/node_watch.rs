@@ -1,5 +1,6 @@
-//! Node-scoped watch: a single stream in which a control-plane machine (voter) sends a worker node all the objects that the node needs. It
-//! replaces the separate watches of the kubelet and kube-proxy. The set of objects that a node receives is its *scope*.
+//! Node-scoped watch: a single stream in which a control-plane machine (voter) sends a worker node all the objects that
+//! the node needs. It replaces the separate watches of the kubelet and kube-proxy. The set of objects that a node
+//! receives is its *scope*.
 //!
 //! | scope | contents | held |
 //! |---|---|---|
@@ -11,8 +12,9 @@
 //!                            └────── by assignment or key ──► one node's dirty keys ───┴─► NodeWatch ──► WatchBatch
 //! ```
 //!
-//! A voter has one [`NodeWatches`], and a [`NodeWatch`] per subscribed node; the node keeps a [`podium_store::WatchCache`]. `podium_uplink`
-//! sends each [`WatchBatch`] over TLS, and the simulator over its own network.
+//! A voter has one [`NodeWatches`], and a [`NodeWatch`] per subscribed node; the node keeps a
+//! [`podium_store::WatchCache`]. `podium_uplink` sends each [`WatchBatch`] over TLS, and the simulator over its own
+//! network.
 //!
 //! # Invariants
 //!

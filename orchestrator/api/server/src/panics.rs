@@ -1,5 +1,5 @@
-//! Panic handling in the API server. A panic in a request handler becomes a 500 response, and a panic in the task of an upgraded connection
-//! (such as exec) ends only that task. Also exports the process's panic metrics.
+//! Panic handling in the API server. A panic in a request handler becomes a 500 response, and a panic in the task of an
+//! upgraded connection (such as exec) ends only that task. Also exports the process's panic metrics.
 
 use podium_telemetry::Exposition;
 use podium_types::panic_containment::{self, Panic, contain_future};

@@ -1,6 +1,7 @@
 //! Request attributes (Kubernetes' RequestInfo), parsed once for audit, flow control, metrics and aggregation.
 //!
-//! Parsing depends only on the path's shape, so it also works for unserved resources. `http::route` resolves local resources.
+//! Parsing depends only on the path's shape, so it also works for unserved resources. `http::route` resolves local
+//! resources.
 
 use http::{Method, Uri};
 use serde::Serialize;
@@ -91,7 +92,8 @@ fn parse_object(parts: &[&str], served_by: ServedBy) -> Option<Object> {
         ["apis", group, version, rest @ ..] => (*group, *version, rest),
         _ => return None,
     };
-    // Locally, a custom resource may be named `status`. Kubernetes' library treats `namespaces` specially in every group.
+    // Locally, a custom resource may be named `status`. Kubernetes' library treats `namespaces` specially in every
+    // group.
     let has_namespaces = group.is_empty() || served_by == ServedBy::Aggregated;
     let (namespace, rest) = match rest {
         // A Namespace's namespace attribute is its own name.

@@ -86,8 +86,8 @@ pub fn is_name_expelled(view: &View, name: &str) -> bool {
     })
 }
 
-/// Whether the record of this Machine cannot be parsed, so that [`is_name_expelled`] may miss its expulsion. That function
-/// does not presume an expulsion, because a machine that reads of its own expulsion stops working.
+/// Whether the record of this Machine cannot be parsed, so that [`is_name_expelled`] may miss its expulsion. That
+/// function does not presume an expulsion, because a machine that reads of its own expulsion stops working.
 pub(crate) fn is_machine_unreadable(view: &View, name: &str) -> bool {
     let key = ObjectKey::new(resources::MACHINES, "", name).storage_key();
     let Some(record) = view.get(&key) else { return false };

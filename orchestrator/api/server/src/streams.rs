@@ -1,4 +1,5 @@
-//! Interface from the API server to nodes for pod logs, exec, attach and port connections (the kubelet's streaming API).
+//! Interface from the API server to nodes for pod logs, exec, attach and port connections (the kubelet's streaming
+//! API).
 //!
 //! The API server has already looked up the pod, authorized the request and selected the container.
 
@@ -21,11 +22,11 @@ pub type Writer = Pin<Box<dyn AsyncWrite + Send>>;
 
 /// Access to pods' streams. Unimplemented methods return an error.
 pub trait PodStreams: Send + Sync {
-    /// Streams a container's log. With `follow`, the stream ends when the container is gone. Dropping the stream cancels the read, and an
-    /// error ends the response.
+    /// Streams a container's log. With `follow`, the stream ends when the container is gone. Dropping the stream
+    /// cancels the read, and an error ends the response.
     ///
-    /// `pod` is the full object. Without a UID it means the last deleted pod of that name on its node: the log is empty if there was none,
-    /// and the container name is optional if it had only one.
+    /// `pod` is the full object. Without a UID it means the last deleted pod of that name on its node: the log is empty
+    /// if there was none, and the container name is optional if it had only one.
     fn logs<'a>(
         &'a self,
         _pod: &'a Value,
@@ -61,8 +62,8 @@ pub trait PodStreams: Send + Sync {
         refuse()
     }
 
-    /// Connects to a port on the pod's IP. Cannot reach listeners bound only to loopback. Whatever the Pod object says, never connects to
-    /// anything outside the pod.
+    /// Connects to a port on the pod's IP. Cannot reach listeners bound only to loopback. Whatever the Pod object says,
+    /// never connects to anything outside the pod.
     fn reach<'a>(
         &'a self,
         _pod: &'a Value,

@@ -1,7 +1,7 @@
 //! Task-local audit context, in which request handlers record details for the request's audit events.
 //!
-//! The context follows the request's future like a `tracing` span, so it need not be passed down to admission plugins. Unaudited requests
-//! (controllers, the simulator) record nothing. No decision depends on the context.
+//! The context follows the request's future like a `tracing` span, so it need not be passed down to admission plugins.
+//! Unaudited requests (controllers, the simulator) record nothing. No decision depends on the context.
 
 use std::cell::RefCell;
 use std::collections::BTreeMap;
@@ -93,7 +93,8 @@ impl AuditAnnotations {
         self.refusal = Some((status.reason, cut(&status.message, MESSAGE_BYTES).to_owned()));
     }
 
-    /// Records the request body, decoding it only if needed. `is_new` means that the object's name is in the body and not in the path.
+    /// Records the request body, decoding it only if needed. `is_new` means that the object's name is in the body and
+    /// not in the path.
     pub(crate) fn received(&mut self, is_new: bool, read: impl FnOnce() -> Option<Value>) {
         if !is_new && self.objects.is_none() {
             return;

@@ -26,7 +26,8 @@ use crate::request_info::RequestInfo;
 const TEXT_BYTES: usize = 256;
 /// URI size limit for `kubectl exec`, whose URI holds the entire command.
 const URI_BYTES: usize = 128 * 1024;
-/// URI size limit for all other requests and for failed execs. Padded URIs could otherwise push other events out of the log.
+/// URI size limit for all other requests and for failed execs. Padded URIs could otherwise push other events out of the
+/// log.
 const SHORT_URI_BYTES: usize = 1024;
 /// The status code that proxies log when the client disconnects before the response.
 const CLIENT_CLOSED_REQUEST: u16 = 499;
@@ -44,12 +45,13 @@ pub(crate) struct Origin<'a> {
 /// Tracks one request and emits its audit events.
 pub(crate) struct AuditContext {
     auditor: Arc<Auditor>,
-    /// The audit configuration at the time the request arrived. A request that changes the configuration is audited under the old one.
+    /// The audit configuration at the time the request arrived. A request that changes the configuration is audited
+    /// under the old one.
     config: Arc<AuditConfig>,
     decision: AuditDecision,
     id: String,
-    /// The fields shared by all of the request's audit events, kept as serialized JSON, which takes a fifth of the memory of a parsed
-    /// value.
+    /// The fields shared by all of the request's audit events, kept as serialized JSON, which takes a fifth of the
+    /// memory of a parsed value.
     event: Bytes,
     notes: Arc<Mutex<AuditAnnotations>>,
     is_long_running: bool,

@@ -1,8 +1,8 @@
-//! Batched delivery of audit events to the audit backends (sinks). Each sink has a queue, whose delivery task runs only while the queue is
-//! non-empty.
+//! Batched delivery of audit events to the audit backends (sinks). Each sink has a queue, whose delivery task runs only
+//! while the queue is non-empty.
 //!
-//! A failed batch is retried with exponential backoff, each time with the sink's current configuration. No events are lost if a wrong URL
-//! is corrected before the queue fills. A sink may receive a batch twice.
+//! A failed batch is retried with exponential backoff, each time with the sink's current configuration. No events are
+//! lost if a wrong URL is corrected before the queue fills. A sink may receive a batch twice.
 
 use std::sync::{Arc, MutexGuard, PoisonError};
 use std::time::Duration;

@@ -1,8 +1,8 @@
-//! File backend of the audit log, with log rotation. Writes one event per line to sequentially numbered files (`7.log`) and deletes the
-//! oldest.
+//! File backend of the audit log, with log rotation. Writes one event per line to sequentially numbered files (`7.log`)
+//! and deletes the oldest.
 //!
-//! No state is kept between batches, so a crash needs no recovery. Files are not fsynced, because that would delay the store's log on the
-//! same disk.
+//! No state is kept between batches, so a crash needs no recovery. Files are not fsynced, because that would delay the
+//! store's log on the same disk.
 
 use std::fs::{self, DirBuilder, File, OpenOptions};
 use std::io::{self, ErrorKind, Write as _};

@@ -60,8 +60,8 @@ fn split_resource(object: &Object) -> (&str, &str, &str) {
     (&object.api_group, &object.resource, &object.subresource)
 }
 
-/// Redacts tokens at any depth, since a Table nests its objects. Also drops annotations and messages: `kubectl apply` copies the object
-/// into an annotation, and an error may quote it.
+/// Redacts tokens at any depth, since a Table nests its objects. Also drops annotations and messages: `kubectl apply`
+/// copies the object into an annotation, and an error may quote it.
 fn redact_tokens(object: &mut Value) {
     let mut waiting = vec![object];
     while let Some(value) = waiting.pop() {

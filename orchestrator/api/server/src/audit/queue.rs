@@ -79,7 +79,8 @@ pub(super) fn serialize_event(event: &Value) -> Bytes {
 }
 
 impl Queue {
-    /// Queues an event's serialized `text` unless the queue is full. Returns true if the caller must start a drain task.
+    /// Queues an event's serialized `text` unless the queue is full. Returns true if the caller must start a drain
+    /// task.
     pub(super) fn push(&mut self, sink: &Arc<Sink>, event: &Value, mut text: Bytes) -> bool {
         if self.bytes + text.len() > sink.capacity_bytes() {
             self.count_dropped(sink, 1);

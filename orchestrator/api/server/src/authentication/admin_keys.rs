@@ -1,12 +1,14 @@
-//! The set of valid admin keys, and their rotation. An admin key is a key pair that identifies the cluster administrator. The set consists
-//! of the key in the machine config and the keys in the store, minus revoked keys. No I/O.
+//! The set of valid admin keys, and their rotation. An admin key is a key pair that identifies the cluster
+//! administrator. The set consists of the key in the machine config and the keys in the store, minus revoked keys. No
+//! I/O.
 //!
 //! ```text
 //!   an admin adds a key ──► both keys are valid ──► a request with the new key revokes all others
 //! ```
 //!
-//! An administrator can revoke only keys other than the one that authenticated the request, which prevents accidental lockout. A new key in
-//! a machine's config is always valid on that machine, so the owner of the machines can regain access.
+//! An administrator can revoke only keys other than the one that authenticated the request, which prevents accidental
+//! lockout. A new key in a machine's config is always valid on that machine, so the owner of the machines can regain
+//! access.
 //!
 //! If the stored record cannot be parsed, every key counts as revoked, and nothing replaces the record. The
 //! administrator then restores an earlier backup into a new cluster.
@@ -23,14 +25,17 @@ use super::identity;
 use crate::planted_bugs::revocations::{Bug, active};
 use crate::revocations::list_machines;
 
-/// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is not an API object.
+/// Store key of the admin key record, which is absent until an admin key is added. It is outside `/registry/`, so it is
+/// not an API object.
 pub const KEY: &str = "/podium/administrators";
-/// Maximum number of admin keys added through the API. There can be several, because an interrupted rotation leaves its key behind.
+/// Maximum number of admin keys added through the API. There can be several, because an interrupted rotation leaves its
+/// key behind.
 const ADMITTED_MAX: usize = 8;
 /// Maximum number of configured keys in a Machine's status.
 const REPORTED_MAX: usize = 8;
 
-/// The stored set of admin keys, identified by fingerprint ([`identity`]). Stored as JSON, so later releases can add fields.
+/// The stored set of admin keys, identified by fingerprint ([`identity`]). Stored as JSON, so later releases can add
+/// fields.
 ///
 /// Every release writes both lists. They have no default, or a record that lost `revoked` would revoke nothing.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

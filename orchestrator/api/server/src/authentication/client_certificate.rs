@@ -1,13 +1,13 @@
 //! X.509 client certificate authentication (mutual TLS).
 //!
 //! Two kinds of certificate are accepted:
-//! - Certificates signed by the cluster CA. The common name is the user, the organizations are the groups, and Kubernetes' UID attribute is
-//!   the UID.
-//! - Any certificate for an admin key, pinned in the machine config or stored ([`super::admin_keys`]). Only its key matters; its validity
-//!   period is ignored.
+//! - Certificates signed by the cluster CA. The common name is the user, the organizations are the groups, and
+//!   Kubernetes' UID attribute is the UID.
+//! - Any certificate for an admin key, pinned in the machine config or stored ([`super::admin_keys`]). Only its key
+//!   matters; its validity period is ignored.
 //!
-//! [`ClientVerifier`] accepts clients without a certificate as anonymous. The TLS handshake proves possession of the key (CertificateVerify
-//! is also checked here).
+//! [`ClientVerifier`] accepts clients without a certificate as anonymous. The TLS handshake proves possession of the
+//! key (CertificateVerify is also checked here).
 
 use std::sync::Arc;
 
@@ -83,8 +83,8 @@ fn read_roots(state: &View) -> Option<Vec<Vec<u8>>> {
     Some(entries.flat_map(|entry| pem::read(&entry.key.certificate).unwrap_or_default()).collect())
 }
 
-/// Returns true if a currently trusted root signed the certificate. Always true if the store has no CA, because the server then uses a
-/// fixed one.
+/// Returns true if a currently trusted root signed the certificate. Always true if the store has no CA, because the
+/// server then uses a fixed one.
 pub(crate) fn is_signed_by_trusted_ca(leaf: &CertificateDer<'_>, state: &View) -> bool {
     let Some(roots) = read_roots(state) else { return true };
     let Ok((_, leaf)) = X509Certificate::from_der(leaf) else { return false };
@@ -158,7 +158,8 @@ impl ClientVerifier {
         Ok(Arc::new(Self { trust, admin, provider }))
     }
 
-    /// Creates a verifier that trusts the CA and admin keys in the store, and also the given admin key unless it is revoked.
+    /// Creates a verifier that trusts the CA and admin keys in the store, and also the given admin key unless it is
+    /// revoked.
     #[must_use]
     pub fn on_record(
         store: Arc<dyn StoreHandle>,

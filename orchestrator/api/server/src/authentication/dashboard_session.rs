@@ -1,8 +1,9 @@
 //! Dashboard session tokens, which let a browser act as a user who holds a client certificate.
 //!
-//! A session token carries the certificate's identity, is signed with the service account token keys, and is not stored. It is short-lived,
-//! read-only, and limited to the resources that the dashboard shows. Unrestricted reads would give permanent access, because Secrets and
-//! machine configs hold credentials. RBAC still applies, and deleting a user's Person object invalidates that user's sessions.
+//! A session token carries the certificate's identity, is signed with the service account token keys, and is not
+//! stored. It is short-lived, read-only, and limited to the resources that the dashboard shows. Unrestricted reads
+//! would give permanent access, because Secrets and machine configs hold credentials. RBAC still applies, and deleting
+//! a user's Person object invalidates that user's sessions.
 
 use std::collections::BTreeMap;
 

@@ -1,14 +1,16 @@
-//! OIDC authentication. Validates ID tokens (OpenID Connect Core 1.0, section 3.1.3.7) from the configured IdentityProviders.
+//! OIDC authentication. Validates ID tokens (OpenID Connect Core 1.0, section 3.1.3.7) from the configured
+//! IdentityProviders.
 //!
 //! ```text
 //!  token ── issuer, audience, expiry ── signed by a cached key? ── yes ──► claim mapping ──► user
 //!                                            └─ no: refresh the JWKS, unless just refreshed
 //! ```
 //!
-//! Tokens and users are not stored. A token is valid until it expires, its key is withdrawn, or its IdentityProvider no longer accepts it.
-//! Every request checks all three.
+//! Tokens and users are not stored. A token is valid until it expires, its key is withdrawn, or its IdentityProvider no
+//! longer accepts it. Every request checks all three.
 //!
-//! Invariant: a provider cannot assert a cluster identity (administrator, node, ServiceAccount or Person) or any of their groups.
+//! Invariant: a provider cannot assert a cluster identity (administrator, node, ServiceAccount or Person) or any of
+//! their groups.
 
 mod jwt;
 mod key_cache;
@@ -75,11 +77,13 @@ pub(crate) struct OidcProviders {
     environment: Environment,
     /// The issuer of service account tokens, which no provider may claim.
     cluster_issuer: String,
-    /// Runtime for key fetches. They run outside the thread that serves unauthenticated clients, and continue if the client disconnects.
+    /// Runtime for key fetches. They run outside the thread that serves unauthenticated clients, and continue if the
+    /// client disconnects.
     runtime: Handle,
     prefix: String,
     parsed_providers: DecodeCache<Vec<Arc<CachedProvider>>>,
-    /// The providers' key caches. They are kept when an IdentityProvider is updated, because the provider may be down at that time.
+    /// The providers' key caches. They are kept when an IdentityProvider is updated, because the provider may be down
+    /// at that time.
     caches: Mutex<Vec<Arc<KeyCache>>>,
 }
 
@@ -176,7 +180,8 @@ impl OidcProviders {
         )
     }
 
-    /// Parses the stored IdentityProviders. Providers with the same key source share a key cache, and keep their old one.
+    /// Parses the stored IdentityProviders. Providers with the same key source share a key cache, and keep their old
+    /// one.
     fn load(&self, records: &[Arc<Record>]) -> Vec<Arc<CachedProvider>> {
         let mut caches = self.caches.lock().unwrap_or_else(PoisonError::into_inner);
         let old_caches = std::mem::take(&mut *caches);
@@ -192,8 +197,8 @@ impl OidcProviders {
     }
 }
 
-/// Returns true if a Person (a Podium user object) has this user's name. Roles bound to the name are meant for the holder of that Person's
-/// certificate.
+/// Returns true if a Person (a Podium user object) has this user's name. Roles bound to the name are meant for the
+/// holder of that Person's certificate.
 fn is_a_person(user: &User, state: &View) -> bool {
     state.get(&person::storage_key(&user.name)).is_some()
 }

@@ -1,8 +1,9 @@
-//! Revocation of users' client certificates. Each user is stored as a Person object, and a certificate is valid only while that object
-//! exists.
+//! Revocation of users' client certificates. Each user is stored as a Person object, and a certificate is valid only
+//! while that object exists.
 //!
-//! The certificate carries the UID of the Person ([`User::uid`](super::User::uid)), so it stays invalid even if a deleted user's name is
-//! reused. The user's groups are read from the Person for each request, and are in no certificate or session token.
+//! The certificate carries the UID of the Person ([`User::uid`](super::User::uid)), so it stays invalid even if a
+//! deleted user's name is reused. The user's groups are read from the Person for each request, and are in no
+//! certificate or session token.
 
 use std::borrow::Cow;
 
@@ -18,8 +19,8 @@ use super::{AUTHENTICATED, MASTERS, User, dashboard_session};
 /// The group of all Persons, set as the organization in their certificates.
 pub const PEOPLE: &str = "podium:people";
 
-/// Returns false if the user's Person object was deleted, or if the user is an admin whose session began before a key revocation. Returns
-/// true for all other users.
+/// Returns false if the user's Person object was deleted, or if the user is an admin whose session began before a key
+/// revocation. Returns true for all other users.
 #[must_use]
 pub fn is_on_record(user: &User, state: &View) -> bool {
     if has_admin_session(user) {
@@ -59,7 +60,8 @@ pub(crate) fn record_of(user: &User) -> Option<String> {
     user.is_in(PEOPLE).then(|| storage_key(&user.name))
 }
 
-/// Returns the identity for a new dashboard session. An admin session is not tied to one key, so any key revocation invalidates it.
+/// Returns the identity for a new dashboard session. An admin session is not tied to one key, so any key revocation
+/// invalidates it.
 pub(crate) fn for_dashboard_session(user: &User, state: &View) -> User {
     let mut user = user.clone();
     if user.is_in(MASTERS) {

@@ -1,7 +1,8 @@
-//! Credential revocation for open connections. Records the credential that authenticated each connection, and closes the connection when
-//! that admin key is revoked or its CA or token-signing key is retired.
+//! Credential revocation for open connections. Records the credential that authenticated each connection, and closes
+//! the connection when that admin key is revoked or its CA or token-signing key is retired.
 //!
-//! The handshake is not enough: resumed TLS sessions are not verified again, and keys can change while a connection is open.
+//! The handshake is not enough: resumed TLS sessions are not verified again, and keys can change while a connection is
+//! open.
 
 pub(crate) mod deleted_user;
 
@@ -22,7 +23,8 @@ pub(crate) enum ConnectionCredential {
     Key(AdminKey),
     /// A certificate issued by the cluster CA.
     Certificate(CertificateDer<'static>),
-    /// No client certificate, so requests use tokens. Holds the ID of the token-signing key at the time the connection opened.
+    /// No client certificate, so requests use tokens. Holds the ID of the token-signing key at the time the connection
+    /// opened.
     Tokens(Option<String>),
 }
 
@@ -45,7 +47,8 @@ impl RevocationWatcher {
         })
     }
 
-    /// Watches the keys in the store and notifies all connections of changes, so that they need only one store watch. Never returns.
+    /// Watches the keys in the store and notifies all connections of changes, so that they need only one store watch.
+    /// Never returns.
     pub(crate) async fn watch_keys(self: Arc<Self>) {
         let store = &self.store;
         loop {
@@ -100,7 +103,8 @@ impl RevocationWatcher {
         while changes.changed().await.is_ok() && self.is_valid(&credential) {}
     }
 
-    /// Whether the store still trusts a credential. For tokens this covers only the signing key, because each request verifies its own token.
+    /// Whether the store still trusts a credential. For tokens this covers only the signing key, because each request
+    /// verifies its own token.
     fn is_valid(&self, credential: &ConnectionCredential) -> bool {
         let state = self.store.local();
         match credential {

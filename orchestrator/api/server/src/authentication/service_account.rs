@@ -1,8 +1,9 @@
 //! Validation of bound service account tokens.
 //!
-//! A token is valid while its ServiceAccount and the pod, Secret or node to which it is bound exist with the same UIDs. Every request
-//! checks this against this server's copy of the store, so a pod's token stops working when this server sees the pod's deletion. An object
-//! may also be missing because that copy lags behind; the caller can then retry with newer state.
+//! A token is valid while its ServiceAccount and the pod, Secret or node to which it is bound exist with the same UIDs.
+//! Every request checks this against this server's copy of the store, so a pod's token stops working when this server
+//! sees the pod's deletion. An object may also be missing because that copy lags behind; the caller can then retry with
+//! newer state.
 
 use std::collections::BTreeMap;
 

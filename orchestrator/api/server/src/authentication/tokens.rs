@@ -6,11 +6,12 @@
 //!                  /podium/tokens ─┘ ◄── verified ── http ◄───┘
 //! ```
 //!
-//! The keys sign nothing but this cluster's tokens. External verifiers find the public keys at `/openid/v1/jwks`. The keys are stored next
-//! to the CA, so all API servers have them and no API object exposes them. One key signs and all keys verify, which allows rotation while
-//! tokens are in use ([`crate::key_rotation`]).
+//! The keys sign nothing but this cluster's tokens. External verifiers find the public keys at `/openid/v1/jwks`. The
+//! keys are stored next to the CA, so all API servers have them and no API object exposes them. One key signs and all
+//! keys verify, which allows rotation while tokens are in use ([`crate::key_rotation`]).
 //!
-//! A token is valid only while its bound objects exist ([`crate::authentication::service_account`]), so it needs no revocation.
+//! A token is valid only while its bound objects exist ([`crate::authentication::service_account`]), so it needs no
+//! revocation.
 
 mod claims;
 mod keys;

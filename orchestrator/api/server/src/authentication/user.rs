@@ -35,8 +35,8 @@ pub struct User {
     pub name: String,
     /// Groups in certificate order, followed by the authenticated or unauthenticated group.
     pub groups: Vec<String>,
-    /// The UID, which distinguishes successive users with the same name. `None` if the credential has no UID. For a node, the fingerprint
-    /// of the machine's key; see [`identity`].
+    /// The UID, which distinguishes successive users with the same name. `None` if the credential has no UID. For a
+    /// node, the fingerprint of the machine's key; see [`identity`].
     pub uid: Option<String>,
     /// Authenticator-specific attributes, such as a token's bound pod.
     pub extra: BTreeMap<String, Vec<String>>,
@@ -62,7 +62,8 @@ impl User {
         Self { name: name.into(), groups, uid: None, extra: BTreeMap::new(), address: None }
     }
 
-    /// Creates a node's user, matching its certificate. `address` is the source address if the machine itself connected.
+    /// Creates a node's user, matching its certificate. `address` is the source address if the machine itself
+    /// connected.
     #[must_use]
     pub fn node(name: &str, address: Option<IpAddr>) -> Self {
         let user = Self::authenticated(format!("{NODE_PREFIX}{name}"), [NODES.to_owned()]);
@@ -113,7 +114,8 @@ impl User {
     }
 }
 
-/// Returns the UID under which a machine authenticates to the API: the fingerprint of its public identity key (SubjectPublicKeyInfo, DER).
+/// Returns the UID under which a machine authenticates to the API: the fingerprint of its public identity key
+/// (SubjectPublicKeyInfo, DER).
 #[must_use]
 pub fn identity(public_key: &[u8]) -> String {
     let mut text = String::new();

@@ -1,8 +1,8 @@
 //! Node authorizer, as in Kubernetes.
 //!
 //! A node may:
-//! - Read Services and their CIDRs, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains, NetworkPolicies,
-//!   PodRosters, Announcements, BGPPeers, the TelemetryExport, Nodes and Machines.
+//! - Read Services and their CIDRs, EndpointSlices, Namespaces, ServiceAccounts, ClusterTrustBundles, StubDomains,
+//!   NetworkPolicies, PodRosters, Announcements, BGPPeers, the TelemetryExport, Nodes and Machines.
 //! - Read its own pods and, by name, the ConfigMaps, Secrets and ResourceClaims that they reference.
 //! - Update its own Node, Machine and Lease.
 //! - Update the status of its pods, delete them, and request their tokens and certificates.
@@ -13,8 +13,8 @@
 //!
 //! Certificates outlive machines and names are reused, so the authenticated machine must still own the node name.
 //!
-//! The authorizer sees only request attributes. Pod ownership and writable fields are checked by [`crate::admission::NodeRestriction`],
-//! which sees the object being written.
+//! The authorizer sees only request attributes. Pod ownership and writable fields are checked by
+//! [`crate::admission::NodeRestriction`], which sees the object being written.
 
 pub(crate) mod storage;
 
@@ -195,8 +195,8 @@ fn allow_referenced(
     }
 }
 
-/// Allows reading a ResourceClaim that a pod on the node names or owns. References in a pod's status are ignored, because the node can
-/// write them.
+/// Allows reading a ResourceClaim that a pod on the node names or owns. References in a pod's status are ignored,
+/// because the node can write them.
 fn allow_resource_claim(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::RESOURCE_CLAIMS, request.namespace, request.name);
     let claim = lookup(state)(&key).unwrap_or_default();
@@ -241,15 +241,16 @@ fn allow_own(node: &str, key: &ObjectKey, state: &View) -> Result<(), Denial> {
     if is_on(node, &record.value) { Ok(()) } else { Err(Denial::Unrelated(node.to_owned())) }
 }
 
-/// Returns true if a stored object's `spec.nodeName` is the node. Parses nothing else, because this runs on every pod status update.
+/// Returns true if a stored object's `spec.nodeName` is the node. Parses nothing else, because this runs on every pod
+/// status update.
 fn is_on(node: &str, stored: &[u8]) -> bool {
     let [spec] = pick(str::from_utf8(stored).unwrap_or_default(), ["spec"]);
     let [name] = pick(spec.unwrap_or_default(), ["nodeName"]);
     name.and_then(|name| serde_json::from_str::<String>(name).ok()).is_some_and(|name| name == node)
 }
 
-/// Allows reading Events about the node or its pods. Also allows Events about deleted pods, since those that concern this node came from
-/// the node itself.
+/// Allows reading Events about the node or its pods. Also allows Events about deleted pods, since those that concern
+/// this node came from the node itself.
 fn allow_event(node: &str, request: NodeRequest<'_>, state: &View) -> Result<(), Denial> {
     let key = ObjectKey::new(resources::EVENTS, request.namespace, request.name);
     let Some(record) = state.get(&key.storage_key()) else { return Ok(()) };
@@ -294,8 +295,8 @@ mod tests {
 
     use super::*;
 
-    /// Test state: pod `p` on n1, which refers to the ConfigMap `seen` and the Secret `key`; pod `q` on n2; and Events about both pods,
-    /// about a deleted pod, and about the Nodes n1 and n2.
+    /// Test state: pod `p` on n1, which refers to the ConfigMap `seen` and the Secret `key`; pod `q` on n2; and Events
+    /// about both pods, about a deleted pod, and about the Nodes n1 and n2.
     fn state() -> View {
         let store = EphemeralStore::default();
         let pod = json!({"spec": {"nodeName": "n1", "volumes": [{"name": "v", "configMap": {"name": "seen"}}],
@@ -342,7 +343,8 @@ mod tests {
         kinds::served().iter().find(is).expect("served")
     }
 
-    /// Authorizes a node's request. `path` has a form such as `secrets/key`, `pods/p/status` or `pods?spec.nodeName=n1`.
+    /// Authorizes a node's request. `path` has a form such as `secrets/key`, `pods/p/status` or
+    /// `pods?spec.nodeName=n1`.
     fn asks(node: &str, verb: &str, kind: &str, path: &str) -> Result<(), String> {
         let (path, fields) = path.split_once('?').unwrap_or((path, ""));
         let (name, subresource) = path.split_once('/').unwrap_or((path, ""));

@@ -4,11 +4,11 @@
 //!   user, groups ──► ClusterRoleBindings and RoleBindings ──► roles ──► any matching rule allows
 //! ```
 //!
-//! Each decision uses the store snapshot that the caller passes in. Parsed roles and bindings are cached until they change ([`memory`]), so
-//! a request costs two binding lookups and no JSON parsing.
+//! Each decision uses the store snapshot that the caller passes in. Parsed roles and bindings are cached until they
+//! change ([`memory`]), so a request costs two binding lookups and no JSON parsing.
 //!
-//! `admission::rbac_escalation` prevents privilege escalation. The default roles in [`defaults`] apply even before a leader has created
-//! them.
+//! `admission::rbac_escalation` prevents privilege escalation. The default roles in [`defaults`] apply even before a
+//! leader has created them.
 
 pub mod defaults;
 
@@ -161,7 +161,8 @@ impl RbacAuthorizer {
         (granted, missing)
     }
 
-    /// Returns the rules of the role that a binding references, or `None` if it does not exist. An empty namespace means cluster scope.
+    /// Returns the rules of the role that a binding references, or `None` if it does not exist. An empty namespace
+    /// means cluster scope.
     #[must_use]
     pub fn rules_for_role_ref(
         &self,
@@ -172,7 +173,8 @@ impl RbacAuthorizer {
         self.rules_at(&RoleKey::new(role, namespace)?.stored, state)
     }
 
-    /// Visits the user's cluster-wide roles, then those in the namespace, until `visit` returns true. Returns whether it did. A role that does not exist is visited without rules.
+    /// Visits the user's cluster-wide roles, then those in the namespace, until `visit` returns true. Returns whether
+    /// it did. A role that does not exist is visited without rules.
     fn any_role(
         &self,
         user: &User,

@@ -1,5 +1,5 @@
-//! The cluster's authorizer chain. Administrators and internal components are always allowed; other requests go through the Node authorizer
-//! ([`super::node`]) and RBAC ([`super::rbac`]).
+//! The cluster's authorizer chain. Administrators and internal components are always allowed; other requests go through
+//! the Node authorizer ([`super::node`]) and RBAC ([`super::rbac`]).
 
 use futures::future::{BoxFuture, FutureExt as _, ready};
 use podium_store::View;
@@ -68,7 +68,8 @@ impl Authorizer for ClusterAuthorizer {
 }
 
 impl ClusterAuthorizer {
-    /// Allows superusers, and otherwise asks the Node authorizer and then RBAC. If both deny, the former's reason is reported.
+    /// Allows superusers, and otherwise asks the Node authorizer and then RBAC. If both deny, the former's reason is
+    /// reported.
     fn decide(&self, request: Attributes<'_>, state: &View) -> Decision {
         if is_superuser(request.user) {
             return Decision::Allow;

@@ -7,9 +7,9 @@
 //!  the leader:   writes the Available condition, the authentication ConfigMap and the local APIServices
 //! ```
 //!
-//! An aggregated server takes precedence over a CRD of the same group and version, but not over a built-in API. The exception is
-//! `metrics.k8s.io`: an aggregated server replaces the built-in implementation while that server is available. If no server is registered,
-//! aggregation does no background work and costs one path check per request.
+//! An aggregated server takes precedence over a CRD of the same group and version, but not over a built-in API. The
+//! exception is `metrics.k8s.io`: an aggregated server replaces the built-in implementation while that server is
+//! available. If no server is registered, aggregation does no background work and costs one path check per request.
 //!
 //! The headers and the ConfigMap follow Kubernetes ("Configure the Aggregation Layer").
 
@@ -52,7 +52,8 @@ const RETRY_DELAY: Duration = Duration::from_secs(1);
 
 /// Front-proxy credentials, which make aggregated servers trust this server's identity headers.
 pub trait FrontProxy: Send + Sync {
-    /// Returns the front-proxy CA in PEM. It must sign nothing else, since its certificates can impersonate any user to aggregated servers.
+    /// Returns the front-proxy CA in PEM. It must sign nothing else, since its certificates can impersonate any user to
+    /// aggregated servers.
     fn authority_pem(&self) -> String;
 
     /// Returns the cluster's client CA in PEM.
@@ -69,7 +70,8 @@ pub struct Aggregator {
     /// Cached discovery data, by APIService name.
     discovery_caches: Mutex<BTreeMap<String, DiscoveryCache>>,
     connections: proxy::Connections,
-    /// Per-namespace limit on concurrent autoscaler queries, so that one tenant's hanging queries cannot use all of a server's slots.
+    /// Per-namespace limit on concurrent autoscaler queries, so that one tenant's hanging queries cannot use all of a
+    /// server's slots.
     metric_queries: KeyedSemaphore,
 }
 
@@ -134,8 +136,8 @@ impl Aggregator {
 }
 
 impl Registration {
-    /// Returns true if requests are proxied to this aggregated server. For `metrics.k8s.io`, Podium's built-in implementation serves them
-    /// until the aggregated server is available.
+    /// Returns true if requests are proxied to this aggregated server. For `metrics.k8s.io`, Podium's built-in
+    /// implementation serves them until the aggregated server is available.
     fn is_active(&self) -> bool {
         self.is_available || self.group != REPLACEABLE
     }

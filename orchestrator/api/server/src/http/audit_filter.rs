@@ -40,7 +40,8 @@ pub(super) fn begin<Content>(
     server.auditor.begin_request(&origin, request_info)
 }
 
-/// Requests JSON in place of protobuf if the audit event includes the response. Clients select their decoder by the Content-Type.
+/// Requests JSON in place of protobuf if the audit event includes the response. Clients select their decoder by the
+/// Content-Type.
 pub(super) fn request_readable_response(audit: &AuditContext, headers: &mut HeaderMap) {
     if audit.records_response()
         && let Entry::Occupied(values) = headers.entry(ACCEPT)
@@ -65,7 +66,8 @@ fn replace_protobuf_with_json(entry: &str) -> String {
     }
 }
 
-/// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection ends.
+/// Adds the `Audit-Id` header, and keeps the audit context alive until the response body or the upgraded connection
+/// ends.
 pub(super) fn end(
     mut audit: Box<AuditContext>,
     mut reply: Reply,

@@ -7,11 +7,13 @@
 //!            └─► with a session token: allowed reads only ──► Server::handle ──► sandboxed for browsers
 //! ```
 //!
-//! A browser sends its client certificate regardless of which site triggered the request, and proxied pod content (`…/proxy/`) shares the
-//! dashboard's origin. So cross-site requests cannot use certificates, and only dashboard assets may run in this origin.
+//! A browser sends its client certificate regardless of which site triggered the request, and proxied pod content
+//! (`…/proxy/`) shares the dashboard's origin. So cross-site requests cannot use certificates, and only dashboard
+//! assets may run in this origin.
 //!
-//! Requests through `kubectl proxy` are exempt: the browser then uses a different origin and has no certificate, and pages served by pods
-//! need to run their scripts. Another site cannot forge such a request, because its CORS preflight is rejected.
+//! Requests through `kubectl proxy` are exempt: the browser then uses a different origin and has no certificate, and
+//! pages served by pods need to run their scripts. Another site cannot forge such a request, because its CORS preflight
+//! is rejected.
 
 mod sessions;
 

@@ -1,7 +1,8 @@
-//! HTTP endpoint that issues a client certificate for a user (a Person object). Takes a PKCS#10 request and returns the certificate as PEM.
+//! HTTP endpoint that issues a client certificate for a user (a Person object). Takes a PKCS#10 request and returns the
+//! certificate as PEM.
 //!
-//! The certificate authenticates a client as that user. Calling the endpoint therefore requires an administrator's permission, as creating
-//! the Person does. The certificate is tied to the Person object that exists at that time.
+//! The certificate authenticates a client as that user. Calling the endpoint therefore requires an administrator's
+//! permission, as creating the Person does. The certificate is tied to the Person object that exists at that time.
 
 use http::Method;
 use hyper::body::Incoming;

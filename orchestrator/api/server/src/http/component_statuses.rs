@@ -1,5 +1,5 @@
-//! HTTP handler for `componentstatuses`. The scheduler and the controllers run on the Raft leader, so each component is healthy if the
-//! leader can confirm a read with a quorum.
+//! HTTP handler for `componentstatuses`. The scheduler and the controllers run on the Raft leader, so each component is
+//! healthy if the leader can confirm a read with a quorum.
 
 use std::sync::Arc;
 

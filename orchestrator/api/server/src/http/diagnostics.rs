@@ -1,5 +1,5 @@
-//! HTTP handler for the `troubles.podium.dev` resource. A Trouble is a diagnosis of an unhealthy object, shown by `podium why` and the
-//! dashboard. Supports get and list, but not watch.
+//! HTTP handler for the `troubles.podium.dev` resource. A Trouble is a diagnosis of an unhealthy object, shown by
+//! `podium why` and the dashboard. Supports get and list, but not watch.
 
 use std::sync::Arc;
 

@@ -1,7 +1,8 @@
-//! User impersonation (`kubectl --as`), for proxies that act for their users and for administrators who test permissions.
+//! User impersonation (`kubectl --as`), for proxies that act for their users and for administrators who test
+//! permissions.
 //!
-//! The caller needs the `impersonate` verb on each attribute: `users` (or `serviceaccounts`), `groups`, and `uids` and `userextras/<key>`
-//! in `authentication.k8s.io`.
+//! The caller needs the `impersonate` verb on each attribute: `users` (or `serviceaccounts`), `groups`, and `uids` and
+//! `userextras/<key>` in `authentication.k8s.io`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;

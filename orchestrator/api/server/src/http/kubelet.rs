@@ -1,13 +1,13 @@
-//! Serves the kubelet API for connections to port 10250 of any node. The node forwards each connection to an API server, which handles it
-//! like a request to `nodes/NAME/proxy`.
+//! Serves the kubelet API for connections to port 10250 of any node. The node forwards each connection to an API
+//! server, which handles it like a request to `nodes/NAME/proxy`.
 //!
 //! ```text
 //!  client ── TLS ──► node:10250 ── preamble, then the TLS bytes ──► API server ──► nodes/NAME/proxy
 //! ```
 //!
-//! A worker has no serving certificate and must not see clients' tokens, so it forwards the TLS bytes without decrypting them. It first
-//! sends a preamble with the node's name. The preamble needs no authentication, because each request is authorized as if the client had put
-//! that name in the path.
+//! A worker has no serving certificate and must not see clients' tokens, so it forwards the TLS bytes without
+//! decrypting them. It first sends a preamble with the node's name. The preamble needs no authentication, because each
+//! request is authorized as if the client had put that name in the path.
 
 use std::io;
 use std::time::Duration;
@@ -19,15 +19,17 @@ use tokio::net::TcpStream;
 
 /// The port that nodes listen on and advertise.
 pub const PORT: u16 = podium_types::ports::KUBELET;
-/// How often kubelet API connections are checked and closed if idle. A scraper connects once per node and job, and would otherwise exhaust
-/// its connection limit.
+/// How often kubelet API connections are checked and closed if idle. A scraper connects once per node and job, and
+/// would otherwise exhaust its connection limit.
 pub(super) const IDLE_CHECK_INTERVAL: Duration = Duration::from_secs(3);
 
-/// The start of the line that precedes a forwarded kubelet API connection. Its first byte cannot be mistaken for the start of a TLS record.
+/// The start of the line that precedes a forwarded kubelet API connection. Its first byte cannot be mistaken for the
+/// start of a TLS record.
 const PREFIX: &str = "podium-kubelet/1 ";
 const PREAMBLE_BYTES_MAX: usize = PREFIX.len() + 253;
 
-/// Returns the line that a node sends to the API server, before the client's own bytes, when it forwards a kubelet API connection.
+/// Returns the line that a node sends to the API server, before the client's own bytes, when it forwards a kubelet API
+/// connection.
 #[must_use]
 pub fn preamble(node: &str) -> String {
     format!("{PREFIX}{node}\n")

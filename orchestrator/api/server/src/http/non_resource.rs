@@ -1,4 +1,5 @@
-//! HTTP endpoints that are not API resources, such as discovery, OpenAPI, health checks and metrics. [`super::route`] maps paths to them.
+//! HTTP endpoints that are not API resources, such as discovery, OpenAPI, health checks and metrics. [`super::route`]
+//! maps paths to them.
 
 pub(super) mod backups;
 pub(super) mod dashboard;

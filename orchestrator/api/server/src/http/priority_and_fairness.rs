@@ -5,11 +5,13 @@
 //!   request ── seats ──► response headers ── seats ──► chunk ── client reads it ── seats ──► chunk …
 //! ```
 //!
-//! A seat is a unit of server concurrency, and is held only while the server works on the request. A list holds them while producing each
-//! chunk, and a watch until its initial events are sent. A request that waits for a webhook, its body or the store gives up its seats if
-//! other requests need them, and queues again afterwards. Client memory limits (`clients`) bound the queued requests.
+//! A seat is a unit of server concurrency, and is held only while the server works on the request. A list holds them
+//! while producing each chunk, and a watch until its initial events are sent. A request that waits for a webhook, its
+//! body or the store gives up its seats if other requests need them, and queues again afterwards. Client memory limits
+//! (`clients`) bound the queued requests.
 //!
-//! Unauthenticated clients have their own thread (`handshake_thread`) and need no seats. Neither do logs, exec and proxy streams.
+//! Unauthenticated clients have their own thread (`handshake_thread`) and need no seats. Neither do logs, exec and
+//! proxy streams.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::future::poll_fn;
@@ -270,8 +272,8 @@ impl Seat {
             }
         }
         if entry != DispatchResult::Refused && self.claim.width > 1 {
-            // Without a yield, work finishes before other requests see the seats taken, so they queue unfairly in the runtime instead.
-            // Yielding also lets the thread poll its sockets.
+            // Without a yield, work finishes before other requests see the seats taken, so they queue unfairly in the
+            // runtime instead. Yielding also lets the thread poll its sockets.
             yield_now().await;
         }
         entry != DispatchResult::Refused

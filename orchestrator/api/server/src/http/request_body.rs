@@ -1,5 +1,5 @@
-//! Reads HTTP request bodies. A body is read only after the request is authorized, must arrive within a timeout, and counts against the
-//! client's memory budget.
+//! Reads HTTP request bodies. A body is read only after the request is authorized, must arrive within a timeout, and
+//! counts against the client's memory budget.
 
 use std::time::Duration;
 
@@ -53,10 +53,11 @@ impl Server {
         received
     }
 
-    /// Estimates the memory that a request needs for the stored object, in addition to its body. Even a tiny patch decodes the entire
-    /// object and holds it during webhook calls.
+    /// Estimates the memory that a request needs for the stored object, in addition to its body. Even a tiny patch
+    /// decodes the entire object and holds it during webhook calls.
     fn stored_object_cost(&self, target: &Target<'_>, body: &[u8]) -> usize {
-        /// Size from which a stored object is charged separately. The base reservation of a request covers smaller objects.
+        /// Size from which a stored object is charged separately. The base reservation of a request covers smaller
+        /// objects.
         const LARGE_BYTES: usize = 16 * 1024;
         if target.name.is_empty() {
             return 0;

@@ -1,7 +1,7 @@
 //! Request metrics and tracing middleware. Wraps the entire handler chain, up to the last response byte.
 //!
-//! Metric label values come from the list of served resources, never from client input. Unauthenticated requests get no resource labels and
-//! are not traced.
+//! Metric label values come from the list of served resources, never from client input. Unauthenticated requests get no
+//! resource labels and are not traced.
 
 mod counts;
 

@@ -52,7 +52,8 @@ impl Server {
         }
     }
 
-    /// Serves a read without a resourceVersion from the latest state. Without a leader it fails, except for [`stale_reads`] and Tables.
+    /// Serves a read without a resourceVersion from the latest state. Without a leader it fails, except for
+    /// [`stale_reads`] and Tables.
     async fn read_newest(
         &self,
         context: &RequestContext<'_>,
@@ -140,7 +141,8 @@ impl Server {
         })
     }
 
-    /// Receives the body of a create, update or patch, executes it and renders the result. A POST goes to a collection, or to the subresource of a named object.
+    /// Receives the body of a create, update or patch, executes it and renders the result. A POST goes to a collection,
+    /// or to the subresource of a named object.
     async fn write(
         &self,
         context: &RequestContext<'_>,

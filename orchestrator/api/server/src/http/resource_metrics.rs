@@ -1,5 +1,5 @@
-//! Resource metrics API (`metrics.k8s.io`, the counterpart of metrics-server), used by `kubectl top`. Stores nothing: each request lists
-//! the Nodes or Pods and queries their machines.
+//! Resource metrics API (`metrics.k8s.io`, the counterpart of metrics-server), used by `kubectl top`. Stores nothing:
+//! each request lists the Nodes or Pods and queries their machines.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;

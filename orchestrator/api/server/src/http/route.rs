@@ -197,7 +197,8 @@ impl Route {
         Self::OpenApiDocument { group: group.to_owned(), version: version.to_owned() }
     }
 
-    /// Parses the segments after a group and version: `[watch/][namespaces/NAMESPACE/]RESOURCE[/NAME[/SUBRESOURCE]]`. Only a proxy subresource may be followed by more.
+    /// Parses the segments after a group and version: `[watch/][namespaces/NAMESPACE/]RESOURCE[/NAME[/SUBRESOURCE]]`.
+    /// Only a proxy subresource may be followed by more.
     fn in_group(resources: &Resources, group: &str, version: &str, rest: &[&str]) -> Self {
         if resources.of_group_version(group, version).next().is_none() {
             return Self::NotFound;

@@ -8,7 +8,8 @@ use http::header::USER_AGENT;
 /// As a request header, accepts the last known state. As a response header, marks it and gives the reason.
 pub(super) const HEADER: &str = "podium-stale";
 
-/// Commands that read an object only to describe it or to reach its pod. kubectl sends the command in a header (KEP-859).
+/// Commands that read an object only to describe it or to reach its pod. kubectl sends the command in a header
+/// (KEP-859).
 const KUBECTL_COMMANDS: [&str; 6] = ["attach", "cp", "describe", "exec", "logs", "port-forward"];
 
 pub(super) fn are_accepted(headers: &HeaderMap) -> bool {

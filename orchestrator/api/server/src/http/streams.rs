@@ -1,5 +1,5 @@
-//! Long-running requests that the API server relays to a pod or machine (logs, exec, attach, port-forward and proxy), and their streaming
-//! protocols.
+//! Long-running requests that the API server relays to a pod or machine (logs, exec, attach, port-forward and proxy),
+//! and their streaming protocols.
 
 mod connect;
 mod exec;

@@ -1,9 +1,9 @@
 //! Memory accounting for watches.
 //!
-//! A new watch reserves memory from its client's budget, like any request. After its initial events it needs very little, and a client may
-//! have thousands of watches. The reservation is therefore moved to a separate pool for idle watches, and the client is charged only for
-//! events that are being sent. If that pool is full, the watch keeps its original reservation, so other clients' watches never reduce a
-//! client's budget.
+//! A new watch reserves memory from its client's budget, like any request. After its initial events it needs very
+//! little, and a client may have thousands of watches. The reservation is therefore moved to a separate pool for idle
+//! watches, and the client is charged only for events that are being sent. If that pool is full, the watch keeps its
+//! original reservation, so other clients' watches never reduce a client's budget.
 
 use std::time::Duration;
 
@@ -15,8 +15,8 @@ use super::connection::limits::{BODY_WEIGHT, WATCH_BYTES};
 
 /// Memory overhead of an event besides its object.
 const EVENT_BYTES: usize = 256;
-/// Initial backoff while an event waits for memory. The backoff doubles until ten seconds have passed in total. Meanwhile the event keeps
-/// an object in memory that the store may have compacted.
+/// Initial backoff while an event waits for memory. The backoff doubles until ten seconds have passed in total.
+/// Meanwhile the event keeps an object in memory that the store may have compacted.
 const FIRST_PAUSE: Duration = Duration::from_millis(5);
 const PAUSES: u32 = 11;
 
@@ -42,7 +42,8 @@ impl AsRef<[u8]> for AccountedLine {
 }
 
 impl WatchMemory {
-    /// Creates a watch's memory accounting from its request's reservation. `selector_bytes` is the size of the request's selectors.
+    /// Creates a watch's memory accounting from its request's reservation. `selector_bytes` is the size of the
+    /// request's selectors.
     pub(super) fn new(
         request: &MemoryPermit,
         watches: &Quota<String>,
@@ -66,8 +67,8 @@ impl WatchMemory {
         }
     }
 
-    /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Returns `None` if the client is not
-    /// reading.
+    /// Reserves memory for an event and returns a function that attaches it to the encoded bytes. Returns `None` if the
+    /// client is not reading.
     pub(super) async fn reserve(
         &self,
         bytes: usize,

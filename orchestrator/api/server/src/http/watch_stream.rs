@@ -33,7 +33,8 @@ const BOOKMARK_EVERY: Duration = Duration::from_secs(60);
 pub(super) const DEFAULT_TIMEOUT: Duration = Duration::from_secs(45 * 60);
 /// Events that are already available are sent together, up to this stored size.
 const BATCH_BYTES: usize = 32 * 1024;
-/// A busy watch collects events, because each send costs a TLS record and a system call. The delay grows by this step with each batch.
+/// A busy watch collects events, because each send costs a TLS record and a system call. The delay grows by this step
+/// with each batch.
 const DELAY_STEP: Duration = Duration::from_millis(4);
 const DELAY_MAX: Duration = Duration::from_millis(24);
 /// A watch is busy if it has events again within this time.
@@ -190,8 +191,8 @@ impl WatchStream {
         None
     }
 
-    /// Encodes an event together with those that are ready after it. Returns `None` if no memory is available; the watch then closes, and
-    /// the client resumes before these events.
+    /// Encodes an event together with those that are ready after it. Returns `None` if no memory is available; the
+    /// watch then closes, and the client resumes before these events.
     async fn batch(&mut self, first: Result<WatchEvent, Status>) -> Option<Bytes> {
         let mut events = Vec::new();
         let mut bytes = 0;

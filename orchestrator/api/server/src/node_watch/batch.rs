@@ -1,5 +1,5 @@
-//! Message types of the node-scoped watch: the batches of object changes that the API server streams to a worker node, and the parts of
-//! them that are shared between nodes.
+//! Message types of the node-scoped watch: the batches of object changes that the API server streams to a worker node,
+//! and the parts of them that are shared between nodes.
 
 use std::sync::{Arc, OnceLock};
 
@@ -9,14 +9,15 @@ use sha2::{Digest as _, Sha256};
 
 use super::{Keys, projection};
 
-/// Size of a snapshot part, counting keys and values. It is a quarter of the frame limit, so that a part that ends with a large object
-/// still fits.
+/// Size of a snapshot part, counting keys and values. It is a quarter of the frame limit, so that a part that ends with
+/// a large object still fits.
 const PART_BYTES: usize = 1024 * 1024;
 
 /// A SHA-256 hash.
 pub type Checksum = [u8; 32];
 
-/// An update that advances a node's watch cache to a store revision. The node applies it only after receiving all of it.
+/// An update that advances a node's watch cache to a store revision. The node applies it only after receiving all of
+/// it.
 #[derive(Debug, Clone)]
 pub struct WatchBatch {
     /// The node's revision after the update.

@@ -1,8 +1,9 @@
-//! The objects that the API server streams to every worker node alike (the common part of the node-scoped watch). They are kept as a paged
-//! snapshot, for a node's initial sync, and as a log of later changes.
+//! The objects that the API server streams to every worker node alike (the common part of the node-scoped watch). They
+//! are kept as a paged snapshot, for a node's initial sync, and as a log of later changes.
 //!
-//! Pages and log entries are [`SharedChanges`]s, so all nodes' streams share one copy. A change rebuilds only its own page; the other pages
-//! keep their compressed form. Changes are numbered, so a node's position in the log is the number of the next change that it needs.
+//! Pages and log entries are [`SharedChanges`]s, so all nodes' streams share one copy. A change rebuilds only its own
+//! page; the other pages keep their compressed form. Changes are numbered, so a node's position in the log is the
+//! number of the next change that it needs.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::ops::Bound::{Included, Unbounded};
@@ -12,15 +13,17 @@ use podium_store::{CacheChange, Record};
 
 use super::batch::{SharedChanges, key_of, size};
 
-/// Size of a shared batch, counting keys and values: twice the deflate window, and small enough to compress in a millisecond or two.
+/// Size of a shared batch, counting keys and values: twice the deflate window, and small enough to compress in a
+/// millisecond or two.
 const BATCH_BYTES: usize = 64 * 1024;
-/// Size limit of the log of recent changes; the snapshot's size is used if it is larger. For a node further behind, a resync is cheaper.
+/// Size limit of the log of recent changes; the snapshot's size is used if it is larger. For a node further behind, a
+/// resync is cheaper.
 const LOG_BYTES: usize = 4 * 1024 * 1024;
 
 #[derive(Debug)]
 pub(super) struct BroadcastLog {
-    /// The records that every node receives, in key order and split into pages. A page's map key is its lower bound; the first page's is
-    /// empty.
+    /// The records that every node receives, in key order and split into pages. A page's map key is its lower bound;
+    /// the first page's is empty.
     pages: BTreeMap<Arc<str>, Arc<SharedChanges>>,
     pages_bytes: usize,
     /// Completed (sealed) batches, each with the sequence number of its first change.
@@ -78,7 +81,8 @@ impl BroadcastLog {
         }
     }
 
-    /// Replaces or removes a key's record in its page. Then drops the page if it is empty, or splits it if it is too large.
+    /// Replaces or removes a key's record in its page. Then drops the page if it is empty, or splits it if it is too
+    /// large.
     fn update_page(&mut self, key: &str, put: Option<CacheChange>) {
         let mut preceding = self.pages.range_mut::<str, _>((Unbounded, Included(key)));
         let Some((lower_bound, page)) = preceding.next_back() else { return };
@@ -151,8 +155,8 @@ impl BroadcastLog {
     }
 }
 
-/// Splits pages until each is within the size limit or holds one record. Several large objects in one page could exceed a node's frame
-/// limit.
+/// Splits pages until each is within the size limit or holds one record. Several large objects in one page could exceed
+/// a node's frame limit.
 fn split_page(
     lower_bound: Arc<str>,
     changes: &[CacheChange],

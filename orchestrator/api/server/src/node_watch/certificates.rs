@@ -1,8 +1,9 @@
-//! Selects the TLS Secrets that the API server streams to every worker node for the built-in Ingress and Gateway API proxy. A Secret is
-//! selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use it.
+//! Selects the TLS Secrets that the API server streams to every worker node for the built-in Ingress and Gateway API
+//! proxy. A Secret is selected if an Ingress or Gateway of one of Podium's classes references it and is allowed to use
+//! it.
 //!
-//! Only Secrets that pass [`is_gateway_secret`] are ever included. Referenced ConfigMaps are tracked in the same way if they have a
-//! [`CA_KEY`] or an Ingress's headers, as are the settings of the gateway and of DNS.
+//! Only Secrets that pass [`is_gateway_secret`] are ever included. Referenced ConfigMaps are tracked in the same way if
+//! they have a [`CA_KEY`] or an Ingress's headers, as are the settings of the gateway and of DNS.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -96,7 +97,8 @@ impl Certificates {
         }
     }
 
-    /// Rebuilds the set of referenced objects. Parses only those that are new, or that became or ceased to be a header map.
+    /// Rebuilds the set of referenced objects. Parses only those that are new, or that became or ceased to be a header
+    /// map.
     fn rebuild_referenced(&mut self, view: &View) {
         let mut previous = std::mem::take(&mut self.referenced);
         let [ingresses, config_maps] = [&INGRESSES, &CONFIG_MAPS].map(prefix);

@@ -1,4 +1,5 @@
-//! Peer lookup for peer-to-peer container image distribution. Trimmed Nodes omit image lists, so workers query a voter on demand.
+//! Peer lookup for peer-to-peer container image distribution. Trimmed Nodes omit image lists, so workers query a voter
+//! on demand.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -11,7 +12,8 @@ const PEERS_MAX: usize = 3;
 /// Maximum Nodes scanned, one or two megabytes per query. All nodes may query for an image that none has.
 const SCANNED_NODES_MAX: usize = 512;
 
-/// Returns a few Ready nodes of the asker's architecture that list an image. Starts after `asker` in name order, to spread the load.
+/// Returns a few Ready nodes of the asker's architecture that list an image. Starts after `asker` in name order, to
+/// spread the load.
 #[must_use]
 pub fn lenders(view: &View, asker: &str, image: &str) -> Vec<String> {
     let prefix = ObjectKey::prefix(&resources::NODES, None);

@@ -1,8 +1,9 @@
-//! Trims the Node and Machine objects that the API server streams to all worker nodes, leaving only the fields needed to reach another
-//! node.
+//! Trims the Node and Machine objects that the API server streams to all worker nodes, leaving only the fields needed
+//! to reach another node.
 //!
-//! Workers read the trimmed objects like full ones, to set up tunnels, routes, firewall rules, Services and peer connections. Every change
-//! is sent to all workers, so fields that change in normal operation (conditions, taints, images) must be left out.
+//! Workers read the trimmed objects like full ones, to set up tunnels, routes, firewall rules, Services and peer
+//! connections. Every change is sent to all workers, so fields that change in normal operation (conditions, taints,
+//! images) must be left out.
 
 use std::sync::LazyLock;
 
@@ -47,7 +48,8 @@ fn trim_node([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     ]
 }
 
-/// Reduces a Machine to the fields that other nodes need. These include the OS slots, which show which peers have an OS image.
+/// Reduces a Machine to the fields that other nodes need. These include the OS slots, which show which peers have an OS
+/// image.
 fn trim_machine([metadata, spec, status]: [&str; 3]) -> [String; 3] {
     [
         select_with_nested(metadata, &["name"], ("annotations", &[PROVEN_ADDRESSES])),

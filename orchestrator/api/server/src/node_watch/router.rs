@@ -1,8 +1,8 @@
-//! Event router of the node-scoped watch, the stream of objects from the API server to each worker node. Reads each store change once, and
-//! dispatches it to the nodes that need it. Synchronous, and uses no clock.
+//! Event router of the node-scoped watch, the stream of objects from the API server to each worker node. Reads each
+//! store change once, and dispatches it to the nodes that need it. Synchronous, and uses no clock.
 //!
-//! An event only marks a key as changed. The values are then all read from one store snapshot, so a node's state is consistent at one
-//! revision.
+//! An event only marks a key as changed. The values are then all read from one store snapshot, so a node's state is
+//! consistent at one revision.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Arc, LazyLock};
@@ -132,7 +132,8 @@ impl Router {
         }
     }
 
-    /// Broadcasts the trimmed form of a changed Node or Machine if that differs, and marks the key for the nodes that receive it in full.
+    /// Broadcasts the trimmed form of a changed Node or Machine if that differs, and marks the key for the nodes that
+    /// receive it in full.
     fn update_trimmed(&mut self, key: &Arc<str>) {
         let trimmed = self.view.get(key).map(|record| Arc::new(projection::trim(record)));
         let exists = trimmed.is_some();
@@ -165,7 +166,8 @@ impl Router {
         }
     }
 
-    /// Marks a changed object for the nodes that it is assigned to, and withdraws it from those that had it in `before`.
+    /// Marks a changed object for the nodes that it is assigned to, and withdraws it from those that had it in
+    /// `before`.
     fn update_assignment(&mut self, key: &Arc<str>, target: NodeTarget, before: &View) {
         let assigned_nodes =
             |view: &View| view.get(key).map(|record| target.nodes(record)).unwrap_or_default();

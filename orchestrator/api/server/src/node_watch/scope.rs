@@ -1,8 +1,8 @@
-//! Tracks the objects that the API server streams to one specific worker node (the per-node part of the node-scoped watch), such as its
-//! pods and their Secrets.
+//! Tracks the objects that the API server streams to one specific worker node (the per-node part of the node-scoped
+//! watch), such as its pods and their Secrets.
 //!
-//! A change only marks the object's key as dirty. The value is read when the node is ready for its next update, so the backlog of a slow
-//! node is at most one key per object.
+//! A change only marks the object's key as dirty. The value is read when the node is ready for its next update, so the
+//! backlog of a slow node is at most one key per object.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, LazyLock};
@@ -130,7 +130,8 @@ impl NodeScope {
         }
     }
 
-    /// Returns the node-specific changes, to send after those common to all nodes, and the keys that started or stopped being watched.
+    /// Returns the node-specific changes, to send after those common to all nodes, and the keys that started or stopped
+    /// being watched.
     pub(super) fn changes(&mut self, sources: Sources<'_>) -> (Vec<CacheChange>, Keys) {
         let mut stale = std::mem::take(&mut self.stale);
         let mut references_changed = self.named.is_empty();

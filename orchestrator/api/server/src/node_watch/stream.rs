@@ -1,5 +1,5 @@
-//! The streams in which the API server sends object changes to worker nodes (the node-scoped watch). Contains the store reader that all
-//! streams share, the rate limit on waking them, and the building of each node's updates.
+//! The streams in which the API server sends object changes to worker nodes (the node-scoped watch). Contains the store
+//! reader that all streams share, the rate limit on waking them, and the building of each node's updates.
 //!
 //! Independent of any runtime or clock: the caller supplies the sleep function.
 
@@ -20,19 +20,21 @@ use super::{NodeDetail, WatchBatch};
 use crate::Pipeline;
 use crate::planted_bugs::{self, Bug};
 
-/// Interval for heartbeats on an idle stream, and for checking that this control-plane machine is still connected to the Raft quorum.
+/// Interval for heartbeats on an idle stream, and for checking that this control-plane machine is still connected to
+/// the Raft quorum.
 pub const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(3);
 /// Send and receive timeout: one heartbeat interval plus the store read that may precede it.
 pub const STREAM_TIMEOUT: Duration = Duration::from_secs(15);
 /// Delay before a worker reconnects. Another control-plane machine is either available immediately or not for a while.
 pub const RETRY: Duration = Duration::from_millis(500);
 
-/// Pause after a broadcast, per subscribed node; several times the cost of one update. With 10,000 nodes, broadcasts happen at most twice a
-/// second; with few nodes, there is almost no delay.
+/// Pause after a broadcast, per subscribed node; several times the cost of one update. With 10,000 nodes, broadcasts
+/// happen at most twice a second; with few nodes, there is almost no delay.
 const PAUSE_EACH: Duration = Duration::from_micros(50);
 /// Delay between store polls, which batches bursts and lets other tasks run.
 const BATCH_DELAY: Duration = Duration::from_millis(1);
-/// Number of records indexed between yields to the executor when the first node subscribes. A batch takes a few milliseconds.
+/// Number of records indexed between yields to the executor when the first node subscribes. A batch takes a few
+/// milliseconds.
 const SCAN_BATCH: usize = 512;
 
 /// The reason why a node's watch stream closed. The node may try another control-plane machine.
@@ -139,8 +141,8 @@ impl NodeWatches {
         }
     }
 
-    /// Periodically confirms that the state is current, so that a partitioned voter does not keep its nodes on stale data. Returns once the
-    /// router is dropped.
+    /// Periodically confirms that the state is current, so that a partitioned voter does not keep its nodes on stale
+    /// data. Returns once the router is dropped.
     async fn confirm<F: Future<Output = ()>>(&self, sleep: &impl Fn(Duration) -> F) {
         loop {
             sleep(HEARTBEAT_INTERVAL).await;
@@ -182,7 +184,8 @@ impl NodeWatches {
         reached.unwrap_or_else(|| store.local().revision())
     }
 
-    /// Runs `work` on the router, if there is one. After unlocking, wakes the subscribers that have updates, and the reader task if its conditions changed.
+    /// Runs `work` on the router, if there is one. After unlocking, wakes the subscribers that have updates, and the
+    /// reader task if its conditions changed.
     fn with<T>(&self, work: impl FnOnce(&mut Router) -> T) -> Option<T> {
         let (result, woken, must_wake_reader) = {
             let mut router = self.lock();
@@ -208,8 +211,8 @@ impl NodeWatches {
 }
 
 impl NodeWatch {
-    /// Returns the next update, starting with a full snapshot. If nothing changes during `pause`, returns only the current revision.
-    /// Cancel-safe.
+    /// Returns the next update, starting with a full snapshot. If nothing changes during `pause`, returns only the
+    /// current revision. Cancel-safe.
     ///
     /// # Errors
     /// Fails once the stream is closed.

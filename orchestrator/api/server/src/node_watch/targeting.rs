@@ -1,5 +1,5 @@
-//! Determines which nodes an object is assigned to, for example by a pod's `spec.nodeName`, so that the API server streams the object only
-//! to those nodes. To support another kind, extend [`KINDS`].
+//! Determines which nodes an object is assigned to, for example by a pod's `spec.nodeName`, so that the API server
+//! streams the object only to those nodes. To support another kind, extend [`KINDS`].
 
 use std::sync::LazyLock;
 

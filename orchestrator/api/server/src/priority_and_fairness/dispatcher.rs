@@ -7,8 +7,8 @@
 //!     └─► rejected: new request, and its queue is full
 //! ```
 //!
-//! Each priority level has nominal seats in proportion to its shares. Other levels borrow its unused lendable seats immediately (Kubernetes
-//! rebalances every ten seconds).
+//! Each priority level has nominal seats in proportion to its shares. Other levels borrow its unused lendable seats
+//! immediately (Kubernetes rebalances every ten seconds).
 //!
 //! # Invariants
 //!
@@ -180,8 +180,8 @@ impl Dispatcher {
         self.dispatched.drain(..)
     }
 
-    /// Gives seats to all queued requests that fit. While requests are queued, call this whenever a running request may have passed its
-    /// minimum hold time.
+    /// Gives seats to all queued requests that fit. While requests are queued, call this whenever a running request may
+    /// have passed its minimum hold time.
     pub(crate) fn dispatch(&mut self, now: Duration) {
         self.fill(now);
         if self.waiting.is_empty() {

@@ -59,7 +59,8 @@ pub(crate) enum RequestTarget<'a> {
 }
 
 impl Policy {
-    /// Parses the stored FlowSchemas and PriorityLevelConfigurations. The mandatory objects apply even if they are not stored.
+    /// Parses the stored FlowSchemas and PriorityLevelConfigurations. The mandatory objects apply even if they are not
+    /// stored.
     pub(crate) fn read(records: &[Arc<Record>]) -> Self {
         let stored = records.iter().filter_map(|record| {
             Some((ObjectKey::parse(&record.key)?, serde_json::from_slice(&record.value).ok()?))

@@ -1,15 +1,17 @@
 //! Fair queueing within one API Priority and Fairness level.
 //!
-//! Shuffle sharding assigns each flow a small subset of the queues (its *hand*), and a request joins the shortest of them. A flow can fill
-//! only its own queues, and two flows rarely share all of theirs. Each queue tracks how much service it has received, as seats multiplied
-//! by time, and the queue with the least is served next. An empty queue restarts at the current virtual time, so it cannot save up credit
-//! (start-time fair queueing; Goyal, Vin and Cheng, 1996).
+//! Shuffle sharding assigns each flow a small subset of the queues (its *hand*), and a request joins the shortest of
+//! them. A flow can fill only its own queues, and two flows rarely share all of theirs. Each queue tracks how much
+//! service it has received, as seats multiplied by time, and the queue with the least is served next. An empty queue
+//! restarts at the current virtual time, so it cannot save up credit (start-time fair queueing; Goyal, Vin and Cheng,
+//! 1996).
 
 use std::collections::BTreeMap;
 
 use super::dispatcher::RequestId;
 
-/// Assumed duration of a request until the real one is known. It only needs to distinguish requests with few seats from those with many.
+/// Assumed duration of a request until the real one is known. It only needs to distinguish requests with few seats from
+/// those with many.
 const GUESS_MICROS: u64 = 1000;
 
 /// A level's configuration. A level of type Reject has one zero-length queue.
@@ -73,8 +75,8 @@ impl PriorityLevel {
         self.nominal.saturating_add(borrowing_limit.min(offered))
     }
 
-    /// Adds a request to its flow's shortest queue. A request gets at most just over half of the level's seats, so that two of the widest
-    /// requests never run together and one always leaves seats free.
+    /// Adds a request to its flow's shortest queue. A request gets at most just over half of the level's seats, so that
+    /// two of the widest requests never run together and one always leaves seats free.
     pub(super) fn push(&mut self, ticket: RequestId, flow: u64, width: u64) -> QueuePosition {
         let hand = deal(flow, self.config.queues, self.config.hand);
         let index =
@@ -106,7 +108,8 @@ impl PriorityLevel {
     /// Returns the next request to dispatch, if it fits.
     pub(super) fn next(&self, capacity: u64) -> Option<QueuePosition> {
         let first = self.find_earliest(|_| true)?;
-        // Wide requests occupy a thread, and borrowed seats add no threads. An idle level always admits one, even if it has since shrunk.
+        // Wide requests occupy a thread, and borrowed seats add no threads. An idle level always admits one, even if it
+        // has since shrunk.
         let wide_seats = self.used_by_wide.saturating_add(first.width);
         let is_too_wide = first.width > 1 && wide_seats > self.nominal;
         if self.used == 0 || (self.used.saturating_add(first.width) <= capacity && !is_too_wide) {

@@ -3,7 +3,8 @@ use serde_json::{Value, json};
 use super::*;
 use crate::request_info::ServedBy;
 
-/// Parses a request written as `get /version` or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME`. A dash stands for an empty field.
+/// Parses a request written as `get /version` or `get GROUP RESOURCE SUBRESOURCE NAMESPACE NAME`. A dash stands for an
+/// empty field.
 fn asked(text: &str) -> RequestInfo {
     let word = |word: &str| if word == "-" { String::new() } else { word.to_owned() };
     let mut words = text.split(' ').map(word);

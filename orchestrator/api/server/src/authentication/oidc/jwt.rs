@@ -1,7 +1,7 @@
 //! Signature verification for third-party JWTs (RFC 7515) against a JWKS (RFC 7517, 7518). No I/O.
 //!
-//! The token's algorithm is accepted only if it fits the key. `none` and symmetric algorithms such as `HS256` are unsupported. Keys
-//! embedded in or referenced by a token are ignored.
+//! The token's algorithm is accepted only if it fits the key. `none` and symmetric algorithms such as `HS256` are
+//! unsupported. Keys embedded in or referenced by a token are ignored.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::URL_SAFE_NO_PAD;

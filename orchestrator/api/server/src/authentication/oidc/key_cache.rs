@@ -1,7 +1,8 @@
-//! JWKS cache for one OIDC provider. Keys are located by OpenID Connect Discovery 1.0 and kept until the provider publishes others.
+//! JWKS cache for one OIDC provider. Keys are located by OpenID Connect Discovery 1.0 and kept until the provider
+//! publishes others.
 //!
-//! Any client can send a token with an unknown key, so refreshes are single-flight and rate-limited. Tokens with cached keys never wait for
-//! a refresh. While the provider is unreachable, the cached keys stay valid.
+//! Any client can send a token with an unknown key, so refreshes are single-flight and rate-limited. Tokens with cached
+//! keys never wait for a refresh. While the provider is unreachable, the cached keys stay valid.
 
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
@@ -131,7 +132,8 @@ impl KeyCache {
         state.pending.clone()
     }
 
-    /// Stores the result of a refresh. A failure keeps the cached keys, and is logged only if the previous refresh succeeded.
+    /// Stores the result of a refresh. A failure keeps the cached keys, and is logged only if the previous refresh
+    /// succeeded.
     fn finish_refresh(&self, fetched: Result<KeySet, FetchError>, requested_at: Duration) {
         let mut state = self.state();
         state.pending = None;

@@ -139,8 +139,8 @@ impl Mapping {
     }
 }
 
-/// Whether a name can appear in headers and logs. HTTP trims a header's value, so ` system:masters` would reach an aggregated API server
-/// as `system:masters`.
+/// Whether a name can appear in headers and logs. HTTP trims a header's value, so ` system:masters` would reach an
+/// aggregated API server as `system:masters`.
 fn is_safe_name(text: &str) -> bool {
     !text.is_empty() && text.trim() == text && !text.contains(char::is_control)
 }

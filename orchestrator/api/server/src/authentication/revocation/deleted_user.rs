@@ -1,7 +1,7 @@
 //! Disconnection of deleted users. Closes their connections, including all watches and exec sessions.
 //!
-//! [`person::is_on_record`] rejects a deleted user's new requests. This module terminates the long-running requests that began before the
-//! deletion.
+//! [`person::is_on_record`] rejects a deleted user's new requests. This module terminates the long-running requests
+//! that began before the deletion.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -12,8 +12,8 @@ use podium_store::{StoreHandle, WatchError};
 
 use crate::authentication::{User, person};
 
-/// Delay before disconnecting a user who did not exist when the connection opened. The client must receive its 401, and another server may
-/// have just created the user.
+/// Delay before disconnecting a user who did not exist when the connection opened. The client must receive its 401, and
+/// another server may have just created the user.
 const UNKNOWN_USER_GRACE: Duration = Duration::from_secs(5);
 
 /// Shared future that completes when the connection's user is deleted.

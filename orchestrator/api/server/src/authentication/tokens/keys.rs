@@ -21,7 +21,8 @@ use crate::key_rotation::{Entry, RotationRing};
 const ALGORITHM: &str = "ES256";
 /// The `typ` header of service account tokens.
 const TOKEN_TYPE: &str = "JWT";
-/// Maximum token length; longer tokens are rejected without parsing. A token holds only a few object names and audiences.
+/// Maximum token length; longer tokens are rejected without parsing. A token holds only a few object names and
+/// audiences.
 const TOKEN_BYTES_MAX: usize = 16 * 1024;
 
 /// Error from loading or generating signing keys.

@@ -1,4 +1,5 @@
-//! Node authorizer rules for storage: objects reachable from its pods' PVCs ([`podium_types::node_scope::pvcs`]), and its own CSINode.
+//! Node authorizer rules for storage: objects reachable from its pods' PVCs ([`podium_types::node_scope::pvcs`]), and
+//! its own CSINode.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -62,8 +63,8 @@ pub(crate) mod tests {
         json!({"metadata": {"namespace": "ns"}, "spec": {"nodeName": node, "volumes": volumes, "resourceClaims": devices}})
     }
 
-    /// Test state: a pod on n1 uses the PVC `data`, which is bound to the volume `disk`. A pod on n2 uses the PVC `thief`, which names
-    /// `disk` but is not bound to it.
+    /// Test state: a pod on n1 uses the PVC `data`, which is bound to the volume `disk`. A pod on n2 uses the PVC
+    /// `thief`, which names `disk` but is not bound to it.
     pub(crate) fn state() -> View {
         let claim = |uid| json!({"metadata": {"uid": uid}, "spec": {"volumeName": "disk"}});
         let secret = |name| json!({"namespace": "system", "name": name});

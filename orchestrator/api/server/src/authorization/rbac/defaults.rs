@@ -1,8 +1,9 @@
 //! Default RBAC roles and bindings (Kubernetes' bootstrap policy).
 //!
-//! A release may add rules, so every new leader reconciles them ([`reconcile`]). Missing rules are added and an administrator's additions
-//! are kept. The annotation `rbac.authorization.kubernetes.io/autoupdate: "false"` opts an object out. Roles for components that are not
-//! separate processes in Podium (controllers, kubelet) are omitted, except those that a cloud-controller-manager needs.
+//! A release may add rules, so every new leader reconciles them ([`reconcile`]). Missing rules are added and an
+//! administrator's additions are kept. The annotation `rbac.authorization.kubernetes.io/autoupdate: "false"` opts an
+//! object out. Roles for components that are not separate processes in Podium (controllers, kubelet) are omitted,
+//! except those that a cloud-controller-manager needs.
 
 mod cloud;
 
@@ -49,8 +50,8 @@ pub fn objects() -> Vec<(ObjectKey, Value)> {
     objects.map(|(resource, object)| (object::key_of(resource, &object), object)).collect()
 }
 
-/// Returns the API writes that create missing default roles and bindings or add their missing parts. If one of the writes is a deletion,
-/// the caller must call this function again afterwards.
+/// Returns the API writes that create missing default roles and bindings or add their missing parts. If one of the
+/// writes is a deletion, the caller must call this function again afterwards.
 #[must_use]
 pub fn reconcile(state: &View) -> Vec<Step> {
     objects().into_iter().filter_map(|(key, default)| plan_step(state, key, default)).collect()

@@ -1,5 +1,5 @@
-//! Rejects requests that an aggregated API server might interpret differently from this server ([`crate::request_info`]), such as paths
-//! that contain `..`.
+//! Rejects requests that an aggregated API server might interpret differently from this server
+//! ([`crate::request_info`]), such as paths that contain `..`.
 
 use http::Method;
 

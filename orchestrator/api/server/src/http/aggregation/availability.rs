@@ -1,4 +1,5 @@
-//! The Available condition of an APIService, derived from its Service and EndpointSlices with Kubernetes' reasons. No I/O.
+//! The Available condition of an APIService, derived from its Service and EndpointSlices with Kubernetes' reasons. No
+//! I/O.
 
 use podium_store::{Record, View};
 use podium_types::kind::resources;

@@ -1,8 +1,8 @@
-//! Objects that the leader maintains for API aggregation: the `extension-apiserver-authentication` ConfigMap, and a local APIService for
-//! each built-in group version.
+//! Objects that the leader maintains for API aggregation: the `extension-apiserver-authentication` ConfigMap, and a
+//! local APIService for each built-in group version.
 //!
-//! No APIService is created for the built-in `metrics.k8s.io`. Helm refuses to adopt existing objects, so one would block the installation
-//! of metrics-server.
+//! No APIService is created for the built-in `metrics.k8s.io`. Helm refuses to adopt existing objects, so one would
+//! block the installation of metrics-server.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -70,7 +70,8 @@ impl Aggregator {
     }
 }
 
-/// Returns the API write that updates the `extension-apiserver-authentication` ConfigMap, if needed. Unrelated keys are kept.
+/// Returns the API write that updates the `extension-apiserver-authentication` ConfigMap, if needed. Unrelated keys are
+/// kept.
 fn plan_config_map(view: &View, key: &ObjectKey, front: &dyn FrontProxy) -> Option<Step> {
     let list = |item: &str| json!([item]).to_string();
     let data = json!({

@@ -79,8 +79,8 @@ impl AggregatedServers {
         })
     }
 
-    /// Merges the aggregated servers into a list of groups. `name_pointer` locates a group's name field. `entries` returns a server's group entry
-    /// (without versions) and its version entry.
+    /// Merges the aggregated servers into a list of groups. `name_pointer` locates a group's name field. `entries`
+    /// returns a server's group entry (without versions) and its version entry.
     fn merge(
         &self,
         groups: &mut Vec<Value>,

@@ -46,7 +46,8 @@ struct Documents {
     paths: BTreeMap<String, IgnoredAny>,
 }
 
-/// The user that Kubernetes uses for discovery requests. Aggregated servers allow this user's group without a SubjectAccessReview.
+/// The user that Kubernetes uses for discovery requests. Aggregated servers allow this user's group without a
+/// SubjectAccessReview.
 fn aggregator_user() -> User {
     User::authenticated("system:kube-aggregator", [MASTERS.to_owned()])
 }

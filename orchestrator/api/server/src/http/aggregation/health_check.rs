@@ -1,7 +1,7 @@
 //! APIService availability controller. Each aggregated server has its own task, so a hanging server blocks no others.
 //!
-//! A server is probed when its registration or pods change, and every 30 seconds. Every API server caches the result for discovery, and the
-//! one on the Raft leader writes it to the APIService's status.
+//! A server is probed when its registration or pods change, and every 30 seconds. Every API server caches the result
+//! for discovery, and the one on the Raft leader writes it to the APIService's status.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -117,7 +117,8 @@ impl Aggregator {
         }
     }
 
-    /// Returns a server's availability and the time of the next check. Reuses the `last` probe until it expires or its inputs change.
+    /// Returns a server's availability and the time of the next check. Reuses the `last` probe until it expires or its
+    /// inputs change.
     async fn evaluate(
         &self,
         server: &Registration,

@@ -1,7 +1,7 @@
 //! Client of `custom.metrics.k8s.io` and `external.metrics.k8s.io` for the HorizontalPodAutoscaler (HPA).
 //!
-//! Users write the metric queries in their HPAs, but the queries run with the controller's privileges. Each query is therefore confined to
-//! the HPA's namespace, and a user-supplied name cannot span more than one URL path segment.
+//! Users write the metric queries in their HPAs, but the queries run with the controller's privileges. Each query is
+//! therefore confined to the HPA's namespace, and a user-supplied name cannot span more than one URL path segment.
 
 use std::time::Duration;
 

@@ -1,4 +1,5 @@
-//! Reverse proxy to aggregated API servers. Carries both clients' requests and the requests that this API server makes itself.
+//! Reverse proxy to aggregated API servers. Carries both clients' requests and the requests that this API server makes
+//! itself.
 
 use std::io;
 use std::net::IpAddr;

@@ -1,5 +1,5 @@
-//! Dashboard session endpoint ([`crate::authentication::dashboard_session`]). Issues session tokens, restricts their requests, and closes
-//! their streams on expiry.
+//! Dashboard session endpoint ([`crate::authentication::dashboard_session`]). Issues session tokens, restricts their
+//! requests, and closes their streams on expiry.
 
 use std::time::Duration;
 
@@ -32,8 +32,8 @@ pub(super) const PATH: &str = "/page/pass";
 const READABLE_PATHS: [&str; 3] = [FAULT_TOLERANCE_PATH, CLUSTER_PATH, podium_types::trash::PATH];
 
 impl Server {
-    /// Issues a dashboard session token. The token adds no permissions, so RBAC is not consulted. The caller needs a client certificate,
-    /// because the session could outlive a bearer token or an impersonation permission.
+    /// Issues a dashboard session token. The token adds no permissions, so RBAC is not consulted. The caller needs a
+    /// client certificate, because the session could outlive a bearer token or an impersonation permission.
     pub(super) fn issue_session_token(
         &self,
         request: &Request<Incoming>,
@@ -76,7 +76,8 @@ impl Server {
         Ok(reply)
     }
 
-    /// Returns true if a session token may make this request. WebSockets are excluded because nothing would close them on expiry.
+    /// Returns true if a session token may make this request. WebSockets are excluded because nothing would close them
+    /// on expiry.
     pub(super) fn session_allows(&self, request: &Request<Incoming>) -> bool {
         if impersonates(request.headers()) || request.headers().contains_key(UPGRADE) {
             return false;

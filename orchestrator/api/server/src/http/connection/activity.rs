@@ -1,7 +1,7 @@
 //! Idle and write-stall timeouts for connections.
 //!
-//! A connection is idle while it has no request, including while headers trickle in (Slowloris). It is stalled when the client stops
-//! reading a response, which would otherwise stay in memory indefinitely.
+//! A connection is idle while it has no request, including while headers trickle in (Slowloris). It is stalled when the
+//! client stops reading a response, which would otherwise stay in memory indefinitely.
 
 use std::collections::BTreeMap;
 use std::io;
@@ -41,7 +41,8 @@ struct State {
     /// When the last request ended or, if there was none, when the connection opened.
     quiet_since: Instant,
     begun: u64,
-    /// In-flight requests by ID. The value is the time since which the client has left a response chunk unread, if it has.
+    /// In-flight requests by ID. The value is the time since which the client has left a response chunk unread, if it
+    /// has.
     requests: BTreeMap<u64, Option<Instant>>,
 }
 

@@ -1,5 +1,5 @@
-//! Accounting of the API server's open connections and request memory. Each class of client (such as unauthenticated clients, users, nodes
-//! and administrators) has its own connection slots and memory budget.
+//! Accounting of the API server's open connections and request memory. Each class of client (such as unauthenticated
+//! clients, users, nodes and administrators) has its own connection slots and memory budget.
 //!
 //! ```text
 //!  connection ──► arrive ── TLS, certificate ──► identify ──► Client ──► take, for each request
@@ -151,7 +151,8 @@ impl Clients {
         }
     }
 
-    /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its connection limit.
+    /// Counts a connection against its user's limits. Returns `None` if the user or the client class is at its
+    /// connection limit.
     pub(super) fn identify(
         &self,
         arrival: PendingConnection,
@@ -186,7 +187,8 @@ impl Clients {
         Some(Client { user, allowance, memory, name })
     }
 
-    /// Takes a connection permit for an authenticated client. `disconnect` is notified if a client with fewer connections takes it over.
+    /// Takes a connection permit for an authenticated client. `disconnect` is notified if a client with fewer
+    /// connections takes it over.
     pub(super) fn acquire_permit(
         &self,
         client: &Client,

@@ -1,8 +1,8 @@
 //! Dedicated thread for unauthenticated clients: TLS handshakes, token verification and anonymous requests.
 //!
-//! A handshake costs more CPU than most requests. The separate thread keeps authenticated requests from queueing behind handshakes, and
-//! limits all unauthenticated clients together to one CPU. These clients share the thread fairly and their number is limited (`clients`),
-//! so a legitimate client still authenticates quickly.
+//! A handshake costs more CPU than most requests. The separate thread keeps authenticated requests from queueing behind
+//! handshakes, and limits all unauthenticated clients together to one CPU. These clients share the thread fairly and
+//! their number is limited (`clients`), so a legitimate client still authenticates quickly.
 
 use std::future::pending;
 

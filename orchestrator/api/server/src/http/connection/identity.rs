@@ -1,13 +1,15 @@
-//! Tracks which user a connection belongs to. Caches the result of [`crate::authentication`], and applies that user's connection limits.
+//! Tracks which user a connection belongs to. Caches the result of [`crate::authentication`], and applies that user's
+//! connection limits.
 //!
 //! ```text
 //!  no certificate ── request with a valid token ──► the user's slot, timeouts and threads
 //!         └───────── invalid token, or none ──────► handled as unauthenticated
 //! ```
 //!
-//! In-cluster clients have only a bearer token and send it with each request, so their connection is unauthenticated until the first
-//! request. The token is verified on the thread for unauthenticated clients before the request is buffered. Verification costs less than
-//! the TLS handshake, so sending invalid tokens does not make a denial-of-service attack more effective.
+//! In-cluster clients have only a bearer token and send it with each request, so their connection is unauthenticated
+//! until the first request. The token is verified on the thread for unauthenticated clients before the request is
+//! buffered. Verification costs less than the TLS handshake, so sending invalid tokens does not make a
+//! denial-of-service attack more effective.
 
 use std::future::pending;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -77,7 +79,8 @@ struct CachedOidcToken {
 
 /// The result of authenticating a request.
 pub(super) enum AuthenticationResult {
-    /// Final result: an authenticated or anonymous client, or an error if the token is invalid or its user is over a limit.
+    /// Final result: an authenticated or anonymous client, or an error if the token is invalid or its user is over a
+    /// limit.
     Final(Result<Arc<Client>, Status>),
     /// The object that the token is bound to is not in this server's store: it was deleted or has not replicated yet.
     ObjectMissing(Arc<PresentedToken>),
@@ -206,8 +209,8 @@ impl Authenticator {
         AuthenticationResult::Final(self.promote(server, &entry.client))
     }
 
-    /// Retries OIDC authentication after the key refresh. Until then the request and its memory count against the limits for
-    /// unauthenticated clients.
+    /// Retries OIDC authentication after the key refresh. Until then the request and its memory count against the
+    /// limits for unauthenticated clients.
     pub(super) async fn wait_for_keys(
         &self,
         server: &Server,

@@ -1,7 +1,8 @@
 //! Connection, memory and time limits for API clients (denial-of-service protection).
 //!
-//! [`podium_limits::sizing`] has the sizes. Each class of client has separate pools, so no class can starve another. On a machine with
-//! 512 MiB, all requests together can hold less than 224 MiB, and unauthenticated clients less than 21 MiB of that.
+//! [`podium_limits::sizing`] has the sizes. Each class of client has separate pools, so no class can starve another. On
+//! a machine with 512 MiB, all requests together can hold less than 224 MiB, and unauthenticated clients less than 21
+//! MiB of that.
 
 use std::time::Duration;
 
@@ -13,11 +14,11 @@ const MIB: usize = 1024 * 1024;
 pub(in crate::http) const BODY_BYTES: usize = 3 * MIB;
 /// Bytes of memory charged per byte of request body until the response is sent. Covers the body and the decoded object.
 pub(in crate::http) const BODY_WEIGHT: usize = 4;
-/// Maximum bytes read and discarded from the body of a rejected request. A client that is still writing when the connection closes may
-/// never see the error.
+/// Maximum bytes read and discarded from the body of a rejected request. A client that is still writing when the
+/// connection closes may never see the error.
 pub(in crate::http) const DRAIN_BYTES: usize = 2 * BODY_BYTES;
-/// Maximum bytes read and discarded from the rejected body of an unauthenticated client. Reading costs CPU, and a client that forgot its
-/// credentials sends a small request first.
+/// Maximum bytes read and discarded from the rejected body of an unauthenticated client. Reading costs CPU, and a
+/// client that forgot its credentials sends a small request first.
 pub(in crate::http) const UNAUTHENTICATED_DRAIN_BYTES: usize = 64 * 1024;
 /// Memory charged per request besides the body: headers, task and unsent response data.
 pub(super) const REQUEST_BYTES: usize = 64 * 1024;
@@ -27,8 +28,8 @@ pub(in crate::http) const WATCH_BYTES: usize = 4 * 1024;
 pub(in crate::http) const UNSENT_BYTES: usize = 32 * 1024;
 /// HTTP/2 flow control window, per stream and per connection.
 pub(super) const WINDOW_BYTES: u32 = 64 * 1024;
-/// HTTP/2 stream limit advertised to a connection without a certificate, before it can present a token. Unauthenticated streams beyond
-/// [`ClientLimits::streams`] are rejected unread at almost no cost.
+/// HTTP/2 stream limit advertised to a connection without a certificate, before it can present a token. Unauthenticated
+/// streams beyond [`ClientLimits::streams`] are rejected unread at almost no cost.
 pub(super) const PRE_AUTH_STREAMS: u32 = 64;
 /// Memory used by a rejected stream until the client reads the rejection.
 #[cfg(test)]
@@ -39,7 +40,8 @@ pub(super) const RESETS_MAX: usize = 20;
 pub(super) const ERRORS_MAX: usize = 64;
 /// Keepalive interval and timeout, for detecting disconnected clients.
 pub(super) const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(30);
-/// Grace period for in-flight responses when a connection closes. Enough for everything but streams, which are closed explicitly.
+/// Grace period for in-flight responses when a connection closes. Enough for everything but streams, which are closed
+/// explicitly.
 pub(super) const CLOSE_GRACE_PERIOD: Duration = Duration::from_secs(5);
 
 /// Client limits. The default is the production configuration.
@@ -49,8 +51,8 @@ pub struct Limits {
     pub unauthenticated: ClientLimits,
     /// Limits for clients with a cluster certificate or token that are in no other class.
     pub users: ClientLimits,
-    /// Limits for users created by `podium user add`. They have their own pool, so that they can still stop a pod that exhausts the `users`
-    /// pool.
+    /// Limits for users created by `podium user add`. They have their own pool, so that they can still stop a pod that
+    /// exhausts the `users` pool.
     pub people: ClientLimits,
     pub nodes: ClientLimits,
     /// Limits for superusers, who need access even when all other pools are exhausted.
@@ -59,7 +61,8 @@ pub struct Limits {
     pub watches_bytes: QuotaLimits,
     /// Request concurrency limits.
     pub seating: SeatLimits,
-    /// TLS handshake timeout, as in kube-apiserver. The handshakes of a burst progress together, so each takes as long as all.
+    /// TLS handshake timeout, as in kube-apiserver. The handshakes of a burst progress together, so each takes as long
+    /// as all.
     pub handshake: Duration,
     /// Timeout for reading a request body. To send the largest body in time, a client needs 50 kB/s.
     pub body: Duration,
@@ -72,10 +75,11 @@ pub struct Limits {
 /// The concurrency limits, in seats, that the API Priority and Fairness levels share.
 #[derive(Clone, Copy, Debug)]
 pub struct SeatLimits {
-    /// Total seats, shared by all priority levels. Most requests mainly wait for the store, which commits dozens of them per batch.
+    /// Total seats, shared by all priority levels. Most requests mainly wait for the store, which commits dozens of
+    /// them per batch.
     pub seats: u64,
-    /// Time after which a blocked request gives up its seats to queued requests. It is longer than a commit takes, and limits how long a
-    /// hanging webhook can delay other requests.
+    /// Time after which a blocked request gives up its seats to queued requests. It is longer than a commit takes, and
+    /// limits how long a hanging webhook can delay other requests.
     pub min_hold: Duration,
     /// Queue timeout, as in Kubernetes.
     pub wait: Duration,
@@ -96,8 +100,8 @@ pub struct ClientLimits {
 }
 
 impl Limits {
-    /// Returns the limits advertised to a connection without a certificate, which may still authenticate with a token. Until it does,
-    /// stricter limits are enforced.
+    /// Returns the limits advertised to a connection without a certificate, which may still authenticate with a token.
+    /// Until it does, stricter limits are enforced.
     pub(super) fn pre_auth(&self) -> ClientLimits {
         let idle = self.users.idle.max(self.unauthenticated.idle);
         ClientLimits { streams: PRE_AUTH_STREAMS, idle, ..self.unauthenticated }
@@ -113,7 +117,8 @@ impl Default for Limits {
             // Informers use one stream per watch.
             streams: 250,
             head_bytes: 128 * 1024,
-            // Go clients close idle connections after 90 s. They should close first, or a request may race with the close.
+            // Go clients close idle connections after 90 s. They should close first, or a request may race with the
+            // close.
             idle: Duration::from_secs(120),
         };
         Self {

@@ -103,8 +103,8 @@ pub fn tls_config(parts: TlsParts) -> Result<ServerConfig, ServeError> {
     configure(verifier, parts.certificate)
 }
 
-/// Builds a TLS configuration that reads the CA and admin keys from the store at each handshake. `admin` is the key in the machine config.
-/// Not expected to fail.
+/// Builds a TLS configuration that reads the CA and admin keys from the store at each handshake. `admin` is the key in
+/// the machine config. Not expected to fail.
 pub fn tls_config_from_store(
     store: Arc<dyn StoreHandle>,
     certificate: Arc<dyn ResolvesServerCert>,
@@ -177,7 +177,8 @@ pub async fn serve(
     server.auditor.close().await;
 }
 
-/// Handles an accept error by evicting an unauthenticated connection. Without free descriptors, even cluster members cannot connect.
+/// Handles an accept error by evicting an unauthenticated connection. Without free descriptors, even cluster members
+/// cannot connect.
 async fn handle_accept_error(
     clients: &Clients,
     error: &io::Error,

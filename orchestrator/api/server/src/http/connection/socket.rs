@@ -1,8 +1,9 @@
-//! Wrapper around a client's socket. Holds the client's slot in the connection limit, and closes the connection when the user's access is
-//! revoked.
+//! Wrapper around a client's socket. Holds the client's slot in the connection limit, and closes the connection when
+//! the user's access is revoked.
 //!
-//! Both are tied to the socket because an upgraded connection, such as a WebSocket, outlives the HTTP server's task. The slot is therefore
-//! freed exactly when the socket closes, and a deleted user is disconnected whatever the protocol.
+//! Both are tied to the socket because an upgraded connection, such as a WebSocket, outlives the HTTP server's task.
+//! The slot is therefore freed exactly when the socket closes, and a deleted user is disconnected whatever the
+//! protocol.
 
 use std::io::{self, IoSlice};
 use std::pin::Pin;

@@ -132,7 +132,8 @@ pub(in crate::http) fn lenient_yaml(body: &Bytes) -> Option<Value> {
     yaml(body).ok()
 }
 
-/// Parses the documents of a machine config, in which `on` and `0644` can be strings. Returns an empty list if the text is malformed.
+/// Parses the documents of a machine config, in which `on` and `0644` can be strings. Returns an empty list if the text
+/// is malformed.
 pub(in crate::http) fn yaml_documents(text: &str) -> Vec<Value> {
     let mut options = yaml_options(DuplicateKeyPolicy::LastWins);
     (options.strict_booleans, options.legacy_octal_numbers) = (true, false);
@@ -156,8 +157,8 @@ fn json_or_yaml(body: &Bytes) -> Result<Value, Status> {
     serde_json::from_slice(body).or_else(|_| yaml(body))
 }
 
-/// Returns the parser options for YAML 1.1, in which `on` is a boolean and `0644` is octal. Aliases cannot expand beyond what a body
-/// without them could hold. The node limit assumes that at most half of the nodes are maps.
+/// Returns the parser options for YAML 1.1, in which `on` is a boolean and `0644` is octal. Aliases cannot expand
+/// beyond what a body without them could hold. The node limit assumes that at most half of the nodes are maps.
 fn yaml_options(duplicate_keys: DuplicateKeyPolicy) -> serde_saphyr::Options {
     serde_saphyr::options! {
         legacy_octal_numbers: true,

@@ -1,4 +1,5 @@
-//! Short-lived cache of encoded objects. Watchers of one event, and clients that list at the same time, share one encoding.
+//! Short-lived cache of encoded objects. Watchers of one event, and clients that list at the same time, share one
+//! encoding.
 
 use std::collections::HashMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError, Weak};

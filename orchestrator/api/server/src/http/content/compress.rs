@@ -19,7 +19,8 @@ pub(in crate::http) const THRESHOLD_BYTES: usize = 128 * 1024;
 /// Memory used by a compressor or decompressor: its window and match tables.
 pub(in crate::http) const COMPRESSOR_BYTES: usize = 320 * 1024;
 
-/// Marks a large streamed response for compression. Open-ended streams are not marked, because compression would delay their events.
+/// Marks a large streamed response for compression. Open-ended streams are not marked, because compression would delay
+/// their events.
 #[derive(Debug, Clone, Copy)]
 pub(in crate::http) struct LargeResponse;
 

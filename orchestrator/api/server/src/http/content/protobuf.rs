@@ -49,7 +49,8 @@ pub(super) fn object(code: u16, kind: &Kind, message: &[u8]) -> Reply {
     response::encoded(code, HeaderValue::from_static(MEDIA_TYPE), body)
 }
 
-/// Streams a list. The envelope starts with the total length, so the items that the cache cannot hold are encoded twice.
+/// Streams a list. The envelope starts with the total length, so the items that the cache cannot hold are encoded
+/// twice.
 pub(super) async fn list(
     kind: &Kind,
     listing: Listing,

@@ -1,4 +1,5 @@
-//! Backup and restore endpoints. A backup contains every secret, so only administrators have access and no role grants it.
+//! Backup and restore endpoints. A backup contains every secret, so only administrators have access and no role grants
+//! it.
 //!
 //! The `node` daemon implements the operations. Bodies are streamed in both directions.
 

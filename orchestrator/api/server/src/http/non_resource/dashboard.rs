@@ -1,6 +1,8 @@
-//! Static assets of the dashboard, served unmodified from `dashboard/`. They contain no cluster data and need no authentication.
+//! Static assets of the dashboard, served unmodified from `dashboard/`. They contain no cluster data and need no
+//! authentication.
 //!
-//! The dashboard reads all data through the API, and the cluster's name at [`CLUSTER_PATH`]. See [`crate::http::browser`] for its authentication.
+//! The dashboard reads all data through the API, and the cluster's name at [`CLUSTER_PATH`]. See
+//! [`crate::http::browser`] for its authentication.
 
 use std::io::Write as _;
 use std::sync::OnceLock;
@@ -22,8 +24,8 @@ pub(in crate::http) const CLUSTER_PATH: &str = "/podium/v1/cluster";
 const HOME: &str = "/page/";
 const SCRIPT: &str = "text/javascript; charset=utf-8";
 
-/// The dashboard's assets. A browser fetches the first, then the files that it names, and then those that `main.js` imports dynamically.
-/// Neither batch may exceed the eight in-flight requests allowed to an unauthenticated client.
+/// The dashboard's assets. A browser fetches the first, then the files that it names, and then those that `main.js`
+/// imports dynamically. Neither batch may exceed the eight in-flight requests allowed to an unauthenticated client.
 static FILES: [File; 14] = [
     File::new("", "text/html; charset=utf-8", include_bytes!("dashboard/index.html")),
     File::new("page.css", "text/css; charset=utf-8", include_bytes!("dashboard/page.css")),

@@ -198,7 +198,8 @@ fn lists_of(resource: &Resource) -> [(&'static str, &Vec<Name>); 2] {
     [("shortNames", &names.short), ("categories", &names.categories)]
 }
 
-/// Returns the kind that discovery lists for a subresource. Streaming and proxy subresources list an options kind, which is never sent.
+/// Returns the kind that discovery lists for a subresource. Streaming and proxy subresources list an options kind,
+/// which is never sent.
 fn response_kind<'a>(resource: &'a Resource, subresource: &'a Subresource) -> &'a str {
     match subresource.action {
         Action::Exec => "PodExecOptions",

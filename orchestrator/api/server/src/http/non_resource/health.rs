@@ -11,8 +11,8 @@ use crate::query::Query;
 /// The Kubernetes version reported to clients, with a Podium suffix.
 pub const GIT_VERSION: &str = "v1.37.0+podium";
 
-/// Name of the health check for the storage quota. A server with a full store stays ready, because everything else works and clients need
-/// it to delete objects.
+/// Name of the health check for the storage quota. A server with a full store stays ready, because everything else
+/// works and clients need it to delete objects.
 const QUOTA_CHECK: &str = "room";
 
 /// Returns the `/version` document.
@@ -70,7 +70,8 @@ fn run_checks(server: &Server, alive_only: bool) -> Vec<(&'static str, bool)> {
     checks
 }
 
-/// Reports the result of all checks, with a line for each if one fails or `verbose` is set. The quota check does not count.
+/// Reports the result of all checks, with a line for each if one fails or `verbose` is set. The quota check does not
+/// count.
 fn report_all(endpoint: &str, checks: &[(&str, bool)], verbose: bool) -> Reply {
     let passes = checks.iter().all(|(name, passes)| *passes || *name == QUOTA_CHECK);
     if passes && !verbose {

@@ -2,9 +2,9 @@
 //!
 //! Documents are generated on demand from the registry and schemas. The server caches them, and so do clients, by hash.
 //!
-//! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They do not list strategic
-//! merge patch, although it is supported. Otherwise kubectl would compute its patches from these documents, and its compiled-in schemas
-//! produce better patches.
+//! Patch operations list the `fieldValidation` parameter, which tells kubectl that validation is server-side. They do
+//! not list strategic merge patch, although it is supported. Otherwise kubectl would compute its patches from these
+//! documents, and its compiled-in schemas produce better patches.
 
 mod cache;
 pub(in crate::http) mod v2;
@@ -82,8 +82,8 @@ fn path_of(group: &str, version: &str) -> String {
     if group.is_empty() { format!("api/{version}") } else { format!("apis/{group}/{version}") }
 }
 
-/// Returns the OpenAPI documents' names and hashes, computed once per registry. Only the built-in documents are generated for this, and
-/// only once.
+/// Returns the OpenAPI documents' names and hashes, computed once per registry. Only the built-in documents are
+/// generated for this, and only once.
 fn documents(resources: &Resources) -> &[Document] {
     resources.documents(|resources| {
         let document = |(group, version): (&str, &str)| Document {

@@ -1,4 +1,5 @@
-//! Service account issuer discovery: the OpenID configuration and JWKS that let external systems verify the cluster's tokens.
+//! Service account issuer discovery: the OpenID configuration and JWKS that let external systems verify the cluster's
+//! tokens.
 
 use http::HeaderValue;
 use http::header::CACHE_CONTROL;

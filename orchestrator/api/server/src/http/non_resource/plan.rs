@@ -1,5 +1,6 @@
-//! HTTP endpoints for what-if simulations: `podium plan`, which predicts the effect of a change, and the check whether the cluster would
-//! survive the failure of any one machine. The program that runs the API server performs the simulations.
+//! HTTP endpoints for what-if simulations: `podium plan`, which predicts the effect of a change, and the check whether
+//! the cluster would survive the failure of any one machine. The program that runs the API server performs the
+//! simulations.
 
 use std::collections::BTreeSet;
 

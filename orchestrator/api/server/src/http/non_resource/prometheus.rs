@@ -1,5 +1,5 @@
-//! Prometheus `/metrics` endpoint. Uses kube-apiserver's and etcd's metric names, and includes metrics from the program that runs the API
-//! server.
+//! Prometheus `/metrics` endpoint. Uses kube-apiserver's and etcd's metric names, and includes metrics from the program
+//! that runs the API server.
 
 use std::sync::Arc;
 

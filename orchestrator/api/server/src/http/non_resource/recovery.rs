@@ -1,7 +1,8 @@
-//! HTTP endpoint for recovery from the loss of Raft quorum (`podium recover`). Reports the cluster's state while there is no leader, and
-//! lets an administrator restart the cluster without the lost control-plane machines.
+//! HTTP endpoint for recovery from the loss of Raft quorum (`podium recover`). Reports the cluster's state while there
+//! is no leader, and lets an administrator restart the cluster without the lost control-plane machines.
 //!
-//! The `node` daemon implements both operations. The endpoint is authorized like any non-resource URL, which limits it to administrators.
+//! The `node` daemon implements both operations. The endpoint is authorized like any non-resource URL, which limits it
+//! to administrators.
 
 use futures::future::BoxFuture;
 use http::Method;
@@ -28,7 +29,8 @@ pub trait Recovery: Send + Sync {
     fn recover(&self, lost: String) -> BoxFuture<'_, Result<Value, Status>>;
 }
 
-/// Handles an authorized recovery request. With the parameter `machine`, that voter handles it, because a load balancer avoids a diverged one.
+/// Handles an authorized recovery request. With the parameter `machine`, that voter handles it, because a load balancer
+/// avoids a diverged one.
 pub(in crate::http) async fn answer(
     server: &Server,
     recovery: &dyn Recovery,

@@ -100,7 +100,8 @@ impl Server {
         Ok(response::json(&answer))
     }
 
-    /// Renews the certificate of the user (a Person object) who authenticated the connection, never that of an impersonated user.
+    /// Renews the certificate of the user (a Person object) who authenticated the connection, never that of an
+    /// impersonated user.
     fn renew_person(
         &self,
         context: &RequestContext<'_>,
@@ -115,7 +116,8 @@ impl Server {
         match (self.certifier.get(), user.uid.as_deref(), decode_csr(context)?) {
             (Some(certifier), Some(uid), Some(request)) if is_person => {
                 let renewed = certifier.certify_person(&user.name, uid, &request)?;
-                // Check last: a request in flight while its CA is retired must not obtain a certificate from the new CA.
+                // Check last: a request in flight while its CA is retired must not obtain a certificate from the new
+                // CA.
                 match is_signed_by_trusted_ca(leaf, &self.pipeline.store().local()) {
                     true => Ok(Some(renewed)),
                     false => Err(Status::not_allowed(

@@ -1,4 +1,5 @@
-//! The endpoints of the trash. It holds the Secrets of all namespaces, so only administrators have access and no role grants it.
+//! The endpoints of the trash. It holds the Secrets of all namespaces, so only administrators have access and no role
+//! grants it.
 
 use http::Method;
 use podium_types::trash::PATH;

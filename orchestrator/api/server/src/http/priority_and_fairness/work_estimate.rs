@@ -1,5 +1,5 @@
-//! API Priority and Fairness inputs for a request: the attributes that FlowSchemas match on, and an estimate of the request's cost in
-//! seats.
+//! API Priority and Fairness inputs for a request: the attributes that FlowSchemas match on, and an estimate of the
+//! request's cost in seats.
 
 use podium_store::View;
 use podium_types::ObjectKey;
@@ -10,8 +10,8 @@ use crate::http::RequestContext;
 use crate::http::route::{ResourcePath, Route};
 use crate::priority_and_fairness::{RequestDigest, RequestTarget};
 
-/// Bytes that a request may scan or send per seat. A list gets the maximum number of seats at 1 MiB, which takes a few milliseconds to
-/// scan.
+/// Bytes that a request may scan or send per seat. A list gets the maximum number of seats at 1 MiB, which takes a few
+/// milliseconds to scan.
 const SEAT_BYTES: usize = 16 * 1024;
 /// Minimum size counted per object, so that an estimate visits at most about a thousand objects.
 const OBJECT_BYTES: usize = 1024;

@@ -1,7 +1,7 @@
 //! Request counters and latency histograms per label set.
 //!
-//! Time series are never removed, so the number of label sets is capped. Half of them are reserved for requests on built-in kinds that were
-//! actually executed, so that short-lived CRDs and forbidden requests cannot use them all.
+//! Time series are never removed, so the number of label sets is capped. Half of them are reserved for requests on
+//! built-in kinds that were actually executed, so that short-lived CRDs and forbidden requests cannot use them all.
 
 use std::collections::BTreeMap;
 use std::iter::once;
@@ -12,12 +12,14 @@ use podium_telemetry::{Exposition, Histogram, OTHER};
 
 /// Maximum number of distinct label sets. Each takes half a KiB in this server and forty series in Prometheus.
 const CLASSES_MAX: usize = 1000;
-/// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to a multiple of 100.
+/// Maximum status codes per label set. Proxy backends can return any code; further codes are rounded down to a multiple
+/// of 100.
 const CODES_MAX: usize = 16;
 /// Label sets per response chunk, about 50 KiB.
 const PIECE_CLASSES: usize = 16;
 
-/// Names of the two latency metrics. Both report total latency, although Kubernetes excludes webhook and queue time from the SLI metric.
+/// Names of the two latency metrics. Both report total latency, although Kubernetes excludes webhook and queue time
+/// from the SLI metric.
 const DURATIONS: [&str; 2] =
     ["apiserver_request_duration_seconds", "apiserver_request_sli_duration_seconds"];
 const TOTAL: &str = "apiserver_request_total";

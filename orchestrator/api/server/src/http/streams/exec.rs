@@ -69,7 +69,8 @@ impl Server {
         Ok(reply)
     }
 
-    /// Starts a session. Errors are reported inside the session, because clients treat an HTTP error as an unsupported protocol.
+    /// Starts a session. Errors are reported inside the session, because clients treat an HTTP error as an unsupported
+    /// protocol.
     async fn start_session(&self, pod: &Value, options: ExecRequest, attach: bool) -> ExecSession {
         let session = if attach {
             self.streams.attach(pod, options).await

@@ -1,5 +1,5 @@
-//! HTTP handlers for the subresources of a Machine object: the machine's log, audit log, status report and config, the upload of an OS
-//! image, and its container images.
+//! HTTP handlers for the subresources of a Machine object: the machine's log, audit log, status report and config, the
+//! upload of an OS image, and its container images.
 //!
 //! Images are a hundred times larger than any object, so they are streamed without buffering.
 
@@ -29,10 +29,11 @@ use crate::machines::{
 };
 use crate::status::{self, Status};
 
-/// Size limit of a machine config, which must fit in one protocol frame. Only `cluster.manifests` can exceed it, and that field applies
-/// only to a new cluster.
+/// Size limit of a machine config, which must fit in one protocol frame. Only `cluster.manifests` can exceed it, and
+/// that field applies only to a new cluster.
 const CONFIG_BYTES_MAX: usize = 192 * 1024;
-/// Default time after which an unconfirmed machine config is rolled back. A change that disconnects the machine is undone within a minute.
+/// Default time after which an unconfirmed machine config is rolled back. A change that disconnects the machine is
+/// undone within a minute.
 const TRIAL_SECONDS: u32 = 40;
 
 impl Server {
@@ -64,7 +65,8 @@ impl Server {
             return Err(Status::method_not_allowed_on_path());
         }
         let target = path.target();
-        // These must not wait for a quorum that was lost a moment ago, as it is for the last voter of a cluster that shuts down.
+        // These must not wait for a quorum that was lost a moment ago, as it is for the last voter of a cluster that
+        // shuts down.
         let is_urgent = method == Method::GET || matches!(action, Some(Action::MachinePower));
         if is_urgent && self.pipeline.store().local().get(&target.key()).is_some() {
             self.pipeline.authorize_target(context.user, verb, &target).await?;
@@ -234,7 +236,8 @@ impl Server {
         if result.is_err() {
             let mut upload = upload.lock().await;
             if upload.is_read || !expects_continue {
-                // Drain the body, with a timeout. A client that is still writing when the connection closes may never see the error.
+                // Drain the body, with a timeout. A client that is still writing when the connection closes may never
+                // see the error.
                 let draining = async { while let Some(Ok(_)) = upload.body.frame().await {} };
                 let _ = timeout(self.clients.limits.body, draining).await;
             }

@@ -1,7 +1,7 @@
 //! Stream multiplexing shared by SPDY and WebSocket channels.
 //!
-//! One task reads from the connection and one writes to it, with a short queue to and from each stream. Clients do not implement flow
-//! control windows, so a slow stream slows down the whole connection instead of filling memory.
+//! One task reads from the connection and one writes to it, with a short queue to and from each stream. Clients do not
+//! implement flow control windows, so a slow stream slows down the whole connection instead of filling memory.
 
 use std::time::Duration;
 
@@ -13,8 +13,8 @@ use crate::streams::{Connection, Reader, Writer};
 
 /// Read size for process output and connections.
 pub(super) const CHUNK_BYTES: usize = 16 * 1024;
-/// How long a client may take to read the last output and close the connection. If the server closed first, the client's next ping
-/// would cause a TCP reset, which discards the undelivered output. Five minutes allow for a pager.
+/// How long a client may take to read the last output and close the connection. If the server closed first, the
+/// client's next ping would cause a TCP reset, which discards the undelivered output. Five minutes allow for a pager.
 pub(super) const LINGER: Duration = Duration::from_secs(5 * 60);
 /// Maximum number of input chunks queued per stream.
 const PARTS_WAITING: usize = 2;

@@ -1,8 +1,9 @@
-//! Pod port forwarding (`kubectl port-forward`): carries TCP connections to a pod's ports over a single client connection.
+//! Pod port forwarding (`kubectl port-forward`): carries TCP connections to a pod's ports over a single client
+//! connection.
 //!
-//! kubectl uses SPDY, tunnelled through a WebSocket since 1.31, and opens a pair of streams for each forwarded connection
-//! ([`spdy_streams`]). Client libraries use WebSocket channels: each requested port gets one pair of channels, which carries one connection
-//! ([`channels`]).
+//! kubectl uses SPDY, tunnelled through a WebSocket since 1.31, and opens a pair of streams for each forwarded
+//! connection ([`spdy_streams`]). Client libraries use WebSocket channels: each requested port gets one pair of
+//! channels, which carries one connection ([`channels`]).
 
 mod channels;
 mod spdy_streams;

@@ -6,8 +6,8 @@
 //!                        └─► a node ── [`node`]
 //! ```
 //!
-//! A request can reach only the named pod, or a pod in the Service's namespace. The address comes from the pod's node, because users can
-//! write the Pod object. A host-network pod is reached at the node's address, never its loopback.
+//! A request can reach only the named pod, or a pod in the Service's namespace. The address comes from the pod's node,
+//! because users can write the Pod object. A host-network pod is reached at the node's address, never its loopback.
 
 pub(in crate::http) mod exchange;
 pub(in crate::http) mod html_rewrite;
@@ -132,8 +132,8 @@ impl Server {
         }
     }
 
-    /// Authorizes a node proxy request by its specific subresource, such as `nodes/metrics`, as the kubelet does. Granting `nodes/proxy`
-    /// instead would also expose all pod logs.
+    /// Authorizes a node proxy request by its specific subresource, such as `nodes/metrics`, as the kubelet does.
+    /// Granting `nodes/proxy` instead would also expose all pod logs.
     async fn may_scrape(
         &self,
         context: &RequestContext<'_>,
@@ -151,8 +151,8 @@ impl Server {
         is_node && self.pipeline.authorize(context.user, verb, subject).await.is_ok()
     }
 
-    /// Picks a ready pod of a Service. EndpointSlices are untrusted: the pod must be in the Service's namespace and have the listed
-    /// address.
+    /// Picks a ready pod of a Service. EndpointSlices are untrusted: the pod must be in the Service's namespace and
+    /// have the listed address.
     async fn service_endpoint(
         &self,
         service: &Value,

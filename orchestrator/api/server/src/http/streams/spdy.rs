@@ -1,5 +1,5 @@
-//! SPDY/3.1 server, for Kubernetes clients that still need it: `kubectl port-forward`, which tunnels SPDY through a WebSocket, and kubectl
-//! up to 1.30, which uses plain SPDY for exec, attach and port-forward.
+//! SPDY/3.1 server, for Kubernetes clients that still need it: `kubectl port-forward`, which tunnels SPDY through a
+//! WebSocket, and kubectl up to 1.30, which uses plain SPDY for exec, attach and port-forward.
 //!
 //! ```text
 //!  connection ── session ──► frame::Decoder ──► one Stream for each that the client opens
@@ -7,11 +7,12 @@
 //!                    └──────────── frames ◄────────────────────────────────────┘
 //! ```
 //!
-//! All input is untrusted. [`frame`] and [`headers`] do no I/O, use bounded memory, and close the connection on malformed input. Features
-//! that these clients do not use are omitted: server-initiated streams, priorities and flow control windows.
+//! All input is untrusted. [`frame`] and [`headers`] do no I/O, use bounded memory, and close the connection on
+//! malformed input. Features that these clients do not use are omitted: server-initiated streams, priorities and flow
+//! control windows.
 //!
-//! It is implemented here because the only published crate is new and serves one project, and these few hundred lines must withstand
-//! arbitrary input.
+//! It is implemented here because the only published crate is new and serves one project, and these few hundred lines
+//! must withstand arbitrary input.
 
 mod dictionary;
 mod frame;
@@ -49,8 +50,8 @@ pub(in crate::http) fn is_requested(headers: &HeaderMap) -> bool {
     has_word(headers, UPGRADE, "SPDY/3.1") && has_word(headers, CONNECTION, "upgrade")
 }
 
-/// Upgrades to SPDY with the first supported subprotocol that the client offers. Returns the response, the subprotocol and a future of the
-/// connection.
+/// Upgrades to SPDY with the first supported subprotocol that the client offers. Returns the response, the subprotocol
+/// and a future of the connection.
 ///
 /// # Errors
 /// 400 if no offered subprotocol is supported.

@@ -50,7 +50,8 @@ fn offered(headers: &HeaderMap) -> Vec<&str> {
     texts.flat_map(|text| text.split(',')).map(str::trim).collect()
 }
 
-/// Negotiates a subprotocol and returns the response and a future of the socket. An empty name in `supported` matches clients that offer none.
+/// Negotiates a subprotocol and returns the response and a future of the socket. An empty name in `supported` matches
+/// clients that offer none.
 ///
 /// # Errors
 /// 400 if the request is not a WebSocket upgrade or offers no supported subprotocol.
@@ -140,8 +141,8 @@ pub(in crate::http) async fn send_all(socket: Socket, messages: impl Stream<Item
     }
 }
 
-/// Starts the closing handshake, and keeps the connection open for [`LINGER`]. The caller must keep reading the socket meanwhile,
-/// and drop this future when the client closes.
+/// Starts the closing handshake, and keeps the connection open for [`LINGER`]. The caller must keep reading the socket
+/// meanwhile, and drop this future when the client closes.
 pub(in crate::http) async fn close(mut sink: SplitSink<Socket, Message>) {
     let close = CloseFrame { code: CloseCode::Normal, reason: "".into() };
     if sink.send(Message::Close(Some(close))).await.is_ok() {

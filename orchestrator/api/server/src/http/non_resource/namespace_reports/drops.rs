@@ -1,7 +1,8 @@
 //! The dropped-packets report of a namespace.
 //!
-//! A drop belongs to the pod whose firewall dropped it. A packet that this namespace sent and another one rejected is therefore not
-//! reported. Peers elsewhere in the cluster are merged into one without an address, so that they cannot be identified or counted.
+//! A drop belongs to the pod whose firewall dropped it. A packet that this namespace sent and another one rejected is
+//! therefore not reported. Peers elsewhere in the cluster are merged into one without an address, so that they cannot
+//! be identified or counted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -117,7 +118,8 @@ impl Scope {
         json!({"drops": drops, "silent": unresponsive, "pods": names})
     }
 
-    /// Hides the addresses of a flow that the namespace must not see. Returns `None` if the drop does not belong to the namespace.
+    /// Hides the addresses of a flow that the namespace must not see. Returns `None` if the drop does not belong to the
+    /// namespace.
     fn redact<'a>(
         &self,
         machine: &'a str,

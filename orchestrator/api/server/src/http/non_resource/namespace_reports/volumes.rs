@@ -1,4 +1,5 @@
-//! The volumes report of a namespace: reduced copies of the PersistentVolumes and ReplicatedVolumes that are bound to its claims.
+//! The volumes report of a namespace: reduced copies of the PersistentVolumes and ReplicatedVolumes that are bound to
+//! its claims.
 
 use std::collections::BTreeSet;
 
@@ -42,8 +43,8 @@ fn find_bound_volume(state: &View, claim: &Value) -> Option<Value> {
     is_bound.then_some(volume)
 }
 
-/// Leaves out the replicas' error messages, which describe a whole disk, and their exports. The stored name of the claim is replaced,
-/// because a restore may have moved the volume from another namespace.
+/// Leaves out the replicas' error messages, which describe a whole disk, and their exports. The stored name of the
+/// claim is replaced, because a restore may have moved the volume from another namespace.
 fn reduce_replicated(volume: &Value, claim: &Value) -> Value {
     let mut spec = pick(&volume["spec"], &["bytes", "erase", "replicas"]);
     spec["claim"] = json!(format!("{}/{}", object::namespace(claim), object::name(claim)));

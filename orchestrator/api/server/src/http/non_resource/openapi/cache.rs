@@ -71,7 +71,8 @@ impl DocumentCache {
         Ok(reply)
     }
 
-    /// Returns the entry for this version of a document, replacing any other version. The entry expires [`LIFETIME`] after the first version was added.
+    /// Returns the entry for this version of a document, replacing any other version. The entry expires [`LIFETIME`]
+    /// after the first version was added.
     fn find_or_add(&self, id: DocumentId, etag: &HeaderValue) -> Arc<CachedDocument> {
         let mut documents = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         if let Some(document) = documents.get(&id).filter(|document| document.etag == etag) {

@@ -1,6 +1,8 @@
-//! OpenAPI v2 (Swagger) document, covering all kinds. kubectl up to 1.26 needs it for apply, and later versions also consult it.
+//! OpenAPI v2 (Swagger) document, covering all kinds. kubectl up to 1.26 needs it for apply, and later versions also
+//! consult it.
 //!
-//! It is generated incrementally from the same sources as v3, as JSON or as the protobuf that kubectl requests ([`protobuf`]).
+//! It is generated incrementally from the same sources as v3, as JSON or as the protobuf that kubectl requests
+//! ([`protobuf`]).
 
 mod protobuf;
 

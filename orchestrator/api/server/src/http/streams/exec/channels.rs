@@ -1,7 +1,7 @@
 //! Exec and attach over WebSocket (`channel.k8s.io`).
 //!
-//! Each message starts with its channel: 0 stdin, 1 stdout, 2 stderr, 3 exit status, 4 terminal resize. Since v5, 255 closes the channel
-//! given in the second byte. A session ends with channel 3 and a close frame.
+//! Each message starts with its channel: 0 stdin, 1 stdout, 2 stderr, 3 exit status, 4 terminal resize. Since v5, 255
+//! closes the channel given in the second byte. A session ends with channel 3 and a close frame.
 
 use bytes::{BufMut as _, BytesMut};
 use futures::stream::{SplitSink, SplitStream};
@@ -37,8 +37,8 @@ fn message(encoding: ChannelEncoding, channel: u8, bytes: &[u8]) -> Message {
     encoding.write([&[channel], bytes].concat())
 }
 
-/// Returns the channel on which to send the initial empty message: the first channel that the client reads, even if no process started.
-/// Clients treat any message on the status channel as the process's exit.
+/// Returns the channel on which to send the initial empty message: the first channel that the client reads, even if no
+/// process started. Clients treat any message on the status channel as the process's exit.
 pub(super) fn select_first_channel(options: &ExecRequest) -> u8 {
     match (options.stdout, options.stderr) {
         (true, _) => STDOUT,

@@ -1,4 +1,5 @@
-//! Exec and attach over SPDY, for kubectl up to 1.30. Uses one stream each for stdio, terminal resizes (since v3) and the exit status.
+//! Exec and attach over SPDY, for kubectl up to 1.30. Uses one stream each for stdio, terminal resizes (since v3) and
+//! the exit status.
 
 use std::collections::BTreeMap;
 use std::time::Duration;

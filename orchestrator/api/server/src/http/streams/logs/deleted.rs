@@ -1,7 +1,7 @@
 //! Logs of deleted pods: `pods/NAME/log?deleted=true` returns the log of the most recently deleted pod with that name.
 //!
-//! The store no longer records which node ran the pod. The API server therefore asks every node for the time of its last log line from such
-//! a pod, and reads the log from the node with the latest one.
+//! The store no longer records which node ran the pod. The API server therefore asks every node for the time of its
+//! last log line from such a pod, and reads the log from the node with the latest one.
 
 use std::time::Duration;
 

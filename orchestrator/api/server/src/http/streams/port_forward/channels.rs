@@ -1,7 +1,7 @@
 //! Port forwarding over WebSocket channels. The port at index i uses channel 2i for data and 2i + 1 for errors.
 //!
-//! Each message starts with its channel. The first message on a channel is the port as two little-endian bytes. Channels have no EOF: the
-//! socket closes after the last connection does.
+//! Each message starts with its channel. The first message on a channel is the port as two little-endian bytes.
+//! Channels have no EOF: the socket closes after the last connection does.
 
 use bytes::Bytes;
 use futures::stream::{SplitSink, SplitStream};

@@ -1,5 +1,5 @@
-//! Port forwarding over SPDY. For each forwarded connection, the client opens a `data` stream and an `error` stream, whose headers carry
-//! the port and the same request ID.
+//! Port forwarding over SPDY. For each forwarded connection, the client opens a `data` stream and an `error` stream,
+//! whose headers carry the port and the same request ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! Reverse proxy to pods.
 //!
-//! Bodies and upgraded connections are streamed in both directions. Hop-by-hop headers (RFC 9110, 7.6.1) and the client's credentials are
-//! removed.
+//! Bodies and upgraded connections are streamed in both directions. Hop-by-hop headers (RFC 9110, 7.6.1) and the
+//! client's credentials are removed.
 
 use std::io;
 use std::net::IpAddr;

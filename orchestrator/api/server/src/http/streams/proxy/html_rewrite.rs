@@ -14,11 +14,13 @@ use hyper::body::Frame;
 use super::link_rewrite::LinkRewriter;
 use crate::http::response::Body;
 
-/// Maximum length of an HTML tag that is rewritten. Longer tags hold inline images, not links, and pass through unchanged.
+/// Maximum length of an HTML tag that is rewritten. Longer tags hold inline images, not links, and pass through
+/// unchanged.
 const TAG_BYTES_MAX: usize = 16 * 1024;
 /// Compressed bytes inflated per step. They can expand a thousandfold.
 const PACKED_BYTES: usize = 256;
-/// Limit on one chunk's decompressed size, since decompression blocks the thread. Normal pages expand tenfold, and chunks are about 100 kB.
+/// Limit on one chunk's decompressed size, since decompression blocks the thread. Normal pages expand tenfold, and
+/// chunks are about 100 kB.
 const UNPACKED_BYTES_MAX: usize = 8 << 20;
 /// Attributes that hold a URL on any element.
 const URL_ATTRIBUTES: [&str; 15] = [
@@ -108,7 +110,8 @@ struct RewriteStream {
 }
 
 impl RewriteStream {
-    /// Rewrites a chunk, decompressing and compressing it again if the page is gzipped. Returns the output that is ready.
+    /// Rewrites a chunk, decompressing and compressing it again if the page is gzipped. Returns the output that is
+    /// ready.
     fn rewrite_chunk(&mut self, chunk: &[u8]) -> io::Result<Vec<u8>> {
         let ContentEncoding::Gzip(coding) = &mut self.coding else {
             return Ok(self.page.rewrite_chunk(chunk));

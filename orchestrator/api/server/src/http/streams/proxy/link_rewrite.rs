@@ -1,4 +1,5 @@
-//! URL rewriting for proxied responses. A pod assumes that it is served at the root, but clients reach it under a path prefix.
+//! URL rewriting for proxied responses. A pod assumes that it is served at the root, but clients reach it under a path
+//! prefix.
 
 /// Rewrites a pod's links to go through the proxy.
 #[derive(Debug, Clone)]

@@ -1,5 +1,5 @@
-//! TLS client for requests that the API server proxies to pods. It does not verify certificates: pods' certificates are usually
-//! self-signed, and the pod's node has already made sure that the connection goes to the right pod.
+//! TLS client for requests that the API server proxies to pods. It does not verify certificates: pods' certificates are
+//! usually self-signed, and the pod's node has already made sure that the connection goes to the right pod.
 
 use std::io;
 use std::net::Ipv4Addr;

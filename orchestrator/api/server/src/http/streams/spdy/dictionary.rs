@@ -1,7 +1,7 @@
 //! Preset zlib dictionary for SPDY header compression (SPDY/3.1, section 2.6.10.1).
 
-/// The zlib dictionary for SPDY headers: length-prefixed words, then unprefixed words and numbers. Changing any byte makes all headers
-/// undecodable.
+/// The zlib dictionary for SPDY headers: length-prefixed words, then unprefixed words and numbers. Changing any byte
+/// makes all headers undecodable.
 pub(super) const DICTIONARY: &[u8] = b"\
 \0\0\0\x07options\0\0\0\x04head\0\0\0\x04post\0\0\0\x03put\0\0\0\x06delete\0\0\0\x05trace\0\0\0\x06accept\
 \0\0\0\x0eaccept-charset\0\0\0\x0faccept-encoding\0\0\0\x0faccept-language\0\0\0\raccept-ranges\0\0\0\x03age\

@@ -150,7 +150,8 @@ fn control(kind: u32, length: usize) -> BytesMut {
     frame
 }
 
-/// Encodes a SYN_REPLY without headers. `first` marks the connection's first reply, which starts the zlib stream and names the dictionary.
+/// Encodes a SYN_REPLY without headers. `first` marks the connection's first reply, which starts the zlib stream and
+/// names the dictionary.
 ///
 /// The header block is stored uncompressed, so it needs no compression state.
 pub(super) fn reply(stream: u32, first: bool) -> Bytes {

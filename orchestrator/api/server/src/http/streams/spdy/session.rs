@@ -23,7 +23,8 @@ pub(in super::super) struct Stream {
     pub(in super::super) output: Output,
 }
 
-/// Serves a connection, passing new streams to `work`. Returns when the client disconnects, or when `work` is done and its output is sent.
+/// Serves a connection, passing new streams to `work`. Returns when the client disconnects, or when `work` is done and
+/// its output is sent.
 pub(in super::super) async fn serve<S, W>(
     connection: S,
     work: impl FnOnce(mpsc::Receiver<Stream>) -> W,
