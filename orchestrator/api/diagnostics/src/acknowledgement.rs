@@ -1,7 +1,7 @@
 //! Lowers the diagnoses that an object's owner has acknowledged in an annotation.
 //!
-//! The annotation lists reasons. A plain reason covers a warning, so that the problem is reported again if it becomes an outage.
-//! `Reason=Critical` covers that too.
+//! The annotation lists reasons. A plain reason covers a warning, so that the problem is reported again if it becomes
+//! an outage. `Reason=Critical` covers that too.
 
 use podium_types::problem::ACKNOWLEDGED;
 use podium_types::{kinds, object};

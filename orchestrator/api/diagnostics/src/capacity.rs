@@ -1,5 +1,5 @@
-//! `podium why` checks for two cluster-wide limits: controllers that cannot keep up with their work, and a pod network that is running out
-//! of per-node pod CIDRs.
+//! `podium why` checks for two cluster-wide limits: controllers that cannot keep up with their work, and a pod network
+//! that is running out of per-node pod CIDRs.
 
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
@@ -18,44 +18,45 @@ pub(crate) const POD_NETWORK: &str = "pod-network";
 /// The pod network counts as nearly full when free pod CIDRs are at most the total divided by this number.
 const NEARLY_FULL_DIVISOR: usize = 10;
 
-/// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog, but its size would
-/// leak information about other tenants' pods.
-pub(crate) fn controllers(cache: &ObjectCache<'_>) -> Trouble {
+/// Diagnoses the controller backlog that the leader reports in its Lease. Every user may see that there is a backlog,
+/// but its size would leak information about other tenants' pods.
+pub(crate) fn diagnose_controllers(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", CONTROLLERS);
     let lease = cache.get(resources::LEASES, SYSTEM, LEADER).unwrap_or_default();
     let Some(note) = annotation(&lease, BEHIND) else {
         return Trouble { cause: "The controllers are keeping up.".to_owned(), ..about.fine("") };
     };
-    let far = if cache.context.sees_all { format!(" {}", quote(note)) } else { String::new() };
-    let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this persists, reduce the load or \
+    let backlog = if cache.context.sees_all { format!(" {}", quote(note)) } else { String::new() };
+    let next = "Wait: running pods are unaffected, and the oldest work is processed first. If this \
+        persists, reduce the load or \
      give the voters faster CPUs";
     let finding = Finding::new(
         Reason::Overloaded,
-        format!("the controllers on the Raft leader are behind{far}"),
+        format!("the controllers on the Raft leader are behind{backlog}"),
         next,
     );
     finding.into_trouble(&about, "The cluster's controllers are overloaded")
 }
 
 /// Checks whether the pod network has pod CIDRs left for more nodes.
-pub(crate) fn pod_network(cache: &ObjectCache<'_>) -> Trouble {
+pub(crate) fn diagnose_pod_network(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("Cluster", "", POD_NETWORK);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
     let Some(network) = cache.context.pod_network else {
         return fine("Nodes set their own pod CIDRs.".to_owned());
     };
     let capacity = pod_network::node_capacity(network);
-    let nodes =
+    let node_count =
         cache.context.state.under(&ObjectKey::prefix(&resources::NODES, None), capacity).len();
-    let taken = format!("nodes use {nodes} of the {capacity} pod CIDRs in {network}");
-    let what = match capacity - nodes {
+    let usage = format!("nodes use {node_count} of the {capacity} pod CIDRs in {network}");
+    let summary = match capacity - node_count {
         0 => "No more machines can join",
         free if free <= capacity / NEARLY_FULL_DIVISOR => "Only a few more machines can join",
-        _ => return fine(format!("The pod network has free capacity: {taken}.")),
+        _ => return fine(format!("The pod network has free capacity: {usage}.")),
     };
     let next = format!(
         "Enlarge the pod network with the PodNetwork `cluster`, whose spec.cidr must contain {network} and no \
          address that is in use elsewhere; or remove machines that no longer exist"
     );
-    Finding::new(Reason::PodNetworkFull, taken, next).into_trouble(&about, what)
+    Finding::new(Reason::PodNetworkFull, usage, next).into_trouble(&about, summary)
 }

@@ -11,7 +11,7 @@ use x509_parser::pem::Pem;
 
 use crate::Reason;
 use crate::namespace::{NamespaceView, ObjectCache};
-use crate::summary::text;
+use crate::objects::access::{ConfigMap, Secret};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 
 pub(crate) const AUTHORITY: &str = "ca";
@@ -19,15 +19,15 @@ const DAY_SECONDS: i64 = 86_400;
 
 /// Reports the latest ACME order for an Ingress or Gateway, if it failed.
 pub(crate) fn check_order(view: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
-    let failure = view.latest_event(object, "CertificateFailed", |_| true)?;
-    let success = view.latest_event(object, "CertificateIssued", |_| true);
+    let failure = view.latest_event(object, "CertificateFailed")?;
+    let success = view.latest_event(object, "CertificateIssued");
     let next =
         "Check that the hosts resolve to the cluster, and that the ACME server can reach port 80";
     let finding = Finding::new(Reason::CertificateFailed, quote(&failure.message), next);
     success.is_none_or(|success| success.last < failure.last).then(|| finding.since(failure.first))
 }
 
-/// The gateway reports a Secret that it cannot use at all.
+/// Reports a TLS Secret whose certificate has expired or expires soon. The gateway reports one that is unusable.
 pub(crate) fn check_secret(view: &NamespaceView<'_>, name: &str) -> Option<Finding> {
     let leaf = read_leaf(view, name)?;
     let subject = format!("the certificate in Secret {}", quote(name));
@@ -72,11 +72,12 @@ pub(crate) fn check_host(
 }
 
 fn read_leaf(view: &NamespaceView<'_>, secret: &str) -> Option<Pem> {
-    let chain = STANDARD.decode(text(&view.get(SECRETS, secret)?, &["data", "tls.crt"])).ok()?;
+    let secret = Secret::from(view.get(SECRETS, secret)?);
+    let chain = STANDARD.decode(secret.data.get("tls.crt")?).ok()?;
     Pem::iter_from_buffer(&chain).next()?.ok()
 }
 
-/// Without subjectAltName, some clients still accept the common name.
+/// Lists the host names of a certificate. Without subjectAltName, some clients still accept the common name.
 fn list_dns_names(leaf: &Pem) -> Option<Vec<String>> {
     let certificate = leaf.parse_x509().ok()?;
     let Some(extension) = certificate.subject_alternative_name().ok()? else {
@@ -102,28 +103,24 @@ fn covers_host(name: &str, host: &str) -> bool {
             .is_some_and(|(domain, parent)| domain.eq_ignore_ascii_case(parent))
 }
 
+/// Reports a certificate of the cluster CA that has expired or expires within half a year.
 pub(crate) fn check_authority(cache: &ObjectCache<'_>) -> Option<Trouble> {
-    let bundle = cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt")?;
-    let mut roots =
-        Pem::iter_from_buffer(text(&bundle, &["data", "ca.crt"]).as_bytes()).map_while(Result::ok);
+    let bundle = read_authority_bundle(cache)?;
+    let mut roots = Pem::iter_from_buffer(bundle.as_bytes()).map_while(Result::ok);
+    let next = "Run `podium key rotate ca`";
     let finding = roots.find_map(|root| {
-        check_expiry(
-            &root,
-            cache.context.now,
-            180 * DAY_SECONDS,
-            "its certificate",
-            "Run `podium key rotate ca`",
-        )
+        check_expiry(&root, cache.context.now, 180 * DAY_SECONDS, "its certificate", next)
     })?;
-    Some(
-        finding.into_trouble(
-            &ObjectRef::new("Cluster", "", AUTHORITY),
-            "The cluster CA must be replaced",
-        ),
-    )
+    let about = ObjectRef::new("Cluster", "", AUTHORITY);
+    Some(finding.into_trouble(&about, "The cluster CA must be replaced"))
 }
 
-/// Issuers renew with a third of the lifetime left, so the notice is at most a quarter of it.
+fn read_authority_bundle(cache: &ObjectCache<'_>) -> Option<String> {
+    ConfigMap::from(cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt")?).data.remove("ca.crt")
+}
+
+/// Reports a certificate that has expired, or expires within `notice_seconds`. Issuers renew with a third of the
+/// lifetime left, so the notice is at most a quarter of it.
 fn check_expiry(
     pem: &Pem,
     now: Timestamp,
@@ -140,7 +137,7 @@ fn check_expiry(
             format!("{subject} expired at {expiry}"),
             next,
         );
-        return Some(finding.with(Severity::Critical).since(Some(expiry)));
+        return Some(finding.with_severity(Severity::Critical).since(Some(expiry)));
     }
     let is_near =
         expiry.as_second().saturating_sub(now.as_second()) < notice_seconds.min(lifetime / 4);
@@ -151,10 +148,8 @@ fn check_expiry(
 
 /// Reports that [`check_authority`] had no certificate to check.
 pub(crate) fn check_authority_readable(cache: &ObjectCache<'_>) -> Option<Trouble> {
-    let bundle = cache.get(CONFIG_MAPS, SYSTEM, "kube-root-ca.crt").unwrap_or_default();
-    let root = Pem::iter_from_buffer(text(&bundle, &["data", "ca.crt"]).as_bytes())
-        .next()
-        .and_then(Result::ok);
+    let bundle = read_authority_bundle(cache).unwrap_or_default();
+    let root = Pem::iter_from_buffer(bundle.as_bytes()).next().and_then(Result::ok);
     let finding = Finding::new(
         Reason::Incomplete,
         "the ConfigMap kube-system/kube-root-ca.crt has no certificate",

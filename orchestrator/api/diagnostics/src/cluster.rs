@@ -1,59 +1,61 @@
-//! `podium why` checks for the cluster as a whole: the Raft quorum of the control-plane machines (voters), free space in the store
-//! (Podium's etcd), and OS upgrades.
+//! `podium why` checks for the cluster as a whole: the Raft quorum of the control-plane machines (voters), free space
+//! in the store (Podium's etcd), and OS upgrades.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::cluster_upgrade::CLUSTER;
-use podium_types::object::list_at;
 use podium_types::problem::{PeerConflict, UpgradeWait};
-use serde_json::Value;
 
 use crate::namespace::ObjectCache;
-use crate::summary::{condition, text, transition_time};
+use crate::objects::cluster::ClusterUpgrade;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
-use crate::{Reason, capacity, node};
+use crate::{Reason, capacity, certificate, node};
 
 const VOTERS: &str = "voters";
 const STORE: &str = "store";
 const STORE_FILLING_PERCENT: u64 = 70;
 
-/// Returns the problems that affect every namespace. Any client that writes can already observe them, so they need no cluster-wide access.
-/// They are listed in namespace `home`.
-pub(crate) fn cluster_wide(cache: &ObjectCache<'_>, home: &str) -> Vec<Trouble> {
-    let all = no_quorum(cache).into_iter().chain(store_full(cache));
-    let all = all.chain(Some(capacity::controllers(cache)).filter(Trouble::is_wrong));
-    all.map(|it| Trouble { namespace: home.to_owned(), ..it }).collect()
+/// Returns the problems that affect every namespace. Any client that writes can already observe them, so they need no
+/// cluster-wide access. They are listed in the namespace `listed_in`.
+pub(crate) fn check_cluster_wide(cache: &ObjectCache<'_>, listed_in: &str) -> Vec<Trouble> {
+    let troubles =
+        [check_quorum(cache), check_store(cache), Some(capacity::diagnose_controllers(cache))];
+    let problems = troubles.into_iter().flatten().filter(Trouble::is_wrong);
+    problems.map(|trouble| Trouble { namespace: listed_in.to_owned(), ..trouble }).collect()
 }
 
 /// Returns a diagnosis if the cluster has no leader.
-pub(crate) fn no_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
-    let (since, why) = cache.context.leaderless?;
+pub(crate) fn check_quorum(cache: &ObjectCache<'_>) -> Option<Trouble> {
+    let (since, missing_voters) = cache.context.leaderless?;
     // Without a leader, a voter reports this conflict only about itself.
     let is_unlisted = |conflict| matches!(conflict, &PeerConflict::UnlistedVoter { .. });
     let next = if cache.context.state.list_conflicts().iter().any(is_unlisted) {
         "Only this machine is affected; connect to another voter with --endpoint"
     } else {
-        "Bring the missing voters back online; if they are permanently lost, `podium cluster recover` continues without them"
+        "Bring the missing voters back online; if they are permanently lost, `podium cluster recover` \
+         continues without them"
     };
-    let finding = Finding::new(Reason::NoQuorum, quote(why), next)
-        .with(Severity::Critical)
+    let finding = Finding::new(Reason::NoQuorum, quote(missing_voters), next)
+        .with_severity(Severity::Critical)
         .since(Some(since));
-    let what = "The cluster has no leader, so running pods continue, nothing can be changed, and all other diagnoses show the \
+    let summary = "The cluster has no leader, so running pods continue, nothing can be changed, and all \
+        other diagnoses show the \
      last known state";
-    Some(finding.into_trouble(&ObjectRef::new("Cluster", "", VOTERS), what))
+    Some(finding.into_trouble(&ObjectRef::new("Cluster", "", VOTERS), summary))
 }
 
 /// The finding for a store that has reached its size limit.
-pub(crate) fn full_store() -> Finding {
+pub(crate) fn explain_full_store() -> Finding {
     let next = "Delete unneeded objects; the error for any rejected create lists the kinds that use the most space";
     Finding::new(Reason::StoreFull, "the store is full", next)
 }
 
-fn store_full(cache: &ObjectCache<'_>) -> Option<Trouble> {
+/// Reports a store that is full or nearly full.
+fn check_store(cache: &ObjectCache<'_>) -> Option<Trouble> {
     let about = ObjectRef::new("Cluster", "", STORE);
     if cache.context.store_is_full {
         return Some(
-            full_store()
-                .with(Severity::Critical)
+            explain_full_store()
+                .with_severity(Severity::Critical)
                 .into_trouble(&about, "The cluster rejects new objects"),
         );
     }
@@ -80,89 +82,83 @@ pub(crate) fn find_deleted_voters(cache: &ObjectCache<'_>) -> Option<Trouble> {
         deleted.join(", ")
     );
     let next = "Reinstall the machine or add another; `podium cluster voters` shows what the replacement waits for";
-    let finding = Finding::new(Reason::VoterDown, because, next).with(Severity::Critical);
+    let finding = Finding::new(Reason::VoterDown, because, next).with_severity(Severity::Critical);
     (!deleted.is_empty()).then(|| {
         finding
             .into_trouble(&ObjectRef::new("Cluster", "", VOTERS), "The cluster is missing a voter")
     })
 }
 
-/// Diagnoses one cluster component: the voters, the store, the controllers or the pod network.
-pub(crate) fn part(cache: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
+/// Diagnoses one cluster component: the voters, the store, the controllers, the CA or the pod network.
+pub(crate) fn diagnose_component(cache: &ObjectCache<'_>, name: &str) -> Option<Trouble> {
     let about = ObjectRef::new("Cluster", "", name);
-    let fine = |cause: String| Trouble { cause, ..about.fine("") };
-    match name {
-        capacity::CONTROLLERS => Some(capacity::controllers(cache)),
-        capacity::POD_NETWORK => Some(capacity::pod_network(cache)),
-        crate::certificate::AUTHORITY => Some(
-            crate::certificate::check_authority(cache)
-                .or_else(|| crate::certificate::check_authority_readable(cache))
-                .unwrap_or_else(|| fine("The cluster CA is valid.".to_owned())),
-        ),
-        STORE => {
-            Some(store_full(cache).unwrap_or_else(|| fine("The store has free space.".to_owned())))
-        }
-        VOTERS => {
-            Some(no_quorum(cache).or_else(|| find_deleted_voters(cache)).unwrap_or_else(|| {
-                let voters = node::voters(cache);
-                let silent = voters.iter().filter(|it| !it.1).flat_map(|it| node::one(cache, it.0));
-                match silent.min_by_key(Trouble::rank) {
-                    Some(worst) => worst.into_finding().into_trouble(&about, "A voter is missing"),
-                    None => {
-                        let names: Vec<&str> = voters.iter().map(|it| it.0).collect();
-                        fine(format!(
-                            "The cluster has a leader, and its voters are reachable: {}.",
-                            quote(&names.join(", "))
-                        ))
-                    }
-                }
-            }))
-        }
-        _ => None,
+    let fine = |cause: &str| Trouble { cause: cause.to_owned(), ..about.fine("") };
+    Some(match name {
+        capacity::CONTROLLERS => capacity::diagnose_controllers(cache),
+        capacity::POD_NETWORK => capacity::diagnose_pod_network(cache),
+        certificate::AUTHORITY => certificate::check_authority(cache)
+            .or_else(|| certificate::check_authority_readable(cache))
+            .unwrap_or_else(|| fine("The cluster CA is valid.")),
+        STORE => check_store(cache).unwrap_or_else(|| fine("The store has free space.")),
+        VOTERS => check_quorum(cache)
+            .or_else(|| find_deleted_voters(cache))
+            .unwrap_or_else(|| diagnose_voter_nodes(cache, &about)),
+        _ => return None,
+    })
+}
+
+/// Reports the most severe problem of an unreachable voter, or that all voters are reachable.
+fn diagnose_voter_nodes(cache: &ObjectCache<'_>, about: &ObjectRef) -> Trouble {
+    let voters = node::list_voters(cache);
+    let unreachable = voters.iter().filter(|voter| !voter.is_reachable);
+    let troubles = unreachable.flat_map(|voter| node::diagnose_one(cache, voter.name));
+    if let Some(worst) = troubles.min_by_key(Trouble::rank) {
+        return worst.into_finding().into_trouble(about, "A voter is missing");
     }
+    let names: Vec<&str> = voters.iter().map(|voter| voter.name).collect();
+    let cause = format!(
+        "The cluster has a leader, and its voters are reachable: {}.",
+        quote(&names.join(", "))
+    );
+    Trouble { cause, ..about.fine("") }
 }
 
 /// Diagnoses the cluster upgrade, or reports that there is none.
-pub(crate) fn upgrade(cache: &ObjectCache<'_>) -> Trouble {
+pub(crate) fn diagnose_upgrade(cache: &ObjectCache<'_>) -> Trouble {
     let about = ObjectRef::new("ClusterUpgrade", "", CLUSTER);
     let fine = |cause: String| Trouble { cause, ..about.fine("") };
-    let upgrade = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER).unwrap_or_default();
-    let (version, status) = (text(&upgrade, &["spec", "version"]), &upgrade["status"]);
+    let stored = cache.get(resources::CLUSTER_UPGRADES, "", CLUSTER);
+    let ClusterUpgrade { spec, status, .. } = stored.map(ClusterUpgrade::from).unwrap_or_default();
+    let version = &spec.version;
     if version.is_empty() {
         return fine("No upgrade is requested.".to_owned());
     }
-    let count = |field: &str| status[field].as_u64().unwrap_or_default();
-    let updated_count = format!("{} of {} machines", count("updated"), count("machines"));
-    let progress = condition(&upgrade, "Progressing");
-    let (what, finding) = if let Some(failed) = status.get("failed") {
-        let machine = shell_safe(text(failed, &["machine"]));
+    let progressing = status.conditions.get("Progressing");
+    if let Some(failure) = &status.failed {
+        let machine = shell_safe(&failure.machine);
         let next = format!(
             "Check the machine's log (`podium logs {machine} --boot -1`), then upgrade to a fixed version or cancel \
              the upgrade: `kubectl delete clusterupgrade {CLUSTER}`"
         );
-        let because = format!("it failed on {machine} ({})", quote(text(failed, &["reason"])));
-        ("is rolled back".to_owned(), Finding::new(Reason::UpgradeFailed, because, next))
-    } else if progress["status"] == "False" {
-        let staged = if upgrade["spec"]["apply"] == false {
-            "; `podium upgrade --apply` boots it"
-        } else {
-            ""
-        };
+        let because = format!("it failed on {machine} ({})", quote(&failure.reason));
+        return Finding::new(Reason::UpgradeFailed, because, next)
+            .since(progressing.transition_time())
+            .into_trouble(&about, &format!("The upgrade to {version} is rolled back"));
+    }
+    let updated_count = format!("{} of {} machines", status.updated, status.machines);
+    if progressing.is_false() {
+        let is_staged = spec.apply == Some(false);
+        let hint = if is_staged { "; `podium upgrade --apply` boots it" } else { "" };
         return fine(format!(
-            "The upgrade has no pending steps: {updated_count} run {version}{staged}."
+            "The upgrade has no pending steps: {updated_count} run {version}{hint}."
         ));
-    } else {
-        let waits =
-            list_at(status, &["waitsFor"]).iter().filter_map(Value::as_str).map(explain_wait);
-        let waits = waits.min_by_key(Finding::rank);
-        (
-            format!("has reached {updated_count}"),
-            waits.unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress")),
-        )
-    };
-    finding
-        .since(transition_time(progress))
-        .into_trouble(&about, &format!("The upgrade to {version} {what}"))
+    }
+    let worst_wait =
+        status.waits_for.iter().map(|line| explain_wait(line)).min_by_key(Finding::rank);
+    worst_wait
+        .unwrap_or_else(|| Finding::waiting(Reason::Upgrading, "it is in progress"))
+        .since(progressing.transition_time())
+        .into_trouble(&about, &format!("The upgrade to {version} has reached {updated_count}"))
 }
 
 /// Converts one entry of a ClusterUpgrade's `status.waitsFor` into a finding.
@@ -191,7 +187,7 @@ fn explain_wait(line: &str) -> Finding {
         Some(UpgradeWait::Quorum { .. } | UpgradeWait::QuorumInFirstRelease) => {
             // The voter may have just rebooted. A dead voter gets its own diagnosis.
             let next = "Wait if the voter is booting; otherwise run `podium why voters`";
-            Finding::new(Reason::VoterDown, message, next).with(Severity::Waiting)
+            Finding::new(Reason::VoterDown, message, next).with_severity(Severity::Waiting)
         }
         None => Finding::waiting(Reason::Upgrading, message),
     }

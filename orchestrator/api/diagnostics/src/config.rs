@@ -112,7 +112,8 @@ pub(crate) fn find_outdated(view: &NamespaceView<'_>, pod: &Pod) -> Option<Findi
             quote(changed.name),
             container.name
         );
-        let next = "Restart the pods with `kubectl rollout restart`; the annotation podium.dev/roll-on-change automates that";
+        let next = "Restart the pods with `kubectl rollout restart`; the annotation \
+            podium.dev/roll-on-change automates that";
         Some(Finding::new(Reason::ConfigOutdated, because, next).since(find_change_time(view, changed)))
     })
 }
@@ -154,7 +155,8 @@ fn read(view: &NamespaceView<'_>, reference: ConfigReference<'_>) -> Option<Conf
     entry.or_insert_with(|| decode_without_values(view, reference)).clone()
 }
 
-/// An object that cannot be decoded counts as missing, as it does on a node.
+/// Reads a ConfigMap or Secret, and keeps only its keys and times. An object that cannot be decoded counts as missing,
+/// as it does on a node.
 fn decode_without_values(
     view: &NamespaceView<'_>,
     reference: ConfigReference<'_>,

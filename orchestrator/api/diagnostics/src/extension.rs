@@ -1,15 +1,16 @@
 //! Diagnosis of the extension servers that the API server depends on: admission webhooks and APIServices.
 //!
-//! The diagnosis contacts no server. It derives a webhook's availability from the webhook's Service. A webhook that is configured by URL
-//! has no Service, so its failure is detected only when it blocks the creation of a pod ([`crate::rejected_pods`]).
+//! The diagnosis contacts no server. It derives a webhook's availability from the webhook's Service. A webhook that is
+//! configured by URL has no Service, so its failure is detected only when it blocks the creation of a pod
+//! ([`crate::rejected_pods`]).
 
 use podium_types::GroupResource;
 use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use serde_json::Value;
 
 use crate::namespace::{NamespaceView, ObjectCache};
-use crate::summary::{condition, text, transition_time};
+use crate::objects::cluster::{ApiService, ServiceReference, Webhook, WebhookConfiguration};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, service};
 
@@ -21,105 +22,112 @@ const KINDS: [(&str, GroupResource); 3] = [
 
 /// Whether the lower-case `kind` is APIService or a webhook configuration.
 pub(crate) fn is_kind(kind: &str) -> bool {
-    KINDS.iter().any(|it| it.0.eq_ignore_ascii_case(kind))
+    KINDS.iter().any(|(name, _)| name.eq_ignore_ascii_case(kind))
 }
 
-pub(crate) fn all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
-    let of_kind =
-        |(kind, resource)| cache.objects(&resource, None).map(move |it| examine(cache, kind, &it));
-    KINDS.into_iter().flat_map(of_kind).filter(Trouble::is_wrong).collect()
+/// Lists the problems of all APIServices and webhook configurations.
+pub(crate) fn diagnose_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
+    let troubles = KINDS.into_iter().flat_map(|(kind, resource)| {
+        cache.objects(&resource, None).map(move |object| diagnose(cache, kind, object))
+    });
+    troubles.filter(Trouble::is_wrong).collect()
 }
 
-pub(crate) fn one(cache: &ObjectCache<'_>, kind: &str, name: &str) -> Option<Trouble> {
-    let (kind, resource) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind))?;
-    Some(examine(cache, kind, &cache.get(resource, "", name)?))
+pub(crate) fn diagnose_one(cache: &ObjectCache<'_>, kind: &str, name: &str) -> Option<Trouble> {
+    let (kind, resource) =
+        KINDS.into_iter().find(|(listed, _)| listed.eq_ignore_ascii_case(kind))?;
+    Some(diagnose(cache, kind, cache.get(resource, "", name)?))
 }
 
 /// Returns the configuration that defines the named webhook, as a kubectl `kind/name`, if the user may see it.
-pub(crate) fn configuration_of(cache: &ObjectCache<'_>, webhook: &str) -> Option<String> {
+pub(crate) fn find_configuration(cache: &ObjectCache<'_>, webhook: &str) -> Option<String> {
     if !cache.context.sees_all || !cache.try_charge_search() {
         return None;
     }
-    let has = |it: &Value| list_at(it, &["webhooks"]).iter().any(|it| it["name"] == webhook);
-    KINDS.into_iter().find_map(|(kind, resource)| {
-        let found = cache.objects(&resource, None).find(has)?;
-        Some(format!("{}/{}", kind.to_lowercase(), object::name(&found)))
-    })
+    for (kind, resource) in KINDS {
+        for configuration in cache.objects(&resource, None).map(WebhookConfiguration::from) {
+            if configuration.webhooks.iter().any(|listed| listed.name == webhook) {
+                return Some(format!("{}/{}", kind.to_lowercase(), configuration.metadata.name));
+            }
+        }
+    }
+    None
 }
 
-fn examine(cache: &ObjectCache<'_>, kind: &str, object: &Value) -> Trouble {
-    let about = ObjectRef::new(kind, "", object::name(object));
-    let delete = format!("`kubectl delete {} {}`", kind.to_lowercase(), about.name);
+fn diagnose(cache: &ObjectCache<'_>, kind: &str, object: Value) -> Trouble {
+    let about = ObjectRef::new(kind, "", object::name(&object));
     if kind == "APIService" {
-        let available = condition(object, "Available");
-        if available["status"] != "False" {
-            return about.fine("is available");
-        }
-        let own = || {
-            Finding::new(
-                Reason::APIServiceDown,
-                quote(text(available, &["message"])),
-                "Check the logs of the aggregated API server.",
-            )
-        };
-        let behind = backend_problem(cache, &object["spec"]["service"]).unwrap_or_else(own);
-        let next = format!("{} If the APIService is no longer needed: {delete}", behind.next);
-        let finding = Finding { reason: Reason::APIServiceDown, next, ..behind };
-        let severity = finding.severity.max(Severity::Warning);
-        return finding
-            .with(severity)
-            .since(transition_time(available))
-            .into_trouble(&about, &format!("{about} is not available"));
+        return diagnose_api_service(cache, &about, &object.into());
     }
-    let down = list_at(object, &["webhooks"]).iter().filter_map(|hook| {
-        let behind = backend_problem(cache, &hook["clientConfig"]["service"])?;
-        let (severity, outcome) = match hook["failurePolicy"] == "Ignore" {
-            true => (Severity::Warning, "is being skipped"),
-            false => (Severity::Critical, "all matching requests are rejected"),
-        };
-        let severity =
-            if behind.severity == Severity::Waiting { behind.severity } else { severity };
-        let next = format!("{} To continue without the webhook: {delete}", behind.next);
-        let what =
-            format!("The webhook {} is not responding, and {outcome}", text(hook, &["name"]));
-        Some(
-            Finding { severity, reason: Reason::WebhookDown, next, ..behind }
-                .into_trouble(&about, &what),
-        )
-    });
-    down.min_by_key(Trouble::rank)
+    let webhooks = WebhookConfiguration::from(object).webhooks;
+    let troubles = webhooks.iter().filter_map(|webhook| check_webhook(cache, &about, webhook));
+    troubles
+        .min_by_key(Trouble::rank)
         .unwrap_or_else(|| about.fine("has a ready pod behind every Service that it refers to"))
 }
 
+/// Explains an unavailable APIService by its Service, or else by the message of its condition.
+fn diagnose_api_service(
+    cache: &ObjectCache<'_>,
+    about: &ObjectRef,
+    api_service: &ApiService,
+) -> Trouble {
+    let available = api_service.status.conditions.get("Available");
+    if !available.is_false() {
+        return about.fine("is available");
+    }
+    let cause = check_backend(cache, &api_service.spec.service).unwrap_or_else(|| {
+        let next = "Check the logs of the aggregated API server.";
+        Finding::new(Reason::APIServiceDown, quote(&available.message), next)
+    });
+    let next =
+        format!("{} If the APIService is no longer needed: {}", cause.next, format_deletion(about));
+    // The order of severities makes this at most a warning.
+    let severity = cause.severity.max(Severity::Warning);
+    Finding { severity, reason: Reason::APIServiceDown, next, ..cause }
+        .since(available.transition_time())
+        .into_trouble(about, &format!("{about} is not available"))
+}
+
+/// Reports a webhook whose Service has no ready endpoint. `about` is its configuration.
+fn check_webhook(cache: &ObjectCache<'_>, about: &ObjectRef, webhook: &Webhook) -> Option<Trouble> {
+    let cause = check_backend(cache, &webhook.client_config.service)?;
+    let (severity, outcome) = if webhook.failure_policy == "Ignore" {
+        (Severity::Warning, "is being skipped")
+    } else {
+        (Severity::Critical, "all matching requests are rejected")
+    };
+    let severity = if cause.severity == Severity::Waiting { Severity::Waiting } else { severity };
+    let next =
+        format!("{} To continue without the webhook: {}", cause.next, format_deletion(about));
+    let summary = format!("The webhook {} is not responding, and {outcome}", webhook.name);
+    let finding = Finding { severity, reason: Reason::WebhookDown, next, ..cause };
+    Some(finding.into_trouble(about, &summary))
+}
+
+fn format_deletion(about: &ObjectRef) -> String {
+    format!("`kubectl delete {} {}`", about.kind.to_lowercase(), about.name)
+}
+
 /// Reports why the referenced Service has no ready endpoints, if it has none. The remedy is a complete sentence.
-fn backend_problem(cache: &ObjectCache<'_>, reference: &Value) -> Option<Finding> {
-    let (namespace, name) = (reference["namespace"].as_str()?, reference["name"].as_str()?);
+fn check_backend(cache: &ObjectCache<'_>, reference: &ServiceReference) -> Option<Finding> {
+    let namespace = reference.namespace.as_deref()?;
+    let name = reference.name.as_deref()?;
     let view = NamespaceView::new(cache, namespace);
     if service::has_endpoint(&view, name) {
         return None;
     }
-    let bring = "Bring its server back online.";
-    Some(match service::one(&view, name) {
-        _ if view.is_spent() => Finding::new(
-            Reason::NoEndpoints,
-            format!(
-                "Service {namespace}/{name} has no ready endpoint, and its namespace is too large to find the cause"
-            ),
-            bring,
+    let because = match service::diagnose_one(&view, name) {
+        _ if view.is_over_budget() => format!(
+            "Service {namespace}/{name} has no ready endpoint, and its namespace is too large to find the cause"
         ),
         Some(trouble) if trouble.is_wrong() => {
             let finding = trouble.into_finding();
-            Finding { because: format!("in namespace {namespace}, {}", finding.because), ..finding }
+            let because = format!("in namespace {namespace}, {}", finding.because);
+            return Some(Finding { because, ..finding });
         }
-        Some(_) => Finding::new(
-            Reason::NoEndpoints,
-            format!("Service {namespace}/{name} has no pods"),
-            bring,
-        ),
-        None => Finding::new(
-            Reason::NoEndpoints,
-            format!("there is no Service {namespace}/{name}"),
-            bring,
-        ),
-    })
+        Some(_) => format!("Service {namespace}/{name} has no pods"),
+        None => format!("there is no Service {namespace}/{name}"),
+    };
+    Some(Finding::new(Reason::NoEndpoints, because, "Bring its server back online."))
 }

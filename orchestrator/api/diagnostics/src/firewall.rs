@@ -1,45 +1,34 @@
 //! Published ports that the host firewall of every machine closes to all outside clients.
 
 use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use podium_types::problem::{PORT_RULES, PortRule};
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
+use crate::objects::network::{RoutingObject, Service};
 use crate::trouble::Finding;
 
-pub(crate) fn check_service(cache: &ObjectCache<'_>, service: &Value) -> Option<Finding> {
-    let field = match service["spec"]["type"].as_str()? {
-        "NodePort" => "nodePort",
-        "LoadBalancer" => "port",
-        _ => return None,
-    };
-    list_at(service, &["spec", "ports"]).iter().find_map(|port| {
-        check_port(
-            cache,
-            port["protocol"].as_str().unwrap_or("TCP"),
-            port[field].as_u64()?.try_into().ok()?,
-        )
+/// Reports the first published port of a NodePort or LoadBalancer Service that every firewall drops.
+pub(crate) fn check_service(cache: &ObjectCache<'_>, service: &Service) -> Option<Finding> {
+    service.spec.ports.iter().find_map(|port| {
+        let published = match service.spec.kind.as_str() {
+            "NodePort" => port.node_port?,
+            "LoadBalancer" => port.port,
+            _ => return None,
+        };
+        check_port(cache, port.protocol.as_deref().unwrap_or("TCP"), published)
     })
 }
 
-pub(crate) fn check_ingress(cache: &ObjectCache<'_>, ingress: &Value) -> Option<Finding> {
-    check_port(cache, "TCP", if list_at(ingress, &["spec", "tls"]).is_empty() { 80 } else { 443 })
+pub(crate) fn check_ingress(cache: &ObjectCache<'_>, ingress: &RoutingObject) -> Option<Finding> {
+    check_port(cache, "TCP", if ingress.spec.tls.is_empty() { 80 } else { 443 })
 }
 
 fn check_port(cache: &ObjectCache<'_>, protocol: &str, port: u16) -> Option<Finding> {
-    let is_closed = |rules: &Vec<PortRule>| {
-        let mut matching = rules
-            .iter()
-            .filter(|rule| {
-                rule.ports.contains(&port) && rule.protocols.iter().any(|name| name == protocol)
-            })
-            .peekable();
-        matching.peek().is_some() && matching.all(|rule| !rule.open)
-    };
     let firewalls = cache.firewalls.get_or_init(|| list_firewalls(cache));
-    if firewalls.is_empty() || !firewalls.iter().all(is_closed) {
+    if firewalls.is_empty() || !firewalls.iter().all(|rules| is_closed(rules, protocol, port)) {
         return None;
     }
     Some(Finding::new(
@@ -49,7 +38,7 @@ fn check_port(cache: &ObjectCache<'_>, protocol: &str, port: u16) -> Option<Find
     ))
 }
 
-/// Lists each node's rules, or nothing if any node has none.
+/// Lists each node's rules. If any node's are absent or unreadable, its ports may be open, so the list is empty.
 fn list_firewalls(cache: &ObjectCache<'_>) -> Vec<Vec<PortRule>> {
     let read_rules =
         |node: Value| serde_json::from_str(object::annotation(&node, PORT_RULES)?).ok();
@@ -60,4 +49,15 @@ fn list_firewalls(cache: &ObjectCache<'_>) -> Vec<Vec<PortRule>> {
         .unwrap_or_default();
     firewalls.dedup();
     firewalls
+}
+
+/// Whether some rules match the port, and none of them has a source.
+fn is_closed(rules: &[PortRule], protocol: &str, port: u16) -> bool {
+    let mut matching = rules
+        .iter()
+        .filter(|rule| {
+            rule.ports.contains(&port) && rule.protocols.iter().any(|name| name == protocol)
+        })
+        .peekable();
+    matching.peek().is_some() && matching.all(|rule| !rule.open)
 }

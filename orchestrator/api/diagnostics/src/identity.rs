@@ -18,46 +18,57 @@ pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
         .collect()
 }
 
+/// Converts a conflict that a voter has seen among its peers into a diagnosis of the conflicting machine.
 fn describe_conflict(conflict: &PeerConflict) -> Trouble {
     match conflict {
-        PeerConflict::Diverged { odd, other } => {
-            let (odd, other) = (shell_safe(odd), shell_safe(other));
+        PeerConflict::Diverged { odd: machine, other } => {
+            let machine = shell_safe(machine);
+            let other = shell_safe(other);
             let cause = format!(
                 "its history has diverged from that of {other}, as it does when VMs are rolled back"
             );
             let next = format!(
-                "Choose the history to keep: `podium cluster recover --keep {other}`, or `--keep {odd}`"
+                "Choose the history to keep: `podium cluster recover --keep {other}`, or `--keep {machine}`"
             );
-            let finding =
-                Finding::new(Reason::Diverged, cause, next).with(crate::Severity::Critical);
-            report(finding, &odd, "has stopped voting, and keeps its data")
+            let finding = Finding::new(Reason::Diverged, cause, next)
+                .with_severity(crate::Severity::Critical);
+            report(finding, &machine, "has stopped voting, and keeps its data")
         }
         PeerConflict::Unregistered { name, key } => {
             let name = shell_safe(name);
-            let machine = json!({"apiVersion": "podium.dev/v1", "kind": "Machine", "metadata": {"name": name}, "spec": {"identityKey": key}});
+            let machine = json!({
+                "apiVersion": "podium.dev/v1", "kind": "Machine",
+                "metadata": {"name": name}, "spec": {"identityKey": key},
+            });
             let next = format!(
-                "If you removed it or do not know it, power it off. Otherwise register it again: `echo '{machine}' | kubectl create -f -`"
+                "If you removed it or do not know it, power it off. Otherwise register it again: `echo '{machine}' | \
+                 kubectl create -f -`"
             );
-            let cause = "it has no Machine, as after a rollback to a time before it joined. It may run old pods, and hold volumes";
+            let cause = "it has no Machine, as after a rollback to a time before it joined. It may run old \
+                pods, and hold volumes";
             let finding = Finding::new(Reason::Unregistered, cause, next);
             let trouble = report(finding, &name, "runs outside the cluster's control");
             // The machine may also be an unlisted voter.
             Trouble { name: format!("{}-unregistered", trouble.name), ..trouble }
         }
-        PeerConflict::UnlistedVoter { odd, other } => {
-            let (odd, other) = (shell_safe(odd), shell_safe(other));
+        PeerConflict::UnlistedVoter { odd: machine, other } => {
+            let machine = shell_safe(machine);
+            let other = shell_safe(other);
             let cause = format!(
-                "it became a voter after the state to which the cluster of {other} was rolled back, and no longer follows that cluster"
+                "it became a voter after the state to which the cluster of {other} was rolled back, and no longer \
+                 follows that cluster"
             );
             let next = format!(
-                "`podium cluster recover --keep {other}` discards its history and makes it a worker, once it is registered. To keep its history instead, power off the voters of that cluster"
+                "`podium cluster recover --keep {other}` discards its history and makes it a worker, once it is \
+                 registered. To keep its history instead, power off the voters of that cluster"
             );
-            let finding =
-                Finding::new(Reason::Diverged, cause, next).with(crate::Severity::Critical);
-            report(finding, &odd, "has a history that the cluster has lost")
+            let finding = Finding::new(Reason::Diverged, cause, next)
+                .with_severity(crate::Severity::Critical);
+            report(finding, &machine, "has a history that the cluster has lost")
         }
         PeerConflict::OtherCluster(name) => {
-            let next = "Find out which of the two clusters has your data. Wipe the other's machines, and boot them with a config that has `cluster.expect: 0`";
+            let next = "Find out which of the two clusters has your data. Wipe the other's machines, and boot them \
+                with a config that has `cluster.expect: 0`";
             let finding = Finding::new(
                 Reason::SecondCluster,
                 "it has this cluster's token, so new machines join neither",
@@ -77,7 +88,8 @@ fn find_clone(node: &Value) -> Option<Trouble> {
     let finding = Finding::new(
         Reason::Cloned,
         cause,
-        "Either may have the newer data. Power off the one that you do not want, and keep its disk until you have checked your volumes. To use the stopped one, then reboot it",
+        "Either may have the newer data. Power off the one that you do not want, and keep its disk until you have \
+         checked your volumes. To use the stopped one, then reboot it",
     );
     Some(report(finding, object::name(node), "has a clone"))
 }

@@ -1,5 +1,5 @@
-//! Root-cause analysis for the `podium why` command. For each unhealthy object, it derives from the cluster state one sentence with the
-//! problem and its cause, and a remedy.
+//! Root-cause analysis for the `podium why` command. For each unhealthy object, it derives from the cluster state one
+//! sentence with the problem and its cause, and a remedy.
 //!
 //! ```text
 //!   webhook, APIService ─► Service ─► workload ─► pod ─► image, config, PVC, node, scheduler, container
@@ -7,19 +7,21 @@
 //!   upgrade ─► voters, drains         node ─► node conditions
 //! ```
 //!
-//! A diagnosis follows the arrows and reports the root cause. The crate is pure: the caller supplies the objects and the time, and no state
-//! is kept between runs. Healthy objects are only partially parsed (`summary`); unhealthy ones are parsed in full, with their Events.
+//! A diagnosis follows the arrows and reports the root cause. The crate is pure: the caller supplies the objects and
+//! the time, and no state is kept between runs. Healthy objects are only partially parsed (`summary`); unhealthy ones
+//! are parsed in full, with their Events.
 //!
-//! Three rules hold for all objects. A running workload must also be able to start a new pod (`next_pod`). What nodes observe, such as
-//! sockets, restarts and responses, outweighs what manifests declare. Where the cause is unknown, the diagnosis points to the evidence: a
-//! log, the changes of the latest revision, or Warning Events.
+//! Three rules hold for all objects. A running workload must also be able to start a new pod (`next_pod`). What nodes
+//! observe, such as sockets, restarts and responses, outweighs what manifests declare. Where the cause is unknown, the
+//! diagnosis points to the evidence: a log, the changes of the latest revision, or Warning Events.
 //!
 //! [`service_path`] uses the same approach to find where a pod's connections to a Service are dropped.
 //!
-//! Components report their problems as the types of [`podium_types::problem`]. Other messages are quoted under a generic [`Reason`].
+//! Components report their problems as the types of [`podium_types::problem`]. `messages` parses the few details that
+//! have no such type. Other messages are quoted under a generic [`Reason`].
 //!
-//! The diagnosis of a namespace uses only its own objects and the health of its pods' nodes. Anything else requires [cluster-wide read
-//! access](DiagnosisContext::sees_all).
+//! The diagnosis of a namespace uses only its own objects and the health of its pods' nodes. Anything else requires
+//! [cluster-wide read access](DiagnosisContext::sees_all).
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -36,10 +38,12 @@ mod ingress;
 mod load_balancer;
 mod machines;
 mod manifest;
+mod messages;
 mod namespace;
 mod network_policy;
 mod next_pod;
 mod node;
+mod objects;
 pub mod plan;
 mod pod;
 mod pvc;
@@ -101,7 +105,8 @@ pub struct DiagnosisContext<'a> {
     pub now: Timestamp,
     /// Whether the user may see machines and all namespaces.
     pub sees_all: bool,
-    /// Set if the store has no Raft leader: since when, and which voters are missing. The cluster state is then the last known one.
+    /// Set if the store has no Raft leader: since when, and which voters are missing. The cluster state is then the
+    /// last known one.
     pub leaderless: Option<(Timestamp, &'a str)>,
     /// Whether the store rejects new objects.
     pub store_is_full: bool,
@@ -135,37 +140,42 @@ impl DiagnosisContext<'_> {
     /// Lists the problems in a namespace, or in the entire cluster if `namespace` is empty.
     #[must_use]
     pub fn survey(self, namespace: &str) -> TroubleReport {
-        let (cache, mut survey) = (ObjectCache::new(self), TroubleReport::default());
-        let home = if namespace.is_empty() { SYSTEM } else { namespace };
-        survey.add(cluster::cluster_wide(&cache, home));
-        if self.sees_all && home == SYSTEM {
+        let cache = ObjectCache::new(self);
+        let mut report = TroubleReport::default();
+        // Problems of cluster-scoped objects are listed in one namespace.
+        let listed_in = if namespace.is_empty() { SYSTEM } else { namespace };
+        report.add(cluster::check_cluster_wide(&cache, listed_in));
+        if self.sees_all && listed_in == SYSTEM {
             let mut troubles = identity::check_all(&cache);
-            troubles.extend(node::all(&cache));
+            troubles.extend(node::diagnose_all(&cache));
             troubles.extend(machines::check_all(&cache));
             troubles.extend(cluster::find_deleted_voters(&cache));
             troubles.extend(certificate::check_authority(&cache));
-            troubles.extend(stalled::all(&cache, ""));
+            troubles.extend(stalled::diagnose_all(&cache, ""));
             troubles.extend([
-                capacity::pod_network(&cache),
-                cluster::upgrade(&cache),
-                backup::plan(&cache),
+                capacity::diagnose_pod_network(&cache),
+                cluster::diagnose_upgrade(&cache),
+                backup::diagnose(&cache),
             ]);
-            troubles.extend(extension::all(&cache));
+            troubles.extend(extension::diagnose_all(&cache));
             troubles.retain(Trouble::is_wrong);
-            survey.add(acknowledgement::apply(&cache, troubles));
+            report.add(acknowledgement::apply(&cache, troubles));
         }
         if namespace.is_empty() {
-            for it in cache.summaries(&resources::NAMESPACES, None) {
-                survey.add(NamespaceView::new(&cache, it.name()).all());
-                survey.add(acknowledgement::apply(&cache, stalled::all(&cache, it.name())));
+            for summary in cache.summaries(&resources::NAMESPACES, None) {
+                report.add(NamespaceView::new(&cache, summary.name()).diagnose_all());
+                report.add(acknowledgement::apply(
+                    &cache,
+                    stalled::diagnose_all(&cache, summary.name()),
+                ));
             }
         } else {
-            survey.add(NamespaceView::new(&cache, namespace).all());
-            survey.add(acknowledgement::apply(&cache, stalled::all(&cache, namespace)));
+            report.add(NamespaceView::new(&cache, namespace).diagnose_all());
+            report.add(acknowledgement::apply(&cache, stalled::diagnose_all(&cache, namespace)));
         }
-        survey.add(cache.report_unreadable(home));
-        survey.sort_and_truncate();
-        survey
+        report.add(cache.report_unreadable(listed_in));
+        report.sort_and_truncate();
+        report
     }
 
     /// Diagnoses one object, even a healthy one, by its Trouble name (`pod.web-1`).
@@ -173,37 +183,36 @@ impl DiagnosisContext<'_> {
     /// # Errors
     /// If there is no diagnosis, or the user may not see it.
     pub fn at(self, namespace: &str, name: &str) -> Result<Trouble, LookupError> {
-        let object = name.split_once(':').map_or(name, |(object, _)| object);
-        let is_main = object == name;
-        let (kind, object) = object.split_once('.').ok_or(LookupError::NotFound)?;
+        // A suffix after a colon selects one of the object's further diagnoses.
+        let main_name = name.split_once(':').map_or(name, |(main_name, _suffix)| main_name);
+        let is_main = main_name == name;
+        let (kind, object_name) = main_name.split_once('.').ok_or(LookupError::NotFound)?;
         let cache = ObjectCache::new(self);
         let view = NamespaceView::new(&cache, namespace);
-        let mut troubles = self.diagnose_object(&view, kind, object)?;
+        let mut troubles = self.diagnose_object(&view, kind, object_name)?;
         let position = if is_main {
-            let positions = 0..troubles.len();
-            positions.min_by_key(|position| {
-                (troubles[*position].is_hint, troubles[*position].is_acknowledged)
-            })
+            find_main_position(&troubles)
         } else {
             troubles.iter().position(|trouble| trouble.name == name)
         };
-        let found = position.map(|position| troubles.remove(position));
-        if view.is_spent() {
-            let diagnosis = view.incomplete();
-            let about = found.map_or_else(|| diagnosis.about.clone(), |trouble| trouble.about);
-            return Ok(Trouble { name: name.to_owned(), about, ..diagnosis });
+        let requested = position.map(|position| troubles.remove(position));
+        if view.is_over_budget() {
+            let incomplete = view.report_incomplete();
+            let about = requested.map_or_else(|| incomplete.about.clone(), |trouble| trouble.about);
+            return Ok(Trouble { name: name.to_owned(), about, ..incomplete });
         }
-        let mut found = found.ok_or(LookupError::NotFound)?;
+        let mut trouble = requested.ok_or(LookupError::NotFound)?;
         if is_main {
-            related::attach(&view, &mut found, troubles);
+            related::attach(&view, &mut trouble, troubles);
         }
         // Without a leader, an object that looks healthy may have failed since, and a waiting one cannot progress.
-        Ok(match cluster::no_quorum(&cache).filter(|_| found.severity >= Severity::Waiting) {
-            Some(lost) => {
-                Trouble { name: found.name, namespace: found.namespace, about: found.about, ..lost }
-            }
-            None => found,
-        })
+        if trouble.severity >= Severity::Waiting
+            && let Some(no_quorum) = cluster::check_quorum(&cache)
+        {
+            let Trouble { name, namespace, about, .. } = trouble;
+            return Ok(Trouble { name, namespace, about, ..no_quorum });
+        }
+        Ok(trouble)
     }
 
     /// Returns all diagnoses of one object, as a list would show them.
@@ -213,9 +222,9 @@ impl DiagnosisContext<'_> {
         kind: &str,
         name: &str,
     ) -> Result<Vec<Trouble>, LookupError> {
-        let found = self.find(view, kind, name)?;
-        let mut troubles = stalled::one(view.cache, view.name, kind, name);
-        troubles.extend(found);
+        let kind_troubles = self.run_kind_checks(view, kind, name)?;
+        let mut troubles = stalled::diagnose_one(view.cache, view.name, kind, name);
+        troubles.extend(kind_troubles);
         if !troubles.iter().any(Trouble::is_wrong) {
             troubles.extend(warning_events::diagnose_one(view, kind, name));
         }
@@ -223,72 +232,69 @@ impl DiagnosisContext<'_> {
     }
 
     /// Runs the checks of one kind, and returns the most severe diagnosis first.
-    fn find(
+    fn run_kind_checks(
         self,
         view: &NamespaceView<'_>,
         kind: &str,
         name: &str,
     ) -> Result<Vec<Trouble>, LookupError> {
-        let NamespaceView { cache, name: namespace, .. } = *view;
         let is_cluster_scoped =
             matches!(kind, "backupplan" | "cluster" | "clusterupgrade" | "machine" | "node")
                 || extension::is_kind(kind);
         Ok(match kind {
             _ if is_cluster_scoped && !self.sees_all => return Err(LookupError::Hidden),
-            _ if is_cluster_scoped && namespace != SYSTEM => Vec::new(),
-            "backupplan" => {
-                Some(backup::plan(cache)).into_iter().filter(|it| it.about.name == name).collect()
+            _ if is_cluster_scoped && view.name != SYSTEM => Vec::new(),
+            _ if is_cluster_scoped => diagnose_cluster_scoped(view.cache, kind, name),
+            "namespace" => {
+                let trouble = view.diagnose_namespace();
+                if name == view.name { trouble.into_iter().collect() } else { Vec::new() }
             }
-            "cluster" => cluster::part(cache, name)
-                .or_else(|| {
-                    machines::check_all(cache)
-                        .into_iter()
-                        .find(|trouble| trouble.about.name == name)
-                })
-                .into_iter()
-                .collect(),
-            "clusterupgrade" => Some(cluster::upgrade(cache))
-                .into_iter()
-                .filter(|it| it.about.name == name)
-                .collect(),
-            "machine" | "node" => {
-                let mut troubles = node::one(cache, name);
-                troubles.extend(
-                    machines::check_all(cache)
-                        .into_iter()
-                        .filter(|trouble| trouble.about.name == name),
-                );
-                troubles.sort_by_key(|trouble| trouble.severity);
+            "persistentvolumeclaim" => pvc::diagnose_one(view, name).into_iter().collect(),
+            "horizontalpodautoscaler" | "rolebinding" | "serviceaccount" => {
+                let mut troubles = references::diagnose_all(view);
+                troubles.retain(|trouble| trouble.name == format!("{kind}.{name}"));
                 troubles
             }
-            _ if is_cluster_scoped => extension::one(cache, kind, name).into_iter().collect(),
-            "namespace" => {
-                view.diagnose_namespace().into_iter().filter(|_| name == namespace).collect()
-            }
-            "persistentvolumeclaim" => pvc::one(view, name).into_iter().collect(),
-            "horizontalpodautoscaler" | "rolebinding" | "serviceaccount" => {
-                references::diagnose_all(view)
-                    .into_iter()
-                    .filter(|trouble| trouble.name == format!("{kind}.{name}"))
-                    .collect()
-            }
-            "networkpolicy" => {
-                let mut troubles = network_policy::check_limits(view);
-                troubles.extend(network_policy::check_dns(view));
-                troubles.retain(|trouble| trouble.about.name == name);
-                let healthy = view.get(resources::NETWORK_POLICIES, name).map(|_| {
-                    view.about("NetworkPolicy", name)
-                        .fine("has no known problem; `podium network trace` checks a connection")
-                });
-                troubles.into_iter().chain(healthy).collect()
-            }
-            "pod" => pod::one(view, name).into_iter().collect(),
-            "service" => service::troubles(view, name),
+            "networkpolicy" => network_policy::diagnose_one(view, name),
+            "pod" => pod::diagnose_one(view, name).into_iter().collect(),
+            "service" => service::list_troubles(view, name),
             "ingress" | "gateway" | "httproute" | "grpcroute" | "tlsroute" | "tcproute"
-            | "udproute" => ingress::one(view, kind, name),
-            _ => workload::one(view, kind, name),
+            | "udproute" => ingress::diagnose_one(view, kind, name),
+            _ => workload::diagnose_one(view, kind, name),
         })
     }
+}
+
+/// Runs the checks of a cluster-scoped kind, and returns the most severe diagnosis first.
+fn diagnose_cluster_scoped(cache: &ObjectCache<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+    let is_requested = |trouble: &Trouble| trouble.about.name == name;
+    match kind {
+        "backupplan" => [backup::diagnose(cache)].into_iter().filter(is_requested).collect(),
+        "clusterupgrade" => {
+            [cluster::diagnose_upgrade(cache)].into_iter().filter(is_requested).collect()
+        }
+        "cluster" => {
+            let trouble = cluster::diagnose_component(cache, name)
+                .or_else(|| machines::check_all(cache).into_iter().find(is_requested));
+            trouble.into_iter().collect()
+        }
+        "machine" | "node" => {
+            let mut troubles = node::diagnose_one(cache, name);
+            troubles.extend(machines::check_all(cache).into_iter().filter(is_requested));
+            troubles.sort_by_key(|trouble| trouble.severity);
+            troubles
+        }
+        _ => extension::diagnose_one(cache, kind, name).into_iter().collect(),
+    }
+}
+
+/// Picks an object's main diagnosis: the first, unless it is a hint or acknowledged and another is not.
+fn find_main_position(troubles: &[Trouble]) -> Option<usize> {
+    let (position, _) = troubles
+        .iter()
+        .enumerate()
+        .min_by_key(|(_, trouble)| (trouble.is_hint, trouble.is_acknowledged))?;
+    Some(position)
 }
 
 impl TroubleReport {
@@ -299,22 +305,23 @@ impl TroubleReport {
         }
     }
 
-    /// Sorts by severity. If the list is too long, namespaces take turns, so that one cannot push the others' diagnoses off it.
+    /// Sorts by severity. If the list is too long, namespaces take turns, so that one cannot push the others' diagnoses
+    /// off it.
     fn sort_and_truncate(&mut self) {
         self.troubles.sort_by_key(Trouble::rank);
         if self.troubles.len() <= LISTED_MAX {
             return;
         }
         let mut counts = std::collections::BTreeMap::<String, usize>::new();
-        let mut turns = Vec::new();
+        let mut numbered = Vec::new();
         for trouble in self.troubles.drain(..) {
             let count = counts.entry(trouble.namespace.clone()).or_default();
             *count += 1;
-            turns.push((*count, trouble));
+            numbered.push((*count, trouble));
         }
-        turns.sort_by_key(|(turn, _)| *turn);
-        self.more += turns.len() - LISTED_MAX;
-        self.troubles.extend(turns.into_iter().take(LISTED_MAX).map(|(_, trouble)| trouble));
+        numbered.sort_by_key(|(position_in_namespace, _)| *position_in_namespace);
+        self.more += numbered.len() - LISTED_MAX;
+        self.troubles.extend(numbered.into_iter().take(LISTED_MAX).map(|(_, trouble)| trouble));
         self.troubles.sort_by_key(Trouble::rank);
     }
 }

@@ -8,13 +8,13 @@ use podium_types::kinds::podium::machine::is_expelled;
 use podium_types::kinds::podium::machine_config_patch::{PROGRESS, PatchProgress, selects};
 use podium_types::kinds::podium::machine_operation::{MachineOperationStatus, OperationPhase};
 use podium_types::namespace::SYSTEM;
-use podium_types::object::{self, list_at};
-use podium_types::time::time_of;
+use podium_types::object;
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::summary::text;
+use crate::objects::Event;
+use crate::objects::cluster::Machine;
 use crate::trouble::{Finding, ObjectRef, Trouble, quote, shell_safe};
 
 /// Workers act on these shared settings too. Only voters read the others.
@@ -29,61 +29,54 @@ const WORKER_SETTINGS: [&str; 6] = [
 /// The Event is renewed every minute while a machine keeps trying.
 const REFUSAL_SECONDS: i64 = 180;
 
+/// The names of the machines that have each value of a setting.
+type MachinesByValue = BTreeMap<String, Vec<String>>;
+
+/// Lists refused joins, unfinished operations, unapplied config patches, and shared settings that differ.
 pub(crate) fn check_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let patches: Vec<Value> = cache.objects(&resources::MACHINE_CONFIG_PATCHES, None).collect();
     let mut troubles = find_refusals(cache);
-    troubles.extend(
-        cache
-            .objects(&resources::MACHINE_OPERATIONS, None)
-            .filter_map(|operation| check_operation(&operation)),
-    );
-    // The machines with each value of each setting.
-    let mut settings = BTreeMap::<String, BTreeMap<String, Vec<String>>>::new();
-    for machine in cache.objects(&resources::MACHINES, None).filter(|machine| !is_expelled(machine))
-    {
-        let name = object::name(&machine);
-        for (field, value) in list_at(&machine, &["status", "sharedSettings"])
-            .iter()
-            .filter_map(|setting| setting.as_str()?.split_once('='))
+    let operations = cache.objects(&resources::MACHINE_OPERATIONS, None);
+    troubles.extend(operations.filter_map(|operation| check_operation(&operation)));
+    let mut settings = BTreeMap::<String, MachinesByValue>::new();
+    let machines =
+        cache.objects(&resources::MACHINES, None).filter(|machine| !is_expelled(machine));
+    for machine in machines.map(Machine::from) {
+        let name = machine.name();
+        for (field, value) in
+            machine.status.shared_settings.iter().filter_map(|setting| setting.split_once('='))
         {
-            if machine["status"]["voter"] == true || WORKER_SETTINGS.contains(&field) {
-                settings
-                    .entry(field.to_owned())
-                    .or_default()
-                    .entry(value.to_owned())
-                    .or_default()
-                    .push(name.to_owned());
+            if machine.status.voter || WORKER_SETTINGS.contains(&field) {
+                let values = settings.entry(field.to_owned()).or_default();
+                values.entry(value.to_owned()).or_default().push(name.to_owned());
             }
         }
-        let finding = check_patches(cache, &machine, &patches);
-        troubles.extend(finding.map(|finding| {
-            finding.into_trouble(
-                &ObjectRef::new("Machine", "", name),
-                &format!("Machine {name} does not have the cluster's config"),
-            )
-        }));
+        if let Some(finding) = check_patches(cache, &machine.json, &patches) {
+            let summary = format!("Machine {name} does not have the cluster's config");
+            troubles.push(finding.into_trouble(&ObjectRef::new("Machine", "", name), &summary));
+        }
     }
-    for (field, values) in settings.iter().filter(|(_, values)| values.len() > 1) {
-        let mut groups: Vec<_> = values.iter().collect();
-        groups.sort_by_key(|(_, names)| names.len());
-        let groups: Vec<String> = groups
-            .iter()
-            .map(|(value, names)| format!("{value} on {}", names.join(", ")))
-            .collect();
-        let finding = Finding::new(
-            Reason::ConfigDrift,
-            format!("it is {}", quote(&groups.join("; "))),
-            "Set one value with `podium machine patch --all -f FILE`",
-        );
-        let about = ObjectRef::new("Cluster", "", &shell_safe(&field.to_ascii_lowercase()));
-        troubles.push(
-            finding
-                .into_trouble(&about, &format!("The machines disagree on {}", shell_safe(field))),
-        );
-    }
+    let differing = settings.iter().filter(|(_, values)| values.len() > 1);
+    troubles.extend(differing.map(|(field, values)| describe_disagreement(field, values)));
     troubles
 }
 
+/// Lists the values of a shared setting with their machines, the rarest first.
+fn describe_disagreement(field: &str, values: &MachinesByValue) -> Trouble {
+    let mut groups: Vec<_> = values.iter().collect();
+    groups.sort_by_key(|(_, names)| names.len());
+    let groups: Vec<String> =
+        groups.iter().map(|(value, names)| format!("{value} on {}", names.join(", "))).collect();
+    let finding = Finding::new(
+        Reason::ConfigDrift,
+        format!("it is {}", quote(&groups.join("; "))),
+        "Set one value with `podium machine patch --all -f FILE`",
+    );
+    let about = ObjectRef::new("Cluster", "", &shell_safe(&field.to_ascii_lowercase()));
+    finding.into_trouble(&about, &format!("The machines disagree on {}", shell_safe(field)))
+}
+
+/// Reports a running MachineOperation. It is a warning if the operation is blocked.
 fn check_operation(operation: &Value) -> Option<Trouble> {
     let name = object::name(operation);
     // An operation has no status until its controller has seen it.
@@ -110,8 +103,11 @@ fn check_operation(operation: &Value) -> Option<Trouble> {
     ))
 }
 
+/// Reports a machine that lacks a MachineConfigPatch that selects it, or whose patched fields have changed since.
 fn check_patches(cache: &ObjectCache<'_>, machine: &Value, patches: &[Value]) -> Option<Finding> {
-    patches.first()?;
+    if patches.is_empty() {
+        return None;
+    }
     let name = object::name(machine);
     let retry = format!("`kubectl annotate machine {name} {PROGRESS}-` applies its patches again");
     let Ok(progress) = PatchProgress::read(machine) else {
@@ -151,25 +147,27 @@ fn check_patches(cache: &ObjectCache<'_>, machine: &Value, patches: &[Value]) ->
     }
 }
 
+/// Lists the machines that have recently been refused when they tried to join.
 fn find_refusals(cache: &ObjectCache<'_>) -> Vec<Trouble> {
-    let events = cache
+    cache
         .summaries(&resources::EVENTS, Some(SYSTEM))
         .filter(|event| event.name().starts_with(JOIN_REFUSED))
-        .map(|event| event.parse_full());
-    let recent =
-        events.filter(|event| cache.is_within(REFUSAL_SECONDS, time_of(&event["lastTimestamp"])));
-    let report = |event: Value| {
-        let name = shell_safe(text(&event, &["involvedObject", "name"]));
-        let next = format!(
-            "Correct its name or token; if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`"
-        );
-        let finding = Finding::new(Reason::JoinRefused, quote(text(&event, &["message"])), next)
-            .since(time_of(&event["firstTimestamp"]));
-        let trouble = finding.into_trouble(
-            &ObjectRef::new("Machine", "", &name),
-            &format!("A machine named {name} cannot join"),
-        );
-        Trouble { name: format!("{}:join", trouble.name), ..trouble }
-    };
-    recent.map(report).collect()
+        .map(|event| Event::from(event.parse_full()))
+        .filter(|event| cache.is_within(REFUSAL_SECONDS, event.last_timestamp.get()))
+        .map(|event| describe_refusal(&event))
+        .collect()
+}
+
+fn describe_refusal(event: &Event) -> Trouble {
+    let name = shell_safe(&event.involved_object.name);
+    let next = format!(
+        "Correct its name or token; if it is a reinstalled {name}, run `podium machine replace {name} --reinstall`"
+    );
+    let finding = Finding::new(Reason::JoinRefused, quote(&event.message), next)
+        .since(event.first_timestamp.get());
+    let trouble = finding.into_trouble(
+        &ObjectRef::new("Machine", "", &name),
+        &format!("A machine named {name} cannot join"),
+    );
+    Trouble { name: format!("{}:join", trouble.name), ..trouble }
 }

@@ -5,67 +5,75 @@ use std::path::Path;
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
+use podium_types::LabelSelector;
 use podium_types::kind::resources::{SECRETS, SERVICES};
-use podium_types::object::{self, list_at};
-use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::summary::text;
+use crate::objects::access::Secret;
+use crate::objects::network::{PortRef, Service};
+use crate::objects::pod::{Container, EnvVar, KeySelector, VolumeMount};
+use crate::objects::workload::{Workload, decode_template_spec, find_template};
 use crate::trouble::{Finding, Severity, quote};
-use crate::{Reason, config, next_pod};
+use crate::{Reason, config};
 
 /// Limits the lookups for one workload.
 const ADDRESSES_MAX: usize = 32;
 
-pub(crate) fn find_mistake(view: &NamespaceView<'_>, workload: &Value) -> Option<Finding> {
-    let spec = find_pod_spec(workload);
-    list_containers(spec)
+/// Returns the first mistake that cannot be intended.
+pub(crate) fn find_mistake(view: &NamespaceView<'_>, workload: &Workload) -> Option<Finding> {
+    workload
+        .pod_spec()
+        .all_containers()
         .find_map(|container| {
             check_variable_order(container).or_else(|| check_byte_units(container))
         })
-        .or_else(|| check_unmounted_claims(workload, spec))
-        .or_else(|| config::check_sub_paths(view, &object::from_value(spec).ok()?))
+        .or_else(|| check_unmounted_claims(workload))
+        .or_else(|| config::check_sub_paths(view, &decode_template_spec(&workload.json)?))
         .or_else(|| check_service_name(view, workload))
 }
 
-/// Finds a one-line Secret value that ends with a newline, as `echo | base64` makes it, or a binary one. Only administrators may learn this.
-pub(crate) fn find_trailing_newline(view: &NamespaceView<'_>, workload: &Value) -> Option<Finding> {
+/// Finds a one-line Secret value that ends with a newline, as `echo | base64` makes it, or a binary one. Only
+/// administrators may learn this.
+pub(crate) fn find_trailing_newline(
+    view: &NamespaceView<'_>,
+    workload: &Workload,
+) -> Option<Finding> {
     if !view.cache.context.sees_all {
         return None;
     }
-    let variables =
-        list_containers(find_pod_spec(workload)).flat_map(|container| list_at(container, &["env"]));
-    variables.filter_map(|variable| variable["valueFrom"].get("secretKeyRef")).find_map(
-        |reference| {
-            let [name, key] = ["name", "key"].map(|field| text(reference, &[field]));
-            let secret = view.get(SECRETS, name)?;
-            let value = STANDARD.decode(text(&secret, &["data", key])).ok()?;
-            let problem = if str::from_utf8(&value).is_ok() {
-                value.strip_suffix(b"\n").filter(|line| !line.contains(&b'\n'))?;
-                "ends with a newline"
-            } else {
-                "is not text, as when plain text is written under `data`"
-            };
-            let because = format!("key {} of Secret {} {problem}", quote(key), quote(name));
-            Some(
-                Finding::new(
-                    Reason::Misconfigured,
-                    because,
-                    "Use stringData, or encode the value with `echo -n`",
-                )
-                .with(Severity::Waiting),
-            )
-        },
-    )
+    let variables = workload.pod_spec().all_containers().flat_map(|container| &container.env);
+    let mut references =
+        variables.filter_map(|variable| variable.value_from.secret_key_ref.as_ref());
+    references.find_map(|reference| check_secret_value(view, reference))
 }
 
-/// Finds an address in a container's variables or arguments that names a Service of the namespace, with a port on which it does not answer.
-pub(crate) fn find_wrong_address(view: &NamespaceView<'_>, workload: &Value) -> Option<Finding> {
-    let texts = list_containers(find_pod_spec(workload)).flat_map(|container| {
-        let values = list_at(container, &["env"]).iter().map(|variable| &variable["value"]);
-        values.chain(list_at(container, &["command"])).chain(list_at(container, &["args"]))
+/// Reports a Secret value that is binary, or is one line with a trailing newline.
+fn check_secret_value(
+    view: &NamespaceView<'_>,
+    KeySelector { name, key }: &KeySelector,
+) -> Option<Finding> {
+    let secret = Secret::from(view.get(SECRETS, name)?);
+    let value = STANDARD.decode(secret.data.get(key)?).ok()?;
+    let problem = if str::from_utf8(&value).is_err() {
+        "is not text, as when plain text is written under `data`"
+    } else if value.strip_suffix(b"\n").is_some_and(|line| !line.contains(&b'\n')) {
+        "ends with a newline"
+    } else {
+        return None;
+    };
+    let because = format!("key {} of Secret {} {problem}", quote(key), quote(name));
+    let next = "Use stringData, or encode the value with `echo -n`";
+    Some(Finding::new(Reason::Misconfigured, because, next).with_severity(Severity::Waiting))
+}
+
+/// Finds an address in a container's variables or arguments that names a Service of the namespace, with a port on which
+/// it does not answer.
+pub(crate) fn find_wrong_address(view: &NamespaceView<'_>, workload: &Workload) -> Option<Finding> {
+    let texts = workload.pod_spec().all_containers().flat_map(|container| {
+        let values = container.env.iter().map(|variable| &variable.value);
+        values.chain(&container.command).chain(&container.args)
     });
-    let words = texts.filter_map(Value::as_str).flat_map(|text| {
+    let words = texts.flat_map(|text| {
         text.split(|letter: char| !letter.is_ascii_alphanumeric() && !"-.:".contains(letter))
     });
     let addresses = words.filter_map(|word| {
@@ -78,51 +86,58 @@ pub(crate) fn find_wrong_address(view: &NamespaceView<'_>, workload: &Value) -> 
 }
 
 /// Finds a variable that names a data directory outside all mounts, in a container that has a persistent volume.
-pub(crate) fn find_unmounted_data(workload: &Value) -> Option<Finding> {
-    let spec = find_pod_spec(workload);
-    let claims = list_claim_volumes(workload, spec);
-    list_containers(spec).find_map(|container| {
-        let mounts = list_at(container, &["volumeMounts"]);
-        let claim = mounts.iter().find(|mount| claims.contains(&text(mount, &["name"])))?;
-        let variable = list_at(container, &["env"]).iter().find(|variable| {
-            let path = Path::new(text(variable, &["value"]));
-            let is_mounted = mounts.iter().any(|mount| {
-                let mount_path = Path::new(text(mount, &["mountPath"]));
-                path.starts_with(mount_path) || mount_path.starts_with(path)
-            });
-            text(variable, &["name"]).contains("DATA") && path.is_absolute() && !is_mounted
-        })?;
+pub(crate) fn find_unmounted_data(workload: &Workload) -> Option<Finding> {
+    let claims = list_claim_volumes(workload);
+    workload.pod_spec().all_containers().find_map(|container| {
+ let mounts = &container.volume_mounts;
+ let claim_mount = mounts.iter().find(|mount| claims.contains(&mount.name.as_str()))?;
+ let variable = container.env.iter().find(|variable| names_unmounted_data(variable, mounts))?;
         let because = format!(
-            "variable {} names a path outside its volumes, and what is written there is lost at a restart; the persistent volume is at {}",
-            quote(text(variable, &["name"])),
-            quote(text(claim, &["mountPath"]))
+            "variable {} names a path outside its volumes, and what is written there is lost at a restart; the \
+             persistent volume is at {}",
+            quote(&variable.name),
+            quote(&claim_mount.mount_path)
         );
         let next = "If that path has data, copy it to the volume before you correct the variable or the mountPath";
         Some(Finding::new(Reason::Misconfigured, because, next))
     })
 }
 
-fn list_claim_volumes<'a>(workload: &'a Value, spec: &'a Value) -> Vec<&'a str> {
-    let volumes = list_at(spec, &["volumes"]).iter();
-    let claims = volumes.filter(|volume| volume["persistentVolumeClaim"].is_object());
-    let templates = list_at(workload, &["spec", "volumeClaimTemplates"]).iter().map(object::name);
-    claims.map(|volume| text(volume, &["name"])).chain(templates).collect()
+/// Whether a variable seems to name a data directory that neither is in a mount nor contains one.
+fn names_unmounted_data(variable: &EnvVar, mounts: &[VolumeMount]) -> bool {
+    let path = Path::new(&variable.value);
+    let is_mounted = mounts.iter().any(|mount| {
+        let mount_path = Path::new(&mount.mount_path);
+        path.starts_with(mount_path) || mount_path.starts_with(path)
+    });
+    variable.name.contains("DATA") && path.is_absolute() && !is_mounted
 }
 
+/// Lists the names of the pod volumes that are PVCs.
+fn list_claim_volumes(workload: &Workload) -> Vec<&str> {
+    let volumes = workload.pod_spec().volumes.iter();
+    let claims = volumes.filter(|volume| volume.persistent_volume_claim.is_some());
+    claims.map(|volume| volume.name.as_str()).chain(workload.claim_template_names()).collect()
+}
+
+/// Reports that `host` is a Service of this namespace, and that connections to `port` do not reach its pods.
 fn check_address(view: &NamespaceView<'_>, host: &str, port: u16) -> Option<Finding> {
     let mut labels = host.split('.');
     let name = labels.next()?;
     if labels.next().is_some_and(|namespace| namespace != view.name) {
         return None;
     }
-    let service = view.get(SERVICES, name)?;
-    let ports = list_at(&service, &["spec", "ports"]);
-    let listed = ports.iter().find(|listed| listed["port"] == port);
-    let problem = if service["spec"]["clusterIP"] == "None" {
-        let target = listed?["targetPort"].as_u64().filter(|target| *target != u64::from(port))?;
+    let service = view.service(name)?;
+    let service_port = service.find_port(&PortRef::Number(port));
+    let problem = if service.is_headless() {
+        let target = match service_port?.target_port {
+            PortRef::Number(target) if target != port => target,
+            _ => return None,
+        };
         format!("is headless, so it does not map that port to the pods' port {target}")
-    } else if listed.is_none() && service["spec"]["type"] != "ExternalName" {
-        let numbers: Vec<String> = ports.iter().map(|listed| listed["port"].to_string()).collect();
+    } else if service_port.is_none() && !service.is_external_name() {
+        let numbers: Vec<String> =
+            service.spec.ports.iter().map(|listed| listed.port.to_string()).collect();
         format!("has only port {}", quote(&numbers.join(", ")))
     } else {
         return None;
@@ -136,9 +151,9 @@ fn check_address(view: &NamespaceView<'_>, host: &str, port: u16) -> Option<Find
 }
 
 /// The suffix `m` means a thousandth, also of a byte.
-fn check_byte_units(container: &Value) -> Option<Finding> {
+fn check_byte_units(container: &Container) -> Option<Finding> {
     ["memory", "ephemeral-storage"].into_iter().find_map(|resource| {
-        let limit = text(container, &["resources", "limits", resource]);
+        let limit = container.resources.find_limit(resource)?;
         let millibytes: u64 = limit.strip_suffix('m')?.parse().ok()?;
         let because = format!("its {resource} limit {limit} is in thousandths of a byte");
         let next = format!("Write {millibytes}Mi for mebibytes");
@@ -146,17 +161,18 @@ fn check_byte_units(container: &Value) -> Option<Finding> {
     })
 }
 
-fn check_unmounted_claims(workload: &Value, spec: &Value) -> Option<Finding> {
+/// Reports a persistent volume that no container mounts or uses as a block device.
+fn check_unmounted_claims(workload: &Workload) -> Option<Finding> {
     // A stack's pod lists the claims of its neighbors, so that all are bound on one node.
-    if object::label(workload, "podium.dev/stack").is_some() {
+    if workload.label("podium.dev/stack").is_some() {
         return None;
     }
-    let mut names = list_claim_volumes(workload, spec).into_iter();
-    let uses = list_containers(spec).flat_map(|container| {
-        list_at(container, &["volumeMounts"]).iter().chain(list_at(container, &["volumeDevices"]))
-    });
-    let used: BTreeSet<&str> = uses.map(|mount| text(mount, &["name"])).collect();
-    let unmounted = names.find(|name| !used.contains(name))?;
+    let mut used = BTreeSet::new();
+    for container in workload.pod_spec().all_containers() {
+        used.extend(container.volume_mounts.iter().map(|mount| mount.name.as_str()));
+        used.extend(container.volume_devices.iter().map(|device| device.name.as_str()));
+    }
+    let unmounted = list_claim_volumes(workload).into_iter().find(|name| !used.contains(name))?;
     let because = format!(
         "no container mounts its persistent volume {}, so no data is stored there",
         quote(unmounted)
@@ -165,35 +181,20 @@ fn check_unmounted_claims(workload: &Value, spec: &Value) -> Option<Finding> {
     Some(Finding::new(Reason::Misconfigured, because, next))
 }
 
-fn find_pod_spec(workload: &Value) -> &Value {
-    &next_pod::find_template(workload)["spec"]
-}
-
-fn list_containers(spec: &Value) -> impl Iterator<Item = &Value> {
-    list_at(spec, &["initContainers"]).iter().chain(list_at(spec, &["containers"]))
-}
-
-fn check_variable_order(container: &Value) -> Option<Finding> {
+/// Reports a variable whose value refers to one that is defined later in `env`.
+fn check_variable_order(container: &Container) -> Option<Finding> {
     // These come first, and may define the variable too.
-    if !list_at(container, &["envFrom"]).is_empty() {
+    if !container.env_from.is_empty() {
         return None;
     }
-    let variables = list_at(container, &["env"]);
-    let first_positions: BTreeMap<&str, usize> = variables
-        .iter()
-        .enumerate()
-        .rev()
-        .map(|(position, variable)| (text(variable, &["name"]), position))
-        .collect();
-    variables.iter().enumerate().find_map(|(position, variable)| {
-        let unescaped = text(variable, &["value"]).split("$$");
-        let mut references = unescaped
-            .flat_map(|part| part.split("$(").skip(1))
-            .filter_map(|rest| rest.split_once(')'));
-        let (later, _) = references.find(|(name, _)| {
-            first_positions.get(name).is_some_and(|defined| *defined > position)
-        })?;
-        let name = quote(text(variable, &["name"]));
+    let mut first_positions = BTreeMap::new();
+    for (position, variable) in container.env.iter().enumerate() {
+        first_positions.entry(variable.name.as_str()).or_insert(position);
+    }
+    container.env.iter().enumerate().find_map(|(position, variable)| {
+        let later = list_expansions(&variable.value)
+            .find(|name| first_positions.get(name).is_some_and(|defined| *defined > position))?;
+        let name = quote(&variable.name);
         let because = format!(
             "variable {name} uses $({}) before it is defined, so it is not expanded",
             quote(later)
@@ -202,23 +203,28 @@ fn check_variable_order(container: &Value) -> Option<Finding> {
     })
 }
 
-/// A StatefulSet without any headless Service needs no DNS names, and is not reported.
-fn check_service_name(view: &NamespaceView<'_>, workload: &Value) -> Option<Finding> {
-    let name = workload["spec"]["serviceName"].as_str().filter(|name| !name.is_empty())?;
-    if view.get(SERVICES, name).is_some() || !view.cache.try_charge_search() {
+/// Lists the names in each `$(NAME)` of a value. `$$` is an escaped dollar sign.
+fn list_expansions(value: &str) -> impl Iterator<Item = &str> {
+    let after_openings = value.split("$$").flat_map(|part| part.split("$(").skip(1));
+    after_openings.filter_map(|rest| rest.split_once(')').map(|(name, _)| name))
+}
+
+/// Reports a StatefulSet whose `serviceName` does not exist, although another headless Service selects its pods. A
+/// StatefulSet without any headless Service needs no DNS names, and is not reported.
+fn check_service_name(view: &NamespaceView<'_>, workload: &Workload) -> Option<Finding> {
+    let name = &workload.spec.service_name;
+    if name.is_empty() || view.get(SERVICES, name).is_some() || !view.cache.try_charge_search() {
         return None;
     }
-    let labels = &workload["spec"]["template"]["metadata"]["labels"];
-    let headless = view.cache.objects(&SERVICES, Some(view.name)).find(|service| {
-        let selector = service["spec"]["selector"].as_object();
-        service["spec"]["clusterIP"] == "None"
-            && selector
-                .is_some_and(|selector| selector.iter().all(|(key, value)| labels[key] == *value))
+    let template = find_template(&workload.json);
+    let mut services = view.cache.objects(&SERVICES, Some(view.name)).map(Service::from);
+    let headless = services.find(|service| {
+        service.is_headless() && LabelSelector::from_map(&service.spec.selector).matches(template)
     })?;
     let because = format!(
         "its serviceName is {}, but its headless Service is {}, so its pods have no DNS names",
         quote(name),
-        object::name(&headless)
+        headless.name()
     );
     Some(Finding::new(
         Reason::Misconfigured,

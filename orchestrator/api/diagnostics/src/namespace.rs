@@ -1,26 +1,31 @@
-//! The context of one `podium why` request, which caches the objects that it reads and limits how much it may read. Also diagnoses a
-//! namespace as a whole.
+//! The context of one `podium why` request, which caches the objects that it reads and limits how much it may read.
+//! Also diagnoses a namespace as a whole.
 
 use std::cell::{Cell, OnceCell, RefCell};
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use podium_types::kind::resources;
-use podium_types::object::{self, list_at};
-use podium_types::time::time_of;
+use podium_types::object;
 use podium_types::{GroupResource, ObjectKey};
 use serde_json::Value;
 
-use crate::summary::{ObjectSummary, mentions, text, true_condition};
+use crate::objects::Event;
+use crate::objects::cluster::{Namespace, Node};
+use crate::objects::network::Service;
+use crate::objects::pod::Pod;
+use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{
-    DiagnosisContext, Reason, acknowledgement, config, ingress, pod, pvc, service, warning_events,
-    workload,
+    DiagnosisContext, Reason, acknowledgement, config, ingress, messages, pod, pvc, service,
+    warning_events, workload,
 };
 
-/// Maximum scans of all nodes or all pods per diagnostic run. Scans only add detail; a diagnosis is correct without them.
+/// Maximum scans of all nodes or all pods per diagnostic run. Scans only add detail; a diagnosis is correct without
+/// them.
 const SEARCHES_MAX: u32 = 32;
-/// Maximum bytes of JSON that one diagnostic run parses per namespace (the parse budget). Covers objects that may be read repeatedly.
+/// Maximum bytes of JSON that one diagnostic run parses per namespace (the parse budget). Covers objects that may be
+/// read repeatedly.
 const PARSED_BYTES_MAX: usize = 32 << 20;
 /// Cost of a substring search: this many searched bytes count as one byte of the parse budget.
 const SEARCHED_PER_PARSED: usize = 8;
@@ -54,7 +59,7 @@ pub(crate) struct NamespaceView<'a> {
     pub(crate) cache: &'a ObjectCache<'a>,
     pub(crate) name: &'a str,
     pods: OnceCell<OwnerIndex<'a>>,
-    sets: OnceCell<OwnerIndex<'a>>,
+    replica_sets: OnceCell<OwnerIndex<'a>>,
     jobs: OnceCell<OwnerIndex<'a>>,
     revisions: OnceCell<OwnerIndex<'a>>,
     pub(crate) slices: OnceCell<BTreeMap<&'a str, service::Slices<'a>>>,
@@ -117,7 +122,7 @@ impl<'a> ObjectCache<'a> {
         let resource = resource.clone();
         self.stored(&resource, namespace)
             .into_iter()
-            .filter_map(move |bytes| self.note_unreadable(&resource, ObjectSummary::at(bytes)))
+            .filter_map(move |bytes| self.note_unreadable(&resource, ObjectSummary::parse(bytes)))
     }
 
     /// Parses objects lazily, so that they are never all in memory.
@@ -149,9 +154,10 @@ impl<'a> ObjectCache<'a> {
         ))
     }
 
-    /// Whether the namespace's parse budget is exhausted. Later findings in that namespace may be wrong and are not reported.
+    /// Whether the namespace's parse budget is exhausted. Later findings in that namespace may be wrong and are not
+    /// reported.
     pub(crate) fn is_over_budget(&self, namespace: &str) -> bool {
-        self.parsed.borrow().get(namespace).is_some_and(|it| *it > PARSED_BYTES_MAX)
+        self.parsed.borrow().get(namespace).is_some_and(|bytes| *bytes > PARSED_BYTES_MAX)
     }
 
     /// Counts one scan of all nodes or pods against the per-run limit. Returns false if the limit is reached.
@@ -178,7 +184,7 @@ impl<'a> NamespaceView<'a> {
             cache,
             name,
             pods: OnceCell::new(),
-            sets: OnceCell::new(),
+            replica_sets: OnceCell::new(),
             jobs: OnceCell::new(),
             revisions: OnceCell::new(),
             slices: OnceCell::new(),
@@ -197,40 +203,54 @@ impl<'a> NamespaceView<'a> {
     }
 
     /// Reads a Node, and charges its size to this namespace's parse budget.
-    pub(crate) fn node(&self, name: &str) -> Option<Value> {
-        self.get_cluster_scoped(resources::NODES, name)
+    pub(crate) fn node(&self, name: &str) -> Option<Node> {
+        self.get_cluster_scoped(resources::NODES, name).map(Node::from)
     }
 
-    /// Reads a cluster-scoped object, such as a PersistentVolume or a StorageClass, and charges its size to this namespace's parse budget.
+    pub(crate) fn pod(&self, name: &str) -> Option<Pod> {
+        self.get(resources::PODS, name).map(Pod::from)
+    }
+
+    pub(crate) fn service(&self, name: &str) -> Option<Service> {
+        self.get(resources::SERVICES, name).map(Service::from)
+    }
+
+    /// Reads a cluster-scoped object, such as a PersistentVolume or a StorageClass, and charges its size to this
+    /// namespace's parse budget.
     pub(crate) fn get_cluster_scoped(&self, resource: GroupResource, name: &str) -> Option<Value> {
         self.read(&ObjectKey::new(resource, "", name).storage_key())
     }
 
     /// Parses the full object, or returns `None` if the namespace's parse budget is exhausted.
-    pub(crate) fn parse_within_budget(&self, partial: &ObjectSummary<'_>) -> Option<Value> {
-        self.try_charge(partial.size()).then(|| partial.parse_full())
+    pub(crate) fn parse_within_budget<T: From<Value>>(
+        &self,
+        summary: &ObjectSummary<'_>,
+    ) -> Option<T> {
+        self.try_charge(summary.size()).then(|| summary.parse_full().into())
     }
 
     fn read(&self, key: &str) -> Option<Value> {
-        let bytes = self.cache.context.state.get(key).filter(|it| self.try_charge(it.len()))?;
+        let bytes =
+            self.cache.context.state.get(key).filter(|bytes| self.try_charge(bytes.len()))?;
         serde_json::from_slice(bytes).ok()
     }
 
-    /// Charges `bytes` to the namespace's parse budget. Returns false, now and on every later call, if the budget is exhausted.
+    /// Charges `bytes` to the namespace's parse budget. Returns false, now and on every later call, if the budget is
+    /// exhausted.
     fn try_charge(&self, bytes: usize) -> bool {
-        let mut all = self.cache.parsed.borrow_mut();
-        let parsed = all.entry(self.name.to_owned()).or_default();
+        let mut by_namespace = self.cache.parsed.borrow_mut();
+        let parsed = by_namespace.entry(self.name.to_owned()).or_default();
         *parsed = parsed.saturating_add(bytes);
         *parsed <= PARSED_BYTES_MAX
     }
 
     /// Whether this namespace's parse budget is exhausted. See [`ObjectCache::is_over_budget`].
-    pub(crate) fn is_spent(&self) -> bool {
+    pub(crate) fn is_over_budget(&self) -> bool {
         self.cache.is_over_budget(self.name)
     }
 
     /// The diagnosis that reports an exhausted parse budget.
-    pub(crate) fn incomplete(&self) -> Trouble {
+    pub(crate) fn report_incomplete(&self) -> Trouble {
         let about = ObjectRef::new("Namespace", "", self.name);
         let finding = Finding::new(
             Reason::Incomplete,
@@ -246,87 +266,99 @@ impl<'a> NamespaceView<'a> {
     }
 
     pub(crate) fn pods(&self) -> &OwnerIndex<'a> {
-        self.pods.get_or_init(|| self.owned(&resources::PODS))
+        self.pods.get_or_init(|| self.index_by_owner(&resources::PODS))
     }
 
-    pub(crate) fn sets(&self) -> &OwnerIndex<'a> {
-        self.sets.get_or_init(|| self.owned(&resources::REPLICA_SETS))
+    pub(crate) fn replica_sets(&self) -> &OwnerIndex<'a> {
+        self.replica_sets.get_or_init(|| self.index_by_owner(&resources::REPLICA_SETS))
     }
 
     pub(crate) fn jobs(&self) -> &OwnerIndex<'a> {
-        self.jobs.get_or_init(|| self.owned(&resources::JOBS))
+        self.jobs.get_or_init(|| self.index_by_owner(&resources::JOBS))
     }
 
     pub(crate) fn revisions(&self) -> &OwnerIndex<'a> {
-        self.revisions.get_or_init(|| self.owned(&resources::CONTROLLER_REVISIONS))
+        self.revisions.get_or_init(|| self.index_by_owner(&resources::CONTROLLER_REVISIONS))
     }
 
-    fn owned(&self, resource: &GroupResource) -> OwnerIndex<'a> {
-        let mut owned = OwnerIndex::new();
-        for partial in self.cache.summaries(resource, Some(self.name)) {
-            let (kind, name) = partial.owner().unwrap_or_default();
+    fn index_by_owner(&self, resource: &GroupResource) -> OwnerIndex<'a> {
+        let mut index = OwnerIndex::new();
+        for summary in self.cache.summaries(resource, Some(self.name)) {
+            let (kind, name) = summary.owner().unwrap_or_default();
             let owner = (kind.to_owned(), name.to_owned());
-            owned.entry(owner).or_default().push(partial);
+            index.entry(owner).or_default().push(summary);
         }
-        owned
+        index
     }
 
-    /// Returns the object's newest Event that has this reason and satisfies `fits`. Event names start with the object's name, so a prefix
-    /// lookup suffices.
-    pub(crate) fn latest_event(
+    /// Returns the object's newest Event that has this reason.
+    pub(crate) fn latest_event(&self, subject: &Value, reason: &str) -> Option<EventSummary> {
+        self.latest_event_where(subject, reason, |_| true)
+    }
+
+    /// Returns the object's newest Event that has this reason and satisfies `predicate`. The search is charged to the
+    /// parse budget.
+    pub(crate) fn latest_event_where(
         &self,
-        of: &Value,
+        subject: &Value,
         reason: &str,
-        fits: impl Fn(&Value) -> bool,
+        predicate: impl Fn(&Event) -> bool,
     ) -> Option<EventSummary> {
-        if self.is_spent() {
+        if self.is_over_budget() {
             return None;
         }
-        let name = object::name(of);
-        let begins = name.get(..EVENT_NAME_BYTES).map_or_else(|| format!("{name}."), str::to_owned);
-        let prefix = ObjectKey::prefix(&resources::EVENTS, Some(self.name)) + &begins;
-        let stored = self.cache.context.state.under(&prefix, EVENTS_MAX);
-        let events =
-            stored.into_iter().take_while(|it| self.try_charge(it.len() / SEARCHED_PER_PARSED));
-        let events = events.filter(|it| mentions(it, reason) && self.try_charge(it.len()));
-        let events = events.filter_map(|it| serde_json::from_slice::<Value>(it).ok());
-        let is_meant = |it: &Value| {
-            it["reason"] == reason && it["involvedObject"]["uid"] == object::uid(of) && fits(it)
-        };
-        let latest_event = events.filter(is_meant).map(|it| EventSummary {
-            message: text(&it, &["message"]).to_owned(),
-            first: time_of(&it["firstTimestamp"]),
-            last: time_of(&it["lastTimestamp"]),
-        });
-        latest_event.max_by_key(|it| (it.last, it.first))
+        // Event names start with the object's name, which is shortened if it is very long.
+        let name = object::name(subject);
+        let name_prefix =
+            name.get(..EVENT_NAME_BYTES).map_or_else(|| format!("{name}."), str::to_owned);
+        let key_prefix = ObjectKey::prefix(&resources::EVENTS, Some(self.name)) + &name_prefix;
+        let stored = self.cache.context.state.under(&key_prefix, EVENTS_MAX).into_iter();
+        let events = stored
+            .take_while(|bytes| self.try_charge(bytes.len() / SEARCHED_PER_PARSED))
+            .filter(|bytes| mentions(bytes, reason) && self.try_charge(bytes.len()))
+            .filter_map(Event::parse);
+        events
+            .filter(|event| {
+                event.reason == reason && event.involved_object.uid == object::uid(subject)
+            })
+            .filter(predicate)
+            .map(|event| EventSummary {
+                message: event.message,
+                first: event.first_timestamp.get(),
+                last: event.last_timestamp.get(),
+            })
+            .max_by_key(|event| (event.last, event.first))
     }
 
     /// Lists the problems in this namespace. For a terminating namespace, reports only the termination.
-    pub(crate) fn all(&self) -> Vec<Trouble> {
+    pub(crate) fn diagnose_all(&self) -> Vec<Trouble> {
         let namespace = self.cache.get(resources::NAMESPACES, "", self.name);
-        if let Some(ending) = namespace.and_then(|it| self.ending(&it)) {
-            return vec![ending];
+        if let Some(termination) = namespace.and_then(|json| self.check_termination(&json.into())) {
+            return vec![termination];
         }
-        let mut all = workload::all(self);
-        all.extend(service::all(self));
-        all.extend(pvc::all(self));
-        all.extend(ingress::all(self));
-        all.extend(crate::network_policy::check_dns(self));
-        all.extend(crate::network_policy::check_limits(self));
-        all.extend(crate::references::diagnose_all(self));
-        all.retain(Trouble::is_wrong);
-        all.extend(warning_events::list_unexplained(self, &all));
-        let mut all = crate::trouble::merge_by_cause(acknowledgement::apply(self.cache, all));
-        all.extend(self.is_spent().then(|| self.incomplete()));
-        all
+        let mut troubles = workload::diagnose_all(self);
+        troubles.extend(service::diagnose_all(self));
+        troubles.extend(pvc::diagnose_all(self));
+        troubles.extend(ingress::diagnose_all(self));
+        troubles.extend(crate::network_policy::check_dns(self));
+        troubles.extend(crate::network_policy::check_limits(self));
+        troubles.extend(crate::references::diagnose_all(self));
+        troubles.retain(Trouble::is_wrong);
+        troubles.extend(warning_events::list_unexplained(self, &troubles));
+        let mut troubles =
+            crate::trouble::merge_by_cause(acknowledgement::apply(self.cache, troubles));
+        if self.is_over_budget() {
+            troubles.push(self.report_incomplete());
+        }
+        troubles
     }
 
     /// Diagnoses the Namespace by its most severe problem.
     pub(crate) fn diagnose_namespace(&self) -> Option<Trouble> {
         let namespace = self.cache.get(resources::NAMESPACES, "", self.name)?;
         let about = ObjectRef::new("Namespace", "", self.name);
-        let diagnosis = self.ending(&namespace).unwrap_or_else(|| {
-            let troubles = self.all().into_iter();
+        let diagnosis = self.check_termination(&namespace.into()).unwrap_or_else(|| {
+            let troubles = self.diagnose_all().into_iter();
             let troubles = troubles.filter(|trouble| !trouble.is_hint && !trouble.is_acknowledged);
             match troubles.min_by_key(Trouble::rank) {
                 Some(worst) => worst.into_finding().into_trouble(&about, &format!("In {about}")),
@@ -336,60 +368,69 @@ impl<'a> NamespaceView<'a> {
         Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
     }
 
-    fn ending(&self, namespace: &Value) -> Option<Trouble> {
-        let since = Some(object::deletion_timestamp(namespace)?);
-        let message_of =
-            |kind| true_condition(namespace, kind).map(|it| quote(text(it, &["message"])));
-        let own = list_at(namespace, &["spec", "finalizers"]).iter().filter_map(Value::as_str);
-        let own: Vec<&str> =
-            own.chain(object::finalizers(namespace)).filter(|it| *it != "kubernetes").collect();
-        let finding = match (
-            message_of("NamespaceFinalizersRemaining"),
-            message_of("NamespaceContentRemaining"),
-        ) {
-            (Some(held), left) => {
-                let list = |it: &str| it.split_once(": ").map_or(it, |it| it.1).to_owned();
-                let left = left.map(|it| format!(" ({})", list(&it))).unwrap_or_default();
-                finalizers(&format!("{}{left}", list(&held)))
-            }
-            (None, None) if !own.is_empty() => finalizers(&own.join(", ")),
-            (None, left) => {
-                let next = format!("Wait; `kubectl get all -n {}` shows what is left", self.name);
-                Finding::new(
-                    Reason::Ending,
-                    left.unwrap_or_else(|| "its contents are being deleted".to_owned()),
-                    next,
-                )
-            }
+    /// Explains what a terminating namespace is waiting for.
+    fn check_termination(&self, namespace: &Namespace) -> Option<Trouble> {
+        let deleted_at = namespace.deletion_timestamp()?;
+        let finding = match namespace.status.conditions.find_true("NamespaceDeletionContentFailure")
+        {
+            Some(failure) => crate::rejected_pods::explain_deletion(self, &quote(&failure.message)),
+            None => explain_remaining_content(self.name, namespace),
         };
-        let failure = message_of("NamespaceDeletionContentFailure");
-        let finding = failure
-            .map_or(finding, |message| crate::rejected_pods::explain_deletion(self, &message));
         // Allow extra time for the pods to terminate.
-        let severity = self.cache.severity_after_grace(2 * DELETION_GRACE_SECONDS, since);
+        let severity =
+            self.cache.severity_after_grace(2 * DELETION_GRACE_SECONDS, Some(deleted_at));
         let about = ObjectRef::new("Namespace", "", self.name);
         let diagnosis = finding
-            .with(severity)
-            .since(since)
+            .with_severity(severity)
+            .since(Some(deleted_at))
             .into_trouble(&about, &format!("{about} is still terminating"));
         Some(Trouble { namespace: self.name.to_owned(), ..diagnosis })
     }
 }
 
+/// Names the finalizers or objects that remain in a terminating namespace, or else its own finalizers.
+fn explain_remaining_content(name: &str, namespace: &Namespace) -> Finding {
+    let conditions = &namespace.status.conditions;
+    let content = conditions
+        .find_true("NamespaceContentRemaining")
+        .map(|condition| quote(&condition.message));
+    if let Some(condition) = conditions.find_true("NamespaceFinalizersRemaining") {
+        let mut finalizers =
+            messages::extract_remaining_items(&quote(&condition.message)).to_owned();
+        if let Some(content) = &content {
+            finalizers += &format!(" ({})", messages::extract_remaining_items(content));
+        }
+        return explain_finalizers(&finalizers);
+    }
+    let mut own_finalizers: Vec<&str> =
+        namespace.spec.finalizers.iter().map(String::as_str).collect();
+    own_finalizers.extend(object::finalizers(&namespace.json));
+    own_finalizers.retain(|finalizer| *finalizer != "kubernetes");
+    if content.is_none() && !own_finalizers.is_empty() {
+        return explain_finalizers(&own_finalizers.join(", "));
+    }
+    let because = content.unwrap_or_else(|| "its contents are being deleted".to_owned());
+    Finding::new(
+        Reason::Ending,
+        because,
+        format!("Wait; `kubectl get all -n {name}` shows what is left"),
+    )
+}
+
 /// Returns the objects controlled by one owner.
-pub(crate) fn of<'o, 'a>(
-    owned: &'o OwnerIndex<'a>,
+pub(crate) fn list_owned<'o, 'a>(
+    index: &'o OwnerIndex<'a>,
     kind: &str,
     name: &str,
 ) -> &'o [ObjectSummary<'a>] {
-    owned.get(&(kind.to_owned(), name.to_owned())).map_or(&[], Vec::as_slice)
+    index.get(&(kind.to_owned(), name.to_owned())).map_or(&[], Vec::as_slice)
 }
 
 /// The finding for a deletion that is blocked by finalizers.
-pub(crate) fn finalizers(which: &str) -> Finding {
+pub(crate) fn explain_finalizers(names: &str) -> Finding {
     Finding::new(
         Reason::FinalizerWaits,
-        format!("it is waiting for the finalizer {}", quote(which)),
+        format!("it is waiting for the finalizer {}", quote(names)),
         "Start the controller that owns the finalizer; if that controller no longer exists, remove the finalizer \
          with `kubectl edit`",
     )

@@ -1,5 +1,5 @@
-//! Finds NetworkPolicies that drop traffic which the namespace's own objects need, or that exceed a node's limits. The nodes' policy
-//! evaluator gives the verdicts.
+//! Finds NetworkPolicies that drop traffic which the namespace's own objects need, or that exceed a node's limits. The
+//! nodes' policy evaluator gives the verdicts.
 //!
 //! A pod without any egress rule may be isolated on purpose. That is listed, but is not a warning.
 
@@ -13,16 +13,35 @@ use podium_network_policy::{
 };
 use podium_types::kind::resources::{NAMESPACES, NETWORK_POLICIES, PODS, SERVICES};
 use podium_types::namespace::SYSTEM;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::summary::{ObjectSummary, text};
+use crate::objects::decode;
+use crate::objects::network::{PortRef, Service, ServicePort};
+use crate::objects::pod::Pod;
+use crate::summary::ObjectSummary;
 use crate::trouble::{Finding, Severity, Trouble, quote};
 use crate::{Reason, service};
 
-/// The most nodes whose rules are computed for a namespace that may exceed the limits. Those with the most pods come first.
+/// The most nodes whose rules are computed for a namespace that may exceed the limits. Those with the most pods come
+/// first.
 const CHECKED_NODES_MAX: usize = 64;
+/// Stands for the address of an object that has none yet. It matches only the range of all addresses.
+const NO_ADDRESS: Ipv4Addr = Ipv4Addr::UNSPECIFIED;
+
+/// Diagnoses the named NetworkPolicy. The result is empty if it does not exist.
+pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
+    let mut troubles = check_limits(view);
+    troubles.extend(check_dns(view));
+    troubles.retain(|trouble| trouble.about.name == name);
+    if view.get(NETWORK_POLICIES, name).is_some() {
+        let about = view.about("NetworkPolicy", name);
+        troubles
+            .push(about.fine("has no known problem; `podium network trace` checks a connection"));
+    }
+    troubles
+}
 
 /// Lists the policies that a node does not fully apply.
 pub(crate) fn check_limits(view: &NamespaceView<'_>) -> Vec<Trouble> {
@@ -62,15 +81,19 @@ pub(crate) fn check_limits(view: &NamespaceView<'_>) -> Vec<Trouble> {
 /// The name and identity of each pod, by its UID.
 type NodePods<'a> = BTreeMap<&'a str, (&'a str, Identity)>;
 
+/// Groups the pods that use the pod network by their node's name.
 fn list_pods_by_node<'a>(view: &NamespaceView<'a>) -> BTreeMap<&'a str, NodePods<'a>> {
     let mut nodes = BTreeMap::<_, NodePods<'_>>::new();
-    for ((kind, _), pods) in view.pods() {
-        let mut ports = None;
+    for ((owner_kind, _), pods) in view.pods() {
+        // One controller's pods have the same ports, so only the first is parsed.
+        let mut shared_ports = None;
         for pod in pods.iter().filter(|pod| pod.is_attached()) {
-            // One controller's pods have the same ports, so only the first is parsed.
-            let own_ports = ports.take().unwrap_or_else(|| Identity::of(&pod.parse_full()).ports);
-            ports = (!kind.is_empty()).then(|| own_ports.clone());
-            let identity = Identity { ports: own_ports, ..identify(view.name, pod) };
+            let ports =
+                shared_ports.take().unwrap_or_else(|| Identity::of(&pod.parse_full()).ports);
+            if !owner_kind.is_empty() {
+                shared_ports = Some(ports.clone());
+            }
+            let identity = Identity { ports, ..identify(view.name, pod) };
             nodes
                 .entry(pod.spec.node_name)
                 .or_default()
@@ -93,12 +116,17 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
     if policies.is_empty() {
         return Vec::new();
     }
-    let dns_service = view.cache.get(SERVICES, SYSTEM, "kube-dns").unwrap_or_default();
-    let dns_address = read_address(&dns_service["spec"]["clusterIP"]);
+    let dns_service = view.cache.get(SERVICES, SYSTEM, "kube-dns").map(Service::from);
+    let dns_address = dns_service
+        .and_then(|service| service.spec.cluster_ip.parse().ok())
+        .unwrap_or(NO_ADDRESS.into());
     let system = read_namespace(view, SYSTEM);
     let mut troubles = Vec::<Trouble>::new();
-    for pod in sample_pods(view).filter(|pod| pod["spec"]["dnsPolicy"] == "ClusterFirst") {
-        let client = text(&pod, &["status", "podIP"]).parse().unwrap_or(Ipv4Addr::UNSPECIFIED);
+    for pod in sample_pods(view).filter(|pod| pod.spec.dns_policy == "ClusterFirst") {
+        let client = match pod.status.pod_ip {
+            Some(IpAddr::V4(address)) => address,
+            Some(IpAddr::V6(_)) | None => NO_ADDRESS,
+        };
         let server = ConnectionEnd::dns(&system, dns_address, client);
         let PolicyDecision::Denied(names) =
             judge(policies, &to_endpoint(view, &pod), &server, Protocol::Udp, 53).egress
@@ -109,10 +137,11 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
         let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
         let mut finding = Finding::new(
             Reason::TrafficDenied,
-            format!("pod {} cannot resolve any name", object::name(&pod)),
+            format!("pod {} cannot resolve any name", pod.name()),
             next,
         );
-        if find_rules(policies, &Identity::of(&pod), Direction::Egress).1.is_empty() {
+        let (_, egress_rules) = find_rules(policies, &Identity::of(&pod.json), Direction::Egress);
+        if egress_rules.is_empty() {
             finding.severity = Severity::Waiting;
         }
         if troubles.iter().all(|trouble| trouble.about != about) {
@@ -125,16 +154,14 @@ pub(crate) fn check_dns(view: &NamespaceView<'_>) -> Vec<Trouble> {
 /// Reports a Service to whose pod no client can connect.
 pub(crate) fn check_service(
     view: &NamespaceView<'_>,
-    service: &Value,
-    pod: &Value,
+    service: &Service,
+    pod: &Pod,
 ) -> Option<Finding> {
-    let identity = Identity::of(pod);
-    let (names, mut rules) = find_rules(read_policies(view), &identity, Direction::Ingress);
-    let ports: Vec<_> = list_at(service, &["spec", "ports"])
-        .iter()
-        .filter_map(|port| find_target(port, &identity))
-        .collect();
-    if names.is_empty() || pod["spec"]["hostNetwork"] == true {
+    let identity = Identity::of(&pod.json);
+    let (policy_names, mut rules) = find_rules(read_policies(view), &identity, Direction::Ingress);
+    let ports: Vec<_> =
+        service.spec.ports.iter().filter_map(|port| resolve_target(port, &identity)).collect();
+    if policy_names.is_empty() || pod.spec.host_network {
         return None;
     }
     let (_, first_port) = ports.first()?;
@@ -142,8 +169,9 @@ pub(crate) fn check_service(
         ports.iter().any(|(protocol, port)| rule.has_port(*protocol, *port, Some(&identity)))
     });
     if rules.is_empty() {
-        let because =
-            format!("NetworkPolicy {names} allows no connections to its pods' port {first_port}");
+        let because = format!(
+            "NetworkPolicy {policy_names} allows no connections to its pods' port {first_port}"
+        );
         return Some(Finding::new(
             Reason::TrafficDenied,
             because,
@@ -153,26 +181,29 @@ pub(crate) fn check_service(
     if may_have_client(view, &rules) {
         return None;
     }
-    let because =
-        format!("NetworkPolicy {names} allows connections only from selectors that match no pod");
-    let next = "Check the labels in `from`. A podSelector alone means this namespace; one entry with both selectors requires both";
-    Some(Finding::new(Reason::TrafficDenied, because, next).with(Severity::Waiting))
+    let because = format!(
+        "NetworkPolicy {policy_names} allows connections only from selectors that match no pod"
+    );
+    let next = "Check the labels in `from`. A podSelector alone means this namespace; one entry with both \
+        selectors requires both";
+    Some(Finding::new(Reason::TrafficDenied, because, next).with_severity(Severity::Waiting))
 }
 
-/// Reports a backend to which the gateway cannot connect. `port` is the number or name of the Service's port.
+/// Reports a backend to which the gateway cannot connect. `port` is the number of the Service's port.
 pub(crate) fn check_gateway(
     view: &NamespaceView<'_>,
-    service: &Value,
-    port: &Value,
+    service: &Service,
+    port: u16,
 ) -> Option<Finding> {
-    let policies = Some(read_policies(view)).filter(|policies| !policies.is_empty())?;
-    let pod = service::find_pod(view, object::name(service))?;
-    let port = list_at(service, &["spec", "ports"])
-        .iter()
-        .find(|listed| listed["port"] == *port || listed["name"] == *port)?;
-    let (protocol, target) = find_target(port, &Identity::of(&pod))?;
-    let node = view.node(text(&pod, &["spec", "nodeName"]))?;
-    let pod_range: podium_types::cidr::Cidr = text(&node, &["spec", "podCIDR"]).parse().ok()?;
+    let policies = read_policies(view);
+    if policies.is_empty() {
+        return None;
+    }
+    let pod = service::find_pod(view, service.name())?;
+    let service_port = service.find_port(&PortRef::Number(port))?;
+    let (protocol, target) = resolve_target(service_port, &Identity::of(&pod.json))?;
+    let node = view.node(&pod.spec.node_name)?;
+    let pod_range: podium_types::cidr::Cidr = node.spec.pod_cidr.parse().ok()?;
     let gateway = ConnectionEnd::part_of_node(
         Identity::gateway(),
         &read_namespace(view, SYSTEM),
@@ -186,7 +217,7 @@ pub(crate) fn check_gateway(
     let because = format!(
         "NetworkPolicy {} drops the gateway's connections to Service {}",
         quote(&names.join(", ")),
-        object::name(service)
+        service.name()
     );
     let next = format!(
         "Add an ingress rule for port {target} from the pods `app.kubernetes.io/name: podium-gateway` in kube-system"
@@ -198,12 +229,7 @@ pub(crate) fn check_gateway(
 
 /// Whether a rule admits an address range or an existing pod. True if the user may not know.
 fn may_have_client(view: &NamespaceView<'_>, rules: &[&Rule]) -> bool {
-    let admits_addresses = |rule: &&Rule| {
-        rule.peers
-            .as_ref()
-            .is_none_or(|peers| peers.iter().any(|peer| matches!(peer, Peer::Block(_))))
-    };
-    if rules.iter().any(admits_addresses)
+    if rules.iter().any(|rule| admits_addresses(rule))
         || !view.cache.context.sees_all
         || !view.cache.try_charge_search()
     {
@@ -216,11 +242,13 @@ fn may_have_client(view: &NamespaceView<'_>, rules: &[&Rule]) -> bool {
         let mut clients =
             view.cache.summaries(&PODS, Some(name)).map(|pod| identify(name, &pod)).chain(gateway);
         clients.any(|client| {
-            rules
-                .iter()
-                .any(|rule| rule.has_peer(Ipv4Addr::UNSPECIFIED.into(), Some((&client, &labels))))
+            rules.iter().any(|rule| rule.has_peer(NO_ADDRESS.into(), Some((&client, &labels))))
         })
     })
+}
+
+fn admits_addresses(rule: &Rule) -> bool {
+    rule.peers.as_ref().is_none_or(|peers| peers.iter().any(|peer| matches!(peer, Peer::Block(_))))
 }
 
 /// Returns the names of the policies that select a pod, and their rules.
@@ -239,17 +267,21 @@ fn find_rules<'a>(
 /// Resolves a port of a Service to the port of one of its pods.
 #[must_use]
 pub fn find_target(port: &Value, pod: &Identity) -> Option<(Protocol, u16)> {
-    let protocol = Protocol::named(text(port, &["protocol"]))?;
-    let named = pod
-        .ports
-        .iter()
-        .find(|declared| port["targetPort"] == declared.name)
-        .map(|declared| declared.port);
-    Some((protocol, named.or_else(|| port["targetPort"].as_u64()?.try_into().ok())?))
+    resolve_target(&decode(port), pod)
+}
+
+fn resolve_target(port: &ServicePort, pod: &Identity) -> Option<(Protocol, u16)> {
+    let protocol = Protocol::named(port.protocol.as_deref().unwrap_or_default())?;
+    let number = match &port.target_port {
+        PortRef::Number(number) => *number,
+        PortRef::Name(name) => pod.ports.iter().find(|declared| declared.name == *name)?.port,
+        PortRef::Unset => return None,
+    };
+    Some((protocol, number))
 }
 
 /// Returns one active pod of each controller, and every active pod without one.
-fn sample_pods(view: &NamespaceView<'_>) -> impl Iterator<Item = Value> {
+fn sample_pods(view: &NamespaceView<'_>) -> impl Iterator<Item = Pod> {
     let samples = view.pods().iter().flat_map(|((kind, _), pods)| {
         pods.iter().filter(|pod| pod.is_active()).take(if kind.is_empty() { usize::MAX } else { 1 })
     });
@@ -269,11 +301,7 @@ fn read_namespace(view: &NamespaceView<'_>, name: &str) -> Value {
     view.get_cluster_scoped(NAMESPACES, name).unwrap_or_default()
 }
 
-fn to_endpoint(view: &NamespaceView<'_>, pod: &Value) -> ConnectionEnd {
-    ConnectionEnd::pod(pod, &read_namespace(view, view.name), read_address(&pod["status"]["podIP"]))
-}
-
-/// An object that has no address yet matches only the range of all addresses.
-fn read_address(field: &Value) -> IpAddr {
-    field.as_str().and_then(|address| address.parse().ok()).unwrap_or(Ipv4Addr::UNSPECIFIED.into())
+fn to_endpoint(view: &NamespaceView<'_>, pod: &Pod) -> ConnectionEnd {
+    let address = pod.status.pod_ip.unwrap_or(NO_ADDRESS.into());
+    ConnectionEnd::pod(&pod.json, &read_namespace(view, view.name), address)
 }

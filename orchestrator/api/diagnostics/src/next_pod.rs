@@ -1,7 +1,8 @@
 //! Asks of a workload whether it could create and start a pod now.
 //!
-//! Running pods hide the changes that stop their successors: a deleted ServiceAccount, a renamed key, a stricter policy. So the pod that
-//! the controller would create next goes through admission, and then through the checks that the scheduler and the node make first.
+//! Running pods hide the changes that stop their successors: a deleted ServiceAccount, a renamed key, a stricter
+//! policy. So the pod that the controller would create next goes through admission, and then through the checks that
+//! the scheduler and the node make first.
 
 use podium_types::k8s::api::core::v1::PodSpec;
 use podium_types::kind::resources::PERSISTENT_VOLUME_CLAIMS;
@@ -9,7 +10,7 @@ use podium_types::object::{self, list_at};
 use serde_json::{Value, json};
 
 use crate::namespace::NamespaceView;
-use crate::summary::text;
+use crate::objects::workload::{Workload, find_template};
 use crate::trouble::{Finding, ObjectRef, shell_safe};
 use crate::{Reason, config, pod, rejected_pods};
 
@@ -36,7 +37,7 @@ pub enum Admission {
 #[derive(Clone, Copy)]
 pub(crate) struct PodSource<'a> {
     pub(crate) kind: &'a str,
-    pub(crate) object: &'a Value,
+    pub(crate) object: &'a Workload,
     pub(crate) running_pod: Option<&'a Value>,
 }
 
@@ -59,22 +60,21 @@ pub(crate) fn find_obstacle(
     {
         return Some(finding);
     }
-    // Without a running pod, the node may not exist until an autoscaler sees the need. A DaemonSet needs no node at all.
+    // Without a running pod, the node may not exist until an autoscaler sees the need. A DaemonSet needs no node at
+    // all.
     if source.running_pod.is_none() || source.kind == "DaemonSet" {
         return None;
     }
-    pod::check_placement(view, &admitted)
+    pod::check_placement(view, &admitted.into())
 }
 
-/// Returns the pod template of a workload.
-pub(crate) fn find_template(workload: &Value) -> &Value {
-    &workload["spec"].get("jobTemplate").unwrap_or(workload)["spec"]["template"]
-}
-
+/// Builds the pod that the source's controller would create next. Returns `None` if the template has no containers.
 fn build_pod(view: &NamespaceView<'_>, source: PodSource<'_>) -> Option<Value> {
-    let template = find_template(source.object);
-    template["spec"]["containers"].as_array()?;
-    let name = object::name(source.object);
+    if source.object.pod_spec().containers.is_empty() {
+        return None;
+    }
+    let template = find_template(&source.object.json);
+    let name = source.object.name();
     let mut pod = json!({"apiVersion": "v1", "kind": "Pod", "spec": template["spec"]});
     // The controllers add labels, on which a policy or a quota's scope may depend.
     let running_labels = source.running_pod.into_iter().flat_map(object::labels);
@@ -92,7 +92,7 @@ fn build_pod(view: &NamespaceView<'_>, source: PodSource<'_>) -> Option<Value> {
         _ => ("apps/v1", source.kind),
     };
     let owner = json!({
-        "apiVersion": owner_version, "kind": owner_kind, "name": name, "uid": object::uid(source.object), "controller": true,
+        "apiVersion": owner_version, "kind": owner_kind, "name": name, "uid": source.object.uid(), "controller": true,
     });
     object::set_metadata(&mut pod, "namespace", Some(view.name.into()));
     object::set_metadata(&mut pod, "ownerReferences", Some(json!([owner])));
@@ -118,12 +118,11 @@ fn is_controller_label(key: &str) -> bool {
 }
 
 /// Adds the volumes of a StatefulSet's claim templates, which replace those of the same name.
-fn add_claim_volumes(pod: &mut Value, workload: &Value) {
-    for claim in list_at(workload, &["spec", "volumeClaimTemplates"]) {
-        let name = object::name(claim);
+fn add_claim_volumes(pod: &mut Value, workload: &Workload) {
+    for name in workload.claim_template_names() {
         let mut volumes = list_at(pod, &["spec", "volumes"]).to_vec();
         volumes.retain(|volume| volume["name"] != name);
-        let claim_name = format!("{name}-{}-0", object::name(workload));
+        let claim_name = format!("{name}-{}-0", workload.name());
         volumes.push(json!({"name": name, "persistentVolumeClaim": {"claimName": claim_name}}));
         pod["spec"]["volumes"] = volumes.into();
     }
@@ -131,21 +130,22 @@ fn add_claim_volumes(pod: &mut Value, workload: &Value) {
 
 /// Checks the PVCs that the template names. The controller creates those of claim templates.
 fn check_claims(view: &NamespaceView<'_>, source: PodSource<'_>) -> Option<Finding> {
-    let claim_templates = list_at(source.object, &["spec", "volumeClaimTemplates"]);
-    let volumes = list_at(find_template(source.object), &["spec", "volumes"]).iter();
-    let mut volumes = volumes.filter(|volume| {
-        claim_templates.iter().all(|claim| object::name(claim) != text(volume, &["name"]))
-    });
+    let workload = source.object;
+    let mut volumes = workload
+        .pod_spec()
+        .volumes
+        .iter()
+        .filter(|volume| workload.claim_template_names().all(|name| name != volume.name));
     volumes.find_map(|volume| {
-        let name = volume["persistentVolumeClaim"]["claimName"].as_str()?;
-        let shown = shell_safe(name);
+        let name = volume.persistent_volume_claim.as_ref()?.claim_name.as_deref()?;
+        let safe_name = shell_safe(name);
         let (because, next) = match view.get(PERSISTENT_VOLUME_CLAIMS, name) {
             None => (
-                format!("there is no PVC {shown}"),
+                format!("there is no PVC {safe_name}"),
                 "Create the PVC, or correct claimName in the pod's spec",
             ),
             Some(claim) if object::deletion_timestamp(&claim).is_some() => (
-                format!("PVC {shown} is deleted as soon as its last pod ends"),
+                format!("PVC {safe_name} is deleted as soon as its last pod ends"),
                 "Copy the data that you need before then, or use `podium undelete` afterwards",
             ),
             Some(_) => return None,

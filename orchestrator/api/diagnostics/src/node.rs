@@ -1,17 +1,18 @@
-//! `podium why` checks for Nodes and their Machine objects: conditions that the node reports, missing heartbeats, and drains that a
-//! PodDisruptionBudget blocks.
+//! `podium why` checks for Nodes and their Machine objects: conditions that the node reports, missing heartbeats, and
+//! drains that a PodDisruptionBudget blocks.
 
 use std::collections::BTreeMap;
 
-use podium_types::LabelSelector;
+use jiff::Timestamp;
 use podium_types::kind::resources;
 use podium_types::kinds::podium::machine::is_expelled;
-use podium_types::object::{self, i64_at};
-use serde_json::Value;
+use podium_types::{LabelSelector, VoterEligibility};
 
 use crate::Reason;
 use crate::namespace::ObjectCache;
-use crate::summary::{ObjectSummary, condition, text, transition_time, true_condition};
+use crate::objects::cluster::{Machine, Node};
+use crate::objects::workload::DisruptionBudget;
+use crate::summary::ObjectSummary;
 use crate::trouble::Severity::{Critical, Waiting, Warning};
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote, shell_safe};
 
@@ -39,7 +40,8 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
         Reason::DiskFull,
         Critical,
         "Find the pods that fill the disk (`kubectl get pods -A --field-selector spec.nodeName=NODE`) and limit \
-         their ephemeral-storage, delete hostPath files with `podium machine delete-files`, or give the machine a larger disk",
+         their ephemeral-storage, delete hostPath files with `podium machine delete-files`, or give the \
+         machine a larger disk",
     ),
     (
         "MemoryPressure",
@@ -93,162 +95,186 @@ const PROBLEM_CONDITIONS: [(&str, Reason, Severity, &str); 12] = [
         "DriverMissing",
         Reason::DriverMissing,
         Warning,
-        "Build an image with the driver (`podium image build --module NAME`) and `podium upgrade` to it, or remove the device",
+        "Build an image with the driver (`podium image build --module NAME`) and `podium upgrade` to it, or \
+         remove the device",
     ),
     (
         "ConfigRefused",
         Reason::ConfigRefused,
         Warning,
-        "Correct the machine config and reapply it with `podium machine apply NODE`; see `podium logs NODE` for details",
+        "Correct the machine config and reapply it with `podium machine apply NODE`; see `podium logs NODE` \
+         for details",
     ),
     (
         "LimitReached",
         Reason::LimitReached,
         Warning,
-        "Find the client or pod that causes the load, or give NODE more memory and CPUs, from which its limits are derived",
+        "Find the client or pod that causes the load, or give NODE more memory and CPUs, from which its \
+         limits are derived",
     ),
 ];
 
 /// For each node name, the finding that explains why the node's drain is blocked.
 type DrainBlockers = BTreeMap<String, Finding>;
 
+/// A voter, and whether its Node exists and sends heartbeats.
+pub(crate) struct Voter<'a> {
+    pub(crate) name: &'a str,
+    pub(crate) is_reachable: bool,
+}
+
+/// A PodDisruptionBudget that allows no eviction.
+struct ExhaustedBudget {
+    name: String,
+    selector: LabelSelector,
+    desired_healthy: i64,
+    current_healthy: i64,
+}
+
 /// Diagnoses all nodes, and machines that are waiting to join.
-pub(crate) fn all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
+pub(crate) fn diagnose_all(cache: &ObjectCache<'_>) -> Vec<Trouble> {
     let unhealthy: Vec<_> =
-        cache.summaries(&resources::NODES, None).filter(|it| !is_healthy(it)).collect();
+        cache.summaries(&resources::NODES, None).filter(|node| !is_healthy(node)).collect();
     let cordoned: Vec<&str> =
-        unhealthy.iter().filter(|it| it.spec.unschedulable).map(ObjectSummary::name).collect();
-    let blocked = blocked(cache, &cordoned);
-    let mut alike = BTreeMap::<(Reason, String), Vec<Trouble>>::new();
+        unhealthy.iter().filter(|node| node.spec.unschedulable).map(ObjectSummary::name).collect();
+    let blockers = find_drain_blockers(cache, &cordoned);
+    let mut by_cause = BTreeMap::<(Reason, String), Vec<Trouble>>::new();
     for node in &unhealthy {
-        for trouble in examine(cache, &node.parse_full(), &blocked) {
-            let because = trouble.cause.split_once(": ").map(|it| it.1.to_owned());
-            alike.entry((trouble.reason, because.unwrap_or_default())).or_default().push(trouble);
+        for trouble in examine(cache, &node.parse_full().into(), &blockers) {
+            by_cause.entry((trouble.reason, trouble.origin.clone())).or_default().push(trouble);
         }
     }
-    let mut all: Vec<Trouble> = alike.into_values().flat_map(merge_identical).collect();
-    let newcomers =
-        cache.summaries(&resources::MACHINES, None).filter(|it| it.spec.newcomer.is_some());
-    all.extend(newcomers.filter_map(|it| newcomer(&it.parse_full())));
-    all
+    let mut troubles: Vec<Trouble> = by_cause.into_values().flat_map(merge_identical).collect();
+    let pending = cache
+        .summaries(&resources::MACHINES, None)
+        .filter(|machine| machine.spec.newcomer.is_some());
+    troubles
+        .extend(pending.filter_map(|machine| check_pending_machine(&machine.parse_full().into())));
+    troubles
 }
 
 /// Diagnoses the named node or machine. The result is empty if neither exists.
-pub(crate) fn one(cache: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
-    let Some(node) = cache.get(resources::NODES, "", name) else {
-        return cache
-            .get(resources::MACHINES, "", name)
-            .and_then(|it| newcomer(&it))
-            .into_iter()
-            .collect();
+pub(crate) fn diagnose_one(cache: &ObjectCache<'_>, name: &str) -> Vec<Trouble> {
+    let Some(node) = cache.get(resources::NODES, "", name).map(Node::from) else {
+        let machine = cache.get(resources::MACHINES, "", name).map(Machine::from);
+        return machine.iter().filter_map(check_pending_machine).collect();
     };
-    let cordoned: &[&str] = if node["spec"]["unschedulable"] == true { &[name] } else { &[] };
-    let found = examine(cache, &node, &blocked(cache, cordoned));
-    if found.is_empty() { vec![ObjectRef::new("Node", "", name).fine("is ready")] } else { found }
+    let cordoned: &[&str] = if node.spec.unschedulable { &[name] } else { &[] };
+    let troubles = examine(cache, &node, &find_drain_blockers(cache, cordoned));
+    if troubles.is_empty() {
+        vec![ObjectRef::new("Node", "", name).fine("is ready")]
+    } else {
+        troubles
+    }
 }
 
-/// Returns each voter's name and whether it is reachable.
-pub(crate) fn voters<'a>(cache: &ObjectCache<'a>) -> Vec<(&'a str, bool)> {
-    let is_reachable = |name| {
-        let node = cache.get(resources::NODES, "", name);
-        node.is_some_and(|it| condition(&it, "Ready")["status"] != "Unknown")
-    };
+/// Lists the voters in Raft's membership, or without Raft those that the Machines report.
+pub(crate) fn list_voters<'a>(cache: &ObjectCache<'a>) -> Vec<Voter<'a>> {
     if let Some(members) = cache.context.voters {
-        return members.iter().map(|name| (name.as_str(), is_reachable(name.as_str()))).collect();
+        return members.iter().map(|name| read_voter(cache, name)).collect();
     }
-    let voters = cache.summaries(&resources::MACHINES, None).filter(|it| it.status.voter);
-    voters.map(|it| (it.name(), is_reachable(it.name()))).collect()
+    let machines =
+        cache.summaries(&resources::MACHINES, None).filter(|machine| machine.status.voter);
+    machines.map(|machine| read_voter(cache, machine.name())).collect()
+}
+
+fn read_voter<'a>(cache: &ObjectCache<'_>, name: &'a str) -> Voter<'a> {
+    let node = cache.get(resources::NODES, "", name).map(Node::from);
+    let is_reachable = node.is_some_and(|node| !node.status.conditions.get("Ready").is_unknown());
+    Voter { name, is_reachable }
 }
 
 fn is_healthy(node: &ObjectSummary<'_>) -> bool {
-    node.is("Ready")
+    node.has_true_condition("Ready")
         && !node.spec.unschedulable
-        && !PROBLEM_CONDITIONS.iter().any(|it| node.is(it.0))
+        && !PROBLEM_CONDITIONS.iter().any(|(kind, ..)| node.has_true_condition(kind))
 }
 
-fn examine(cache: &ObjectCache<'_>, node: &Value, blocked: &DrainBlockers) -> Vec<Trouble> {
-    let name = object::name(node);
-    let (about, ready) = (ObjectRef::new("Node", "", name), condition(node, "Ready"));
+/// Lists a node's problems, the most severe first. The list is empty for a healthy node.
+fn examine(cache: &ObjectCache<'_>, node: &Node, blockers: &DrainBlockers) -> Vec<Trouble> {
+    let name = node.name();
+    let about = ObjectRef::new("Node", "", name);
     if cache.get(resources::MACHINES, "", name).is_some_and(|machine| is_expelled(&machine)) {
         let next = format!(
-            "Unless you have done so, run `podium machine expel {name} --rotate-keys`. Then run `kubectl delete node/{name} machine/{name}`"
+            "Unless you have done so, run `podium machine expel {name} --rotate-keys`. Then run `kubectl delete \
+             node/{name} machine/{name}`"
         );
         return vec![
             Finding::new(Reason::Expelled, "", next)
                 .into_trouble(&about, &format!("{about} was expelled")),
         ];
     }
-    let is_upgraded = object::annotation(node, CORDONED_BY).is_some();
-    let is_unreachable = ready["status"] == "Unknown";
-    let mut found = Vec::new();
-    // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
-    let is_reported = |it: &(_, Reason, _, _)| !is_unreachable || it.1 == Reason::DiskFailing;
-    for (kind, reason, severity, next) in PROBLEM_CONDITIONS.into_iter().filter(is_reported) {
-        let Some(reported) = true_condition(node, kind) else { continue };
-        let severity = if reported["reason"] == "AllSilent" { Critical } else { severity };
-        let finding =
-            Finding::new(reason, quote(text(reported, &["message"])), next.replace("NODE", name));
-        found.push(
-            finding
-                .with(severity)
-                .since(transition_time(reported))
-                .into_trouble(&about, &about.to_string()),
-        );
+    let is_upgrading = node.annotation(CORDONED_BY).is_some();
+    let ready = node.status.conditions.get("Ready");
+    let mut troubles = check_problem_conditions(node, &about);
+    if ready.is_unknown() {
+        // The conditions of an unreachable node are stale, but a failing disk may explain the outage.
+        troubles.retain(|trouble| trouble.reason == Reason::DiskFailing);
+        troubles.push(diagnose_unreachable(cache, &about, is_upgrading, ready.transition_time()));
+        return trouble::rank_and_name(troubles);
     }
-    if is_unreachable {
-        found.push(diagnose_unreachable(cache, &about, is_upgraded, ready));
-        return trouble::rank_and_name(found);
-    }
-    if ready["status"] != "True" {
+    if !ready.is_true() {
         let next = format!("Check the machine's log: `podium logs {name}`");
-        let finding = Finding::new(Reason::NodeNotReady, quote(text(ready, &["message"])), next);
-        found.push(
-            finding
-                .with(Critical)
-                .since(transition_time(ready))
-                .into_trouble(&about, &format!("{about} is not ready")),
-        );
+        let finding = Finding::new(Reason::NodeNotReady, quote(&ready.message), next)
+            .with_severity(Critical)
+            .since(ready.transition_time());
+        troubles.push(finding.into_trouble(&about, &format!("{about} is not ready")));
     }
-    if let Some(finding) = blocked.get(name) {
-        found.push(finding.clone().into_trouble(&about, &format!("{about} cannot be drained")));
-    } else if node["spec"]["unschedulable"] == true {
-        let finding = match is_upgraded {
-            true => Finding::waiting(Reason::Upgrading, "it is being upgraded"),
-            false => Finding::new(
-                Reason::Cordoned,
-                "it is cordoned",
-                format!("To allow scheduling again: `kubectl uncordon {name}`"),
-            ),
+    if let Some(finding) = blockers.get(name) {
+        troubles.push(finding.clone().into_trouble(&about, &format!("{about} cannot be drained")));
+    } else if node.spec.unschedulable {
+        let finding = if is_upgrading {
+            Finding::waiting(Reason::Upgrading, "it is being upgraded")
+        } else {
+            let next = format!("To allow scheduling again: `kubectl uncordon {name}`");
+            Finding::new(Reason::Cordoned, "it is cordoned", next).with_severity(Waiting)
         };
-        found.push(
-            finding.with(Waiting).into_trouble(&about, &format!("{about} accepts no new pods")),
-        );
+        troubles.push(finding.into_trouble(&about, &format!("{about} accepts no new pods")));
     }
-    trouble::rank_and_name(found)
+    trouble::rank_and_name(troubles)
 }
 
+/// Reports each of the [`PROBLEM_CONDITIONS`] that is true.
+fn check_problem_conditions(node: &Node, about: &ObjectRef) -> Vec<Trouble> {
+    let mut troubles = Vec::new();
+    for (kind, reason, severity, next) in PROBLEM_CONDITIONS {
+        let Some(condition) = node.status.conditions.find_true(kind) else { continue };
+        let severity = if condition.reason == "AllSilent" { Critical } else { severity };
+        let finding =
+            Finding::new(reason, quote(&condition.message), next.replace("NODE", node.name()))
+                .with_severity(severity)
+                .since(condition.transition_time());
+        troubles.push(finding.into_trouble(about, &about.to_string()));
+    }
+    troubles
+}
+
+/// Diagnoses a node that has sent no heartbeat `since` then. For a voter, it also reports the margin of the quorum.
 fn diagnose_unreachable(
     cache: &ObjectCache<'_>,
     about: &ObjectRef,
-    is_upgraded: bool,
-    ready: &Value,
+    is_upgrading: bool,
+    since: Option<Timestamp>,
 ) -> Trouble {
-    let (name, since) = (&about.name, transition_time(ready));
-    let machine = cache.get(resources::MACHINES, "", name).unwrap_or_default();
+    let name = &about.name;
+    let machine = cache.get(resources::MACHINES, "", name).map(Machine::from).unwrap_or_default();
     let advice =
         format!("Check its power and network; `podium logs {name}` shows its last log messages");
-    let finding = if is_upgraded && cache.is_within(BOOTS_WITHIN_SECONDS, since) {
+    let finding = if is_upgrading && cache.is_within(BOOTS_WITHIN_SECONDS, since) {
         Finding::waiting(Reason::Upgrading, "it is rebooting for an upgrade")
-    } else if machine["status"]["voter"] == true && cache.try_charge_search() {
-        let voters = voters(cache);
-        let (all, reachable) = (voters.len(), voters.iter().filter(|it| it.1).count());
-        let spare = match reachable.saturating_sub(all / 2 + 1) {
+    } else if machine.status.voter && cache.try_charge_search() {
+        let voters = list_voters(cache);
+        let total = voters.len();
+        let reachable = voters.iter().filter(|voter| voter.is_reachable).count();
+        let quorum = total / 2 + 1;
+        let margin = match reachable.saturating_sub(quorum) {
             0 => "if one more fails the cluster cannot accept writes".to_owned(),
             spare => format!("quorum survives the loss of {spare} more"),
         };
-        let next = if machine["spec"]["voting"] == "Reserve" {
+        let next = if machine.spec.voting == Some(VoterEligibility::Reserve) {
             format!(
-                "Its replacement needs a Ready, eligible worker: see `podium cluster voters`, or run `podium machine replace {name} --reinstall`"
+                "Its replacement needs a Ready, eligible worker: see `podium cluster voters`, or run `podium machine \
+                 replace {name} --reinstall`"
             )
         } else {
             format!(
@@ -257,110 +283,120 @@ fn diagnose_unreachable(
         };
         Finding::new(
             Reason::VoterDown,
-            format!("it is a voter, {reachable} of {all} are left, and {spare}"),
+            format!("it is a voter, {reachable} of {total} are left, and {margin}"),
             next,
         )
-        .with(Critical)
+        .with_severity(Critical)
     } else {
         let next = format!("{advice}. If it is permanently lost: `kubectl delete node {name}`");
         Finding::new(Reason::NodeDown, "the cluster receives no heartbeats from it", next)
-            .with(Critical)
+            .with_severity(Critical)
     };
     finding.since(since).into_trouble(about, &format!("{about} is unreachable"))
 }
 
 /// Merges identical diagnoses of several nodes into one.
-fn merge_identical(mut alike: Vec<Trouble>) -> Vec<Trouble> {
-    let count = alike.len();
-    if count >= MERGE_THRESHOLD {
-        let names: Vec<&str> =
-            alike.iter().skip(1).take(NAMED_MAX).map(|it| &*it.about.name).collect();
-        let more = count - 1 - names.len();
-        let others =
-            names.join(", ") + &if more > 0 { format!(" and {more} more") } else { String::new() };
-        alike.truncate(1);
-        for first in &mut alike {
-            let node = first.about.to_string();
-            first.cause = first.cause.replacen(&node, &format!("{node} (like {others})"), 1);
-            first.affected = count;
-        }
+fn merge_identical(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
+    let count = troubles.len();
+    if count < MERGE_THRESHOLD {
+        return troubles;
     }
-    alike
+    let mut first = troubles.remove(0);
+    let names: Vec<&str> =
+        troubles.iter().take(NAMED_MAX).map(|trouble| trouble.about.name.as_str()).collect();
+    let others = match troubles.len() - names.len() {
+        0 => names.join(", "),
+        unnamed => format!("{} and {unnamed} more", names.join(", ")),
+    };
+    let node = first.about.to_string();
+    first.cause = first.cause.replacen(&node, &format!("{node} (like {others})"), 1);
+    first.affected = count;
+    vec![first]
 }
 
 /// Finds PodDisruptionBudgets that block evictions from the `cordoned` nodes, which must be sorted.
-fn blocked(cache: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
-    let mut blocked = DrainBlockers::new();
+fn find_drain_blockers(cache: &ObjectCache<'_>, cordoned: &[&str]) -> DrainBlockers {
+    let mut blockers = DrainBlockers::new();
     if cordoned.is_empty() {
-        return blocked;
+        return blockers;
     }
-    let mut closed = BTreeMap::<String, Vec<(LabelSelector, String, String)>>::new();
-    for budget in cache.objects(&resources::POD_DISRUPTION_BUDGETS, None) {
-        let count = |field| i64_at(&budget, &["status", field]).unwrap_or_default();
-        let Ok(selector) = LabelSelector::from_object(&budget["spec"]["selector"]) else {
-            continue;
-        };
-        let here = closed.entry(object::namespace(&budget).to_owned()).or_default();
-        if count("disruptionsAllowed") == 0 && here.len() < BUDGETS_MAX {
-            let needs = format!(
-                "needs {} ready and has {}",
-                count("desiredHealthy"),
-                count("currentHealthy")
-            );
-            here.push((selector, object::name(&budget).to_owned(), needs));
+    for (namespace, budgets) in list_exhausted_budgets(cache) {
+        for pod in cache.summaries(&resources::PODS, Some(&namespace)) {
+            let node = pod.spec.node_name;
+            let is_daemon = pod.owner().is_some_and(|(kind, _)| kind == "DaemonSet");
+            let needs_eviction =
+                cordoned.binary_search(&node).is_ok() && pod.is_ready() && !is_daemon;
+            if needs_eviction
+                && let Some(budget) = budgets.iter().find(|budget| pod.matches(&budget.selector))
+            {
+                blockers
+                    .entry(node.to_owned())
+                    .or_insert_with(|| explain_budget(&namespace, budget, pod.name()));
+            }
         }
     }
-    for (namespace, budgets) in closed.iter().filter(|(_, budgets)| !budgets.is_empty()) {
-        let stays =
-            |it: &ObjectSummary<'_>| it.owner().is_some_and(|(kind, _)| kind == "DaemonSet");
-        let pods = cache.summaries(&resources::PODS, Some(namespace));
-        for pod in pods.filter(|it| {
-            cordoned.binary_search(&it.spec.node_name).is_ok() && it.serves() && !stays(it)
-        }) {
-            let Some((_, budget, needs)) = budgets.iter().find(|it| pod.is_in(&it.0)) else {
-                continue;
-            };
-            blocked.entry(pod.spec.node_name.to_owned()).or_insert_with(|| {
-                Finding::new(
-                    Reason::DrainBlocked,
-                    format!("PodDisruptionBudget {namespace}/{budget} {needs}, so pod {} cannot be evicted", pod.name()),
-                    format!(
-                        "Get more of the budget's pods ready on other nodes (`podium why -n {namespace}`), or relax \
-                         it: `kubectl edit pdb {} -n {namespace}`",
-                        shell_safe(budget)
-                    ),
-                )
+    blockers
+}
+
+/// Lists the PodDisruptionBudgets that allow no eviction, by namespace.
+fn list_exhausted_budgets(cache: &ObjectCache<'_>) -> BTreeMap<String, Vec<ExhaustedBudget>> {
+    let mut by_namespace = BTreeMap::<String, Vec<ExhaustedBudget>>::new();
+    let budgets =
+        cache.objects(&resources::POD_DISRUPTION_BUDGETS, None).map(DisruptionBudget::from);
+    for budget in budgets.filter(|budget| budget.status.disruptions_allowed == 0) {
+        let Ok(selector) = LabelSelector::from_object(&budget.spec.selector) else { continue };
+        let exhausted = by_namespace.entry(budget.namespace().to_owned()).or_default();
+        if exhausted.len() < BUDGETS_MAX {
+            exhausted.push(ExhaustedBudget {
+                name: budget.name().to_owned(),
+                selector,
+                desired_healthy: budget.status.desired_healthy,
+                current_healthy: budget.status.current_healthy,
             });
         }
     }
-    blocked
+    by_namespace
+}
+
+fn explain_budget(namespace: &str, budget: &ExhaustedBudget, pod: &str) -> Finding {
+    let ExhaustedBudget { name, desired_healthy, current_healthy, .. } = budget;
+    let because = format!(
+        "PodDisruptionBudget {namespace}/{name} needs {desired_healthy} ready and has {current_healthy}, so pod {pod} \
+         cannot be evicted"
+    );
+    let next = format!(
+        "Get more of the budget's pods ready on other nodes (`podium why -n {namespace}`), or relax \
+         it: `kubectl edit pdb {} -n {namespace}`",
+        shell_safe(name)
+    );
+    Finding::new(Reason::DrainBlocked, because, next)
 }
 
 /// Diagnoses an unprovisioned machine that has not joined yet.
-fn newcomer(machine: &Value) -> Option<Trouble> {
-    let spec = &machine["spec"];
-    let new = spec.get("newcomer").filter(|_| spec.get("identityKey").is_none())?;
-    let about = ObjectRef::new("Machine", "", object::name(machine));
+fn check_pending_machine(machine: &Machine) -> Option<Trouble> {
+    let has_joined = machine.spec.identity_key.is_some();
+    if has_joined {
+        return None;
+    }
+    let pending = machine.spec.newcomer.as_ref()?;
+    let about = ObjectRef::new("Machine", "", machine.name());
     let approve = format!(
         "Verify the fingerprint on the machine's console, then approve it: `podium machine approve {}`",
         about.name
     );
-    let finding = match new["refusal"].as_str() {
-        _ if new["approved"] == true => {
-            Finding::waiting(Reason::Starting, "installation is in progress")
-        }
-        Some(why) => Finding::new(
+    let finding = match &pending.refusal {
+        _ if pending.approved => Finding::waiting(Reason::Starting, "installation is in progress"),
+        Some(refusal) => Finding::new(
             Reason::ConfigRefused,
-            quote(why),
+            quote(refusal),
             "Fix the error, then approve the machine again",
         ),
-        None => {
-            Finding::new(Reason::NotApproved, "it is waiting for approval", approve).with(Waiting)
-        }
+        None => Finding::new(Reason::NotApproved, "it is waiting for approval", approve)
+            .with_severity(Waiting),
     };
     Some(
         finding
-            .since(object::creation_timestamp(machine))
+            .since(machine.creation_timestamp())
             .into_trouble(&about, &format!("{about} has not joined yet")),
     )
 }

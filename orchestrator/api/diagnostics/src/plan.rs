@@ -1,4 +1,5 @@
-//! The request and response bodies of `podium plan`, which predicts the effect of a drain, a machine failure, an upgrade or an apply.
+//! The request and response bodies of `podium plan`, which predicts the effect of a drain, a machine failure, an
+//! upgrade or an apply.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -10,7 +11,8 @@ pub const PLAN_PATH: &str = "/podium/v1/plan";
 /// A GET of this path returns the cluster's [`FaultTolerance`].
 pub const FAULT_TOLERANCE_PATH: &str = "/podium/v1/fault-tolerance";
 
-/// A query parameter of [`PLAN_PATH`], repeated for each namespace that the request concerns. A user without cluster-wide access needs it.
+/// A query parameter of [`PLAN_PATH`], repeated for each namespace that the request concerns. A user without
+/// cluster-wide access needs it.
 pub const NAMESPACE_PARAMETER: &str = "namespace";
 
 /// The namespaces about which a plan may tell its user.

@@ -1,102 +1,111 @@
-//! Diagnosis of PersistentVolumeClaims (PVCs) in lifecycle order: StorageClass, first consumer, binding, expansion and deletion. Also finds
-//! the PVC that blocks a pod.
+//! Diagnosis of PersistentVolumeClaims (PVCs) in lifecycle order: StorageClass, first consumer, binding, expansion and
+//! deletion. Also finds the PVC that blocks a pod.
 //!
-//! A diagnosis reveals nothing about StorageClasses and PersistentVolumes that the user could not already read in the namespace's Events.
+//! A diagnosis reveals nothing about StorageClasses and PersistentVolumes that the user could not already read in the
+//! namespace's Events.
 
 use podium_types::kind::resources;
 use podium_types::kinds::podium::allotment::pending_repair;
-use podium_types::object::{self, at, list_at};
+use podium_types::object;
 use podium_types::problem::AttachFailure;
 use podium_types::storage::{self, CLAIM_PROTECTION, NO_PROVISIONER, SELECTED_NODE};
 use podium_types::{quantity, trash};
-use serde_json::Value;
 
 use crate::namespace::{self, DELETION_GRACE_SECONDS, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::summary::{ObjectSummary, mentions, text, true_condition};
+use crate::objects::decode;
+use crate::objects::pod::{NodeRequirement, NodeSelectorTerm, Pod, Volume};
+use crate::objects::storage::{
+    BackingVolume, PersistentVolume, PersistentVolumeClaim, StorageClass,
+};
+use crate::summary::{ObjectSummary, mentions};
 use crate::trouble::{Finding, Severity, Trouble, quote, shell_safe};
-use crate::{Reason, pod};
+use crate::{Reason, messages, pod};
 
 const KIND: &str = "PersistentVolumeClaim";
 /// Time within which a running provisioner creates a volume or reports an error.
 const PROVISIONING_GRACE_SECONDS: i64 = 60;
+const CREATE_VOLUME: &str =
+    "Create a PersistentVolume with the PVC's storage class, size, accessModes and volumeMode";
 
 #[derive(Clone, Copy)]
-struct Claim<'c, 'a> {
+struct ClaimView<'c, 'a> {
     view: &'c NamespaceView<'a>,
-    object: &'c Value,
+    object: &'c PersistentVolumeClaim,
 }
 
 /// Diagnoses the named PVC.
-pub(crate) fn one(view: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
-    view.get(resources::PERSISTENT_VOLUME_CLAIMS, name)
-        .map(|object| Claim { view, object: &object }.into_trouble())
+pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
+    Some(ClaimView { view, object: &read_claim(view, name)? }.diagnose())
+}
+
+fn read_claim(view: &NamespaceView<'_>, name: &str) -> Option<PersistentVolumeClaim> {
+    view.get(resources::PERSISTENT_VOLUME_CLAIMS, name).map(PersistentVolumeClaim::from)
 }
 
 /// Diagnoses all PVCs in a namespace.
-pub(crate) fn all(view: &NamespaceView<'_>) -> Vec<Trouble> {
+pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
     let summaries = view.cache.summaries(&resources::PERSISTENT_VOLUME_CLAIMS, Some(view.name));
-    let diagnose = summaries
-        .map_while(|it| view.parse_within_budget(&it))
-        .map(|object| Claim { view, object: &object }.into_trouble());
-    diagnose.take_while(|_| !view.is_spent()).collect()
+    let troubles = summaries
+        .map_while(|summary| view.parse_within_budget(&summary))
+        .map(|object| ClaimView { view, object: &object }.diagnose());
+    troubles.take_while(|_| !view.is_over_budget()).collect()
 }
 
-/// Finds a PVC that prevents a pod from being scheduled or started. A PVC that is waiting for the scheduler does not count.
-pub(crate) fn blocking_claim(view: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
-    let found = list_at(pod, &["spec", "volumes"]).iter().filter_map(|volume| {
-        let name = storage::claim_name(object::name(pod), volume)?;
-        let (is_ephemeral, shown) = (volume["ephemeral"].is_object(), shell_safe(&name));
-        let Some(object) = view.get(resources::PERSISTENT_VOLUME_CLAIMS, &name) else {
-            return Some(missing(view, pod, &shown, is_ephemeral));
-        };
-        if is_ephemeral && !storage::is_owned_by(&object, object::uid(pod)) {
-            let because = format!("PVC {shown} was not created for this pod");
-            return Some(Finding::new(
-                Reason::ClaimMissing,
-                because,
-                "Rename the pod or its ephemeral volume",
-            ));
-        }
-        if object::deletion_timestamp(&object).is_some()
-            && text(pod, &["spec", "nodeName"]).is_empty()
-        {
-            let next = format!(
-                "Recreate the PVC once it is deleted; `podium why pvc/{shown} -n {}` shows what blocks the deletion",
-                view.name
-            );
-            return Some(Finding::new(
-                Reason::ClaimMissing,
-                format!("PVC {shown} is being deleted"),
-                next,
-            ));
-        }
-        let claim = Claim { view, object: &object };
-        if let Some(closed) = claim.closed().or_else(|| claim.check_damage()) {
-            let because = format!("PVC {shown} is unavailable: {}", closed.because);
-            return Some(Finding { because, ..closed });
-        }
-        let finding = claim.without_volume()?;
-        Some(Finding {
-            because: format!("PVC {shown} is not bound: {}", finding.because),
-            ..finding
-        })
-    });
-    found.min_by_key(Finding::rank)
+/// Finds a PVC that prevents a pod from being scheduled or started. A PVC that is waiting for the scheduler does not
+/// count.
+pub(crate) fn find_blocking_claim(view: &NamespaceView<'_>, pod: &Pod) -> Option<Finding> {
+    let findings = pod.spec.volumes.iter().filter_map(|volume| check_pod_volume(view, pod, volume));
+    findings.min_by_key(Finding::rank)
+}
+
+/// Reports a volume of a pod whose PVC is missing, terminating, unavailable or unbound.
+fn check_pod_volume(view: &NamespaceView<'_>, pod: &Pod, volume: &Volume) -> Option<Finding> {
+    let claim_name = volume.find_claim_name(pod.name())?;
+    let name = shell_safe(&claim_name);
+    let is_ephemeral = volume.ephemeral.is_some();
+    let Some(object) = read_claim(view, &claim_name) else {
+        return Some(explain_missing_claim(view, pod, &name, is_ephemeral));
+    };
+    if is_ephemeral && !storage::is_owned_by(&object.json, pod.uid()) {
+        let because = format!("PVC {name} was not created for this pod");
+        return Some(Finding::new(
+            Reason::ClaimMissing,
+            because,
+            "Rename the pod or its ephemeral volume",
+        ));
+    }
+    if object.deletion_timestamp().is_some() && pod.spec.node_name.is_empty() {
+        let next = format!(
+            "Recreate the PVC once it is deleted; `podium why pvc/{name} -n {}` shows what blocks the deletion",
+            view.name
+        );
+        return Some(Finding::new(
+            Reason::ClaimMissing,
+            format!("PVC {name} is being deleted"),
+            next,
+        ));
+    }
+    let claim = ClaimView { view, object: &object };
+    let (state, finding) = match claim.check_replicas().or_else(|| claim.check_damage()) {
+        Some(finding) => ("is unavailable", finding),
+        None => ("is not bound", claim.check_binding()?),
+    };
+    Some(Finding { because: format!("PVC {name} {state}: {}", finding.because), ..finding })
 }
 
 /// Reports why one of a pod's volumes cannot be attached to its node, if an Event gives the cause.
-pub(crate) fn attach_failure(view: &NamespaceView<'_>, pod: &Value) -> Option<Finding> {
-    storage::claims_of(pod).into_iter().find_map(|name| {
-        let claim = view.get(resources::PERSISTENT_VOLUME_CLAIMS, &name)?;
-        let volume = text(&claim, &["spec", "volumeName"]);
-        let called =
-            storage::unique_name(&view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, volume)?)?;
-        let node = view.node(text(pod, &["spec", "nodeName"]))?;
-        if list_at(&node, &["status", "volumesAttached"]).iter().any(|it| it["name"] == called) {
+pub(crate) fn find_attach_failure(view: &NamespaceView<'_>, pod: &Pod) -> Option<Finding> {
+    storage::claims_of(&pod.json).into_iter().find_map(|name| {
+        let volume_name = read_claim(view, &name)?.spec.volume_name;
+        let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
+        let unique_name = storage::unique_name(&volume)?;
+        let node = view.node(&pod.spec.node_name)?;
+        if node.status.volumes_attached.iter().any(|attached| attached.name == unique_name) {
             return None;
         }
-        let is_of_it = |event: &Value| text(event, &["message"]).contains(&format!("{volume:?}"));
-        let report = view.latest_event(pod, "FailedAttachVolume", is_of_it)?;
+        let report = view.latest_event_where(&pod.json, "FailedAttachVolume", |event| {
+            messages::quotes_volume(&event.message, &volume_name)
+        })?;
         let finding = if AttachFailure::find(&report.message).is_some() {
             Finding::new(
                 Reason::VolumeBusy,
@@ -115,22 +124,30 @@ pub(crate) fn attach_failure(view: &NamespaceView<'_>, pod: &Value) -> Option<Fi
 }
 
 /// Returns the node to which one of a pod's volumes is tied.
-pub(crate) fn find_node(view: &NamespaceView<'_>, pod: &Value) -> Option<String> {
-    storage::claims_of(pod).into_iter().find_map(|name| {
-let claim = view.get(resources::PERSISTENT_VOLUME_CLAIMS, &name)?;
-let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, text(&claim, &["spec", "volumeName"]))?;
-let requirement = &volume["spec"]["nodeAffinity"]["required"]["nodeSelectorTerms"][0]["matchExpressions"][0];
-let node = requirement["values"][0].as_str()?;
-(requirement["key"] == "kubernetes.io/hostname" && requirement["operator"] == "In").then(|| shell_safe(node))
-})
+pub(crate) fn find_node(view: &NamespaceView<'_>, pod: &Pod) -> Option<String> {
+    storage::claims_of(&pod.json).into_iter().find_map(|name| {
+        let volume_name = read_claim(view, &name)?.spec.volume_name;
+        let volume = view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, &volume_name)?;
+        let required = PersistentVolume::from(volume).spec.node_affinity.required;
+        let term: NodeSelectorTerm = decode(required.node_selector_terms.first()?);
+        let NodeRequirement { key, operator, values } = term.match_expressions.first()?;
+        let node = values.first()?;
+        (key == "kubernetes.io/hostname" && operator == "In").then(|| shell_safe(node))
+    })
 }
 
-fn missing(view: &NamespaceView<'_>, pod: &Value, name: &str, is_ephemeral: bool) -> Finding {
+/// Explains a PVC that does not exist. A controller creates that of an ephemeral volume.
+fn explain_missing_claim(
+    view: &NamespaceView<'_>,
+    pod: &Pod,
+    name: &str,
+    is_ephemeral: bool,
+) -> Finding {
     if !is_ephemeral {
         let next = "Create the PVC, or correct claimName in the pod's spec";
         return Finding::new(Reason::ClaimMissing, format!("there is no PVC {name}"), next);
     }
-    match view.latest_event(pod, "FailedBinding", |_| true) {
+    match view.latest_event(&pod.json, "FailedBinding") {
         Some(report) => Finding::new(
             Reason::ClaimMissing,
             quote(&report.message),
@@ -140,91 +157,103 @@ fn missing(view: &NamespaceView<'_>, pod: &Value, name: &str, is_ephemeral: bool
     }
 }
 
-impl Claim<'_, '_> {
-    fn into_trouble(self) -> Trouble {
-        let about = self.view.about(KIND, object::name(self.object));
-        let (does, finding) = if object::deletion_timestamp(self.object).is_some() {
-            ("is still terminating", self.terminating())
-        } else if text(self.object, &["status", "phase"]) != "Bound" {
-            let finding = self.without_volume().unwrap_or_else(|| self.without_node());
-            (
-                "is not bound",
-                Finding {
-                    since: finding.since.or(object::creation_timestamp(self.object)),
-                    ..finding
-                },
-            )
-        } else if let Some(lost) = true_condition(self.object, "VolumeLost") {
+impl ClaimView<'_, '_> {
+    fn diagnose(self) -> Trouble {
+        let about = self.view.about(KIND, self.object.name());
+        match self.find_problem(&about.name) {
+            Some((state, finding)) => finding.into_trouble(&about, &format!("{about} {state}")),
+            None => about
+                .fine(&format!("is bound to volume {}", shell_safe(&self.object.spec.volume_name))),
+        }
+    }
+
+    /// Returns the PVC's most serious problem, as a verb phrase for its state and the cause.
+    fn find_problem(self, name: &str) -> Option<(&'static str, Finding)> {
+        let conditions = &self.object.status.conditions;
+        Some(if self.object.deletion_timestamp().is_some() {
+            ("is still terminating", self.explain_termination())
+        } else if self.object.status.phase != "Bound" {
+            let mut finding = self.check_binding().unwrap_or_else(|| self.explain_first_consumer());
+            finding.since = finding.since.or(self.object.creation_timestamp());
+            ("is not bound", finding)
+        } else if let Some(lost) = conditions.find_true("VolumeLost") {
             let next = "Bring the volume's machine or disk back online; otherwise delete the PVC and its pod, and run \
                         `podium backup restore BACKUP pvc/NAME`";
-            let finding = Finding::new(Reason::VolumeLost, quote(text(lost, &["message"])), next);
-            ("has lost its data", finding.with(Severity::Critical))
-        } else if let Some(finding) = self.closed().or_else(|| self.check_damage()) {
+            let finding = Finding::new(Reason::VolumeLost, quote(&lost.message), next);
+            ("has lost its data", finding.with_severity(Severity::Critical))
+        } else if let Some(finding) = self.check_replicas().or_else(|| self.check_damage()) {
             ("is unavailable", finding)
         } else if let Some(finding) = self.check_comparison() {
             ("may be damaged", finding)
-        } else if let Some(finding) = crate::pod::warnings::check_claim(self.view, &about.name) {
+        } else if let Some(finding) = pod::warnings::check_claim(self.view, name) {
             ("is running out of space", finding)
-        } else if let Some(finding) = self.expansion() {
+        } else if let Some(finding) = self.check_expansion() {
             ("has not been expanded yet", finding)
-        } else if let Some(report) = true_condition(self.object, "VolumeDegraded") {
-            let next = "Bring that machine back online, or make sure that another has free space; `podium volume list` shows the \
+        } else if let Some(degraded) = conditions.find_true("VolumeDegraded") {
+            let next = "Bring that machine back online, or make sure that another has free space; `podium \
+                volume list` shows the \
              replicas' sync progress";
-            let because = quote(text(report, &["message"]));
-            ("is missing a replica", Finding::new(Reason::VolumeDegraded, because, next))
-        } else if self.find_storage().is_some_and(|storage| pending_repair(&storage).is_some()) {
+            (
+                "is missing a replica",
+                Finding::new(Reason::VolumeDegraded, quote(&degraded.message), next),
+            )
+        } else if self.find_storage().is_some_and(|storage| pending_repair(&storage.json).is_some())
+        {
             let because = "the requested repair runs when the volume is next mounted";
             let next = "Stop all pods that use the PVC, and start them again";
             ("has not been repaired yet", Finding::new(Reason::RepairPending, because, next))
         } else {
-            return about.fine(&format!(
-                "is bound to volume {}",
-                shell_safe(text(self.object, &["spec", "volumeName"]))
-            ));
-        };
-        finding.into_trouble(&about, &format!("{about} {does}"))
+            return None;
+        })
     }
 
     /// Finds the Allotment or ReplicatedVolume of a bound PVC.
-    fn find_storage(self) -> Option<Value> {
-        if text(self.object, &["status", "phase"]) != "Bound" {
+    fn find_storage(self) -> Option<BackingVolume> {
+        if self.object.status.phase != "Bound" {
             return None;
         }
-        let name = text(self.object, &["spec", "volumeName"]);
-        let key = trash::find_storage(
-            &self.view.get_cluster_scoped(resources::PERSISTENT_VOLUMES, name)?,
-        )?;
-        self.view.get_cluster_scoped(key.resource, &key.name)
+        let volume = self
+            .view
+            .get_cluster_scoped(resources::PERSISTENT_VOLUMES, &self.object.spec.volume_name)?;
+        let key = trash::find_storage(&volume)?;
+        self.view.get_cluster_scoped(key.resource, &key.name).map(BackingVolume::from)
     }
 
     /// The arguments that name this PVC in a command.
     fn format_arguments(self) -> String {
-        format!("{} -n {}", shell_safe(object::name(self.object)), self.view.name)
+        format!("{} -n {}", shell_safe(self.object.name()), self.view.name)
     }
 
+    /// Reports a file system that could not be repaired automatically.
     fn check_damage(self) -> Option<Finding> {
         let storage = self.find_storage()?;
-        if storage["status"]["repair"]["failed"] != true {
+        if !storage.status.repair.failed {
             return None;
         }
         let next = format!(
-            "Restore the PVC from a backup, or take a VolumeSnapshot and run `podium volume repair {}`, which may discard damaged files",
+            "Restore the PVC from a backup, or take a VolumeSnapshot and run `podium volume repair {}`, which may \
+             discard damaged files",
             self.format_arguments()
         );
-        let because = quote(text(&storage, &["status", "repair", "message"]));
-        Some(Finding::new(Reason::VolumeDamaged, because, next).with(Severity::Critical))
+        let because = quote(&storage.status.repair.message);
+        Some(Finding::new(Reason::VolumeDamaged, because, next).with_severity(Severity::Critical))
     }
 
+    /// Reports that the last comparison of a volume's replicas found different data.
     fn check_comparison(self) -> Option<Finding> {
         let volume = self.find_storage()?;
-        let bytes = volume["status"]["differingBytes"].as_u64().filter(|bytes| *bytes > 0)?;
+        let bytes = volume.status.differing_bytes;
+        if bytes == 0 {
+            return None;
+        }
         let because = format!(
             "its replicas differed in up to {} KiB at {}",
             bytes.div_ceil(1024),
-            quote(text(&volume, &["status", "comparedAt"]))
+            quote(&volume.status.compared_at)
         );
         let next = format!(
-            "Verify the data with the application's own checks, which read the primary's replica; `podium volume discard-replica {0} \
+            "Verify the data with the application's own checks, which read the primary's replica; `podium \
+             volume discard-replica {0} \
              --machine MACHINE` rebuilds the wrong replica, and `podium volume repair {0}` checks the file system",
             self.format_arguments()
         );
@@ -232,201 +261,184 @@ impl Claim<'_, '_> {
     }
 
     /// Diagnoses a replicated volume that has no in-sync replica on an available machine.
-    fn closed(self) -> Option<Finding> {
-        let report = true_condition(self.object, "VolumeClosed")?;
+    fn check_replicas(self) -> Option<Finding> {
+        let report = self.object.status.conditions.find_true("VolumeClosed")?;
         let next = format!(
             "Bring the machine with the in-sync replica back online; if it is permanently lost, `podium volume \
              accept-loss {} -n {}` shows what data is lost",
-            shell_safe(object::name(self.object)),
+            shell_safe(self.object.name()),
             self.view.name
         );
-        let finding = Finding::new(Reason::VolumeClosed, quote(text(report, &["message"])), next);
-        Some(finding.with(Severity::Critical))
+        let finding = Finding::new(Reason::VolumeClosed, quote(&report.message), next);
+        Some(finding.with_severity(Severity::Critical))
     }
 
     /// Diagnoses an unbound PVC. Returns `None` if it is bound or is waiting for the scheduler to select a node.
-    fn without_volume(self) -> Option<Finding> {
-        let (name, volume) = (
-            shell_safe(storage::class_of(self.object)),
-            shell_safe(text(self.object, &["spec", "volumeName"])),
-        );
-        let by_hand = "Create a PersistentVolume with the PVC's storage class, size, accessModes and volumeMode";
-        let class = match text(self.object, &["status", "phase"]) {
-            "Bound" => return None,
+    fn check_binding(self) -> Option<Finding> {
+        let class_name = shell_safe(storage::class_of(&self.object.json));
+        let volume = shell_safe(&self.object.spec.volume_name);
+        match self.object.status.phase.as_str() {
+            "Bound" => None,
             "Lost" => {
                 let because =
                     format!("its PersistentVolume {volume} is gone or is bound to another PVC");
                 let next = "Recreate the PersistentVolume if its data still exists; otherwise delete the PVC";
-                return Some(
-                    Finding::new(Reason::VolumeLost, because, next).with(Severity::Critical),
-                );
+                Some(
+                    Finding::new(Reason::VolumeLost, because, next)
+                        .with_severity(Severity::Critical),
+                )
             }
             _ if !volume.is_empty() => {
-                let report = self.view.latest_event(self.object, "FailedBinding", |_| true);
-                let because = report.map_or_else(
-                    || format!("it cannot bind to PersistentVolume {volume}"),
-                    |it| quote(&it.message),
-                );
-                return Some(self.with_grace_period(
-                    Reason::NoVolumeMatches,
-                    because,
-                    "Correct the PersistentVolume, or recreate the PVC",
-                ));
+                let because = match self.view.latest_event(&self.object.json, "FailedBinding") {
+                    Some(event) => quote(&event.message),
+                    None => format!("it cannot bind to PersistentVolume {volume}"),
+                };
+                let next = "Correct the PersistentVolume, or recreate the PVC";
+                Some(self.with_grace_period(Reason::NoVolumeMatches, because, next))
             }
-            _ if name.is_empty() => {
-                let next = format!("{by_hand}, or recreate the PVC with a storageClassName");
-                return Some(self.with_grace_period(
-                    Reason::NoVolumeMatches,
-                    "it has no storage class, and no available PersistentVolume matches".to_owned(),
-                    &next,
-                ));
+            _ if class_name.is_empty() => {
+                let because = "it has no storage class, and no available PersistentVolume matches";
+                let next = format!("{CREATE_VOLUME}, or recreate the PVC with a storageClassName");
+                Some(self.with_grace_period(Reason::NoVolumeMatches, because.to_owned(), &next))
             }
-            _ => self.view.get_cluster_scoped(resources::STORAGE_CLASSES, &name),
-        };
-        let Some(class) = class else {
+            _ => self.check_provisioning(&class_name),
+        }
+    }
+
+    /// Explains why the StorageClass has not provided a volume. Returns `None` if it waits for the scheduler.
+    fn check_provisioning(self, class_name: &str) -> Option<Finding> {
+        let class = self.view.get_cluster_scoped(resources::STORAGE_CLASSES, class_name);
+        let Some(class) = class.map(StorageClass::from) else {
+            let because = format!("there is no StorageClass {class_name}");
             let next = "Create the StorageClass, or recreate the PVC with a class from `kubectl get storageclass`";
-            return Some(Finding::new(
-                Reason::ClassMissing,
-                format!("there is no StorageClass {name}"),
-                next,
-            ));
+            return Some(Finding::new(Reason::ClassMissing, because, next));
         };
-        let failure = self.view.latest_event(self.object, "ProvisioningFailed", |it| {
-            it["source"]["component"] != "persistentvolume-controller"
-        });
-        let provisioner = shell_safe(text(&class, &["provisioner"]));
-        if let Some(report) =
-            failure.filter(|it| self.view.cache.is_within(REPEATED_WITHIN_SECONDS, it.last))
+        let provisioner = shell_safe(&class.provisioner);
+        let failure =
+            self.view.latest_event_where(&self.object.json, "ProvisioningFailed", |event| {
+                event.source.component != "persistentvolume-controller"
+            });
+        if let Some(event) = failure
+            && self.view.cache.is_within(REPEATED_WITHIN_SECONDS, event.last)
         {
             let next = format!(
                 "Correct the PVC or its StorageClass, or fix the error that {provisioner} reports"
             );
-            return Some(
-                Finding::new(Reason::ProvisioningFailed, quote(&report.message), next)
-                    .since(report.first),
-            );
+            let finding = Finding::new(Reason::ProvisioningFailed, quote(&event.message), next);
+            return Some(finding.since(event.first));
         }
-        if class["volumeBindingMode"] == "WaitForFirstConsumer"
-            && object::annotation(self.object, SELECTED_NODE).is_none()
+        if class.volume_binding_mode == "WaitForFirstConsumer"
+            && self.object.annotation(SELECTED_NODE).is_none()
         {
             return None;
         }
         Some(if provisioner == NO_PROVISIONER {
-            self.with_grace_period(
-                Reason::NoVolumeMatches,
-                format!("no available PersistentVolume of class {name} matches"),
-                by_hand,
-            )
+            let because = format!("no available PersistentVolume of class {class_name} matches");
+            self.with_grace_period(Reason::NoVolumeMatches, because, CREATE_VOLUME)
         } else {
             let because = format!("provisioner {provisioner} has not created a volume");
-            self.with_grace_period(
-                Reason::ProvisioningFailed,
-                because,
-                "Wait; if this persists, check that the driver is installed and running",
-            )
+            let next = "Wait; if this persists, check that the driver is installed and running";
+            self.with_grace_period(Reason::ProvisioningFailed, because, next)
         })
     }
 
     /// Diagnoses a PVC that is waiting for the scheduler by reporting why its pod is not scheduled.
-    fn without_node(self) -> Finding {
-        let pods = self.pods().unwrap_or_default();
-        let unplaced = pods.iter().filter(|it| text(it, &["spec", "nodeName"]).is_empty());
-        let mut unhealthy =
-            unplaced.filter_map(|it| Some((object::name(it), pod::examine(self.view, it)?.1)));
-        match unhealthy.next() {
-            Some((name, finding)) => Finding {
-                because: format!("its pod {name} is not scheduled: {}", finding.because),
-                ..finding
-            },
-            None => Finding {
-                next: "Start a pod that uses the PVC".to_owned(),
-                ..Finding::waiting(
-                    Reason::Starting,
-                    "its StorageClass binds a volume only when a pod needs it",
-                )
-            },
+    fn explain_first_consumer(self) -> Finding {
+        for pod in self.list_pods().iter().filter(|pod| pod.spec.node_name.is_empty()) {
+            if let Some((_, finding)) = pod::examine(self.view, pod) {
+                let because =
+                    format!("its pod {} is not scheduled: {}", pod.name(), finding.because);
+                return Finding { because, ..finding };
+            }
         }
+        let because = "its StorageClass binds a volume only when a pod needs it";
+        Finding::new(Reason::Starting, because, "Start a pod that uses the PVC")
+            .with_severity(Severity::Waiting)
     }
 
-    fn expansion(self) -> Option<Finding> {
-        let (wanted, has) = (
-            storage::requested(self.object),
-            quantity::of(at(self.object, &["status", "capacity", "storage"]))?,
-        );
-        if wanted <= has {
+    /// Reports a PVC that requests more than its capacity. It is a warning if the expansion fails.
+    fn check_expansion(self) -> Option<Finding> {
+        let status = &self.object.status;
+        let requested = storage::requested(&self.object.json);
+        let capacity = quantity::of(&status.capacity.storage)?;
+        if requested <= capacity {
             return None;
         }
-        let failed = ["ControllerResizeError", "NodeResizeError"]
+        let error_condition = ["ControllerResizeError", "NodeResizeError"]
             .into_iter()
-            .find_map(|it| true_condition(self.object, it));
-        let report = self.view.latest_event(self.object, "VolumeResizeFailed", |_| true);
-        let report =
-            report.filter(|it| self.view.cache.is_within(REPEATED_WITHIN_SECONDS, it.last));
-        Some(
-            match failed.map(|it| text(it, &["message"])).or(report.as_ref().map(|it| &*it.message))
+            .find_map(|kind| status.conditions.find_true(kind));
+        let event = self.view.latest_event(&self.object.json, "VolumeResizeFailed");
+        let error = match (error_condition, &event) {
+            (Some(condition), _) => &condition.message,
+            (None, Some(event))
+                if self.view.cache.is_within(REPEATED_WITHIN_SECONDS, event.last) =>
             {
-                Some(why) => Finding::new(
-                    Reason::GrowthFailed,
-                    quote(why),
-                    format!("Free up space, or request a smaller size that is still above {has}"),
-                ),
-                None => {
-                    let because = format!(
-                        "its capacity is {has} of the requested {wanted}, and the driver expands it while a pod uses it"
-                    );
-                    Finding::waiting(Reason::Starting, because)
-                }
-            },
-        )
+                &event.message
+            }
+            (None, _) => {
+                let because = format!(
+                    "its capacity is {capacity} of the requested {requested}, and the driver expands it \
+                     while a pod uses it"
+                );
+                return Some(Finding::waiting(Reason::Starting, because));
+            }
+        };
+        let next =
+            format!("Free up space, or request a smaller size that is still above {capacity}");
+        Some(Finding::new(Reason::GrowthFailed, quote(error), next))
     }
 
-    fn terminating(self) -> Finding {
-        let since = object::deletion_timestamp(self.object);
-        let others: Vec<&str> =
-            object::finalizers(self.object).filter(|it| *it != CLAIM_PROTECTION).collect();
-        let pods = self.pods().unwrap_or_default();
-        let finding = match pods
-            .iter()
-            .find(|it| !text(it, &["spec", "nodeName"]).is_empty())
-            .map(object::name)
-        {
+    /// Names the pod or the finalizers that keep a PVC from being deleted.
+    fn explain_termination(self) -> Finding {
+        let since = self.object.deletion_timestamp();
+        let other_finalizers: Vec<&str> = object::finalizers(&self.object.json)
+            .filter(|name| *name != CLAIM_PROTECTION)
+            .collect();
+        let pods = self.list_pods();
+        let scheduled_pod = pods.iter().find(|pod| !pod.spec.node_name.is_empty());
+        let finding = match scheduled_pod.map(Pod::name) {
             Some(pod) => Finding::new(
                 Reason::Ending,
                 format!("pod {pod} still uses it"),
                 format!("Delete the pod: `kubectl delete pod {pod} -n {}`", self.view.name),
             ),
-            None if others.is_empty() => Finding::new(
+            None if other_finalizers.is_empty() => Finding::new(
                 Reason::Ending,
                 "it is protected while a pod uses it",
                 "Delete the pods that use the PVC",
             ),
-            None => namespace::finalizers(&others.join(", ")),
+            None => namespace::explain_finalizers(&other_finalizers.join(", ")),
         };
         finding
-            .with(self.view.cache.severity_after_grace(DELETION_GRACE_SECONDS, since))
+            .with_severity(self.view.cache.severity_after_grace(DELETION_GRACE_SECONDS, since))
             .since(since)
     }
 
     /// Builds a finding that becomes a warning only after the PVC's provisioning grace period.
     fn with_grace_period(self, reason: Reason, because: String, next: &str) -> Finding {
-        let severity = self.view.cache.severity_after_grace(
-            PROVISIONING_GRACE_SECONDS,
-            object::creation_timestamp(self.object),
-        );
-        Finding::new(reason, because, next).with(severity)
+        let severity = self
+            .view
+            .cache
+            .severity_after_grace(PROVISIONING_GRACE_SECONDS, self.object.creation_timestamp());
+        Finding::new(reason, because, next).with_severity(severity)
     }
 
-    /// Returns the pods that refer to the PVC, or `None` if this run has reached its scan limit.
-    fn pods(self) -> Option<Vec<Value>> {
-        let (cache, name) =
-            (Some(self.view.cache).filter(|it| it.try_charge_search())?, object::name(self.object));
-        let owner = object::controller_of(self.object).map(|it| it.uid);
-        let may_have =
-            |pod: &&[u8]| mentions(pod, name) || owner.is_some_and(|uid| mentions(pod, uid));
-        let stored =
-            cache.stored(&resources::PODS, Some(self.view.name)).into_iter().filter(may_have);
-        let pods =
-            stored.filter_map(ObjectSummary::at).map_while(|it| self.view.parse_within_budget(&it));
-        Some(pods.filter(|pod| storage::claims_of(pod).iter().any(|it| it == name)).collect())
+    /// Lists the pods that refer to the PVC. The list is empty if this run has reached its scan limit.
+    fn list_pods(self) -> Vec<Pod> {
+        let Self { view, object: claim } = self;
+        if !view.cache.try_charge_search() {
+            return Vec::new();
+        }
+        // A pod does not name the PVC of its ephemeral volume, but owns it.
+        let owner_uid = claim.controller().map(|owner| owner.uid);
+        let stored = view.cache.stored(&resources::PODS, Some(view.name)).into_iter();
+        stored
+            .filter(|bytes| {
+                mentions(bytes, claim.name()) || owner_uid.is_some_and(|uid| mentions(bytes, uid))
+            })
+            .filter_map(ObjectSummary::parse)
+            .map_while(|summary| view.parse_within_budget::<Pod>(&summary))
+            .filter(|pod| storage::claims_of(&pod.json).iter().any(|name| name == claim.name()))
+            .collect()
     }
 }

@@ -2,7 +2,8 @@
 
 macro_rules! reasons {
     ($($(#[doc = $doc:literal])+ $word:ident,)+) => {
-        /// The cause of a problem. At equal severity, a reason declared earlier is listed first, because it may cause the later one.
+        /// The cause of a problem. At equal severity, a reason declared earlier is listed first, because it may cause
+        /// the later one.
         #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
         pub enum Reason {
             $($(#[doc = $doc])+ $word,)+

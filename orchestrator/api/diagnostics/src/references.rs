@@ -5,34 +5,36 @@ use podium_types::kind::resources::{
     CLUSTER_ROLE_BINDINGS, CLUSTER_ROLES, HORIZONTAL_POD_AUTOSCALERS, INGRESSES, ROLE_BINDINGS,
     ROLES, SERVICE_ACCOUNTS,
 };
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::NamespaceView;
-use crate::summary::{condition, text, transition_time};
+use crate::objects::access::{Role, RoleBinding, RoleRef, Subject};
+use crate::objects::workload::Autoscaler;
 use crate::trouble::{Finding, Severity, Trouble, quote};
 
 /// New pods have no metrics for this long.
 const METRICS_GRACE_SECONDS: i64 = 45;
 
-type Check = fn(&NamespaceView<'_>, &Value) -> Option<Finding>;
+type Check = fn(&NamespaceView<'_>, Value) -> Option<Finding>;
 static KINDS: [(&str, GroupResource, Check); 2] = [
     ("HorizontalPodAutoscaler", HORIZONTAL_POD_AUTOSCALERS, check_autoscaler),
     ("RoleBinding", ROLE_BINDINGS, check_binding),
 ];
 
-/// Diagnoses every such object, including the healthy ones.
+/// Diagnoses the autoscalers and role bindings of a namespace, including the healthy ones.
 pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
     let mut troubles = Vec::new();
-    // The role `view` may not read RoleBindings.
-    for (kind, resource, check) in
-        KINDS.iter().filter(|kind| kind.1 != ROLE_BINDINGS || view.cache.context.sees_all)
-    {
+    for (kind, resource, check) in &KINDS {
+        // The role `view` may not read RoleBindings.
+        if *resource == ROLE_BINDINGS && !view.cache.context.sees_all {
+            continue;
+        }
         for object in view.cache.objects(resource, Some(view.name)) {
             let about = view.about(kind, object::name(&object));
-            let trouble = match check(view, &object) {
-                _ if view.is_spent() => return troubles,
+            let trouble = match check(view, object) {
+                _ if view.is_over_budget() => return troubles,
                 Some(finding) => {
                     let verb = if finding.severity == Severity::Waiting { "may" } else { "does" };
                     finding.into_trouble(&about, &format!("{about} {verb} not work as intended"))
@@ -82,23 +84,21 @@ fn check_cluster_bindings(view: &NamespaceView<'_>) -> Vec<Trouble> {
     troubles.into_values().collect()
 }
 
+/// Lists the ServiceAccounts that ClusterRoleBindings name, and that do not exist.
 fn list_unbound_subjects(view: &NamespaceView<'_>) -> Vec<UnboundSubject> {
     let mut unbound = Vec::new();
-    for binding in view.cache.objects(&CLUSTER_ROLE_BINDINGS, None) {
-        let accounts = list_at(&binding, &["subjects"])
-            .iter()
-            .filter(|subject| subject["kind"] == "ServiceAccount");
-        for subject in accounts.clone() {
-            let [namespace, name] = ["namespace", "name"].map(|field| text(subject, &[field]));
-            if view.cache.get(SERVICE_ACCOUNTS, namespace, name).is_some() {
+    for binding in view.cache.objects(&CLUSTER_ROLE_BINDINGS, None).map(RoleBinding::from) {
+        for account in binding.service_accounts() {
+            let namespace = account.namespace.as_deref().unwrap_or_default();
+            if view.cache.get(SERVICE_ACCOUNTS, namespace, &account.name).is_some() {
                 continue;
             }
-            let namesakes = accounts.clone().filter(|other| other["name"] == name);
+            let same_name = binding.service_accounts().filter(|other| other.name == account.name);
             unbound.push(UnboundSubject {
-                binding: object::name(&binding).to_owned(),
+                binding: binding.metadata.name.clone(),
                 namespace: namespace.to_owned(),
-                name: name.to_owned(),
-                bound_in: namesakes.map(|other| text(other, &["namespace"]).to_owned()).collect(),
+                name: account.name.clone(),
+                bound_in: same_name.filter_map(|other| other.namespace.clone()).collect(),
             });
         }
     }
@@ -112,7 +112,9 @@ fn is_account_in_use(view: &NamespaceView<'_>, name: &str) -> bool {
         && view.pods().values().flatten().any(|pod| pod.spec.service_account_name == name)
 }
 
-fn check_autoscaler(view: &NamespaceView<'_>, autoscaler: &Value) -> Option<Finding> {
+/// Reports a HorizontalPodAutoscaler that cannot find its target or its metrics.
+fn check_autoscaler(view: &NamespaceView<'_>, autoscaler: Value) -> Option<Finding> {
+    let conditions = Autoscaler::from(autoscaler).status.conditions;
     let advice = [
         ("AbleToScale", "Correct scaleTargetRef"),
         (
@@ -121,67 +123,70 @@ fn check_autoscaler(view: &NamespaceView<'_>, autoscaler: &Value) -> Option<Find
         ),
     ];
     advice.into_iter().find_map(|(kind, next)| {
-        let condition = condition(autoscaler, kind);
-        if condition["status"] != "False" || condition["reason"] == "ScalingDisabled" {
+        let condition = conditions.get(kind);
+        if !condition.is_false() || condition.reason == "ScalingDisabled" {
             return None;
         }
-        let since = transition_time(condition);
-        let finding = Finding::new(Reason::CannotScale, quote(text(condition, &["message"])), next);
+        let since = condition.transition_time();
+        let finding = Finding::new(Reason::CannotScale, quote(&condition.message), next);
         Some(
             finding
-                .with(view.cache.severity_after_grace(METRICS_GRACE_SECONDS, since))
+                .with_severity(view.cache.severity_after_grace(METRICS_GRACE_SECONDS, since))
                 .since(since),
         )
     })
 }
 
-fn check_binding(view: &NamespaceView<'_>, binding: &Value) -> Option<Finding> {
-    let [kind, name] = ["kind", "name"].map(|field| text(binding, &["roleRef", field]));
+/// Returns the most severe problem of a RoleBinding's role and subjects.
+fn check_binding(view: &NamespaceView<'_>, binding: Value) -> Option<Finding> {
+    let binding = RoleBinding::from(binding);
+    let RoleRef { kind, name } = &binding.role_ref;
     let role = if kind == "Role" {
         view.get(ROLES, name)
     } else {
         view.get_cluster_scoped(CLUSTER_ROLES, name)
     };
-    let Some(role) = role else {
+    let Some(role) = role.map(Role::from) else {
         return Some(Finding::new(
             Reason::BindingBroken,
             format!("there is no {kind} {}", quote(name)),
             "Create it, or recreate the binding with the right roleRef",
         ));
     };
-    let accounts = list_at(binding, &["subjects"])
-        .iter()
-        .filter(|subject| subject["kind"] == "ServiceAccount");
-    let missing = accounts.filter_map(|subject| {
-        let namespace = subject["namespace"].as_str().unwrap_or(view.name);
-        let name = text(subject, &["name"]);
-        if view.cache.get(SERVICE_ACCOUNTS, namespace, name).is_some() {
-            return None;
-        }
-        let finding = Finding::new(
-            Reason::BindingBroken,
-            format!("there is no ServiceAccount {} in namespace {}", quote(name), quote(namespace)),
-            "Correct the subject's name and namespace",
-        );
-        // Charts often bind the accounts of optional components. An account of that name that is in use here was meant.
-        let severity =
-            if is_account_in_use(view, name) { Severity::Warning } else { Severity::Waiting };
-        Some(finding.with(severity))
-    });
-    missing
+    let missing_accounts =
+        binding.service_accounts().filter_map(|account| check_account(view, account));
+    missing_accounts
         .chain(check_api_groups(&role))
-        .chain(check_unused_account(view, binding))
+        .chain(check_unused_account(view, &binding))
         .min_by_key(Finding::rank)
 }
 
-/// Reports a binding for an account that no pod uses, while a workload's account has no binding. People and CI systems use accounts too,
-/// so this may be intended.
-fn check_unused_account(view: &NamespaceView<'_>, binding: &Value) -> Option<Finding> {
-    let [subject] = list_at(binding, &["subjects"]) else { return None };
-    let name = text(subject, &["name"]);
-    let is_local = subject["namespace"].as_str().is_none_or(|namespace| namespace == view.name);
+/// Reports a ServiceAccount in a RoleBinding that does not exist.
+fn check_account(view: &NamespaceView<'_>, account: &Subject) -> Option<Finding> {
+    let namespace = account.namespace.as_deref().unwrap_or(view.name);
+    let name = &account.name;
+    if view.cache.get(SERVICE_ACCOUNTS, namespace, name).is_some() {
+        return None;
+    }
+    let finding = Finding::new(
+        Reason::BindingBroken,
+        format!("there is no ServiceAccount {} in namespace {}", quote(name), quote(namespace)),
+        "Correct the subject's name and namespace",
+    );
+    // Charts often bind the accounts of optional components. An account of that name that is in use here was meant.
+    let severity =
+        if is_account_in_use(view, name) { Severity::Warning } else { Severity::Waiting };
+    Some(finding.with_severity(severity))
+}
+
+/// Reports a binding for an account that no pod uses, while a workload's account has no binding. People and CI systems
+/// use accounts too, so this may be intended.
+fn check_unused_account(view: &NamespaceView<'_>, binding: &RoleBinding) -> Option<Finding> {
+    let [subject] = binding.subjects.as_slice() else { return None };
+    let name = subject.name.as_str();
+    let is_local = subject.namespace.as_deref().is_none_or(|namespace| namespace == view.name);
     let mut pods = view.pods().values().flatten();
-    if subject["kind"] != "ServiceAccount"
+    if subject.kind != "ServiceAccount"
         || !is_local
         || pods.clone().any(|pod| pod.spec.service_account_name == name)
     {
@@ -189,8 +194,8 @@ fn check_unused_account(view: &NamespaceView<'_>, binding: &Value) -> Option<Fin
     }
     let bound = view.bound_accounts.get_or_init(|| {
         let bindings = view.cache.objects(&ROLE_BINDINGS, Some(view.name));
-        let subjects = bindings.flat_map(|binding| list_at(&binding, &["subjects"]).to_vec());
-        subjects.map(|subject| text(&subject, &["name"]).to_owned()).collect()
+        let subjects = bindings.flat_map(|binding| RoleBinding::from(binding).subjects);
+        subjects.map(|subject| subject.name).collect()
     });
     let unbound =
         pods.find(|pod| pod.is_active() && !bound.contains(pod.spec.service_account_name))?;
@@ -202,31 +207,27 @@ fn check_unused_account(view: &NamespaceView<'_>, binding: &Value) -> Option<Fin
         view.about(kind, workload)
     );
     let next = "If the role is meant for those pods, correct their serviceAccountName or the binding's subject";
-    Some(Finding::new(Reason::BindingBroken, because, next).with(Severity::Waiting))
+    Some(Finding::new(Reason::BindingBroken, because, next).with_severity(Severity::Waiting))
 }
 
 /// Finds a workload or Ingress resource that a role names only under other API groups than its own.
-fn check_api_groups(role: &Value) -> Option<Finding> {
-    let has = |rule: &Value, field: &str, name: &str| {
-        list_at(rule, &[field]).iter().any(|entry| entry == name)
-    };
-    crate::workload::KINDS.into_iter().map(|(_, resource)| resource).chain([INGRESSES]).find_map(
-        |GroupResource { group, resource }| {
-            let rules =
-                list_at(role, &["rules"]).iter().filter(|rule| has(rule, "resources", &resource));
-            let is_granted_in =
-                |group: &str| rules.clone().any(|rule| has(rule, "apiGroups", group));
-            let is_wrong = (is_granted_in("") || is_granted_in("extensions"))
-                && !is_granted_in(&group)
-                && !is_granted_in("*");
-            let because = format!(
-                "role {} names {resource}, but not their API group {group:?}",
-                quote(object::name(role))
-            );
-            is_wrong.then(|| {
-                Finding::new(Reason::BindingBroken, because, "Correct the rule's apiGroups")
-                    .with(Severity::Waiting)
-            })
-        },
-    )
+fn check_api_groups(role: &Role) -> Option<Finding> {
+    let workloads = crate::workload::KINDS.into_iter().map(|(_, resource)| resource);
+    let GroupResource { group, resource } =
+        workloads.chain([INGRESSES]).find(|resource| has_wrong_group(role, resource))?;
+    let because = format!(
+        "role {} names {resource}, but not their API group {group:?}",
+        quote(&role.metadata.name)
+    );
+    let finding = Finding::new(Reason::BindingBroken, because, "Correct the rule's apiGroups");
+    Some(finding.with_severity(Severity::Waiting))
+}
+
+/// Whether a role grants a resource in the core group or in `extensions`, and not in its real group.
+fn has_wrong_group(role: &Role, GroupResource { group, resource }: &GroupResource) -> bool {
+    let rules = role.rules.iter().filter(|rule| rule.resources.iter().any(|name| name == resource));
+    let granted: Vec<&str> = rules.flat_map(|rule| &rule.api_groups).map(String::as_str).collect();
+    (granted.contains(&"") || granted.contains(&"extensions"))
+        && !granted.contains(&&**group)
+        && !granted.contains(&"*")
 }

@@ -1,31 +1,36 @@
-//! Diagnosis of workloads whose pods the API server refuses to create, for example because of a quota or a webhook. No pod exists to show
-//! the error, so it is read from the Event that the workload's controller records.
+//! Diagnosis of workloads whose pods the API server refuses to create, for example because of a quota or a webhook. No
+//! pod exists to show the error, so it is read from the Event that the workload's controller records.
 
 use podium_types::problem::WriteRejection;
-use serde_json::Value;
 
 use crate::namespace::{NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::summary::{text, transition_time, true_condition};
+use crate::objects::Condition;
+use crate::objects::workload::Workload;
 use crate::trouble::{Finding, quote, shell_safe};
-use crate::{Reason, cluster, extension};
+use crate::{Reason, cluster, extension, messages};
 
-/// Reports why a controller fails to create the objects that `owner` should have, such as a ReplicaSet's pods. `None` if it does not fail.
-pub(crate) fn of(view: &NamespaceView<'_>, owner: &Value) -> Option<Finding> {
-    let report = view.latest_event(owner, "FailedCreate", |_| true);
-    let report = report.filter(|it| view.cache.is_within(REPEATED_WITHIN_SECONDS, it.last));
+/// Reports why a controller fails to create the objects that `owner` should have, such as a ReplicaSet's pods. `None`
+/// if it does not fail.
+pub(crate) fn check(view: &NamespaceView<'_>, owner: &Workload) -> Option<Finding> {
+    let event = view.latest_event(&owner.json, "FailedCreate");
+    let event = event.filter(|event| view.cache.is_within(REPEATED_WITHIN_SECONDS, event.last));
     // The condition holds only the first error, but is available even when the store rejects Events.
-    let failure = true_condition(owner, "ReplicaFailure");
-    let message =
-        report.as_ref().map(|it| &*it.message).or(failure.map(|it| text(it, &["message"])))?;
-    let since = failure.and_then(transition_time).or(report.as_ref().and_then(|it| it.first));
+    let condition = owner.status.conditions.find_true("ReplicaFailure");
+    let message = match &event {
+        Some(event) => &event.message,
+        None => &condition?.message,
+    };
+    let since = condition
+        .and_then(Condition::transition_time)
+        .or(event.as_ref().and_then(|event| event.first));
     Some(classify(view, message).since(since))
 }
 
 /// Explains the error that the API server gives for a new pod.
 pub(crate) fn classify(view: &NamespaceView<'_>, message: &str) -> Finding {
     let namespace = view.name;
-    let message = message.trim_start_matches("Error creating: ");
-    let report = quote(message.split_once(" is forbidden: ").map_or(message, |(_, detail)| detail));
+    let message = messages::extract_create_error(message);
+    let report = quote(messages::extract_forbidden_reason(message));
     match WriteRejection::find(message) {
         Some(
             WriteRejection::Policy { policy: name, .. } | WriteRejection::Webhook { webhook: name },
@@ -70,7 +75,7 @@ pub(crate) fn classify(view: &NamespaceView<'_>, message: &str) -> Finding {
             );
             Finding::new(Reason::QuotaExceeded, report, next)
         }
-        Some(WriteRejection::StoreFull { .. }) => cluster::full_store(),
+        Some(WriteRejection::StoreFull { .. }) => cluster::explain_full_store(),
         None => Finding::new(
             Reason::CreateRefused,
             report,
@@ -94,11 +99,14 @@ pub(crate) fn explain_deletion(view: &NamespaceView<'_>, message: &str) -> Findi
 }
 
 fn explain_webhook(view: &NamespaceView<'_>, name: &str, error: &str) -> Finding {
-    let error = quote(error.trim_start_matches("failed to call webhook: "));
-    let next = match extension::configuration_of(view.cache, name) {
-Some(object) => format!("Bring the webhook's server back online (`podium why {object}`), or remove the webhook: `kubectl delete {object}`"),
-None => "Ask an administrator to bring the webhook's server back online or to remove the webhook".to_owned(),
-};
+    let error = quote(messages::extract_webhook_cause(error));
+    let next = match extension::find_configuration(view.cache, name) {
+        Some(object) => format!(
+            "Bring the webhook's server back online (`podium why {object}`), \
+             or remove the webhook: `kubectl delete {object}`"
+        ),
+        None => "Ask an administrator to bring the webhook's server back online or to remove the webhook".to_owned(),
+    };
     Finding::new(
         Reason::WebhookDown,
         format!("the webhook {} is not responding ({error})", shell_safe(name)),

@@ -1,34 +1,38 @@
-//! Completes the diagnosis of one object with everything else that a list would say about it: its further problems, and those of the
-//! objects that it works with.
+//! Completes the diagnosis of one object with everything else that a list would say about it: its further problems, and
+//! those of the objects that it works with.
 
 use podium_types::kind::resources::{
     HORIZONTAL_POD_AUTOSCALERS, NETWORK_POLICIES, PODS, ROLE_BINDINGS, SERVICES,
 };
-use podium_types::object::{self, list_at};
 use podium_types::{LabelSelector, storage};
 use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::next_pod::find_template;
-use crate::summary::{ObjectSummary, text};
+use crate::objects::access::RoleBinding;
+use crate::objects::decode;
+use crate::objects::network::{NetworkPolicy, Service};
+use crate::objects::pod::PodSpec;
+use crate::objects::workload::{Autoscaler, find_template};
+use crate::summary::ObjectSummary;
 use crate::trouble::{ObjectRef, Trouble};
 use crate::{ingress, service, warning_events, workload};
 
 /// The most other objects that are diagnosed.
 const NEIGHBORS_MAX: usize = 24;
 
-/// `further` has the object's other diagnoses.
+/// Adds to the `main` diagnosis of an object its `further` ones and those of its neighbors. A diagnosis with the same
+/// cause is merged into `main`, and any other is listed as related.
 pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, further: Vec<Trouble>) {
     let mut troubles = further;
     for neighbor in list_neighbors(view, &main.about).into_iter().take(NEIGHBORS_MAX) {
         let kind = neighbor.kind.to_lowercase();
-        let found = view.cache.context.diagnose_object(view, &kind, &neighbor.name);
-        if view.is_spent() {
-            troubles.push(view.incomplete());
+        let diagnoses = view.cache.context.diagnose_object(view, &kind, &neighbor.name);
+        if view.is_over_budget() {
+            troubles.push(view.report_incomplete());
             break;
         }
         // The only errors concern cluster-scoped objects, which are no neighbors.
-        troubles.extend(found.unwrap_or_default());
+        troubles.extend(diagnoses.unwrap_or_default());
     }
     troubles.extend(find_pod_warning(view, &main.about));
     troubles.retain(|trouble| trouble.is_wrong() && !trouble.is_acknowledged);
@@ -41,7 +45,7 @@ pub(crate) fn attach(view: &NamespaceView<'_>, main: &mut Trouble, further: Vec<
             if trouble.follows {
                 main.also_affects.push(trouble.about);
             }
-        } else if main.related.iter().all(|known| known.origin != trouble.origin) {
+        } else if main.related.iter().all(|listed| listed.origin != trouble.origin) {
             main.related.push(trouble);
         }
     }
@@ -53,6 +57,7 @@ fn find_pod_warning(view: &NamespaceView<'_>, workload: &ObjectRef) -> Option<Tr
     pods.take(NEIGHBORS_MAX).find_map(|pod| warning_events::diagnose_one(view, "pod", pod.name()))
 }
 
+/// Lists the objects that an object works with, each once and at most [`NEIGHBORS_MAX`].
 fn list_neighbors(view: &NamespaceView<'_>, about: &ObjectRef) -> Vec<ObjectRef> {
     let mut neighbors = Vec::new();
     if about.kind == "Pod" {
@@ -88,46 +93,48 @@ fn list_neighbors(view: &NamespaceView<'_>, about: &ObjectRef) -> Vec<ObjectRef>
 
 /// Lists the objects that a pod or pod template uses, or that select it.
 fn list_partners(view: &NamespaceView<'_>, pod: &Value) -> Vec<ObjectRef> {
-    let account = pod["spec"]["serviceAccountName"].as_str().unwrap_or("default");
+    let spec: PodSpec = decode(&pod["spec"]);
+    let account = spec.service_account_name.as_deref().unwrap_or("default");
     let mut partners = vec![view.about("ServiceAccount", account)];
     partners.extend(
         storage::claims_of(pod).iter().map(|claim| view.about("PersistentVolumeClaim", claim)),
     );
-    for service in view.cache.objects(&SERVICES, Some(view.name)) {
-        if service::selector(&service).is_some_and(|selector| selector.matches(pod)) {
-            partners.push(view.about("Service", object::name(&service)));
-            partners.extend(ingress::list_routes_to(view, object::name(&service)));
+    for service in view.cache.objects(&SERVICES, Some(view.name)).map(Service::from) {
+        if service.selector().is_some_and(|selector| selector.matches(pod)) {
+            partners.push(view.about("Service", service.name()));
+            partners.extend(ingress::list_routes_to(view, service.name()));
         }
         if partners.len() >= NEIGHBORS_MAX {
             break;
         }
     }
-    for policy in view.cache.objects(&NETWORK_POLICIES, Some(view.name)) {
-        if LabelSelector::from_object(&policy["spec"]["podSelector"])
+    for policy in view.cache.objects(&NETWORK_POLICIES, Some(view.name)).map(NetworkPolicy::from) {
+        if LabelSelector::from_object(&policy.spec.pod_selector)
             .is_ok_and(|selector| selector.matches(pod))
         {
-            partners.push(view.about("NetworkPolicy", object::name(&policy)));
+            partners.push(view.about("NetworkPolicy", policy.name()));
         }
     }
-    let bindings: Vec<Value> = view.cache.objects(&ROLE_BINDINGS, Some(view.name)).collect();
-    let names_account = |binding: &&Value| {
-        list_at(binding, &["subjects"]).iter().any(|subject| subject["name"] == account)
-    };
-    let mut relevant: Vec<&Value> = bindings.iter().filter(names_account).collect();
-    if relevant.is_empty() {
-        // Any of the others may have been meant for it.
-        relevant.extend(&bindings);
-    }
-    partners.extend(
-        relevant.into_iter().map(|binding| view.about("RoleBinding", object::name(binding))),
-    );
+    partners.extend(list_role_bindings(view, account));
     partners
 }
 
+/// Lists the RoleBindings that name an account. If none does, any of the others may have been meant for it.
+fn list_role_bindings(view: &NamespaceView<'_>, account: &str) -> Vec<ObjectRef> {
+    let mut bindings: Vec<RoleBinding> =
+        view.cache.objects(&ROLE_BINDINGS, Some(view.name)).map(RoleBinding::from).collect();
+    let names_account =
+        |binding: &RoleBinding| binding.subjects.iter().any(|subject| subject.name == account);
+    if bindings.iter().any(names_account) {
+        bindings.retain(names_account);
+    }
+    bindings.iter().map(|binding| view.about("RoleBinding", &binding.metadata.name)).collect()
+}
+
 fn list_autoscalers(view: &NamespaceView<'_>, workload: &ObjectRef) -> Vec<ObjectRef> {
-    let autoscalers = view.cache.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(view.name));
-    let own = autoscalers.filter(|autoscaler| {
-        text(autoscaler, &["spec", "scaleTargetRef", "name"]) == workload.name
-    });
-    own.map(|autoscaler| view.about("HorizontalPodAutoscaler", object::name(&autoscaler))).collect()
+    let autoscalers =
+        view.cache.objects(&HORIZONTAL_POD_AUTOSCALERS, Some(view.name)).map(Autoscaler::from);
+    let matching =
+        autoscalers.filter(|autoscaler| autoscaler.spec.scale_target_ref.name == workload.name);
+    matching.map(|autoscaler| view.about("HorizontalPodAutoscaler", autoscaler.name())).collect()
 }

@@ -1,20 +1,20 @@
 //! Describes what has changed in a workload since its last healthy revision.
 //!
-//! The last healthy revision is the newest earlier one that still has a ready pod or that automatic rollback has marked. Otherwise, it is
-//! taken to be the previous one.
+//! The last healthy revision is the newest earlier one that still has a ready pod or that automatic rollback has
+//! marked. Otherwise, it is taken to be the previous one.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use jiff::Timestamp;
 use podium_types::config_reference::list_references;
-use podium_types::k8s::api::core::v1::PodSpec;
 use podium_types::object;
 use podium_types::time::print_time;
 use serde_json::Value;
 
 use crate::config;
-use crate::namespace::{NamespaceView, of};
-use crate::next_pod::find_template;
+use crate::namespace::{NamespaceView, list_owned};
+use crate::objects::decode;
+use crate::objects::workload::{ControllerRevision, Workload, decode_template_spec, find_template};
 use crate::trouble::{ObjectRef, quote};
 
 const REVISION: &str = "deployment.kubernetes.io/revision";
@@ -36,10 +36,11 @@ pub(crate) fn read_set_revision(set: &Value) -> Option<i64> {
     object::annotation(set, REVISION)?.parse().ok()
 }
 
+/// Describes how the pod template, and the ConfigMaps and Secrets that it uses, differ from the last healthy revision.
 pub(crate) fn list_changes(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
-    workload: &Value,
+    workload: &Workload,
 ) -> Vec<String> {
     let mut revisions = read_revisions(view, about, workload);
     revisions.sort_by_key(|revision| revision.number);
@@ -56,8 +57,7 @@ pub(crate) fn list_changes(
                 .map(|difference| quote(&format!("since revision {number}, {difference}"))),
         );
     }
-    let healthy_since =
-        healthy.map_or(object::creation_timestamp(workload), |revision| revision.created);
+    let healthy_since = healthy.map_or(workload.creation_timestamp(), |revision| revision.created);
     changes.extend(list_config_changes(view, workload, healthy_since));
     if changes.len() > CHANGES_MAX {
         let omitted = changes.split_off(CHANGES_MAX).len();
@@ -66,42 +66,47 @@ pub(crate) fn list_changes(
     changes
 }
 
-fn read_revisions(view: &NamespaceView<'_>, about: &ObjectRef, workload: &Value) -> Vec<Revision> {
+fn read_revisions(
+    view: &NamespaceView<'_>,
+    about: &ObjectRef,
+    workload: &Workload,
+) -> Vec<Revision> {
     if about.kind == "Deployment" {
-        let sets = of(view.sets(), &about.kind, &about.name).iter();
+        let sets = list_owned(view.replica_sets(), &about.kind, &about.name).iter();
         let sets = sets.map_while(|set| view.parse_within_budget(set));
         return sets.filter_map(|set| read_replica_set(&set)).collect();
     }
-    let revisions = of(view.revisions(), &about.kind, &about.name).iter();
+    let revisions = list_owned(view.revisions(), &about.kind, &about.name).iter();
     let revisions = revisions.map_while(|revision| view.parse_within_budget(revision));
     revisions.filter_map(|revision| read_controller_revision(&revision, workload)).collect()
 }
 
-fn read_replica_set(set: &Value) -> Option<Revision> {
+fn read_replica_set(set: &Workload) -> Option<Revision> {
     Some(Revision {
-        number: read_set_revision(set)?,
-        template: find_template(set).clone(),
-        created: object::creation_timestamp(set),
-        is_known_healthy: set["status"]["readyReplicas"].as_u64() > Some(0)
-            || object::annotation(set, SERVED).is_some(),
+        number: read_set_revision(&set.json)?,
+        template: find_template(&set.json).clone(),
+        created: set.creation_timestamp(),
+        is_known_healthy: set.status.ready_replicas > 0 || set.annotation(SERVED).is_some(),
     })
 }
 
-fn read_controller_revision(revision: &Value, workload: &Value) -> Option<Revision> {
+fn read_controller_revision(stored: &Value, workload: &Workload) -> Option<Revision> {
+    let ControllerRevision { revision, data } = decode(stored);
     Some(Revision {
-        number: revision["revision"].as_i64()?,
-        template: find_template(&revision["data"]).clone(),
-        created: object::creation_timestamp(revision),
-        is_known_healthy: workload["status"]["currentRevision"] == object::name(revision),
+        number: revision?,
+        template: find_template(&data).clone(),
+        created: object::creation_timestamp(stored),
+        is_known_healthy: workload.status.current_revision == object::name(stored),
     })
 }
 
+/// Describes the workload's ConfigMaps and Secrets that have changed after `since`.
 fn list_config_changes(
     view: &NamespaceView<'_>,
-    workload: &Value,
+    workload: &Workload,
     since: Option<Timestamp>,
 ) -> BTreeSet<String> {
-    let Ok(spec) = object::from_value::<PodSpec>(&find_template(workload)["spec"]) else {
+    let Some(spec) = decode_template_spec(&workload.json) else {
         return BTreeSet::new();
     };
     let changes = list_references(&spec).into_iter().filter_map(|reference| {

@@ -9,13 +9,14 @@ use std::rc::Rc;
 use podium_types::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::namespace::{DEFAULT, SYSTEM};
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use podium_types::problem::Transport;
-use podium_types::time::time_of;
-use serde_json::Value;
 
 use crate::namespace::NamespaceView;
-use crate::summary::{ObjectSummary, text};
+use crate::objects::network::{EndpointPort, EndpointSlice, PortRef, Service};
+use crate::objects::pod::Pod;
+use crate::objects::workload::find_template;
+use crate::summary::ObjectSummary;
 use crate::trouble::{Finding, ObjectRef, Severity, Trouble, quote, rank_and_name};
 use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 
@@ -23,7 +24,8 @@ use crate::{LISTED_MAX, Reason, load_balancer, pod, workload};
 const EXAMINED_PODS_MAX: usize = 16;
 /// Maximum number of label suggestions for a selector that matches no pod.
 const SUGGESTIONS_MAX: usize = 4;
-/// Grace period before a Service without pods is a warning, because a Service and its pods are created together, in any order.
+/// Grace period before a Service without pods is a warning, because a Service and its pods are created together, in any
+/// order.
 const PODS_GRACE_SECONDS: i64 = 5;
 /// Time within which the controller lists a ready pod as an endpoint.
 const ENDPOINTS_GRACE_SECONDS: i64 = 60;
@@ -34,7 +36,7 @@ const BUILT_IN: [(&str, &str); 2] = [(DEFAULT, "kubernetes"), (SYSTEM, "kube-dns
 pub(crate) struct Template {
     kind: &'static str,
     name: String,
-    labels: Value,
+    labels: BTreeMap<String, String>,
 }
 
 /// The EndpointSlices of one Service, parsed once on first use.
@@ -68,31 +70,41 @@ struct Target {
     transport: Option<Transport>,
 }
 
-/// Diagnoses the Services in a namespace. Each Service without endpoints costs a scan of the pods, so at most as many are examined as a
-/// report can list.
-pub(crate) fn all(view: &NamespaceView<'_>) -> Vec<Trouble> {
-    let mut walks = 0;
-    let services = view.cache.objects(&resources::SERVICES, Some(view.name));
-    let diagnosed = services.filter_map(|service| {
-        serving(view, &service).map(|trouble| add_hints(view, trouble)).or_else(|| {
-            walks += 1;
-            (walks <= LISTED_MAX).then(|| without_endpoints(view, &service))
-        })
-    });
-    diagnosed.take_while(|_| !view.is_spent()).flatten().filter(Trouble::is_wrong).collect()
+/// Diagnoses the Services in a namespace. Each Service without endpoints costs a scan of the pods, so at most as many
+/// are examined as a report can list.
+pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
+    let mut troubles = Vec::new();
+    let mut pod_scans = 0;
+    for service in view.cache.objects(&resources::SERVICES, Some(view.name)).map(Service::from) {
+        let diagnoses = if let Some(trouble) = diagnose_serving(view, &service) {
+            add_hints(view, trouble)
+        } else if pod_scans < LISTED_MAX {
+            pod_scans += 1;
+            list_troubles_without_endpoints(view, &service)
+        } else {
+            continue;
+        };
+        if view.is_over_budget() {
+            break;
+        }
+        troubles.extend(diagnoses.into_iter().filter(Trouble::is_wrong));
+    }
+    troubles
 }
 
 /// Diagnoses the named Service.
-pub(crate) fn one(view: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
-    let service = view.get(resources::SERVICES, name)?;
-    Some(serving(view, &service).unwrap_or_else(|| empty(view, &service)))
+pub(crate) fn diagnose_one(view: &NamespaceView<'_>, name: &str) -> Option<Trouble> {
+    let service = view.service(name)?;
+    Some(diagnose_serving(view, &service).unwrap_or_else(|| diagnose_empty(view, &service)))
 }
 
 /// All diagnoses of one Service, the worst first.
-pub(crate) fn troubles(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
-    let Some(service) = view.get(resources::SERVICES, name) else { return Vec::new() };
-    serving(view, &service)
-        .map_or_else(|| without_endpoints(view, &service), |trouble| add_hints(view, trouble))
+pub(crate) fn list_troubles(view: &NamespaceView<'_>, name: &str) -> Vec<Trouble> {
+    let Some(service) = view.service(name) else { return Vec::new() };
+    diagnose_serving(view, &service).map_or_else(
+        || list_troubles_without_endpoints(view, &service),
+        |trouble| add_hints(view, trouble),
+    )
 }
 
 /// Adds a closed port that may be optional to the diagnosis of a working Service.
@@ -101,8 +113,8 @@ fn add_hints(view: &NamespaceView<'_>, main: Trouble) -> Vec<Trouble> {
     let report = ports::check(view, &about.name).filter(|report| report.closed.is_none());
     let mut closed_ports = report.into_iter().flat_map(|report| report.closed_ports.into_values());
     let optional = closed_ports.find(|finding| finding.severity == Severity::Waiting);
-    let what = format!("{about} has a closed port, which may be optional");
-    let hint = optional.map(|finding| finding.into_hint(&about, &what, "closedport"));
+    let summary = format!("{about} has a closed port, which may be optional");
+    let hint = optional.map(|finding| finding.into_hint(&about, &summary, "closedport"));
     [main].into_iter().chain(hint).collect()
 }
 
@@ -115,40 +127,44 @@ pub(crate) fn check_port(
     let Some(mut report) = ports::check(view, service) else {
         return pod::warnings::check_service(view, service);
     };
-    let closed_port =
-        report.closed_ports.remove(port_name).map(|finding| finding.with(Severity::Critical));
+    let closed_port = report
+        .closed_ports
+        .remove(port_name)
+        .map(|finding| finding.with_severity(Severity::Critical));
     report.closed.or(closed_port)
 }
 
 /// Lists the workloads of the pods that a Service selects.
 pub(crate) fn list_workloads(view: &NamespaceView<'_>, service: &str) -> Vec<ObjectRef> {
-    let Some(selector) = view.get(resources::SERVICES, service).as_ref().and_then(selector) else {
+    let Some(selector) = view.service(service).as_ref().and_then(Service::selector) else {
         return Vec::new();
     };
-    let pods = view.pods().values().flatten().filter(|pod| pod.is_active() && pod.is_in(&selector));
+    let pods =
+        view.pods().values().flatten().filter(|pod| pod.is_active() && pod.matches(&selector));
     let workloads: BTreeSet<_> =
         pods.map(|pod| pod.workload().unwrap_or(("Pod", pod.name()))).collect();
     workloads.into_iter().map(|(kind, name)| view.about(kind, name)).collect()
 }
 
-/// Diagnoses a Service without endpoints. A pending or contested LoadBalancer address is reported as well, because endpoints will not
-/// fix it.
-fn without_endpoints(view: &NamespaceView<'_>, service: &Value) -> Vec<Trouble> {
-    let pending = load_balancer::of(view, service).filter(|it| it.reason != Reason::NotAnnounced);
-    rank_and_name(pending.into_iter().chain([empty(view, service)]).collect())
+/// Diagnoses a Service without endpoints. A pending or contested LoadBalancer address is reported as well, because
+/// endpoints will not fix it.
+fn list_troubles_without_endpoints(view: &NamespaceView<'_>, service: &Service) -> Vec<Trouble> {
+    let address_problem = load_balancer::check(view, service)
+        .filter(|trouble| trouble.reason != Reason::NotAnnounced);
+    rank_and_name(address_problem.into_iter().chain([diagnose_empty(view, service)]).collect())
 }
 
 /// Whether a Service has a ready endpoint.
 pub(crate) fn has_endpoint(view: &NamespaceView<'_>, name: &str) -> bool {
-    summary(view, name, |it| it.ready.is_some())
+    with_endpoints(view, name, |endpoints| endpoints.ready.is_some())
 }
 
 /// Returns one of a Service's ready pods.
-pub(crate) fn find_pod(view: &NamespaceView<'_>, name: &str) -> Option<Value> {
-    view.get(resources::PODS, &summary(view, name, |endpoints| endpoints.ready.clone())?)
+pub(crate) fn find_pod(view: &NamespaceView<'_>, name: &str) -> Option<Pod> {
+    view.pod(&with_endpoints(view, name, |endpoints| endpoints.ready.clone())?)
 }
 
-fn check_path(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<Finding> {
+fn check_path(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option<Finding> {
     let findings = [
         check_ports(view, service, pod),
         crate::network_policy::check_service(view, service, pod),
@@ -157,10 +173,11 @@ fn check_path(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<
     findings.into_iter().flatten().min_by_key(|finding| finding.severity)
 }
 
-/// The pods' sockets decide. Their declarations count only until the sockets are known.
-fn check_ports(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<Finding> {
-    let name = object::name(service);
-    let undeclared = wrong_port(view, service, pod);
+/// Reports a Service port that does not reach its pods. The pods' sockets decide. Their declared ports count only until
+/// the sockets are known.
+fn check_ports(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option<Finding> {
+    let name = service.name();
+    let undeclared = check_declared_ports(view, service, pod);
     let closed = match ports::check(view, name) {
         Some(ports::PortReport { closed, closed_ports }) => {
             let closed_port =
@@ -179,34 +196,35 @@ fn check_ports(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option
 }
 
 /// Diagnoses a Service that has ready endpoints or needs none. Returns `None` otherwise.
-fn serving(view: &NamespaceView<'_>, service: &Value) -> Option<Trouble> {
-    let name = object::name(service);
+fn diagnose_serving(view: &NamespaceView<'_>, service: &Service) -> Option<Trouble> {
+    let name = service.name();
     let about = view.about("Service", name);
-    if service["spec"]["type"] == "ExternalName" {
-        return Some(check_alias(view, &about, text(service, &["spec", "externalName"])));
+    if service.is_external_name() {
+        return Some(check_alias(view, &about, &service.spec.external_name));
     }
-    if BUILT_IN.contains(&(view.name, name)) && selector(service).is_none() {
+    if BUILT_IN.contains(&(view.name, name)) && service.selector().is_none() {
         return Some(about.fine("is built in and needs no pods"));
     }
-    let pod = summary(view, name, |it| it.ready.clone())?;
-    let finding = match selector(service) {
-        Some(_) => view.get(resources::PODS, &pod).and_then(|pod| check_path(view, service, &pod)),
+    let pod = with_endpoints(view, name, |endpoints| endpoints.ready.clone())?;
+    let finding = match service.selector() {
+        Some(_) => view.pod(&pod).and_then(|pod| check_path(view, service, &pod)),
         None => check_port_names(view, service),
     };
     Some(match finding {
         Some(finding) => {
             let effect = if finding.severity == Severity::Waiting { "may not" } else { "does not" };
             let trouble = finding.into_trouble(&about, &format!("{about} {effect} reach its pods"));
-            let address_problem = load_balancer::of(view, service);
+            let address_problem = load_balancer::check(view, service);
             address_problem.filter(|other| other.severity < trouble.severity).unwrap_or(trouble)
         }
         None => {
-            load_balancer::of(view, service).unwrap_or_else(|| about.fine("has ready endpoints"))
+            load_balancer::check(view, service).unwrap_or_else(|| about.fine("has ready endpoints"))
         }
     })
 }
 
-/// DNS answers with a CNAME, which cannot be an address. The gateway does connect to one.
+/// Diagnoses an ExternalName Service. DNS answers with a CNAME, which cannot be an address, but the gateway does
+/// connect to one.
 fn check_alias(view: &NamespaceView<'_>, about: &ObjectRef, target: &str) -> Trouble {
     let is_address = target.parse::<std::net::IpAddr>().is_ok();
     if !is_address || !crate::ingress::list_routes_to(view, &about.name).is_empty() {
@@ -220,85 +238,83 @@ fn check_alias(view: &NamespaceView<'_>, about: &ObjectRef, target: &str) -> Tro
 }
 
 /// A Service without a selector finds its endpoints' ports by name.
-fn check_port_names(view: &NamespaceView<'_>, service: &Value) -> Option<Finding> {
-    if service["spec"]["clusterIP"] == "None" {
+fn check_port_names(view: &NamespaceView<'_>, service: &Service) -> Option<Finding> {
+    if service.is_headless() {
         return None;
     }
-    let known = summary(view, object::name(service), |endpoints| endpoints.ports.clone());
-    let mut names = list_at(service, &["spec", "ports"]).iter().map(|port| text(port, &["name"]));
-    let missing = names.find(|name| !known.contains(*name))?;
-    let because =
-        quote(&format!("its port is named {missing:?}, but those of its endpoints {known:?}"));
+    let slice_ports = with_endpoints(view, service.name(), |endpoints| endpoints.ports.clone());
+    let mut names = service.spec.ports.iter().map(|port| port.name.as_str());
+    let missing = names.find(|name| !slice_ports.contains(*name))?;
+    let because = quote(&format!(
+        "its port is named {missing:?}, but those of its endpoints {slice_ports:?}"
+    ));
     Some(Finding::new(Reason::WrongTargetPort, because, "Give the port the same name in both"))
 }
 
 /// Diagnoses a Service without ready endpoints.
-fn empty(view: &NamespaceView<'_>, service: &Value) -> Trouble {
-    let about = view.about("Service", object::name(service));
-    let nowhere = format!("{about} has no ready endpoints");
-    let created = object::creation_timestamp(service);
-    let Some(selector) = selector(service) else {
+fn diagnose_empty(view: &NamespaceView<'_>, service: &Service) -> Trouble {
+    let about = view.about("Service", service.name());
+    let summary = format!("{about} has no ready endpoints");
+    let created = service.creation_timestamp();
+    let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
+    let Some(selector) = service.selector() else {
         // Patroni, for example, keeps its state in the Endpoints of such a Service.
-        if list_at(service, &["spec", "ports"]).is_empty() && service["spec"]["clusterIP"] == "None"
-        {
+        if service.spec.ports.is_empty() && service.is_headless() {
             return about.fine("is headless, and has neither a selector nor ports");
         }
         let because = "it has no selector, and no EndpointSlice with a ready address";
-        let finding = Finding::new(
-            Reason::NoEndpoints,
-            because,
-            "Add a selector, or create an EndpointSlice for the Service",
-        );
-        return finding
-            .with(view.cache.severity_after_grace(PODS_GRACE_SECONDS, created))
-            .since(created)
-            .into_trouble(&about, &nowhere);
+        let next = "Add a selector, or create an EndpointSlice for the Service";
+        let finding = Finding::new(Reason::NoEndpoints, because, next);
+        return finding.with_severity(severity).since(created).into_trouble(&about, &summary);
     };
-    let pods = view.pods().values().flatten().filter(|it| it.is_active() && it.is_in(&selector));
-    let pods: Vec<&ObjectSummary<'_>> = pods.collect();
-    let follows = |finding: Finding, what: &str| {
-        let severity = if finding.severity == Severity::Warning {
-            Severity::Critical
-        } else {
-            finding.severity
-        };
-        Trouble {
-            follows: true,
-            affected: pods.len().max(1),
-            ..finding.with(severity).into_trouble(&about, what)
+    let pods: Vec<&ObjectSummary<'_>> = view
+        .pods()
+        .values()
+        .flatten()
+        .filter(|pod| pod.is_active() && pod.matches(&selector))
+        .collect();
+    if let Some(ready_pod) = pods.iter().find(|pod| pod.is_ready()) {
+        let pod: Pod = view.parse_within_budget(ready_pod).unwrap_or_default();
+        let finding = check_declared_ports(view, service, &pod)
+            .unwrap_or_else(|| explain_unlisted_pod(view, service, &pod));
+        return finding.into_trouble(&about, &summary);
+    }
+    let groups = workload::group_pod_problems(view, pods.iter().copied().take(EXAMINED_PODS_MAX));
+    if let Some(worst) = groups.into_iter().next() {
+        let summary = format!("{summary}, because its pods {}", worst.activity.plural);
+        return report_outage(worst.finding, &about, &summary, pods.len());
+    }
+    match diagnose_matching_workload(view, &selector) {
+        Some(workload) if workload.is_wrong() => {
+            report_outage(workload.into_finding(), &about, &summary, pods.len())
         }
-    };
-    if let Some(ready) = pods.iter().find(|it| it.serves()) {
-        let pod = view.parse_within_budget(ready).unwrap_or_default();
-        let finding =
-            wrong_port(view, service, &pod).unwrap_or_else(|| await_endpoints(view, service, &pod));
-        return finding.into_trouble(&about, &nowhere);
-    }
-    let worst =
-        workload::groups(view, pods.iter().copied().take(EXAMINED_PODS_MAX)).into_iter().next();
-    if let Some((([_, activity], finding), _)) = worst {
-        return follows(finding, &format!("{nowhere}, because its pods {activity}"));
-    }
-    match matching_workload(view, &selector) {
-        Some(maker) if maker.is_wrong() => follows(maker.into_finding(), &nowhere),
-        Some(maker) => {
-            about.fine(&format!("has no pods, and {} currently needs none", maker.about))
+        Some(workload) => {
+            about.fine(&format!("has no pods, and {} currently needs none", workload.about))
         }
         None => {
-            let severity = view.cache.severity_after_grace(PODS_GRACE_SECONDS, created);
-            unmatched(view, &selector).with(severity).since(created).into_trouble(&about, &nowhere)
+            let finding = explain_unmatched_selector(view, &selector);
+            finding.with_severity(severity).since(created).into_trouble(&about, &summary)
         }
     }
 }
 
-fn await_endpoints(view: &NamespaceView<'_>, service: &Value, ready_pod: &Value) -> Finding {
-    let written = list_at(service, &["metadata", "managedFields"])
-        .iter()
-        .map(|entry| time_of(&entry["time"]));
-    let since = written
-        .chain([object::creation_timestamp(service), pod::find_ready_time(ready_pod)])
-        .max()
-        .flatten();
+/// Reports a Service as a consequence of a problem of its pods. What is a warning for them is an outage for it.
+fn report_outage(
+    mut cause: Finding,
+    about: &ObjectRef,
+    summary: &str,
+    pod_count: usize,
+) -> Trouble {
+    if cause.severity == Severity::Warning {
+        cause.severity = Severity::Critical;
+    }
+    Trouble { follows: true, affected: pod_count.max(1), ..cause.into_trouble(about, summary) }
+}
+
+/// Explains a ready pod that no EndpointSlice lists. The controller has some time after the last change of either.
+fn explain_unlisted_pod(view: &NamespaceView<'_>, service: &Service, ready_pod: &Pod) -> Finding {
+    let last_write = service.managed_fields().iter().filter_map(|entry| entry.time.get()).max();
+    let since = last_write.max(service.creation_timestamp()).max(ready_pod.find_ready_time());
     if view.cache.is_within(ENDPOINTS_GRACE_SECONDS, since) {
         return Finding::waiting(Reason::Starting, "its pods are about to be added as endpoints");
     }
@@ -307,143 +323,159 @@ fn await_endpoints(view: &NamespaceView<'_>, service: &Value, ready_pod: &Value)
         .since(since)
 }
 
-pub(crate) fn selector(service: &Value) -> Option<LabelSelector> {
-    let labels = &service["spec"]["selector"];
-    labels.as_object().is_some_and(|it| !it.is_empty()).then(|| LabelSelector::from_map(labels))
-}
-
-/// Calls a closure with the summary of a Service's EndpointSlices.
-fn summary<T>(
+/// Calls `read` with the summary of a Service's EndpointSlices, which is computed on first use.
+fn with_endpoints<T>(
     view: &NamespaceView<'_>,
     service: &str,
-    ask: impl FnOnce(&EndpointSummary) -> T,
+    read: impl FnOnce(&EndpointSummary) -> T,
 ) -> T {
-    let all = view.slices.get_or_init(|| {
-        let mut all = BTreeMap::<_, Slices<'_>>::new();
-        for slice in view.cache.summaries(&resources::ENDPOINT_SLICES, Some(view.name)) {
-            let service = slice.metadata.labels.get("kubernetes.io/service-name").copied();
-            all.entry(service.unwrap_or_default()).or_default().summaries.push(slice);
-        }
-        all
-    });
-    let Some(own) = all.get(service) else { return ask(&EndpointSummary::default()) };
-    ask(own.summary.get_or_init(|| {
+    let by_service = view.slices.get_or_init(|| index_slices(view));
+    let Some(slices) = by_service.get(service) else { return read(&EndpointSummary::default()) };
+    read(slices.summary.get_or_init(|| {
         let mut summary = EndpointSummary::default();
-        for slice in own.summaries.iter().map(ObjectSummary::parse_full) {
-            summary.add_slice(&slice);
+        for slice in &slices.summaries {
+            summary.add_slice(slice);
         }
         summary
     }))
 }
 
+/// Groups a namespace's EndpointSlices by the name of their Service.
+fn index_slices<'a>(view: &NamespaceView<'a>) -> BTreeMap<&'a str, Slices<'a>> {
+    let mut by_service = BTreeMap::<_, Slices<'_>>::new();
+    for slice in view.cache.summaries(&resources::ENDPOINT_SLICES, Some(view.name)) {
+        let service = slice.metadata.labels.get("kubernetes.io/service-name").copied();
+        by_service.entry(service.unwrap_or_default()).or_default().summaries.push(slice);
+    }
+    by_service
+}
+
 impl EndpointSummary {
-    fn add_slice(&mut self, slice: &Value) {
-        let ports = list_at(slice, &["ports"]);
-        self.ports.extend(ports.iter().map(|port| text(port, &["name"]).to_owned()));
-        let endpoints = list_at(slice, &["endpoints"]).iter();
-        let ready = endpoints.filter(|endpoint| endpoint["conditions"]["ready"] != false);
-        let pods = ready.map(|endpoint| text(endpoint, &["targetRef", "name"]).to_owned());
+    fn add_slice(&mut self, slice: &ObjectSummary<'_>) {
+        let EndpointSlice { ports, endpoints } = slice.parse_full().into();
+        self.ports.extend(ports.iter().map(|port| port.name.clone()));
+        let ready =
+            endpoints.into_iter().filter(|endpoint| endpoint.conditions.ready != Some(false));
+        let mut pods = ready.map(|endpoint| endpoint.target_ref.name).peekable();
         if self.ready.is_none() {
-            self.ready = pods.clone().next();
+            self.ready = pods.peek().cloned();
         }
-        if object::label(slice, "service.kubernetes.io/headless").is_none() {
-            let targets: Rc<[Target]> = ports.iter().filter_map(read_target).collect();
+        if !slice.metadata.labels.contains_key("service.kubernetes.io/headless") {
+            let targets: Rc<[Target]> = ports.into_iter().filter_map(read_target).collect();
             self.endpoints.extend(pods.map(|pod| Endpoint { pod, targets: targets.clone() }));
         }
     }
 }
 
-fn read_target(port: &Value) -> Option<Target> {
-    Some(Target {
-        name: text(port, &["name"]).to_owned(),
-        port: port["port"].as_u64()?.try_into().ok()?,
-        transport: Transport::parse(text(port, &["protocol"])),
-    })
+fn read_target(port: EndpointPort) -> Option<Target> {
+    Some(Target { name: port.name, port: port.port?, transport: Transport::parse(&port.protocol) })
 }
 
-/// Compares targetPort with the declared ports. Declaring them is optional, so a number is only a suspicion, and only if every container
-/// declares ports and no Service port matches.
-fn wrong_port(view: &NamespaceView<'_>, service: &Value, pod: &Value) -> Option<Finding> {
-    let declared: Vec<&Value> =
-        pod::containers(pod).flat_map(|it| list_at(it, &["ports"])).collect();
-    let known =
-        declared.iter().flat_map(|it| [it["containerPort"].to_string(), it["name"].to_string()]);
-    let known: BTreeSet<String> = known.collect();
-    let is_declared = |target: &Value| known.contains(&target.to_string());
-    let ports = list_at(service, &["spec", "ports"]);
-    // Other pods may declare a port name that this pod lacks.
-    let is_led = |port: &Value| {
-        summary(view, object::name(service), |it| it.ports.contains(text(port, &["name"])))
-    };
-    let unnamed = ports
-        .iter()
-        .find(|it| it["targetPort"].is_string() && !is_declared(&it["targetPort"]) && !is_led(it));
-    let all_declare =
-        list_at(pod, &["spec", "containers"]).iter().all(|it| !list_at(it, &["ports"]).is_empty());
-    let none_fits = all_declare
-        && service["spec"]["clusterIP"] != "None"
-        && ports.iter().all(|it| it["targetPort"].is_number() && !is_declared(&it["targetPort"]));
-    let wrong = unnamed.or(ports.first().filter(|_| none_fits))?;
-    let name = |it: &&Value| match it["name"].as_str() {
-        Some(name) => format!("{} ({name})", it["containerPort"]),
-        None => it["containerPort"].to_string(),
-    };
-    let has = quote(&declared.iter().map(name).collect::<Vec<_>>().join(", "));
-    let has = if has.is_empty() {
-        "declare no ports".to_owned()
-    } else {
-        format!("declare that they listen on {has}")
+/// Compares targetPort with the declared ports. Declaring them is optional, so a number is only a suspicion, and only
+/// if every container declares ports and no Service port matches.
+fn check_declared_ports(view: &NamespaceView<'_>, service: &Service, pod: &Pod) -> Option<Finding> {
+    let ports = &service.spec.ports;
+    let unresolved_name = ports.iter().find(|port| {
+        matches!(port.target_port, PortRef::Name(_))
+            && !is_declared(pod, &port.target_port)
+            // Other pods may declare a port name that this pod lacks.
+            && !with_endpoints(view, service.name(), |endpoints| endpoints.ports.contains(&port.name))
+    });
+    let no_number_matches = !service.is_headless()
+        && pod.spec.containers.iter().all(|container| !container.ports.is_empty())
+        && ports.iter().all(|port| {
+            matches!(port.target_port, PortRef::Number(_)) && !is_declared(pod, &port.target_port)
+        });
+    let (wrong_port, severity) = match unresolved_name {
+        Some(port) => (port, Severity::Warning),
+        None if no_number_matches => (ports.first()?, Severity::Waiting),
+        None => return None,
     };
     let next = format!(
         "Correct targetPort (`kubectl edit service {} -n {}`); if it is right, add it to the container's ports",
-        object::name(service),
+        service.name(),
         view.name
     );
-    let because = format!("its targetPort is {}, but the pods {has}", wrong["targetPort"]);
-    let severity = if unnamed.is_some() { Severity::Warning } else { Severity::Waiting };
-    Some(Finding::new(Reason::WrongTargetPort, because, next).with(severity))
+    let because = format!(
+        "its targetPort is {}, but the pods {}",
+        wrong_port.target_port,
+        describe_declared_ports(pod)
+    );
+    Some(Finding::new(Reason::WrongTargetPort, because, next).with_severity(severity))
+}
+
+fn is_declared(pod: &Pod, target: &PortRef) -> bool {
+    pod.spec.declared_ports().any(|port| match target {
+        PortRef::Number(number) => port.container_port == *number,
+        PortRef::Name(name) => port.name.as_ref() == Some(name),
+        PortRef::Unset => false,
+    })
+}
+
+/// Returns a verb phrase whose subject is the pods.
+fn describe_declared_ports(pod: &Pod) -> String {
+    let ports = pod.spec.declared_ports().map(|port| match &port.name {
+        Some(name) => format!("{} ({name})", port.container_port),
+        None => port.container_port.to_string(),
+    });
+    let ports: Vec<String> = ports.collect();
+    if ports.is_empty() {
+        return "declare no ports".to_owned();
+    }
+    format!("declare that they listen on {}", quote(&ports.join(", ")))
 }
 
 /// Diagnoses the workload whose pod template matches the selector.
-fn matching_workload(view: &NamespaceView<'_>, selector: &LabelSelector) -> Option<Trouble> {
-    let templates = view.templates.get_or_init(|| {
-        let kinds = workload::KINDS
-            .into_iter()
-            .filter(|(kind, _)| !matches!(*kind, "CronJob" | "ReplicaSet"));
-        let of_kind = |(kind, resource)| {
-            view.cache.objects(&resource, Some(view.name)).map(move |it| Template {
-                kind,
-                name: object::name(&it).to_owned(),
-                labels: it["spec"]["template"]["metadata"]["labels"].clone(),
-            })
-        };
-        kinds.flat_map(of_kind).collect()
-    });
-    let template =
-        templates.iter().find(|it| selector.matches_labels(|key| it.labels[key].as_str()))?;
-    workload::one(view, template.kind, &template.name).into_iter().next()
+fn diagnose_matching_workload(
+    view: &NamespaceView<'_>,
+    selector: &LabelSelector,
+) -> Option<Trouble> {
+    let templates = view.templates.get_or_init(|| list_templates(view));
+    let template = templates.iter().find(|template| {
+        selector.matches_labels(|key| template.labels.get(key).map(String::as_str))
+    })?;
+    workload::diagnose_one(view, template.kind, &template.name).into_iter().next()
 }
 
-/// Diagnoses a selector that matches no pod. Lists the values that existing pods have for the selector's label keys, to reveal a typo.
-fn unmatched(view: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
-    let mut offered = BTreeSet::new();
-    for pod in view.pods().values().flatten().filter(|it| it.is_active()) {
-        let own = selector.requirements().iter().filter_map(|it| {
-            pod.metadata.labels.get(it.key.as_str()).map(|value| format!("{}={value}", it.key))
-        });
-        offered.extend(Some(own.collect::<Vec<_>>().join(",")).filter(|it| !it.is_empty()));
-        if offered.len() == SUGGESTIONS_MAX {
+/// Lists the pod labels of a namespace's workloads, except CronJobs and ReplicaSets.
+fn list_templates(view: &NamespaceView<'_>) -> Vec<Template> {
+    let mut templates = Vec::new();
+    for (kind, resource) in workload::KINDS {
+        if matches!(kind, "CronJob" | "ReplicaSet") {
+            continue;
+        }
+        for workload in view.cache.objects(&resource, Some(view.name)) {
+            let labels = object::labels(find_template(&workload));
+            let labels = labels.map(|(key, value)| (key.to_owned(), value.to_owned())).collect();
+            templates.push(Template { kind, name: object::name(&workload).to_owned(), labels });
+        }
+    }
+    templates
+}
+
+/// Diagnoses a selector that matches no pod. Lists the values that existing pods have for the selector's label keys, to
+/// reveal a typo.
+fn explain_unmatched_selector(view: &NamespaceView<'_>, selector: &LabelSelector) -> Finding {
+    let mut suggestions = BTreeSet::new();
+    for pod in view.pods().values().flatten().filter(|pod| pod.is_active()) {
+        let keys = selector.requirements().iter().map(|requirement| requirement.key.as_str());
+        let labels: Vec<String> = keys
+            .filter_map(|key| Some(format!("{key}={}", pod.metadata.labels.get(key)?)))
+            .collect();
+        if !labels.is_empty() {
+            suggestions.insert(labels.join(","));
+        }
+        if suggestions.len() == SUGGESTIONS_MAX {
             break;
         }
     }
-    let offered = quote(&offered.into_iter().collect::<Vec<_>>().join("; "));
-    let offered = if offered.is_empty() { offered } else { format!(" (pods here have {offered})") };
-    Finding::new(
-        Reason::NoPodMatches,
-        format!("no pod has the labels {}{offered}", quote(&selector.to_string())),
-        format!(
-            "Correct its selector, or the pods' labels: `kubectl get pods -n {} --show-labels`",
-            view.name
-        ),
-    )
+    let mut because = format!("no pod has the labels {}", quote(&selector.to_string()));
+    if !suggestions.is_empty() {
+        because += &format!(" (pods here have {})", quote(&Vec::from_iter(suggestions).join("; ")));
+    }
+    let next = format!(
+        "Correct its selector, or the pods' labels: `kubectl get pods -n {} --show-labels`",
+        view.name
+    );
+    Finding::new(Reason::NoPodMatches, because, next)
 }

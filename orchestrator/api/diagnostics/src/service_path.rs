@@ -5,8 +5,9 @@
 //!                 └──────────────── for each port ─────────────┘
 //! ```
 //!
-//! No packet is sent. The trace uses the code that nodes use to program the kernel: [`podium_types::backends`] selects the endpoints, and
-//! [`podium_network_policy::judge`] evaluates NetworkPolicies. It cannot detect whether a container is listening.
+//! No packet is sent. The trace uses the code that nodes use to program the kernel: [`podium_types::backends`] selects
+//! the endpoints, and [`podium_network_policy::judge`] evaluates NetworkPolicies. It cannot detect whether a container
+//! is listening.
 
 mod endpoints;
 mod limits;
@@ -16,14 +17,16 @@ use std::net::IpAddr;
 
 use podium_network_policy::Policy;
 use podium_types::cidr::Cidr;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use serde::Serialize;
 use serde_json::{Value, json};
 
-use crate::summary::text;
+use crate::objects::cluster::Node;
+use crate::objects::network::Service;
+use crate::objects::pod::Pod;
 
-/// The objects needed to trace a connection from a pod to a Service. Objects that the user may not read are omitted, and the trace reports
-/// what it could not check.
+/// The objects needed to trace a connection from a pod to a Service. Objects that the user may not read are omitted,
+/// and the trace reports what it could not check.
 #[derive(Debug, Clone, Default)]
 pub struct PathInputs {
     /// The client pod.
@@ -99,71 +102,90 @@ impl Step {
     }
 }
 
-/// Traces a connection and returns the steps in order. After a DNS failure, continues as if the client knew the address.
+/// Traces a connection and returns the steps in order. After a DNS failure, continues as if the client knew the
+/// address.
 #[must_use]
-pub fn walk(facts: &PathInputs) -> Vec<Step> {
-    let policies = facts.policies.iter().flatten().map(Policy::of).collect();
-    let mut walk = PathTrace { facts, policies, steps: Vec::new() };
-    if walk.pod() && walk.name() {
-        for port in walk.ports() {
-            if let Some(from) = walk.port(&port) {
-                walk.endpoints(&port, from);
+pub fn walk(inputs: &PathInputs) -> Vec<Step> {
+    let objects = TypedInputs {
+        client: inputs.pod.clone().into(),
+        service: inputs.service.clone().into(),
+        service_pods: inputs.pods.iter().cloned().map(Pod::from).collect(),
+        client_neighbors: inputs.neighbours.iter().cloned().map(Pod::from).collect(),
+        nodes: inputs.nodes.iter().flatten().cloned().map(Node::from).collect(),
+    };
+    let policies = inputs.policies.iter().flatten().map(Policy::of).collect();
+    let mut trace = PathTrace { inputs, objects: &objects, policies, steps: Vec::new() };
+    if trace.check_client() && trace.check_dns() {
+        for port in trace.select_ports() {
+            if let Some(source) = trace.select_source_address(&port) {
+                trace.check_endpoints(&port, source);
             }
         }
     }
-    walk.steps
+    trace.steps
+}
+
+/// The views of the objects in [`PathInputs`].
+struct TypedInputs {
+    client: Pod,
+    service: Service,
+    service_pods: Vec<Pod>,
+    client_neighbors: Vec<Pod>,
+    nodes: Vec<Node>,
 }
 
 struct PathTrace<'a> {
-    facts: &'a PathInputs,
+    inputs: &'a PathInputs,
+    objects: &'a TypedInputs,
     policies: Vec<Policy>,
     steps: Vec<Step>,
 }
 
 impl<'a> PathTrace<'a> {
-    fn passes(&mut self, stage: Stage, said: String) {
-        self.record(stage, Outcome::Passes, said, String::new());
+    fn record_pass(&mut self, stage: Stage, message: String) {
+        self.record(stage, Outcome::Passes, message, String::new());
     }
 
-    fn record(&mut self, stage: Stage, outcome: Outcome, said: String, next: String) {
-        self.steps.push(Step { stage, outcome, said, next });
+    fn record_unknown(&mut self, stage: Stage, message: String) {
+        self.record(stage, Outcome::Unknown, message, String::new());
+    }
+
+    fn record(&mut self, stage: Stage, outcome: Outcome, message: String, next: String) {
+        self.steps.push(Step { stage, outcome, said: message, next });
     }
 
     /// The name of the client's node.
     fn client_node(&self) -> &'a str {
-        text(&self.facts.pod, &["spec", "nodeName"])
+        &self.objects.client.spec.node_name
     }
 
-    fn node(&self, name: &str) -> Option<&'a Value> {
-        self.facts.nodes.iter().flatten().find(|node| object::name(node) == name)
+    fn node(&self, name: &str) -> Option<&'a Node> {
+        self.objects.nodes.iter().find(|node| node.name() == name)
     }
 
     /// The address that the client's node has in its own pod CIDR.
     fn client_node_address(&self, ipv6: bool) -> Option<IpAddr> {
-        let parts = list_at(self.node(self.client_node())?, &["spec", "podCIDRs"]).iter();
-        let mut parts = parts.filter_map(|part| part.as_str()?.parse::<Cidr>().ok());
-        parts.find(|part| part.is_ipv6() == ipv6).map(Cidr::first)
+        let node = self.node(self.client_node())?;
+        let mut ranges = node.spec.pod_cidrs.iter().filter_map(|range| range.parse::<Cidr>().ok());
+        ranges.find(|range| range.is_ipv6() == ipv6).map(Cidr::first)
     }
 
     /// Returns a Namespace. If it is not readable, returns a stub with only the name label, which every namespace has.
     fn namespace(&self, name: &str) -> Value {
-        let read = self.facts.namespaces.iter().find(|it| object::name(it) == name).cloned();
-        read.unwrap_or_else(
+        let stored = self
+            .inputs
+            .namespaces
+            .iter()
+            .find(|namespace| object::name(namespace) == name)
+            .cloned();
+        stored.unwrap_or_else(
             || json!({"metadata": {"name": name, "labels": {"kubernetes.io/metadata.name": name}}}),
         )
     }
 }
 
-fn addresses(pod: &Value) -> impl Iterator<Item = IpAddr> {
-    list_at(pod, &["status", "podIPs"]).iter().filter_map(|it| it["ip"].as_str()?.parse().ok())
-}
-
-fn has_terminated(pod: &Value) -> bool {
-    matches!(text(pod, &["status", "phase"]), "Succeeded" | "Failed")
-}
-
 /// Formats the first few names and a count of the rest.
-fn listed(names: &[impl AsRef<str>]) -> String {
+fn format_names(names: &[impl AsRef<str>]) -> String {
     const NAMED_MAX: usize = 4;
     let first: Vec<&str> = names.iter().take(NAMED_MAX).map(AsRef::as_ref).collect();
     match names.len() - first.len() {

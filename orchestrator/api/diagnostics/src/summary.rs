@@ -1,5 +1,5 @@
-//! Partial deserialization of stored objects, which keeps diagnostics cheap. Reads just enough to find an object's owner and to decide
-//! whether the object may be unhealthy and must be parsed in full.
+//! Partial deserialization of stored objects, which keeps diagnostics cheap. Reads just enough to find an object's
+//! owner and to decide whether the object may be unhealthy and must be parsed in full.
 //!
 //! Names and labels are borrowed from the stored bytes, since they never contain JSON escapes.
 
@@ -8,9 +8,8 @@ use std::collections::BTreeMap;
 
 use jiff::Timestamp;
 use podium_types::LabelSelector;
-use podium_types::object::{list_at, str_at};
 use podium_types::problem::{LISTENING, ListeningPorts, PORT_CLOSED, VOLUME_SPACE_LOW};
-use podium_types::time::{parse_time, time_of};
+use podium_types::time::parse_time;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -105,11 +104,11 @@ struct Restarts {
 }
 
 impl<'a> ObjectSummary<'a> {
-    pub(crate) fn at(bytes: &'a [u8]) -> Option<Self> {
-        serde_json::from_slice(bytes).ok().map(|partial: Self| Self { bytes, ..partial })
+    pub(crate) fn parse(bytes: &'a [u8]) -> Option<Self> {
+        serde_json::from_slice(bytes).ok().map(|summary: Self| Self { bytes, ..summary })
     }
 
-    /// Parses the full object.
+    /// Parses the full object. The bytes are valid JSON, because the summary was parsed from them.
     pub(crate) fn parse_full(&self) -> Value {
         serde_json::from_slice(self.bytes).unwrap_or_default()
     }
@@ -129,17 +128,20 @@ impl<'a> ObjectSummary<'a> {
 
     /// The kind and name of the controller owner.
     pub(crate) fn owner(&self) -> Option<(&str, &str)> {
-        let owner = self.metadata.owner_references.iter().find(|it| it.controller)?;
+        let owner = self.metadata.owner_references.iter().find(|owner| owner.controller)?;
         Some((&owner.kind, &owner.name))
     }
 
-    pub(crate) fn is_in(&self, selector: &LabelSelector) -> bool {
+    pub(crate) fn matches(&self, selector: &LabelSelector) -> bool {
         selector.matches_labels(|key| self.metadata.labels.get(key).copied())
     }
 
-    /// Whether a condition is true.
-    pub(crate) fn is(&self, condition: &str) -> bool {
-        self.status.conditions.iter().any(|it| it.kind == condition && it.status == "True")
+    /// Whether the condition of this type is true.
+    pub(crate) fn has_true_condition(&self, kind: &str) -> bool {
+        self.status
+            .conditions
+            .iter()
+            .any(|condition| condition.kind == kind && condition.status == "True")
     }
 
     /// The ports on which the pod listens, if its node has reported them.
@@ -171,8 +173,8 @@ impl<'a> ObjectSummary<'a> {
         !self.spec.node_name.is_empty() && !self.spec.host_network && !has_ended
     }
 
-    pub(crate) fn serves(&self) -> bool {
-        self.is_active() && self.is("Ready")
+    pub(crate) fn is_ready(&self) -> bool {
+        self.is_active() && self.has_true_condition("Ready")
     }
 
     /// Whether the summary alone shows that the pod is healthy.
@@ -181,35 +183,14 @@ impl<'a> ObjectSummary<'a> {
         let mut containers = container_statuses.iter().chain(init_container_statuses);
         let is_done = phase == "Succeeded" && self.metadata.deletion_timestamp.is_none();
         is_done
-            || (self.serves()
-                && !self.is(VOLUME_SPACE_LOW)
-                && !self.is(PORT_CLOSED)
-                && containers.all(|it| it.restart_count == 0))
+            || (self.is_ready()
+                && !self.has_true_condition(VOLUME_SPACE_LOW)
+                && !self.has_true_condition(PORT_CLOSED)
+                && containers.all(|container| container.restart_count == 0))
     }
 }
 
 /// Whether a stored object's JSON contains `text`. This is the cheapest filter, used to skip most objects.
 pub(crate) fn mentions(bytes: &[u8], text: &str) -> bool {
-    std::str::from_utf8(bytes).is_ok_and(|all| all.contains(text))
-}
-
-/// The string at a path, or an empty string.
-pub(crate) fn text<'a>(value: &'a Value, path: &[&str]) -> &'a str {
-    str_at(value, path).unwrap_or_default()
-}
-
-/// An object's condition of the given type, or null.
-pub(crate) fn condition<'a>(object: &'a Value, kind: &str) -> &'a Value {
-    let all = list_at(object, &["status", "conditions"]);
-    all.iter().find(|it| it["type"] == kind).unwrap_or(&Value::Null)
-}
-
-/// A condition of an object, if it is true.
-pub(crate) fn true_condition<'a>(object: &'a Value, kind: &str) -> Option<&'a Value> {
-    Some(condition(object, kind)).filter(|it| it["status"] == "True")
-}
-
-/// A condition's `lastTransitionTime`.
-pub(crate) fn transition_time(condition: &Value) -> Option<Timestamp> {
-    time_of(&condition["lastTransitionTime"])
+    std::str::from_utf8(bytes).is_ok_and(|json| json.contains(text))
 }

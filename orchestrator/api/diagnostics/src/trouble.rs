@@ -1,4 +1,5 @@
-//! The result of a `podium why` diagnosis, which the API serves as a Trouble object, and the formatting of its messages.
+//! The result of a `podium why` diagnosis, which the API serves as a Trouble object, and the formatting of its
+//! messages.
 
 use jiff::Timestamp;
 use podium_types::namespace::SYSTEM;
@@ -47,7 +48,8 @@ pub struct LogSource {
 /// The diagnosis of an object.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Trouble {
-    /// The name of the Trouble object, such as `deployment.web`. Additional diagnoses of the same object append a colon and their reason.
+    /// The name of the Trouble object, such as `deployment.web`. Additional diagnoses of the same object append a colon
+    /// and their reason.
     pub name: String,
     /// The namespace in which the diagnosis is listed.
     pub namespace: String,
@@ -98,10 +100,10 @@ impl ObjectRef {
         Self { kind: shell_safe(kind), namespace: namespace.to_owned(), name: shell_safe(name) }
     }
 
-    /// Builds the diagnosis of a healthy object. `how` follows the object's name in the message.
-    pub(crate) fn fine(&self, how: &str) -> Trouble {
-        let finding = Finding::new(Reason::Fine, "", "").with(Severity::Fine);
-        Trouble { affected: 0, ..finding.into_trouble(self, &format!("{self} {how}")) }
+    /// Builds the diagnosis of a healthy object. `state` follows the object's name in the message.
+    pub(crate) fn fine(&self, state: &str) -> Trouble {
+        let finding = Finding::new(Reason::Fine, "", "").with_severity(Severity::Fine);
+        Trouble { affected: 0, ..finding.into_trouble(self, &format!("{self} {state}")) }
     }
 }
 
@@ -128,10 +130,10 @@ impl Finding {
 
     /// Creates a finding for a state that resolves without user action.
     pub(crate) fn waiting(reason: Reason, because: impl Into<String>) -> Self {
-        Self::new(reason, because, "Wait").with(Severity::Waiting)
+        Self::new(reason, because, "Wait").with_severity(Severity::Waiting)
     }
 
-    pub(crate) fn with(self, severity: Severity) -> Self {
+    pub(crate) fn with_severity(self, severity: Severity) -> Self {
         Self { severity, ..self }
     }
 
@@ -144,8 +146,8 @@ impl Finding {
     }
 
     /// Builds a diagnosis of something that may be intended. `suffix` makes its name unique among those of the object.
-    pub(crate) fn into_hint(self, about: &ObjectRef, what: &str, suffix: &str) -> Trouble {
-        let trouble = self.with(Severity::Waiting).into_trouble(about, what);
+    pub(crate) fn into_hint(self, about: &ObjectRef, summary: &str, suffix: &str) -> Trouble {
+        let trouble = self.with_severity(Severity::Waiting).into_trouble(about, summary);
         Trouble { name: format!("{}:{suffix}", trouble.name), is_hint: true, ..trouble }
     }
 
@@ -153,8 +155,8 @@ impl Finding {
         (self.severity, self.reason)
     }
 
-    /// Builds a diagnosis whose message is `what` followed by the cause.
-    pub(crate) fn into_trouble(self, about: &ObjectRef, what: &str) -> Trouble {
+    /// Builds a diagnosis whose message is `summary` followed by the cause.
+    pub(crate) fn into_trouble(self, about: &ObjectRef, summary: &str) -> Trouble {
         let colon = if self.because.is_empty() { "" } else { ": " };
         let namespace = if about.namespace.is_empty() { SYSTEM } else { &about.namespace };
         Trouble {
@@ -163,8 +165,8 @@ impl Finding {
             about: about.clone(),
             severity: self.severity,
             reason: self.reason,
-            cause: sentence(&format!("{what}{colon}{}", self.because)),
-            next: sentence(&self.next),
+            cause: to_sentence(&format!("{summary}{colon}{}", self.because)),
+            next: to_sentence(&self.next),
             since: self.since,
             affected: 1,
             follows: false,
@@ -251,20 +253,18 @@ pub(crate) fn rank_and_name(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
 
 /// Lists each cause once for a workload and the Services, routes and PVCs that it affects.
 pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
-    let is_consequence = |trouble: &Trouble| {
-        trouble.follows
-            || trouble.about.kind == "PersistentVolumeClaim"
-            || trouble.reason == Reason::PortClosed
-    };
     troubles.sort_by_key(is_consequence);
     let mut merged = Vec::<Trouble>::new();
-    let mut causes = std::collections::BTreeMap::new();
+    let mut index_by_origin = std::collections::BTreeMap::new();
     for trouble in troubles {
-        let index = *causes.entry(trouble.origin.clone()).or_insert(merged.len());
-        match merged.get_mut(index) {
+        let first_index = *index_by_origin.entry(trouble.origin.clone()).or_insert(merged.len());
+        // There is no element at that index if this is the first diagnosis with its origin.
+        match merged.get_mut(first_index) {
             Some(cause) if is_consequence(&trouble) && cause.about.kind != trouble.about.kind => {
-                cause.is_acknowledged &= trouble.severity >= cause.severity;
-                cause.severity = cause.severity.min(trouble.severity);
+                if trouble.severity < cause.severity {
+                    cause.is_acknowledged = false;
+                    cause.severity = trouble.severity;
+                }
                 cause.also_affects.push(trouble.about);
             }
             _ => merged.push(trouble),
@@ -273,26 +273,36 @@ pub(crate) fn merge_by_cause(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
     merged
 }
 
+/// Whether a diagnosis may only repeat the cause that another object's diagnosis reports.
+fn is_consequence(trouble: &Trouble) -> bool {
+    trouble.follows
+        || trouble.about.kind == "PersistentVolumeClaim"
+        || trouble.reason == Reason::PortClosed
+}
+
 /// Shortens another component's message to one line for use in a sentence.
 pub(crate) fn quote(input: &str) -> String {
-    line(input, QUOTED_CHARS_MAX)
+    to_single_line(input, QUOTED_CHARS_MAX)
 }
 
 /// Strips shell metacharacters from an untrusted name, because users copy the suggested commands.
 pub(crate) fn shell_safe(input: &str) -> String {
-    let is_plain = |it: &char| it.is_ascii_alphanumeric() || "._/-".contains(*it);
+    let is_plain =
+        |character: &char| character.is_ascii_alphanumeric() || "._/-".contains(*character);
     input.chars().filter(is_plain).take(253).collect()
 }
 
-fn sentence(text: &str) -> String {
-    let text = line(text, SENTENCE_CHARS_MAX);
+fn to_sentence(text: &str) -> String {
+    let text = to_single_line(text, SENTENCE_CHARS_MAX);
     if text.is_empty() { text } else { text + "." }
 }
 
-fn line(text: &str, letters_max: usize) -> String {
-    let words = text.split(|it: char| it.is_whitespace() || it.is_control());
-    let mut letters = words.filter(|it| !it.is_empty()).flat_map(|it| it.chars().chain([' ']));
-    let taken: String = letters.by_ref().take(letters_max).collect();
-    let cut = if letters.next().is_some() { "…" } else { "" };
-    format!("{}{cut}", taken.trim_end_matches([' ', '.']))
+/// Joins the words of `text` into one line without a final period, and shortens it to `characters_max`.
+fn to_single_line(text: &str, characters_max: usize) -> String {
+    let words = text.split(|character: char| character.is_whitespace() || character.is_control());
+    let mut characters =
+        words.filter(|word| !word.is_empty()).flat_map(|word| word.chars().chain([' ']));
+    let kept: String = characters.by_ref().take(characters_max).collect();
+    let ellipsis = if characters.next().is_some() { "…" } else { "" };
+    format!("{}{ellipsis}", kept.trim_end_matches([' ', '.']))
 }

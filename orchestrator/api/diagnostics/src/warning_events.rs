@@ -1,4 +1,5 @@
-//! Reports recent Warning Events that no other diagnosis explains, such as those of an operator about its custom resource.
+//! Reports recent Warning Events that no other diagnosis explains, such as those of an operator about its custom
+//! resource.
 
 use std::collections::BTreeMap;
 
@@ -6,12 +7,12 @@ use podium_types::ObjectKey;
 use podium_types::event_record::reserved_prefix;
 use podium_types::kind::resources::{EVENTS, PODS};
 use podium_types::problem::{CONNECTION_DROPPED, GATEWAY_RESPONSES};
-use podium_types::time::time_of;
-use serde_json::Value;
 
 use crate::Reason;
 use crate::namespace::{EVENT_NAME_BYTES, NamespaceView, REPEATED_WITHIN_SECONDS};
-use crate::summary::{mentions, text, transition_time, true_condition};
+use crate::objects::pod::Pod;
+use crate::objects::{Event, Time};
+use crate::summary::mentions;
 use crate::trouble::{Finding, ObjectRef, Trouble, quote};
 
 /// These limit the work that a tenant can cause by writing Events.
@@ -25,7 +26,7 @@ pub(crate) fn list_unexplained(view: &NamespaceView<'_>, diagnosed: &[Trouble]) 
     for event in read_recent(view, "") {
         let about = find_subject(view, &event);
         if diagnosed.iter().all(|trouble| trouble.about != about) && is_unexplained(view, &event) {
-            let group = (about.kind.clone(), text(&event, &["reason"]).to_owned());
+            let group = (about.kind.clone(), event.reason.clone());
             groups.entry(group).or_insert_with(|| describe(&about, &event));
         }
     }
@@ -34,7 +35,7 @@ pub(crate) fn list_unexplained(view: &NamespaceView<'_>, diagnosed: &[Trouble]) 
     by_name.into_values().collect()
 }
 
-/// `kind` is in lower case.
+/// Reports an object's first recent Warning Event that no other diagnosis explains. `kind` is in lower case.
 pub(crate) fn diagnose_one(view: &NamespaceView<'_>, kind: &str, name: &str) -> Option<Trouble> {
     read_recent(view, name).find_map(|event| {
         let about = find_subject(view, &event);
@@ -43,73 +44,72 @@ pub(crate) fn diagnose_one(view: &NamespaceView<'_>, kind: &str, name: &str) -> 
     })
 }
 
+/// Reads the recent Warning Events of the objects whose names start with `name`.
 fn read_recent<'v>(
     view: &'v NamespaceView<'_>,
     name: &str,
-) -> impl Iterator<Item = Value> + use<'v> {
+) -> impl Iterator<Item = Event> + use<'v> {
     let prefix =
         ObjectKey::prefix(&EVENTS, Some(view.name)) + name.get(..EVENT_NAME_BYTES).unwrap_or(name);
     let stored = view.cache.context.state.under(&prefix, SEARCHED_EVENTS_MAX).into_iter();
     let warnings =
         stored.filter(|bytes| bytes.len() <= EVENT_BYTES_MAX && mentions(bytes, "\"Warning\""));
-    let events = warnings
-        .take(PARSED_EVENTS_MAX)
-        .filter_map(|bytes| serde_json::from_slice::<Value>(bytes).ok());
+    let events = warnings.take(PARSED_EVENTS_MAX).filter_map(Event::parse);
     let recent = events.filter(|event| {
-        event["type"] == "Warning"
-            && event["involvedObject"]["namespace"] == view.name
+        event.kind == "Warning"
+            && event.involved_object.namespace == view.name
             && view.cache.is_within(REPEATED_WITHIN_SECONDS, read_last_time(event))
     });
     recent.collect::<Vec<_>>().into_iter()
 }
 
 /// Writers of `events.k8s.io` use other fields than those of the core group.
-fn read_last_time(event: &Value) -> Option<jiff::Timestamp> {
-    let fields =
-        [&event["lastTimestamp"], &event["series"]["lastObservedTime"], &event["eventTime"]];
-    fields.into_iter().filter_map(time_of).max()
+fn read_last_time(event: &Event) -> Option<jiff::Timestamp> {
+    let times = [event.last_timestamp, event.series.last_observed_time, event.event_time];
+    times.into_iter().filter_map(Time::get).max()
 }
 
-fn find_subject(view: &NamespaceView<'_>, event: &Value) -> ObjectRef {
-    view.about(text(event, &["involvedObject", "kind"]), text(event, &["involvedObject", "name"]))
+fn find_subject(view: &NamespaceView<'_>, event: &Event) -> ObjectRef {
+    view.about(&event.involved_object.kind, &event.involved_object.name)
 }
 
-/// The diagnosis of built-in kinds reads their state, which is newer than their Events. It does not see what troubles a pod that is ready.
-fn is_unexplained(view: &NamespaceView<'_>, event: &Value) -> bool {
-    let reason = text(event, &["reason"]);
-    if reason == GATEWAY_RESPONSES || reserved_prefix(reason).is_some() {
+/// Whether an Event adds to the other diagnoses. Those read the state of built-in kinds, which is newer than their
+/// Events, so only Events about custom resources and about pods that are ready count.
+fn is_unexplained(view: &NamespaceView<'_>, event: &Event) -> bool {
+    if event.reason == GATEWAY_RESPONSES || reserved_prefix(&event.reason).is_some() {
         return false;
     }
-    let [api_version, kind, name] =
-        ["apiVersion", "kind", "name"].map(|field| text(event, &["involvedObject", field]));
-    if kind != "Pod" {
-        let (group, version) = api_version.split_once('/').unwrap_or(("", api_version));
-        return podium_types::kinds::of_kind(group, version, kind).is_none()
+    let subject = &event.involved_object;
+    if subject.kind != "Pod" {
+        let (group, version) = subject.split_api_version();
+        return podium_types::kinds::of_kind(group, version, &subject.kind).is_none()
             && group != podium_types::gateway::GROUP;
     }
-    let Some(pod) = view.cache.get(PODS, view.name, name) else { return false };
-    let ready_since = true_condition(&pod, "Ready").and_then(transition_time);
-    pod["metadata"]["uid"] == event["involvedObject"]["uid"]
-        && pod["metadata"]["deletionTimestamp"].is_null()
-        && (reason == CONNECTION_DROPPED
-            || ready_since.is_some_and(|since| read_last_time(event) > Some(since)))
+    let Some(pod) = view.cache.get(PODS, view.name, &subject.name).map(Pod::from) else {
+        return false;
+    };
+    let is_after_ready =
+        pod.find_ready_time().is_some_and(|since| read_last_time(event) > Some(since));
+    pod.uid() == subject.uid
+        && pod.deletion_timestamp().is_none()
+        && (event.reason == CONNECTION_DROPPED || is_after_ready)
 }
 
-fn describe(about: &ObjectRef, event: &Value) -> Trouble {
-    if event["reason"] == CONNECTION_DROPPED {
+fn describe(about: &ObjectRef, event: &Event) -> Trouble {
+    if event.reason == CONNECTION_DROPPED {
         let next = format!(
             "If these connections are needed, add a rule for that port, which is the pod's and not the Service's; \
              `podium network drops -n {}` shows the peers",
             about.namespace
         );
-        let finding = Finding::new(Reason::TrafficDenied, quote(text(event, &["message"])), next);
+        let finding = Finding::new(Reason::TrafficDenied, quote(&event.message), next);
         return finding.into_hint(
             about,
             &format!("NetworkPolicies block traffic of {about}"),
             "drops",
         );
     }
-    let because = quote(&format!("{}: {}", text(event, &["reason"]), text(event, &["message"])));
+    let because = quote(&format!("{}: {}", event.reason, event.message));
     let next = format!(
         "If it recurs, act on it: `kubectl events --for {}/{} -n {}`",
         about.kind.to_lowercase(),
@@ -117,6 +117,6 @@ fn describe(about: &ObjectRef, event: &Value) -> Trouble {
         about.namespace
     );
     let finding =
-        Finding::new(Reason::WarningEvents, because, next).since(time_of(&event["firstTimestamp"]));
+        Finding::new(Reason::WarningEvents, because, next).since(event.first_timestamp.get());
     finding.into_hint(about, &format!("{about} has a recent warning"), "warningevents")
 }

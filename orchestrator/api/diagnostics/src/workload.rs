@@ -4,14 +4,15 @@ use std::collections::BTreeMap;
 
 use podium_types::kind::resources;
 use podium_types::kinds::batch::cron_job::Schedule;
-use podium_types::time::time_of;
 use podium_types::{GroupResource, object};
 use serde_json::Value;
 
-use crate::namespace::{NamespaceView, of};
+use crate::namespace::{NamespaceView, list_owned};
 use crate::next_pod::{self, PodSource};
-use crate::pod::{self, PodProblem};
-use crate::summary::{ObjectSummary, condition, text, transition_time, true_condition};
+use crate::objects::pod::Pod;
+use crate::objects::workload::{Workload, find_template};
+use crate::pod::{self, PodActivity};
+use crate::summary::ObjectSummary;
 use crate::trouble::{self, Finding, ObjectRef, Severity, Trouble, quote};
 use crate::{Reason, config, manifest, rejected_pods, revisions};
 
@@ -28,122 +29,157 @@ pub(crate) const KINDS: [(&str, GroupResource); 7] = [
     ("StatefulSet", resources::STATEFUL_SETS),
 ];
 
-/// Pods with the same cause: the first pod's problem, and their count.
-pub(crate) type Group = (PodProblem, usize);
+/// Pods whose problems have the same reason. The activity and finding are those of the most severe, oldest problem.
+pub(crate) struct PodGroup {
+    pub(crate) activity: PodActivity,
+    pub(crate) finding: Finding,
+    count: usize,
+}
 
 /// Diagnoses all workloads and pods in a namespace. A pod's problem is reported on its workload, if it has one.
-pub(crate) fn all(view: &NamespaceView<'_>) -> Vec<Trouble> {
-    let mut all = Vec::new();
+pub(crate) fn diagnose_all(view: &NamespaceView<'_>) -> Vec<Trouble> {
+    let mut troubles = Vec::new();
     for (kind, resource) in &KINDS {
-        for it in view.cache.summaries(resource, Some(view.name)) {
-            let owner = it.owner().map(|(kind, _)| kind);
-            if !matches!(
-                (*kind, owner),
+        for summary in view.cache.summaries(resource, Some(view.name)) {
+            let owner_kind = summary.owner().map(|(kind, _)| kind);
+            let is_reported_on_owner = matches!(
+                (*kind, owner_kind),
                 ("ReplicaSet", Some("Deployment")) | ("Job", Some("CronJob"))
-            ) {
-                let Some(object) = view.parse_within_budget(&it) else { return all };
-                let found = examine(view, kind, &object);
-                all.extend(found.into_iter().filter(|it| it.is_wrong() && !view.is_spent()));
+            );
+            if is_reported_on_owner {
+                continue;
+            }
+            let Some(workload) = view.parse_within_budget(&summary) else { return troubles };
+            let diagnoses = examine(view, kind, &workload);
+            if !view.is_over_budget() {
+                troubles.extend(diagnoses.into_iter().filter(Trouble::is_wrong));
             }
         }
     }
-    for ((kind, name), pods) in view.pods() {
-        if kind.is_empty() {
-            let unhealthy = pods.iter().filter(|it| !it.is_healthy());
-            let diagnose = unhealthy
-                .map_while(|it| view.parse_within_budget(it))
-                .map(|it| pod::diagnose(view, &it));
-            all.extend(diagnose.filter(|_| !view.is_spent()));
-        } else if !KINDS.iter().any(|(known, _)| known == kind) {
-            all.extend(unknown_owner(view, kind, name).into_iter().filter(|_| !view.is_spent()));
+    troubles.extend(diagnose_pods_without_workload(view));
+    troubles
+}
+
+/// Diagnoses the pods that have no controller, or one whose kind is not in [`KINDS`].
+fn diagnose_pods_without_workload(view: &NamespaceView<'_>) -> Vec<Trouble> {
+    let mut troubles = Vec::new();
+    for ((owner_kind, owner_name), pods) in view.pods() {
+        if owner_kind.is_empty() {
+            let unhealthy = pods.iter().filter(|pod| !pod.is_healthy());
+            let diagnoses = unhealthy
+                .map_while(|pod| view.parse_within_budget(pod))
+                .map(|pod| pod::diagnose(view, &pod));
+            troubles.extend(diagnoses.take_while(|_| !view.is_over_budget()));
+        } else if !KINDS.iter().any(|(kind, _)| kind == owner_kind) {
+            let diagnoses = diagnose_unknown_owner(view, owner_kind, owner_name);
+            if !view.is_over_budget() {
+                troubles.extend(diagnoses);
+            }
         }
     }
-    all
+    troubles
 }
 
 /// Diagnoses one workload. `kind` is in lower case. The result is empty if the workload does not exist.
-pub(crate) fn one(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
-    if let Some((kind, resource)) = KINDS.into_iter().find(|it| it.0.eq_ignore_ascii_case(kind)) {
-        return view.get(resource, name).map(|it| examine(view, kind, &it)).unwrap_or_default();
+pub(crate) fn diagnose_one(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+    if let Some((kind, resource)) =
+        KINDS.into_iter().find(|(listed, _)| listed.eq_ignore_ascii_case(kind))
+    {
+        let Some(workload) = view.get(resource, name) else { return Vec::new() };
+        return examine(view, kind, &workload.into());
     }
-    let is_meant = |it: &&(String, String)| {
-        !kind.is_empty() && it.0.eq_ignore_ascii_case(kind) && it.1 == name
-    };
-    let owner = view.pods().keys().find(is_meant);
-    owner.map(|(kind, name)| unknown_owner(view, kind, name)).unwrap_or_default()
+    let owner = view.pods().keys().find(|(owner_kind, owner_name)| {
+        !kind.is_empty() && owner_kind.eq_ignore_ascii_case(kind) && owner_name == name
+    });
+    owner.map(|(kind, name)| diagnose_unknown_owner(view, kind, name)).unwrap_or_default()
 }
 
-/// Groups pod problems by cause, most severe first. Pods that are merely starting are omitted if others have worse problems.
-pub(crate) fn groups<'g>(
+/// Groups pod problems by reason, most severe first. Old failures and graceful shutdowns are omitted.
+pub(crate) fn group_pod_problems<'g>(
     view: &NamespaceView<'_>,
     pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
-) -> Vec<Group> {
-    let mut groups = BTreeMap::<Reason, Group>::new();
-    for partial in pods.filter(|it| !it.is_healthy()) {
-        let Some(object) = view.parse_within_budget(partial) else { break };
-        let Some((activity, finding)) = pod::examine(view, &object) else { continue };
-        let is_over = activity == pod::FAILED
-            && (object["status"]["reason"] == "Terminated"
+) -> Vec<PodGroup> {
+    let mut groups = BTreeMap::<Reason, PodGroup>::new();
+    for summary in pods.filter(|pod| !pod.is_healthy()) {
+        let Some(pod) = view.parse_within_budget::<Pod>(summary) else { break };
+        let Some((activity, finding)) = pod::examine(view, &pod) else { continue };
+        let is_past_failure = activity == pod::FAILED
+            && (pod.status.reason == "Terminated"
                 || !view.cache.is_within(FAILED_REPORTED_SECONDS, finding.since));
-        if is_over || finding.rank() == (Severity::Waiting, Reason::Ending) {
+        let is_shutting_down = finding.rank() == (Severity::Waiting, Reason::Ending);
+        if is_past_failure || is_shutting_down {
             continue;
         }
-        let (first, count) =
-            groups.entry(finding.reason).or_insert_with(|| ((activity, finding.clone()), 0));
-        *count += 1;
-        if (finding.severity, finding.since) < (first.1.severity, first.1.since) {
-            *first = (activity, finding);
+        let group = groups.entry(finding.reason).or_insert_with(|| PodGroup {
+            activity,
+            finding: finding.clone(),
+            count: 0,
+        });
+        group.count += 1;
+        if (finding.severity, finding.since) < (group.finding.severity, group.finding.since) {
+            group.activity = activity;
+            group.finding = finding;
         }
     }
-    let mut groups: Vec<Group> = groups.into_values().collect();
-    groups.sort_by_key(|((_, finding), _)| finding.rank());
+    let mut groups: Vec<PodGroup> = groups.into_values().collect();
+    groups.sort_by_key(|group| group.finding.rank());
     groups
 }
 
 /// Diagnoses a workload. The result is never empty, and the most severe diagnosis comes first.
-pub(crate) fn examine(view: &NamespaceView<'_>, kind: &str, object: &Value) -> Vec<Trouble> {
-    let about = view.about(kind, object::name(object));
-    let mut found = match kind {
-        "CronJob" => cron_job(view, &about, object),
-        "Job" => job(view, &about, object),
-        _ => long_running(view, &about, object),
+pub(crate) fn examine(view: &NamespaceView<'_>, kind: &str, workload: &Workload) -> Vec<Trouble> {
+    let about = view.about(kind, workload.name());
+    let mut troubles = match kind {
+        "CronJob" => diagnose_cron_job(view, &about, workload),
+        "Job" => diagnose_job(view, &about, workload),
+        _ => diagnose_long_running(view, &about, workload),
     };
     let set = find_current_set(view, &about);
-    let (source_kind, source) = set.as_ref().map_or((kind, object), |set| ("ReplicaSet", set));
-    let mut pods = of(view.pods(), source_kind, object::name(source)).iter();
+    let (source_kind, source) = set.as_ref().map_or((kind, workload), |set| ("ReplicaSet", set));
+    let mut pods = list_owned(view.pods(), source_kind, source.name()).iter();
     let running_pod =
         pods.find(|pod| pod.is_active()).and_then(|pod| view.parse_within_budget(pod));
     let source = PodSource { kind: source_kind, object: source, running_pod: running_pod.as_ref() };
-    found.extend(check_next_pod(view, &about, source, &found));
-    let may_not_work = format!("{about} may not work as intended");
-    let mistake = manifest::find_mistake(view, object);
-    found.extend(mistake.map(|finding| finding.into_trouble(&about, &may_not_work)));
-    let mut ranked = drop_waiting_if_broken(found);
-    if let Some(unexplained) = ranked.iter_mut().find(|trouble| needs_evidence(trouble)) {
-        unexplained.changes = revisions::list_changes(view, &about, object);
+    troubles.extend(check_next_pod(view, &about, source, &troubles));
+    if let Some(mistake) = manifest::find_mistake(view, workload) {
+        troubles.push(mistake.into_trouble(&about, &format!("{about} may not work as intended")));
     }
-    let newline = manifest::find_trailing_newline(view, object);
-    ranked.extend(newline.map(|finding| finding.into_hint(&about, &may_not_work, "secret")));
-    let address = manifest::find_wrong_address(view, object);
-    ranked.extend(address.map(|finding| finding.into_hint(&about, &may_not_work, "address")));
-    let data = manifest::find_unmounted_data(object);
-    ranked.extend(data.map(|finding| finding.into_hint(&about, &may_not_work, "data")));
-    let manual = find_manual_update(object);
-    ranked.extend(manual.map(|finding| finding.into_hint(&about, &may_not_work, "ondelete")));
-    ranked.extend(find_rollback(view, &about, object));
-    let outdated =
-        running_pod.and_then(|pod| config::find_outdated(view, &object::from_value(&pod).ok()?));
-    ranked
-        .extend(outdated.map(|finding| finding.into_hint(&about, &may_not_work, "configoutdated")));
+    let mut ranked = drop_waiting_if_broken(troubles);
+    if let Some(unexplained) = ranked.iter_mut().find(|trouble| needs_evidence(trouble)) {
+        unexplained.changes = revisions::list_changes(view, &about, workload);
+    }
+    ranked.extend(list_hints(view, &about, workload, running_pod.as_ref()));
     ranked
 }
 
+/// Lists what looks wrong in a workload, but may be intended.
+fn list_hints(
+    view: &NamespaceView<'_>,
+    about: &ObjectRef,
+    workload: &Workload,
+    running_pod: Option<&Value>,
+) -> Vec<Trouble> {
+    let summary = format!("{about} may not work as intended");
+    let to_hint =
+        |finding: Option<Finding>, suffix| Some(finding?.into_hint(about, &summary, suffix));
+    let running_pod = running_pod.and_then(|pod| object::from_value(pod).ok());
+    let hints = [
+        to_hint(manifest::find_trailing_newline(view, workload), "secret"),
+        to_hint(manifest::find_wrong_address(view, workload), "address"),
+        to_hint(manifest::find_unmounted_data(workload), "data"),
+        to_hint(find_manual_update(workload), "ondelete"),
+        find_rollback(view, about, workload),
+        to_hint(running_pod.and_then(|pod| config::find_outdated(view, &pod)), "configoutdated"),
+    ];
+    hints.into_iter().flatten().collect()
+}
+
 /// Finds pods of a StatefulSet or DaemonSet that keep an old template until they are deleted.
-fn find_manual_update(workload: &Value) -> Option<Finding> {
-    let status = &workload["status"];
-    let total = number(&status["replicas"]).max(number(&status["currentNumberScheduled"]));
-    let updated = number(&status["updatedReplicas"]).max(number(&status["updatedNumberScheduled"]));
-    if workload["spec"]["updateStrategy"]["type"] != "OnDelete" || updated >= total {
+fn find_manual_update(workload: &Workload) -> Option<Finding> {
+    let status = &workload.status;
+    let total = status.replicas.max(status.current_number_scheduled);
+    let updated = status.updated_replicas.max(status.updated_number_scheduled);
+    if workload.spec.update_strategy.kind != "OnDelete" || updated >= total {
         return None;
     }
     let because = format!(
@@ -153,9 +189,13 @@ fn find_manual_update(workload: &Value) -> Option<Finding> {
 }
 
 /// After an automatic rollback, the pods are healthy, but do not run what was applied.
-fn find_rollback(view: &NamespaceView<'_>, about: &ObjectRef, workload: &Value) -> Option<Trouble> {
-    object::annotation(workload, podium_types::feature_annotations::ROLL_BACK)?;
-    let event = view.latest_event(workload, "RolledBack", |_| true)?;
+fn find_rollback(
+    view: &NamespaceView<'_>,
+    about: &ObjectRef,
+    workload: &Workload,
+) -> Option<Trouble> {
+    workload.annotation(podium_types::feature_annotations::ROLL_BACK)?;
+    let event = view.latest_event(&workload.json, "RolledBack")?;
     let finding = Finding::new(
         Reason::WarningEvents,
         quote(&event.message),
@@ -175,9 +215,12 @@ fn needs_evidence(trouble: &Trouble) -> bool {
 }
 
 /// Returns the ReplicaSet from which a Deployment creates its next pod.
-fn find_current_set(view: &NamespaceView<'_>, about: &ObjectRef) -> Option<Value> {
-    let sets = of(view.sets(), &about.kind, &about.name).iter().filter(|set| set.spec.replicas > 0);
-    sets.map_while(|set| view.parse_within_budget(set)).max_by_key(revisions::read_set_revision)
+fn find_current_set(view: &NamespaceView<'_>, about: &ObjectRef) -> Option<Workload> {
+    let sets = list_owned(view.replica_sets(), &about.kind, &about.name)
+        .iter()
+        .filter(|set| set.spec.replicas > 0);
+    let sets = sets.map_while(|set| view.parse_within_budget::<Value>(set));
+    sets.max_by_key(revisions::read_set_revision).map(Workload::from)
 }
 
 /// Reports what would stop a new pod, unless the existing pods already show it.
@@ -185,138 +228,152 @@ fn check_next_pod(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
     source: PodSource<'_>,
-    known: &[Trouble],
+    reported: &[Trouble],
 ) -> Option<Trouble> {
     let PodSource { kind, object, .. } = source;
     let needs_pods = match kind {
-        "CronJob" => object["spec"]["suspend"] != true,
-        "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]) > 0,
+        "CronJob" => !object.spec.suspend,
+        "DaemonSet" => object.status.desired_number_scheduled > 0,
         // A Job is not meant to outlast its pods, and a Deployment stands for itself only if it has no pods.
         "Job" | "Deployment" => false,
-        _ => number(&object["spec"]["replicas"]) > 0,
+        _ => object.spec.replicas > 0,
     };
-    if !needs_pods || object::deletion_timestamp(object).is_some() {
+    if !needs_pods || object.deletion_timestamp().is_some() {
         return None;
     }
     let obstacle = next_pod::find_obstacle(view, about, source)?;
-    let is_known = known.iter().any(|trouble| trouble.reason == obstacle.reason);
-    (!is_known).then(|| obstacle.into_trouble(about, &format!("{about} cannot start a new pod")))
+    let is_reported = reported.iter().any(|trouble| trouble.reason == obstacle.reason);
+    (!is_reported).then(|| obstacle.into_trouble(about, &format!("{about} cannot start a new pod")))
 }
 
-fn drop_waiting_if_broken(mut found: Vec<Trouble>) -> Vec<Trouble> {
-    if found.iter().any(|it| it.severity < Severity::Waiting) {
-        found.retain(|it| it.severity < Severity::Waiting);
+fn drop_waiting_if_broken(mut troubles: Vec<Trouble>) -> Vec<Trouble> {
+    if troubles.iter().any(|trouble| trouble.severity < Severity::Waiting) {
+        troubles.retain(|trouble| trouble.severity < Severity::Waiting);
     }
-    trouble::rank_and_name(found)
+    trouble::rank_and_name(troubles)
 }
 
 /// Diagnoses a pod owner whose kind is not a known workload, using only its pods.
-fn unknown_owner(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
-    let (about, pods) = (view.about(kind, name), of(view.pods(), kind, name));
-    let found = of_pods(view, &about, &pods.iter().collect::<Vec<_>>());
-    if found.is_empty() {
+fn diagnose_unknown_owner(view: &NamespaceView<'_>, kind: &str, name: &str) -> Vec<Trouble> {
+    let about = view.about(kind, name);
+    let troubles = diagnose_pods(view, &about, list_owned(view.pods(), kind, name).iter());
+    if troubles.is_empty() {
         vec![about.fine("has no problems with its pods")]
     } else {
-        drop_waiting_if_broken(found)
+        drop_waiting_if_broken(troubles)
     }
 }
 
-fn of_pods<'g>(
+/// Reports each group of pod problems on the pods' owner, `about`.
+fn diagnose_pods<'g>(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
-    pods: &[&'g ObjectSummary<'g>],
+    pods: impl Iterator<Item = &'g ObjectSummary<'g>>,
 ) -> Vec<Trouble> {
-    let diagnose = |(([one, several], finding), affected): Group| {
-        let what = match affected {
-            1 => format!("1 pod of {about} {one}"),
-            _ => format!("{affected} pods of {about} {several}"),
+    let mut troubles = Vec::new();
+    for PodGroup { activity, finding, count } in group_pod_problems(view, pods) {
+        let summary = match count {
+            1 => format!("1 pod of {about} {}", activity.singular),
+            _ => format!("{count} pods of {about} {}", activity.plural),
         };
-        Trouble { affected, ..finding.into_trouble(about, &what) }
-    };
-    groups(view, pods.iter().copied()).into_iter().map(diagnose).collect()
+        troubles.push(Trouble { affected: count, ..finding.into_trouble(about, &summary) });
+    }
+    troubles
 }
 
-fn create_failure(
+/// Reports why `owner` cannot create its `missing` pods, if the API server rejects them.
+fn check_pod_creation(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
-    owner: &Value,
+    owner: &Workload,
     missing: usize,
 ) -> Option<Trouble> {
-    let finding = rejected_pods::of(view, owner)?;
+    let finding = rejected_pods::check(view, owner)?;
     Some(Trouble {
         affected: missing,
         ..finding.into_trouble(about, &format!("{about} cannot create its pods"))
     })
 }
 
-fn active(pods: &[ObjectSummary<'_>]) -> usize {
-    pods.iter().filter(|it| it.is_active()).count()
-}
-
-fn number(value: &Value) -> usize {
-    value.as_u64().and_then(|it| it.try_into().ok()).unwrap_or_default()
+fn count_active(pods: &[ObjectSummary<'_>]) -> usize {
+    pods.iter().filter(|pod| pod.is_active()).count()
 }
 
 /// Diagnoses a workload whose pods run indefinitely.
-fn long_running(view: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
-    let wanted = match &*about.kind {
-        "DaemonSet" => number(&object["status"]["desiredNumberScheduled"]),
-        _ => number(&object["spec"]["replicas"]),
+fn diagnose_long_running(
+    view: &NamespaceView<'_>,
+    about: &ObjectRef,
+    workload: &Workload,
+) -> Vec<Trouble> {
+    let desired = match about.kind.as_str() {
+        "DaemonSet" => workload.status.desired_number_scheduled,
+        _ => workload.spec.replicas,
     };
-    let (mut pods, mut refusal) = (Vec::new(), None);
+    let mut pods = Vec::new();
+    let mut refusal = None;
     if about.kind == "Deployment" {
-        for set in of(view.sets(), "Deployment", &about.name) {
-            let own = of(view.pods(), "ReplicaSet", set.name());
-            let missing = set.spec.replicas.saturating_sub(active(own));
-            if missing > 0 && refusal.is_none() {
-                refusal = view
-                    .parse_within_budget(set)
-                    .and_then(|set| create_failure(view, about, &set, missing));
+        for set in list_owned(view.replica_sets(), "Deployment", &about.name) {
+            let set_pods = list_owned(view.pods(), "ReplicaSet", set.name());
+            let missing = set.spec.replicas.saturating_sub(count_active(set_pods));
+            if missing > 0
+                && refusal.is_none()
+                && let Some(set) = view.parse_within_budget(set)
+            {
+                refusal = check_pod_creation(view, about, &set, missing);
             }
-            pods.extend(own);
+            pods.extend(set_pods);
         }
     } else {
-        let own = of(view.pods(), &about.kind, &about.name);
-        if wanted > active(own) {
-            refusal = create_failure(view, about, object, wanted.saturating_sub(active(own)));
+        let owned_pods = list_owned(view.pods(), &about.kind, &about.name);
+        let missing = desired.saturating_sub(count_active(owned_pods));
+        if missing > 0 {
+            refusal = check_pod_creation(view, about, workload, missing);
         }
-        pods.extend(own);
+        pods.extend(owned_pods);
     }
-    let ready = pods.iter().filter(|it| it.serves()).count();
-    let mut found = of_pods(view, about, &pods);
-    found.extend(refusal);
-    if found.iter().all(|it| it.severity >= Severity::Waiting) {
-        found.extend(rollout(about, object, wanted));
+    let ready = pods.iter().filter(|pod| pod.is_ready()).count();
+    let mut troubles = diagnose_pods(view, about, pods.into_iter());
+    troubles.extend(refusal);
+    if troubles.iter().all(|trouble| trouble.severity >= Severity::Waiting) {
+        troubles.extend(check_rollout(about, workload, desired));
     }
-    for it in
-        found.iter_mut().filter(|it| it.severity == Severity::Warning && ready == 0 && wanted > 0)
-    {
-        it.severity = Severity::Critical;
+    let is_down = ready == 0 && desired > 0;
+    for trouble in &mut troubles {
+        if is_down && trouble.severity == Severity::Warning {
+            trouble.severity = Severity::Critical;
+        }
     }
-    let has = format!("has {ready} of {wanted} pods ready");
-    if found.is_empty() && ready < wanted {
-        let waits = Finding::waiting(Reason::Starting, "the others are about to be created");
-        found.push(Trouble {
-            affected: wanted.saturating_sub(ready),
-            ..waits.into_trouble(about, &format!("{about} {has}"))
-        });
+    if troubles.is_empty() {
+        troubles.push(describe_readiness(about, ready, desired));
     }
-    if found.is_empty() { vec![about.fine(&has)] } else { found }
+    troubles
 }
 
-fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> {
-    let progress = condition(object, "Progressing");
+/// Describes a workload that has no known problem.
+fn describe_readiness(about: &ObjectRef, ready: usize, desired: usize) -> Trouble {
+    let state = format!("has {ready} of {desired} pods ready");
+    if ready >= desired {
+        return about.fine(&state);
+    }
+    let finding = Finding::waiting(Reason::Starting, "the others are about to be created");
+    Trouble {
+        affected: desired - ready,
+        ..finding.into_trouble(about, &format!("{about} {state}"))
+    }
+}
+
+/// Reports a Deployment's rollout that is paused or has exceeded its progress deadline.
+fn check_rollout(about: &ObjectRef, workload: &Workload, desired: usize) -> Option<Trouble> {
+    let progress = workload.status.conditions.get("Progressing");
     let argument = format!("deployment/{} -n {}", about.name, about.namespace);
-    let finding = if object["spec"]["paused"] == true
-        && number(&object["status"]["updatedReplicas"]) < wanted
-    {
+    let finding = if workload.spec.paused && workload.status.updated_replicas < desired {
         Finding::new(
             Reason::Paused,
             "it is paused",
             format!("Resume the rollout: `kubectl rollout resume {argument}`"),
         )
-        .with(Severity::Waiting)
-    } else if progress["reason"] == "ProgressDeadlineExceeded" {
+        .with_severity(Severity::Waiting)
+    } else if progress.reason == "ProgressDeadlineExceeded" {
         let next = format!(
             "Raise progressDeadlineSeconds, or roll back: `kubectl rollout undo {argument}`"
         );
@@ -330,129 +387,127 @@ fn rollout(about: &ObjectRef, object: &Value, wanted: usize) -> Option<Trouble> 
     };
     Some(
         finding
-            .since(transition_time(progress))
+            .since(progress.transition_time())
             .into_trouble(about, &format!("The rollout of {about} is not progressing")),
     )
 }
 
 /// Diagnoses a Job. The result is reported on the Job or on its CronJob.
-fn job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Value) -> Vec<Trouble> {
-    let pods = of(view.pods(), "Job", object::name(job));
-    if true_condition(job, "Complete").or(true_condition(job, "SuccessCriteriaMet")).is_some() {
+fn diagnose_job(view: &NamespaceView<'_>, about: &ObjectRef, job: &Workload) -> Vec<Trouble> {
+    let pods = list_owned(view.pods(), "Job", job.name());
+    let conditions = &job.status.conditions;
+    if conditions.is_true("Complete") || conditions.is_true("SuccessCriteriaMet") {
         return vec![about.fine("has completed")];
     }
-    if let Some(failed) = true_condition(job, "Failed").or(true_condition(job, "FailureTarget")) {
-        let verdict = quote(text(failed, &["message"]));
-        let newest = pods.iter().filter(|it| !it.is_healthy()).max_by_key(|it| it.created());
-        let last = newest
-            .and_then(|it| pod::examine(view, &view.parse_within_budget(it)?))
-            .filter(|it| it.0 == pod::FAILED);
-        let finding = match last {
-            Some((_, last)) => Finding {
-                reason: if last.reason == Reason::PodFailed {
-                    Reason::JobFailed
-                } else {
-                    last.reason
-                },
-                because: format!("{} ({verdict})", last.because),
-                ..last
-            },
-            None => Finding::new(
-                Reason::JobFailed,
-                verdict,
-                "Fix the cause or raise the limit, then delete and recreate the Job",
-            ),
-        };
-        return vec![
-            finding
-                .since(transition_time(failed))
-                .into_trouble(about, &format!("{about} has failed")),
-        ];
+    if let Some(failed) = conditions.find_true("Failed").or(conditions.find_true("FailureTarget")) {
+        let finding =
+            explain_job_failure(view, pods, quote(&failed.message)).since(failed.transition_time());
+        return vec![finding.into_trouble(about, &format!("{about} has failed"))];
     }
-    if job["spec"]["suspend"] == true {
-        return vec![suspended(about)];
+    if job.spec.suspend {
+        return vec![report_suspended(about)];
     }
-    let mut found = of_pods(view, about, &pods.iter().collect::<Vec<_>>());
-    let (wanted, running) = (number(&job["spec"]["parallelism"]), active(pods));
-    // Near completion, a Job needs fewer pods than its parallelism allows.
-    let left = job["spec"]
-        .get("completions")
-        .map(|it| number(it).saturating_sub(number(&job["status"]["succeeded"])));
-    let missing = wanted.min(left.unwrap_or(wanted)).saturating_sub(running);
+    let mut troubles = diagnose_pods(view, about, pods.iter());
+    let mut desired = job.spec.parallelism;
+    if let Some(completions) = job.spec.completions {
+        // Near completion, a Job needs fewer pods than its parallelism allows.
+        desired = desired.min(completions.saturating_sub(job.status.succeeded));
+    }
+    let missing = desired.saturating_sub(count_active(pods));
     if missing > 0 {
-        found.extend(create_failure(view, about, job, missing));
+        troubles.extend(check_pod_creation(view, about, job, missing));
     }
-    if found.is_empty() { vec![about.fine("is running")] } else { found }
+    if troubles.is_empty() { vec![about.fine("is running")] } else { troubles }
+}
+
+/// Explains a failed Job by its newest unhealthy pod, if that has failed. `message` is from the Job's condition.
+fn explain_job_failure(
+    view: &NamespaceView<'_>,
+    pods: &[ObjectSummary<'_>],
+    message: String,
+) -> Finding {
+    let newest = pods.iter().filter(|pod| !pod.is_healthy()).max_by_key(|pod| pod.created());
+    let problem = newest.and_then(|pod| pod::examine(view, &view.parse_within_budget(pod)?));
+    let Some((pod::FAILED, cause)) = problem else {
+        let next = "Fix the cause or raise the limit, then delete and recreate the Job";
+        return Finding::new(Reason::JobFailed, message, next);
+    };
+    let reason = if cause.reason == Reason::PodFailed { Reason::JobFailed } else { cause.reason };
+    Finding { reason, because: format!("{} ({message})", cause.because), ..cause }
 }
 
 /// Diagnoses a CronJob by its newest Job and, while that runs, by the last one that has ended.
-fn cron_job(view: &NamespaceView<'_>, about: &ObjectRef, object: &Value) -> Vec<Trouble> {
-    if object["spec"]["suspend"] == true {
-        return vec![suspended(about)];
+fn diagnose_cron_job(
+    view: &NamespaceView<'_>,
+    about: &ObjectRef,
+    cron_job: &Workload,
+) -> Vec<Trouble> {
+    if cron_job.spec.suspend {
+        return vec![report_suspended(about)];
     }
-    let last = time_of(&object["status"]["lastScheduleTime"]);
-    if let Some(finding) = rejected_pods::of(view, object).filter(|it| it.since > last) {
+    if let Some(finding) = rejected_pods::check(view, cron_job)
+        && finding.since > cron_job.status.last_schedule_time.get()
+    {
         return vec![finding.into_trouble(about, &format!("{about} cannot create its Job"))];
     }
-    let Some(newest) =
-        of(view.jobs(), "CronJob", &about.name).iter().max_by_key(|job| job.created())
-    else {
+    let jobs = list_owned(view.jobs(), "CronJob", &about.name);
+    let Some(newest) = jobs.iter().max_by_key(|job| job.created()) else {
         return vec![about.fine("is waiting for its next scheduled run")];
     };
     let Some(newest_job) = view.parse_within_budget(newest) else { return Vec::new() };
-    let mut troubles = job(view, about, &newest_job);
-    let has_ended = newest.is("Complete") || newest.is("Failed");
-    if object["spec"]["concurrencyPolicy"] == "Forbid" && !has_ended {
-        troubles.extend(check_skipped_runs(view, about, object, &newest_job, &troubles));
+    let mut troubles = diagnose_job(view, about, &newest_job);
+    if has_job_ended(newest) {
+        return troubles;
     }
-    let jobs = of(view.jobs(), "CronJob", &about.name).iter();
-    let last_ended =
-        jobs.filter(|job| job.is("Complete") || job.is("Failed")).max_by_key(|job| job.created());
+    if cron_job.spec.concurrency_policy == "Forbid" {
+        troubles.extend(check_skipped_runs(view, about, cron_job, &newest_job, &troubles));
+    }
+    let last_ended = jobs.iter().filter(|job| has_job_ended(job)).max_by_key(|job| job.created());
     if let Some(previous) = last_ended
-        && !has_ended
-        && previous.is("Failed")
+        && previous.has_true_condition("Failed")
         && let Some(previous) = view.parse_within_budget(previous)
     {
-        troubles.extend(job(view, about, &previous));
+        troubles.extend(diagnose_job(view, about, &previous));
     }
     troubles
+}
+
+fn has_job_ended(job: &ObjectSummary<'_>) -> bool {
+    job.has_true_condition("Complete") || job.has_true_condition("Failed")
 }
 
 /// Reports a Job that keeps its CronJob from starting the next one.
 fn check_skipped_runs(
     view: &NamespaceView<'_>,
     about: &ObjectRef,
-    cron_job: &Value,
-    job: &Value,
+    cron_job: &Workload,
+    job: &Workload,
     job_troubles: &[Trouble],
 ) -> Option<Trouble> {
-    let schedule = Schedule::parse(
-        text(cron_job, &["spec", "schedule"]),
-        cron_job["spec"]["timeZone"].as_str(),
-    );
-    let next_run = schedule.ok()?.next(object::creation_timestamp(job)?)?;
+    let schedule = Schedule::parse(&cron_job.spec.schedule, cron_job.spec.time_zone.as_deref());
+    let next_run = schedule.ok()?.next(job.creation_timestamp()?)?;
     let is_stuck = job_troubles.iter().any(|trouble| trouble.severity < Severity::Waiting);
     if !is_stuck && next_run >= view.cache.context.now {
         return None;
     }
-    let name = object::name(job);
-    let is_outdated =
-        next_pod::find_template(job)["spec"] != next_pod::find_template(cron_job)["spec"];
+    let name = job.name();
+    let is_outdated = find_template(&job.json)["spec"] != find_template(&cron_job.json)["spec"];
     let detail = if is_outdated { ", and still has the previous template" } else { "" };
     let because = format!("its concurrencyPolicy is Forbid, and Job {name} has not ended{detail}");
     let next = format!(
-        "If that Job cannot succeed, delete it: `kubectl delete job {name} -n {}`; activeDeadlineSeconds ends such Jobs",
+        "If that Job cannot succeed, delete it: `kubectl delete job {name} -n {}`; activeDeadlineSeconds \
+         ends such Jobs",
         view.name
     );
     let severity = if is_stuck { Severity::Warning } else { Severity::Waiting };
-    let finding = Finding::new(Reason::RunsSkipped, because, next).with(severity);
-    let pod = of(view.pods(), "Job", name).iter().find(|pod| pod.serves());
+    let finding = Finding::new(Reason::RunsSkipped, because, next).with_severity(severity);
+    let pod = list_owned(view.pods(), "Job", name).iter().find(|pod| pod.is_ready());
     let log = pod.and_then(|pod| pod::find_main_log(&view.parse_within_budget(pod)?));
     Some(finding.with_log(log).into_trouble(about, &format!("{about} skips its runs")))
 }
 
-fn suspended(about: &ObjectRef) -> Trouble {
+fn report_suspended(about: &ObjectRef) -> Trouble {
     let finding =
         Finding::new(Reason::Paused, "it is suspended", "Set spec.suspend to false to resume it");
-    finding.with(Severity::Waiting).into_trouble(about, &format!("{about} is not running"))
+    finding.with_severity(Severity::Waiting).into_trouble(about, &format!("{about} is not running"))
 }

@@ -1,10 +1,11 @@
 //! Reads what the gateways have answered for an Ingress or route. Each node reports that in Events.
 
 use podium_types::problem::{GATEWAY_RESPONSES, RouteResponses};
-use serde_json::Value;
 
 use super::list_backends;
 use crate::namespace::NamespaceView;
+use crate::objects::network::RoutingObject;
+use crate::objects::pod::Pod;
 use crate::trouble::{Finding, Severity, quote};
 use crate::{Reason, pod, service};
 
@@ -13,8 +14,9 @@ const CURRENT_SECONDS: i64 = 75;
 /// Without further requests, nobody knows whether the problem persists. It is mentioned for this long.
 const REMEMBERED_SECONDS: i64 = 600;
 
-pub(super) fn check(view: &NamespaceView<'_>, route: &Value) -> Option<Finding> {
-    let event = view.latest_event(route, GATEWAY_RESPONSES, |_| true)?;
+/// Reports the error responses in the latest Event about an Ingress or route. Old ones are not a warning.
+pub(super) fn check(view: &NamespaceView<'_>, route: &RoutingObject) -> Option<Finding> {
+    let event = view.latest_event(&route.json, GATEWAY_RESPONSES)?;
     if !view.cache.is_within(REMEMBERED_SECONDS, event.last) {
         return None;
     }
@@ -29,35 +31,39 @@ pub(super) fn check(view: &NamespaceView<'_>, route: &Value) -> Option<Finding> 
     };
     let pod = list_backends(view, route)
         .iter()
-        .find_map(|backend| service::find_pod(view, backend.service));
+        .find_map(|backend| service::find_pod(view, &backend.service));
     // The errors may have come from the pods that a later rollout has replaced.
-    let is_pod_newer = pod.as_ref().and_then(pod::find_ready_time) > event.last;
+    let is_pod_newer = pod.as_ref().and_then(Pod::find_ready_time) > event.last;
     let is_current = view.cache.is_within(CURRENT_SECONDS, event.last) && !is_pod_newer;
     let because = match is_current {
         true => quote(&event.message),
         false => format!("{}, and there has been no request since", quote(&event.message)),
     };
     let finding = Finding::new(Reason::RequestsFail, because, advise(status));
-    let finding = finding.with(if is_current { severity } else { Severity::Waiting });
+    let finding = finding.with_severity(if is_current { severity } else { Severity::Waiting });
     Some(finding.with_log(pod.as_ref().and_then(pod::find_main_log)))
 }
 
+/// Returns the remedy for responses with an HTTP status.
 fn advise(status: &str) -> &'static str {
     match status {
         "404" => {
             "Check that the application serves the path that it receives, and the route's rewrites"
         }
         "403" => {
-            "Check the route's allowlist against the client addresses in the gateway's log, and the application's permissions"
+            "Check the route's allowlist against the client addresses in the gateway's log, and the \
+             application's permissions"
         }
         "413" => {
             "The requests' bodies are too large; raise the annotation proxy-body-size, or the application's limit"
         }
         _ if status.starts_with('3') => {
-            "The redirect leads to the same URL, which is a loop; check that the application trusts X-Forwarded-Proto, and its base URL"
+            "The redirect leads to the same URL, which is a loop; check that the application trusts \
+             X-Forwarded-Proto, and its base URL"
         }
         "502" => {
-            "The backend refused the connection or did not answer in HTTP; check its port, and whether it expects TLS or HTTP/2"
+            "The backend refused the connection or did not answer in HTTP; check its port, and whether it \
+             expects TLS or HTTP/2"
         }
         "504" => {
             "The backend did not answer in time; check its load, NetworkPolicies and the route's timeouts"

@@ -1,59 +1,84 @@
 //! Diagnosis of failing probes. A starting container has the time that its own probes allow.
 
-use podium_types::kind::resources::SERVICES;
+use jiff::Timestamp;
 use podium_types::problem::{ContainerEvent, LISTENING};
-use podium_types::time::time_of;
-use serde_json::Value;
 
 use super::container::latest_event;
-use super::{Pod, PodProblem, STARTING, UNREADY};
+use super::{PodProblem, PodView, STARTING, UNREADY};
 use crate::Reason;
-use crate::summary::{condition, text, transition_time};
+use crate::messages::{ProbeKind, ProbeReport};
+use crate::namespace::EventSummary;
+use crate::objects::pod::{Container, ContainerStatus, Probe, TerminatedState};
 use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// The least time after a container's start during which probe failures are expected.
 const WARMS_UP_SECONDS: i64 = 30;
 
 /// The time that a container's probes give it to start. The others begin when the startup probe has passed.
-pub(super) fn allowed_start_seconds(container: &Value) -> i64 {
-    let [startup, readiness, liveness] = ["startupProbe", "readinessProbe", "livenessProbe"]
-        .map(|field| measure_patience(&container[field]));
+pub(super) fn allowed_start_seconds(container: &Container) -> i64 {
+    let [startup, readiness, liveness] =
+        [ProbeKind::Startup, ProbeKind::Readiness, ProbeKind::Liveness]
+            .map(|kind| find_probe(container, kind).map_or(0, seconds_until_failure));
     startup.saturating_add(readiness.max(liveness).max(WARMS_UP_SECONDS))
 }
 
+fn find_probe(container: &Container, kind: ProbeKind) -> Option<&Probe> {
+    match kind {
+        ProbeKind::Startup => container.startup_probe.as_ref(),
+        ProbeKind::Readiness => container.readiness_probe.as_ref(),
+        ProbeKind::Liveness => container.liveness_probe.as_ref(),
+    }
+}
+
 /// The seconds until a probe that never succeeds has reached its failure threshold. The API server sets the defaults.
-fn measure_patience(probe: &Value) -> i64 {
-    let [delay, period, threshold] = ["initialDelaySeconds", "periodSeconds", "failureThreshold"]
-        .map(|field| probe[field].as_i64().unwrap_or_default());
-    delay.saturating_add(period.saturating_mul(threshold))
+fn seconds_until_failure(probe: &Probe) -> i64 {
+    let probing_seconds = probe.period_seconds.saturating_mul(probe.failure_threshold);
+    probe.initial_delay_seconds.saturating_add(probing_seconds)
+}
+
+/// Returns the newest `Unhealthy` Event about one of a container's probes, unless it is older than `since`.
+fn latest_probe_event(
+    pod: PodView<'_, '_>,
+    status: &ContainerStatus,
+    kind: ProbeKind,
+    since: Option<Timestamp>,
+) -> Option<EventSummary> {
+    latest_event(pod, status, "Unhealthy", since, |message| {
+        ProbeReport::parse(message).is_some_and(|report| report.probe == kind)
+    })
 }
 
 /// Diagnoses a running container whose startup or readiness probe fails.
-pub(super) fn examine_unready(pod: Pod<'_, '_>, status: &Value) -> Option<PodProblem> {
-    let began = time_of(&status["state"]["running"]["startedAt"])?;
-    if status["ready"] == true {
+pub(super) fn examine_unready(
+    pod: PodView<'_, '_>,
+    status: &ContainerStatus,
+) -> Option<PodProblem> {
+    let running_since = status.running_since()?;
+    if status.ready {
         return None;
     }
-    let has_started = status["started"] != false;
-    let kind = if has_started { "Readiness" } else { "Startup" };
-    let failure = latest_event(pod, status, "Unhealthy", kind, Some(began))?;
+    let has_started = status.started != Some(false);
+    let kind = if has_started { ProbeKind::Readiness } else { ProbeKind::Startup };
+    let failure = latest_probe_event(pod, status, kind, Some(running_since))?;
     let mut finding = describe(pod, status, kind, &failure.message, false);
-    if let Some(service) = find_withheld_names(pod) {
+    if let Some(service) = find_headless_service(pod) {
         finding.next = format!(
-            "{}. Peers cannot resolve its name until it is ready; if they need to, set publishNotReadyAddresses on Service {service}",
+            "{}. Peers cannot resolve its name until it is ready; if they need to, set \
+             publishNotReadyAddresses on Service {service}",
             finding.next
         );
     }
     let spec = pod.spec_of(status);
     let mut allowed_seconds = allowed_start_seconds(spec);
-    let mut counted_from = Some(began);
-    if has_started && spec["startupProbe"].is_object() {
+    let mut counted_from = Some(running_since);
+    if has_started && let Some(startup_probe) = &spec.startup_probe {
         // The startup probe has passed, so the rest of its time no longer counts.
-        allowed_seconds = allowed_seconds.saturating_sub(measure_patience(&spec["startupProbe"]));
+        allowed_seconds = allowed_seconds.saturating_sub(seconds_until_failure(startup_probe));
         counted_from = counted_from.max(failure.first);
     }
-    let has_served = transition_time(condition(pod.object, "Ready")) > Some(began);
-    if has_served || !pod.view.cache.is_within(allowed_seconds, counted_from) {
+    let was_ready_in_this_run =
+        pod.object.status.conditions.get("Ready").transition_time() > Some(running_since);
+    if was_ready_in_this_run || !pod.view.cache.is_within(allowed_seconds, counted_from) {
         return Some((UNREADY, finding));
     }
     let next =
@@ -62,48 +87,54 @@ pub(super) fn examine_unready(pod: Pod<'_, '_>, status: &Value) -> Option<PodPro
 }
 
 /// Returns the headless Service that would give the pod a DNS name if it were ready.
-fn find_withheld_names(pod: Pod<'_, '_>) -> Option<String> {
-    let name = pod.object["spec"]["subdomain"].as_str()?;
-    let spec = &pod.view.get(SERVICES, name)?["spec"];
-    (spec["clusterIP"] == "None" && spec["publishNotReadyAddresses"] != true)
-        .then(|| shell_safe(name))
+fn find_headless_service(pod: PodView<'_, '_>) -> Option<String> {
+    let name = pod.object.spec.subdomain.as_deref()?;
+    let service = pod.view.service(name)?;
+    (service.is_headless() && !service.spec.publish_not_ready_addresses).then(|| shell_safe(name))
 }
 
 /// Diagnoses a run that the node ended because its liveness or startup probe failed.
-pub(super) fn examine_kill(pod: Pod<'_, '_>, status: &Value, end: &Value) -> Option<Finding> {
-    let container = text(status, &["name"]);
-    let began = time_of(&end["startedAt"]);
-    ["Liveness", "Startup"].into_iter().find_map(|kind| {
-        let killed =
-            ContainerEvent::KilledByProbe { container, probe: &kind.to_lowercase() }.to_string();
-        latest_event(pod, status, "Killing", &killed, began)?;
-        let failure = latest_event(pod, status, "Unhealthy", kind, began);
+pub(super) fn examine_kill(
+    pod: PodView<'_, '_>,
+    status: &ContainerStatus,
+    exit: &TerminatedState,
+) -> Option<Finding> {
+    let run_start = exit.started_at.get();
+    [ProbeKind::Liveness, ProbeKind::Startup].into_iter().find_map(|kind| {
+        let kill = ContainerEvent::KilledByProbe { container: &status.name, probe: kind.as_str() };
+        latest_event(pod, status, "Killing", run_start, |message| {
+            ContainerEvent::find(message) == Some(kill)
+        })?;
+        let failure = latest_probe_event(pod, status, kind, run_start);
         let message = failure.as_ref().map_or("", |failure| &failure.message);
-        Some(describe(pod, status, kind, message, status["state"]["running"].is_object()))
+        Some(describe(pod, status, kind, message, status.is_running()))
     })
 }
 
+/// Describes a failing probe by the `message` of its Event. `is_previous` selects the log of the previous run.
 fn describe(
-    pod: Pod<'_, '_>,
-    status: &Value,
-    kind: &str,
+    pod: PodView<'_, '_>,
+    status: &ContainerStatus,
+    kind: ProbeKind,
     message: &str,
     is_previous: bool,
 ) -> Finding {
-    let kind = kind.to_lowercase();
-    let container = text(status, &["name"]);
+    let is_exec = find_probe(pod.spec_of(status), kind).is_some_and(|probe| probe.exec.is_some());
+    let kind = kind.as_str();
+    let container = &status.name;
     let mut because = format!("the {kind} probe of container {container} fails");
-    if let Some((_, output)) = message.split_once(": ") {
+    if let Some(output) = ProbeReport::parse(message).and_then(|report| report.output) {
         because = format!("{because} ({})", quote(output));
     }
-    let ports = text(condition(pod.object, LISTENING), &["message"]);
-    if !ports.is_empty() && pod.spec_of(status)[format!("{kind}Probe")]["exec"].is_null() {
+    let ports = &pod.object.status.conditions.get(LISTENING).message;
+    if !ports.is_empty() && !is_exec {
         because = format!("{because}; the pod listens on {}", quote(ports));
     }
     let previous = if is_previous { " --previous" } else { "" };
     let next = format!(
-        "Check the port, path and timing of the {kind}Probe against the application's behavior: `kubectl logs {} -c {}{previous}`",
-        pod.argument(),
+        "Check the port, path and timing of the {kind}Probe against the application's behavior: `kubectl \
+         logs {} -c {}{previous}`",
+        pod.format_arguments(),
         shell_safe(container)
     );
     Finding::new(Reason::ProbeFailing, because, next)

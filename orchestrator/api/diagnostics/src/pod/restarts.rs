@@ -1,11 +1,10 @@
 //! Decides from a container's restart history whether it is in a crash loop, also while it runs.
 
-use podium_types::time::time_of;
-use serde_json::Value;
+use super::PodView;
+use crate::objects::pod::{ContainerStatus, TerminatedState};
 
-use super::Pod;
-
-/// A container that has not exited again for this long counts as recovered from a short run. The node uses the same threshold.
+/// A container that has not exited again for this long counts as recovered from a short run. The node uses the same
+/// threshold.
 pub(super) const RECOVERED_AFTER_SECONDS: i64 = 60;
 /// Containers often exit a few times at their first start, until something that they need is up.
 const STARTUP_RESTARTS_MAX: i64 = 3;
@@ -17,33 +16,40 @@ const LONGEST_PERIOD_SECONDS: i64 = 24 * 3600;
 const RUN_MARGIN_SECONDS: i64 = 10;
 
 /// Returns the length of a finished run.
-pub(super) fn measure_run_seconds(end: &Value) -> Option<i64> {
-    let started = time_of(&end["startedAt"])?;
-    Some(time_of(&end["finishedAt"])?.as_second().saturating_sub(started.as_second()))
+pub(super) fn measure_run_seconds(last_exit: &TerminatedState) -> Option<i64> {
+    let started = last_exit.started_at.get()?;
+    Some(last_exit.finished_at.get()?.as_second().saturating_sub(started.as_second()))
 }
 
-/// Whether a restarted container is expected to exit again. It has recovered once it has run twice as long as the last time.
-pub(super) fn is_likely_to_recur(pod: Pod<'_, '_>, status: &Value, end: &Value) -> bool {
-    let restarts = status["restartCount"].as_i64().unwrap_or_default();
-    if restarts < 2 && end["reason"] != "OOMKilled" {
+/// Whether a restarted container is expected to exit again. It has recovered once it has run twice as long as the last
+/// time.
+pub(super) fn is_likely_to_recur(
+    pod: PodView<'_, '_>,
+    status: &ContainerStatus,
+    last_exit: &TerminatedState,
+) -> bool {
+    let restarts = status.restart_count;
+    if restarts < 2 && last_exit.reason != "OOMKilled" {
         return false;
     }
     let cache = pod.view.cache;
-    let has_just_exited = cache.is_within(RECOVERED_AFTER_SECONDS, time_of(&end["finishedAt"]));
-    let Some(run_seconds) = measure_run_seconds(end) else { return has_just_exited };
-    let is_running = status["state"]["running"].is_object();
+    let has_just_exited = cache.is_within(RECOVERED_AFTER_SECONDS, last_exit.finished_at.get());
+    let Some(run_seconds) = measure_run_seconds(last_exit) else { return has_just_exited };
     if has_just_exited
-        && (!is_running || restarts > STARTUP_RESTARTS_MAX || end["reason"] == "OOMKilled")
+        && (!status.is_running()
+            || restarts > STARTUP_RESTARTS_MAX
+            || last_exit.reason == "OOMKilled")
     {
         return true;
     }
+    // Longer runs count only if the container has restarted at least once per period on average.
     let is_frequent = restarts >= 3
         && run_seconds <= LONGEST_PERIOD_SECONDS
         && cache.is_within(
             restarts.saturating_mul(LONGEST_PERIOD_SECONDS),
-            time_of(&pod.object["status"]["startTime"]),
+            pod.object.status.start_time.get(),
         );
-    let proving_seconds = run_seconds.saturating_mul(2).saturating_add(RUN_MARGIN_SECONDS);
+    let recovery_seconds = run_seconds.saturating_mul(2).saturating_add(RUN_MARGIN_SECONDS);
     (run_seconds <= SHORT_RUN_SECONDS || is_frequent)
-        && cache.is_within(proving_seconds, time_of(&status["state"]["running"]["startedAt"]))
+        && cache.is_within(recovery_seconds, status.running_since())
 }

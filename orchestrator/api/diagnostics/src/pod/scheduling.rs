@@ -1,28 +1,31 @@
-//! Diagnosis of unschedulable pods. The scheduler's message lists, for each node, the first filter that rejected it. The diagnosis picks
-//! the nodes that came closest to fitting, and reports their filter as the cause.
+//! Diagnosis of unschedulable pods. The scheduler's message lists, for each node, the first filter that rejected it.
+//! The diagnosis picks the nodes that came closest to fitting, and reports their filter as the cause.
 
 use std::collections::BTreeMap;
 
+use podium_types::LabelSelector;
 use podium_types::kind::resources;
 use podium_types::kinds::apps::daemon_set::STARTING;
-use podium_types::object::{self, list_at};
+use podium_types::object;
 use podium_types::problem::{NodeRejection, PodFailure, Unscheduled};
 use podium_types::requirements::RequirementKind;
-use podium_types::{LabelSelector, ObjectKey};
 use serde_json::Value;
 
-use super::Pod;
+use super::PodView;
 use crate::Reason;
 use crate::namespace::NamespaceView;
-use crate::summary::{ObjectSummary, condition, mentions, text, transition_time};
-use crate::trouble::{Finding, quote, shell_safe};
+use crate::objects::decode;
+use crate::objects::pod::{Container, NodeRequirement, NodeSelectorTerm, Pod, PodSpec, Toleration};
+use crate::summary::{ObjectSummary, mentions};
+use crate::trouble::{Finding, Severity, quote, shell_safe};
 
 /// Time within which a running scheduler binds a pod or marks it as unschedulable.
 const SCHEDULING_GRACE_SECONDS: i64 = 10;
 const DEFAULT_SCHEDULER: &str = "default-scheduler";
 const CORDONED: &str = "node.kubernetes.io/unschedulable";
 const NOT_READY: &str = "node.kubernetes.io/not-ready";
-pub(super) const OTHER_PORT: &str = "Choose another hostPort, use a Service instead, or stop the pod that uses the port; if that is the pod being replaced, use the \
+pub(super) const OTHER_PORT: &str = "Choose another hostPort, use a Service instead, or stop the pod that uses the \
+    port; if that is the pod being replaced, use the \
      strategy Recreate";
 
 /// A node's name, labels and taints.
@@ -42,39 +45,36 @@ struct LastingTaint {
 }
 
 /// Reports a pod that no node would accept because of labels or lasting taints, whatever its load and state.
-pub(crate) fn check_placement(view: &NamespaceView<'_>, object: &Value) -> Option<Finding> {
-    let pod = Pod { view, object };
-    let spec = &object["spec"];
-    if !pod.node_name().is_empty()
-        || spec["schedulerName"].as_str().is_some_and(|name| name != DEFAULT_SCHEDULER)
+pub(crate) fn check_placement(view: &NamespaceView<'_>, object: &Pod) -> Option<Finding> {
+    let spec = &object.spec;
+    if !spec.node_name.is_empty()
+        || spec.scheduler_name.as_ref().is_some_and(|name| name != DEFAULT_SCHEDULER)
     {
         return None;
     }
     let mut obstacle = None;
-    for node in list_selected_nodes(pod) {
+    for node in list_selected_nodes(PodView { view, object }) {
+        // One selected node without an untolerated taint is enough.
         let taint = node.lasting_taints.iter().find(|taint| !is_tolerated(spec, taint))?;
         let name = view.cache.context.sees_all.then_some(node.name.as_str());
-        obstacle.get_or_insert_with(|| tainted(&taint.key, &taint.value, name));
+        obstacle.get_or_insert_with(|| explain_taint(&taint.key, &taint.value, name));
     }
     Some(obstacle.unwrap_or_else(|| explain_selection(spec)))
 }
 
-fn is_tolerated(spec: &Value, taint: &LastingTaint) -> bool {
-    list_at(spec, &["tolerations"]).iter().any(|toleration| {
-        let [key, operator, value, effect] =
-            ["key", "operator", "value", "effect"].map(|field| text(toleration, &[field]));
+fn is_tolerated(spec: &PodSpec, taint: &LastingTaint) -> bool {
+    spec.tolerations.iter().any(|Toleration { key, operator, value, effect }| {
         // A numeric comparison is assumed to hold.
-        (key.is_empty() || key == taint.key)
-            && (effect.is_empty() || effect == taint.effect)
-            && (!matches!(operator, "" | "Equal") || value == taint.value)
+        (key.is_empty() || *key == taint.key)
+            && (effect.is_empty() || *effect == taint.effect)
+            && (!matches!(operator.as_str(), "" | "Equal") || *value == taint.value)
     })
 }
 
-pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
-    let (scheduled, spec) = (condition(pod.object, "PodScheduled"), &pod.object["spec"]);
-    let message = text(scheduled, &["message"]);
-    let gates: Vec<&str> =
-        list_at(spec, &["schedulingGates"]).iter().map(|it| text(it, &["name"])).collect();
+/// Explains why a pod has no node: a scheduling gate, a scheduler that has not responded, or its message.
+pub(super) fn examine(pod: PodView<'_, '_>) -> Finding {
+    let spec = &pod.object.spec;
+    let gates: Vec<&str> = spec.scheduling_gates.iter().map(|gate| gate.name.as_str()).collect();
     if !gates.is_empty() {
         let because = format!("blocked by scheduling gate {}", quote(&gates.join(" and ")));
         let next = if gates.contains(&podium_types::reservation::NAME) {
@@ -82,40 +82,41 @@ pub(super) fn examine(pod: Pod<'_, '_>) -> Finding {
         } else {
             "Wait for the gate's owner to remove it, or remove it from spec.schedulingGates"
         };
-        return Finding {
-            next: next.to_owned(),
-            ..Finding::waiting(Reason::NotScheduled, because)
-        };
+        return Finding::new(Reason::NotScheduled, because, next).with_severity(Severity::Waiting);
     }
-    if message.is_empty() {
-        if pod
-            .view
-            .cache
-            .is_within(SCHEDULING_GRACE_SECONDS, object::creation_timestamp(pod.object))
-        {
+    let scheduled = pod.object.status.conditions.get("PodScheduled");
+    if scheduled.message.is_empty() {
+        if pod.view.cache.is_within(SCHEDULING_GRACE_SECONDS, pod.object.creation_timestamp()) {
             return Finding::waiting(Reason::Starting, "the scheduler is about to select a node");
         }
-        let because =
-            format!("no scheduler named {} has responded", quote(text(spec, &["schedulerName"])));
+        let scheduler = quote(spec.scheduler_name.as_deref().unwrap_or_default());
+        let because = format!("no scheduler named {scheduler} has responded");
         return Finding::new(
             Reason::NotScheduled,
             because,
             "Start that scheduler, or remove schedulerName",
         );
     }
-    let requested: Vec<_> =
-        pod.containers().map(|it| (it["resources"].to_string(), it["ports"].to_string())).collect();
-    let key = format!("{message} {} {} {requested:?}", spec["nodeSelector"], spec["affinity"]);
-    let mut known = pod.view.placements.borrow_mut();
-    known
-        .entry(key)
-        .or_insert_with(|| unschedulable(pod, message))
-        .clone()
-        .since(transition_time(scheduled))
+    let mut cached = pod.view.placements.borrow_mut();
+    let finding = cached
+        .entry(build_cache_key(pod, &scheduled.message))
+        .or_insert_with(|| explain_unschedulable(pod, &scheduled.message));
+    finding.clone().since(scheduled.transition_time())
 }
 
-fn unschedulable(pod: Pod<'_, '_>, message: &str) -> Finding {
-    let list = match Unscheduled::find(message) {
+/// Pods with the same key share one explanation, because finding it may need a scan of all nodes or pods.
+fn build_cache_key(pod: PodView<'_, '_>, scheduler_message: &str) -> String {
+    let needs: Vec<_> = pod
+        .containers()
+        .map(|Container { resources, ports, .. }| (&resources.requests, &resources.limits, ports))
+        .collect();
+    let affinity = object::at(&pod.object.json, &["spec", "affinity"]);
+    format!("{scheduler_message} {:?} {affinity} {needs:?}", pod.object.spec.node_selector)
+}
+
+/// Explains the scheduler's message by the nodes that came closest to fitting.
+fn explain_unschedulable(pod: PodView<'_, '_>, message: &str) -> Finding {
+    let rejection_list = match Unscheduled::find(message) {
         Some(Unscheduled::Rejected { rejections, .. }) => rejections,
         Some(Unscheduled::AwaitsPreemption { .. }) => {
             return Finding::waiting(Reason::NoRoom, quote(message));
@@ -134,38 +135,41 @@ fn unschedulable(pod: Pod<'_, '_>, message: &str) -> Finding {
             );
         }
     };
-    let parts = list.trim_end_matches('.').split(", ");
+    let parts = rejection_list.trim_end_matches('.').split(", ");
     let rejections: Vec<NodeRejection<'_>> =
         parts.clone().filter_map(NodeRejection::find).collect();
-    let find_cause = |explain: fn(Pod<'_, '_>, NodeRejection<'_>) -> Option<Finding>| {
+    let find_cause = |explain: fn(PodView<'_, '_>, NodeRejection<'_>) -> Option<Finding>| {
         rejections.iter().filter_map(|rejection| explain(pod, *rejection)).min_by_key(Finding::rank)
     };
     let mut finding = find_cause(explain_other_pods)
         .or_else(|| find_cause(explain_volumes))
-        .unwrap_or_else(|| no_eligible_node(pod, &rejections));
+        .unwrap_or_else(|| explain_no_eligible_node(pod, &rejections));
     if parts.count() > 1 || finding.reason == Reason::NotScheduled {
-        finding.because += &format!(" ({})", quote(list));
+        finding.because += &format!(" ({})", quote(rejection_list));
     }
     finding
 }
 
 /// Explains why a node that would accept the pod cannot run it beside its other pods.
-fn explain_other_pods(pod: Pod<'_, '_>, rejection: NodeRejection<'_>) -> Option<Finding> {
+fn explain_other_pods(pod: PodView<'_, '_>, rejection: NodeRejection<'_>) -> Option<Finding> {
     let violates = |rule: &str| {
         Finding::new(
             Reason::NoNodeMatches,
             format!("no node satisfies the {rule}"),
             format!(
-                "Relax the {rule}, run fewer replicas, or add a machine; a rollout without a spare node needs maxSurge 0 and maxUnavailable 1"
+                "Relax the {rule}, run fewer replicas, or add a machine; a rollout without a spare node needs \
+                 maxSurge 0 and maxUnavailable 1"
             ),
         )
     };
     Some(match rejection {
-        NodeRejection::HostPorts => {
-            Finding::new(Reason::PortTaken, port_taken(pod, "on every eligible node"), OTHER_PORT)
-        }
+        NodeRejection::HostPorts => Finding::new(
+            Reason::PortTaken,
+            describe_port_conflict(pod, "on every eligible node"),
+            OTHER_PORT,
+        ),
         NodeRejection::Insufficient { resource } => {
-            let requests = RequirementKind::Requests.of_pod(&pod.object["spec"]);
+            let requests = RequirementKind::Requests.of_pod(&pod.object.json["spec"]);
             let amount =
                 requests.get(resource).map_or("enough".to_owned(), |amount| format!("{amount} of"));
             let next =
@@ -192,7 +196,7 @@ fn explain_other_pods(pod: Pod<'_, '_>, rejection: NodeRejection<'_>) -> Option<
 }
 
 /// Explains why a node cannot use the pod's volumes.
-fn explain_volumes(pod: Pod<'_, '_>, rejection: NodeRejection<'_>) -> Option<Finding> {
+fn explain_volumes(pod: PodView<'_, '_>, rejection: NodeRejection<'_>) -> Option<Finding> {
     let (reason, because, next) = match rejection {
         NodeRejection::NoStorage => (
             Reason::NoRoom,
@@ -237,7 +241,8 @@ fn explain_volumes(pod: Pod<'_, '_>, rejection: NodeRejection<'_>) -> Option<Fin
     Some(Finding::new(reason, because, next))
 }
 
-fn explain_volume_node(pod: Pod<'_, '_>) -> Finding {
+/// Explains why the node to which a pod's volume is tied cannot take the pod.
+fn explain_volume_node(pod: PodView<'_, '_>) -> Finding {
     let next = "Bring that node back online, or make it schedulable for the pod";
     let Some(name) = crate::pvc::find_node(pod.view, pod.object) else {
         return Finding::new(
@@ -252,7 +257,7 @@ fn explain_volume_node(pod: Pod<'_, '_>) -> Finding {
             format!("its PersistentVolume's nodeAffinity names node {name}, which does not exist"),
             "Add that node, or recreate the PersistentVolume for another one",
         ),
-        Some(node) if node["spec"]["unschedulable"] == true => Finding::new(
+        Some(node) if node.spec.unschedulable => Finding::new(
             Reason::Cordoned,
             format!("its volume is on node {name}, which is cordoned"),
             format!("Run `kubectl uncordon {name}`"),
@@ -265,42 +270,43 @@ fn explain_volume_node(pod: Pod<'_, '_>) -> Finding {
     }
 }
 
-/// Diagnoses a pod that has no eligible node. The scheduler checks taints before selectors, so its message also lists taints of nodes that
-/// the pod does not select.
-fn no_eligible_node(pod: Pod<'_, '_>, parts: &[NodeRejection<'_>]) -> Finding {
-    let wanted = wanted(pod);
-    let taints = parts.iter().filter_map(|part| match *part {
+/// Diagnoses a pod that has no eligible node. The scheduler checks taints before selectors, so its message also lists
+/// taints of nodes that the pod does not select.
+fn explain_no_eligible_node(pod: PodView<'_, '_>, rejections: &[NodeRejection<'_>]) -> Finding {
+    let context = pod.view.cache.context;
+    // Unknown if this run has reached its scan limit.
+    let selected_nodes: Option<Vec<_>> =
+        pod.view.cache.try_charge_search().then(|| list_selected_nodes(pod).collect());
+    let taints = rejections.iter().filter_map(|rejection| match *rejection {
         NodeRejection::Cordoned => Some((CORDONED, "")),
         NodeRejection::NotReady => Some((NOT_READY, "")),
         NodeRejection::Taint { key, value } => Some((key, value)),
         _ => None,
     });
-    let found = taints.filter_map(|(key, value)| {
-        let node = match &wanted {
-            Some(wanted) => Some(wanted.iter().find(|it| it.taints.iter().any(|it| it == key))?),
-            None => None,
-        };
-        let node = node.filter(|_| pod.view.cache.context.sees_all).map(|it| &*it.name);
-        Some(tainted(key, value, node))
+    let taint_findings = taints.filter_map(|(key, value)| {
+        let Some(nodes) = &selected_nodes else { return Some(explain_taint(key, value, None)) };
+        let node = nodes.iter().find(|node| node.taints.iter().any(|taint| taint == key))?;
+        Some(explain_taint(key, value, context.sees_all.then_some(node.name.as_str())))
     });
-    let is_selective =
-        wanted.as_ref().is_some_and(Vec::is_empty) || parts.contains(&NodeRejection::NodeSelector);
-    let spec = &pod.object["spec"];
-    found.min_by_key(Finding::rank).unwrap_or_else(|| {
-        if !is_selective {
-            return Finding::new(
-                Reason::NotScheduled,
-                "no node is eligible",
-                "Check the nodes and the scheduler's extenders",
-            );
-        }
-        explain_selection(spec)
-    })
+    if let Some(finding) = taint_findings.min_by_key(Finding::rank) {
+        return finding;
+    }
+    if selected_nodes.as_ref().is_some_and(Vec::is_empty)
+        || rejections.contains(&NodeRejection::NodeSelector)
+    {
+        return explain_selection(&pod.object.spec);
+    }
+    Finding::new(
+        Reason::NotScheduled,
+        "no node is eligible",
+        "Check the nodes and the scheduler's extenders",
+    )
 }
 
-fn explain_selection(spec: &Value) -> Finding {
-    let because = match (&spec["nodeSelector"], &spec["affinity"]["nodeAffinity"]) {
-        (labels @ Value::Object(_), Value::Null) => {
+/// Describes a nodeSelector or nodeAffinity that matches no node.
+fn explain_selection(spec: &PodSpec) -> Finding {
+    let because = match (&spec.node_selector, &spec.affinity.node_affinity) {
+        (Some(labels), None) => {
             format!(
                 "no node has the labels {}",
                 quote(&LabelSelector::from_map(labels).to_string())
@@ -316,39 +322,44 @@ fn explain_selection(spec: &Value) -> Finding {
 }
 
 /// Diagnoses an untolerated taint. `node` is a node with the taint, if one is known and the user may see it.
-fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
+fn explain_taint(key: &str, value: &str, node: Option<&str>) -> Finding {
     let name = node.unwrap_or("NODE");
-    let those = "the matching nodes";
-    let state = |reason, how: &str| {
+    let subject = "the matching nodes";
+    let explain_node_state = |reason, description: &str| {
         let next = node.map_or_else(
             || "Contact a cluster administrator".to_owned(),
-            |it| format!("Run `podium why node/{it}` for details"),
+            |node| format!("Run `podium why node/{node}` for details"),
         );
-        Finding::new(reason, format!("{those} {how}"), next)
+        Finding::new(reason, format!("{subject} {description}"), next)
     };
     match key {
-        "node.kubernetes.io/unreachable" => state(Reason::NodeDown, "are unreachable"),
-        NOT_READY => state(Reason::NodeNotReady, "cannot run pods"),
-        "node.kubernetes.io/disk-pressure" => state(Reason::DiskFull, "have full disks"),
-        "node.kubernetes.io/memory-pressure" => {
-            state(Reason::NodePressure, "are under memory pressure")
+        "node.kubernetes.io/unreachable" => explain_node_state(Reason::NodeDown, "are unreachable"),
+        NOT_READY => explain_node_state(Reason::NodeNotReady, "cannot run pods"),
+        "node.kubernetes.io/disk-pressure" => {
+            explain_node_state(Reason::DiskFull, "have full disks")
         }
-        "node.kubernetes.io/pid-pressure" => state(Reason::NodePressure, "are under PID pressure"),
+        "node.kubernetes.io/memory-pressure" => {
+            explain_node_state(Reason::NodePressure, "are under memory pressure")
+        }
+        "node.kubernetes.io/pid-pressure" => {
+            explain_node_state(Reason::NodePressure, "are under PID pressure")
+        }
         CORDONED => Finding::new(
             Reason::Cordoned,
-            format!("{those} are cordoned"),
+            format!("{subject} are cordoned"),
             format!("Uncordon a node: `kubectl uncordon {name}`"),
         ),
         STARTING => Finding::waiting(
             Reason::Starting,
-            format!("{those} are waiting for their DaemonSet pods to become ready"),
+            format!("{subject} are waiting for their DaemonSet pods to become ready"),
         ),
         _ => {
-            let (key, equals) = (shell_safe(key), if value.is_empty() { "" } else { "=" });
+            let key = shell_safe(key);
+            let equals = if value.is_empty() { "" } else { "=" };
             Finding::new(
                 Reason::Tainted,
                 format!(
-                    "{those} have the taint {key}{equals}{}, which is not tolerated",
+                    "{subject} have the taint {key}{equals}{}, which is not tolerated",
                     shell_safe(value)
                 ),
                 format!(
@@ -359,53 +370,70 @@ fn tainted(key: &str, value: &str, node: Option<&str>) -> Finding {
     }
 }
 
-/// Returns the nodes that match a pod's selector and affinity, or `None` if this run has reached its scan limit.
-fn wanted<'a>(pod: Pod<'_, 'a>) -> Option<Vec<&'a NodeLabelsAndTaints>> {
-    pod.view.cache.try_charge_search().then(|| list_selected_nodes(pod).collect())
-}
-
+/// Lists the nodes that match a pod's nodeSelector and its required nodeAffinity.
 fn list_selected_nodes<'p, 'a>(
-    pod: Pod<'p, 'a>,
+    pod: PodView<'p, 'a>,
 ) -> impl Iterator<Item = &'a NodeLabelsAndTaints> + use<'p, 'a> {
     let cache = pod.view.cache;
     let nodes = cache.nodes.get_or_init(|| {
-        cache.summaries(&resources::NODES, None).map(|it| read_labels_and_taints(&it)).collect()
+        cache.summaries(&resources::NODES, None).map(|node| read_labels_and_taints(&node)).collect()
     });
-    let spec = &pod.object["spec"];
+    let spec = &pod.object.spec;
     let selector =
-        spec.get("nodeSelector").map_or_else(LabelSelector::everything, LabelSelector::from_map);
-    let required =
-        &spec["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    // Label selectors have no numeric comparisons, so such a term is treated as matching every node.
-    let term = |term| {
-        (
-            LabelSelector::from_object(term).unwrap_or_else(|_| LabelSelector::everything()),
-            list_at(term, &["matchFields"]),
-        )
-    };
-    let terms: Vec<_> = list_at(required, &["nodeSelectorTerms"]).iter().map(term).collect();
-    let is_wanted = move |node: &&NodeLabelsAndTaints| {
-        let fits = |selector: &LabelSelector| {
-            selector.matches_labels(|key| node.labels.get(key).map(String::as_str))
-        };
-        let names = |field: &Value| {
-            list_at(field, &["values"]).iter().any(|it| *it == *node.name)
-                == (field["operator"] == "In")
-        };
-        fits(&selector)
-            && (terms.is_empty()
-                || terms.iter().any(|(labels, fields)| fits(labels) && fields.iter().all(names)))
-    };
-    nodes.iter().filter(is_wanted)
+        spec.node_selector.as_ref().map_or_else(LabelSelector::everything, LabelSelector::from_map);
+    let terms = spec
+        .affinity
+        .node_affinity
+        .iter()
+        .flat_map(|affinity| &affinity.required.node_selector_terms);
+    let terms: Vec<_> = terms.map(AffinityTerm::new).collect();
+    nodes.iter().filter(move |node| {
+        node.matches(&selector) && (terms.is_empty() || terms.iter().any(|term| term.matches(node)))
+    })
+}
+
+/// One alternative of a required nodeAffinity.
+struct AffinityTerm {
+    labels: LabelSelector,
+    /// The only field that a term may match is the node's name.
+    name_requirements: Vec<NodeRequirement>,
+}
+
+impl AffinityTerm {
+    fn new(term: &Value) -> Self {
+        // Label selectors have no numeric comparisons, so such a term is treated as matching every node.
+        let labels =
+            LabelSelector::from_object(term).unwrap_or_else(|_| LabelSelector::everything());
+        Self { labels, name_requirements: decode::<NodeSelectorTerm>(term).match_fields }
+    }
+
+    fn matches(&self, node: &NodeLabelsAndTaints) -> bool {
+        node.matches(&self.labels)
+            && self.name_requirements.iter().all(|requirement| {
+                let is_listed = requirement.values.contains(&node.name);
+                if requirement.operator == "In" { is_listed } else { !is_listed }
+            })
+    }
+}
+
+impl NodeLabelsAndTaints {
+    fn matches(&self, selector: &LabelSelector) -> bool {
+        selector.matches_labels(|key| self.labels.get(key).map(String::as_str))
+    }
 }
 
 fn read_labels_and_taints(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     let labels =
         node.metadata.labels.iter().map(|(key, value)| ((*key).to_owned(), (*value).to_owned()));
-    let mut taints: Vec<String> = node.spec.taints.iter().map(|it| it.key.to_owned()).collect();
+    let mut taints: Vec<String> =
+        node.spec.taints.iter().map(|taint| taint.key.to_owned()).collect();
     // The scheduler acts on these states before their taints are written.
-    taints.extend(node.spec.unschedulable.then(|| CORDONED.to_owned()));
-    taints.extend((!node.is("Ready")).then(|| NOT_READY.to_owned()));
+    if node.spec.unschedulable {
+        taints.push(CORDONED.to_owned());
+    }
+    if !node.has_true_condition("Ready") {
+        taints.push(NOT_READY.to_owned());
+    }
     let lasting = node.spec.taints.iter().filter(|taint| {
         taint.effect != "PreferNoSchedule"
             && !taint.key.starts_with("node.kubernetes.io/")
@@ -424,38 +452,46 @@ fn read_labels_and_taints(node: &ObjectSummary<'_>) -> NodeLabelsAndTaints {
     }
 }
 
-/// Describes a hostPort conflict on the node described by `somewhere`, and names the conflicting pod if the user may see it.
-pub(super) fn port_taken(pod: Pod<'_, '_>, somewhere: &str) -> String {
-    let message = text(pod.object, &["status", "message"]);
+/// Describes a hostPort conflict on the node described by `somewhere`, and names the conflicting pod if the user may
+/// see it.
+pub(super) fn describe_port_conflict(pod: PodView<'_, '_>, somewhere: &str) -> String {
+    let message = &pod.object.status.message;
     if let Some(failure @ PodFailure::ReservedPort { .. }) = PodFailure::find(message) {
         return quote(&failure.to_string());
     }
     let ports = host_ports(pod.object);
-    match holder(pod, &ports) {
+    match find_port_holder(pod, &ports) {
         Some((port, holder)) => format!("hostPort {port} is taken {somewhere}, by pod {holder}"),
         None => {
-            let ports: Vec<String> = ports.iter().map(i64::to_string).collect();
+            let ports: Vec<String> = ports.iter().map(u16::to_string).collect();
             format!("hostPort {} is taken {somewhere}", quote(&ports.join(" or ")))
         }
     }
 }
 
-fn host_ports(pod: &Value) -> Vec<i64> {
-    let ports = super::containers(pod).flat_map(|it| list_at(it, &["ports"]));
-    ports.filter_map(|it| it["hostPort"].as_i64()).filter(|port| *port > 0).collect()
+fn host_ports(pod: &Pod) -> Vec<u16> {
+    pod.spec.declared_ports().map(|port| port.host_port).filter(|port| *port > 0).collect()
 }
 
-fn holder(pod: Pod<'_, '_>, ports: &[i64]) -> Option<(i64, String)> {
-    let cache = Some(pod.view.cache).filter(|it| it.try_charge_search())?;
+/// Finds an active pod that the user may see and that uses one of these host ports, on the same node if `pod` has one.
+/// Returns the port and that pod's `namespace/name`.
+fn find_port_holder(pod: PodView<'_, '_>, ports: &[u16]) -> Option<(u16, String)> {
+    let cache = pod.view.cache;
+    if !cache.try_charge_search() {
+        return None;
+    }
     let namespace = (!cache.context.sees_all).then_some(pod.view.name);
-    let stored =
-        cache.context.state.under(&ObjectKey::prefix(&resources::PODS, namespace), usize::MAX);
-    let others =
-        stored.into_iter().filter(|it| mentions(it, "\"hostPort\"")).filter_map(ObjectSummary::at);
-    let is_there =
+    let stored = cache.stored(&resources::PODS, namespace).into_iter();
+    let candidates =
+        stored.filter(|bytes| mentions(bytes, "\"hostPort\"")).filter_map(ObjectSummary::parse);
+    let is_relevant_node =
         |node: &str| !node.is_empty() && (pod.node_name().is_empty() || node == pod.node_name());
-    others.filter(|it| it.is_active() && is_there(it.spec.node_name)).find_map(|other| {
-        let port = host_ports(&other.parse_full()).into_iter().find(|port| ports.contains(port))?;
-        Some((port, format!("{}/{}", other.metadata.namespace, other.name())))
-    })
+    candidates.filter(|other| other.is_active() && is_relevant_node(other.spec.node_name)).find_map(
+        |other| {
+            let port = host_ports(&other.parse_full().into())
+                .into_iter()
+                .find(|port| ports.contains(port))?;
+            Some((port, format!("{}/{}", other.metadata.namespace, other.name())))
+        },
+    )
 }

@@ -1,25 +1,26 @@
 //! Presents what a node has found out about a running pod: volumes that fill up, and ports on which nothing listens.
 
-use podium_types::object;
 use podium_types::problem::{LISTENING, PORT_CLOSED, PodWarning, VOLUME_FULL, VOLUME_SPACE_LOW};
-use serde_json::Value;
 
-use super::PodProblem;
+use super::{PodActivity, PodProblem};
 use crate::namespace::NamespaceView;
-use crate::summary::{text, transition_time, true_condition};
+use crate::objects::pod::Pod;
 use crate::trouble::{Finding, Severity, quote, shell_safe};
 use crate::{Reason, service};
 
-pub(super) fn examine(view: &NamespaceView<'_>, pod: &Value) -> Option<PodProblem> {
+pub(super) fn examine(view: &NamespaceView<'_>, pod: &Pod) -> Option<PodProblem> {
     if let Some((_, finding)) = read(pod, VOLUME_SPACE_LOW) {
-        return Some((["is low on space", "are low on space"], finding));
+        return Some((
+            PodActivity { singular: "is low on space", plural: "are low on space" },
+            finding,
+        ));
     }
     let (service, mut finding) = read(pod, PORT_CLOSED)?;
     // The ports of all the Service's pods tell more. Nodes of earlier releases do not report them.
-    if true_condition(pod, LISTENING).is_some() {
-        finding = service::ports::check(view, &service)?.closed?.with(Severity::Warning);
+    if pod.status.conditions.is_true(LISTENING) {
+        finding = service::ports::check(view, &service)?.closed?.with_severity(Severity::Warning);
     }
-    Some((["refuses connections", "refuse connections"], finding))
+    Some((PodActivity { singular: "refuses connections", plural: "refuse connections" }, finding))
 }
 
 pub(crate) fn check_claim(view: &NamespaceView<'_>, name: &str) -> Option<Finding> {
@@ -31,32 +32,37 @@ pub(crate) fn check_service(view: &NamespaceView<'_>, name: &str) -> Option<Find
     find(view, PORT_CLOSED, name)
 }
 
+/// Returns the finding in a pod condition of type `kind` that is about the PVC or Service named `subject`.
 fn find(view: &NamespaceView<'_>, kind: &'static str, subject: &str) -> Option<Finding> {
     let mut warnings = view.warnings.borrow_mut();
     let findings = warnings.entry(kind).or_insert_with(|| {
-        let pods = view.pods().values().flatten().filter(|pod| pod.is_active() && pod.is(kind));
+        let pods = view
+            .pods()
+            .values()
+            .flatten()
+            .filter(|pod| pod.is_active() && pod.has_true_condition(kind));
         pods.filter_map(|pod| read(&view.parse_within_budget(pod)?, kind)).collect()
     });
     findings.get(subject).cloned()
 }
 
 /// Returns the name of the PVC or Service that a condition is about, and the finding.
-fn read(pod: &Value, kind: &str) -> Option<(String, Finding)> {
-    let condition = true_condition(pod, kind)?;
-    let message = text(condition, &["message"]);
+fn read(pod: &Pod, kind: &str) -> Option<(String, Finding)> {
+    let condition = pod.status.conditions.find_true(kind)?;
+    let message = &condition.message;
     let (subject, finding) = match PodWarning::find(message)? {
         PodWarning::VolumeSpace { claim, .. } => {
             let next = format!(
                 "Delete files, or raise the request: `kubectl edit pvc {} -n {}`",
                 shell_safe(claim),
-                object::namespace(pod)
+                pod.namespace()
             );
-            let (reason, severity) = if condition["reason"] == VOLUME_FULL {
+            let (reason, severity) = if condition.reason == VOLUME_FULL {
                 (Reason::VolumeFull, Severity::Critical)
             } else {
                 (Reason::VolumeFilling, Severity::Warning)
             };
-            (claim, Finding::new(reason, quote(message), next).with(severity))
+            (claim, Finding::new(reason, quote(message), next).with_severity(severity))
         }
         PodWarning::NotListening { service, .. } => (
             service,
@@ -75,5 +81,5 @@ fn read(pod: &Value, kind: &str) -> Option<(String, Finding)> {
             ),
         ),
     };
-    Some((subject.to_owned(), finding.since(transition_time(condition))))
+    Some((subject.to_owned(), finding.since(condition.transition_time())))
 }

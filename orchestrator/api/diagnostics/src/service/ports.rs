@@ -2,8 +2,6 @@
 
 use std::collections::BTreeMap;
 
-use podium_types::kind::resources::PODS;
-use podium_types::object::list_at;
 use podium_types::problem::{Exposure, ListeningPorts, Transport};
 
 use super::{Endpoint, Target};
@@ -24,7 +22,8 @@ pub(crate) struct Listener {
 pub(crate) struct PortReport {
     /// Set if some pods accept no connection of the Service at all.
     pub(crate) closed: Option<Finding>,
-    /// The ports that are closed on every pod, by their name in the Service. Those that may be optional have the severity `Waiting`.
+    /// The ports that are closed on every pod, by their name in the Service. Those that may be optional have the
+    /// severity `Waiting`.
     pub(crate) closed_ports: BTreeMap<String, Finding>,
 }
 
@@ -34,10 +33,11 @@ struct ObservedEndpoint<'a> {
     listener: &'a Listener,
 }
 
-/// Returns `None` if the ports of no ready endpoint are known.
+/// Finds the ports of a Service on which its pods do not listen. Returns `None` if the sockets of no ready endpoint are
+/// known.
 pub(crate) fn check(view: &NamespaceView<'_>, service: &str) -> Option<PortReport> {
     let listeners = view.listeners.get_or_init(|| index_listeners(view));
-    super::summary(view, service, |summary| {
+    super::with_endpoints(view, service, |summary| {
         let observed = summary.endpoints.iter().filter_map(|endpoint| {
             Some(ObservedEndpoint { endpoint, listener: listeners.get(endpoint.pod.as_str())? })
         });
@@ -49,7 +49,7 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &str) -> Option<PortRepor
         let closed = refusing.first().and_then(|refusing| {
             let finding = explain_refusal(view, service, *refusing, &accepting)?;
             let is_down = accepting.is_empty() && is_complete;
-            Some(if is_down { finding.with(Severity::Critical) } else { finding })
+            Some(if is_down { finding.with_severity(Severity::Critical) } else { finding })
         });
         let closed_targets = first.endpoint.targets.iter().filter(|target| {
             observed.iter().all(|observed| observed.refuses_port_named(&target.name))
@@ -61,7 +61,7 @@ pub(crate) fn check(view: &NamespaceView<'_>, service: &str) -> Option<PortRepor
             } else {
                 Severity::Waiting
             };
-            (target.name.clone(), finding.with(severity))
+            (target.name.clone(), finding.with_severity(severity))
         });
         Some(PortReport { closed, closed_ports: closed_ports.collect() })
     })
@@ -99,6 +99,7 @@ impl ObservedEndpoint<'_> {
     }
 }
 
+/// Explains a pod that refuses all connections. If only pods of other workloads accept them, the selector is too wide.
 fn explain_refusal(
     view: &NamespaceView<'_>,
     service: &str,
@@ -107,9 +108,9 @@ fn explain_refusal(
 ) -> Option<Finding> {
     let target = refusing.endpoint.targets.first()?;
     let workload = &refusing.listener.workload;
-    let is_stranger = accepting.iter().all(|other| other.listener.workload != *workload);
+    let is_other_workload = accepting.iter().all(|other| other.listener.workload != *workload);
     let working = match accepting.first() {
-        Some(working) if is_stranger => working,
+        Some(working) if is_other_workload => working,
         _ => return Some(describe(view, service, refusing, target)),
     };
     let because = format!(
@@ -123,6 +124,7 @@ fn explain_refusal(
     Some(Finding::new(Reason::PortClosed, because, next))
 }
 
+/// Describes a target port that is closed on a pod, or open only on its loopback interface.
 fn describe(
     view: &NamespaceView<'_>,
     service: &str,
@@ -146,10 +148,11 @@ fn describe(
     if !observed.listener.ports.is_empty() {
         return finding;
     }
-    finding.with_log(view.get(PODS, &observed.endpoint.pod).as_ref().and_then(pod::find_main_log))
+    finding.with_log(view.pod(&observed.endpoint.pod).as_ref().and_then(pod::find_main_log))
 }
 
-/// Tells a wrong port from an optional one that is turned off. An optional port is usually declared, and its program is not running.
+/// Tells a wrong port from an optional one that is turned off. An optional port is usually declared, and its program is
+/// not running.
 fn is_mistaken(view: &NamespaceView<'_>, observed: ObservedEndpoint<'_>, target: &Target) -> bool {
     if observed.find_exposure(target) == Some(Exposure::LoopbackOnly) {
         return true;
@@ -163,10 +166,8 @@ fn is_mistaken(view: &NamespaceView<'_>, observed: ObservedEndpoint<'_>, target:
     {
         return true;
     }
-    let Some(pod) = view.get(PODS, &observed.endpoint.pod) else { return false };
-    let declared = pod::containers(&pod).flat_map(|container| list_at(container, &["ports"]));
-    let declared: Vec<u16> =
-        declared.filter_map(|port| port["containerPort"].as_u64()?.try_into().ok()).collect();
+    let Some(pod) = view.pod(&observed.endpoint.pod) else { return false };
+    let declared: Vec<u16> = pod.spec.declared_ports().map(|port| port.container_port).collect();
     let has_unused_port = declared.iter().any(|port| {
         observed.listener.ports.find(*port, Transport::Tcp) == Some(Exposure::Open)
             && observed.endpoint.targets.iter().all(|target| target.port != *port)

@@ -1,5 +1,5 @@
-//! Later stages of `podium network trace`, which traces a pod's connection to a Service without sending packets: endpoint selection, NetworkPolicies
-//! and node health.
+//! Later stages of `podium network trace`, which traces a pod's connection to a Service without sending packets:
+//! endpoint selection, NetworkPolicies and node health.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,230 +14,256 @@ use podium_types::k8s::api::discovery::v1::EndpointSlice;
 use podium_types::kinds::core::node::BEHIND_NAT;
 use podium_types::namespace::DEFAULT;
 use podium_types::object;
-use serde_json::Value;
 
-use super::Outcome::{Ends, Partly, Unknown};
+use super::Outcome::{Ends, Partly};
 use super::limits::apply_limits;
-use super::{PathTrace, Stage, addresses, has_terminated, listed};
-use crate::summary::{condition, text, true_condition};
+use super::{PathTrace, Stage, format_names};
+use crate::objects::pod::Pod;
 
 /// An endpoint that receives connections.
 struct Server<'a> {
-    at: SocketAddr,
+    address: SocketAddr,
     /// Empty if the endpoint is not on a node.
     node: String,
-    pod: Option<&'a Value>,
+    pod: Option<&'a Pod>,
+}
+
+/// The client's end of a connection.
+#[derive(Clone, Copy)]
+struct Source {
+    address: IpAddr,
+    protocol: Protocol,
+}
+
+/// A problem with a node's network.
+struct NodeFault {
+    blocks_all_traffic: bool,
+    message: String,
 }
 
 impl Server<'_> {
     fn is_on_host_network(&self) -> bool {
-        self.pod.is_some_and(|pod| pod["spec"]["hostNetwork"] == true)
+        self.pod.is_some_and(|pod| pod.spec.host_network)
     }
 
     fn name(&self) -> String {
         self.pod.map_or_else(
-            || self.at.to_string(),
-            |pod| format!("pod/{} at {}", object::name(pod), self.at),
+            || self.address.to_string(),
+            |pod| format!("pod/{} at {}", pod.name(), self.address),
         )
     }
 }
 
 impl<'a> PathTrace<'a> {
-    pub(super) fn endpoints(&mut self, port: &ServicePort, from: IpAddr) {
-        let mut servers =
-            if self.is_api() { self.own_api(port, from) } else { self.chosen(port, from) };
+    /// Traces the connections from `address` to one port, through endpoint selection, policies and nodes.
+    pub(super) fn check_endpoints(&mut self, port: &ServicePort, address: IpAddr) {
+        let mut servers = if self.is_api() {
+            self.select_api_endpoint(port, address)
+        } else {
+            self.select_endpoints(port, address)
+        };
         let Some(protocol) = Protocol::named(port.protocol.as_deref().unwrap_or("TCP")) else {
             return;
         };
         for stage in [Stage::Egress, Stage::Ingress] {
             if !servers.is_empty() {
-                servers = self.allowed(stage, servers, (from, protocol));
+                servers = self.check_policies(stage, servers, Source { address, protocol });
             }
         }
         if !servers.is_empty() {
-            self.nodes(&servers);
+            self.check_nodes(&servers);
         }
     }
 
     /// Returns the endpoint by which policies decide on the API: an allowed one, if there is any.
-    fn own_api(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
+    fn select_api_endpoint(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
         let node = self.client_node();
-        self.passes(
+        self.record_pass(
             Stage::Endpoints,
             format!("{node} serves the API locally; policies must allow one of its endpoints"),
         );
         let slices = self.slices();
         let endpoints = backends::for_port(slices.iter(), port, from.is_ipv6()).into_iter();
         let servers = endpoints.map(|endpoint| Server {
-            at: SocketAddr::new(endpoint.address, endpoint.port),
+            address: SocketAddr::new(endpoint.address, endpoint.port),
             node: node.to_owned(),
             pod: None,
         });
-        let server = servers.min_by_key(|server| {
-            !self.verdict(&self.policies, server, (from, Protocol::Tcp)).passes()
-        });
+        let source = Source { address: from, protocol: Protocol::Tcp };
+        let server =
+            servers.min_by_key(|server| !self.evaluate(&self.policies, server, source).passes());
         if server.is_none() {
-            self.record(
-                Stage::Egress,
-                Unknown,
-                "the Service publishes no endpoint".to_owned(),
-                String::new(),
-            );
+            self.record_unknown(Stage::Egress, "the Service publishes no endpoint".to_owned());
         }
         server.into_iter().collect()
     }
 
     fn slices(&self) -> Vec<EndpointSlice> {
-        self.facts.slices.iter().filter_map(|slice| object::from_value(slice).ok()).collect()
+        self.inputs.slices.iter().filter_map(|slice| object::from_value(slice).ok()).collect()
     }
 
-    fn chosen(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
-        let (service, home) = (&self.facts.service, self.client_node());
+    /// Returns the endpoints to which the client's node sends connections, and records why it selects them.
+    fn select_endpoints(&mut self, port: &ServicePort, from: IpAddr) -> Vec<Server<'a>> {
+        let service = &self.objects.service;
+        let node = self.client_node();
         let slices = self.slices();
-        let all = backends::for_port(slices.iter(), port, from.is_ipv6());
-        let is_headless = service["spec"]["clusterIP"] == "None";
-        let policy = service["spec"]["internalTrafficPolicy"].as_str().filter(|_| !is_headless);
-        let zone = self.node(home).and_then(|node| object::label(node, ZONE_LABEL));
-        let (chosen, choice) = if is_headless {
-            (all.iter().copied().filter(Backend::is_ready).collect(), SelectionReason::Ready)
+        let endpoints = backends::for_port(slices.iter(), port, from.is_ipv6());
+        let policy = if service.is_headless() {
+            None
         } else {
-            backends::select(&all, policy, NodeTopology { node: home, zone })
+            service.spec.internal_traffic_policy.as_deref()
         };
-        let servers: Vec<Server<'a>> = chosen.iter().map(|backend| self.server(backend)).collect();
-        let ready = all.iter().filter(|it| it.is_ready()).count();
-        if servers.is_empty() && ready > 0 {
-            let said = format!(
-                "none of its {ready} ready endpoints is on {home}, and its internalTrafficPolicy is Local"
-            );
-            self.record(
-                Stage::Endpoints,
-                Ends,
-                said,
-                format!("Run one of the Service's pods on {home}, or set internalTrafficPolicy to Cluster"),
-            );
-        } else if servers.is_empty() {
-            let said = if all.is_empty() {
-                "the Service has no endpoints".to_owned()
-            } else {
-                format!("none of its {} endpoints is ready", all.len())
-            };
-            let next = format!(
-                "Run `podium why service/{} -n {}`",
-                object::name(service),
-                object::namespace(service)
-            );
-            self.record(Stage::Endpoints, Ends, said, next);
+        let zone = self.node(node).and_then(|node| node.label(ZONE_LABEL));
+        let (selected, reason) = if service.is_headless() {
+            (endpoints.iter().copied().filter(Backend::is_ready).collect(), SelectionReason::Ready)
         } else {
-            let why = match choice {
-                SelectionReason::Terminating => {
-                    "terminating, but no other endpoint is ready".to_owned()
-                }
-                _ if policy == Some("Local") => {
-                    format!("ready on {home}, as its internalTrafficPolicy is Local")
-                }
-                SelectionReason::Ready => "ready".to_owned(),
-                SelectionReason::SameNode => format!("ready, and preferred on {home}"),
-                SelectionReason::SameZone => {
-                    format!("ready, and preferred in the zone {}", zone.unwrap_or_default())
-                }
-            };
-            self.passes(
-                Stage::Endpoints,
-                format!("{} of {} ({why}): {}", servers.len(), all.len(), names(&servers)),
-            );
+            backends::select(&endpoints, policy, NodeTopology { node, zone })
+        };
+        let servers: Vec<Server<'a>> =
+            selected.iter().map(|backend| self.to_server(backend)).collect();
+        if servers.is_empty() {
+            self.record_no_endpoint(&endpoints);
+            return servers;
         }
+        let state = match reason {
+            SelectionReason::Terminating => {
+                "terminating, but no other endpoint is ready".to_owned()
+            }
+            _ if policy == Some("Local") => {
+                format!("ready on {node}, as its internalTrafficPolicy is Local")
+            }
+            SelectionReason::Ready => "ready".to_owned(),
+            SelectionReason::SameNode => format!("ready, and preferred on {node}"),
+            SelectionReason::SameZone => {
+                format!("ready, and preferred in the zone {}", zone.unwrap_or_default())
+            }
+        };
+        let message = format!(
+            "{} of {} ({state}): {}",
+            servers.len(),
+            endpoints.len(),
+            format_servers(&servers)
+        );
+        self.record_pass(Stage::Endpoints, message);
         servers
     }
 
-    fn server(&self, backend: &Backend<'_>) -> Server<'a> {
-        let named = backend.endpoint.target_ref.as_ref().and_then(|it| it.name.as_deref());
-        let is_it = |pod: &&Value| {
-            !has_terminated(pod)
-                && named.is_none_or(|name| object::name(pod) == name)
-                && addresses(pod).any(|it| it == backend.address)
-        };
-        let node = backend.endpoint.node_name.clone().unwrap_or_default();
-        Server {
-            at: SocketAddr::new(backend.address, backend.port),
-            node,
-            pod: self.facts.pods.iter().find(is_it),
+    /// Records why the client's node selects none of the Service's `endpoints`.
+    fn record_no_endpoint(&mut self, endpoints: &[Backend<'_>]) {
+        let node = self.client_node();
+        let ready = endpoints.iter().filter(|endpoint| endpoint.is_ready()).count();
+        if ready > 0 {
+            let message = format!(
+                "none of its {ready} ready endpoints is on {node}, and its internalTrafficPolicy is Local"
+            );
+            let next = format!(
+                "Run one of the Service's pods on {node}, or set internalTrafficPolicy to Cluster"
+            );
+            self.record(Stage::Endpoints, Ends, message, next);
+            return;
         }
+        let message = if endpoints.is_empty() {
+            "the Service has no endpoints".to_owned()
+        } else {
+            format!("none of its {} endpoints is ready", endpoints.len())
+        };
+        let service = &self.objects.service;
+        let next =
+            format!("Run `podium why service/{} -n {}`", service.name(), service.namespace());
+        self.record(Stage::Endpoints, Ends, message, next);
     }
 
-    fn verdict(
-        &self,
-        policies: &[Policy],
-        server: &Server<'_>,
-        (from, protocol): (IpAddr, Protocol),
-    ) -> Verdict {
-        let party = |pod: &Value, address| {
-            ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), address)
-        };
-        let is_node = self.facts.pod["spec"]["hostNetwork"] == true;
-        if is_node && server.node == self.client_node() {
-            return Verdict { egress: PolicyDecision::Open, ingress: PolicyDecision::Open };
+    /// Finds the pod behind an endpoint, by its address and by its name if the endpoint has one.
+    fn to_server(&self, backend: &Backend<'_>) -> Server<'a> {
+        let pod_name =
+            backend.endpoint.target_ref.as_ref().and_then(|target| target.name.as_deref());
+        let pod = self.objects.service_pods.iter().find(|pod| {
+            !pod.has_terminated()
+                && pod_name.is_none_or(|name| pod.name() == name)
+                && pod.addresses().any(|address| address == backend.address)
+        });
+        let node = backend.endpoint.node_name.clone().unwrap_or_default();
+        Server { address: SocketAddr::new(backend.address, backend.port), node, pod }
+    }
+
+    /// Evaluates `policies` for a connection from the client to one endpoint.
+    fn evaluate(&self, policies: &[Policy], server: &Server<'_>, source: Source) -> Verdict {
+        let client = &self.objects.client;
+        let mut source_address = source.address;
+        if client.spec.host_network {
+            // Policies do not apply between a node and its own pods. Other nodes see its address in the pod network.
+            if server.node == self.client_node() {
+                return Verdict { egress: PolicyDecision::Open, ingress: PolicyDecision::Open };
+            }
+            source_address =
+                self.client_node_address(source.address.is_ipv6()).unwrap_or(source.address);
         }
-        let from = self.client_node_address(from.is_ipv6()).filter(|_| is_node).unwrap_or(from);
-        let to = server.pod.map_or_else(
-            || ConnectionEnd::address(server.at.ip()),
-            |pod| party(pod, server.at.ip()),
-        );
-        judge(policies, &party(&self.facts.pod, from), &to, protocol, server.at.port())
+        let from = self.to_connection_end(client, source_address);
+        let to = match server.pod {
+            Some(pod) => self.to_connection_end(pod, server.address.ip()),
+            None => ConnectionEnd::address(server.address.ip()),
+        };
+        judge(policies, &from, &to, source.protocol, server.address.port())
+    }
+
+    fn to_connection_end(&self, pod: &Pod, address: IpAddr) -> ConnectionEnd {
+        ConnectionEnd::pod(&pod.json, &self.namespace(pod.namespace()), address)
     }
 
     /// Returns the endpoints that the egress or ingress policies allow.
-    fn allowed(
+    fn check_policies(
         &mut self,
         stage: Stage,
         servers: Vec<Server<'a>>,
-        from: (IpAddr, Protocol),
+        source: Source,
     ) -> Vec<Server<'a>> {
-        if self.facts.policies.is_none() {
-            self.record(
-                stage,
-                Unknown,
-                "you are not allowed to read the NetworkPolicies of both namespaces".to_owned(),
-                String::new(),
-            );
+        if self.inputs.policies.is_none() {
+            let message = "you are not allowed to read the NetworkPolicies of both namespaces";
+            self.record_unknown(stage, message.to_owned());
             return servers;
         }
-        let (mut passing, mut denied, mut allowing, mut isolating) =
-            (Vec::new(), Vec::new(), Vec::new(), Vec::new());
+        let mut passing = Vec::new();
+        let mut denied = Vec::new();
+        let mut allowing_policies = Vec::new();
+        let mut denying_policies = Vec::new();
         let mut over_limit = None;
         for server in servers {
-            let verdict = self.verdict(&self.policies, &server, from);
+            let verdict = self.evaluate(&self.policies, &server, source);
             match if stage == Stage::Egress { verdict.egress } else { verdict.ingress } {
                 PolicyDecision::Open => passing.push(server),
                 PolicyDecision::Allowed(policy) => {
                     over_limit =
-                        over_limit.or_else(|| self.find_omission(stage, &server, from, &policy));
-                    allowing.push(policy);
+                        over_limit.or_else(|| self.find_omission(stage, &server, source, &policy));
+                    allowing_policies.push(policy);
                     passing.push(server);
                 }
                 PolicyDecision::Denied(policies) => {
-                    isolating.extend(policies);
+                    denying_policies.extend(policies);
                     denied.push(server);
                 }
             }
         }
-        for policies in [&mut allowing, &mut isolating] {
+        for policies in [&mut allowing_policies, &mut denying_policies] {
             policies.sort();
             policies.dedup();
         }
         if let Some(omission) = &over_limit {
-            let said = format!(
+            let message = format!(
                 "networkpolicy {} allows it, but is not fully applied: {omission}",
                 omission.policy
             );
-            self.record(stage, Partly, said, LIMIT_REMEDY.to_owned());
+            self.record(stage, Partly, message, LIMIT_REMEDY.to_owned());
         }
         if !denied.is_empty() {
-            let (said, next) = self.denial(stage, &isolating, &denied);
-            self.record(stage, if passing.is_empty() { Ends } else { Partly }, said, next);
-        } else if allowing.is_empty() {
-            self.passes(stage, "no policy restricts this traffic".to_owned());
+            let (message, next) = self.describe_denial(stage, &denying_policies, &denied);
+            self.record(stage, if passing.is_empty() { Ends } else { Partly }, message, next);
+        } else if allowing_policies.is_empty() {
+            self.record_pass(stage, "no policy restricts this traffic".to_owned());
         } else if over_limit.is_none() {
-            self.passes(stage, format!("networkpolicy {} allows it", listed(&allowing)));
+            self.record_pass(
+                stage,
+                format!("networkpolicy {} allows it", format_names(&allowing_policies)),
+            );
         }
         passing
     }
@@ -247,154 +273,164 @@ impl<'a> PathTrace<'a> {
         &self,
         stage: Stage,
         server: &Server<'_>,
-        from: (IpAddr, Protocol),
+        source: Source,
         policy: &str,
     ) -> Option<Omission> {
-        let facts = self.facts;
+        let objects = self.objects;
         let (direction, pod, others) = match stage {
             // The limits do not apply to the rule for the API.
             Stage::Egress if self.is_api() => return None,
-            Stage::Egress => (Direction::Egress, &facts.pod, &facts.neighbours),
-            _ => (Direction::Ingress, server.pod?, &facts.pods),
+            Stage::Egress => (Direction::Egress, &objects.client, &objects.client_neighbors),
+            _ => (Direction::Ingress, server.pod?, &objects.service_pods),
         };
         let (applied, omissions) = apply_limits(&self.policies, pod, others);
-        let verdict = self.verdict(&applied, server, from);
+        let verdict = self.evaluate(&applied, server, source);
         let decision =
             if direction == Direction::Egress { verdict.egress } else { verdict.ingress };
-        let omission = omissions
+        if !matches!(decision, PolicyDecision::Denied(_)) {
+            return None;
+        }
+        omissions
             .into_iter()
-            .find(|omission| omission.direction == direction && omission.policy == policy);
-        omission.filter(|_| matches!(decision, PolicyDecision::Denied(_)))
+            .find(|omission| omission.direction == direction && omission.policy == policy)
     }
 
     fn is_api(&self) -> bool {
-        let service = &self.facts.service;
-        (object::namespace(service), object::name(service)) == (DEFAULT, "kubernetes")
+        let service = &self.objects.service;
+        service.namespace() == DEFAULT && service.name() == "kubernetes"
     }
 
-    fn denial(&self, stage: Stage, policies: &[String], denied: &[Server<'_>]) -> (String, String) {
-        let (pod, port) =
-            (object::name(&self.facts.pod), denied.first().map_or(0, |it| it.at.port()));
-        let (owner, rule) = if stage == Stage::Egress {
-            (&self.facts.pod, "egress to the Service's pods".to_owned())
+    /// Returns the message and the remedy for connections that `policies` drop.
+    fn describe_denial(
+        &self,
+        stage: Stage,
+        policies: &[String],
+        denied: &[Server<'_>],
+    ) -> (String, String) {
+        let client = &self.objects.client;
+        let port = denied.first().map_or(0, |server| server.address.port());
+        let (namespace, rule) = if stage == Stage::Egress {
+            (client.namespace(), "egress to the Service's pods".to_owned())
         } else {
-            (&self.facts.service, format!("ingress from pod/{pod}"))
+            (self.objects.service.namespace(), format!("ingress from pod/{}", client.name()))
         };
-        let namespace = object::namespace(owner);
-        (
-            format!(
-                "networkpolicy {} in {namespace} drops traffic to {}",
-                listed(policies),
-                names(denied)
-            ),
-            format!(
-                "Add a rule in {namespace} for {rule} on port {port}; policies match the endpoint's port, not the Service's"
-            ),
-        )
+        let message = format!(
+            "networkpolicy {} in {namespace} drops traffic to {}",
+            format_names(policies),
+            format_servers(denied)
+        );
+        let next = format!(
+            "Add a rule in {namespace} for {rule} on port {port}; policies match the endpoint's port, not the Service's"
+        );
+        (message, next)
     }
 
-    fn nodes(&mut self, servers: &[Server<'_>]) {
-        let home = self.client_node();
-        let mut by_node: BTreeMap<&str, usize> = BTreeMap::new();
+    /// Checks the network path from the client's node to the nodes of the endpoints.
+    fn check_nodes(&mut self, servers: &[Server<'_>]) {
+        let client_node = self.client_node();
+        let mut server_counts: BTreeMap<&str, usize> = BTreeMap::new();
         for server in servers {
-            *by_node.entry(&server.node).or_default() += 1;
+            *server_counts.entry(&server.node).or_default() += 1;
         }
-        if by_node.remove("").is_some() {
-            self.passes(
-                Stage::Node,
-                format!("endpoints that are not on a node are reached through the routing table of {home}"),
+        if server_counts.remove("").is_some() {
+            let message = format!(
+                "endpoints that are not on a node are reached through the routing table of {client_node}"
             );
+            self.record_pass(Stage::Node, message);
         }
-        if by_node.remove(home).is_some() {
-            self.passes(
-                Stage::Node,
-                format!("traffic to endpoints on {home} stays on that machine"),
-            );
+        if server_counts.remove(client_node).is_some() {
+            let message = format!("traffic to endpoints on {client_node} stays on that machine");
+            self.record_pass(Stage::Node, message);
         }
-        if by_node.is_empty() {
+        if server_counts.is_empty() {
             return;
         }
-        if self.facts.nodes.is_none() {
-            self.record(
-                Stage::Node,
-                Unknown,
-                "you are not allowed to read nodes".to_owned(),
-                String::new(),
-            );
+        if self.inputs.nodes.is_none() {
+            self.record_unknown(Stage::Node, "you are not allowed to read nodes".to_owned());
             return;
         }
-        let away = by_node.values().sum::<usize>();
-        let mut healthy = Vec::new();
-        for (node, behind) in [(home, away)].into_iter().chain(by_node) {
-            let Some((is_cut_off, said)) = self.fault(node) else {
-                healthy.extend((node != home).then_some(node));
-                continue;
-            };
-            let outcome = if is_cut_off && behind == servers.len() { Ends } else { Partly };
-            self.record(Stage::Node, outcome, said, format!("Run `podium why node/{node}`"));
+        // A fault of the client's node affects the endpoints on all other nodes.
+        let remote_count = server_counts.values().sum::<usize>();
+        let mut healthy_nodes = Vec::new();
+        for (node, affected) in [(client_node, remote_count)].into_iter().chain(server_counts) {
+            if let Some(NodeFault { blocks_all_traffic, message }) = self.find_fault(node) {
+                let outcome =
+                    if blocks_all_traffic && affected == servers.len() { Ends } else { Partly };
+                self.record(Stage::Node, outcome, message, format!("Run `podium why node/{node}`"));
+            } else if node != client_node {
+                healthy_nodes.push(node);
+            }
         }
-        let is_behind_nat = |name: &str| {
-            self.node(name).is_some_and(|it| object::label(it, BEHIND_NAT) == Some("true"))
-        };
-        let (hidden, healthy): (Vec<&str>, Vec<&str>) =
-            healthy.into_iter().partition(|node| is_behind_nat(home) && is_behind_nat(node));
-        let has_host_server = |node: &str| {
-            servers.iter().any(|server| server.node == node && server.is_on_host_network())
-        };
-        let (private, healthy): (Vec<&str>, Vec<&str>) =
-            healthy.into_iter().partition(|node| is_behind_nat(node) && has_host_server(node));
-        if !private.is_empty() {
-            let said = format!(
-                "hostNetwork pods behind NAT, on {}, are reachable only if the Machine's annotation podium.dev/proven-addresses has their address",
-                listed(&private)
+        self.check_nat(servers, healthy_nodes);
+    }
+
+    /// Records which of these healthy nodes the client's node reaches, and for which NAT makes that uncertain.
+    fn check_nat(&mut self, servers: &[Server<'_>], nodes: Vec<&str>) {
+        let client_node = self.client_node();
+        let (both_behind_nat, others): (Vec<&str>, Vec<&str>) = nodes
+            .into_iter()
+            .partition(|node| self.is_behind_nat(client_node) && self.is_behind_nat(node));
+        let (host_behind_nat, reachable): (Vec<&str>, Vec<&str>) =
+            others.into_iter().partition(|node| {
+                self.is_behind_nat(node)
+                    && servers
+                        .iter()
+                        .any(|server| server.node == *node && server.is_on_host_network())
+            });
+        if !host_behind_nat.is_empty() {
+            let message = format!(
+                "hostNetwork pods behind NAT, on {}, are reachable only if the Machine's annotation \
+                 podium.dev/proven-addresses has their address",
+                format_names(&host_behind_nat)
             );
-            self.record(Stage::Node, Unknown, said, String::new());
+            self.record_unknown(Stage::Node, message);
         }
-        if !hidden.is_empty() {
-            let said = format!(
-                "{home} and {} are behind NAT, and can reach each other only if they share the NAT gateway",
-                listed(&hidden)
+        if !both_behind_nat.is_empty() {
+            let message = format!(
+                "{client_node} and {} are behind NAT, and can reach each other only if they share the NAT gateway",
+                format_names(&both_behind_nat)
             );
-            self.record(Stage::Node, Unknown, said, String::new());
+            self.record_unknown(Stage::Node, message);
         }
-        if !healthy.is_empty() {
-            self.passes(
-                Stage::Node,
-                format!(
-                    "the tunnel or route from {home} leads to ready nodes: {}",
-                    listed(&healthy)
-                ),
+        if !reachable.is_empty() {
+            let message = format!(
+                "the tunnel or route from {client_node} leads to ready nodes: {}",
+                format_names(&reachable)
             );
+            self.record_pass(Stage::Node, message);
         }
     }
 
-    /// Returns a node's network problem, if any, as a flag (true if all traffic is blocked) and a description.
-    fn fault(&self, name: &str) -> Option<(bool, String)> {
+    fn is_behind_nat(&self, node: &str) -> bool {
+        self.node(node).is_some_and(|node| node.label(BEHIND_NAT) == Some("true"))
+    }
+
+    /// Returns a node's most severe network problem, if any.
+    fn find_fault(&self, name: &str) -> Option<NodeFault> {
+        let total = |message| Some(NodeFault { blocks_all_traffic: true, message });
+        let partial = |message| Some(NodeFault { blocks_all_traffic: false, message });
         let Some(node) = self.node(name) else {
-            return Some((true, format!("there is no node {name}")));
+            return total(format!("there is no node {name}"));
         };
-        let message_of = |condition: &Value| text(condition, &["message"]).to_owned();
-        let ready = condition(node, "Ready");
-        if ready["status"] == "Unknown" {
-            return Some((true, format!("{name} is unreachable: {}", message_of(ready))));
+        let conditions = &node.status.conditions;
+        let ready = conditions.get("Ready");
+        if ready.is_unknown() {
+            total(format!("{name} is unreachable: {}", ready.message))
+        } else if let Some(condition) = conditions.find_true("NetworkUnavailable") {
+            total(format!("the pod network of {name} is unavailable: {}", condition.message))
+        } else if let Some(condition) = conditions.find_true("MTUTooLarge") {
+            partial(format!(
+                "large packets to or from node {name} may be dropped: {}",
+                condition.message
+            ))
+        } else if !ready.is_true() {
+            partial(format!("{name} is not ready: {}", ready.message))
+        } else {
+            None
         }
-        if let Some(it) = true_condition(node, "NetworkUnavailable") {
-            return Some((
-                true,
-                format!("the pod network of {name} is unavailable: {}", message_of(it)),
-            ));
-        }
-        if let Some(it) = true_condition(node, "MTUTooLarge") {
-            return Some((
-                false,
-                format!("large packets to or from node {name} may be dropped: {}", message_of(it)),
-            ));
-        }
-        (ready["status"] != "True")
-            .then(|| (false, format!("{name} is not ready: {}", message_of(ready))))
     }
 }
 
-fn names(servers: &[Server<'_>]) -> String {
-    listed(&servers.iter().map(Server::name).collect::<Vec<_>>())
+fn format_servers(servers: &[Server<'_>]) -> String {
+    format_names(&servers.iter().map(Server::name).collect::<Vec<_>>())
 }

@@ -1,31 +1,31 @@
-//! The part of `podium network trace` that finds NetworkPolicy rules that a node does not apply, because they exceed its limits.
+//! The part of `podium network trace` that finds NetworkPolicy rules that a node does not apply, because they exceed
+//! its limits.
 
 use podium_network_policy::allow_list::{Omission, find_omissions};
 use podium_network_policy::{Identity, Policy};
-use podium_types::object;
-use serde_json::Value;
 
-use super::has_terminated;
+use crate::objects::pod::Pod;
 
-/// Returns the policies of a pod's namespace as its node applies them to it, and what it omits. `others` are pods of that namespace.
+/// Returns the policies of a pod's namespace as its node applies them to it, and what it omits. `others` are pods of
+/// that namespace.
 pub(super) fn apply_limits(
     policies: &[Policy],
-    pod: &Value,
-    others: &[Value],
+    pod: &Pod,
+    others: &[Pod],
 ) -> (Vec<Policy>, Vec<Omission>) {
-    let own = policies.iter().filter(|policy| policy.namespace == object::namespace(pod));
-    let mut policies: Vec<Policy> = own.cloned().collect();
-    policies.sort_by(|one, other| one.name.cmp(&other.name));
+    let in_namespace = policies.iter().filter(|policy| policy.namespace == pod.namespace());
+    let mut policies: Vec<Policy> = in_namespace.cloned().collect();
+    policies.sort_by(|policy, other| policy.name.cmp(&other.name));
     // A node serves its pods in the order of their UIDs.
-    let comes_first = |other: &&Value| {
-        other["spec"]["nodeName"] == pod["spec"]["nodeName"]
-            && other["spec"]["hostNetwork"] != true
-            && !has_terminated(other)
-            && object::uid(other) < object::uid(pod)
-    };
-    let mut pods: Vec<&Value> = others.iter().filter(comes_first).chain([pod]).collect();
-    pods.sort_by_key(|pod| object::uid(pod));
-    let identities: Vec<Identity> = pods.into_iter().map(Identity::of).collect();
+    let earlier_pods = others.iter().filter(|other| {
+        other.spec.node_name == pod.spec.node_name
+            && !other.spec.host_network
+            && !other.has_terminated()
+            && other.uid() < pod.uid()
+    });
+    let mut pods: Vec<&Pod> = earlier_pods.chain([pod]).collect();
+    pods.sort_by_key(|pod| pod.uid());
+    let identities: Vec<Identity> = pods.iter().map(|pod| Identity::of(&pod.json)).collect();
     let omissions = find_omissions(&policies, &identities).pop().unwrap_or_default();
     for omission in &omissions {
         let affected = policies.iter_mut().filter(|policy| policy.name == omission.policy);

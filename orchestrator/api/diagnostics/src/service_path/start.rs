@@ -1,5 +1,5 @@
-//! First stages of `podium network trace`, which traces a pod's connection to a Service without sending packets: the client pod, DNS and the Service
-//! port.
+//! First stages of `podium network trace`, which traces a pod's connection to a Service without sending packets: the
+//! client pod, DNS and the Service port.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -8,9 +8,8 @@ use podium_types::k8s::api::core::v1::ServicePort;
 use podium_types::namespace::SYSTEM;
 use podium_types::object::{self, list_at};
 
-use super::Outcome::{Ends, Unknown};
-use super::{PathTrace, Stage, addresses, has_terminated, listed};
-use crate::summary::text;
+use super::Outcome::Ends;
+use super::{PathTrace, Stage, format_names};
 
 /// Formats a port as kubectl does.
 fn format_port(port: &ServicePort) -> String {
@@ -19,43 +18,35 @@ fn format_port(port: &ServicePort) -> String {
 
 impl PathTrace<'_> {
     /// Checks that the client pod has a network.
-    pub(super) fn pod(&mut self) -> bool {
-        let pod = &self.facts.pod;
-        let (name, namespace) = (object::name(pod), object::namespace(pod));
-        let own: Vec<String> = addresses(pod).map(|it| it.to_string()).collect();
-        if own.is_empty() || has_terminated(pod) {
-            let message = format!(
-                "pod/{name} {}",
-                if has_terminated(pod) { "has terminated" } else { "has no address yet" }
-            );
-            self.record(
-                Stage::Pod,
-                Ends,
-                message,
-                format!("Run `podium why pod/{name} -n {namespace}`"),
-            );
+    pub(super) fn check_client(&mut self) -> bool {
+        let pod = &self.objects.client;
+        let name = pod.name();
+        let addresses: Vec<String> = pod.addresses().map(|address| address.to_string()).collect();
+        if addresses.is_empty() || pod.has_terminated() {
+            let state = if pod.has_terminated() { "has terminated" } else { "has no address yet" };
+            let next = format!("Run `podium why pod/{name} -n {}`", pod.namespace());
+            self.record(Stage::Pod, Ends, format!("pod/{name} {state}"), next);
             return false;
         }
-        self.passes(
-            Stage::Pod,
-            format!("pod/{name} is {} on {}", own.join(" and "), self.client_node()),
-        );
+        let message =
+            format!("pod/{name} is {} on {}", addresses.join(" and "), self.client_node());
+        self.record_pass(Stage::Pod, message);
         true
     }
 
     /// Checks DNS resolution. Returns whether the destination is inside the cluster.
-    pub(super) fn name(&mut self) -> bool {
-        let (pod, service) = (&self.facts.pod, &self.facts.service);
-        let name =
-            format!("{}.{}.svc.cluster.local", object::name(service), object::namespace(service));
-        let is_alias = service["spec"]["type"] == "ExternalName";
-        let policy = text(pod, &["spec", "dnsPolicy"]);
+    pub(super) fn check_dns(&mut self) -> bool {
+        let pod = &self.objects.client;
+        let service = &self.objects.service;
+        let name = format!("{}.{}.svc.cluster.local", service.name(), service.namespace());
+        let is_alias = service.is_external_name();
+        let policy = &pod.spec.dns_policy;
         if policy == "None" {
             let message =
                 format!("resolution of {name} depends on the nameservers in the pod's dnsConfig");
-            self.record(Stage::Name, Unknown, message, String::new());
+            self.record_unknown(Stage::Name, message);
         } else if policy == "Default"
-            || (pod["spec"]["hostNetwork"] == true && policy != "ClusterFirstWithHostNet")
+            || (pod.spec.host_network && policy != "ClusterFirstWithHostNet")
         {
             let message = format!(
                 "{name} does not resolve: with dnsPolicy {policy}, the pod uses its node's nameservers"
@@ -69,31 +60,30 @@ impl PathTrace<'_> {
         } else if let Some(policies) = self.policies_blocking_dns() {
             let message = format!(
                 "{name} does not resolve: networkpolicy {} blocks the pod's DNS queries",
-                listed(&policies)
+                format_names(&policies)
             );
             let next = "Add an egress rule for UDP and TCP port 53 to the pods `k8s-app: kube-dns` in kube-system";
             self.record(Stage::Name, Ends, message, next.to_owned());
         } else {
-            let is = match text(service, &["spec", "clusterIP"]) {
-                _ if is_alias => format!(
-                    "an alias for {}, which is not traced",
-                    text(service, &["spec", "externalName"])
-                ),
+            let answer = match service.spec.cluster_ip.as_str() {
+                _ if is_alias => {
+                    format!("an alias for {}, which is not traced", service.spec.external_name)
+                }
                 "None" => "the addresses of its ready endpoints".to_owned(),
                 address => address.to_owned(),
             };
-            self.passes(Stage::Name, format!("{name} is {is}"));
+            self.record_pass(Stage::Name, format!("{name} is {answer}"));
         }
         !is_alias
     }
 
     /// Returns the NetworkPolicies that block the pod's access to the cluster DNS.
     fn policies_blocking_dns(&self) -> Option<Vec<String>> {
-        let pod = &self.facts.pod;
-        let IpAddr::V4(own) = addresses(pod).find(IpAddr::is_ipv4)? else { return None };
-        let client = ConnectionEnd::pod(pod, &self.namespace(object::namespace(pod)), own.into());
-        let address = self.facts.names.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
-        let server = ConnectionEnd::dns(&self.namespace(SYSTEM), address, own);
+        let pod = &self.objects.client;
+        let IpAddr::V4(source) = pod.addresses().find(IpAddr::is_ipv4)? else { return None };
+        let client = ConnectionEnd::pod(&pod.json, &self.namespace(pod.namespace()), source.into());
+        let address = self.inputs.names.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
+        let server = ConnectionEnd::dns(&self.namespace(SYSTEM), address, source);
         match judge(&self.policies, &client, &server, Protocol::named("UDP")?, 53).egress {
             PolicyDecision::Denied(policies) => Some(policies),
             PolicyDecision::Open | PolicyDecision::Allowed(_) => None,
@@ -101,37 +91,37 @@ impl PathTrace<'_> {
     }
 
     /// Returns the Service ports to trace.
-    pub(super) fn ports(&mut self) -> Vec<ServicePort> {
-        let all = list_at(&self.facts.service, &["spec", "ports"]).iter();
-        let all: Vec<ServicePort> = all.filter_map(|port| object::from_value(port).ok()).collect();
-        let Some(requested) = &self.facts.port else {
-            if all.is_empty() {
+    pub(super) fn select_ports(&mut self) -> Vec<ServicePort> {
+        let ports = list_at(&self.inputs.service, &["spec", "ports"]).iter();
+        let ports: Vec<ServicePort> =
+            ports.filter_map(|port| object::from_value(port).ok()).collect();
+        let Some(requested) = &self.inputs.port else {
+            if ports.is_empty() {
                 let message = "the Service defines no ports to trace".to_owned();
-                self.record(Stage::Port, Unknown, message, String::new());
+                self.record_unknown(Stage::Port, message);
             }
-            return all;
+            return ports;
         };
-        let is_meant = |port: &&ServicePort| {
+        let is_requested = |port: &&ServicePort| {
             port.name.as_ref() == Some(requested) || port.port.to_string() == *requested
         };
-        let meant: Vec<ServicePort> = all.iter().filter(is_meant).cloned().collect();
-        if meant.is_empty() {
+        let selected: Vec<ServicePort> = ports.iter().filter(is_requested).cloned().collect();
+        if selected.is_empty() {
             let next = format!(
                 "Add the port to the Service, or connect to an existing one: {}",
-                listed(&all.iter().map(format_port).collect::<Vec<_>>())
+                format_names(&ports.iter().map(format_port).collect::<Vec<_>>())
             );
             self.record(Stage::Port, Ends, format!("the Service has no port {requested}"), next);
         }
-        meant
+        selected
     }
 
     /// Returns the pod's source address, in the first of the Service's IP families that the pod has.
-    pub(super) fn port(&mut self, port: &ServicePort) -> Option<IpAddr> {
-        let families = list_at(&self.facts.service, &["spec", "ipFamilies"]);
-        let mut own = families.iter().filter_map(|family| {
-            addresses(&self.facts.pod).find(|it| it.is_ipv6() == (family == "IPv6"))
+    pub(super) fn select_source_address(&mut self, port: &ServicePort) -> Option<IpAddr> {
+        let source = self.objects.service.spec.ip_families.iter().find_map(|family| {
+            self.objects.client.addresses().find(|address| address.is_ipv6() == (family == "IPv6"))
         });
-        let Some(from) = own.next() else {
+        let Some(source) = source else {
             let message =
                 format!("{} is IPv6-only, and the pod has no IPv6 address", format_port(port));
             self.record(
@@ -143,10 +133,13 @@ impl PathTrace<'_> {
             );
             return None;
         };
-        self.passes(
+        self.record_pass(
             Stage::Port,
-            format!("{} is a port of the Service; the source address is {from}", format_port(port)),
+            format!(
+                "{} is a port of the Service; the source address is {source}",
+                format_port(port)
+            ),
         );
-        Some(from)
+        Some(source)
     }
 }

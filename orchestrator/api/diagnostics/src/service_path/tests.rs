@@ -11,7 +11,8 @@ fn node(name: &str, part: u8) -> Value {
         "status": {"conditions": [{"type": "Ready", "status": "True"}]}})
 }
 
-/// Test inputs: a client pod on node n1, and a Service whose port 80 targets port 8080 of pod `a` on n2 and pod `b` on n3.
+/// Test inputs: a client pod on node n1, and a Service whose port 80 targets port 8080 of pod `a` on n2 and pod `b` on
+/// n3.
 fn facts() -> PathInputs {
     let endpoints = json!([{"addresses": ["10.244.2.2"], "nodeName": "n2"}, {"addresses": ["10.244.3.2"], "nodeName": "n3"}]);
     PathInputs {
