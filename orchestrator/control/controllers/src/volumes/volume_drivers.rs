@@ -1,12 +1,12 @@
-//! Controllers of the built-in storage drivers `local.podium.dev`, `replicated.podium.dev` and `nfs.podium.dev` (the counterpart of the CSI
-//! sidecars).
+//! Controllers of the built-in storage drivers `local.podium.dev`, `replicated.podium.dev` and `nfs.podium.dev` (the
+//! counterpart of the CSI sidecars).
 //!
 //! ```text
 //!   PVC ──► Allotment ──(node allocates it)──► PersistentVolume ──(released)──► Allotment erased ──► PersistentVolume deleted
 //! ```
 //!
-//! An Allotment is an object that asks one node to allocate the storage for a volume or snapshot. A replicated volume has a
-//! ReplicatedVolume object instead; its additional controllers are in `replicated`.
+//! An Allotment is an object that asks one node to allocate the storage for a volume or snapshot. A replicated volume
+//! has a ReplicatedVolume object instead; its additional controllers are in `replicated`.
 //!
 //! - [`Provisioner`], keyed by unbound PVC: requests storage, then creates the PV.
 //! - [`Resizer`], keyed by bound PVC: expands the volume and reports data loss.
@@ -19,7 +19,8 @@
 //! # Invariants
 //!
 //! - Data is erased when its Allotment is deleted, no PV or snapshot references it, and no clone of it is in progress.
-//! - An Allotment is deleted by the reclaim policy `Delete`, by an administrator, when it leaves the trash, or because it was never used.
+//! - An Allotment is deleted by the reclaim policy `Delete`, by an administrator, when it leaves the trash, or because
+//!   it was never used.
 //! - A PVC that has had a volume never gets another.
 
 mod backing;
@@ -62,7 +63,8 @@ use backing::BackingVolume;
 const DRIVERS: [&str; 3] = [LOCAL_DRIVER, REPLICATED_DRIVER, NFS_DRIVER];
 /// The finalizer that keeps an Allotment (the storage behind a built-in volume) until its data is erased.
 const BYTES_PROTECTION: &str = "podium.dev/bytes";
-/// Finalizer that keeps a PV until its reclaim policy has been applied. Same name as in Kubernetes' external-provisioner.
+/// Finalizer that keeps a PV until its reclaim policy has been applied. Same name as in Kubernetes'
+/// external-provisioner.
 const POLICY_PROTECTION: &str = "external-provisioner.volume.kubernetes.io/finalizer";
 
 pub(crate) fn is_built_in(driver: &str) -> bool {
@@ -89,7 +91,9 @@ fn allotment_key(name: &str) -> ObjectKey {
 }
 
 fn allotment<'a>(cache: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotment)> {
-    cache.get_with_object::<Allotment>(&allotment_key(name)).map(|(object, it)| (object, &**it))
+    cache
+        .get_with_object::<Allotment>(&allotment_key(name))
+        .map(|(object, allotment)| (object, &**allotment))
 }
 
 /// The name of a PV's Allotment (the storage behind it), if the PV uses a built-in driver.
@@ -107,24 +111,32 @@ fn unique_names(handle: &str) -> impl Iterator<Item = String> {
     DRIVERS.into_iter().map(move |driver| format!("kubernetes.io/csi/{driver}^{handle}"))
 }
 
-/// The Allotments and ReplicatedVolumes (the storage behind built-in PVs) that a change may affect: the changed one, or those of a node
-/// that was added, removed or changed readiness.
+/// The Allotments and ReplicatedVolumes (the storage behind built-in PVs) that a change may affect: the changed one, or
+/// those of a node that was added, removed or changed readiness.
 fn affected<'a>(cache: &'a Cache, change: &'a Change) -> Vec<(&'a str, BackingVolume<'a>)> {
     let name = change.key.name.as_str();
-    let mut all: Vec<_> =
-        change.sides().filter_map(BackingVolume::of).map(|it| (name, it)).collect();
-    let is_gone = change.key.resource == Machine::RESOURCE && change.after.is_none();
-    if is_gone || readiness_changed(change) {
-        let allotments = cache.all::<Allotment>();
-        let its = allotments.filter(|(_, it)| it.spec.node_name == name || it.spec.nfs.is_some());
-        all.extend(its.map(|(key, it)| (key.name.as_str(), BackingVolume::Single(it))));
+    let mut volumes: Vec<_> =
+        change.sides().filter_map(BackingVolume::of).map(|volume| (name, volume)).collect();
+    let is_machine_deleted = change.key.resource == Machine::RESOURCE && change.after.is_none();
+    if is_machine_deleted || readiness_changed(change) {
+        for (key, allotment) in cache.all::<Allotment>() {
+            // Any node can take over an NFS Allotment.
+            if allotment.spec.node_name == name || allotment.spec.nfs.is_some() {
+                volumes.push((key.name.as_str(), BackingVolume::Single(allotment)));
+            }
+        }
     }
-    if is_gone || replicated::placement_changed(change) || capacity::capacity_changed(change) {
-        let named = replicated::volumes_on_node(cache, name)
-            .filter_map(|it| Some((it.metadata.name.as_deref()?, it)));
-        all.extend(named.map(|(name, it)| (name, BackingVolume::Replicated(it))));
+    if is_machine_deleted
+        || replicated::placement_changed(change)
+        || capacity::capacity_changed(change)
+    {
+        for volume in replicated::volumes_on_node(cache, name) {
+            if let Some(volume_name) = volume.metadata.name.as_deref() {
+                volumes.push((volume_name, BackingVolume::Replicated(volume)));
+            }
+        }
     }
-    all
+    volumes
 }
 
 fn readiness_changed(change: &Change) -> bool {
@@ -135,13 +147,13 @@ fn readiness_changed(change: &Change) -> bool {
 /// Chooses the node that creates and removes NFS directories: any Ready node, preferably a control-plane machine.
 fn nfs_provisioning_node(cache: &Cache) -> Option<&str> {
     let ready = cache.all::<Node>().filter(|(_, node)| filter::ready(node));
-    let votes = |node: &Node| {
+    let is_control_plane = |node: &Node| {
         node.metadata
             .labels
             .iter()
-            .any(|it| it.contains_key("node-role.kubernetes.io/control-plane"))
+            .any(|labels| labels.contains_key("node-role.kubernetes.io/control-plane"))
     };
-    ready.min_by_key(|(_, node)| !votes(node)).map(|(key, _)| key.name.as_str())
+    ready.min_by_key(|(_, node)| !is_control_plane(node)).map(|(key, _)| key.name.as_str())
 }
 
 /// The step that requests storage for a built-in volume, by creating an Allotment or a ReplicatedVolume.

@@ -5,13 +5,13 @@
 //!   no such pod, and not reported in use ─► not listed ─► VolumeAttachment deleted ─► detached
 //! ```
 //!
-//! A node holds a volume from the first step to the last, and only one node holds a single-writer volume. The node reports a volume in use
-//! before checking that it is listed, in the same Node object. In a race, therefore, either the node sees that the volume is no longer
-//! listed, or the controller's removal fails with a conflict.
+//! A node holds a volume from the first step to the last, and only one node holds a single-writer volume. The node
+//! reports a volume in use before checking that it is listed, in the same Node object. In a race, therefore, either the
+//! node sees that the volume is no longer listed, or the controller's removal fails with a conflict.
 //!
-//! There is no force-detach timeout, because an unreachable node may still be writing. An administrator must delete the Node or add the
-//! taint `node.kubernetes.io/out-of-service`. Replicated volumes are the exception, since a new primary fences the old one: they detach
-//! from a lost node, or one with a hung disk, as soon as their pods are removed.
+//! There is no force-detach timeout, because an unreachable node may still be writing. An administrator must delete the
+//! Node or add the taint `node.kubernetes.io/out-of-service`. Replicated volumes are the exception, since a new primary
+//! fences the old one: they detach from a lost node, or one with a hung disk, as soon as their pods are removed.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -46,7 +46,7 @@ impl Controller for AttachDetachController {
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let mut nodes = BTreeSet::new();
         if !is_irrelevant(change) {
-            change.sides().for_each(|side| concerned(cache, side, &mut nodes));
+            change.sides().for_each(|side| collect_affected_nodes(cache, side, &mut nodes));
         }
         nodes.into_iter().map(|node| ObjectKey::new(Node::RESOURCE, "", node)).collect()
     }
@@ -58,22 +58,24 @@ impl Controller for AttachDetachController {
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let node = cache.node(&key.name).map(|node| &**node);
         let before: BTreeSet<&str> = node.into_iter().flat_map(listed).collect();
-        let mut dock = NodeAttachments {
+        let mut attachments = NodeAttachments {
             cache,
             name: &key.name,
             node,
             listed: before.clone(),
             plan: Plan::nothing(),
         };
-        let wanted = dock.wanted();
-        dock.detach_unused(&wanted);
-        for (name, wish) in &wanted {
-            dock.attach(name, wish);
+        let desired_volumes = attachments.list_desired();
+        attachments.detach_unused(&desired_volumes);
+        for (name, desired) in &desired_volumes {
+            attachments.attach(name, desired);
         }
-        if let Some(object) = cache.object(key).filter(|_| dock.listed != before) {
-            dock.plan.push(list(object, &dock.listed));
+        if attachments.listed != before
+            && let Some(object) = cache.object(key)
+        {
+            attachments.plan.push(set_volumes_attached(object, &attachments.listed));
         }
-        dock.plan
+        attachments.plan
     }
 
     /// Serializes the reconciles of all nodes, so that each attachment decision sees all earlier ones.
@@ -85,7 +87,6 @@ impl Controller for AttachDetachController {
 /// Whether a Pod or Node change is irrelevant to attachment, as most are.
 fn is_irrelevant(change: &Change) -> bool {
     if let Some((before, after)) = change.before::<Node>().zip(change.after::<Node>()) {
-        let (before, after): (&Node, &Node) = (before, after);
         return listed(before).eq(listed(after))
             && in_use(before).eq(in_use(after))
             && is_out_of_service(Some(before)) == is_out_of_service(Some(after))
@@ -97,9 +98,9 @@ fn is_irrelevant(change: &Change) -> bool {
 }
 
 /// Collects the nodes that an object affects, including those that may be waiting for its volumes.
-fn concerned<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
-    let called = |name: &str| cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
-    let is_awaited = |name: &&str| !is_shared(cache, name);
+fn collect_affected_nodes<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a str>) {
+    let volumes_named = |name: &str| cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
+    let is_exclusive = |name: &&str| !is_shared(cache, name);
     let mut volumes: Vec<&Volume> = Vec::new();
     match &object.view {
         TypedView::Pod(pod) if pod.bound() && !pod.spec.claims.is_empty() => {
@@ -110,16 +111,17 @@ fn concerned<'a>(cache: &'a Cache, object: &'a Object, nodes: &mut BTreeSet<&'a 
             nodes.extend(pods.filter(|pod| pod.bound()).map(|pod| &*pod.node));
         }
         TypedView::Volume(volume) => {
-            volumes.extend(volume.unique_name.iter().flat_map(|it| called(it)));
+            volumes.extend(volume.unique_name.iter().flat_map(|name| volumes_named(name)));
         }
         TypedView::Attachment(attachment) => {
             nodes.insert(&attachment.node);
-            let name = attachment.of_cluster(cache).and_then(|it| it.unique_name.as_deref());
-            volumes.extend(name.into_iter().filter(is_awaited).flat_map(called));
+            let name =
+                attachment.of_cluster(cache).and_then(|volume| volume.unique_name.as_deref());
+            volumes.extend(name.into_iter().filter(is_exclusive).flat_map(volumes_named));
         }
         TypedView::Node(node) => {
             nodes.insert(&object.key.name);
-            volumes.extend(listed(node).filter(is_awaited).flat_map(called));
+            volumes.extend(listed(node).filter(is_exclusive).flat_map(volumes_named));
         }
         TypedView::ReplicatedVolume(volume) => nodes.extend(replicated::list_hung_nodes(volume)),
         TypedView::Driver(_) => {
@@ -141,12 +143,13 @@ fn in_use(node: &Node) -> impl Iterator<Item = &str> {
 
 /// The nodes that hold the volume with this unique name.
 fn holders<'a>(cache: &'a Cache, name: &str) -> BTreeSet<&'a str> {
-    let listing = cache.linked::<Node>(&IndexKey::Lists(name.to_owned()));
+    let listing_nodes = cache.linked::<Node>(&IndexKey::Lists(name.to_owned()));
     let volumes = cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
-    let attachments = volumes
-        .flat_map(|it| cache.linked::<Attachment>(&IndexKey::Attaches(it.head.key.name.clone())));
-    let listing = listing.filter_map(|node| node.metadata.name.as_deref());
-    listing.chain(attachments.map(|attachment| attachment.node.as_str())).collect()
+    let attachments = volumes.flat_map(|volume| {
+        cache.linked::<Attachment>(&IndexKey::Attaches(volume.head.key.name.clone()))
+    });
+    let listing_nodes = listing_nodes.filter_map(|node| node.metadata.name.as_deref());
+    listing_nodes.chain(attachments.map(|attachment| attachment.node.as_str())).collect()
 }
 
 /// A volume that pods on a node use.
@@ -168,34 +171,35 @@ struct NodeAttachments<'a> {
 
 impl<'a> NodeAttachments<'a> {
     /// The volumes that the node needs, by unique name.
-    fn wanted(&self) -> BTreeMap<&'a str, DesiredAttachment<'a>> {
-        let (cache, mut wanted) = (self.cache, BTreeMap::<_, DesiredAttachment<'a>>::new());
+    fn list_desired(&self) -> BTreeMap<&'a str, DesiredAttachment<'a>> {
+        let cache = self.cache;
+        let mut desired_volumes = BTreeMap::new();
         let Some(node) = self.node.filter(|node| !is_out_of_service(Some(node))) else {
-            return wanted;
+            return desired_volumes;
         };
         for pod in cache.pods_on(self.name).filter(|pod| !pod.finished() && !pod.is_shut_down()) {
             for volume in claims_of(cache, pod).filter_map(|claim| claim.bound(cache)) {
                 let Some(name) = volume.unique_name.as_deref() else { continue };
                 if volume.reaches(node) || self.listed.contains(name) {
-                    let new = || DesiredAttachment {
-                        volume,
-                        is_shared: is_shared(cache, name),
-                        pods: Vec::new(),
-                    };
-                    wanted
-                        .entry(name)
-                        .or_insert_with(new)
-                        .pods
-                        .extend(pod.active().then_some(&**pod));
+                    let desired =
+                        desired_volumes.entry(name).or_insert_with(|| DesiredAttachment {
+                            volume,
+                            is_shared: is_shared(cache, name),
+                            pods: Vec::new(),
+                        });
+                    if pod.active() {
+                        desired.pods.push(pod);
+                    }
                 }
             }
         }
-        wanted
+        desired_volumes
     }
 
     /// Whether the node may have the volume open.
     fn uses(&self, name: &str) -> bool {
-        let is_reported = self.node.is_some_and(|node| in_use(node).any(|it| it == name));
+        let is_reported =
+            self.node.is_some_and(|node| in_use(node).any(|reported| reported == name));
         let is_fenced = || {
             let mut volumes = self.cache.linked::<Volume>(&IndexKey::Called(name.to_owned()));
             volumes.any(replicated::is_replicated)
@@ -208,65 +212,74 @@ impl<'a> NodeAttachments<'a> {
             && !planted_bugs::active(Bug::DetachWhileInUse)
     }
 
-    fn detach_unused(&mut self, wanted: &BTreeMap<&str, DesiredAttachment<'_>>) {
+    /// Removes the volumes that are neither desired nor in use from the list. Their VolumeAttachments are deleted in a
+    /// later reconcile, once they are no longer listed.
+    fn detach_unused(&mut self, desired_volumes: &BTreeMap<&str, DesiredAttachment<'_>>) {
         let cache = self.cache;
-        let is_kept = |name: &str| wanted.contains_key(name) || self.uses(name);
+        let is_kept = |name: &str| desired_volumes.contains_key(name) || self.uses(name);
         let attachments = cache.linked::<Attachment>(&IndexKey::AttachesTo(self.name.to_owned()));
-        let left = attachments.filter(|attachment| {
-            let name = attachment.of_cluster(cache).and_then(|it| it.unique_name.as_deref());
+        let unused = attachments.filter(|attachment| {
+            let name =
+                attachment.of_cluster(cache).and_then(|volume| volume.unique_name.as_deref());
             !attachment.head.terminating
-                && name.is_some_and(|it| !is_kept(it) && !self.listed.contains(it))
+                && name.is_some_and(|name| !is_kept(name) && !self.listed.contains(name))
         });
-        let left = left.filter_map(|attachment| cache.object(&attachment.head.key));
-        let steps: Vec<Step> = left.map(|object| object.delete(Propagation::Background)).collect();
+        let unused = unused.filter_map(|attachment| cache.object(&attachment.head.key));
+        let steps: Vec<Step> =
+            unused.map(|object| object.delete(Propagation::Background)).collect();
         let kept = self.listed.iter().copied().filter(|name| is_kept(name)).collect();
         self.listed = kept;
         self.plan.steps.extend(steps);
     }
 
-    fn attach(&mut self, name: &'a str, wish: &DesiredAttachment<'a>) {
-        let (cache, volume) = (self.cache, wish.volume);
-        let shown = &volume.head.key.name;
-        if wish.pods.is_empty() {
+    /// Takes the next step to attach a volume: creates its VolumeAttachment, or lists it once it is attached or needs
+    /// no attachment. Failures are reported to its pods.
+    fn attach(&mut self, name: &'a str, desired: &DesiredAttachment<'a>) {
+        let cache = self.cache;
+        let volume = desired.volume;
+        let volume_name = &volume.head.key.name;
+        if desired.pods.is_empty() {
             return;
         }
         let is_elsewhere = || holders(cache, name).iter().any(|holder| *holder != self.name);
-        if !wish.is_shared && !self.listed.contains(name) && is_elsewhere() {
-            let why = "Volume is already exclusively attached to one node and can't be attached to another";
-            return self
-                .tell(wish, &AttachFailure::InUse { volume: shown, detail: why }.to_string());
+        if !desired.is_shared && !self.listed.contains(name) && is_elsewhere() {
+            let cause = "Volume is already exclusively attached to one node and can't be attached to another";
+            return self.report_failure(
+                desired,
+                &AttachFailure::InUse { volume: volume_name, detail: cause }.to_string(),
+            );
         }
         // Built-in drivers have no attacher, so skip attachment even if their CSIDriver is deleted.
-        let attaches = |driver: &&String| {
+        let needs_attachment = |driver: &&String| {
             !crate::volumes::volume_drivers::is_built_in(driver)
-                && cache.named::<Driver>("", driver).is_none_or(|it| it.attaches)
+                && cache.named::<Driver>("", driver).is_none_or(|csi_driver| csi_driver.attaches)
         };
-        let driver = volume.csi.as_ref().map(|(driver, _)| driver).filter(attaches);
-        let Some((driver, called)) = driver.zip(volume.attachment_name(self.name)) else {
+        let driver = volume.csi.as_ref().map(|(driver, _)| driver).filter(needs_attachment);
+        let Some((driver, attachment_name)) = driver.zip(volume.attachment_name(self.name)) else {
             self.delete_needless_attachment(name, volume);
             self.listed.insert(name);
             return;
         };
-        match cache.named::<Attachment>("", &called) {
+        match cache.named::<Attachment>("", &attachment_name) {
             None => self.plan.steps.push(Step::Create {
                 resource: Attachment::RESOURCE,
                 object: json!({
-                    "apiVersion": "storage.k8s.io/v1", "kind": Attachment::KIND, "metadata": {"name": called},
-                    "spec": {"attacher": driver, "nodeName": self.name, "source": {"persistentVolumeName": shown}},
+                    "apiVersion": "storage.k8s.io/v1", "kind": Attachment::KIND, "metadata": {"name": attachment_name},
+                    "spec": {"attacher": driver, "nodeName": self.name, "source": {"persistentVolumeName": volume_name}},
                 }),
             }),
             Some(attachment) if attachment.head.terminating => {}
             Some(attachment) if attachment.is_attached => self.listed.extend([name]),
             Some(attachment) => {
                 if let Some(error) = &attachment.error {
-                    self.tell(wish, &format!("AttachVolume.Attach failed for volume {shown:?} : {error}"));
+                    self.report_failure(desired, &format!("AttachVolume.Attach failed for volume {volume_name:?} : {error}"));
                 }
             }
         }
     }
 
-    /// Deletes the VolumeAttachment from before a volume's CSIDriver ruled out attaching. If the node may have mounted the volume through
-    /// it, it stays until the volume is unused, as in Kubernetes.
+    /// Deletes the VolumeAttachment from before a volume's CSIDriver ruled out attaching. If the node may have mounted
+    /// the volume through it, it stays until the volume is unused, as in Kubernetes.
     fn delete_needless_attachment(&mut self, name: &str, volume: &Volume) {
         let Some(attachment_name) = volume.attachment_name(self.name) else { return };
         let Some(attachment) = self.cache.named::<Attachment>("", &attachment_name) else { return };
@@ -277,10 +290,10 @@ impl<'a> NodeAttachments<'a> {
         }
     }
 
-    fn tell(&mut self, wish: &DesiredAttachment<'_>, message: &str) {
-        for pod in &wish.pods {
-            let word = (Severity::Warning, "FailedAttachVolume", message.to_owned());
-            self.plan.reports.extend(emit_once(self.cache, &pod.key, COMPONENT, word).reports);
+    fn report_failure(&mut self, desired: &DesiredAttachment<'_>, message: &str) {
+        for pod in &desired.pods {
+            let event = (Severity::Warning, "FailedAttachVolume", message.to_owned());
+            self.plan.reports.extend(emit_once(self.cache, &pod.key, COMPONENT, event).reports);
         }
     }
 }
@@ -292,8 +305,9 @@ fn is_shared(cache: &Cache, name: &str) -> bool {
 }
 
 /// The step that sets `volumesAttached`, conditional on the Node's resourceVersion.
-fn list(node: &Object, names: &BTreeSet<&str>) -> Step {
-    let all: Vec<_> = names.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
-    let attached = Some(all).filter(|all| !all.is_empty());
+fn set_volumes_attached(node: &Object, names: &BTreeSet<&str>) -> Step {
+    let entries: Vec<_> =
+        names.iter().map(|name| json!({"name": name, "devicePath": ""})).collect();
+    let attached = Some(entries).filter(|entries| !entries.is_empty());
     node.patch(Some("status"), json!({"status": {"volumesAttached": attached}}))
 }

@@ -1,11 +1,11 @@
 //! PVC binder (the claim side of Kubernetes' PersistentVolume controller).
 //!
-//! A PVC without `volumeName` gets, in order: a PV pre-bound to it; the smallest suitable available PV, unless its class is
-//! WaitForFirstConsumer; the default StorageClass, if it specifies none; a dynamically provisioned PV. A pod that bypassed the scheduler
-//! also counts as a first consumer. (In Kubernetes it waits forever.)
+//! A PVC without `volumeName` gets, in order: a PV pre-bound to it; the smallest suitable available PV, unless its
+//! class is WaitForFirstConsumer; the default StorageClass, if it specifies none; a dynamically provisioned PV. A pod
+//! that bypassed the scheduler also counts as a first consumer. (In Kubernetes it waits forever.)
 //!
-//! Each reconcile makes one conditional write: the PV's `claimRef`, then the PVC's `volumeName`, then the PVC's status. A new leader can
-//! resume from any step.
+//! Each reconcile makes one conditional write: the PV's `claimRef`, then the PVC's `volumeName`, then the PVC's status.
+//! A new leader can resume from any step.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -39,7 +39,7 @@ impl Controller for Binder {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let (resource, name) = (&change.key.resource, || change.key.name.clone());
+        let ObjectKey { resource, name, .. } = &*change.key;
         if *resource == Claim::RESOURCE {
             return vec![(*change.key).clone()];
         }
@@ -47,18 +47,21 @@ impl Controller for Binder {
             let unbound = claims_of(cache, pod).filter(|claim| claim.volume.is_none());
             return unbound.map(|claim| (*claim.head.key).clone()).collect();
         }
-        let (mut keys, mut links) = (Vec::new(), Vec::new());
+        let mut keys = Vec::new();
+        let mut links = Vec::new();
         if *resource == Class::RESOURCE {
-            links = vec![IndexKey::Unbound(name()), IndexKey::Unbound(String::new())];
+            links = vec![IndexKey::Unbound(name.clone()), IndexKey::Unbound(String::new())];
         } else if *resource == Node::RESOURCE
-            && is_out_of_service(change.after::<Node>().map(|it| &**it))
+            && is_out_of_service(change.after::<Node>().map(|node| &**node))
         {
-            links.push(IndexKey::Selected(name()));
+            links.push(IndexKey::Selected(name.clone()));
         } else if *resource == Volume::RESOURCE {
-            links.push(IndexKey::Names(name()));
+            links.push(IndexKey::Names(name.clone()));
             let free = change.after::<Volume>().filter(|volume| volume.claim_ref.is_none());
             links.extend(free.map(|volume| IndexKey::Unbound(volume.shape.class.clone())));
-            keys.extend(change.sides_of::<Volume>().filter_map(|it| Some(it.claim_ref.clone()?.0)));
+            keys.extend(
+                change.sides_of::<Volume>().filter_map(|volume| Some(volume.claim_ref.clone()?.0)),
+            );
         }
         let claims = links.iter().flat_map(|link| cache.linked::<Claim>(link));
         keys.extend(claims.map(|claim| (*claim.head.key).clone()));
@@ -69,12 +72,12 @@ impl Controller for Binder {
         let Some(claim) = cache.get::<Claim>(key) else { return Plan::nothing() };
         let next = match &claim.volume {
             None if claim.head.terminating => BindAction::Idle,
-            None => find(cache, claim, now),
-            Some(name) => keep(cache, claim, name),
+            None => find_volume(cache, claim, now),
+            Some(name) => verify_binding(cache, claim, name),
         };
         match next {
             BindAction::Write(step) => Plan::of(vec![step]),
-            BindAction::Report(word) => emit_once(cache, key, COMPONENT, word),
+            BindAction::Report(event) => emit_once(cache, key, COMPONENT, event),
             BindAction::Wait(time) => Plan::wait(time),
             BindAction::Idle => Plan::nothing(),
         }
@@ -82,14 +85,13 @@ impl Controller for Binder {
 
     /// Serializes PVCs that compete for the same PVs: concurrent plans would all choose the same one.
     fn family(&self, cache: &Cache, key: &ObjectKey) -> ObjectKey {
-        let class =
-            cache.get::<Claim>(key).filter(|it| it.volume.is_none()).map(|it| &it.shape.class);
-        match class
-            .filter(|it| cache.linked::<Volume>(&IndexKey::Free((*it).clone())).next().is_some())
+        if let Some(claim) = cache.get::<Claim>(key)
+            && claim.volume.is_none()
+            && cache.linked::<Volume>(&IndexKey::Free(claim.shape.class.clone())).next().is_some()
         {
-            Some(class) => ObjectKey::new(Class::RESOURCE, "", class),
-            None => key.clone(),
+            return ObjectKey::new(Class::RESOURCE, "", &claim.shape.class);
         }
+        key.clone()
     }
 }
 
@@ -101,14 +103,11 @@ enum BindAction {
 }
 
 /// Reconciles a PVC without `volumeName`.
-fn find(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
+fn find_volume(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
     let class = claim.class(cache);
-    let free = || match host(cache, claim) {
-        _ if class.is_none_or(|it| !it.waits) => claim.offers(cache).first().copied(),
-        Some((_, node)) => claim.offers(cache).into_iter().find(|volume| volume.reaches(node)),
-        None => None,
-    };
-    if let Some(volume) = claim.reserved(cache).or_else(free) {
+    if let Some(volume) =
+        claim.reserved(cache).or_else(|| find_available_volume(cache, claim, class))
+    {
         if !volume.is_bound_to(claim) {
             return BindAction::Write(volume.bind_to(claim));
         }
@@ -120,7 +119,9 @@ fn find(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
             }),
         ));
     }
-    if let Some(default) = default_class(cache).filter(|_| !claim.names_class) {
+    if !claim.names_class
+        && let Some(default) = default_class(cache)
+    {
         return BindAction::Write(
             claim.head.patch(None, json!({"spec": {"storageClassName": default}})),
         );
@@ -128,18 +129,32 @@ fn find(cache: &Cache, claim: &Claim, now: Now) -> BindAction {
     match (class, claim.shape.class.as_str()) {
         (Some(class), _) => provision(cache, claim, class, now),
         (None, "") => {
-            let why = "no persistent volumes available for this claim and no storage class is set";
-            BindAction::Report((Severity::Normal, "FailedBinding", why.to_owned()))
+            let message =
+                "no persistent volumes available for this claim and no storage class is set";
+            BindAction::Report((Severity::Normal, "FailedBinding", message.to_owned()))
         }
         (None, name) => {
-            let why = format!("storageclass.storage.k8s.io {name:?} not found");
-            BindAction::Report((Severity::Warning, "ProvisioningFailed", why))
+            let message = format!("storageclass.storage.k8s.io {name:?} not found");
+            BindAction::Report((Severity::Warning, "ProvisioningFailed", message))
         }
     }
 }
 
+/// The smallest suitable available PV. With WaitForFirstConsumer, it must be accessible from the consumer's node.
+fn find_available_volume<'a>(
+    cache: &'a Cache,
+    claim: &'a Claim,
+    class: Option<&Class>,
+) -> Option<&'a Volume> {
+    if class.is_none_or(|class| !class.waits) {
+        return claim.offers(cache).first().copied();
+    }
+    let (_, node) = find_consumer_node(cache, claim)?;
+    claim.offers(cache).into_iter().find(|volume| volume.reaches(node))
+}
+
 /// The name and Node of a pod that was bound before its PVC.
-fn host<'a>(cache: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
+fn find_consumer_node<'a>(cache: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
     let pods = users(cache, claim).filter(|pod| pod.active());
     let mut nodes = pods.filter_map(|pod| Some((&*pod.node, &**cache.node(&pod.node)?)));
     nodes.find(|(_, node)| !is_out_of_service(Some(node)))
@@ -147,18 +162,20 @@ fn host<'a>(cache: &'a Cache, claim: &'a Claim) -> Option<(&'a str, &'a Node)> {
 
 /// The newest StorageClass that is marked as the default.
 fn default_class(cache: &Cache) -> Option<&str> {
-    let marked =
-        cache.all::<Class>().filter_map(|(_, it)| Some((Reverse(it.default_since?), &it.name)));
+    let marked = cache
+        .all::<Class>()
+        .filter_map(|(_, class)| Some((Reverse(class.default_since?), &class.name)));
     marked.min().map(|(_, name)| name.as_str())
 }
 
+/// Hands a PVC to its class's provisioner through annotations, after selecting a node if the class needs one.
 fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindAction {
-    let annotate = |notes| {
-        BindAction::Write(claim.head.patch(None, json!({"metadata": {"annotations": notes}})))
+    let annotate = |annotations| {
+        BindAction::Write(claim.head.patch(None, json!({"metadata": {"annotations": annotations}})))
     };
     match &claim.provisioning.node {
         // The provisioner that would clear the selection may have run on that node.
-        Some(node) if is_out_of_service(cache.node(node).map(|it| &**it)) => {
+        Some(node) if is_out_of_service(cache.node(node).map(|node| &**node)) => {
             return annotate(json!({SELECTED_NODE: null}));
         }
         // The driver reports the error.
@@ -168,83 +185,86 @@ fn provision(cache: &Cache, claim: &Claim, class: &Class, now: Now) -> BindActio
         None if class.waits => {
             let is_served =
                 |(_, node): &(&str, &Node)| class.provisioner.is_some() && class.allows(node);
-            if let Some((node, _)) = host(cache, claim).filter(is_served) {
+            if let Some((node, _)) = find_consumer_node(cache, claim).filter(is_served) {
                 return claim
                     .pause(now)
                     .map_or_else(|| BindAction::Write(claim.select(node, now)), BindAction::Wait);
             }
-            let why = "waiting for first consumer to be created before binding";
-            return BindAction::Report((Severity::Normal, "WaitForFirstConsumer", why.to_owned()));
+            let message = "waiting for first consumer to be created before binding";
+            return BindAction::Report((
+                Severity::Normal,
+                "WaitForFirstConsumer",
+                message.to_owned(),
+            ));
         }
         Some(_) | None => {}
     }
     match &class.provisioner {
         None => {
-            let why = format!(
+            let message = format!(
                 "no available volume of class {} matches, and the class has no provisioner",
                 class.name
             );
-            BindAction::Report((Severity::Warning, "FailedBinding", why))
+            BindAction::Report((Severity::Warning, "FailedBinding", message))
         }
         Some(name) if claim.provisioning.provisioner.as_ref() != Some(name) => {
             annotate(json!({PROVISIONER: name, PROVISIONER_BETA: name}))
         }
         Some(name) => {
-            let why = format!("Waiting for a volume to be created by the provisioner '{name}'");
-            BindAction::Report((Severity::Normal, "ExternalProvisioning", why))
+            let message = format!("Waiting for a volume to be created by the provisioner '{name}'");
+            BindAction::Report((Severity::Normal, "ExternalProvisioning", message))
         }
     }
 }
 
 /// Reconciles a PVC with `volumeName`, whether pre-bound or bound.
-fn keep(cache: &Cache, claim: &Claim, name: &str) -> BindAction {
-    let denied = |lost: &'static str, why: String| match claim.phase.as_str() {
-        _ if !claim.completed => BindAction::Report((Severity::Warning, "FailedBinding", why)),
-        "Lost" => BindAction::Report((Severity::Warning, lost, why)),
+fn verify_binding(cache: &Cache, claim: &Claim, name: &str) -> BindAction {
+    // A PVC that was never bound stays Pending. One that was becomes Lost, and then gets the Event.
+    let fail = |reason_if_lost: &'static str, message: String| match claim.phase.as_str() {
+        _ if !claim.completed => BindAction::Report((Severity::Warning, "FailedBinding", message)),
+        "Lost" => BindAction::Report((Severity::Warning, reason_if_lost, message)),
         _ => BindAction::Write(
             claim.head.patch(Some("status"), json!({"status": {"phase": "Lost"}})),
         ),
     };
     let Some(volume) = cache.named::<Volume>("", name) else {
-        return denied(
-            "ClaimLost",
-            format!("the claim's PersistentVolume {name:?} does not exist"),
-        );
+        return fail("ClaimLost", format!("the claim's PersistentVolume {name:?} does not exist"));
     };
     if volume.is_bound_to(claim) {
         return complete(claim, volume);
     }
     if volume.claim_ref.is_some() && !volume.is_prebound_to(claim) {
-        return denied(
+        return fail(
             "ClaimMisbound",
             format!("volume {name:?} already bound to a different claim"),
         );
     }
     match volume.mismatch(claim) {
-        Some(why) => {
-            denied("ClaimLost", format!("Cannot bind to requested volume {name:?}: {why}"))
+        Some(message) => {
+            fail("ClaimLost", format!("Cannot bind to requested volume {name:?}: {message}"))
         }
         None if claim.head.terminating => BindAction::Idle,
         None => BindAction::Write(volume.bind_to(claim)),
     }
 }
 
-/// Completes a mutual binding. Later size and attribute changes are written to the status by the component that makes them.
+/// Completes a mutual binding. Later size and attribute changes are written to the status by the component that makes
+/// them.
 fn complete(claim: &Claim, volume: &Volume) -> BindAction {
     if !claim.completed {
         let patch = json!({"metadata": {"annotations": {BIND_COMPLETED: "yes"}}});
         return BindAction::Write(claim.head.patch(None, patch));
     }
     if claim.phase != "Bound" {
-        let has = &volume.shape;
+        let shape = &volume.shape;
         return BindAction::Write(claim.head.patch(Some("status"), json!({"status": {
-            "phase": "Bound", "accessModes": has.modes, "capacity": {"storage": has.size.to_string()},
-            "currentVolumeAttributesClassName": has.attributes_class,
+            "phase": "Bound", "accessModes": shape.modes, "capacity": {"storage": shape.size.to_string()},
+            "currentVolumeAttributesClassName": shape.attributes_class,
         }})));
     }
     if claim.shape.size > claim.capacity.max(volume.shape.size) {
-        let why = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
-        return BindAction::Report((Severity::Normal, "ExternalExpanding", why));
+        let message = format!("waiting for the driver to grow the volume to {}", claim.shape.size);
+        return BindAction::Report((Severity::Normal, "ExternalExpanding", message));
     }
     BindAction::Idle
 }

@@ -1,11 +1,11 @@
-//! Controller that publishes free disk space for the scheduler. It writes a CSIStorageCapacity for each pair of a StorageClass (of
-//! `local.podium.dev` or `replicated.podium.dev`) and a machine that reports free space.
+//! Controller that publishes free disk space for the scheduler. It writes a CSIStorageCapacity for each pair of a
+//! StorageClass (of `local.podium.dev` or `replicated.podium.dev`) and a machine that reports free space.
 //!
 //! The work queue key encodes that pair: its namespace field holds the StorageClass, and its name field holds the node.
 
 use podium_types::kinds::podium::allotment::DiskCapacity;
 use podium_types::names::derived;
-use podium_types::{Machine, Now, ObjectKey, Propagation, Step};
+use podium_types::{Machine, Now, ObjectKey, Propagation, Quantity, Step};
 use serde_json::json;
 
 use super::{is_on_disks, quantity, trash};
@@ -26,69 +26,73 @@ impl Controller for CapacityController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let pair = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
+        let key_for = |class: &str, node: &str| ObjectKey::new(Capacity::RESOURCE, class, node);
         let name = change.key.name.as_str();
         let mut nodes = trash::find_changed_nodes(cache, change);
-        nodes.extend(capacity_changed(change).then_some(name));
+        if capacity_changed(change) {
+            nodes.push(name);
+        }
         if !nodes.is_empty() {
             let classes = cache.all::<Class>().filter(|(_, class)| uses_local_disks(class));
             return classes
-                .flat_map(|(class, _)| nodes.iter().map(move |node| pair(&class.name, node)))
+                .flat_map(|(class, _)| nodes.iter().map(move |node| key_for(&class.name, node)))
                 .collect();
         }
         if change.sides_of::<Class>().any(|class| uses_local_disks(class)) {
-            return cache.all::<Machine>().map(|(node, _)| pair(name, &node.name)).collect();
+            return cache.all::<Machine>().map(|(node, _)| key_for(name, &node.name)).collect();
         }
-        let published = change.sides_of::<Capacity>().filter_map(|it| {
-            Some(pair(&it.class, it.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?))
+        let published = change.sides_of::<Capacity>().filter_map(|capacity| {
+            Some(key_for(
+                &capacity.class,
+                capacity.nodes.as_ref()?.match_labels.as_ref()?.get(HOSTNAME)?,
+            ))
         });
         published.collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let (class, node) = (key.namespace.as_str(), key.name.as_str());
+        let ObjectKey { namespace: class, name: node, .. } = key;
         let name = format!("local-{}", derived::digest(&[class, node]));
         let published = cache.get_with_object::<Capacity>(&ObjectKey::new(
             Capacity::RESOURCE,
             NAMESPACE,
             name.clone(),
         ));
-        let pair = cache
-            .named::<Machine>("", node)
-            .zip(cache.named::<Class>("", class).filter(|it| uses_local_disks(it)));
-        let sizes = pair.and_then(|(machine, class)| {
-            let in_trash = trash::measure(cache, node, disk_of(class));
-            let all = free_bytes(machine, disk_of(class)).fold(in_trash, u64::saturating_add);
-            let largest = free_bytes(machine, disk_of(class)).max()?.saturating_add(in_trash);
-            Some((quantity(all), quantity(largest)))
-        });
-        let Some((free, largest)) = sizes else {
-            return Plan::of(
-                published
-                    .map(|(object, _)| object.delete(Propagation::Background))
-                    .into_iter()
-                    .collect(),
-            );
+        let Some((free, largest)) = measure_free_space(cache, class, node) else {
+            let deletion = published.map(|(object, _)| object.delete(Propagation::Background));
+            return Plan::of(deletion.into_iter().collect());
         };
-        let mut object =
+        let mut manifest =
             json!({"capacity": free.to_string(), "maximumVolumeSize": largest.to_string()});
-        Plan::of(vec![match published {
-            Some((_, published))
-                if (published.free, published.largest) == (Some(free), Some(largest)) =>
+        let step = match published {
+            Some((_, capacity))
+                if capacity.free == Some(free) && capacity.largest == Some(largest) =>
             {
                 return Plan::nothing();
             }
-            Some((published, _)) => published.patch(None, object),
+            Some((object, _)) => object.patch(None, manifest),
             None => {
-                object["apiVersion"] = json!("storage.k8s.io/v1");
-                object["kind"] = json!(Capacity::KIND);
-                object["metadata"] = json!({"namespace": NAMESPACE, "name": name});
-                object["storageClassName"] = json!(class);
-                object["nodeTopology"] = json!({"matchLabels": {HOSTNAME: node}});
-                Step::Create { resource: Capacity::RESOURCE, object }
+                manifest["apiVersion"] = json!("storage.k8s.io/v1");
+                manifest["kind"] = json!(Capacity::KIND);
+                manifest["metadata"] = json!({"namespace": NAMESPACE, "name": name});
+                manifest["storageClassName"] = json!(class);
+                manifest["nodeTopology"] = json!({"matchLabels": {HOSTNAME: node}});
+                Step::Create { resource: Capacity::RESOURCE, object: manifest }
             }
-        }])
+        };
+        Plan::of(vec![step])
     }
+}
+
+/// Returns a class's free space on a node, in total and on its emptiest disk. Volumes in the trash count as free.
+/// `None` if the class does not use the node's disks.
+fn measure_free_space(cache: &Cache, class: &str, node: &str) -> Option<(Quantity, Quantity)> {
+    let machine = cache.named::<Machine>("", node)?;
+    let class = cache.named::<Class>("", class).filter(|class| uses_local_disks(class))?;
+    let in_trash = trash::measure(cache, node, disk_of(class));
+    let total = free_bytes(machine, disk_of(class)).fold(in_trash, u64::saturating_add);
+    let largest = free_bytes(machine, disk_of(class)).max()?.saturating_add(in_trash);
+    Some((quantity(total), quantity(largest)))
 }
 
 /// The free bytes on a machine's named disk, or on each disk if `disk` is empty.
@@ -104,8 +108,8 @@ pub(super) fn disk_of(class: &Class) -> &str {
 }
 
 pub(super) fn capacity_changed(change: &Change) -> bool {
-    let [before, after] =
-        [change.before::<Machine>(), change.after()].map(|it| it.map(|it| reported_capacity(it)));
+    let [before, after] = [change.before::<Machine>(), change.after()]
+        .map(|side| side.map(|machine| reported_capacity(machine)));
     before.unwrap_or_default() != after.unwrap_or_default()
 }
 

@@ -1,5 +1,5 @@
-//! PersistentVolume reclaim for the built-in drivers: `Delete` erases the data before removing the PV, and `Retain` keeps it.
-//! Data in the [trash] outlives its PV.
+//! PersistentVolume reclaim for the built-in drivers: `Delete` erases the data before removing the PV, and `Retain`
+//! keeps it. Data in the [trash] outlives its PV.
 
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
 
@@ -23,20 +23,24 @@ impl Controller for Deleter {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let named =
-            affected(cache, change).into_iter().flat_map(|(name, _)| volumes_of(cache, name));
-        let left = change.before::<Claim>().filter(|_| change.after.is_none()).into_iter();
-        let left = left
-            .flat_map(|_| cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone())));
-        let all = named.chain(left).chain(change.after::<Volume>().map(|it| &**it));
-        all.filter(|it| handle_of(it).is_some()).map(|it| (*it.head.key).clone()).collect()
+        let mut volumes: Vec<&Volume> = affected(cache, change)
+            .into_iter()
+            .flat_map(|(name, _)| volumes_of(cache, name))
+            .collect();
+        if change.before::<Claim>().is_some() && change.after.is_none() {
+            volumes.extend(cache.linked::<Volume>(&IndexKey::ReservedFor((*change.key).clone())));
+        }
+        let changed = change.after::<Volume>().map(|volume| &**volume);
+        let built_in =
+            volumes.into_iter().chain(changed).filter(|volume| handle_of(volume).is_some());
+        built_in.map(|volume| (*volume.head.key).clone()).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let found = cache
-            .get_with_object::<Volume>(key)
-            .and_then(|(object, it)| Some((object, it, handle_of(it)?)));
-        let Some((object, volume, handle)) = found else { return Plan::nothing() };
+        let Some((object, volume)) = cache.get_with_object::<Volume>(key) else {
+            return Plan::nothing();
+        };
+        let Some(handle) = handle_of(volume) else { return Plan::nothing() };
         let storage = BackingVolume::named(cache, handle);
         if storage.is_some_and(|(object, storage)| trash::release(cache, object, storage).is_some())
         {
@@ -44,26 +48,27 @@ impl Controller for Deleter {
             return Plan::nothing();
         }
         let is_due = is_due(cache, volume);
+        // Storage in the trash outlives a PV that is due, which is then deleted as if it had none.
         let storage =
             storage.filter(|(_, storage)| !is_due || trash::find_claim_uid(*storage).is_none());
         let step = match (storage, is_due) {
-            (Some((order, _)), true) if !order.terminating() => {
-                Some(order.delete(Propagation::Background))
+            (Some((storage_object, _)), true) if !storage_object.terminating() => {
+                Some(storage_object.delete(Propagation::Background))
             }
-            (Some((_, it)), true) => {
-                let Some(why) = it.node_error().filter(|_| it.is_to_be_erased()) else {
-                    return Plan::nothing();
+            (Some((_, storage)), true) => {
+                return match storage.node_error() {
+                    Some(error) if storage.is_to_be_erased() => emit_once(
+                        cache,
+                        key,
+                        COMPONENT,
+                        (Severity::Warning, "VolumeFailedDelete", error),
+                    ),
+                    Some(_) | None => Plan::nothing(),
                 };
-                return emit_once(
-                    cache,
-                    key,
-                    COMPONENT,
-                    (Severity::Warning, "VolumeFailedDelete", why),
-                );
             }
             (None, true) if !object.terminating() => Some(object.delete(Propagation::Background)),
             // Until the Allotment is marked in use, this PV is the only record of that.
-            (Some((_, it)), false) if !it.made_for().is_empty() => None,
+            (Some((_, storage)), false) if !storage.made_for().is_empty() => None,
             (Some(_), false) if may_become_due(volume) => None,
             (_, _) => release_finalizer(object),
         };
@@ -71,7 +76,8 @@ impl Controller for Deleter {
     }
 }
 
-/// Whether the PV's data should be erased. The phase alone is insufficient: it lags when an administrator rebinds the PV to a PVC.
+/// Whether the PV's data should be erased. The phase alone is insufficient: it lags when an administrator rebinds the
+/// PV to a PVC.
 pub(super) fn is_due(cache: &Cache, volume: &Volume) -> bool {
     if volume.head.terminating && planted_bugs::active(Bug::EraseWithDeletedVolume) {
         return true;

@@ -1,8 +1,8 @@
-//! Volume expansion for the built-in storage drivers (the counterpart of the CSI external-resizer). Also sets the health conditions of
-//! bound PVCs.
+//! Volume expansion for the built-in storage drivers (the counterpart of the CSI external-resizer). Also sets the
+//! health conditions of bound PVCs.
 //!
-//! The node expands the volume's backing file and its file system in one step, whether or not the volume is mounted. Expansion therefore
-//! needs no running pod, and delays none.
+//! The node expands the volume's backing file and its file system in one step, whether or not the volume is mounted.
+//! Expansion therefore needs no running pod, and delays none.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase};
 use podium_types::{Now, ObjectKey, Severity};
@@ -35,26 +35,33 @@ impl Controller for Resizer {
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let volumes =
             affected(cache, change).into_iter().flat_map(|(name, _)| volumes_of(cache, name));
-        let volumes = volumes.chain(change.after::<Volume>().map(|it| &**it));
+        let volumes = volumes.chain(change.after::<Volume>().map(|volume| &**volume));
         let claims = volumes.filter_map(|volume| Some(volume.claim_ref.clone()?.0));
         claims.chain(change.after::<Claim>().map(|_| (*change.key).clone())).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = cache.get_with_object::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");
-        let Some((object, claim)) = found else { return Plan::nothing() };
-        let Some((volume, handle)) = claim.bound(cache).and_then(|it| Some((it, handle_of(it)?)))
+        let bound_claim =
+            cache.get_with_object::<Claim>(key).filter(|(_, claim)| claim.phase == "Bound");
+        let Some((object, claim)) = bound_claim else { return Plan::nothing() };
+        let Some((volume, handle)) =
+            claim.bound(cache).and_then(|volume| Some((volume, handle_of(volume)?)))
         else {
             return Plan::nothing();
         };
         let mut plan = Plan::nothing();
         let condition = match BackingVolume::named(cache, handle) {
-            Some((order, holding @ BackingVolume::Single(allotment))) => lost(cache, allotment)
-                .or_else(|| grow(cache, &mut plan, (claim, volume), (order, holding))),
-            Some((order, holding @ BackingVolume::Replicated(record))) => {
+            Some((storage_object, storage @ BackingVolume::Single(allotment))) => {
+                check_lost(cache, allotment).or_else(|| {
+                    expand(cache, &mut plan, (claim, volume), (storage_object, storage))
+                })
+            }
+            Some((storage_object, storage @ BackingVolume::Replicated(record))) => {
                 replicated::closed(cache, record)
-                    .map(|why| (CLOSED, why))
-                    .or_else(|| grow(cache, &mut plan, (claim, volume), (order, holding)))
+                    .map(|message| (CLOSED, message))
+                    .or_else(|| {
+                        expand(cache, &mut plan, (claim, volume), (storage_object, storage))
+                    })
                     .or_else(|| {
                         Some((DEGRADED, replicated::degraded(cache, record, now, &mut plan)?))
                     })
@@ -72,7 +79,8 @@ impl Controller for Resizer {
     }
 }
 
-fn lost(cache: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Condition> {
+/// Reports an Allotment whose machine has left the cluster, or whose node reports its data as lost.
+fn check_lost(cache: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Condition> {
     let node = &spec.node_name;
     if spec.nfs.is_none() && cache.node(node).is_none() {
         return Some((
@@ -84,35 +92,44 @@ fn lost(cache: &Cache, Allotment { spec, status, .. }: &Allotment) -> Option<Con
         .then(|| (LOST, format!("on {node}: {}", status.message)))
 }
 
-fn grow(
+/// Passes a PVC's requested size on to its storage, and to its PV once the storage has it. Returns the PVC's condition
+/// while the expansion is pending.
+fn expand(
     cache: &Cache,
     plan: &mut Plan,
     (claim, volume): (&Claim, &Volume),
-    (object, holding): (&Object, BackingVolume<'_>),
+    (object, storage): (&Object, BackingVolume<'_>),
 ) -> Option<Condition> {
-    let (asked, wanted) = (claim.shape.size, bytes(claim.shape.size));
-    let (ordered, has) = holding.bytes();
-    let is_to_be_ordered = match holding {
+    let claim_size = claim.shape.size;
+    let claim_bytes = bytes(claim_size);
+    let (spec_bytes, actual_bytes) = storage.bytes();
+    let must_update_spec = match storage {
         // The request may also decrease, when a failed expansion is withdrawn.
-        BackingVolume::Single(_) => ordered != wanted && ordered.max(wanted) > has,
-        BackingVolume::Replicated(record) if wanted < ordered => wanted >= record.committed_bytes(),
-        BackingVolume::Replicated(_) if wanted <= ordered.max(has) => false,
+        BackingVolume::Single(_) => {
+            spec_bytes != claim_bytes && spec_bytes.max(claim_bytes) > actual_bytes
+        }
+        BackingVolume::Replicated(record) if claim_bytes < spec_bytes => {
+            claim_bytes >= record.committed_bytes()
+        }
+        BackingVolume::Replicated(_) if claim_bytes <= spec_bytes.max(actual_bytes) => false,
         BackingVolume::Replicated(record) => {
-            match replicated::space_shortage(cache, record, wanted) {
-                Some(why) => return Some((CANNOT_GROW, why)),
+            match replicated::space_shortage(cache, record, claim_bytes) {
+                Some(shortage) => return Some((CANNOT_GROW, shortage)),
                 None => true,
             }
         }
     };
-    if is_to_be_ordered {
-        plan.push(object.patch(None, json!({"spec": {"bytes": wanted}})));
+    if must_update_spec {
+        plan.push(object.patch(None, json!({"spec": {"bytes": claim_bytes}})));
     }
-    if has < wanted {
-        let resizing = || (RESIZING, format!("expanding the volume to {asked}"));
-        return Some(holding.node_error().map_or_else(resizing, |why| (CANNOT_GROW, why)));
+    if actual_bytes < claim_bytes {
+        return Some(match storage.node_error() {
+            Some(error) => (CANNOT_GROW, error),
+            None => (RESIZING, format!("expanding the volume to {claim_size}")),
+        });
     }
-    if volume.shape.size < asked {
-        let size = quantity(has).max(asked).to_string();
+    if volume.shape.size < claim_size {
+        let size = quantity(actual_bytes).max(claim_size).to_string();
         plan.push(volume.head.patch(None, json!({"spec": {"capacity": {"storage": size}}})));
     }
     None
@@ -126,29 +143,33 @@ fn update_status(
     condition: Option<Condition>,
     now: Now,
 ) {
-    let is_ours = |it: &&Value| {
-        [RESIZING, CANNOT_GROW, LOST, CLOSED, DEGRADED].iter().any(|name| it["type"] == *name)
+    let is_managed = |condition: &&Value| {
+        [RESIZING, CANNOT_GROW, LOST, CLOSED, DEGRADED]
+            .iter()
+            .any(|name| condition["type"] == *name)
     };
-    let (ours, others): (Vec<&Value>, Vec<&Value>) = claim.conditions.iter().partition(is_ours);
-    let holds = match (&condition, ours.as_slice()) {
+    let (managed, others): (Vec<&Value>, Vec<&Value>) =
+        claim.conditions.iter().partition(is_managed);
+    let is_up_to_date = match (&condition, managed.as_slice()) {
         (Some((name, message)), [existing]) => {
             existing["type"] == *name && existing["message"] == *message
         }
         (condition, existing) => condition.is_none() && existing.is_empty(),
     };
-    let (size, has_grown) = (volume.shape.size, claim.capacity < volume.shape.size);
-    if holds && !has_grown {
+    let size = volume.shape.size;
+    let has_grown = claim.capacity < size;
+    if is_up_to_date && !has_grown {
         return;
     }
-    let existing = condition.as_ref().map(|(name, message)| {
+    let new_condition = condition.as_ref().map(|(name, message)| {
         json!({"type": name, "status": "True", "message": message, "lastTransitionTime": now.time()})
     });
-    let conditions: Vec<&Value> = others.into_iter().chain(&existing).collect();
+    let conditions: Vec<&Value> = others.into_iter().chain(&new_condition).collect();
     let status = json!({"conditions": conditions, "capacity": {"storage": size.to_string()}});
     let step = object.patch(Some("status"), json!({"status": status}));
     let (severity, reason, message) = match condition {
-        Some((name @ (LOST | CLOSED | DEGRADED), why)) => (Severity::Warning, name, why),
-        Some((CANNOT_GROW, why)) => (Severity::Warning, "VolumeResizeFailed", why),
+        Some((name @ (LOST | CLOSED | DEGRADED), message)) => (Severity::Warning, name, message),
+        Some((CANNOT_GROW, message)) => (Severity::Warning, "VolumeResizeFailed", message),
         None if has_grown => {
             (Severity::Normal, "VolumeResizeSuccessful", format!("Expanded the volume to {size}"))
         }

@@ -1,5 +1,5 @@
-//! Volumes in the trash. Their space counts as free, and the oldest one on a node is erased when another volume fails for lack of it.
-//! Placement prefers nodes on which that is not needed, and [`EVICTION`] turns it off.
+//! Volumes in the trash. Their space counts as free, and the oldest one on a node is erased when another volume fails
+//! for lack of it. Placement prefers nodes on which that is not needed, and [`EVICTION`] turns it off.
 //!
 //! The API server labels a volume when its claim is deleted, and deletes the volume when the claim leaves the trash.
 
@@ -20,6 +20,13 @@ use crate::volumes::storage::{Class, IndexKey, Volume};
 #[derive(Debug, Clone, Copy, Default)]
 pub struct TrashReclaimer;
 
+/// A volume in the trash, and the space that it takes on one node.
+struct TrashedVolume<'a> {
+    object: &'a Object,
+    volume: BackingVolume<'a>,
+    bytes: u64,
+}
+
 impl Controller for TrashReclaimer {
     fn name(&self) -> &'static str {
         "trash-reclaimer"
@@ -30,7 +37,9 @@ impl Controller for TrashReclaimer {
             change.after.iter().filter_map(BackingVolume::of).flat_map(BackingVolume::files);
         let mut nodes = find_changed_nodes(cache, change);
         nodes.extend(files.filter(|file| file.has_error).map(|file| file.node));
-        nodes.extend(capacity::capacity_changed(change).then_some(change.key.name.as_str()));
+        if capacity::capacity_changed(change) {
+            nodes.push(&change.key.name);
+        }
         nodes.into_iter().map(|node| ObjectKey::new(Machine::RESOURCE, "", node)).collect()
     }
 
@@ -47,17 +56,14 @@ impl Controller for TrashReclaimer {
         let mut waiting = volumes.flat_map(|volume| list_waiting_files(cache, volume));
         let Some(file) = waiting.find(|file| file.node == node) else { return plan };
         // One at a time: the node reports its free space before it reports the erasure.
-        let oldest = list_on_node(cache, node, file.disk).min_by_key(|(object, volume, _)| {
-            (
-                !object.terminating(),
-                volume
-                    .metadata()
-                    .annotations
-                    .as_ref()
-                    .and_then(|annotations| annotations.get(VOLUME_DELETED_AT)),
-            )
+        let oldest = list_on_node(cache, node, file.disk).min_by_key(|trashed| {
+            let annotations = trashed.volume.metadata().annotations.as_ref();
+            let deleted_at = annotations.and_then(|annotations| annotations.get(VOLUME_DELETED_AT));
+            (!trashed.object.terminating(), deleted_at)
         });
-        if let Some((object, volume, _)) = oldest.filter(|(object, ..)| !object.terminating()) {
+        if let Some(TrashedVolume { object, volume, .. }) = oldest
+            && !object.terminating()
+        {
             let message = format!(
                 "Erasing the data of the deleted claim {}, because {node} needs the space",
                 volume.claim()
@@ -112,7 +118,7 @@ pub(super) fn find_changed_nodes<'a>(cache: &'a Cache, change: &'a Change) -> Ve
 
 /// Returns the bytes that emptying the trash would free on a node's disk, or on all of its disks if `disk` is empty.
 pub(super) fn measure(cache: &Cache, node: &str, disk: &str) -> u64 {
-    list_on_node(cache, node, disk).map(|(.., bytes)| bytes).fold(0, u64::saturating_add)
+    list_on_node(cache, node, disk).map(|trashed| trashed.bytes).fold(0, u64::saturating_add)
 }
 
 /// Returns the part of a class's published capacity on a node that is in the trash.
@@ -139,8 +145,13 @@ pub(super) fn list_waiting_files<'a>(
     let may_evict =
         move |file: &VolumeFile<'_>| is_wanted && file.has_error && (is_awaited || file.bytes > 0);
     volume.files().into_iter().filter(may_evict).filter(move |file| {
-        let source = BackingVolume::named(cache, volume.source()).filter(|_| volume.needs_source());
-        let size = volume.bytes().0.max(source.map_or(0, |(_, source)| source.bytes().1));
+        let (mut size, _) = volume.bytes();
+        if volume.needs_source()
+            && let Some((_, source)) = BackingVolume::named(cache, volume.source())
+        {
+            let (_, source_size) = source.bytes();
+            size = size.max(source_size);
+        }
         let needed = size.saturating_sub(file.bytes);
         let free = cache
             .named::<Machine>("", file.node)
@@ -156,23 +167,23 @@ fn list_on_node<'a>(
     cache: &'a Cache,
     node: &'a str,
     disk: &'a str,
-) -> impl Iterator<Item = (&'a Object, BackingVolume<'a>, u64)> {
+) -> impl Iterator<Item = TrashedVolume<'a>> {
     let singles =
         cache.linked::<Allotment>(&IndexKey::TrashOn(node.to_owned())).map(BackingVolume::Single);
     let volumes =
         singles.chain(replicated::volumes_on_node(cache, node).map(BackingVolume::Replicated));
-    volumes.filter_map(move |volume| {
-        find_claim_uid(volume)?;
+    volumes.filter(|volume| find_claim_uid(*volume).is_some()).filter_map(move |volume| {
         if cache.object(&ObjectKey::of_namespace(namespace::SYSTEM)).is_some_and(forbids_eviction) {
             return None;
         }
         let name = volume.metadata().name.as_deref()?;
         let file = volume.files().into_iter().find(|file| file.node == node && file.bytes > 0)?;
         let is_on_disk = disk.is_empty() || file.disk.is_empty() || file.disk == disk;
-        (is_on_disk && volumes_of(cache, name).next().is_none()).then_some((
-            BackingVolume::named(cache, name)?.0,
-            volume,
-            file.bytes,
-        ))
+        // Storage that a PV still references is not erased.
+        if !is_on_disk || volumes_of(cache, name).next().is_some() {
+            return None;
+        }
+        let (object, _) = BackingVolume::named(cache, name)?;
+        Some(TrashedVolume { object, volume, bytes: file.bytes })
     })
 }

@@ -22,12 +22,12 @@ pub(in crate::volumes::volume_drivers) const DEGRADED: &str = "VolumeDegraded";
 /// Grace period before reporting: whenever a volume is opened, its other replicas are stale for a few seconds.
 const GRACE_PERIOD: Duration = Duration::from_secs(30);
 
-fn standing(cache: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
+fn assess_health(cache: &Cache, volume: &ReplicatedVolume) -> VolumeHealth {
     VolumeHealth::of(volume, |node| is_ready(cache, node))
 }
 
 fn is_ready(cache: &Cache, node: &str) -> bool {
-    cache.node(node).is_some_and(|it| filter::ready(it))
+    cache.node(node).is_some_and(|node| filter::ready(node))
 }
 
 /// The reason why no node can open the volume, if so.
@@ -38,7 +38,7 @@ pub(in crate::volumes::volume_drivers) fn closed(
     if let Some(reason) = volume.describe_suspension() {
         return Some(reason);
     }
-    (standing(cache, volume) == VolumeHealth::Closed).then(|| {
+    (assess_health(cache, volume) == VolumeHealth::Closed).then(|| {
         format!("no available machine has an up-to-date copy: {}", describe_unusable(cache, volume))
     })
 }
@@ -50,19 +50,22 @@ pub(in crate::volumes::volume_drivers) fn degraded(
     now: Now,
     plan: &mut Plan,
 ) -> Option<String> {
-    if standing(cache, volume) != VolumeHealth::Degraded {
+    if assess_health(cache, volume) != VolumeHealth::Degraded {
         return None;
     }
-    let fresh = volume.spec.members().filter(|it| !volume.is_in_sync(it.id)).filter_map(|copy| {
-        let since = volume.status.copy(copy.id).lag.since.as_ref()?.0;
-        remaining_delay(GRACE_PERIOD, since, now)
-            .filter(|_| is_node_available(cache, &copy.node_name))
-    });
-    let fresh: Vec<Duration> = fresh.collect();
-    let in_sync = volume.in_sync().filter(|it| is_ready(cache, &it.node_name)).count();
-    let wanted = volume.spec.replicas as usize;
-    if in_sync + fresh.len() >= wanted {
-        fresh.into_iter().for_each(|rest| plan.wake(rest));
+    // The remaining grace period of each replica that has just become stale on an available machine.
+    let stale = volume
+        .spec
+        .members()
+        .filter(|copy| !volume.is_in_sync(copy.id) && is_node_available(cache, &copy.node_name));
+    let stale_times =
+        stale.filter_map(|copy| Some(volume.status.copy(copy.id).lag.since.as_ref()?.0));
+    let grace_periods: Vec<Duration> =
+        stale_times.filter_map(|since| remaining_delay(GRACE_PERIOD, since, now)).collect();
+    let in_sync = volume.in_sync().filter(|copy| is_ready(cache, &copy.node_name)).count();
+    let desired = volume.spec.replicas as usize;
+    if in_sync + grace_periods.len() >= desired {
+        grace_periods.into_iter().for_each(|remaining| plan.wake(remaining));
         return None;
     }
     let effect = match volume.min_in_sync() {
@@ -70,7 +73,7 @@ pub(in crate::volumes::volume_drivers) fn degraded(
         _ => String::new(),
     };
     Some(format!(
-        "{in_sync} of {wanted} copies are in sync{effect}: {}",
+        "{in_sync} of {desired} copies are in sync{effect}: {}",
         describe_unusable(cache, volume)
     ))
 }
@@ -81,37 +84,41 @@ pub(in crate::volumes::volume_drivers) fn space_shortage(
     volume: &ReplicatedVolume,
     bytes: u64,
 ) -> Option<String> {
-    let more = bytes.saturating_sub(volume.spec.bytes);
+    let growth = bytes.saturating_sub(volume.spec.bytes);
     let mut reachable =
         volume.spec.members().filter(|copy| is_node_available(cache, &copy.node_name));
-    let short = reachable.find(|it| free_space(cache, &it.node_name, &it.disk) < more)?;
-    Some(format!("on {}: not enough free space to grow by {}", short.node_name, quantity(more)))
+    let short = reachable.find(|copy| free_space(cache, &copy.node_name, &copy.disk) < growth)?;
+    Some(format!("on {}: not enough free space to grow by {}", short.node_name, quantity(growth)))
 }
 
 /// Describes each unusable replica.
 fn describe_unusable(cache: &Cache, volume: &ReplicatedVolume) -> String {
-    let about = |copy: &CopyOrder| {
-        let (node, message) = (&copy.node_name, &volume.status.copy(copy.id).message);
-        let is = match CopyStanding::of(volume, copy) {
-            CopyStanding::InSync if !is_ready(cache, node) => {
-                "is in sync, but its machine is not Ready"
-            }
-            _ if !is_ready(cache, node) => "is stale, and its machine is not Ready",
-            CopyStanding::InSync | CopyStanding::Erasing => return None,
-            CopyStanding::Lost => "is lost",
-            _ if !message.is_empty() => {
-                return Some(format!("the copy on {node} is failing ({message})"));
-            }
-            CopyStanding::Syncing => "is catching up",
-            CopyStanding::Stale => "is stale",
-            CopyStanding::New | CopyStanding::Refused => "is being created",
-        };
-        Some(format!("the copy on {node} {is}"))
-    };
-    let all: Vec<String> = volume.spec.members().filter_map(about).collect();
-    if all.is_empty() {
+    let problems: Vec<String> =
+        volume.spec.members().filter_map(|copy| describe_problem(cache, volume, copy)).collect();
+    if problems.is_empty() {
         "no replacement copy has been placed yet".to_owned()
     } else {
-        all.join("; ")
+        problems.join("; ")
     }
+}
+
+/// Describes why a replica cannot be used, if it cannot.
+fn describe_problem(cache: &Cache, volume: &ReplicatedVolume, copy: &CopyOrder) -> Option<String> {
+    let node = &copy.node_name;
+    let message = &volume.status.copy(copy.id).message;
+    let state = match CopyStanding::of(volume, copy) {
+        CopyStanding::InSync if !is_ready(cache, node) => {
+            "is in sync, but its machine is not Ready"
+        }
+        _ if !is_ready(cache, node) => "is stale, and its machine is not Ready",
+        CopyStanding::InSync | CopyStanding::Erasing => return None,
+        CopyStanding::Lost => "is lost",
+        _ if !message.is_empty() => {
+            return Some(format!("the copy on {node} is failing ({message})"));
+        }
+        CopyStanding::Syncing => "is catching up",
+        CopyStanding::Stale => "is stale",
+        CopyStanding::New | CopyStanding::Refused => "is being created",
+    };
+    Some(format!("the copy on {node} {state}"))
 }

@@ -1,9 +1,11 @@
-//! Replicated volume failover: force-deletes pods on a lost node if all their PVCs are replicated and can be opened elsewhere.
+//! Replicated volume failover: force-deletes pods on a lost node if all their PVCs are replicated and can be opened
+//! elsewhere.
 //!
-//! Normally a pod with a PVC stays until its node or an administrator confirms its termination, because it may still be writing. A pod with
-//! only replicated volumes cannot corrupt them, because the next node to open a volume first blocks (fences) writes from the old node. If
-//! the old node is only cut off from the network, it kills these pods itself before the leader [declares it
-//! lost](crate::machines::node_health::Timings::given_up), so the pods' names can be reused.
+//! Normally a pod with a PVC stays until its node or an administrator confirms its termination, because it may still be
+//! writing. A pod with only replicated volumes cannot corrupt them, because the next node to open a volume first blocks
+//! (fences) writes from the old node. If the old node is only cut off from the network, it kills these pods itself
+//! before the leader [declares it lost](crate::machines::node_health::Timings::given_up), so the pods' names can be
+//! reused.
 //!
 //! The same applies to the pods of a volume whose primary reports a hung disk. They are killed, but cannot exit.
 
@@ -36,10 +38,10 @@ impl Controller for FailoverController {
         if placement_changed(change) {
             volumes.extend(volumes_on_node(cache, &change.key.name));
         } else if sync_changed(change) {
-            volumes.extend(change.after::<ReplicatedVolume>().map(|it| &**it));
+            volumes.extend(change.after::<ReplicatedVolume>().map(|volume| &**volume));
         }
         let replica_nodes =
-            volumes.into_iter().flat_map(|it| &it.spec.copies).map(|it| &*it.node_name);
+            volumes.into_iter().flat_map(|volume| &volume.spec.copies).map(|copy| &*copy.node_name);
         let pod =
             change.after::<Pod>().filter(|pod| pod.terminating() && !pod.spec.claims.is_empty());
         let nodes = replica_nodes.chain(pod.map(|pod| &*pod.node));
@@ -79,11 +81,11 @@ impl Controller for FailoverController {
             } else {
                 continue;
             };
-            let why =
+            let message =
                 format!("Node {node} {cause}, and all volumes of the pod are in sync elsewhere");
             plan.push_with_event(
                 pod.remove(),
-                object.notice(COMPONENT, Severity::Normal, "FailedOver", why),
+                object.notice(COMPONENT, Severity::Normal, "FailedOver", message),
             );
         }
         plan
@@ -92,7 +94,7 @@ impl Controller for FailoverController {
 
 /// Whether a node has been dead long enough for its replicated volumes to fail over.
 pub(crate) fn is_given_up(cache: &Cache, node: &str) -> bool {
-    cache.judgement(node).is_some_and(|it| it.given_up)
+    cache.judgement(node).is_some_and(|judgement| judgement.given_up)
 }
 
 /// Whether a node cannot close a replicated volume, nor therefore the other volumes of its pods.
@@ -111,9 +113,10 @@ fn key_of(node: &str) -> ObjectKey {
     ObjectKey::new(Node::RESOURCE, "", node)
 }
 
+/// Whether a pod has PVCs, and each is a replicated volume with an available replica on another node.
 fn can_fail_over(cache: &Cache, pod: &Pod) -> bool {
     let volumes = claims_of(cache, pod).filter_map(|claim| record_of(cache, claim.bound(cache)?));
-    let open = volumes
-        .filter(|volume| available_replicas(cache, volume).any(|it| it.node_name != *pod.node));
-    !pod.spec.claims.is_empty() && open.count() == pod.spec.claims.len()
+    let movable = volumes
+        .filter(|volume| available_replicas(cache, volume).any(|copy| copy.node_name != *pod.node));
+    !pod.spec.claims.is_empty() && movable.count() == pod.spec.claims.len()
 }

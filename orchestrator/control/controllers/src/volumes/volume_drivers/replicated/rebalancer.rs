@@ -1,9 +1,10 @@
 //! Volume replica rebalancer: spreads replicas over new or recovered zones and machines.
 //!
-//! Only one replica in the cluster moves at a time, and only while no replica is being rebuilt. A move must either spread the volume over
-//! more zones, or keep the number of zones and go to a machine with at least two fewer replicas. Every move is thus an improvement, so
-//! rebalancing terminates. The replica on the node of the volume's pod is never moved. If a pod has several volumes, their replicas move
-//! only to gain a zone, because the pod needs them on the same node.
+//! Only one replica in the cluster moves at a time, and only while no replica is being rebuilt. A move must either
+//! spread the volume over more zones, or keep the number of zones and go to a machine with at least two fewer replicas.
+//! Every move is thus an improvement, so rebalancing terminates. The replica on the node of the volume's pod is never
+//! moved. If a pod has several volumes, their replicas move only to gain a zone, because the pod needs them on the same
+//! node.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -36,32 +37,34 @@ impl Controller for ReplicaRebalancer {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let shape = |it: &ReplicatedVolume| (it.spec.copies.len(), is_at_rest(cache, it));
-        let [before, after] =
-            [change.before::<ReplicatedVolume>(), change.after()].map(|it| it.map(|it| shape(it)));
-        let matters = before != after
+        let [before, after] = [change.before::<ReplicatedVolume>(), change.after()]
+            .map(|side| side.map(|volume| (volume.spec.copies.len(), is_at_rest(cache, volume))));
+        let is_relevant = before != after
             || (placement_changed(change) && cache.all::<ReplicatedVolume>().next().is_some());
-        matters.then(family).into_iter().collect()
+        if is_relevant { vec![family()] } else { Vec::new() }
     }
 
     fn plan(&self, cache: &Cache, _: &ObjectKey, now: Now) -> Plan {
-        let all = || {
-            let objects = cache.of(&ReplicatedVolume::RESOURCE);
-            objects.filter_map(|it| Some((it, &**ReplicatedVolume::of(&it.view)?)))
-        };
         let mut plan = Plan::nothing();
-        if all().any(|(_, it)| list_rebuilds(cache, it).next().is_some() || has_surplus(cache, it))
-        {
+        let is_any_changing = list_volumes(cache).any(|(_, volume)| {
+            list_rebuilds(cache, volume).next().is_some() || has_surplus(cache, volume)
+        });
+        if is_any_changing {
             return plan;
         }
-        let targets = targets(cache, now, &mut plan);
-        let mut resting = all().filter(|(_, volume)| is_at_rest(cache, volume));
-        resting.find_map(|volume| find_move(cache, volume, &targets, now)).unwrap_or(plan)
+        let targets = list_targets(cache, now, &mut plan);
+        let mut at_rest = list_volumes(cache).filter(|(_, volume)| is_at_rest(cache, volume));
+        at_rest.find_map(|volume| find_move(cache, volume, &targets, now)).unwrap_or(plan)
     }
 
     fn scan_size(&self, cache: &Cache, _: &ObjectKey) -> usize {
         cache.nodes().len() + cache.all::<ReplicatedVolume>().count()
     }
+}
+
+fn list_volumes(cache: &Cache) -> impl Iterator<Item = (&Object, &ReplicatedVolume)> {
+    let objects = cache.of(&ReplicatedVolume::RESOURCE);
+    objects.filter_map(|object| Some((object, &**ReplicatedVolume::of(&object.view)?)))
 }
 
 /// Whether a volume has exactly its desired replicas, all in sync on available machines.
@@ -76,12 +79,13 @@ fn has_surplus(cache: &Cache, volume: &ReplicatedVolume) -> bool {
     available_replicas(cache, volume).count() > volume.spec.replicas as usize
 }
 
-/// The candidate machines with their replica counts, least loaded first.
-fn targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a NodeInfo)> {
+/// Lists the candidate machines with their replica counts, least loaded first. Requeues `plan` for when a machine that
+/// has recently become Ready is one too.
+fn list_targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a NodeInfo)> {
     let mut zones: BTreeMap<Option<&str>, Vec<(usize, &NodeInfo)>> = BTreeMap::new();
     for (_, node_info) in cache.nodes().all().filter(|(_, node_info)| node_info.open) {
-        match node_info.node.as_deref().and_then(|node| on_probation(node, now)) {
-            Some(rest) => plan.wake(rest),
+        match node_info.node.as_deref().and_then(|node| remaining_probation(node, now)) {
+            Some(remaining) => plan.wake(remaining),
             None => {
                 zones
                     .entry(node_info.label(ZONE))
@@ -90,16 +94,16 @@ fn targets<'a>(cache: &'a Cache, now: Now, plan: &mut Plan) -> Vec<(usize, &'a N
             }
         }
     }
-    let emptiest = zones.into_values().flat_map(|mut books| {
-        books.sort_by_key(|(copies, _)| *copies);
-        books.into_iter().take(CANDIDATES_PER_ZONE)
+    let emptiest = zones.into_values().flat_map(|mut nodes| {
+        nodes.sort_by_key(|(copies, _)| *copies);
+        nodes.into_iter().take(CANDIDATES_PER_ZONE)
     });
-    let mut all: Vec<_> = emptiest.collect();
-    all.sort_by_key(|(copies, _)| *copies);
-    all
+    let mut candidates: Vec<_> = emptiest.collect();
+    candidates.sort_by_key(|(copies, _)| *copies);
+    candidates
 }
 
-fn on_probation(node: &Node, now: Now) -> Option<Duration> {
+fn remaining_probation(node: &Node, now: Now) -> Option<Duration> {
     remaining_delay(PROBATION, condition::ready(node)?.last_transition_time.as_ref()?.0, now)
 }
 
@@ -110,31 +114,43 @@ fn find_move<'a>(
     targets: &[(usize, &NodeInfo)],
     now: Now,
 ) -> Option<Plan> {
-    let case = VolumeSync::new(cache, object, volume, now);
-    // A machine without a zone label counts as its own zone.
-    let zones = |from: &CopyOrder, to: &str| {
-        let others = volume.spec.members().filter(|it| it.id != from.id);
-        let nodes = others.map(|it| it.node_name.as_str()).chain([to]);
-        nodes.map(|node| zone(cache, node).ok_or(node)).collect::<BTreeSet<_>>().len()
-    };
-    let suits = |node: &str| case.wants.score(node, &[]).admits_pod;
-    let movable = volume.spec.members().filter(|it| !case.pinned.contains(&it.node_name.as_str()));
-    for from in movable {
-        let (before, source_load) =
-            (zones(from, &from.node_name), count_replicas(cache, &from.node_name));
-        for (copies, to) in targets.iter().filter(|(_, to)| volume.spec.copy_on(&to.name).is_none())
+    let sync = VolumeSync::new(cache, object, volume, now);
+    let constraints = &sync.constraints;
+    let movable =
+        volume.spec.members().filter(|copy| !sync.pinned.contains(&copy.node_name.as_str()));
+    for source in movable {
+        let zones_before = count_zones_after_move(cache, volume, source, &source.node_name);
+        let source_load = count_replicas(cache, &source.node_name);
+        for (target_load, target) in
+            targets.iter().filter(|(_, target)| volume.spec.copy_on(&target.name).is_none())
         {
-            let after = zones(from, &to.name);
-            let evens =
-                copies + 2 <= source_load && case.wants.siblings.is_empty() && suits(&to.name);
-            if (after > before || (after == before && evens))
-                && case.wants.allows(to)
-                && case.wants.spares_trash(&to.name)
+            let zones_after = count_zones_after_move(cache, volume, source, &target.name);
+            let evens_load = target_load + 2 <= source_load
+                && constraints.siblings.is_empty()
+                && constraints.score(&target.name, &[]).admits_pod;
+            let is_improvement =
+                zones_after > zones_before || (zones_after == zones_before && evens_load);
+            if is_improvement
+                && constraints.allows(target)
+                && constraints.spares_trash(&target.name)
             {
-                let why = format!("rebalancing away from {}", from.node_name);
-                return case.add(&to.name, Some(from.id), &why);
+                let cause = format!("rebalancing away from {}", source.node_name);
+                return sync.add(&target.name, Some(source.id), &cause);
             }
         }
     }
     None
+}
+
+/// Counts a volume's zones if the replica `moved` were on the node `target`. A machine without a zone label counts as
+/// its own zone.
+fn count_zones_after_move(
+    cache: &Cache,
+    volume: &ReplicatedVolume,
+    moved: &CopyOrder,
+    target: &str,
+) -> usize {
+    let others = volume.spec.members().filter(|copy| copy.id != moved.id);
+    let nodes = others.map(|copy| copy.node_name.as_str()).chain([target]);
+    nodes.map(|node| zone(cache, node).ok_or(node)).collect::<BTreeSet<_>>().len()
 }

@@ -1,8 +1,9 @@
-//! Replica controller for replicated volumes. Maintains the desired number of healthy replicas, and adds a replica on the node where the
-//! volume's pod must run.
+//! Replica controller for replicated volumes. Maintains the desired number of healthy replicas, and adds a replica on
+//! the node where the volume's pod must run.
 //!
-//! A replica *counts* unless it is unrecoverable or due for replacement: its machine has been down or drained too long, it is failing on an
-//! available machine, or the rebalancer chose it. Each reconcile performs the first action that applies:
+//! A replica *counts* unless it is unrecoverable or due for replacement: its machine has been down or drained too long,
+//! it is failing on an available machine, or the rebalancer chose it. Each reconcile performs the first action that
+//! applies:
 //!
 //! ```text
 //!   forget   drop the entry of an erased replica
@@ -12,8 +13,8 @@
 //!   trim     enough replicas count and are in sync: erase the lowest-ranked
 //! ```
 //!
-//! A replica that does not count is removed only by `trim`. It can therefore be kept if it recovers before its replacement has synced, and
-//! its machine is not chosen again for the replacement.
+//! A replica that does not count is removed only by `trim`. It can therefore be kept if it recovers before its
+//! replacement has synced, and its machine is not chosen again for the replacement.
 
 use std::time::Duration;
 
@@ -43,13 +44,15 @@ use crate::volumes::storage::Claim;
 use crate::volumes::volume_drivers::has_left;
 
 const COMPONENT: &str = "replica-controller";
-/// The annotation that marks a replica being moved: the ID of the replica to remove once its replacement gives the volume a surplus.
+/// The annotation that marks a replica being moved: the ID of the replica to remove once its replacement gives the
+/// volume a surplus.
 const MOVING: &str = "podium.dev/moving-copy";
 /// Maximum replicas per volume: three, plus two replacements.
 const COPIES_MAX: usize = 5;
 /// A stale replica on an available machine starts to resync within seconds. After this long it is considered faulty.
 const STUCK: Duration = Duration::from_secs(60);
-/// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands of machines may become suitable.
+/// Polling interval while no machine has space, a rebuild slot or capacity for the pod. Any of thousands of machines
+/// may become suitable.
 const RETRY_INTERVAL: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -75,10 +78,12 @@ impl Controller for ReplicaController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found = cache.get_with_object::<ReplicatedVolume>(key).filter(|(_, it)| !it.spec.erase);
-        found.map_or_else(Plan::nothing, |(object, it)| {
-            VolumeSync::new(cache, object, it, now).plan()
-        })
+        match cache.get_with_object::<ReplicatedVolume>(key) {
+            Some((object, volume)) if !volume.spec.erase => {
+                VolumeSync::new(cache, object, volume, now).plan()
+            }
+            Some(_) | None => Plan::nothing(),
+        }
     }
 
     /// Serializes plans, so that each placement sees all earlier ones.
@@ -101,48 +106,58 @@ pub(super) struct VolumeSync<'a> {
     cache: &'a Cache,
     object: &'a Object,
     volume: &'a ReplicatedVolume,
-    pub(super) wants: PlacementConstraints<'a>,
+    pub(super) constraints: PlacementConstraints<'a>,
     now: Now,
     /// The nodes whose replicas are in use or about to be.
     pub(super) pinned: Vec<&'a str>,
     /// The node on which a pod needs a replica.
-    needed: Option<&'a str>,
+    pod_node: Option<&'a str>,
 }
 
 impl<'a> VolumeSync<'a> {
+    /// Finds the nodes on which the volume's replicas must stay, and the node on which its pod needs one.
     pub(super) fn new(
         cache: &'a Cache,
         object: &'a Object,
         volume: &'a ReplicatedVolume,
         now: Now,
     ) -> Self {
-        let wants = PlacementConstraints::for_volume(cache, volume);
-        let bound = wants.pods.iter().filter(|pod| pod.bound()).map(|pod| &*pod.node);
-        let mut pinned: Vec<&str> = bound.filter(|node| is_node_available(cache, node)).collect();
-        let needed = pinned.first().copied().or_else(|| candidate_node(cache, wants.pods.first()?));
-        let unbound = claim_of(cache, volume).filter(|claim| claim.phase != "Bound");
-        let writer = volume.writer().filter(|_| volume.status.serving);
-        pinned.extend(needed);
-        pinned.extend(unbound.and_then(|claim| claim.provisioning.node.as_deref()));
-        pinned.extend(
-            writer.map(|it| it.node_name.as_str()).filter(|it| is_node_available(cache, it)),
-        );
+        let constraints = PlacementConstraints::for_volume(cache, volume);
+        let pod_nodes = constraints.pods.iter().filter(|pod| pod.bound()).map(|pod| &*pod.node);
+        let mut pinned: Vec<&str> =
+            pod_nodes.filter(|node| is_node_available(cache, node)).collect();
+        let pod_node =
+            pinned.first().copied().or_else(|| candidate_node(cache, constraints.pods.first()?));
+        pinned.extend(pod_node);
+        if let Some(claim) = claim_of(cache, volume)
+            && claim.phase != "Bound"
+        {
+            pinned.extend(claim.provisioning.node.as_deref());
+        }
+        if let Some(primary) = volume.writer()
+            && volume.status.serving
+            && is_node_available(cache, &primary.node_name)
+        {
+            pinned.push(&primary.node_name);
+        }
         let snapshots = waiting_allotments(cache, name_of(volume));
-        pinned.extend(snapshots.map(|(_, it)| it.spec.node_name.as_str()));
-        Self { cache, object, volume, wants, now, pinned, needed }
+        pinned.extend(snapshots.map(|(_, snapshot)| snapshot.spec.node_name.as_str()));
+        Self { cache, object, volume, constraints, now, pinned, pod_node }
     }
 
+    /// Plans the first action that applies, in the order of the module's documentation.
     fn plan(&self) -> Plan {
-        let (cache, volume, mut plan) = (self.cache, self.volume, Plan::nothing());
-        if let Some(step) = self.forget() {
+        let Self { cache, volume, .. } = *self;
+        if let Some(step) = self.forget_erased() {
             return Plan::of(vec![step]);
         }
         // Nothing can be rebuilt without a source, and an administrator may recover from any of the replicas.
         if available_replicas(cache, volume).next().is_none() {
-            return plan;
+            return Plan::nothing();
         }
-        // Clear `acceptedLoss`, or it would apply again the next time the in-sync replica is lost, despite newer writes.
-        if volume.spec.accepted_loss.is_some_and(|it| it.epoch == volume.status.epoch) {
+        // Clear `acceptedLoss`, or it would apply again the next time the in-sync replica is lost, despite newer
+        // writes.
+        if volume.spec.accepted_loss.is_some_and(|loss| loss.epoch == volume.status.epoch) {
             return Plan::of(vec![
                 self.object.patch(None, json!({"spec": {"acceptedLoss": null}})),
             ]);
@@ -150,138 +165,175 @@ impl<'a> VolumeSync<'a> {
         if let Some(copy) = volume.spec.members().find(|copy| self.has_no_data(copy)) {
             return self.erase(copy, "it holds no data");
         }
-        if self.wants.pods.iter().any(|pod| is_unschedulable(pod)) {
-            plan.wake(RETRY_INTERVAL);
+        // The plan if no replica is added or erased.
+        let mut idle = Plan::nothing();
+        if self.constraints.pods.iter().any(|pod| is_unschedulable(pod)) {
+            idle.wake(RETRY_INTERVAL);
         }
-        let counting: Vec<&CopyOrder> =
-            volume.spec.members().filter(|copy| self.counts(copy, &mut plan)).collect();
-        let needed = self.needed.filter(|node| volume.spec.copy_on(node).is_none());
-        let next = match needed
-            .filter(|it| cache.nodes().named(it).is_some_and(|it| self.wants.allows(it)))
+        let counted: Vec<&CopyOrder> =
+            volume.spec.members().filter(|copy| self.is_counted(copy, &mut idle)).collect();
+        let node_without_replica = self.pod_node.filter(|node| volume.spec.copy_on(node).is_none());
+        let addition = if let Some(node) = node_without_replica
+            && cache.nodes().named(node).is_some_and(|node_info| self.constraints.allows(node_info))
         {
-            Some(node) => self.add(node, None, "a pod has to run there"),
-            None if counting.len() < volume.spec.replicas as usize => self.replace(&counting),
-            None => {
-                if needed.is_some() {
-                    plan.wake(RETRY_INTERVAL);
-                }
-                return self.trim(&counting).unwrap_or(plan);
+            self.add(node, None, "a pod has to run there")
+        } else if counted.len() < volume.spec.replicas as usize {
+            self.replace(&counted)
+        } else {
+            if node_without_replica.is_some() {
+                idle.wake(RETRY_INTERVAL);
             }
+            return self.trim(&counted).unwrap_or(idle);
         };
-        next.unwrap_or_else(|| {
-            plan.wake(RETRY_INTERVAL);
-            plan
+        addition.unwrap_or_else(|| {
+            idle.wake(RETRY_INTERVAL);
+            idle
         })
     }
 
-    /// Removes erased replicas from the volume's spec. The primary's entry is kept, because removing it would terminate the volume's pods.
-    fn forget(&self) -> Option<Step> {
+    /// Removes erased replicas from the volume's spec. The primary's entry is kept, because removing it would terminate
+    /// the volume's pods.
+    fn forget_erased(&self) -> Option<Step> {
         let ReplicatedVolume { spec, status, .. } = self.volume;
-        let is_over = |copy: &CopyOrder| {
+        let is_gone = |copy: &CopyOrder| {
             let is_erased = status.copy(copy.id).phase == Some(AllotmentPhase::Erased);
             copy.erase
                 && (has_left(self.cache, &copy.node_name)
                     || (is_erased && status.writer != Some(copy.id)))
         };
-        let kept: Vec<&CopyOrder> = spec.copies.iter().filter(|it| !is_over(it)).collect();
+        let kept: Vec<&CopyOrder> = spec.copies.iter().filter(|copy| !is_gone(copy)).collect();
         (kept.len() < spec.copies.len())
             .then(|| self.object.patch(None, json!({"spec": {"copies": kept}})))
     }
 
     fn has_no_data(&self, copy: &CopyOrder) -> bool {
-        let (cache, node) = (self.cache, &copy.node_name);
+        let node = &copy.node_name;
         let was_filled =
             self.volume.status.copy(copy.id).was_in_sync || self.volume.is_in_sync(copy.id);
         CopyStanding::of(self.volume, copy) == CopyStanding::Lost
-            || has_left(cache, node)
-            || (!was_filled && !is_node_available(cache, node))
+            || has_left(self.cache, node)
+            || (!was_filled && !is_node_available(self.cache, node))
     }
 
     /// Whether a replica counts towards the desired number. Requeues `plan` for when it will stop counting.
-    fn counts(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
+    fn is_counted(&self, copy: &CopyOrder, plan: &mut Plan) -> bool {
         let Some(node) = self.cache.node(&copy.node_name) else { return false };
         let status = self.volume.status.copy(copy.id);
-        let policy = self.wants.class.and_then(|it| Policy::parse(it).ok()).unwrap_or_default();
-        let mut lasts = |limit: Duration, since: Option<Timestamp>| {
-            let rest = since.and_then(|since| remaining_delay(limit, since, self.now));
-            rest.into_iter().for_each(|rest| plan.wake(rest));
-            rest.is_some()
-        };
-        let changed =
-            condition::ready(node).and_then(|it| Some(it.last_transition_time.as_ref()?.0));
-        let stale = status.lag.since.as_ref().map(|it| it.0);
+        // Provisioning rejects invalid parameters, so only a deleted or recreated class leads to the default policy.
+        let policy =
+            self.constraints.class.and_then(|class| Policy::parse(class).ok()).unwrap_or_default();
+        let readiness_changed_at =
+            condition::ready(node).and_then(|ready| Some(ready.last_transition_time.as_ref()?.0));
+        let stale_since = status.lag.since.as_ref().map(|time| time.0);
         if !is_node_available(self.cache, &copy.node_name) {
-            // A dead node is tainted before it becomes NotReady. A flapping node counts as down since its replica went stale.
-            let away =
-                if filter::ready(node) { tainted(node, taint::UNREACHABLE) } else { changed };
-            let limit =
+            // A dead node is tainted before it becomes NotReady. A flapping node counts as down since its replica went
+            // stale.
+            let unavailable_since = if filter::ready(node) {
+                find_taint_time(node, taint::UNREACHABLE)
+            } else {
+                readiness_changed_at
+            };
+            let down_since = stale_since.into_iter().chain(unavailable_since).min();
+            let period =
                 policy.rebuild_after.max(crate::machines::node_health::eviction_delay(self.cache));
-            return lasts(limit, stale.into_iter().chain(away).min());
+            return self.await_grace_period(period, down_since, plan);
         }
         let is_healthy = match CopyStanding::of(self.volume, copy) {
             CopyStanding::InSync | CopyStanding::Syncing => true,
             CopyStanding::New => status.message.is_empty(),
-            CopyStanding::Stale => status.snapshot.is_some() || lasts(STUCK, stale.max(changed)),
+            CopyStanding::Stale => {
+                status.snapshot.is_some()
+                    || self.await_grace_period(STUCK, stale_since.max(readiness_changed_at), plan)
+            }
             CopyStanding::Refused | CopyStanding::Lost | CopyStanding::Erasing => false,
         };
         if !is_healthy || self.pinned.contains(&copy.node_name.as_str()) {
             return is_healthy;
         }
-        let drained = tainted(node, taint::UNSCHEDULABLE).filter(|_| !is_being_upgraded(node));
-        self.moving() != Some(copy.id)
-            && drained.is_none_or(|since| lasts(policy.rebuild_after, Some(since)))
+        if self.moving() == Some(copy.id) {
+            return false;
+        }
+        let cordoned_at = find_taint_time(node, taint::UNSCHEDULABLE);
+        cordoned_at.is_none()
+            || is_being_upgraded(node)
+            || self.await_grace_period(policy.rebuild_after, cordoned_at, plan)
+    }
+
+    /// Returns whether a `period` that began at `since` is still running, and if so requeues `plan` for its end.
+    fn await_grace_period(
+        &self,
+        period: Duration,
+        since: Option<Timestamp>,
+        plan: &mut Plan,
+    ) -> bool {
+        let Some(remaining) = since.and_then(|since| remaining_delay(period, since, self.now))
+        else {
+            return false;
+        };
+        plan.wake(remaining);
+        true
     }
 
     fn moving(&self) -> Option<CopyId> {
         self.volume.metadata.annotations.as_ref()?.get(MOVING)?.parse().ok()
     }
 
-    fn replace(&self, counting: &[&CopyOrder]) -> Option<Plan> {
-        let others: Vec<&str> = counting.iter().map(|it| it.node_name.as_str()).collect();
-        let node =
-            self.wants.choose_node(&others, |node| self.volume.spec.copy_on(node).is_none())?;
+    fn replace(&self, counted: &[&CopyOrder]) -> Option<Plan> {
+        let others: Vec<&str> = counted.iter().map(|copy| copy.node_name.as_str()).collect();
+        let node = self
+            .constraints
+            .choose_node(&others, |node| self.volume.spec.copy_on(node).is_none())?;
         self.add(node, None, "the volume has too few healthy copies")
     }
 
     /// Adds a replica on `node` if the limits allow. The replica `instead` is removed once the new one is in sync.
-    pub(super) fn add(&self, node: &str, instead: Option<CopyId>, why: &str) -> Option<Plan> {
+    pub(super) fn add(&self, node: &str, instead: Option<CopyId>, cause: &str) -> Option<Plan> {
         let spec = &self.volume.spec;
         if spec.members().count() >= COPIES_MAX || !may_rebuild(self.cache, self.volume, node) {
             return None;
         }
         let id = spec.last_copy.checked_add(1)?;
-        let (node_name, disk) = (node.to_owned(), self.wants.disk.to_owned());
+        let disk = self.constraints.disk.to_owned();
         let mut copies = spec.copies.clone();
-        copies.push(CopyOrder { id, node_name, disk, erase: false });
+        copies.push(CopyOrder { id, node_name: node.to_owned(), disk, erase: false });
         let mut patch = json!({"spec": {"copies": copies, "lastCopy": id}});
         if let Some(instead) = instead {
             patch["metadata"] = json!({"annotations": {MOVING: instead.to_string()}});
         }
-        Some(self.patch_with_event(patch, "CopyAdded", format!("Creating a copy on {node}: {why}")))
+        Some(self.patch_with_event(
+            patch,
+            "CopyAdded",
+            format!("Creating a copy on {node}: {cause}"),
+        ))
     }
 
-    fn trim(&self, counting: &[&CopyOrder]) -> Option<Plan> {
-        let (volume, wanted) = (self.volume, self.volume.spec.replicas as usize);
-        let counts = |copy: &&CopyOrder| counting.iter().any(|it| it.id == copy.id);
-        let good: Vec<&str> = available_replicas(self.cache, volume)
-            .filter(counts)
-            .map(|it| it.node_name.as_str())
+    /// Erases the least valuable replica that is not pinned, if enough of the `counted` ones are in sync without it.
+    fn trim(&self, counted: &[&CopyOrder]) -> Option<Plan> {
+        let spec = &self.volume.spec;
+        let healthy_nodes: Vec<&str> = available_replicas(self.cache, self.volume)
+            .filter(|copy| counted.iter().any(|other| other.id == copy.id))
+            .map(|copy| copy.node_name.as_str())
             .collect();
-        let is_spare = |copy: &&CopyOrder| {
+        let surplus = spec.members().filter(|copy| {
+            let healthy_others =
+                healthy_nodes.iter().filter(|node| **node != copy.node_name).count();
+            !self.pinned.contains(&copy.node_name.as_str())
+                && healthy_others >= spec.replicas as usize
+        });
+        let worst = surplus.min_by_key(|copy| {
             let node = copy.node_name.as_str();
-            !self.pinned.contains(&node) && good.iter().filter(|it| **it != node).count() >= wanted
-        };
-        let merit = |copy: &&CopyOrder| {
-            let node = copy.node_name.as_str();
-            (good.contains(&node), self.wants.score(node, &good), copy.id)
-        };
-        let worst = volume.spec.members().filter(is_spare).min_by_key(merit)?;
+            (healthy_nodes.contains(&node), self.constraints.score(node, &healthy_nodes), copy.id)
+        })?;
         Some(self.erase(worst, "enough other copies are in sync"))
     }
 
-    fn erase(&self, copy: &CopyOrder, why: &str) -> Plan {
+    /// Marks a replica for erasure. If that removes the last surplus replica, it also ends a move.
+    fn erase(&self, copy: &CopyOrder, cause: &str) -> Plan {
         let spec = &self.volume.spec;
-        let mark = |it: &CopyOrder| CopyOrder { erase: it.erase || it.id == copy.id, ..it.clone() };
+        let mark = |other: &CopyOrder| CopyOrder {
+            erase: other.erase || other.id == copy.id,
+            ..other.clone()
+        };
         let mut patch =
             json!({"spec": {"copies": spec.copies.iter().map(mark).collect::<Vec<_>>()}});
         if self.moving().is_some() && spec.members().count() <= spec.replicas as usize + 1 {
@@ -290,14 +342,14 @@ impl<'a> VolumeSync<'a> {
         self.patch_with_event(
             patch,
             "CopyErased",
-            format!("Erasing the copy on {}: {why}", copy.node_name),
+            format!("Erasing the copy on {}: {cause}", copy.node_name),
         )
     }
 
     /// Patches the volume and emits the Event on its PVC, where users look.
     fn patch_with_event(&self, patch: Value, reason: &str, message: String) -> Plan {
         let claim =
-            claim_of(self.cache, self.volume).and_then(|it| self.cache.object(&it.head.key));
+            claim_of(self.cache, self.volume).and_then(|claim| self.cache.object(&claim.head.key));
         let notice =
             claim.unwrap_or(self.object).notice(COMPONENT, Severity::Normal, reason, message);
         let mut plan = Plan::nothing();
@@ -307,39 +359,51 @@ impl<'a> VolumeSync<'a> {
 }
 
 /// The time at which a taint was added to a node.
-fn tainted(node: &Node, key: &str) -> Option<Timestamp> {
-    let its = taint::all(node).filter(|taint| taint.key == key);
-    its.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min()
+fn find_taint_time(node: &Node, key: &str) -> Option<Timestamp> {
+    let taints = taint::all(node).filter(|taint| taint.key == key);
+    taints.filter_map(|taint| Some(taint.time_added.as_ref()?.0)).min()
 }
 
 /// Whether a pod is unschedulable and has no nominated node.
 fn is_unschedulable(pod: &Pod) -> bool {
-    let refusal = pod.refusal.as_ref().filter(|_| !pod.bound());
-    refusal.is_some_and(|it| it.reason == "Unschedulable" && it.nominated.is_none())
+    !pod.bound()
+        && pod
+            .refusal
+            .as_ref()
+            .is_some_and(|refusal| refusal.reason == "Unschedulable" && refusal.nominated.is_none())
 }
 
-/// The node where an unschedulable pod would fit if its volumes had replicas there, preferring the one that has most of them. All of the
-/// pod's volumes get the same result.
+/// The node where an unschedulable pod would fit if its volumes had replicas there, preferring the one that has most of
+/// them. All of the pod's volumes get the same result.
 fn candidate_node<'a>(cache: &'a Cache, pod: &'a Pod) -> Option<&'a str> {
     if !is_unschedulable(pod) {
         return None;
     }
     let volumes: Vec<_> = volumes_of_pod(cache, pod)
-        .map(|it| (it, PlacementConstraints::for_volume(cache, it)))
+        .map(|volume| (volume, PlacementConstraints::for_volume(cache, volume)))
         .collect();
-    let worth = |node_info: &NodeInfo| {
-        let each =
-            volumes.iter().map(|(volume, wants)| match volume.spec.copy_on(&node_info.name) {
-                None => wants.allows(node_info).then_some(0),
-                Some(copy) if copy.erase || !volume.status.copy(copy.id).message.is_empty() => None,
-                Some(copy) => Some(1 + usize::from(volume.is_in_sync(copy.id))),
-            });
-        each.sum::<Option<usize>>()
-    };
-    let fitting = scheduler::feasible_nodes_ignoring_replicas(cache, pod).into_iter();
-    let best = fitting
-        .filter_map(|node_info| Some((worth(node_info)?, &*node_info.name)))
-        .rev()
-        .max_by_key(|it| it.0);
-    best.map(|(_, name)| name)
+    let feasible = scheduler::feasible_nodes_ignoring_replicas(cache, pod).into_iter();
+    let scored = feasible.filter_map(|node_info| {
+        let scores = volumes
+            .iter()
+            .map(|(volume, constraints)| score_replica_on(node_info, volume, constraints));
+        Some((scores.sum::<Option<usize>>()?, &*node_info.name))
+    });
+    // Reversed, so that the first node wins ties.
+    scored.rev().max_by_key(|(score, _)| *score).map(|(_, name)| name)
+}
+
+/// Scores a node for one volume: 2 with an in-sync replica, 1 with another usable one, and 0 if it may get one. `None`
+/// if it cannot have a usable replica.
+fn score_replica_on(
+    node_info: &NodeInfo,
+    volume: &ReplicatedVolume,
+    constraints: &PlacementConstraints<'_>,
+) -> Option<usize> {
+    match volume.spec.copy_on(&node_info.name) {
+        None => constraints.allows(node_info).then_some(0),
+        Some(copy) if copy.erase || !volume.status.copy(copy.id).message.is_empty() => None,
+        Some(copy) if volume.is_in_sync(copy.id) => Some(2),
+        Some(_) => Some(1),
+    }
 }
