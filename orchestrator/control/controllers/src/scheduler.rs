@@ -1,7 +1,8 @@
 //! Pod scheduler (the counterpart of kube-scheduler).
 //!
-//! One scheduling cycle places all pending pods, by priority and then age, and accounts for each placement as it goes. Pods with identical
-//! requirements share a queue: results for the first apply to the rest, and once one does not fit, the rest are not tried.
+//! One scheduling cycle places all pending pods, by priority and then age, and accounts for each placement as it goes.
+//! Pods with identical requirements share a queue: results for the first apply to the rest, and once one does not fit,
+//! the rest are not tried.
 //!
 //! ```text
 //!   pending pod ─► filters, each with its reason ─► scores ─► best node ─► Bind
@@ -11,13 +12,13 @@
 //!        set PodScheduled=False and emit one Event, if the message is new
 //! ```
 //!
-//! The only state between cycles is the cache's node accounting and each pod's progress with [`extenders`]. A relevant pod or node change
-//! ([`Controller::keys_for`]) triggers a new cycle, which sees all bindings of the previous one.
+//! The only state between cycles is the cache's node accounting and each pod's progress with [`extenders`]. A relevant
+//! pod or node change ([`Controller::keys_for`]) triggers a new cycle, which sees all bindings of the previous one.
 //!
-//! `cycle` runs the cycle, and `candidates` holds the nodes and their reservations. `pod_group` picks the best node: by a full scan, with
-//! `node_ranking` for many pods, or with `node_sampling` in a large cluster. `filter`, `node_affinity`, `topology_spread`,
-//! `inter_pod_affinity`, `volume_binding` and `score` filter and score nodes. `fair_share` orders tenants, `preemption` selects victims,
-//! and `unschedulable` reports failures.
+//! `cycle` runs the cycle, and `candidates` holds the nodes and their reservations. `pod_group` picks the best node: by
+//! a full scan, with `node_ranking` for many pods, or with `node_sampling` in a large cluster. `filter`,
+//! `node_affinity`, `topology_spread`, `inter_pod_affinity`, `volume_binding` and `score` filter and score nodes.
+//! `fair_share` orders tenants, `preemption` selects victims, and `unschedulable` reports failures.
 //!
 //! Each `schedulerName` served here has a `profile`. Other schedulers' pods are ignored.
 
@@ -74,7 +75,7 @@ impl Controller for Scheduler {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let matters = if change.key.resource == resources::PODS {
+        let is_relevant = if change.key.resource == resources::PODS {
             pod_changed(change)
         } else if change.key.resource == resources::NODES {
             node_changed(change)
@@ -87,12 +88,12 @@ impl Controller for Scheduler {
             .contains(&change.key.resource)
                 || crate::workloads::resource_claim::is_kind(&change.key.resource)
         };
-        let pending = (matters && cache.waiting().next().is_some())
+        let may_place_pods = (is_relevant && cache.waiting().next().is_some())
             || volume_binding::may_unblock_pods(cache, change);
         // A pod with extender state may have been deleted.
-        let is_case = !cache.cases.0.is_empty()
-            && change.sides().any(|it| cache.cases.0.contains_key(it.uid()));
-        if pending || is_case { vec![Self::key()] } else { Vec::new() }
+        let has_extender_state = !cache.cases.0.is_empty()
+            && change.sides().any(|object| cache.cases.0.contains_key(object.uid()));
+        if may_place_pods || has_extender_state { vec![Self::key()] } else { Vec::new() }
     }
 
     fn keys_for_answer(&self) -> Vec<ObjectKey> {
@@ -104,10 +105,13 @@ impl Controller for Scheduler {
     }
 }
 
-/// The node that the scheduler would choose for another copy of this pod. `None` for bin-packing profiles and pods that need extenders.
+/// The node that the scheduler would choose for another copy of this pod. `None` for bin-packing profiles and pods that
+/// need extenders.
 pub(crate) fn next_node<'a>(cache: &'a Cache, pod: &'a Pod) -> Option<&'a NodeInfo> {
-    profile::Profile::of(cache, &pod.spec)
-        .filter(|it| !it.packs && it.extender_chain(&pod.spec).is_none())?;
+    let profile = profile::Profile::of(cache, &pod.spec)?;
+    if profile.packs || profile.extender_chain(&pod.spec).is_some() {
+        return None;
+    }
     let candidates = candidates::Candidates::new(cache);
     let node =
         pod_group::PodGroup::new(&candidates, &pod.pod_class, &pod.spec).scan(&candidates)?;
@@ -133,19 +137,21 @@ pub(crate) fn feasible_nodes_ignoring_replicas<'a>(
     let candidates = candidates::Candidates::new(cache);
     let mut group = pod_group::PodGroup::new(&candidates, &pod.pod_class, &pod.spec);
     group.volumes.ignore_replicas();
-    let fitting = (0..candidates.nodes.len()).filter(|it| group.score(&candidates, *it).is_some());
+    let fitting =
+        (0..candidates.nodes.len()).filter(|node| group.score(&candidates, *node).is_some());
     fitting.map(|node| candidates.nodes[node].node_info).collect()
 }
 
 /// Whether a change involves a pending pod, or alters a bound pod's resource usage or topology spread.
 fn pod_changed(change: &Change) -> bool {
-    let taken = |pod: &Pod| {
+    let placement = |pod: &Pod| {
         let state = (pod.finished(), pod.terminating());
         pod.bound().then(|| (pod.node.clone(), state, pod.pod_class.clone(), pod.spec.clone()))
     };
-    let (before, after) = (change.before::<Pod>(), change.after::<Pod>());
+    let before = change.before::<Pod>();
+    let after = change.after::<Pod>();
     after.is_some_and(|pod| pod.active() && !pod.bound())
-        || before.and_then(|pod| taken(pod)) != after.and_then(|pod| taken(pod))
+        || before.and_then(|pod| placement(pod)) != after.and_then(|pod| placement(pod))
 }
 
 /// Whether a Node change affects any filter. Many status updates do not.

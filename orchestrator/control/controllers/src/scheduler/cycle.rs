@@ -29,14 +29,15 @@ use crate::pod::{Pod, PodClass, Spec, Unschedulable};
 
 mod extender_pods;
 
-use extender_pods::ExtenderState;
+use extender_pods::{ExtenderState, Submission};
 
-/// Maximum placements, and maximum failure reports, per cycle, so that the first pods are bound promptly. These writes trigger another
-/// cycle for the rest.
+/// Maximum placements, and maximum failure reports, per cycle, so that the first pods are bound promptly. These writes
+/// trigger another cycle for the rest.
 const BATCH: usize = 1000;
 
-/// The most nodes and pods that a cycle examines once it has made progress: a few milliseconds of work. Work on pods that stay
-/// unschedulable is not counted, or they could limit each cycle to one placement. If the uncounted work is larger, it becomes the limit.
+/// The most nodes and pods that a cycle examines once it has made progress: a few milliseconds of work. Work on pods
+/// that stay unschedulable is not counted, or they could limit each cycle to one placement. If the uncounted work is
+/// larger, it becomes the limit.
 const MAX_EXAMINED: usize = 100_000;
 
 /// The queue sort key: highest priority, then the tenant with the smallest share, then the oldest pod.
@@ -44,7 +45,7 @@ type QueueOrder<'a> = (Reverse<i32>, Option<i128>, &'a (Timestamp, Arc<ObjectKey
 
 /// Runs one scheduling cycle over all pending pods.
 pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
-    let mut pass = SchedulingCycle {
+    let mut cycle = SchedulingCycle {
         candidates: Candidates::new(cache),
         now,
         groups: BTreeMap::new(),
@@ -55,50 +56,53 @@ pub(super) fn plan(cache: &Cache, now: Now) -> Plan {
         reported: 0,
         plan: Plan::nothing(),
     };
-    pass.follow_cases();
+    cycle.advance_extender_pods();
     let mut queues: Vec<Queue<'_>> =
-        cache.waiting().filter_map(|line| Queue::new(cache, line)).collect();
-    let turns = queues.iter_mut().enumerate();
-    let mut turns: BinaryHeap<Reverse<(QueueOrder<'_>, usize)>> = turns
-        .filter_map(|(index, queue)| Some(Reverse((queue.turn(&pass.candidates.shares)?, index))))
+        cache.waiting().filter_map(|group| Queue::new(cache, group)).collect();
+    let mut next_queues: BinaryHeap<Reverse<(QueueOrder<'_>, usize)>> = queues
+        .iter_mut()
+        .enumerate()
+        .filter_map(|(index, queue)| Some(Reverse((queue.order(&cycle.candidates.shares)?, index))))
         .collect();
+    // The nodes and pods that were examined for queues that made no progress.
     let mut wasted = 0;
-    while let Some(Reverse((turn, index))) = turns.pop() {
-        let (done, asked) = (pass.done(), pass.candidates.examined());
-        let is_over_budget = asked - wasted >= MAX_EXAMINED.max(wasted);
-        if done - pass.reported >= BATCH
-            || (done > 0 && (is_over_budget || pass.preemption.is_spent()))
+    while let Some(Reverse((order, index))) = next_queues.pop() {
+        let decisions = cycle.count_decisions();
+        let examined = cycle.candidates.examined();
+        let is_over_budget = examined - wasted >= MAX_EXAMINED.max(wasted);
+        if decisions - cycle.reported >= BATCH
+            || (decisions > 0 && (is_over_budget || cycle.preemption.has_reached_limit()))
         {
             break;
         }
         let queue = &mut queues[index];
-        let (_, _, (_, next_pod)) = turn;
+        let (_, _, (_, next_pod)) = order;
         let _blame = blame(next_pod);
         // The tenant's share may have grown through another of its queues.
-        let is_later = queue.turn(&pass.candidates.shares) > Some(turn);
-        if (is_later || pass.take(index, queue))
-            && let Some(turn) = queue.turn(&pass.candidates.shares)
+        let must_requeue = queue.order(&cycle.candidates.shares) > Some(order);
+        if (must_requeue || cycle.schedule_next(index, queue))
+            && let Some(order) = queue.order(&cycle.candidates.shares)
         {
-            turns.push(Reverse((turn, index)));
+            next_queues.push(Reverse((order, index)));
         } else {
-            pass.groups.remove(&index);
-            if pass.done() == done {
-                wasted += pass.candidates.examined() - asked;
+            cycle.groups.remove(&index);
+            if cycle.count_decisions() == decisions {
+                wasted += cycle.candidates.examined() - examined;
             }
         }
     }
-    pass.try_again();
+    cycle.retry_extender_pods();
     if planted_bugs::active(Bug::DoubleBind) {
-        pass.bind_again();
+        cycle.bind_again();
     }
-    pass.finish()
+    cycle.finish()
 }
 
 /// The remaining pods of one group of equivalent pending pods.
 struct Queue<'a> {
     pod_class: &'a Arc<PodClass>,
     spec: &'a Arc<Spec>,
-    line: &'a PodQueue,
+    pending: &'a PodQueue,
     /// The scheduler extenders that the pods need, if any.
     extender_chain: Option<ExtenderChain>,
     left: usize,
@@ -109,23 +113,23 @@ impl<'a> Queue<'a> {
     /// Creates the queue of a pod group. Returns `None` if the pods belong to another scheduler.
     fn new(
         cache: &Cache,
-        (pod_class, spec, line): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
+        (pod_class, spec, pending): (&'a Arc<PodClass>, &'a Arc<Spec>, &'a PodQueue),
     ) -> Option<Self> {
-        let _blame = line.pods().next().map(|(_, pod)| blame(&pod.key));
+        let _blame = pending.pods().next().map(|(_, pod)| blame(&pod.key));
         let extender_chain = Profile::of(cache, spec)?.extender_chain(spec);
         Some(Self {
             pod_class,
             spec,
-            line,
+            pending,
             extender_chain,
-            left: line.len(),
-            pods: line.pods().peekable(),
+            left: pending.len(),
+            pods: pending.pods().peekable(),
         })
     }
 
-    fn turn(&mut self, shares: &FairShares<'_>) -> Option<QueueOrder<'a>> {
-        let (turn, _) = *self.pods.peek()?;
-        Some((Reverse(self.spec.priority), shares.of(&self.pod_class.namespace), turn))
+    fn order(&mut self, shares: &FairShares<'_>) -> Option<QueueOrder<'a>> {
+        let (age, _) = *self.pods.peek()?;
+        Some((Reverse(self.spec.priority), shares.of(&self.pod_class.namespace), age))
     }
 }
 
@@ -147,12 +151,13 @@ struct SchedulingCycle<'a> {
 
 impl<'a> SchedulingCycle<'a> {
     /// The number of placements and steps so far.
-    fn done(&self) -> usize {
+    fn count_decisions(&self) -> usize {
         self.placed.len() + self.plan.steps.len() + self.candidates.devices.count()
     }
 
-    /// Places the queue's next pod or preempts for it. Otherwise marks all remaining pods unschedulable and returns `false`.
-    fn take(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
+    /// Places the queue's next pod or preempts for it. Otherwise marks all remaining pods unschedulable and returns
+    /// `false`.
+    fn schedule_next(&mut self, index: usize, queue: &mut Queue<'a>) -> bool {
         if queue.spec.gated {
             let message = "Scheduling is blocked due to non-empty scheduling gates".to_owned();
             self.mark_unschedulable(
@@ -161,13 +166,15 @@ impl<'a> SchedulingCycle<'a> {
             );
             return false;
         }
-        if let Some(continues) =
-            queue.extender_chain.clone().and_then(|it| self.take_for_extenders(queue, &it))
-        {
-            return continues;
+        if let Some(chain) = queue.extender_chain.clone() {
+            match self.submit_to_extenders(queue, &chain) {
+                Submission::NextPod => return true,
+                Submission::QueueWaits => return false,
+                Submission::NoFeasibleNode => {}
+            }
         }
         let is_tenant = self.candidates.shares.of(&queue.pod_class.namespace).is_some();
-        if let Some(refusal) = self.refusals.get(queue.spec).filter(|_| !is_tenant).cloned() {
+        if !is_tenant && let Some(refusal) = self.refusals.get(queue.spec).cloned() {
             self.mark_unschedulable(queue, &refusal);
             return false;
         }
@@ -188,12 +195,12 @@ impl<'a> SchedulingCycle<'a> {
         if group.devices.is_undecided.get() {
             return false;
         }
-        let next = queue.pods.peek().map(|(_, pod)| *pod);
-        let room = next.and_then(|pod| self.preemption.preempt(candidates, group, pod));
-        if let Some((pod, room)) = next.zip(room) {
+        let next_pod = queue.pods.peek().map(|(_, pod)| *pod);
+        let preemption = next_pod.and_then(|pod| self.preemption.preempt(candidates, group, pod));
+        if let Some((pod, preemption)) = next_pod.zip(preemption) {
             queue.left -= 1;
             queue.pods.next();
-            self.nominate(pod, &room);
+            self.nominate(pod, &preemption);
             return true;
         }
         let message = group.refusal(candidates);
@@ -211,6 +218,8 @@ impl<'a> SchedulingCycle<'a> {
         false
     }
 
+    /// Reserves a node for a pod. The pod is bound in this cycle if its volumes and devices are ready, and otherwise
+    /// they are prepared first.
     fn place(&mut self, pod: &'a Arc<Pod>, node: usize) {
         let volumes = Volumes::new(self.candidates.cache, &pod.key.namespace, &pod.spec);
         let claims = Claims::new(&self.candidates, &pod.key.namespace, &pod.spec);
@@ -255,34 +264,42 @@ impl<'a> SchedulingCycle<'a> {
     }
 
     /// Preempts the victims, and reserves their capacity for this pod.
-    fn nominate(&mut self, pod: &'a Pod, room: &PreemptionCandidate<'_>) {
-        self.reserve(pod, room.node);
-        let (cache, node) =
-            (self.candidates.cache, &self.candidates.nodes[room.node].node_info.name);
-        for victim in &room.victims {
+    fn nominate(&mut self, pod: &'a Pod, preemption: &PreemptionCandidate<'_>) {
+        self.reserve(pod, preemption.node);
+        let cache = self.candidates.cache;
+        let node = &self.candidates.nodes[preemption.node].node_info.name;
+        for victim in &preemption.victims {
             // Identify the preemptor by UID: the victim's owner may not be allowed to see its name.
-            let mut why = format!("Preempted by pod {} on node {node}", pod.metadata.uid);
+            let mut victim_message =
+                format!("Preempted by pod {} on node {node}", pod.metadata.uid);
             if victim.spec.priority == pod.spec.priority {
-                why.push_str(": this namespace uses more than its fair share of the cluster");
+                victim_message
+                    .push_str(": this namespace uses more than its fair share of the cluster");
             }
             self.candidates.shares.take_from(victim);
-            self.plan.steps.extend(victim.mark_disrupted("PreemptionByScheduler", &why, self.now));
+            self.plan.steps.extend(victim.mark_disrupted(
+                "PreemptionByScheduler",
+                &victim_message,
+                self.now,
+            ));
             let evict =
                 Step::Evict { pod: (*victim.key).clone(), uid: victim.metadata.uid.to_string() };
-            let of = Some(StepRef { step: self.plan.push(evict), place: 0 });
-            let whom = if victim.key.namespace == pod.key.namespace {
+            let eviction = Some(StepRef { step: self.plan.push(evict), place: 0 });
+            let victim_name = if victim.key.namespace == pod.key.namespace {
                 &*victim.key.name
             } else {
                 &*victim.metadata.uid
             };
-            let what =
-                format!("Evicted pod {whom} of priority {} from node {node}", victim.spec.priority);
+            let preemptor_message = format!(
+                "Evicted pod {victim_name} of priority {} from node {node}",
+                victim.spec.priority
+            );
             for (reported, reason, message) in
-                [(*victim, "Preempted", why), (pod, "Preempting", what)]
+                [(*victim, "Preempted", victim_message), (pod, "Preempting", preemptor_message)]
             {
                 let Some(object) = cache.object(&reported.key) else { continue };
                 let notice = object.notice(NAME, Severity::Normal, reason, message);
-                self.plan.reports.push(Report { notice, of });
+                self.plan.reports.push(Report { notice, of: eviction });
             }
         }
         let refusal = Unschedulable {
@@ -293,9 +310,10 @@ impl<'a> SchedulingCycle<'a> {
         self.plan.steps.extend(unschedulable::set_unschedulable(pod, &refusal, self.now));
     }
 
-    /// Reports the failure on each remaining pod, once per new message. Pods beyond the batch limit follow in the next cycle.
+    /// Reports the failure on each remaining pod, once per new message. Pods beyond the batch limit follow in the next
+    /// cycle.
     fn mark_unschedulable(&mut self, queue: &mut Queue<'a>, refusal: &Unschedulable) {
-        if self.reported >= BATCH || queue.line.all_report(refusal) {
+        if self.reported >= BATCH || queue.pending.all_report(refusal) {
             return;
         }
         for (_, pod) in queue.pods.by_ref() {

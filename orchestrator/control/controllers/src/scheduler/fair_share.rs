@@ -1,9 +1,9 @@
 //! Fair sharing between tenants by Dominant Resource Fairness (Ghodsi et al., NSDI 2011).
 //!
-//! A tenant is a namespace with a weight. Its share is its largest fraction of any cluster resource, divided by the weight. At equal
-//! priority, pods of the tenant with the smallest share are scheduled first. They may preempt another tenant's pods only if that tenant's
-//! share would afterwards still be at least as large as their own, so two tenants never preempt each other in turn. Namespaces without a
-//! weight do not take part.
+//! A tenant is a namespace with a weight. Its share is its largest fraction of any cluster resource, divided by the
+//! weight. At equal priority, pods of the tenant with the smallest share are scheduled first. They may preempt another
+//! tenant's pods only if that tenant's share would afterwards still be at least as large as their own, so two tenants
+//! never preempt each other in turn. Namespaces without a weight do not take part.
 
 use std::collections::BTreeMap;
 
@@ -16,8 +16,8 @@ use crate::cache::Cache;
 use crate::pod::Pod;
 use crate::workload::annotation;
 
-/// The fixed-point share of a tenant of weight 1 that uses the whole cluster. It is precise enough for one millicore among 10,000 nodes at
-/// the maximum weight.
+/// The fixed-point share of a tenant of weight 1 that uses the whole cluster. It is precise enough for one millicore
+/// among 10,000 nodes at the maximum weight.
 const WHOLE: i128 = 1 << 60;
 
 /// The resource usage of each tenant (a namespace with a fair-share weight), including the current cycle's decisions.
@@ -33,30 +33,32 @@ struct Tenant {
 }
 
 impl<'a> FairShares<'a> {
+    /// Reads the tenants' weights and usage. The result has no tenants unless one of them has pending pods.
     pub(super) fn new(cache: &'a Cache) -> Self {
-        let weight =
-            |it: &Namespace| annotation(&it.metadata, WEIGHT)?.parse().ok().filter(|it| *it > 0);
-        let mut waiting: Vec<&str> = cache.waiting().map(|(it, ..)| &*it.namespace).collect();
+        let mut waiting: Vec<&str> =
+            cache.waiting().map(|(pod_class, ..)| &*pod_class.namespace).collect();
         waiting.dedup();
         let mut waiting = waiting.into_iter().filter_map(|name| cache.named::<Namespace>("", name));
         let mut shares = Self::default();
-        if !waiting.any(|namespace| weight(namespace).is_some()) {
+        if !waiting.any(|namespace| read_weight(namespace).is_some()) {
             return shares;
         }
         for (key, namespace) in cache.all::<Namespace>() {
-            let Some(weight) = weight(namespace) else { continue };
+            let Some(weight) = read_weight(namespace) else { continue };
             let held = cache.nodes().usage_of(&key.name).cloned().unwrap_or_default();
             shares.tenants.insert(&key.name, Tenant { weight, held });
         }
-        let ready =
-            cache.nodes().all().filter(|(_, it)| it.node.as_deref().is_some_and(filter::ready));
+        let ready = cache
+            .nodes()
+            .all()
+            .filter(|(_, node_info)| node_info.node.as_deref().is_some_and(filter::ready));
         ready.for_each(|(_, node_info)| shares.offered.add(&node_info.allocatable));
         shares
     }
 
     /// A namespace's weighted dominant resource share, or `None` if it has no fair-share weight.
     pub(super) fn of(&self, namespace: &str) -> Option<i128> {
-        self.after(namespace, |_| {})
+        self.share_after(namespace, |_| {})
     }
 
     /// Adds a placed pod to its tenant's usage.
@@ -73,17 +75,26 @@ impl<'a> FairShares<'a> {
         }
     }
 
-    /// Whether `pod` may preempt `holder`, in addition to the victims in `others`, without its tenant's share exceeding that of the
-    /// holder's tenant.
+    /// Whether `pod` may preempt `holder`, in addition to the victims in `others`, without its tenant's share exceeding
+    /// that of the holder's tenant.
     pub(super) fn yields(&self, holder: &Pod, others: &[&Pod], pod: &Pod) -> bool {
-        let lender = &holder.key.namespace;
-        let going = others.iter().chain([&holder]).filter(|it| it.key.namespace == *lender);
-        let left = self.after(lender, |held| going.for_each(|it| held.release(&it.spec.needs)));
-        let claimed = self.after(&pod.key.namespace, |held| held.take(&pod.spec.needs));
-        claimed.is_some() && claimed <= left && claimed < self.of(lender)
+        let holder_namespace = &holder.key.namespace;
+        let victims = others
+            .iter()
+            .chain([&holder])
+            .filter(|victim| victim.key.namespace == *holder_namespace);
+        let holder_share_after = self.share_after(holder_namespace, |held| {
+            victims.for_each(|victim| held.release(&victim.spec.needs));
+        });
+        let pod_share_after =
+            self.share_after(&pod.key.namespace, |held| held.take(&pod.spec.needs));
+        pod_share_after.is_some()
+            && pod_share_after <= holder_share_after
+            && pod_share_after < self.of(holder_namespace)
     }
 
-    fn after(&self, namespace: &str, change: impl FnOnce(&mut Usage)) -> Option<i128> {
+    /// A tenant's share after a `change` to its usage.
+    fn share_after(&self, namespace: &str, change: impl FnOnce(&mut Usage)) -> Option<i128> {
         let tenant = self.tenants.get(namespace)?;
         let mut held = tenant.held.clone();
         change(&mut held);
@@ -93,4 +104,9 @@ impl<'a> FairShares<'a> {
         };
         amounts.filter_map(part).max().unwrap_or_default().checked_div(tenant.weight)
     }
+}
+
+/// A namespace without a valid, positive weight is not a tenant.
+fn read_weight(namespace: &Namespace) -> Option<i128> {
+    annotation(&namespace.metadata, WEIGHT)?.parse().ok().filter(|weight| *weight > 0)
 }

@@ -1,12 +1,13 @@
-//! Priority queue of candidate nodes for scheduling many identical pods. It finds the best node for each pod without scoring all nodes
-//! again.
+//! Priority queue of candidate nodes for scheduling many identical pods. It finds the best node for each pod without
+//! scoring all nodes again.
 //!
-//! A node's score has two parts. The base score falls when a pod is placed on that node. The topology spread score changes for thousands of
-//! nodes when their zone gets a pod, but it depends only on a node's [`NodeDomain`]s. Nodes with the same domains therefore share a bucket
-//! that is ordered by base score, and only the first node of each bucket must be compared.
+//! A node's score has two parts. The base score falls when a pod is placed on that node. The topology spread score
+//! changes for thousands of nodes when their zone gets a pod, but it depends only on a node's [`NodeDomain`]s. Nodes
+//! with the same domains therefore share a bucket that is ordered by base score, and only the first node of each bucket
+//! must be compared.
 //!
-//! Entries are updated lazily. Within a cycle scores only fall, so stored values are upper bounds: the top entry is re-evaluated, and
-//! reinserted if it changed. The result equals that of a full scan of the same candidates.
+//! Entries are updated lazily. Within a cycle scores only fall, so stored values are upper bounds: the top entry is
+//! re-evaluated, and reinserted if it changed. The result equals that of a full scan of the same candidates.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BinaryHeap};
@@ -30,11 +31,11 @@ impl NodeRanking {
         most: usize,
     ) -> Self {
         let mut shortlist = Self(BTreeMap::new());
-        let mut standings = Vec::new();
+        let mut domains = Vec::new();
         let fitting = nodes.filter_map(|node| Some((node, group.base_score(candidates, node)?)));
-        for (node, worth) in fitting.take(most) {
-            group.locate(candidates, node, &mut standings);
-            shortlist.insert(&standings, (worth, Reverse(node)));
+        for (node, score) in fitting.take(most) {
+            group.locate(candidates, node, &mut domains);
+            shortlist.insert(&domains, (score, Reverse(node)));
         }
         shortlist
     }
@@ -43,10 +44,10 @@ impl NodeRanking {
         self.0.is_empty()
     }
 
-    fn insert(&mut self, standings: &[NodeDomain], entry: Entry) {
-        match self.0.get_mut(standings) {
+    fn insert(&mut self, domains: &[NodeDomain], entry: Entry) {
+        match self.0.get_mut(domains) {
             Some(bucket) => bucket.push(entry),
-            None => drop(self.0.insert(standings.to_vec(), BinaryHeap::from([entry]))),
+            None => drop(self.0.insert(domains.to_vec(), BinaryHeap::from([entry]))),
         }
     }
 
@@ -56,26 +57,26 @@ impl NodeRanking {
         group: &PodGroup<'_>,
         candidates: &Candidates<'_>,
     ) -> Option<usize> {
-        let mut now = Vec::new();
+        let mut current_domains = Vec::new();
         loop {
-            let firsts = self.0.iter().filter_map(|(standings, bucket)| {
-                let (worth, place) = *bucket.peek()?;
-                Some((worth.saturating_add(group.marks(standings)?), place, standings))
+            let bucket_leaders = self.0.iter().filter_map(|(domains, bucket)| {
+                let (score, node) = *bucket.peek()?;
+                Some((score.saturating_add(group.spread_score(domains)?), node, domains))
             });
-            let (_, Reverse(node), standings) = firsts.max()?;
-            group.locate(candidates, node, &mut now);
-            let worth = group.base_score(candidates, node);
-            let standings = standings.clone();
-            let bucket = self.0.get_mut(&standings)?;
-            if now == standings && worth == bucket.peek().map(|(worth, _)| *worth) {
+            let (_, Reverse(node), domains) = bucket_leaders.max()?;
+            group.locate(candidates, node, &mut current_domains);
+            let score = group.base_score(candidates, node);
+            let domains = domains.clone();
+            let bucket = self.0.get_mut(&domains)?;
+            if current_domains == domains && score == bucket.peek().map(|(score, _)| *score) {
                 return Some(node);
             }
             bucket.pop();
             if bucket.is_empty() {
-                self.0.remove(&standings);
+                self.0.remove(&domains);
             }
-            if let Some(worth) = worth {
-                self.insert(&now, (worth, Reverse(node)));
+            if let Some(score) = score {
+                self.insert(&current_domains, (score, Reverse(node)));
             }
         }
     }

@@ -1,7 +1,8 @@
 //! Node selection for a group of pending pods with identical requirements (an equivalence class).
 //!
-//! Invariant: node usage only grows within a cycle, so once one pod of a group is unschedulable, the rest are too. Placing other pods may
-//! later satisfy the group's spread constraint or affinity. Binding those pods triggers another cycle, which tries the group again.
+//! Invariant: node usage only grows within a cycle, so once one pod of a group is unschedulable, the rest are too.
+//! Placing other pods may later satisfy the group's spread constraint or affinity. Binding those pods triggers another
+//! cycle, which tries the group again.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -32,11 +33,11 @@ pub(super) struct PodGroup<'a> {
     /// The resources and ports that a node must have free.
     pub(super) needs: Cow<'a, PodRequests>,
     spreads: Vec<TopologySpread>,
-    company: InterPodAffinity<'a>,
+    pod_affinity: InterPodAffinity<'a>,
     pub(super) volumes: Volumes<'a>,
     pub(super) devices: Claims<'a>,
     /// The indexes of the candidate nodes to consider: a single node or all nodes.
-    pub(super) among: Range<usize>,
+    pub(super) node_range: Range<usize>,
     shortlist: Option<NodeRanking>,
     /// Whether the node ranking was built from a sample of the nodes.
     is_sampled: bool,
@@ -49,26 +50,31 @@ impl<'a> PodGroup<'a> {
         spec: &'a Arc<Spec>,
     ) -> Self {
         let profile = Profile::of(candidates.cache, spec).unwrap_or_default();
-        let only = node_sampling::pinned_node(candidates, spec);
-        let spreads =
-            topology_spread::of(candidates, pod_class, spec, !profile.packs && only.is_none());
-        let company = InterPodAffinity::new(candidates, pod_class, spec);
+        let pinned_node = node_sampling::pinned_node(candidates, spec);
+        let spreads = topology_spread::build(
+            candidates,
+            pod_class,
+            spec,
+            !profile.packs && pinned_node.is_none(),
+        );
+        let pod_affinity = InterPodAffinity::new(candidates, pod_class, spec);
         let volumes = Volumes::new(candidates.cache, &pod_class.namespace, spec);
         Self {
             spec,
             profile,
             needs: profile.needs(spec),
             spreads,
-            company,
+            pod_affinity,
             volumes,
             devices: Claims::new(candidates, &pod_class.namespace, spec),
-            among: only.map_or(0..candidates.nodes.len(), |node| node..node + 1),
+            node_range: pinned_node.map_or(0..candidates.nodes.len(), |node| node..node + 1),
             shortlist: None,
             is_sampled: false,
         }
     }
 
-    /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods, including this one.
+    /// The best node for the next pod, or `None` if it is unschedulable. `left` counts the group's remaining pods,
+    /// including this one.
     pub(super) fn choose(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
         let best = self.choose_by_score(candidates, left)?;
         if self.volumes.are_ready() {
@@ -81,38 +87,43 @@ impl<'a> PodGroup<'a> {
         Some(other.unwrap_or(best))
     }
 
+    /// Picks the best node in the cheapest way that is correct for the group: by a full scan, from a sample of a large
+    /// cluster, or from a ranking that the group's later pods reuse.
     fn choose_by_score(&mut self, candidates: &Candidates<'_>, left: usize) -> Option<usize> {
+        // After a provisioner has rejected a node, the others are tried in turn.
         if let Some(last) = self.volumes.rejected_node().and_then(|node| candidates.find(node)) {
             let mut in_turn = (last + 1..candidates.nodes.len()).chain(0..=last);
             return in_turn.find(|node| self.score(candidates, *node).is_some());
         }
         // A shortlist requires that no node's score can increase.
-        if self.company.attracts() || self.profile.packs || self.among.len() == 1 {
+        if self.pod_affinity.attracts() || self.profile.packs || self.node_range.len() == 1 {
             return self.scan(candidates);
         }
         if self.shortlist.is_none()
-            && let Some(size) =
-                node_sampling::size(candidates, left).filter(|_| !self.has_node_preferences())
+            && !self.has_node_preferences()
+            && let Some(size) = node_sampling::size(candidates, left)
         {
             let sample = NodeRanking::new(self, candidates, node_sampling::order(candidates), size);
             // An empty sample means that every node was checked.
             if sample.is_empty() {
                 return None;
             }
-            (self.shortlist, self.is_sampled) = (Some(sample), true);
+            self.shortlist = Some(sample);
+            self.is_sampled = true;
         }
         if self.is_sampled {
             if let Some(best) = self.best_listed(candidates) {
                 return Some(best);
             }
-            (self.shortlist, self.is_sampled) = (None, false);
+            self.shortlist = None;
+            self.is_sampled = false;
         }
         if self.shortlist.is_none() {
             if left < MIN_SHORTLIST_PODS {
                 return self.scan(candidates);
             }
             self.shortlist =
-                Some(NodeRanking::new(self, candidates, self.among.clone(), usize::MAX));
+                Some(NodeRanking::new(self, candidates, self.node_range.clone(), usize::MAX));
         }
         self.best_listed(candidates)
     }
@@ -127,22 +138,24 @@ impl<'a> PodGroup<'a> {
     /// Whether the pods have preferred node affinity. A sample could miss the few preferred nodes.
     fn has_node_preferences(&self) -> bool {
         let affinity = self.spec.affinity.node_affinity.as_ref();
-        affinity.is_some_and(|it| it.preferred_during_scheduling_ignored_during_execution.is_some())
+        affinity.is_some_and(|affinity| {
+            affinity.preferred_during_scheduling_ignored_during_execution.is_some()
+        })
     }
 
     /// Finds the best node by a full scan.
     pub(super) fn scan(&self, candidates: &Candidates<'_>) -> Option<usize> {
         let mut best: Option<(i64, usize)> = None;
-        let mut standings = Vec::new();
-        for node in self.among.clone() {
+        let mut domains = Vec::new();
+        for node in self.node_range.clone() {
             let Some(base_score) = self.base_score(candidates, node) else { continue };
             // The first node wins ties, so skip nodes that cannot win even with the best spread score.
             let at_least = best.map_or(i64::MIN, |(highest, _)| highest);
             if base_score.saturating_add(score::max_spread_score(&self.profile)) <= at_least {
                 continue;
             }
-            self.locate(candidates, node, &mut standings);
-            if let Some(spread_score) = self.marks(&standings)
+            self.locate(candidates, node, &mut domains);
+            if let Some(spread_score) = self.spread_score(&domains)
                 && base_score.saturating_add(spread_score) > at_least
             {
                 best = Some((base_score.saturating_add(spread_score), node));
@@ -153,9 +166,10 @@ impl<'a> PodGroup<'a> {
 
     /// A node's total score; `None` if it is infeasible.
     pub(super) fn score(&self, candidates: &Candidates<'_>, node: usize) -> Option<i64> {
-        let (base_score, mut standings) = (self.base_score(candidates, node)?, Vec::new());
-        self.locate(candidates, node, &mut standings);
-        Some(base_score.saturating_add(self.marks(&standings)?))
+        let base_score = self.base_score(candidates, node)?;
+        let mut domains = Vec::new();
+        self.locate(candidates, node, &mut domains);
+        Some(base_score.saturating_add(self.spread_score(&domains)?))
     }
 
     /// A node's score without topology spread; `None` if it is infeasible.
@@ -164,24 +178,24 @@ impl<'a> PodGroup<'a> {
         let candidate = &candidates.nodes[node];
         let fits = candidate.fits(&self.needs)
             && filter::by_node(self.spec, candidate.node_info).is_none()
-            && self.company.objection(candidate.node_info).is_none()
+            && self.pod_affinity.objection(candidate.node_info).is_none()
             && self.volumes.objection(candidates, node).is_none()
             && self.devices.objection(candidates, node).is_none();
         fits.then(|| {
             score::of_node(&self.profile, self.spec, candidate).saturating_add(
                 score::of_pod_affinity(
                     &self.profile,
-                    self.company.preference_score(candidate.node_info),
+                    self.pod_affinity.preference_score(candidate.node_info),
                 ),
             )
         })
     }
 
     /// Whether a node would be feasible if it had capacity.
-    pub(super) fn suits(&self, candidates: &Candidates<'_>, node: usize) -> bool {
+    pub(super) fn is_feasible_if_empty(&self, candidates: &Candidates<'_>, node: usize) -> bool {
         filter::by_node(self.spec, candidates.nodes[node].node_info).is_none()
             && self.volumes.objection(candidates, node).is_none()
-            && self.company.objection(candidates.nodes[node].node_info).is_none()
+            && self.pod_affinity.objection(candidates.nodes[node].node_info).is_none()
             && self.devices.objection(candidates, node).is_none()
     }
 
@@ -196,18 +210,17 @@ impl<'a> PodGroup<'a> {
     }
 
     /// The topology spread or inter-pod affinity failure for a node, if any.
-    fn by_neighbours(&self, candidates: &Candidates<'_>, node: usize) -> Option<&'static str> {
-        let objection =
-            |spread: &TopologySpread| spread.objection(spread.standing(candidates, node));
+    fn check_other_pods(&self, candidates: &Candidates<'_>, node: usize) -> Option<&'static str> {
+        let objection = |spread: &TopologySpread| spread.objection(spread.locate(candidates, node));
         self.spreads
             .iter()
             .find_map(objection)
-            .or_else(|| self.company.objection(candidates.nodes[node].node_info))
+            .or_else(|| self.pod_affinity.objection(candidates.nodes[node].node_info))
     }
 
     /// Whether the filter results hold for all pods with this spec, whatever their labels and namespace.
     pub(super) fn depends_only_on_spec(&self) -> bool {
-        self.company.allows_all()
+        self.pod_affinity.allows_all()
             && self.spec.claims.is_empty()
             && self.spec.resource_claims.is_empty()
             && self.spec.spread.iter().all(|spread| spread.when_unsatisfiable != "DoNotSchedule")
@@ -218,27 +231,27 @@ impl<'a> PodGroup<'a> {
         &self,
         candidates: &Candidates<'_>,
         node: usize,
-        standings: &mut Vec<NodeDomain>,
+        domains: &mut Vec<NodeDomain>,
     ) {
-        standings.clear();
-        standings.extend(self.spreads.iter().map(|spread| spread.standing(candidates, node)));
+        domains.clear();
+        domains.extend(self.spreads.iter().map(|spread| spread.locate(candidates, node)));
     }
 
     /// The topology spread score; `None` if a hard constraint is violated.
-    pub(super) fn marks(&self, standings: &[NodeDomain]) -> Option<i64> {
-        let spreads = || self.spreads.iter().zip(standings);
-        if spreads().any(|(spread, standing)| spread.objection(*standing).is_some()) {
+    pub(super) fn spread_score(&self, domains: &[NodeDomain]) -> Option<i64> {
+        let spreads = || self.spreads.iter().zip(domains);
+        if spreads().any(|(spread, domain)| spread.objection(*domain).is_some()) {
             return None;
         }
         Some(score::of_place(
             &self.profile,
-            spreads().map(|(spread, standing)| spread.marks(*standing)),
+            spreads().map(|(spread, domain)| spread.score(*domain)),
         ))
     }
 
     /// Records the placement of a pod of any group.
     pub(super) fn placed(&mut self, candidates: &Candidates<'a>, pod: &'a Pod, node: usize) {
-        self.company.arrived(pod, candidates.nodes[node].node_info);
+        self.pod_affinity.record_placement(pod, candidates.nodes[node].node_info);
         self.spreads.iter_mut().for_each(|spread| spread.placed(candidates, &pod.pod_class, node));
     }
 
@@ -261,29 +274,31 @@ impl<'a> PodGroup<'a> {
     /// Counts the infeasible nodes by reason.
     pub(super) fn reasons(&self, candidates: &Candidates<'_>) -> BTreeMap<Reason, usize> {
         let mut reasons: BTreeMap<Reason, usize> = BTreeMap::new();
-        candidates.count(self.among.len());
-        let others = candidates.nodes.len() - self.among.len();
-        reasons.extend((others > 0).then(|| (filter::UNWANTED.into(), others)));
-        let mut note = |why: &str| match reasons.get_mut(why) {
+        candidates.count(self.node_range.len());
+        let out_of_range = candidates.nodes.len() - self.node_range.len();
+        if out_of_range > 0 {
+            reasons.insert(filter::UNWANTED.into(), out_of_range);
+        }
+        let mut count = |reason: &str| match reasons.get_mut(reason) {
             Some(nodes) => *nodes += 1,
-            None => drop(reasons.insert(why.to_owned().into(), 1)),
+            None => drop(reasons.insert(reason.to_owned().into(), 1)),
         };
-        let wants = filter::PodRequirements::of(&self.needs);
-        for node in self.among.clone() {
+        let requirements = filter::PodRequirements::of(&self.needs);
+        for node in self.node_range.clone() {
             let candidate = &candidates.nodes[node];
             let by_node = filter::by_node(self.spec, candidate.node_info);
             let by_volumes = || self.volumes.objection(candidates, node).map(Reason::from);
-            if let Some(why) = by_node.or_else(by_volumes) {
-                note(&why);
+            if let Some(reason) = by_node.or_else(by_volumes) {
+                count(&reason);
                 continue;
             }
-            let mut by_room = wants.unmet(candidate).peekable();
-            if by_room.peek().is_some() {
-                by_room.for_each(&mut note);
-            } else if let Some(why) = self.by_neighbours(candidates, node) {
-                note(why);
-            } else if let Some(why) = self.devices.objection(candidates, node) {
-                note(&why);
+            let mut by_resources = requirements.unmet(candidate).peekable();
+            if by_resources.peek().is_some() {
+                by_resources.for_each(&mut count);
+            } else if let Some(reason) = self.check_other_pods(candidates, node) {
+                count(reason);
+            } else if let Some(reason) = self.devices.objection(candidates, node) {
+                count(&reason);
             }
         }
         reasons

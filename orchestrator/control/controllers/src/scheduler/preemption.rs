@@ -1,10 +1,11 @@
-//! Pod preemption: evicts lower-priority pods, or equal-priority pods of a tenant above its fair share, to fit an unschedulable pod.
+//! Pod preemption: evicts lower-priority pods, or equal-priority pods of a tenant above its fair share, to fit an
+//! unschedulable pod.
 //!
-//! The scheduler chooses the node whose most important victim has the lowest priority; on a tie, the node with the fewest victims.
-//! Terminating pods count as gone, so repeating the search evicts no more pods.
+//! The scheduler chooses the node whose most important victim has the lowest priority; on a tie, the node with the
+//! fewest victims. Terminating pods count as gone, so repeating the search evicts no more pods.
 //!
-//! PodDisruptionBudgets are never violated (Kubernetes violates them as a last resort). Pods are preempted only for resources and host
-//! ports, not for affinity or topology spread.
+//! PodDisruptionBudgets are never violated (Kubernetes violates them as a last resort). Pods are preempted only for
+//! resources and host ports, not for affinity or topology spread.
 
 use std::cmp::Reverse;
 use std::collections::BTreeSet;
@@ -25,7 +26,7 @@ const MAX_FAILED_SEARCHES: usize = 64;
 /// The preemption state of one scheduling cycle.
 #[derive(Default)]
 pub(super) struct Preemption<'a> {
-    allowance: EvictionBudget<'a>,
+    budget: EvictionBudget<'a>,
     evicted: BTreeSet<&'a ObjectKey>,
     searches: usize,
     failed_searches: usize,
@@ -40,7 +41,7 @@ pub(super) struct PreemptionCandidate<'a> {
 
 impl<'a> Preemption<'a> {
     /// Whether the cycle has reached its search limit.
-    pub(super) fn is_spent(&self) -> bool {
+    pub(super) fn has_reached_limit(&self) -> bool {
         self.searches >= MAX_SEARCHES
     }
 
@@ -51,34 +52,47 @@ impl<'a> Preemption<'a> {
         group: &PodGroup<'_>,
         pod: &Pod,
     ) -> Option<PreemptionCandidate<'a>> {
-        let has_lesser = outranks(pod, candidates.cache.nodes().lowest_priority()?);
+        let outranks_some_pod = outranks(pod, candidates.cache.nodes().lowest_priority()?);
         let is_tenant = candidates.shares.of(&pod.key.namespace).is_some();
-        if !pod.spec.preempts || !(has_lesser || is_tenant) {
+        if !pod.spec.preempts || !(outranks_some_pod || is_tenant) {
             return None;
         }
-        let on = |node| {
-            group.suits(candidates, node).then(|| self.victims_on(candidates, node, pod, group))?
+        let try_node = |node| {
+            group
+                .is_feasible_if_empty(candidates, node)
+                .then(|| self.victims_on(candidates, node, pod, group))?
         };
-        let nominated = pod.refusal.as_ref().and_then(|it| candidates.find(it.nominated.as_ref()?));
-        if let Some(room) = nominated.and_then(on).filter(|room| room.victims.is_empty()) {
-            return Some(room);
+        // An earlier cycle may have evicted enough pods already.
+        let nominated =
+            pod.refusal.as_ref().and_then(|refusal| candidates.find(refusal.nominated.as_ref()?));
+        if let Some(choice) =
+            nominated.and_then(try_node).filter(|choice| choice.victims.is_empty())
+        {
+            return Some(choice);
         }
-        let harm = |room: &PreemptionCandidate<'_>| {
-            (room.victims.first().map(|it| victim_order(candidates, it)), room.victims.len())
+        let cost = |choice: &PreemptionCandidate<'_>| {
+            (
+                choice.victims.first().map(|victim| victim_order(candidates, victim)),
+                choice.victims.len(),
+            )
         };
-        let nodes =
-            if self.failed_searches < MAX_FAILED_SEARCHES { group.among.clone() } else { 0..0 };
+        let nodes = if self.failed_searches < MAX_FAILED_SEARCHES {
+            group.node_range.clone()
+        } else {
+            0..0
+        };
         candidates.count(nodes.len());
-        let Some(mut room) = nodes.filter_map(on).min_by_key(harm) else {
+        let Some(mut choice) = nodes.filter_map(try_node).min_by_key(cost) else {
             self.failed_searches += 1;
             return None;
         };
         self.searches += 1;
-        room.victims.retain(|victim| self.allowance.take(candidates.cache, victim).is_ok());
-        self.evicted.extend(room.victims.iter().map(|victim| &*victim.key));
-        Some(room)
+        choice.victims.retain(|victim| self.budget.take(candidates.cache, victim).is_ok());
+        self.evicted.extend(choice.victims.iter().map(|victim| &*victim.key));
+        Some(choice)
     }
 
+    /// Finds a minimal set of victims whose eviction lets `pod` fit on a node, within the disruption budgets.
     fn victims_on(
         &self,
         candidates: &Candidates<'a>,
@@ -86,33 +100,30 @@ impl<'a> Preemption<'a> {
         pod: &Pod,
         group: &PodGroup<'_>,
     ) -> Option<PreemptionCandidate<'a>> {
-        let (mut candidate, mut allowance) =
-            (candidates.nodes[node].clone(), self.allowance.clone());
-        let shares = &candidates.shares;
-        let is_tenant = |it: &Pod| shares.of(&it.key.namespace).is_some();
-        let is_rival = |it: &Pod| {
-            let are_equals =
-                it.spec.priority == pod.spec.priority && is_tenant(it) && is_tenant(pod);
-            are_equals && it.is_movable() && !planted_bugs::active(Bug::KeepWhatWasLent)
-        };
-        let there = candidate.node_info.pods().filter(|it| !it.finished());
-        let lesser = there.filter(|it| outranks(pod, it.spec.priority) || is_rival(it));
-        let (ending, mut holders): (Vec<&Pod>, Vec<&Pod>) = lesser
-            .map(|it| &**it)
-            .partition(|it| it.terminating() || self.evicted.contains(&*it.key));
-        holders.sort_by_cached_key(|it| {
-            (victim_order(candidates, it), it.ready(), Reverse(it.metadata.created))
+        let mut candidate = candidates.nodes[node].clone();
+        let mut budget = self.budget.clone();
+        let preemptible = candidate.node_info.pods().map(|other| &**other).filter(|other| {
+            !other.finished()
+                && (outranks(pod, other.spec.priority)
+                    || is_fair_share_rival(candidates, pod, other))
+        });
+        let (leaving, mut running): (Vec<&Pod>, Vec<&Pod>) = preemptible
+            .partition(|other| other.terminating() || self.evicted.contains(&*other.key));
+        running.sort_by_cached_key(|other| {
+            (victim_order(candidates, other), other.ready(), Reverse(other.metadata.created))
         });
         let mut victims = Vec::new();
-        for holder in holders {
-            let yields =
-                outranks(pod, holder.spec.priority) || shares.yields(holder, &victims, pod);
-            if yields && allowance.take(candidates.cache, holder).is_ok() {
-                victims.push(holder);
+        for other in running {
+            let may_preempt = outranks(pod, other.spec.priority)
+                || candidates.shares.yields(other, &victims, pod);
+            if may_preempt && budget.take(candidates.cache, other).is_ok() {
+                victims.push(other);
             }
         }
-        ending.iter().chain(&victims).for_each(|it| candidate.usage_mut().release(&it.spec.needs));
-        let mut removed: Vec<&Pod> = ending.iter().chain(&victims).copied().collect();
+        let mut removed: Vec<&Pod> = leaving.iter().chain(&victims).copied().collect();
+        for other in &removed {
+            candidate.usage_mut().release(&other.spec.needs);
+        }
         if !candidate.fits(&group.needs) || !group.is_spread_without(candidates, node, &removed) {
             return None;
         }
@@ -121,16 +132,26 @@ impl<'a> Preemption<'a> {
         victims.retain(|victim| {
             candidate.usage_mut().take(&victim.spec.needs);
             removed.retain(|other| other.key != victim.key);
-            let goes = !candidate.fits(&group.needs)
+            let must_evict = !candidate.fits(&group.needs)
                 || !group.is_spread_without(candidates, node, &removed);
-            if goes {
+            if must_evict {
                 removed.push(victim);
                 candidate.usage_mut().release(&victim.spec.needs);
             }
-            goes
+            must_evict
         });
         Some(PreemptionCandidate { node, victims })
     }
+}
+
+/// Whether fair sharing may let `pod` preempt `other`: both belong to tenants and have the same priority.
+fn is_fair_share_rival(candidates: &Candidates<'_>, pod: &Pod, other: &Pod) -> bool {
+    let is_tenant = |pod: &Pod| candidates.shares.of(&pod.key.namespace).is_some();
+    other.spec.priority == pod.spec.priority
+        && is_tenant(other)
+        && is_tenant(pod)
+        && other.is_movable()
+        && !planted_bugs::active(Bug::KeepWhatWasLent)
 }
 
 /// The victim order: lowest priority first, then the largest tenant share.

@@ -1,10 +1,10 @@
 //! Pod topology spread constraints (the counterpart of kube-scheduler's PodTopologySpread plugin).
 //!
-//! A [`TopologySpread`] counts the matching pods in each topology domain. A hard constraint excludes domains that would exceed `maxSkew`; a
-//! soft one only scores. Workloads without constraints are spread softly over nodes and zones.
+//! A [`TopologySpread`] counts the matching pods in each topology domain. A hard constraint excludes domains that would
+//! exceed `maxSkew`; a soft one only scores. Workloads without constraints are spread softly over nodes and zones.
 //!
-//! The result for a node depends only on its [`NodeDomain`], so it is computed once for each distinct value instead of once for each node.
-//! Within a cycle, pod counts only grow.
+//! The result for a node depends only on its [`NodeDomain`], so it is computed once for each distinct value instead of
+//! once for each node. Within a cycle, pod counts only grow.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -21,9 +21,12 @@ use crate::cache::{Domain, Domains, HOSTNAME, ZONE};
 use crate::pod::{Pod, PodClass, Spec};
 use crate::selector::{is_empty, selects};
 
-/// The node count above which a topology domain is tracked by identity instead of by pod count. Otherwise each placement would reclassify
-/// all of its nodes.
+/// The node count above which a topology domain is tracked by identity instead of by pod count. Otherwise each
+/// placement would reclassify all of its nodes.
 const LARGE_DOMAIN: usize = 16;
+/// The positions of the two labels in [`crate::cache::NodeInfo::places`].
+const HOSTNAME_INDEX: usize = 0;
+const ZONE_INDEX: usize = 1;
 
 /// The pods that a constraint counts.
 #[derive(Debug, Clone)]
@@ -37,8 +40,9 @@ enum SpreadSelector {
 impl SpreadSelector {
     fn includes(&self, pod_class: &PodClass) -> bool {
         match self {
-            Self::Owned(like) => {
-                like.controller == pod_class.controller && like.namespace == pod_class.namespace
+            Self::Owned(selector) => {
+                selector.controller == pod_class.controller
+                    && selector.namespace == pod_class.namespace
             }
             Self::Selected { namespace, selector } => {
                 pod_class.namespace == *namespace
@@ -72,7 +76,7 @@ pub(super) enum NodeDomain {
 
 /// One spread constraint with its matching pod counts per domain.
 pub(super) struct TopologySpread {
-    like: SpreadSelector,
+    selector: SpreadSelector,
     topology: Topology,
     /// Marks the excluded candidates; empty if there are none.
     uncounted: Vec<bool>,
@@ -81,7 +85,7 @@ pub(super) struct TopologySpread {
     /// Matching pods per domain.
     pods: Vec<u32>,
     /// Histogram: the number of domains with each pod count.
-    sizes: BTreeMap<usize, usize>,
+    histogram: BTreeMap<usize, usize>,
     /// `maxSkew`; `None` for a soft constraint.
     max_skew: Option<i64>,
     /// `minDomains`: with fewer domains, the global minimum is zero.
@@ -89,9 +93,9 @@ pub(super) struct TopologySpread {
     counts_itself: bool,
 }
 
-/// Builds a pod's explicit spread constraints. If it has none and `spread_anyway` is set, builds the default constraints that spread a
-/// workload's pods.
-pub(super) fn of(
+/// Builds a pod's explicit spread constraints. If it has none and `spread_anyway` is set, builds the default
+/// constraints that spread a workload's pods.
+pub(super) fn build(
     candidates: &Candidates<'_>,
     pod_class: &Arc<PodClass>,
     spec: &Spec,
@@ -101,46 +105,52 @@ pub(super) fn of(
         if pod_class.controller().is_none() || !spread_anyway {
             return Vec::new();
         }
-        let by = |place| TopologySpread {
+        let spread_over = |label_index| TopologySpread {
             counts_itself: true,
             ..TopologySpread::new(
                 SpreadSelector::Owned(Arc::clone(pod_class)),
-                Topology::Known(place),
+                Topology::Known(label_index),
             )
         };
-        return [by(0), by(1)].map(|spread| spread.counted(candidates)).into();
+        return [spread_over(HOSTNAME_INDEX), spread_over(ZONE_INDEX)]
+            .map(|spread| spread.with_counts(candidates))
+            .into();
     }
     let constraints = spec.spread.iter();
-    constraints.map(|constraint| constrained(candidates, pod_class, spec, constraint)).collect()
+    constraints
+        .map(|constraint| build_constraint(candidates, pod_class, spec, constraint))
+        .collect()
 }
 
-fn constrained(
+/// Builds the state of one of a pod's `topologySpreadConstraints`, with the current pod counts.
+fn build_constraint(
     candidates: &Candidates<'_>,
     pod_class: &Arc<PodClass>,
     spec: &Spec,
     constraint: &TopologySpreadConstraint,
 ) -> TopologySpread {
     let selector = with_label_keys(constraint, pod_class);
-    let like = SpreadSelector::Selected { namespace: Arc::clone(&pod_class.namespace), selector };
+    let selector =
+        SpreadSelector::Selected { namespace: Arc::clone(&pod_class.namespace), selector };
     let topology = match constraint.topology_key.as_str() {
-        HOSTNAME => Topology::Known(0),
-        ZONE => Topology::Known(1),
+        HOSTNAME => Topology::Known(HOSTNAME_INDEX),
+        ZONE => Topology::Known(ZONE_INDEX),
         key => {
             let mut domains = Domains::default();
             let labels = candidates.nodes.iter().map(|candidate| candidate.node_info.label(key));
-            Topology::Label(labels.map(|label| label.map(|it| domains.enter(it))).collect())
+            Topology::Label(labels.map(|label| label.map(|value| domains.enter(value))).collect())
         }
     };
     let min_domains = constraint.min_domains.and_then(|n| usize::try_from(n).ok());
     let is_hard = constraint.when_unsatisfiable == "DoNotSchedule";
     let spread = TopologySpread {
         uncounted: uncounted(candidates, spec, constraint),
-        counts_itself: like.includes(pod_class),
+        counts_itself: selector.includes(pod_class),
         min_domains: min_domains.unwrap_or_default(),
         max_skew: is_hard.then(|| i64::from(constraint.max_skew)),
-        ..TopologySpread::new(like, topology)
+        ..TopologySpread::new(selector, topology)
     };
-    spread.counted(candidates)
+    spread.with_counts(candidates)
 }
 
 /// The selector, narrowed to the pod's own values of the labels that the constraint names.
@@ -164,29 +174,30 @@ fn uncounted(
     spec: &Spec,
     constraint: &TopologySpreadConstraint,
 ) -> Vec<bool> {
-    let picky = !spec.node_selector.is_empty() || spec.affinity.node_affinity.is_some();
-    let by_affinity = picky && constraint.node_affinity_policy.as_deref() != Some("Ignore");
+    let selects_nodes = !spec.node_selector.is_empty() || spec.affinity.node_affinity.is_some();
+    let by_affinity = selects_nodes && constraint.node_affinity_policy.as_deref() != Some("Ignore");
     let by_taints = constraint.node_taints_policy.as_deref() == Some("Honor");
     if !by_affinity && !by_taints {
         return Vec::new();
     }
-    let books = candidates.nodes.iter().map(|candidate| candidate.node_info);
-    let is_out = books.map(|node_info| {
-        let wanted = node_info.node.as_ref().is_some_and(|node| node_affinity::wants(spec, node));
-        (by_affinity && !wanted) || (by_taints && filter::by_node(spec, node_info).is_some())
+    let nodes = candidates.nodes.iter().map(|candidate| candidate.node_info);
+    let is_excluded = nodes.map(|node_info| {
+        let is_selected =
+            node_info.node.as_ref().is_some_and(|node| node_affinity::wants(spec, node));
+        (by_affinity && !is_selected) || (by_taints && filter::by_node(spec, node_info).is_some())
     });
-    is_out.collect()
+    is_excluded.collect()
 }
 
 impl TopologySpread {
-    fn new(like: SpreadSelector, topology: Topology) -> Self {
+    fn new(selector: SpreadSelector, topology: Topology) -> Self {
         Self {
-            like,
+            selector,
             topology,
             uncounted: Vec::new(),
             nodes: Vec::new(),
             pods: Vec::new(),
-            sizes: BTreeMap::new(),
+            histogram: BTreeMap::new(),
             max_skew: None,
             min_domains: 0,
             counts_itself: false,
@@ -194,48 +205,53 @@ impl TopologySpread {
     }
 
     /// Counts the domains and their matching pods, including this cycle's placements.
-    fn counted(mut self, candidates: &Candidates<'_>) -> Self {
-        let most = match &self.topology {
-            Topology::Known(place) => candidates.cache.nodes().places()[*place].end(),
+    fn with_counts(mut self, candidates: &Candidates<'_>) -> Self {
+        let domain_slots = match &self.topology {
+            Topology::Known(label_index) => candidates.cache.nodes().places()[*label_index].end(),
             Topology::Label(domains) => domains.len(),
         };
-        self.pods = vec![0; most];
+        self.pods = vec![0; domain_slots];
         let domains = self.count_nodes(candidates);
-        let like = |pod_class: &PodClass| self.like.includes(pod_class);
+        let is_counted = |pod_class: &PodClass| self.selector.includes(pod_class);
         let cache = candidates.cache;
-        let mut pods: Vec<(usize, usize)> = candidates.placed(like).collect();
-        match &self.like {
+        let mut pods: Vec<(usize, usize)> = candidates.placed(is_counted).collect();
+        match &self.selector {
             SpreadSelector::Owned(pod_class) => {
                 let tallies = cache.tallies_of(&pod_class.namespace, &pod_class.controller);
                 pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
             SpreadSelector::Selected { namespace, selector } => {
                 let tallies = cache.tallies_with(namespace, selector.match_labels.as_ref());
-                let tallies = tallies.filter(|(pod_class, _)| like(pod_class));
+                let tallies = tallies.filter(|(pod_class, _)| is_counted(pod_class));
                 pods.extend(candidates.pod_locations(tallies.map(|(_, tally)| tally)));
             }
         }
         candidates.count(pods.len());
-        let mut peopled = Vec::new();
+        let mut occupied = Vec::new();
         for (node, pods) in pods {
             let Some(domain) = self.domain(candidates, node) else { continue };
-            let there = &mut self.pods[domain.index()];
-            peopled.extend((*there == 0).then_some(domain));
-            *there = there.saturating_add(pods as u32);
+            let count = &mut self.pods[domain.index()];
+            if *count == 0 {
+                occupied.push(domain);
+            }
+            *count = count.saturating_add(pods as u32);
         }
-        self.sizes.extend(Some((0, domains - peopled.len())).filter(|(_, empty)| *empty > 0));
-        for domain in peopled {
-            *self.sizes.entry(self.pods[domain.index()] as usize).or_default() += 1;
+        let empty_domains = domains - occupied.len();
+        if empty_domains > 0 {
+            self.histogram.insert(0, empty_domains);
+        }
+        for domain in occupied {
+            *self.histogram.entry(self.pods[domain.index()] as usize).or_default() += 1;
         }
         self
     }
 
     /// Counts the nodes per domain, unless the cache has the counts. Returns the number of non-empty domains.
     fn count_nodes(&mut self, candidates: &Candidates<'_>) -> usize {
-        if let Topology::Known(place) = self.topology
+        if let Topology::Known(label_index) = self.topology
             && self.uncounted.is_empty()
         {
-            return candidates.cache.nodes().places()[place].count();
+            return candidates.cache.nodes().places()[label_index].count();
         }
         candidates.count(candidates.nodes.len());
         let mut nodes = vec![0_u32; self.pods.len()];
@@ -248,8 +264,8 @@ impl TopologySpread {
 
     fn nodes_in(&self, candidates: &Candidates<'_>, domain: Domain) -> usize {
         match self.topology {
-            Topology::Known(place) if self.nodes.is_empty() => {
-                candidates.cache.nodes().places()[place].nodes(domain)
+            Topology::Known(label_index) if self.nodes.is_empty() => {
+                candidates.cache.nodes().places()[label_index].nodes(domain)
             }
             Topology::Known(_) | Topology::Label(_) => self.nodes[domain.index()] as usize,
         }
@@ -257,18 +273,18 @@ impl TopologySpread {
 
     fn label(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
         match &self.topology {
-            Topology::Known(place) => candidates.nodes[node].node_info.places[*place],
+            Topology::Known(label_index) => candidates.nodes[node].node_info.places[*label_index],
             Topology::Label(domains) => domains[node],
         }
     }
 
     fn domain(&self, candidates: &Candidates<'_>, node: usize) -> Option<Domain> {
-        let out = self.uncounted.get(node).is_some_and(|out| *out);
-        self.label(candidates, node).filter(|_| !out)
+        let is_excluded = self.uncounted.get(node) == Some(&true);
+        if is_excluded { None } else { self.label(candidates, node) }
     }
 
     /// A candidate node's topology domain, with the current pod counts.
-    pub(super) fn standing(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
+    pub(super) fn locate(&self, candidates: &Candidates<'_>, node: usize) -> NodeDomain {
         match self.domain(candidates, node) {
             Some(domain) if self.nodes_in(candidates, domain) > LARGE_DOMAIN => {
                 NodeDomain::In(domain)
@@ -279,30 +295,30 @@ impl TopologySpread {
         }
     }
 
-    /// Records a placement.
+    /// Records a placement. Its domain moves up by one in the histogram.
     pub(super) fn placed(
         &mut self,
         candidates: &Candidates<'_>,
         pod_class: &PodClass,
         node: usize,
     ) {
-        if !self.like.includes(pod_class) {
+        if !self.selector.includes(pod_class) {
             return;
         }
         let Some(domain) = self.domain(candidates, node) else { return };
         let pods = self.pods[domain.index()] as usize;
-        if let Some(domains) = self.sizes.get_mut(&pods) {
+        if let Some(domains) = self.histogram.get_mut(&pods) {
             *domains -= 1;
             if *domains == 0 {
-                self.sizes.remove(&pods);
+                self.histogram.remove(&pods);
             }
         }
         self.pods[domain.index()] = self.pods[domain.index()].saturating_add(1);
-        *self.sizes.entry(pods + 1).or_default() += 1;
+        *self.histogram.entry(pods + 1).or_default() += 1;
     }
 
-    fn matching_pods(&self, standing: NodeDomain) -> usize {
-        match standing {
+    fn matching_pods(&self, location: NodeDomain) -> usize {
+        match location {
             NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
             NodeDomain::In(domain) => self.pods[domain.index()] as usize,
             NodeDomain::With(pods) => pods,
@@ -310,16 +326,16 @@ impl TopologySpread {
     }
 
     /// The reason why the constraint rejects a node in this topology domain, if it does.
-    pub(super) fn objection(&self, standing: NodeDomain) -> Option<&'static str> {
+    pub(super) fn objection(&self, location: NodeDomain) -> Option<&'static str> {
         let max_skew = self.max_skew?;
-        if standing == NodeDomain::Unlabelled {
+        if location == NodeDomain::Unlabelled {
             return Some(NodeRejection::SpreadLabel.template());
         }
-        let domains: usize = self.sizes.values().sum();
-        let emptiest = if domains < self.min_domains { None } else { self.sizes.keys().next() };
+        let domains: usize = self.histogram.values().sum();
+        let emptiest = if domains < self.min_domains { None } else { self.histogram.keys().next() };
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
         let after =
-            number(self.matching_pods(standing)).saturating_add(i64::from(self.counts_itself));
+            number(self.matching_pods(location)).saturating_add(i64::from(self.counts_itself));
         (after.saturating_sub(emptiest.map_or(0, |pods| number(*pods))) > max_skew)
             .then_some(NodeRejection::Spread.template())
     }
@@ -331,28 +347,28 @@ impl TopologySpread {
         node: usize,
         removed: &[&Pod],
     ) -> bool {
-        let standing = self.standing(candidates, node);
-        if self.objection(standing).is_none() {
+        let location = self.locate(candidates, node);
+        if self.objection(location).is_none() {
             return true;
         }
         let leaving = removed
             .iter()
-            .filter(|pod| !pod.terminating() && self.like.includes(&pod.pod_class))
+            .filter(|pod| !pod.terminating() && self.selector.includes(&pod.pod_class))
             .count();
-        let remaining = self.matching_pods(standing).saturating_sub(leaving);
-        standing != NodeDomain::Unlabelled && self.objection(NodeDomain::With(remaining)).is_none()
+        let remaining = self.matching_pods(location).saturating_sub(leaving);
+        location != NodeDomain::Unlabelled && self.objection(NodeDomain::With(remaining)).is_none()
     }
 
     /// The score: highest for the emptiest domain, and zero for the fullest or for a node without a domain.
     #[allow(clippy::arithmetic_side_effects, reason = "counts of pods, and `fullest` is not 0")]
-    pub(super) fn marks(&self, standing: NodeDomain) -> i64 {
-        let fullest = self.sizes.keys().next_back().copied().unwrap_or_default();
+    pub(super) fn score(&self, location: NodeDomain) -> i64 {
+        let fullest = self.histogram.keys().next_back().copied().unwrap_or_default();
         let number = |pods: usize| i64::try_from(pods).unwrap_or(i64::MAX);
-        match standing {
+        match location {
             NodeDomain::Unlabelled | NodeDomain::Uncounted => 0,
             NodeDomain::In(_) | NodeDomain::With(_) if fullest == 0 => score::FULL,
             NodeDomain::In(_) | NodeDomain::With(_) => {
-                let fewer = fullest.saturating_sub(self.matching_pods(standing));
+                let fewer = fullest.saturating_sub(self.matching_pods(location));
                 score::FULL * number(fewer) / number(fullest)
             }
         }
