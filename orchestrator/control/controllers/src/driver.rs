@@ -1,6 +1,7 @@
-//! The controller driver: the loop that runs all controllers (the core of kube-controller-manager). It is a state machine without I/O: the
-//! caller feeds it watch events, timer expiries and API results, and executes the actions that it returns. Each reconcile of an object's
-//! key produces a *plan* of API calls, which the caller executes as one *run*.
+//! The controller driver: the loop that runs all controllers (the core of kube-controller-manager). It is a state
+//! machine without I/O: the caller feeds it watch events, timer expiries and API results, and executes the actions that
+//! it returns. Each reconcile of an object's key produces a *plan* of API calls, which the caller executes as one
+//! *run*.
 //!
 //! ```text
 //!            Observed{events, through}                Run{calls}
@@ -14,36 +15,39 @@
 //!
 //! # Requirements on the caller
 //!
-//! - A driver lives for one leadership term. It starts from a store snapshot taken after the term began, receives every later event in
-//!   order, and is dropped when leadership is lost. Calls of a dropped driver are not started, and no call is forwarded to another leader:
-//!   the store commits it in this term or never.
+//! - A driver lives for one leadership term. It starts from a store snapshot taken after the term began, receives every
+//!   later event in order, and is dropped when leadership is lost. Calls of a dropped driver are not started, and no
+//!   call is forwarded to another leader: the store commits it in this term or never.
 //! - All events up to `Observed.through` have been delivered, in this batch or an earlier one.
-//! - Each [`Action::Run`] gets exactly one [`Input::Finished`], with one result per call, however long that takes. A call goes through the
-//!   API as the user `system:controller:<controller>`, after the call named in [`Call::after`] has succeeded; otherwise it is `Skipped`.
-//! - `Unknown` marks a call that may or may not have been committed. An [`Action::Fence`] requests the revision of a linearizable read made
-//!   after all unknown calls have been decided.
+//! - Each [`Action::Run`] gets exactly one [`Input::Finished`], with one result per call, however long that takes. A
+//!   call goes through the API as the user `system:controller:<controller>`, after the call named in [`Call::after`]
+//!   has succeeded; otherwise it is `Skipped`.
+//! - `Unknown` marks a call that may or may not have been committed. An [`Action::Fence`] requests the revision of a
+//!   linearizable read made after all unknown calls have been decided.
 //! - [`Driver::next_wake`] is queried after every step, and [`Input::Woken`] is delivered at that time or later.
-//! - Received heartbeats are delivered before any other input. Otherwise the health check would declare live nodes dead.
-//! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::Inquire`] one [`Input::Found`], within seconds.
+//! - Received heartbeats are delivered before any other input. Otherwise the health check would declare live nodes
+//!   dead.
+//! - Each [`Action::Measure`] gets one [`Input::Measured`], and each [`Action::Inquire`] one [`Input::Found`], within
+//!   seconds.
 //! - [`Input::Waiting`] reports when a run starts and stops waiting for an external server.
 //! - Each [`Action::Consult`] gets one [`Input::Consulted`], within the extenders' timeouts.
 //! - Each [`Action::SelectDevices`] gets one [`Input::DevicesSelected`].
 //!
 //! # Guarantees
 //!
-//! - **Write barrier.** A *family* is a group of related keys, such as a Deployment and its ReplicaSets. Its keys are reconciled one at a
-//!   time, and only once the cache has reached the family's last write. A stale cache therefore never repeats a plan, and two controllers
-//!   never both spend a shared limit such as a Deployment's surge.
-//! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful create resets the
-//!   backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
+//! - **Write barrier.** A *family* is a group of related keys, such as a Deployment and its ReplicaSets. Its keys are
+//!   reconciled one at a time, and only once the cache has reached the family's last write. A stale cache therefore
+//!   never repeats a plan, and two controllers never both spend a shared limit such as a Deployment's surge.
+//! - A key with a failed step is retried with exponential backoff from 5 ms to 60 s, regardless of events. A successful
+//!   create resets the backoff, so a Job that a quota limits to two pods is not slowed to two per minute.
 //! - A write that keeps being refused is reported in Events (`refusals`).
 //! - Events are recorded after their step has succeeded, and block nothing.
 //! - A key is reconciled only when it is enqueued or its timer fires.
 //! - A deferrable plan ([`Plan::may_wait`](crate::Plan::may_wait)) is deferred, then recomputed with all changes since.
-//! - Each step computes a bounded number of plans. If more remain, [`Driver::next_wake`] is immediate, so heartbeats and responses are
-//!   handled in between under any load.
-//! - Keys are reconciled in FIFO order; in a long queue, availability-critical keys go first. A key that scans thousands of items is
-//!   rate-limited, so it takes only a small share of the leader's time.
+//! - Each step computes a bounded number of plans. If more remain, [`Driver::next_wake`] is immediate, so heartbeats
+//!   and responses are handled in between under any load.
+//! - Keys are reconciled in FIFO order; in a long queue, availability-critical keys go first. A key that scans
+//!   thousands of items is rate-limited, so it takes only a small share of the leader's time.
 //! - An overloaded driver reports its [`Backlog`] and records only Warning Events.
 //! - A panic in the work for one object suspends only that work (`quarantine`).
 //! - The actions are a deterministic function of the inputs.
@@ -82,10 +86,11 @@ use refusals::{Refusals, Write};
 pub use backlog::Backlog;
 pub use work_queue::{TaskKey, WorkQueue};
 
-/// The most reconciles whose API calls are in flight: enough to fill a group commit of the store, few enough that a new plan is applied
-/// soon.
+/// The most reconciles whose API calls are in flight: enough to fill a group commit of the store, few enough that a new
+/// plan is applied soon.
 const MAX_RUNS: usize = 64;
-/// The most reconciles that may wait for a webhook without counting towards the concurrency limit. Each keeps its objects in memory.
+/// The most reconciles that may wait for a webhook without counting towards the concurrency limit. Each keeps its
+/// objects in memory.
 const MAX_WAITING: usize = 512;
 
 /// The most reconciles, and roughly the most API calls, that one driver step plans: a few milliseconds of work.
@@ -122,8 +127,8 @@ pub enum Input {
         /// One result per call.
         results: Vec<CallResult>,
     },
-    /// A reconcile has started or stopped waiting for an external server, such as a webhook. While waiting it does not count towards the
-    /// concurrency limit, since it puts no load on the store.
+    /// A reconcile has started or stopped waiting for an external server, such as a webhook. While waiting it does not
+    /// count towards the concurrency limit, since it puts no load on the store.
     Waiting {
         run: RunId,
         /// Whether the run is now waiting.
@@ -252,8 +257,8 @@ pub struct Driver {
     interrupted: bool,
     /// The node health monitor, if enabled.
     health: Option<NodeHealth>,
-    meter: MetricsPoller,
-    bulletin: BacklogPublisher,
+    metrics_poller: MetricsPoller,
+    backlog_publisher: BacklogPublisher,
     quarantine: Quarantine,
     refusals: Refusals,
     /// The number of dropped Events.
@@ -285,8 +290,8 @@ impl Driver {
             last_run: 0,
             interrupted: false,
             health: None,
-            meter: MetricsPoller::default(),
-            bulletin: BacklogPublisher::default(),
+            metrics_poller: MetricsPoller::default(),
+            backlog_publisher: BacklogPublisher::default(),
             quarantine: Quarantine::default(),
             refusals: Refusals::default(),
             dropped_events: 0,
@@ -342,8 +347,8 @@ impl Driver {
         [
             self.queue.next_wake(),
             check_health,
-            self.meter.next_round(&self.cache),
-            self.bulletin.next_check(),
+            self.metrics_poller.next_round(&self.cache),
+            self.backlog_publisher.next_check(),
             self.quarantine.next_retry(),
         ]
         .into_iter()
@@ -371,11 +376,15 @@ impl Driver {
             Input::Fenced { run, revision } => self.fenced(now, run, revision),
             Input::Consulted(answer) => {
                 self.cache.cases.record_response(answer, now.monotonic);
-                enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
+                enqueue_keys(&self.controllers, &mut self.queue, |controller| {
+                    controller.keys_for_answer()
+                });
             }
             Input::DevicesSelected(response) => {
                 self.cache.selectors.record(response, now.monotonic);
-                enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_answer());
+                enqueue_keys(&self.controllers, &mut self.queue, |controller| {
+                    controller.keys_for_answer()
+                });
             }
             Input::Heartbeat(beat) => {
                 if let Some(health) = &mut self.health {
@@ -384,25 +393,27 @@ impl Driver {
                 return actions;
             }
             Input::Measured(summaries) => self.measured(summaries, now),
-            Input::Found(findings) => self.found(*findings, now),
+            Input::Found(response) => self.found(*response, now),
             Input::Woken => {}
         }
-        if let Some((nodes, inquiries)) = self.meter.begin(&self.cache, now) {
+        if let Some((nodes, inquiries)) = self.metrics_poller.begin(&self.cache, now) {
             actions.push(Action::Measure(nodes));
             actions.extend(inquiries.into_iter().map(Box::new).map(Action::Inquire));
         }
-        self.look(now.monotonic);
+        self.check_health(now.monotonic);
         self.queue.wake(now.monotonic);
         self.retry_quarantined();
         self.start_runs(now, &mut actions);
         actions.extend(self.report_quarantined(now));
-        let notes = self.bulletin.check(&self.cache, &self.backlog(now), now);
-        actions.extend((!notes.is_empty()).then_some(Action::Report(notes)));
+        let backlog_updates = self.backlog_publisher.check(&self.cache, &self.backlog(now), now);
+        if !backlog_updates.is_empty() {
+            actions.push(Action::Report(backlog_updates));
+        }
         actions
     }
 
     /// Checks node health if a check is due.
-    fn look(&mut self, now: Duration) {
+    fn check_health(&mut self, now: Duration) {
         let Some(health) = &mut self.health else { return };
         if health.next_check().is_none_or(|at| now < at) {
             return;
@@ -423,24 +434,31 @@ impl Driver {
     fn health_changed(&mut self, name: &str) {
         let judgement = self.health.as_ref().and_then(|health| health.judgement(name));
         self.cache.set_node_health(name, judgement);
-        enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_judgement(name));
+        enqueue_keys(&self.controllers, &mut self.queue, |controller| {
+            controller.keys_for_judgement(name)
+        });
     }
 
     fn measured(&mut self, summaries: Summaries, now: Now) {
-        self.cache.advice = self.meter.measured(&self.cache, summaries, now);
+        self.cache.advice = self.metrics_poller.measured(&self.cache, summaries, now);
         for (key, _) in self.cache.all::<HorizontalPodAutoscaler>() {
-            enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_advice(key));
+            enqueue_keys(&self.controllers, &mut self.queue, |controller| {
+                controller.keys_for_advice(key)
+            });
         }
     }
 
-    fn found(&mut self, findings: MetricsResponse, now: Now) {
-        let key = findings.inquiry.autoscaler.clone();
-        if let Some((uid, advice)) = self.meter.found(&self.cache, findings, now) {
+    fn found(&mut self, response: MetricsResponse, now: Now) {
+        let key = response.inquiry.autoscaler.clone();
+        if let Some((uid, advice)) = self.metrics_poller.found(&self.cache, response, now) {
             self.cache.advice.insert(uid, advice);
-            enqueue_keys(&self.controllers, &mut self.queue, |it| it.keys_for_advice(&key));
+            enqueue_keys(&self.controllers, &mut self.queue, |controller| {
+                controller.keys_for_advice(&key)
+            });
         }
     }
 
+    /// Applies watch events to the cache, and enqueues the keys that they affect.
     fn observe(
         &mut self,
         events: &[ObjectEvent],
@@ -457,7 +475,8 @@ impl Driver {
             if let Some(reason) =
                 change.after.as_ref().and_then(|object| object.decode_error.as_ref())
             {
-                let (key, reason) = (event.key.clone(), reason.to_string());
+                let key = event.key.clone();
+                let reason = reason.to_string();
                 actions.push(Action::Unreadable { key, reason });
             }
             self.quarantine.changed(&change.key);
@@ -467,35 +486,38 @@ impl Driver {
         self.queue.reached(self.cache.revision());
     }
 
+    /// Reconciles queued keys until the queue is empty, or the limit of concurrent runs or of plans per step is
+    /// reached.
     fn start_runs(&mut self, now: Now, actions: &mut Vec<Action>) {
-        let mut plans = 0;
+        let mut planned = 0;
         self.interrupted = false;
         while self.runs.len() < MAX_RUNS + self.waiting.len().min(MAX_WAITING) {
-            if plans >= MAX_PLANS {
+            if planned >= MAX_PLANS {
                 self.interrupted = self.queue.has_queued();
                 return;
             }
-            let (controllers, cache) = (&self.controllers, &self.cache);
+            let controllers = &self.controllers;
+            let cache = &self.cache;
             let family = |task: &TaskKey| {
-                let it = &controllers[task.controller];
-                contain(it.name(), || it.family(cache, &task.key))
+                let controller = &controllers[task.controller];
+                contain(controller.name(), || controller.family(cache, &task.key))
                     .unwrap_or_else(|_| task.key.clone())
             };
             let Some(task) = self.queue.start(family) else { return };
-            let (mut plan, breadth) = self.plan(&task, now).unwrap_or_default();
-            if let Some(errands) = plan.extender_requests.take() {
-                actions.extend(self.cache.cases.apply(*errands).into_iter().map(Action::Consult));
+            let (mut plan, scan_size) = self.plan(&task, now).unwrap_or_default();
+            if let Some(requests) = plan.extender_requests.take() {
+                actions.extend(self.cache.cases.apply(*requests).into_iter().map(Action::Consult));
             }
             let requests =
                 device_selectors::requests(&mut self.cache, &plan.device_selectors, now.monotonic);
             actions.extend(requests.into_iter().map(Action::SelectDevices));
-            plans += 1 + plan.steps.len();
-            if breadth >= LARGE_SCAN {
+            planned += 1 + plan.steps.len();
+            if scan_size >= LARGE_SCAN {
                 self.queue.cool_down(
                     &task,
-                    COOLDOWN_PER_ITEM.saturating_mul(breadth.try_into().unwrap_or(u32::MAX)),
+                    COOLDOWN_PER_ITEM.saturating_mul(scan_size.try_into().unwrap_or(u32::MAX)),
                 );
-                plans = MAX_PLANS;
+                planned = MAX_PLANS;
             }
             if plan.steps.is_empty() {
                 actions.extend(self.refusals.end(&self.cache, &task, now));
@@ -504,24 +526,18 @@ impl Driver {
                 self.queue.done(now.monotonic, &task, 0, plan.wake_after);
                 continue;
             }
-            let patience = |usual: Duration| {
-                if self.backlog(now).is_overloaded() {
-                    usual.saturating_mul(OVERLOAD_DEFER_FACTOR)
-                } else {
-                    usual
-                }
-            };
-            if let Some(patience) = plan.may_wait.map(patience)
-                && self.queue.defer(now.monotonic, &task, patience, plan.wake_after)
+            if let Some(deferral) = plan.may_wait.map(|usual| self.scale_deferral(usual, now))
+                && self.queue.defer(now.monotonic, &task, deferral, plan.wake_after)
             {
                 continue;
             }
             let name = self.controllers[task.controller].name();
-            let (at_once, reports): (Vec<_>, Vec<_>) =
+            let (unconditional, reports): (Vec<_>, Vec<_>) =
                 plan.reports.into_iter().partition(|report| report.of.is_none());
-            self.emit_events(at_once.iter().map(|report| &report.notice), now, actions);
+            self.emit_events(unconditional.iter().map(|report| &report.notice), now, actions);
             let writes = plan.steps.iter().map(Write::from).collect();
-            let (calls, wake_after) = (in_order(plan.steps), plan.wake_after);
+            let calls = in_order(plan.steps);
+            let wake_after = plan.wake_after;
             if calls.is_empty() {
                 self.queue.done(now.monotonic, &task, 0, wake_after);
                 continue;
@@ -534,10 +550,21 @@ impl Driver {
         }
     }
 
+    fn scale_deferral(&self, usual: Duration, now: Now) -> Duration {
+        if self.backlog(now).is_overloaded() {
+            usual.saturating_mul(OVERLOAD_DEFER_FACTOR)
+        } else {
+            usual
+        }
+    }
+
+    /// Records the results of a run's calls, and emits its Events. The run is closed, unless a call's outcome is
+    /// unknown and needs a fence first.
     fn finish(&mut self, now: Now, id: RunId, results: &[CallResult], actions: &mut Vec<Action>) {
         let Some(run) = self.runs.get_mut(&id) else { return };
-        let mut fence = false;
-        let (mut notices, mut panics) = (Vec::new(), Vec::new());
+        let mut needs_fence = false;
+        let mut events = Vec::new();
+        let mut panics = Vec::new();
         for (index, Write { verb, .. }) in run.writes.iter().enumerate() {
             match results.get(index).unwrap_or(&CallResult::Unknown) {
                 CallResult::Done { revision } => {
@@ -551,7 +578,7 @@ impl Driver {
                     run.outcome = Outcome::Failed;
                 }
                 CallResult::Unknown => {
-                    fence = true;
+                    needs_fence = true;
                     run.outcome = Outcome::Failed;
                 }
                 // Someone else has deleted the object. The cache shows that before the retry.
@@ -562,7 +589,7 @@ impl Driver {
                     run.outcome = Outcome::Failed;
                     let controller = &self.controllers[run.task.controller];
                     let refused = || controller.refused(&self.cache, &run.task.key, *verb, message);
-                    notices.extend(contain(controller.name(), refused).ok().flatten());
+                    events.extend(contain(controller.name(), refused).ok().flatten());
                 }
                 CallResult::Panicked(panic) => panics.push(panic),
                 CallResult::Skipped => {}
@@ -570,16 +597,18 @@ impl Driver {
         }
         let controller = &self.controllers[run.task.controller];
         actions.extend(self.refusals.observe(&self.cache, controller.name(), run, results, now));
-        let note = notices.first().and_then(|first| {
+        let rejection_step = events.first().and_then(|first| {
             contain(controller.name(), || controller.record_rejection(&self.cache, first, now))
                 .ok()?
         });
-        actions.extend(note.map(|step| Action::Report(vec![step])));
+        actions.extend(rejection_step.map(|step| Action::Report(vec![step])));
         let reports = std::mem::take(&mut run.reports).into_iter();
-        let reports = reports.filter(|report| report.of.is_some_and(|deed| is_done(deed, results)));
-        notices.extend(reports.map(|report| report.notice));
+        let reports =
+            reports.filter(|report| report.of.is_some_and(|reference| is_done(reference, results)));
+        events.extend(reports.map(|report| report.notice));
         if !panics.is_empty() {
-            (fence, run.outcome) = (true, Outcome::Panicked);
+            needs_fence = true;
+            run.outcome = Outcome::Panicked;
         }
         let task = run.task.clone();
         panics.dedup();
@@ -587,8 +616,8 @@ impl Driver {
             self.panicked(&task, panic);
         }
         self.survived(&task);
-        self.emit_events(notices.iter(), now, actions);
-        if fence {
+        self.emit_events(events.iter(), now, actions);
+        if needs_fence {
             actions.push(Action::Fence { run: id });
         } else {
             self.close(now, id);
@@ -602,12 +631,13 @@ impl Driver {
         now: Now,
         actions: &mut Vec<Action>,
     ) {
-        let most = if self.backlog(now).is_overloaded() { 0 } else { MAX_EVENTS_PER_OBJECT };
-        let (mut calls, mut told) = (Vec::new(), BTreeMap::<&str, usize>::new());
+        let limit = if self.backlog(now).is_overloaded() { 0 } else { MAX_EVENTS_PER_OBJECT };
+        let mut calls = Vec::new();
+        let mut counts_by_object = BTreeMap::<&str, usize>::new();
         for notice in notices {
-            let told = told.entry(&notice.regarding.uid).or_default();
-            *told += 1;
-            if *told <= most || notice.severity == Severity::Warning {
+            let count = counts_by_object.entry(&notice.regarding.uid).or_default();
+            *count += 1;
+            if *count <= limit || notice.severity == Severity::Warning {
                 calls.push(record(&self.cache, notice, now));
             } else {
                 self.dropped_events = self.dropped_events.saturating_add(1);
@@ -651,10 +681,10 @@ fn enqueue_keys(
 }
 
 /// Whether the referenced API call succeeded or, in a batch of bindings, the referenced pod was bound.
-fn is_done(deed: StepRef, results: &[CallResult]) -> bool {
-    match results.get(deed.step) {
+fn is_done(reference: StepRef, results: &[CallResult]) -> bool {
+    match results.get(reference.step) {
         Some(CallResult::Done { .. }) => true,
-        Some(CallResult::Partly { refused, .. }) => !refused.contains(&deed.place),
+        Some(CallResult::Partly { refused, .. }) => !refused.contains(&reference.place),
         Some(
             CallResult::Refused { .. }
             | CallResult::Unknown
@@ -667,11 +697,11 @@ fn is_done(deed: StepRef, results: &[CallResult]) -> bool {
 
 /// The call that creates or updates an Event.
 fn record(cache: &Cache, notice: &EventRecord, now: Now) -> Step {
-    let known = cache.object(&notice.key()).and_then(|object| {
+    let existing = cache.object(&notice.key()).and_then(|object| {
         let count = Event::of(&object.view)?.count;
         Some(ExistingEvent { uid: object.uid().to_owned(), count })
     });
-    notice.record(known.as_ref(), now)
+    notice.record(existing.as_ref(), now)
 }
 
 /// Orders each call after the previous call on the same object.

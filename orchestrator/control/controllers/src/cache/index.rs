@@ -6,7 +6,6 @@ use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::sync::Arc;
 
 use jiff::Timestamp;
-use podium_types::k8s::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use podium_types::{GroupResource, ObjectKey};
 
 use super::nodes::Nodes;
@@ -31,13 +30,15 @@ type LabelPair = (String, String);
 
 #[derive(Debug, Clone, Default)]
 pub(super) struct Index {
-    /// Object keys by UID. A hash map suffices because it is never iterated; a tree of a million random strings would cost twenty CPU cache
-    /// misses per lookup.
+    /// Object keys by UID. A hash map suffices because it is never iterated; a tree of a million random strings would
+    /// cost twenty CPU cache misses per lookup.
     pub(super) by_uid: HashMap<Arc<str>, Arc<ObjectKey>>,
     pub(super) dependents: BTreeMap<Arc<str>, Keys>,
-    /// ReplicaSets and ControllerRevisions without a controller. Pods without a controller are found through the pod counts instead.
+    /// ReplicaSets and ControllerRevisions without a controller. Pods without a controller are found through the pod
+    /// counts instead.
     pub(super) unowned: BTreeMap<NamespacedResource, Keys>,
-    /// Objects that have a label selector, each indexed under one label that the selector requires, or under `None` if it requires none.
+    /// Objects that have a label selector, each indexed under one label that the selector requires, or under `None` if
+    /// it requires none.
     pub(super) selecting: BTreeMap<(NamespacedResource, Option<LabelPair>), Keys>,
     pub(super) slices_by_service: BTreeMap<(String, String), Keys>,
     /// Workloads that opted in to restarts on configuration changes.
@@ -56,13 +57,14 @@ impl Index {
     /// Updates the indexes for an object that was added (no `before`), changed or deleted (no `after`).
     pub(super) fn replace(&mut self, before: Option<&Object>, after: Option<&Object>) {
         let identity = |object: &Object| {
-            let (metadata, kind) = (&object.metadata, std::mem::discriminant(&object.view));
+            let metadata = &object.metadata;
+            let kind = std::mem::discriminant(&object.view);
             (Arc::clone(&metadata.uid), Arc::clone(&metadata.owners), kind)
         };
         // Most changes touch only the status and leave the identity indexes unchanged.
         if before.map(identity) != after.map(identity) {
-            before.into_iter().for_each(|object| self.forget(object));
-            after.into_iter().for_each(|object| self.introduce(object));
+            before.into_iter().for_each(|object| self.remove_identity(object));
+            after.into_iter().for_each(|object| self.insert_identity(object));
         }
         match (before.map(|object| &object.view), after.map(|object| &object.view)) {
             (_, Some(TypedView::Node(node))) => {
@@ -87,14 +89,15 @@ impl Index {
         let [old, new] = [before, after].map(|object| object.map(links).unwrap_or_default());
         let Some(Object { key, .. }) = after.or(before).filter(|_| old != new) else { return };
         for link in &old {
-            take(&mut self.linked, link, key);
+            remove_from(&mut self.linked, link, key);
         }
         for link in new {
             self.linked.entry(link).or_default().insert(Arc::clone(key));
         }
     }
 
-    fn introduce(&mut self, object: &Object) {
+    /// Adds the index entries for an object's UID and owners.
+    fn insert_identity(&mut self, object: &Object) {
         let key = &object.key;
         if !object.uid().is_empty() {
             self.by_uid.insert(Arc::clone(&object.metadata.uid), Arc::clone(key));
@@ -102,21 +105,21 @@ impl Index {
         for owner in object.metadata.owners.iter() {
             self.dependents.entry(Arc::clone(&owner.uid)).or_default().insert(Arc::clone(key));
         }
-        if let Some(place) = unowned_place(object) {
-            self.unowned.entry(place).or_default().insert(Arc::clone(key));
+        if let Some(entry) = unowned_entry(object) {
+            self.unowned.entry(entry).or_default().insert(Arc::clone(key));
         }
     }
 
-    fn forget(&mut self, object: &Object) {
+    fn remove_identity(&mut self, object: &Object) {
         let key = &object.key;
         if self.by_uid.get(object.uid()) == Some(key) {
             self.by_uid.remove(object.uid());
         }
         for owner in object.metadata.owners.iter() {
-            take(&mut self.dependents, &owner.uid, key);
+            remove_from(&mut self.dependents, &owner.uid, key);
         }
-        if let Some(place) = unowned_place(object) {
-            take(&mut self.unowned, &place, key);
+        if let Some(entry) = unowned_entry(object) {
+            remove_from(&mut self.unowned, &entry, key);
         }
     }
 
@@ -127,37 +130,38 @@ impl Index {
             TypedView::Pod(pod) => self.insert_pod(pod),
             TypedView::Event(event) => drop(self.events.insert((event.last, Arc::clone(key)))),
             TypedView::EndpointSlice(_) => {
-                if let Some(place) = slice_place(object) {
-                    self.slices_by_service.entry(place).or_default().insert(Arc::clone(key));
+                if let Some(entry) = slice_entry(object) {
+                    self.slices_by_service.entry(entry).or_default().insert(Arc::clone(key));
                 }
             }
             _ => {
-                if let Some(place) = rolling_place(object) {
-                    self.rolling.entry(place).or_default().insert(Arc::clone(key));
+                if let Some(entry) = rolling_entry(object) {
+                    self.rolling.entry(entry).or_default().insert(Arc::clone(key));
                 }
-                if let Some(place) = selecting_place(object) {
-                    self.selecting.entry(place).or_default().insert(Arc::clone(key));
+                if let Some(entry) = selecting_entry(object) {
+                    self.selecting.entry(entry).or_default().insert(Arc::clone(key));
                 }
             }
         }
     }
 
+    /// Removes the entries that [`Self::insert`] has added.
     fn remove(&mut self, object: &Object) {
         let key = &object.key;
         match &object.view {
             TypedView::Pod(pod) => self.remove_pod(pod),
             TypedView::Event(event) => drop(self.events.remove(&(event.last, Arc::clone(key)))),
             TypedView::EndpointSlice(_) => {
-                if let Some(place) = slice_place(object) {
-                    take(&mut self.slices_by_service, &place, key);
+                if let Some(entry) = slice_entry(object) {
+                    remove_from(&mut self.slices_by_service, &entry, key);
                 }
             }
             _ => {
-                if let Some(place) = rolling_place(object) {
-                    take(&mut self.rolling, &place, key);
+                if let Some(entry) = rolling_entry(object) {
+                    remove_from(&mut self.rolling, &entry, key);
                 }
-                if let Some(place) = selecting_place(object) {
-                    take(&mut self.selecting, &place, key);
+                if let Some(entry) = selecting_entry(object) {
+                    remove_from(&mut self.selecting, &entry, key);
                 }
             }
         }
@@ -182,28 +186,24 @@ impl Index {
     }
 }
 
-fn unowned_place(object: &Object) -> Option<NamespacedResource> {
+fn unowned_entry(object: &Object) -> Option<NamespacedResource> {
     let adoptable =
         matches!(object.view, TypedView::ReplicaSet(_) | TypedView::ControllerRevision(_));
     (adoptable && object.metadata.controller().is_none())
         .then(|| (object.key.resource.clone(), object.key.namespace.clone()))
 }
 
-fn rolling_place(object: &Object) -> Option<NamespacedResource> {
+fn rolling_entry(object: &Object) -> Option<NamespacedResource> {
     reloader::opted_in(object).map(|_| (object.key.resource.clone(), object.key.namespace.clone()))
 }
 
-fn slice_place(object: &Object) -> Option<(String, String)> {
+fn slice_entry(object: &Object) -> Option<(String, String)> {
     let service = object.metadata.labels.get(SERVICE_NAME)?;
     Some((object.key.namespace.clone(), service.clone()))
 }
 
 /// The key under which an object's label selector is indexed; `None` for an object that selects nothing.
-fn selecting_place(object: &Object) -> Option<(NamespacedResource, Option<LabelPair>)> {
-    let of = |selector: &LabelSelector| {
-        let asks = !crate::selector::is_empty(selector);
-        asks.then(|| selector.match_labels.as_ref().and_then(first_pair))
-    };
+fn selecting_entry(object: &Object) -> Option<(NamespacedResource, Option<LabelPair>)> {
     let pair = match &object.view {
         TypedView::Service(service) => {
             let selector = service.spec.as_ref().and_then(|spec| spec.selector.as_ref());
@@ -214,7 +214,11 @@ fn selecting_place(object: &Object) -> Option<(NamespacedResource, Option<LabelP
             let selector = budget.spec.as_ref()?.selector.as_ref()?;
             selector.match_labels.as_ref().and_then(first_pair)
         }
-        workload => of(workload.selector()?)?,
+        workload => {
+            let selector =
+                workload.selector().filter(|selector| !crate::selector::is_empty(selector))?;
+            selector.match_labels.as_ref().and_then(first_pair)
+        }
     };
     Some(((object.key.resource.clone(), object.key.namespace.clone()), pair))
 }
@@ -223,15 +227,15 @@ fn first_pair(labels: &Labels) -> Option<LabelPair> {
     labels.first_key_value().map(|(key, value)| (key.clone(), value.clone()))
 }
 
-fn take<K: Ord + std::borrow::Borrow<Q>, Q: Ord + ?Sized>(
+fn remove_from<K: Ord + std::borrow::Borrow<Q>, Q: Ord + ?Sized>(
     map: &mut BTreeMap<K, Keys>,
-    at: &Q,
+    entry: &Q,
     key: &Arc<ObjectKey>,
 ) {
-    if let Some(keys) = map.get_mut(at) {
+    if let Some(keys) = map.get_mut(entry) {
         keys.remove(key);
         if keys.is_empty() {
-            map.remove(at);
+            map.remove(entry);
         }
     }
 }

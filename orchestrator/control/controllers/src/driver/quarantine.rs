@@ -1,5 +1,5 @@
-//! Quarantine: when reconciling an object causes a panic, the controller stops reconciling that object, reports it in Events, and retries
-//! later.
+//! Quarantine: when reconciling an object causes a panic, the controller stops reconciling that object, reports it in
+//! Events, and retries later.
 //!
 //! ```text
 //!   panic ──► Waiting ── the object changes, or the back-off ends ──► Due ──► Trying ──► released
@@ -7,8 +7,8 @@
 //!                └──────────────────────────── panic ───────────────────────────┘
 //! ```
 //!
-//! Only the work that panicked is suspended; other controllers, such as the garbage collector, still process the object. The quarantine is
-//! not persisted: a new leader hits the same panic and quarantines the object again.
+//! Only the work that panicked is suspended; other controllers, such as the garbage collector, still process the
+//! object. The quarantine is not persisted: a new leader hits the same panic and quarantines the object again.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -62,7 +62,8 @@ struct Entry {
     _counted: QuarantineToken,
 }
 
-/// The objects that are not reconciled because they caused a panic in this leadership term. Normally empty, so it has no indexes.
+/// The objects that are not reconciled because they caused a panic in this leadership term. Normally empty, so it has
+/// no indexes.
 #[derive(Default)]
 pub(super) struct Quarantine {
     entries: BTreeMap<(ObjectKey, Stage), Entry>,
@@ -102,20 +103,22 @@ impl Quarantine {
 
     /// Returns whether a task may be reconciled now. Marks its quarantine entries that are due as being retried.
     fn admit(&mut self, task: &TaskKey) -> bool {
-        let (mut is_suspended, mut is_due) = (false, false);
+        let mut is_suspended = false;
+        let mut is_due = false;
         for ((_, stage), entry) in &mut self.entries {
             if stage.task() == Some(task) && entry.state == State::Due {
-                (entry.state, is_due) = (State::Trying, true);
+                entry.state = State::Trying;
+                is_due = true;
             }
-            is_suspended |=
-                matches!(stage, Stage::Plan(it) if it == task) && entry.retry_at().is_some();
+            is_suspended |= matches!(stage, Stage::Plan(suspended) if suspended == task)
+                && entry.retry_at().is_some();
         }
         is_due || !is_suspended
     }
 
-    fn select(&self, wanted: impl Fn(&Stage, &Entry) -> bool) -> Vec<(ObjectKey, Stage)> {
-        let found = self.entries.iter().filter(|((_, stage), entry)| wanted(stage, entry));
-        found.map(|(id, _)| id.clone()).collect()
+    fn select(&self, predicate: impl Fn(&Stage, &Entry) -> bool) -> Vec<(ObjectKey, Stage)> {
+        let selected = self.entries.iter().filter(|((_, stage), entry)| predicate(stage, entry));
+        selected.map(|(id, _)| id.clone()).collect()
     }
 }
 
@@ -129,20 +132,22 @@ impl Driver {
         }
     }
 
-    fn enqueue_for(&mut self, controller: usize, change: &Change) -> Result<(), Panic> {
-        let it = &self.controllers[controller];
-        for key in contain(it.name(), || it.keys_for(&self.cache, change))? {
-            self.queue.ask(TaskKey { controller, key });
+    fn enqueue_for(&mut self, index: usize, change: &Change) -> Result<(), Panic> {
+        let controller = &self.controllers[index];
+        for key in contain(controller.name(), || controller.keys_for(&self.cache, change))? {
+            self.queue.ask(TaskKey { controller: index, key });
         }
         Ok(())
     }
 
-    /// Reconciles a task, and returns its plan and the number of items scanned. Returns `None` if the task is suspended or panics.
+    /// Reconciles a task, and returns its plan and the number of items scanned. Returns `None` if the task is suspended
+    /// or panics.
     pub(super) fn plan(&mut self, task: &TaskKey, now: Now) -> Option<(Plan, usize)> {
         if !self.quarantine.admit(task) {
             return None;
         }
-        let (controller, cache) = (&self.controllers[task.controller], &self.cache);
+        let controller = &self.controllers[task.controller];
+        let cache = &self.cache;
         let planned = contain(controller.name(), || {
             cache.require_dependents(&task.key);
             (controller.plan(cache, &task.key, now), controller.scan_size(cache, &task.key))
@@ -181,23 +186,28 @@ impl Driver {
         }
     }
 
-    /// Retries the quarantined objects that are due, and quarantines those that newly panicked in the cache or the HPA metrics poller.
+    /// Retries the quarantined objects that are due, and quarantines those that newly panicked in the cache or the HPA
+    /// metrics poller.
     pub(super) fn retry_quarantined(&mut self) {
         let now = self.quarantine.now;
         let mut due =
             self.quarantine.select(|_, entry| entry.retry_at().is_some_and(|at| at <= now));
-        let opaque = self.cache.opaque.keys().map(|key| (key.clone(), Stage::Cache));
-        let unmetered = self.meter.panics.keys().map(|key| (key.clone(), Stage::Metrics));
-        due.extend(opaque.chain(unmetered).filter(|id| !self.quarantine.entries.contains_key(id)));
+        let in_cache = self.cache.opaque.keys().map(|key| (key.clone(), Stage::Cache));
+        let in_metrics = self.metrics_poller.panics.keys().map(|key| (key.clone(), Stage::Metrics));
+        due.extend(
+            in_cache.chain(in_metrics).filter(|id| !self.quarantine.entries.contains_key(id)),
+        );
         for (object, stage) in due {
             let current = self.cache.object(&object).cloned();
             let panic = match &stage {
                 Stage::Cache => self.cache.opaque.get(&object).cloned(),
-                Stage::Metrics if current.is_none() => self.meter.panics.remove(&object).and(None),
-                Stage::Metrics => self.meter.panics.get(&object).cloned(),
-                Stage::Keys(controller) => {
-                    current.and_then(|it| self.enqueue_for(*controller, &Change::added(it)).err())
+                Stage::Metrics if current.is_none() => {
+                    self.metrics_poller.panics.remove(&object).and(None)
                 }
+                Stage::Metrics => self.metrics_poller.panics.get(&object).cloned(),
+                Stage::Keys(controller) => current.and_then(|current| {
+                    self.enqueue_for(*controller, &Change::added(current)).err()
+                }),
                 Stage::Plan(task) | Stage::Batch(task) => {
                     self.queue.ask(task.clone());
                     self.quarantine.entries.entry((object, stage)).or_default().state = State::Due;
@@ -239,6 +249,7 @@ impl Driver {
         self.quarantine.entries.remove(&(object, stage));
     }
 
+    /// Queues an Event that reports the start or the end of an object's quarantine.
     fn announce(
         &mut self,
         key: &ObjectKey,
@@ -255,9 +266,10 @@ impl Driver {
         // A key without a name stands for a whole kind.
         let key = if key.name.is_empty() { &leader_lease::key() } else { key };
         // An Event about an Event could panic in turn, without end.
-        let object = self.cache.object(key).filter(|_| key.resource != resources::EVENTS);
-        self.quarantine
-            .notices
-            .extend(object.map(|it| it.notice(component, severity, reason, message)));
+        if key.resource != resources::EVENTS
+            && let Some(object) = self.cache.object(key)
+        {
+            self.quarantine.notices.push(object.notice(component, severity, reason, message));
+        }
     }
 }

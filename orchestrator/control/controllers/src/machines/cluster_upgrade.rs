@@ -7,10 +7,11 @@
 //!                                                      └─► ClusterUpgrade.status
 //! ```
 //!
-//! Each machine performs its own upgrade and reports progress in its Machine status. Image verification, writing the slot and boot
-//! assessment are deliberately left to `podium-node` and `podium-init`.
+//! Each machine performs its own upgrade and reports progress in its Machine status. Image verification, writing the
+//! slot and boot assessment are deliberately left to `podium-node` and `podium-init`.
 //!
-//! The rules are in [`planner`]. The same pass plans all other [disruptive work](operations), so that they share one budget.
+//! The rules are in [`planner`]. The same pass plans all other [disruptive work](operations), so that they share one
+//! budget.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::k8s::api::policy::v1::PodDisruptionBudget;
@@ -67,39 +68,7 @@ impl Controller for UpgradeController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let is_ours = |node: &str| cache.node(node).is_some_and(|it| cordon(it) == Cordon::Ours);
-        // Without a ClusterUpgrade, only cordons left by an earlier one matter.
-        let counts = |name: &str| cache.object(&key()).is_some() || is_ours(name);
-        let has_disruption = |name: &str| {
-            cache
-                .named::<Machine>("", name)
-                .is_some_and(|machine| fleet::read_disruption(machine).is_some())
-        };
-        let concerns = match &change.key.resource {
-            resource if *resource == MachineOperation::RESOURCE => true,
-            resource
-                if [Machine::RESOURCE, Node::RESOURCE].contains(resource)
-                    && has_disruption(&change.key.name) =>
-            {
-                true
-            }
-            it if *it == ClusterUpgrade::RESOURCE => true,
-            it if *it == Machine::RESOURCE => {
-                counts(&change.key.name) && is_relevant(change, is_same_machine)
-            }
-            it if *it == Node::RESOURCE => {
-                counts(&change.key.name) && is_relevant(change, is_same_node)
-            }
-            it if *it == PodDisruptionBudget::RESOURCE => is_in_progress(cache),
-            _ => {
-                let is_cordoned = |pod: &Pod| {
-                    let node = cache.node(&pod.node);
-                    node.is_some_and(|node| cordon(node) != Cordon::No)
-                };
-                change.sides_of::<Pod>().any(|pod| is_cordoned(pod)) && is_in_progress(cache)
-            }
-        };
-        concerns.then(key).into_iter().collect()
+        if affects_plan(cache, change) { vec![key()] } else { Vec::new() }
     }
 
     fn keys_for_judgement(&self, _: &str) -> Vec<ObjectKey> {
@@ -129,7 +98,37 @@ impl Controller for UpgradeController {
     }
 }
 
-/// Also returns the machines that the upgrade takes in this pass. It takes none while `holder` has other work.
+/// Whether a change may affect the upgrade or the other disruptive work.
+fn affects_plan(cache: &Cache, change: &Change) -> bool {
+    let ObjectKey { resource, name, .. } = &*change.key;
+    if [MachineOperation::RESOURCE, ClusterUpgrade::RESOURCE].contains(resource) {
+        return true;
+    }
+    if [Machine::RESOURCE, Node::RESOURCE].contains(resource) {
+        let machine = cache.named::<Machine>("", name);
+        if machine.is_some_and(|machine| fleet::read_disruption(machine).is_some()) {
+            return true;
+        }
+        // Without a ClusterUpgrade, only cordons left by an earlier one matter.
+        if cache.object(&key()).is_none()
+            && !cache.node(name).is_some_and(|node| is_being_upgraded(node))
+        {
+            return false;
+        }
+        return if *resource == Machine::RESOURCE {
+            is_relevant(change, is_same_machine)
+        } else {
+            is_relevant(change, is_same_node)
+        };
+    }
+    let mut pod_nodes = change.sides_of::<Pod>().filter_map(|pod| cache.node(&pod.node));
+    let may_affect_drain = *resource == PodDisruptionBudget::RESOURCE
+        || pod_nodes.any(|node| cordon(node) != Cordon::No);
+    may_affect_drain && is_in_progress(cache)
+}
+
+/// Plans the upgrade's next steps. Also returns the machines that the upgrade takes in this pass. It takes none while
+/// `holder` has other work.
 fn plan_upgrade(
     cache: &Cache,
     key: &ObjectKey,
@@ -202,8 +201,10 @@ fn is_in_progress(cache: &Cache) -> bool {
     let upgrade = cache.get::<ClusterUpgrade>(&key());
     upgrade.is_some_and(|upgrade| {
         let status = upgrade.status.as_ref();
-        let is_known = status.map(|it| it.observed_generation) == upgrade.metadata.generation;
-        !is_known || status.is_some_and(|it| progress::is_true(it, progress::PROGRESSING))
+        let is_observed =
+            status.map(|status| status.observed_generation) == upgrade.metadata.generation;
+        !is_observed
+            || status.is_some_and(|status| progress::is_true(status, progress::PROGRESSING))
     })
 }
 
@@ -216,11 +217,12 @@ fn is_relevant<T: Typed + 'static>(change: &Change, is_same: impl Fn(&T, &T) -> 
 }
 
 fn is_same_machine(before: &Machine, after: &Machine) -> bool {
-    let (old, new) = (before.status.as_ref(), after.status.as_ref());
+    let old = before.status.as_ref();
+    let new = after.status.as_ref();
     before.spec.os == after.spec.os
         && before.spec.voting == after.spec.voting
-        && old.map(|it| (&it.os, it.voter, &it.architecture))
-            == new.map(|it| (&it.os, it.voter, &it.architecture))
+        && old.map(|status| (&status.os, status.voter, &status.architecture))
+            == new.map(|status| (&status.os, status.voter, &status.architecture))
 }
 
 fn is_same_node(before: &Node, after: &Node) -> bool {
@@ -253,7 +255,9 @@ fn transition_event(
     before: &ClusterUpgradeStatus,
     after: &ClusterUpgradeStatus,
 ) -> Option<EventRecord> {
-    if let Some(failed) = after.failed.as_ref().filter(|_| before.failed.is_none()) {
+    if before.failed.is_none()
+        && let Some(failed) = &after.failed
+    {
         let message = format!("upgrade failed on machine {}: {}", failed.machine, failed.reason);
         return Some(object.notice(COMPONENT, Severity::Warning, "FellBack", message));
     }
@@ -267,20 +271,20 @@ fn transition_event(
 /// Sets a Machine's desired OS version, conditional on its resourceVersion.
 fn set_order(cache: &Cache, name: &str, order: &OsOrder) -> Option<Step> {
     let machine = cache.named::<Machine>("", name)?;
-    let of = (&machine.metadata.uid, &machine.metadata.resource_version);
-    Some(patch(Machine::RESOURCE, name, of, json!({"spec": {"os": order}})))
+    let preconditions = (&machine.metadata.uid, &machine.metadata.resource_version);
+    Some(patch(Machine::RESOURCE, name, preconditions, json!({"spec": {"os": order}})))
 }
 
 /// Cordons a node for its upgrade, or uncordons it.
 fn set_cordon(cache: &Cache, name: &str, on: bool) -> Option<Step> {
     let node = cache.node(name)?;
-    let (annotation, ours) = CORDONED_BY;
-    let of = (&node.metadata.uid, &node.metadata.resource_version);
+    let (annotation, value) = CORDONED_BY;
+    let preconditions = (&node.metadata.uid, &node.metadata.resource_version);
     let change = json!({
-        "metadata": {"annotations": {annotation: on.then_some(ours)}},
+        "metadata": {"annotations": {annotation: on.then_some(value)}},
         "spec": {"unschedulable": on.then_some(true)},
     });
-    Some(patch(Node::RESOURCE, name, of, change))
+    Some(patch(Node::RESOURCE, name, preconditions, change))
 }
 
 fn patch(

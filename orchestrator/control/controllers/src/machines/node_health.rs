@@ -1,8 +1,10 @@
-//! Node failure detector: the leader's heartbeat-based health monitor (the monitoring half of Kubernetes' node lifecycle controller).
+//! Node failure detector: the leader's heartbeat-based health monitor (the monitoring half of Kubernetes' node
+//! lifecycle controller).
 //!
-//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends a heartbeat to every control-plane machine, listing the peers
-//! that it has heard from. The Raft leader keeps them in an in-memory table, and [`crate::machines::node_lifecycle`] acts on the resulting
-//! [`NodeAssessment`]s. Only monotonic time is used, so a clock change cannot mark a node dead.
+//! Heartbeats are never persisted. Every [`Timings::beat`], each node sends a heartbeat to every control-plane machine,
+//! listing the peers that it has heard from. The Raft leader keeps them in an in-memory table, and
+//! [`crate::machines::node_lifecycle`] acts on the resulting [`NodeAssessment`]s. Only monotonic time is used, so a
+//! clock change cannot mark a node dead.
 //!
 //! ```text
 //!            silent, and others say so                  heard again
@@ -16,19 +18,21 @@
 //!
 //! # Rules
 //!
-//! - The table starts with the leader's term and treats every node as just heard from, so a new leader waits a full [`Timings::silence`]
-//!   before declaring a node dead.
+//! - The table starts with the leader's term and treats every node as just heard from, so a new leader waits a full
+//!   [`Timings::silence`] before declaring a node dead.
 //! - A leader that was itself paused resets its heartbeat times ([`Timings::stall`]).
-//! - A node is dead only if both the leader and a majority of the peers that report on it have missed its heartbeats. A peer that is itself
-//!   silent does not count, and one that never heard from the node abstains. If peers could report but none currently does, the leader
-//!   waits for them ([`Timings::alone`]).
-//! - While more than half of the non-dead nodes are silent (a *storm*), the leader suspects its own connectivity and marks nodes
-//!   [`Liveness::Doubted`] instead of dead. Afterwards it waits a full timeout again.
-//! - While many live nodes' heartbeats arrive late, the leader or network is congested, and the timeout becomes [`Timings::jam`]: moving
-//!   pods would only add load. Dead nodes send nothing, so a rack failure does not count as congestion.
-//! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delays`] have passed.
-//! - A node that no voter has heard from since the voters started is *late*: it is probably still booting after a cold start, and keeps
-//!   all its pods for longer.
+//! - A node is dead only if both the leader and a majority of the peers that report on it have missed its heartbeats. A
+//!   peer that is itself silent does not count, and one that never heard from the node abstains. If peers could report
+//!   but none currently does, the leader waits for them ([`Timings::alone`]).
+//! - While more than half of the non-dead nodes are silent (a *storm*), the leader suspects its own connectivity and
+//!   marks nodes [`Liveness::Doubted`] instead of dead. Afterwards it waits a full timeout again.
+//! - While many live nodes' heartbeats arrive late, the leader or network is congested, and the timeout becomes
+//!   [`Timings::jam`]: moving pods would only add load. Dead nodes send nothing, so a rack failure does not count as
+//!   congestion.
+//! - A dead node loses its traffic at once. It keeps its pods and volumes until the cluster's [`eviction_delays`] have
+//!   passed.
+//! - A node that no voter has heard from since the voters started is *late*: it is probably still booting after a cold
+//!   start, and keeps all its pods for longer.
 //! - A previous leader's assessment is read from the Node, and holds until the node is heard from.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -53,8 +57,8 @@ pub use timings::Timings;
 
 use assessment::{AssessmentPass, PeerObserver};
 
-/// The minimum number of late nodes that indicates congestion; at least one node in [`JAM_SHARE`] must also be late. Fewer late nodes may
-/// be independent faults.
+/// The minimum number of late nodes that indicates congestion; at least one node in [`JAM_SHARE`] must also be late.
+/// Fewer late nodes may be independent faults.
 const CONGESTION_MIN_NODES: usize = 32;
 const JAM_SHARE: usize = 100;
 
@@ -103,7 +107,8 @@ pub struct NodeAssessment {
     pub long_unready: bool,
     /// The highest class of pods that the node loses if it is dead: those whose delay is zero or has passed.
     pub evicts: Option<EvictionClass>,
-    /// Whether the node has been dead for [`Timings::given_up`] beyond the eviction delay, so that its replicated volumes may fail over.
+    /// Whether the node has been dead for [`Timings::given_up`] beyond the eviction delay, so that its replicated
+    /// volumes may fail over.
     pub given_up: bool,
     /// The time, on the leader's monotonic clock, since which the node has had each `NoExecute` taint, by key.
     pub tainted: BTreeMap<String, Duration>,
@@ -186,37 +191,39 @@ impl NodeHealth {
         };
         let is_new = !self.nodes.contains_key(name);
         let undelayed = self.list_graces().into_iter().rfind(|(_, grace)| grace.is_zero());
-        let evicts = undelayed.map(|(class, _)| class).filter(|_| !self.late.contains(name));
+        let evicts =
+            if self.late.contains(name) { None } else { undelayed.map(|(class, _)| class) };
         let new = || NodeEntry { evicts, ..NodeEntry::new(node, now) };
-        let known = self.nodes.entry(name.to_owned()).or_insert_with(new);
-        let keys = || taint::no_execute(node).map(|taint| taint.key.clone());
-        let before = known.tainted.len();
-        known.tainted.retain(|key, _| keys().any(|present| present == *key));
-        let mut changed = is_new || known.tainted.len() != before;
-        for key in keys() {
-            known.tainted.entry(key).or_insert_with(|| {
+        let entry = self.nodes.entry(name.to_owned()).or_insert_with(new);
+        let taint_keys = || taint::no_execute(node).map(|taint| taint.key.clone());
+        let taints_before = entry.tainted.len();
+        entry.tainted.retain(|key, _| taint_keys().any(|present| present == *key));
+        let mut changed = is_new || entry.tainted.len() != taints_before;
+        for key in taint_keys() {
+            entry.tainted.entry(key).or_insert_with(|| {
                 changed = true;
                 now
             });
         }
-        let says_no = condition::ready(node).is_some_and(|ready| ready.status == "False");
-        known.unready_since = says_no.then(|| known.unready_since.unwrap_or(now));
+        let reports_not_ready = condition::ready(node).is_some_and(|ready| ready.status == "False");
+        entry.unready_since = reports_not_ready.then(|| entry.unready_since.unwrap_or(now));
         changed
     }
 
-    /// Records a heartbeat.
+    /// Records a heartbeat and the peer observations in it. One that follows a gap starts a new unbroken run, and
+    /// counts as late.
     pub fn record_heartbeat(&mut self, beat: Heartbeat, now: Duration) {
         let quiet = self.timings.quiet;
-        let Some(known) = self.nodes.get_mut(&beat.from) else { return };
-        if known.beat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
-            known.since = now;
-            if known.beat.is_some() && known.life != Liveness::Dead {
-                known.late_beat = Some(now);
+        let Some(entry) = self.nodes.get_mut(&beat.from) else { return };
+        if entry.beat.is_none_or(|last| now.saturating_sub(last) >= quiet) {
+            entry.since = now;
+            if entry.beat.is_some() && entry.life != Liveness::Dead {
+                entry.late_beat = Some(now);
             }
         }
-        known.heard = now;
-        known.beat = Some(now);
-        known.ready = beat.ready;
+        entry.heard = now;
+        entry.beat = Some(now);
+        entry.ready = beat.ready;
         if beat.hears.is_empty() {
             self.reports.remove(&beat.from);
         } else {
@@ -239,41 +246,47 @@ impl NodeHealth {
             self.reset(now);
         }
         self.last_check = now;
-        let storm = self.storm(now);
+        let storm = self.is_storm(now);
         if storm {
             self.judge_from = now.saturating_add(self.timings.silence);
         }
         self.update_late_nodes(now);
-        let (timings, graces) = (self.timings, self.list_graces());
+        let timings = self.timings;
+        let graces = self.list_graces();
         let others = self.reports.iter().filter(|(name, _)| **name != self.me);
         let witnesses = others.filter_map(|(name, hears)| {
-            let known = self.nodes.get(name).filter(|known| known.life != Liveness::Dead)?;
-            Some(PeerObserver { name, hears, reports: known.has_recent_heartbeat(&timings, now) })
+            let entry = self.nodes.get(name).filter(|entry| entry.life != Liveness::Dead)?;
+            Some(PeerObserver { name, hears, reports: entry.has_recent_heartbeat(&timings, now) })
         });
         let witnesses = witnesses.collect();
-        let (jam, may_die) = (self.jam(now), now >= self.judge_from);
-        let look = AssessmentPass { timings, now, storm, jam, may_die, witnesses };
+        let jam = self.is_congested(now);
+        let may_die = now >= self.judge_from;
+        let pass = AssessmentPass { timings, now, storm, jam, may_die, witnesses };
         let mut changed = Vec::new();
-        for (name, known) in &mut self.nodes {
-            let life = if *name == self.me { Liveness::Alive } else { look.judge(name, known) };
-            let long =
-                known.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
-            let stays_dead = [life, known.life] == [Liveness::Dead; 2];
-            let is_dead_for = |span| look.may_die && now.saturating_sub(known.last_death) >= span;
+        for (name, entry) in &mut self.nodes {
+            let life = if *name == self.me { Liveness::Alive } else { pass.judge(name, entry) };
+            let long_unready =
+                entry.unready_since.is_some_and(|at| now >= at.saturating_add(timings.unready));
+            let stays_dead = [life, entry.life] == [Liveness::Dead; 2];
+            let is_dead_for = |span| pass.may_die && now.saturating_sub(entry.last_death) >= span;
             let is_late = self.late.contains(name);
             let is_due = |(class, grace): &(EvictionClass, Duration)| {
                 grace.is_zero()
-                    || (stays_dead && (known.evicts >= Some(*class) || is_dead_for(*grace)))
+                    || (stays_dead && (entry.evicts >= Some(*class) || is_dead_for(*grace)))
             };
-            let evicts =
-                graces.into_iter().rfind(is_due).map(|(class, _)| class).filter(|_| !is_late);
-            let failover =
+            let evicts = if is_late {
+                None
+            } else {
+                graces.into_iter().rfind(is_due).map(|(class, _)| class)
+            };
+            let failover_delay =
                 timings.eviction_grace(self.delays.stateful).saturating_add(timings.given_up);
-            let given_up = stays_dead && !is_late && (known.given_up || is_dead_for(failover));
-            let flags = (long, evicts, given_up);
-            if life != known.life || flags != (known.long_unready, known.evicts, known.given_up) {
-                (known.long_unready, known.evicts, known.given_up) = flags;
-                known.enter(life, &timings, now);
+            let given_up =
+                stays_dead && !is_late && (entry.given_up || is_dead_for(failover_delay));
+            let flags = (long_unready, evicts, given_up);
+            if life != entry.life || flags != (entry.long_unready, entry.evicts, entry.given_up) {
+                (entry.long_unready, entry.evicts, entry.given_up) = flags;
+                entry.enter(life, &timings, now);
                 changed.push(name.clone());
             }
         }
@@ -283,21 +296,21 @@ impl NodeHealth {
     /// A node's assessment; `None` if there is no such Node.
     #[must_use]
     pub fn judgement(&self, name: &str) -> Option<NodeAssessment> {
-        let known = self.nodes.get(name)?;
+        let entry = self.nodes.get(name)?;
         Some(NodeAssessment {
-            life: known.life,
-            ready: known.ready,
-            long_unready: known.long_unready,
-            evicts: known.evicts,
-            given_up: known.given_up,
-            tainted: known.tainted.clone(),
+            life: entry.life,
+            ready: entry.ready,
+            long_unready: entry.long_unready,
+            evicts: entry.evicts,
+            given_up: entry.given_up,
+            tainted: entry.tainted.clone(),
         })
     }
 
     /// The time of a node's last heartbeat on the leader's monotonic clock, as shown in its Lease.
     #[must_use]
     pub fn heard(&self, name: &str) -> Option<Duration> {
-        self.nodes.get(name).and_then(|known| known.beat)
+        self.nodes.get(name).and_then(|entry| entry.beat)
     }
 
     /// The times for which a dead node keeps each class of pods.
@@ -311,7 +324,8 @@ impl NodeHealth {
         .map(|(class, delay)| (class, self.timings.eviction_grace(delay)))
     }
 
-    /// A node stops being late when its time is up, when it is back, or when a peer shows that it had been running and then failed.
+    /// A node stops being late when its time is up, when it is back, or when a peer shows that it had been running and
+    /// then failed.
     fn update_late_nodes(&mut self, now: Duration) {
         if now.saturating_sub(self.term_start) >= self.delays.cold_start {
             self.late.clear();
@@ -335,29 +349,30 @@ impl NodeHealth {
     /// Resets heartbeat times. Assessments are kept: a dead node stays dead until it is heard from.
     fn reset(&mut self, now: Duration) {
         self.judge_from = now.saturating_add(self.timings.silence);
-        for known in self.nodes.values_mut() {
-            known.heard = now;
-            known.beat = None;
-            known.since = now;
+        for entry in self.nodes.values_mut() {
+            entry.heard = now;
+            entry.beat = None;
+            entry.since = now;
         }
         self.reports.clear();
     }
 
     /// Whether heartbeats are overdue from more than half of the nodes that are not declared dead.
-    fn storm(&self, now: Duration) -> bool {
-        let living = self.nodes.iter().filter(|(_, known)| known.life != Liveness::Dead);
-        let (mut all, mut quiet) = (0_usize, 0_usize);
-        for (name, known) in living {
-            all += 1;
-            let is_quiet = now.saturating_sub(known.heard) >= self.timings.quiet;
+    fn is_storm(&self, now: Duration) -> bool {
+        let not_dead = self.nodes.iter().filter(|(_, entry)| entry.life != Liveness::Dead);
+        let mut total = 0_usize;
+        let mut quiet = 0_usize;
+        for (name, entry) in not_dead {
+            total += 1;
+            let is_quiet = now.saturating_sub(entry.heard) >= self.timings.quiet;
             quiet += usize::from(is_quiet && *name != self.me);
         }
-        quiet * 2 > all
+        quiet * 2 > total
     }
 
     /// Whether many nodes sent late heartbeats within [`Timings::alone`].
-    fn jam(&self, now: Duration) -> bool {
-        let late_beats = self.nodes.values().filter_map(|known| known.late_beat);
+    fn is_congested(&self, now: Duration) -> bool {
+        let late_beats = self.nodes.values().filter_map(|entry| entry.late_beat);
         let late = late_beats.filter(|at| now.saturating_sub(*at) < self.timings.alone).count();
         late >= CONGESTION_MIN_NODES.max(self.nodes.len() / JAM_SHARE)
     }

@@ -5,8 +5,8 @@
 //!   Service without a selector   a user's Endpoints ──► EndpointSlices       [`MirrorController`]
 //! ```
 //!
-//! Service proxying and DNS use only slices, so nothing waits for an Endpoints object. Endpoints are derived from slices, which change less
-//! often than pods.
+//! Service proxying and DNS use only slices, so nothing waits for an Endpoints object. Endpoints are derived from
+//! slices, which change less often than pods.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -66,18 +66,19 @@ impl Controller for EndpointsController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let own = ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
-        let present = cache.object(&own);
+        let endpoints_key =
+            ObjectKey::new(Endpoints::RESOURCE, key.namespace.clone(), key.name.clone());
+        let existing = cache.object(&endpoints_key);
         let Some(object) = cache.object(key) else {
-            let is_ours = |it: &&Object| {
-                it.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME)
+            let is_managed = |endpoints: &&Object| {
+                endpoints.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == CONTROLLER_NAME)
             };
-            let left = present.filter(is_ours).filter(|it| !it.terminating());
-            return Plan::of(left.map(packing::delete).into_iter().collect());
+            let orphan = existing.filter(is_managed).filter(|endpoints| !endpoints.terminating());
+            return Plan::of(orphan.map(packing::delete).into_iter().collect());
         };
         match cache.get::<Service>(key) {
             Some(service) if selects_pods(service) && !object.terminating() => {
-                sync_endpoints(cache, object, service, cache.get::<Endpoints>(&own))
+                sync_endpoints(cache, object, service, cache.get::<Endpoints>(&endpoints_key))
             }
             _ => Plan::nothing(),
         }
@@ -88,7 +89,8 @@ impl Controller for EndpointsController {
 fn selects_pods(service: &Service) -> bool {
     service.spec.as_ref().is_some_and(|spec| {
         let selector = spec.selector.as_ref();
-        selector.is_some_and(|it| !it.is_empty()) && spec.type_.as_deref() != Some("ExternalName")
+        selector.is_some_and(|labels| !labels.is_empty())
+            && spec.type_.as_deref() != Some("ExternalName")
     })
 }
 
@@ -97,13 +99,13 @@ fn sync_endpoints(
     cache: &Cache,
     object: &Object,
     service: &Service,
-    present: Option<&std::sync::Arc<Endpoints>>,
+    existing: Option<&std::sync::Arc<Endpoints>>,
 ) -> Plan {
     let mut subsets = subsets(cache, object, service);
-    let is_cut = truncate_subsets(&mut subsets);
+    let is_truncated = truncate_subsets(&mut subsets);
     let labels = labels(service);
-    let mut wanted = match present {
-        Some(present) => Endpoints::clone(present),
+    let mut desired = match existing {
+        Some(existing) => Endpoints::clone(existing),
         None => Endpoints {
             metadata: ObjectMeta {
                 name: Some(object.key.name.clone()),
@@ -114,22 +116,22 @@ fn sync_endpoints(
         },
     };
     let addresses: usize = subsets.iter().map(count).sum();
-    wanted.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
-    wanted.metadata.labels = Some(labels);
-    let annotations = wanted.metadata.annotations.get_or_insert_default();
-    if is_cut {
+    desired.subsets = Some(subsets).filter(|subsets| !subsets.is_empty());
+    desired.metadata.labels = Some(labels);
+    let annotations = desired.metadata.annotations.get_or_insert_default();
+    if is_truncated {
         annotations.insert(OVER_CAPACITY.to_owned(), TRUNCATED.to_owned());
     } else {
         annotations.remove(OVER_CAPACITY);
     }
     if annotations.is_empty() {
-        wanted.metadata.annotations = None;
+        desired.metadata.annotations = None;
     }
-    if present.is_some_and(|present| **present == wanted) {
+    if existing.is_some_and(|existing| **existing == desired) {
         return Plan::nothing();
     }
-    let Ok(value) = podium_types::to_value(&wanted) else { return Plan::nothing() };
-    if present.is_none() {
+    let Ok(value) = podium_types::to_value(&desired) else { return Plan::nothing() };
+    if existing.is_none() {
         return Plan::of(vec![Step::Create { resource: Endpoints::RESOURCE, object: value }]);
     }
     let key = ObjectKey { resource: Endpoints::RESOURCE, ..(*object.key).clone() };
@@ -164,19 +166,19 @@ struct Group<'a> {
     not_ready: LowestAddresses<'a>,
 }
 
-/// The numerically lowest IP addresses of a list. It keeps one more than the Endpoints limit, to detect truncation. The rest are never
-/// copied.
+/// The numerically lowest IP addresses of a list. It keeps one more than the Endpoints limit, to detect truncation. The
+/// rest are never copied.
 #[derive(Default)]
 struct LowestAddresses<'a>(BTreeMap<(Option<IpAddr>, &'a str), &'a Endpoint>);
 
 impl<'a> LowestAddresses<'a> {
     fn add(&mut self, ip: &'a str, endpoint: &'a Endpoint) {
-        let place = (ip.parse().ok(), ip);
+        let sort_key = (ip.parse().ok(), ip);
         let is_full = self.0.len() > MAX_ADDRESSES;
-        if is_full && self.0.last_key_value().is_some_and(|(last, _)| *last < place) {
+        if is_full && self.0.last_key_value().is_some_and(|(last, _)| *last < sort_key) {
             return;
         }
-        if self.0.insert(place, endpoint).is_none() && is_full {
+        if self.0.insert(sort_key, endpoint).is_none() && is_full {
             self.0.pop_last();
         }
     }
@@ -199,7 +201,10 @@ fn subsets(cache: &Cache, object: &Object, service: &Service) -> Vec<EndpointSub
             continue;
         }
         let ports = view.ports.as_deref().unwrap_or_default();
-        let key = ports.iter().map(|it| (it.name.clone(), it.protocol.clone(), it.port)).collect();
+        let key = ports
+            .iter()
+            .map(|port| (port.name.clone(), port.protocol.clone(), port.port))
+            .collect();
         let group = groups.entry(key).or_default();
         group.ports = ports.iter().filter_map(port).collect();
         for endpoint in view.endpoints.iter().flatten() {
@@ -240,15 +245,15 @@ fn address(ip: &str, endpoint: &Endpoint) -> EndpointAddress {
 
 /// Truncates to the address limit, preferring ready addresses. Returns whether any were dropped.
 fn truncate_subsets(subsets: &mut Vec<EndpointSubset>) -> bool {
-    let all: usize = subsets.iter().map(count).sum();
-    if all <= MAX_ADDRESSES {
+    let total: usize = subsets.iter().map(count).sum();
+    if total <= MAX_ADDRESSES {
         return false;
     }
-    let mut room = MAX_ADDRESSES;
+    let mut remaining = MAX_ADDRESSES;
     let mut shorten = |list: &mut Option<Vec<EndpointAddress>>| {
         let Some(addresses) = list else { return };
-        addresses.truncate(room);
-        room -= addresses.len();
+        addresses.truncate(remaining);
+        remaining -= addresses.len();
         if addresses.is_empty() {
             *list = None;
         }

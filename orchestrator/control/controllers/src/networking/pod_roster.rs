@@ -1,5 +1,5 @@
-//! Controller that writes a PodRoster for each node: a summary of the node's pods, which other nodes need to enforce NetworkPolicies.
-//! PodRosters exist only while the cluster has a NetworkPolicy.
+//! Controller that writes a PodRoster for each node: a summary of the node's pods, which other nodes need to enforce
+//! NetworkPolicies. PodRosters exist only while the cluster has a NetworkPolicy.
 //!
 //! Workers do not receive other nodes' Pod objects, so they build their firewall rules from the PodRosters.
 //!
@@ -34,25 +34,29 @@ impl Controller for RosterController {
             return vec![(*change.key).clone()];
         }
         if *resource == NetworkPolicy::RESOURCE {
-            let asked = [change.before::<NetworkPolicy>(), change.after()]
-                .map(|it| ReferencedFields::by(it.map(|it| &**it)));
+            let [fields_before, fields_after] = [change.before::<NetworkPolicy>(), change.after()]
+                .map(|side| ReferencedFields::by(side.map(|policy| &**policy)));
             let is_first_or_last = cache.of(resource).nth(1).is_none();
-            if !is_first_or_last && asked[0] == asked[1] {
+            if !is_first_or_last && fields_before == fields_after {
                 return Vec::new();
             }
             return cache.of(&Node::RESOURCE).map(|node| key_of(&node.key.name)).collect();
         }
         let nodes: Vec<&str> = if *resource == Pod::RESOURCE {
-            let [before, after] =
-                [change.before::<Pod>(), change.after()].map(|it| it.filter(|it| is_listed(it)));
+            let [before, after] = [change.before::<Pod>(), change.after()]
+                .map(|side| side.filter(|pod| is_listed(pod)));
             let is_same = before.zip(after).is_some_and(|(before, after)| {
                 (&before.pod_class, &before.network, &before.metadata.uid)
                     == (&after.pod_class, &after.network, &after.metadata.uid)
             });
-            before.into_iter().chain(after).filter(|_| !is_same).map(|pod| &*pod.node).collect()
+            if is_same {
+                Vec::new()
+            } else {
+                before.into_iter().chain(after).map(|pod| &*pod.node).collect()
+            }
         } else if *resource == Node::RESOURCE {
             let [before, after] =
-                [change.before::<Node>(), change.after()].map(|it| it.map(|it| ranges(it)));
+                [change.before::<Node>(), change.after()].map(|side| side.map(|node| ranges(node)));
             if before == after { Vec::new() } else { vec![&change.key.name] }
         } else {
             Vec::new()
@@ -64,7 +68,8 @@ impl Controller for RosterController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
-        let node = cache.node(&key.name).filter(|_| has_policies(cache));
+        // The node, if it should have a PodRoster.
+        let node = if has_policies(cache) { cache.node(&key.name) } else { None };
         let step = match (node.map(|node| identities(cache, &key.name, node)), cache.object(key)) {
             (None, None) => None,
             (_, Some(object)) if object.terminating() && node.is_none() => None,
@@ -77,9 +82,10 @@ impl Controller for RosterController {
                 }),
             }),
             (Some(identities), Some(object)) => {
-                let is_true =
-                    cache.get::<PodRoster>(key).is_some_and(|it| it.identities == identities);
-                (!is_true).then(|| object.patch(None, json!({"identities": identities})))
+                let is_up_to_date = cache
+                    .get::<PodRoster>(key)
+                    .is_some_and(|roster| roster.identities == identities);
+                (!is_up_to_date).then(|| object.patch(None, json!({"identities": identities})))
             }
         };
         Plan::of(step.into_iter().collect())
@@ -94,7 +100,8 @@ fn has_policies(cache: &Cache) -> bool {
     cache.of(&NetworkPolicy::RESOURCE).next().is_some()
 }
 
-/// Whether a pod belongs in its node's PodRoster. A finished pod does not: its status lists IPs that it no longer holds.
+/// Whether a pod belongs in its node's PodRoster. A finished pod does not: its status lists IPs that it no longer
+/// holds.
 fn is_listed(pod: &Pod) -> bool {
     pod.bound() && !pod.finished() && !pod.network.addresses.is_empty()
 }
@@ -106,16 +113,18 @@ fn ranges(node: &Node) -> &[String] {
 }
 
 fn identities(cache: &Cache, name: &str, node: &Node) -> Vec<IdentityGroup> {
-    let asked = ReferencedFields::by(cache.all::<NetworkPolicy>().map(|(_, policy)| &**policy));
-    let named = |port: &Port| {
-        let (protocol, number) =
-            (Protocol::named(&port.protocol)?, u16::try_from(port.number).ok()?);
+    let referenced =
+        ReferencedFields::by(cache.all::<NetworkPolicy>().map(|(_, policy)| &**policy));
+    let to_named_port = |port: &Port| {
+        let protocol = Protocol::named(&port.protocol)?;
+        let number = u16::try_from(port.number).ok()?;
         Some(NamedPort { name: port.name.clone(), protocol, port: number })
     };
     let pods = cache.pods_on(name).filter(|pod| is_listed(pod)).map(|pod| {
-        let ports = pod.spec.ports.iter().filter_map(named);
-        let addresses = pod.network.addresses.iter().filter_map(|it| it.parse().ok()).collect();
-        let identity = asked.identity(&pod.key.namespace, &pod.pod_class.labels, ports);
+        let ports = pod.spec.ports.iter().filter_map(to_named_port);
+        let addresses =
+            pod.network.addresses.iter().filter_map(|address| address.parse().ok()).collect();
+        let identity = referenced.identity(&pod.key.namespace, &pod.pod_class.labels, ports);
         (identity, RosterPod { uid: (*pod.metadata.uid).to_owned(), addresses })
     });
     pod_roster::identities(ranges(node), pods)

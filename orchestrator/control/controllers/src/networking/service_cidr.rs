@@ -4,8 +4,8 @@
 //!   Ready ── delete ──► Terminating: no new allocations ── last address released ──► finalizer removed ──► gone
 //! ```
 //!
-//! An address that another range also covers does not block deletion. Allocation is conditional on the range not being deleted, so all its
-//! users are known by the time the deletion is observed.
+//! An address that another range also covers does not block deletion. Allocation is conditional on the range not being
+//! deleted, so all its users are known by the time the deletion is observed.
 
 use std::net::IpAddr;
 
@@ -36,14 +36,15 @@ impl Controller for ServiceCidrController {
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         let is_range = change.key.resource == ServiceCIDR::RESOURCE;
-        let frees = change.before::<Service>().is_some_and(|before| {
+        let releases_address = change.before::<Service>().is_some_and(|before| {
             change.after::<Service>().is_none_or(|after| addresses(before) != addresses(after))
         });
-        if !is_range && !frees {
+        if !is_range && !releases_address {
             return Vec::new();
         }
-        let waiting = all(cache).filter(|(object, _)| object.terminating());
-        let mut keys: Vec<ObjectKey> = waiting.map(|(object, _)| (*object.key).clone()).collect();
+        let terminating = list_ranges(cache).filter(|(object, _)| object.terminating());
+        let mut keys: Vec<ObjectKey> =
+            terminating.map(|(object, _)| (*object.key).clone()).collect();
         if is_range && !keys.contains(&change.key) {
             keys.push((*change.key).clone());
         }
@@ -61,21 +62,21 @@ impl Controller for ServiceCidrController {
         if !object.metadata.has_finalizer(FINALIZER) {
             return Plan::nothing();
         }
-        match user(cache, object, range) {
+        match find_dependent_service(cache, object, range) {
             None => Plan::of(vec![remove_finalizer(object, FINALIZER)]),
             Some(service) => {
-                let why = format!(
+                let message = format!(
                     "Service {}/{} still has a cluster IP in this range",
                     service.namespace, service.name
                 );
-                let desired = ("False", "Terminating", why.as_str());
+                let desired = ("False", "Terminating", message.as_str());
                 Plan::of(update_condition(object, range, desired, now).into_iter().collect())
             }
         }
     }
 }
 
-fn all(cache: &Cache) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
+fn list_ranges(cache: &Cache) -> impl Iterator<Item = (&Object, &ServiceCIDR)> {
     let ranges = cache.in_namespace::<ServiceCIDR>("");
     ranges.filter_map(|object| Some((object, &**ServiceCIDR::of(&object.view)?)))
 }
@@ -86,16 +87,23 @@ fn cidrs(range: &ServiceCIDR) -> impl Iterator<Item = Cidr> {
 }
 
 /// A Service with a cluster IP in this range and in no other non-terminating range.
-fn user<'a>(cache: &'a Cache, object: &Object, range: &ServiceCIDR) -> Option<&'a ObjectKey> {
-    let own: Vec<Cidr> = cidrs(range).collect();
-    let others = all(cache).filter(|(other, _)| other.key != object.key && !other.terminating());
+fn find_dependent_service<'a>(
+    cache: &'a Cache,
+    object: &Object,
+    range: &ServiceCIDR,
+) -> Option<&'a ObjectKey> {
+    let this_range: Vec<Cidr> = cidrs(range).collect();
+    let others =
+        list_ranges(cache).filter(|(other, _)| other.key != object.key && !other.terminating());
     let others: Vec<Cidr> = others.flat_map(|(_, other)| cidrs(other)).collect();
-    let gives =
+    let covers =
         |ranges: &[Cidr], address: IpAddr| ranges.iter().any(|range| range.is_allocatable(address));
-    let needs = |service: &Service| {
-        addresses(service).into_iter().any(|it| gives(&own, it) && !gives(&others, it))
+    let depends_on_range = |service: &Service| {
+        addresses(service)
+            .into_iter()
+            .any(|address| covers(&this_range, address) && !covers(&others, address))
     };
-    cache.all::<Service>().find(|(_, service)| needs(service)).map(|(key, _)| &**key)
+    cache.all::<Service>().find(|(_, service)| depends_on_range(service)).map(|(key, _)| &**key)
 }
 
 /// Updates the `Ready` condition if it is out of date.
@@ -106,22 +114,22 @@ fn update_condition(
     now: Now,
 ) -> Option<Step> {
     let conditions = range.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let (own, others): (Vec<_>, Vec<_>) = conditions.partition(|it| it.type_ == READY);
-    let is_current = |it: &&&podium_types::k8s::apimachinery::pkg::apis::meta::v1::Condition| {
-        (it.status.as_str(), it.reason.as_str(), it.message.as_str()) == (status, reason, message)
-    };
-    if own.iter().any(|it| is_current(&it)) {
+    let (stored_ready, others): (Vec<_>, Vec<_>) =
+        conditions.partition(|condition| condition.type_ == READY);
+    if stored_ready.iter().any(|condition| {
+        condition.status == status && condition.reason == reason && condition.message == message
+    }) {
         return None;
     }
-    let since = own
-        .iter()
-        .find(|it| it.status == status)
-        .and_then(|it| Some(podium_types::to_value(*it).ok()?["lastTransitionTime"].clone()));
+    let since =
+        stored_ready.iter().find(|condition| condition.status == status).and_then(|condition| {
+            Some(podium_types::to_value(*condition).ok()?["lastTransitionTime"].clone())
+        });
     let ready = json!({
         "type": READY, "status": status, "reason": reason, "message": message,
         "lastTransitionTime": since.unwrap_or_else(|| json!(now.time())),
     });
-    let others = others.into_iter().filter_map(|it| podium_types::to_value(it).ok());
+    let others = others.into_iter().filter_map(|condition| podium_types::to_value(condition).ok());
     let conditions: Vec<Value> = others.chain([ready]).collect();
     Some(object.patch(Some("status"), json!({"status": {"conditions": conditions}})))
 }

@@ -25,7 +25,8 @@ use crate::scheduler;
 use crate::selector::Labels;
 
 impl Pod {
-    /// Decodes a pod. Fails if the JSON is not a well-formed Pod.
+    /// Decodes a pod, and shares its repeated parts with other pods through `shared`. Fails if the JSON is not a
+    /// well-formed Pod.
     pub(crate) fn decode(
         key: &Arc<ObjectKey>,
         revision: u64,
@@ -33,17 +34,14 @@ impl Pod {
         shared: &mut Interner,
     ) -> Result<Self, serde_json::Error> {
         let json = str::from_utf8(stored).map_err(serde_json::Error::custom)?;
-        let text: StoredPod = serde_json::from_str(json)?;
+        let decoded: StoredPod = serde_json::from_str(json)?;
         let [spec_text, status_text] =
             pick(json, ["spec", "status"]).map(Option::unwrap_or_default);
-        let (mut spec, status) = (text.spec.unwrap_or_default(), text.status.unwrap_or_default());
-        for entry in spec.resource_claims.iter_mut().flatten().filter(|it| it.claim.is_none()) {
-            let mut generated = status.resource_claim_statuses.iter().flatten();
-            entry.claim =
-                generated.find(|it| it.name == entry.name).and_then(|it| it.claim.clone());
-        }
-        let record = record(&text.metadata, &status);
-        let metadata = Arc::new(Metadata::new(text.metadata, shared));
+        let mut spec = decoded.spec.unwrap_or_default();
+        let status = decoded.status.unwrap_or_default();
+        add_generated_claims(&mut spec, &status);
+        let record = read_history(&decoded.metadata, &status);
+        let metadata = Arc::new(Metadata::new(decoded.metadata, shared));
         let controller = metadata.controller().map(|owner| Arc::clone(&owner.uid));
         let pod_class = PodClass {
             namespace: shared.names.intern(key.namespace.as_str().into()),
@@ -52,11 +50,11 @@ impl Pod {
         };
         let conditions = pick(status_text, ["conditions"])[0];
         let parsed: Vec<Condition<'_>> = serde_json::from_str(conditions.unwrap_or("[]"))?;
-        let is_infeasible = parsed
-            .iter()
-            .any(|it| it.kind == RESIZE_PENDING && it.reason.as_deref() == Some(INFEASIBLE));
+        let is_infeasible = parsed.iter().any(|condition| {
+            condition.kind == RESIZE_PENDING && condition.reason.as_deref() == Some(INFEASIBLE)
+        });
         let needs = spec.needs(&status, is_infeasible);
-        let (ready, refusal) = read_conditions(parsed);
+        let (ready_since, refusal) = read_conditions(parsed, metadata.created);
         Ok(Self {
             key: Arc::clone(key),
             revision,
@@ -68,9 +66,10 @@ impl Pod {
             )?)),
             node: shared.names.intern(spec.node_name.unwrap_or_default().into()),
             phase: phase(status.phase.as_deref().unwrap_or_default()),
-            ready_since: ready.map(|since| since.unwrap_or(metadata.created)),
-            refusal: refusal
-                .map(|it| Arc::new(Unschedulable { nominated: status.nominated_node_name, ..it })),
+            ready_since,
+            refusal: refusal.map(|refusal| {
+                Arc::new(Unschedulable { nominated: status.nominated_node_name, ..refusal })
+            }),
             record,
             network: Network {
                 addresses: addresses(status.pod_ip, status.pod_ips),
@@ -92,22 +91,34 @@ impl Spec {
     }
 }
 
-fn record(metadata: &StoredMetadata, status: &StoredStatus) -> PodHistory {
-    let all = || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
+/// Fills in the names of the ResourceClaims that were generated from templates, which only the status has.
+fn add_generated_claims(spec: &mut StoredSpec, status: &StoredStatus) {
+    for entry in spec.resource_claims.iter_mut().flatten().filter(|entry| entry.claim.is_none()) {
+        let mut statuses = status.resource_claim_statuses.iter().flatten();
+        entry.claim = statuses
+            .find(|generated| generated.name == entry.name)
+            .and_then(|generated| generated.claim.clone());
+    }
+}
+
+/// Reads a pod's restarts and deletion cost, and once it has finished, its containers' exits.
+fn read_history(metadata: &StoredMetadata, status: &StoredStatus) -> PodHistory {
+    let containers =
+        || status.init_container_statuses.iter().chain(&status.container_statuses).flatten();
     let finished = phase(status.phase.as_deref().unwrap_or_default()) >= Phase::Succeeded;
-    let exit = |container: &ContainerStatus| {
-        let end = container.state.terminated.as_ref().filter(|_| finished)?;
-        Some(Exit { container: container.name.clone(), code: end.exit_code, at: end.finished_at })
-    };
     PodHistory {
         cost: metadata.deletion_cost().unwrap_or_default(),
-        restarts: all().map(|container| i64::from(container.restart_count)).sum(),
-        restarted_at: all()
+        restarts: containers().map(|container| i64::from(container.restart_count)).sum(),
+        restarted_at: containers()
             .filter(|container| container.restart_count > 0)
             .filter_map(|container| container.state.running.as_ref()?.started_at)
             .max(),
         failures_before: metadata.index_failures().unwrap_or_default(),
-        exits: all().filter_map(exit).collect(),
+        exits: if finished {
+            containers().filter_map(ContainerStatus::to_exit).collect()
+        } else {
+            Default::default()
+        },
     }
 }
 
@@ -122,8 +133,10 @@ fn claims(volumes: &str, (pod, uid): PodId<'_>) -> Result<Vec<ClaimUse>, serde_j
     let volumes: Vec<serde_json::Value> = serde_json::from_str(volumes)?;
     let claim = |volume: &serde_json::Value| {
         let template = volume["ephemeral"].get("volumeClaimTemplate");
-        let made = template
-            .map(|it| EphemeralClaim { pod_uid: Arc::clone(uid), template: it.to_string() });
+        let made = template.map(|template| EphemeralClaim {
+            pod_uid: Arc::clone(uid),
+            template: template.to_string(),
+        });
         Some(ClaimUse { name: storage::claim_name(pod, volume)?, made })
     };
     let mut claims: Vec<ClaimUse> = volumes.iter().filter_map(claim).collect();
@@ -143,14 +156,17 @@ fn phase(text: &str) -> Phase {
     }
 }
 
-/// Extracts readiness, with its transition time if known, and any scheduling failure.
+/// Returns since when the pod is ready, and any scheduling failure. Readiness without a transition time counts from
+/// `created`.
 fn read_conditions(
     conditions: Vec<Condition<'_>>,
-) -> (Option<Option<Timestamp>>, Option<Unschedulable>) {
-    let (mut ready, mut refusal) = (None, None);
+    created: Timestamp,
+) -> (Option<Timestamp>, Option<Unschedulable>) {
+    let mut ready = None;
+    let mut refusal = None;
     for condition in conditions {
         match (&*condition.kind, &*condition.status) {
-            ("Ready", "True") => ready = Some(condition.last_transition_time),
+            ("Ready", "True") => ready = Some(condition.last_transition_time.unwrap_or(created)),
             ("PodScheduled", "False") => {
                 let reason = condition.reason.unwrap_or_default();
                 let message = condition.message.unwrap_or_default();
@@ -162,9 +178,9 @@ fn read_conditions(
     (ready, refusal)
 }
 
-fn addresses(one: Option<String>, all: Option<Vec<PodIp>>) -> Vec<String> {
-    let all: Vec<String> = all.into_iter().flatten().map(|address| address.ip).collect();
-    if all.is_empty() { one.into_iter().collect() } else { all }
+fn addresses(pod_ip: Option<String>, pod_ips: Option<Vec<PodIp>>) -> Vec<String> {
+    let pod_ips: Vec<String> = pod_ips.into_iter().flatten().map(|address| address.ip).collect();
+    if pod_ips.is_empty() { pod_ip.into_iter().collect() } else { pod_ips }
 }
 
 /// The decoded subset of a stored Pod.
@@ -294,56 +310,56 @@ impl StoredSpec {
             tolerations: RawJson::read(tolerations)?,
             spread: RawJson::read(spread)?,
             ports: self.ports(),
-            containers: self.lasting().map(Container::lasting).collect(),
+            containers: self.long_running_containers().map(Container::to_long_running).collect(),
             claims: claims(volumes.unwrap_or_default(), pod)?,
             resource_claims: self.resource_claims.clone().unwrap_or_default(),
         })
     }
 
-    /// Computes the pod's requests. During an in-place resize, a container counts with the maximum of its actual, allocated and (if
-    /// feasible) desired resources.
+    /// Computes the resources and host ports that the pod takes on its node. `is_infeasible` is about its pending
+    /// in-place resize.
     fn needs(&self, status: &StoredStatus, is_infeasible: bool) -> PodRequests {
-        let takes = |container: &Container,
-                     statuses: Option<&Vec<ContainerStatus>>,
-                     index: usize| {
-            let status = statuses.and_then(|it| it.get(index)).filter(|it| it.resources.is_some());
-            let Some(status) = status else { return container.requests() };
-            let mut most = requests(status.resources.as_ref());
-            most.raise(
-                &status.allocated_resources.as_ref().map(Resources::from).unwrap_or_default(),
-            );
-            if !is_infeasible {
-                most.raise(&container.requests());
-            }
-            most
-        };
         let init = self.init_containers.iter().flatten().enumerate().map(|(index, container)| {
             let role =
                 if container.is_sidecar() { ContainerRole::Sidecar } else { ContainerRole::Init };
-            (role, takes(container, status.init_container_statuses.as_ref(), index))
+            (
+                role,
+                container.effective_requests(
+                    status_at(status.init_container_statuses.as_deref(), index),
+                    is_infeasible,
+                ),
+            )
         });
         let main = self.containers.iter().flatten().enumerate();
-        let main = main.map(|(index, it)| {
-            (ContainerRole::Main, takes(it, status.container_statuses.as_ref(), index))
+        let main = main.map(|(index, container)| {
+            (
+                ContainerRole::Main,
+                container.effective_requests(
+                    status_at(status.container_statuses.as_deref(), index),
+                    is_infeasible,
+                ),
+            )
         });
         let overhead = self.overhead.as_ref().map(Resources::from).unwrap_or_default();
         let requests = reserved(init.chain(main), &requests(self.resources.as_ref()), &overhead);
         let on_host = self.host_network == Some(true);
-        let all = self.init_containers.iter().chain(&self.containers).flatten();
-        let host_ports = all.flat_map(Container::ports).filter_map(|port| host_port(port, on_host));
+        let containers = self.init_containers.iter().chain(&self.containers).flatten();
+        let host_ports =
+            containers.flat_map(Container::ports).filter_map(|port| host_port(port, on_host));
         PodRequests { requests, host_ports: host_ports.collect() }
     }
 
     /// The regular containers, followed by the sidecar containers.
-    fn lasting(&self) -> impl Iterator<Item = &Container> {
-        let sidecars = self.init_containers.iter().flatten().filter(|it| it.is_sidecar());
+    fn long_running_containers(&self) -> impl Iterator<Item = &Container> {
+        let sidecars =
+            self.init_containers.iter().flatten().filter(|container| container.is_sidecar());
         self.containers.iter().flatten().chain(sidecars)
     }
 
     /// The named ports of the pod's containers.
     fn ports(&self) -> Vec<Port> {
-        let all = self.lasting().flat_map(Container::ports);
-        let named = all.filter_map(|port| {
+        let ports = self.long_running_containers().flat_map(Container::ports);
+        let named = ports.filter_map(|port| {
             let protocol = port.protocol.clone().filter(|protocol| !protocol.is_empty());
             Some(Port {
                 name: port.name.clone()?,
@@ -355,10 +371,41 @@ impl StoredSpec {
     }
 }
 
+impl ContainerStatus {
+    fn to_exit(&self) -> Option<Exit> {
+        let terminated = self.state.terminated.as_ref()?;
+        Some(Exit {
+            container: self.name.clone(),
+            code: terminated.exit_code,
+            at: terminated.finished_at,
+        })
+    }
+}
+
 impl Container {
-    fn lasting(&self) -> LongRunningContainer {
-        let [name, image] = [&self.name, &self.image].map(|it| it.clone().unwrap_or_default());
+    fn to_long_running(&self) -> LongRunningContainer {
+        let [name, image] =
+            [&self.name, &self.image].map(|field| field.clone().unwrap_or_default());
         LongRunningContainer { name, image, requests: self.requests() }
+    }
+
+    /// During an in-place resize, a container counts with the maximum of its actual, allocated and (if feasible)
+    /// desired resources.
+    fn effective_requests(
+        &self,
+        status: Option<&ContainerStatus>,
+        is_infeasible: bool,
+    ) -> Resources {
+        let Some(status) = status.filter(|status| status.resources.is_some()) else {
+            return self.requests();
+        };
+        let mut maximum = requests(status.resources.as_ref());
+        maximum
+            .raise(&status.allocated_resources.as_ref().map(Resources::from).unwrap_or_default());
+        if !is_infeasible {
+            maximum.raise(&self.requests());
+        }
+        maximum
     }
 
     fn is_sidecar(&self) -> bool {
@@ -377,4 +424,8 @@ impl Container {
 fn requests(requirements: Option<&Requirements>) -> Resources {
     let requests = requirements.and_then(|requirements| requirements.requests.as_ref());
     requests.map(Resources::from).unwrap_or_default()
+}
+
+fn status_at(statuses: Option<&[ContainerStatus]>, index: usize) -> Option<&ContainerStatus> {
+    statuses?.get(index)
 }

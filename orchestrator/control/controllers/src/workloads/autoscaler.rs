@@ -5,8 +5,9 @@
 //!            └──► custom and external metrics ─┘
 //! ```
 //!
-//! Only nodes that run autoscaled pods are queried; without an HPA nothing is measured. Recent recommendations live only in the leader's
-//! memory. A new leader seeds them with the current replica count, so a failover never accelerates scaling.
+//! Only nodes that run autoscaled pods are queried; without an HPA nothing is measured. Recent recommendations live
+//! only in the leader's memory. A new leader seeds them with the current replica count, so a failover never accelerates
+//! scaling.
 
 use podium_types::k8s::api::autoscaling::v2::HorizontalPodAutoscaler;
 use podium_types::kinds::autoscaling::metric_query::Scale;
@@ -40,7 +41,8 @@ pub struct Autoscaler;
 pub(crate) struct Recommendation {
     /// The HPA's generation. The recommendation is ignored once the HPA changes.
     generation: Option<i64>,
-    /// The replica count when the metrics were read. Once the workload's count differs, the recommendation has been applied or is stale.
+    /// The replica count when the metrics were read. Once the workload's count differs, the recommendation has been
+    /// applied or is stale.
     from: i32,
     to: i32,
     /// The target's `scale` subresource, if the target is a custom resource.
@@ -74,19 +76,24 @@ impl Controller for Autoscaler {
     }
 }
 
+/// Applies the HPA's latest recommendation to its target and its status. `None` if it has no current recommendation.
 fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
     let (object, autoscaler) = cache.get_with_object::<HorizontalPodAutoscaler>(key)?;
-    let advice = cache.advice.get(object.uid())?;
-    if advice.generation != object.metadata.generation || object.terminating() {
+    let recommendation = cache.advice.get(object.uid())?;
+    if recommendation.generation != object.metadata.generation || object.terminating() {
         return None;
     }
-    let (mut plan, before) = (Plan::nothing(), json!(autoscaler.status));
-    let scaled = Workload::of(cache, autoscaler, advice.scale.as_ref());
-    let mut after = advice.status(&before, scaled.is_some(), now);
-    if let Some(scaled) = scaled.filter(|it| advice.from != advice.to && it.wants(advice.from)) {
-        let message = format!("New size: {}; previous size: {}", advice.to, advice.from);
+    let mut plan = Plan::nothing();
+    let before = json!(autoscaler.status);
+    let target = Workload::of(cache, autoscaler, recommendation.scale.as_ref());
+    let mut after = recommendation.status(&before, target.is_some(), now);
+    if let Some(target) = target.filter(|workload| {
+        recommendation.from != recommendation.to && workload.wants(recommendation.from)
+    }) {
+        let message =
+            format!("New size: {}; previous size: {}", recommendation.to, recommendation.from);
         plan.push_with_event(
-            scaled.scale_to(advice.to),
+            target.scale_to(recommendation.to),
             object.notice(COMPONENT, Severity::Normal, "SuccessfulRescale", message),
         );
         after["lastScaleTime"] = now.time().into();
@@ -96,21 +103,22 @@ fn plan(cache: &Cache, key: &ObjectKey, now: Now) -> Option<Plan> {
 }
 
 impl Recommendation {
+    /// Builds the HPA's status. Unchanged conditions keep their transition times from `before`.
     fn status(&self, before: &Value, has_workload: bool, now: Now) -> Value {
-        let missing = self.failure.as_ref().filter(|_| !has_workload);
+        let scale_failure = if has_workload { None } else { self.failure.as_ref() };
+        // Each condition's type, its normal status and reason, and the exception that inverts it.
         let conditions = [
-            ("AbleToScale", true, "ReadyForNewScale", missing),
+            ("AbleToScale", true, "ReadyForNewScale", scale_failure),
             ("ScalingActive", true, "ValidMetricFound", self.failure.as_ref()),
             ("ScalingLimited", false, "DesiredWithinRange", self.limit.as_ref()),
         ];
-        let conditions = conditions.map(|(kind, usually, reason, exception)| {
-            let status = if usually == exception.is_none() { "True" } else { "False" };
-            let mut known = list_at(before, &["conditions"]).iter();
-            let known = known.find(|it| it["type"] == kind && it["status"] == status);
-            let since = known.map_or_else(|| now.time().into(), |it| it["lastTransitionTime"].clone());
-            let mut condition = json!({"type": kind, "status": status, "reason": reason, "lastTransitionTime": since});
+        let conditions = conditions.map(|(kind, is_normally_true, reason, exception)| {
+            let is_true = if exception.is_some() { !is_normally_true } else { is_normally_true };
+            let mut condition = build_condition(before, kind, is_true, now);
+            condition["reason"] = json!(reason);
             if let Some((reason, message)) = exception {
-                (condition["reason"], condition["message"]) = (json!(reason), json!(message));
+                condition["reason"] = json!(reason);
+                condition["message"] = json!(message);
             }
             condition
         });
@@ -123,4 +131,16 @@ impl Recommendation {
         }
         status
     }
+}
+
+/// Builds a condition without a reason. It keeps the transition time of an equal one in the status `before`.
+fn build_condition(before: &Value, kind: &str, is_true: bool, now: Now) -> Value {
+    let status = if is_true { "True" } else { "False" };
+    let mut stored = list_at(before, &["conditions"]).iter();
+    let since =
+        match stored.find(|condition| condition["type"] == kind && condition["status"] == status) {
+            Some(unchanged) => unchanged["lastTransitionTime"].clone(),
+            None => now.time().into(),
+        };
+    json!({"type": kind, "status": status, "lastTransitionTime": since})
 }

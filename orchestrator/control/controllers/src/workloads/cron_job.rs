@@ -52,14 +52,16 @@ impl Controller for CronJobController {
         if change.key.resource == CronJob::RESOURCE {
             return vec![(*change.key).clone()];
         }
-        let jobs = change.sides().filter(|_| change.key.resource == Job::RESOURCE);
-        jobs.flat_map(|job| claimants::<CronJob>(cache, job)).collect()
+        if change.key.resource != Job::RESOURCE {
+            return Vec::new();
+        }
+        change.sides().flat_map(|job| claimants::<CronJob>(cache, job)).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found =
+        let live =
             cache.get_with_object::<CronJob>(key).filter(|(object, _)| !object.terminating());
-        found.and_then(|(object, cron)| plan(cache, object, cron, now)).unwrap_or_default()
+        live.and_then(|(object, cron)| plan(cache, object, cron, now)).unwrap_or_default()
     }
 
     fn refused(
@@ -92,14 +94,19 @@ struct CronJobRuns<'a> {
     jobs: Vec<(&'a Object, &'a Job)>,
 }
 
+/// Starts the Job that is due, unless its deadline has passed, and updates the status and the schedule history.
 fn plan(cache: &Cache, object: &Object, cron: &CronJob, now: Now) -> Option<Plan> {
     let spec = &cron.spec;
     let schedule = Schedule::parse(&spec.schedule, spec.time_zone.as_deref()).ok()?;
-    let near = cache.dependents(object.uid()).filter(|it| it.key.namespace == object.key.namespace);
-    let mut jobs: Vec<_> = near.filter_map(|it| Some((it, &**Job::of(&it.view)?))).collect();
+    let dependents = cache
+        .dependents(object.uid())
+        .filter(|dependent| dependent.key.namespace == object.key.namespace);
+    let mut jobs: Vec<_> =
+        dependents.filter_map(|job| Some((job, &**Job::of(&job.view)?))).collect();
     jobs.sort_by_key(|(job, _)| job.metadata.created);
     let runs = CronJobRuns { workload: Workload { object, component: COMPONENT }, spec, jobs };
-    let (mut plan, mut history) = (Plan::nothing(), ScheduleHistory::of(cron));
+    let mut plan = Plan::nothing();
+    let mut history = ScheduleHistory::of(cron);
     if planted_bugs::active(Bug::ForgetLastRun) {
         history = ScheduleHistory::of(&CronJob { status: None, ..cron.clone() });
     }
@@ -151,16 +158,18 @@ impl CronJobRuns<'_> {
             .map(|(object, _)| *object)
     }
 
+    /// Creates the Job for a scheduled time, unless the concurrency policy requires the active Jobs to end first.
     fn start(&self, time: Timestamp, plan: &mut Plan) {
-        let mut staying = self.active().filter(|job| !job.terminating()).peekable();
+        let mut running = self.active().filter(|job| !job.terminating()).peekable();
         match self.spec.concurrency_policy.as_deref() {
             Some("Forbid") if self.active().next().is_some() => return,
-            Some("Replace") if staying.peek().is_some() => {
-                return staying.for_each(|job| self.delete(job, plan));
+            Some("Replace") if running.peek().is_some() => {
+                return running.for_each(|job| self.delete(job, plan));
             }
             _ => {}
         }
-        let (cron, template) = (self.workload.object, &self.spec.job_template);
+        let cron = self.workload.object;
+        let template = &self.spec.job_template;
         let name = format!("{}-{}", cron.key.name, time.as_second() / 60);
         let metadata = template.metadata.clone().unwrap_or_default();
         let mut annotations = metadata.annotations.unwrap_or_default();
@@ -178,14 +187,19 @@ impl CronJobRuns<'_> {
 
     /// Deletes finished Jobs beyond the history limits.
     fn prune(&self, plan: &mut Plan) {
-        let (good, bad) =
-            (self.spec.successful_jobs_history_limit, self.spec.failed_jobs_history_limit);
-        for (success, keep) in [(true, good), (false, bad)] {
-            let ended_so =
-                |job| terminal_condition(job).is_some_and(|end| (end.type_ == COMPLETE) == success);
-            let ended =
-                self.jobs.iter().rev().filter(|(it, job)| !it.terminating() && ended_so(job));
-            ended.skip(size(keep)).for_each(|(job, _)| self.delete(job, plan));
+        let limits = [
+            (true, self.spec.successful_jobs_history_limit),
+            (false, self.spec.failed_jobs_history_limit),
+        ];
+        for (is_success, limit) in limits {
+            let finished = self.jobs.iter().rev().filter(|(object, job)| {
+                !object.terminating()
+                    && terminal_condition(job)
+                        .is_some_and(|condition| (condition.type_ == COMPLETE) == is_success)
+            });
+            for (object, _) in finished.skip(size(limit)) {
+                self.delete(object, plan);
+            }
         }
     }
 

@@ -1,4 +1,5 @@
-//! Job controller: runs pods until enough have succeeded or too many have failed, and applies `ttlSecondsAfterFinished`.
+//! Job controller: runs pods until enough have succeeded or too many have failed, and applies
+//! `ttlSecondsAfterFinished`.
 //!
 //! ```text
 //!   suspended ◄──► running ──► SuccessCriteriaMet ──► Complete ──┐ ttlSecondsAfterFinished
@@ -12,8 +13,8 @@
 //! - Succeeded plus running pods never exceed `completions`, and no index has two running pods.
 //! - The Job's result is persisted before it is acted on, and is then final.
 //!
-//! `failure_policy` classifies a finished pod, `completion` determines the Job's result, `manage_pods` creates and deletes pods, and
-//! `finalizer` removes finalizers from pods that no Job tracks.
+//! `failure_policy` classifies a finished pod, `completion` determines the Job's result, `manage_pods` creates and
+//! deletes pods, and `finalizer` removes finalizers from pods that no Job tracks.
 
 mod completion;
 mod failure_policy;
@@ -60,17 +61,18 @@ impl Controller for JobController {
     }
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let of_pod = |pod: &Object| claimants::<Job>(cache, pod);
+        let jobs_of = |pod: &Object| claimants::<Job>(cache, pod);
         if change.key.resource == Job::RESOURCE {
             vec![(*change.key).clone()]
         } else if change.key.resource == Pod::RESOURCE {
-            change.sides().flat_map(of_pod).collect()
+            change.sides().flat_map(jobs_of).collect()
         } else if change.key.resource == CronJob::RESOURCE {
-            let jobs = change.after.iter().flat_map(|it| cache.dependents_of::<Job>(it.uid()));
+            let jobs =
+                change.after.iter().flat_map(|cron_job| cache.dependents_of::<Job>(cron_job.uid()));
             jobs.map(|(key, _)| (**key).clone()).collect()
         } else if change.after::<Node>().is_some_and(|node| taint::is_dead(node)) {
             let pods = cache.pods_on(&change.key.name).filter_map(|pod| cache.object(&pod.key));
-            pods.flat_map(of_pod).collect()
+            pods.flat_map(jobs_of).collect()
         } else {
             Vec::new()
         }
@@ -119,17 +121,22 @@ pub(crate) fn terminal_condition(job: &Job) -> Option<&JobCondition> {
 }
 
 fn true_condition<'a>(status: &'a JobStatus, kind: &str) -> Option<&'a JobCondition> {
-    status.conditions.iter().flatten().find(|it| it.type_ == kind && it.status == "True")
+    status
+        .conditions
+        .iter()
+        .flatten()
+        .find(|condition| condition.type_ == kind && condition.status == "True")
 }
 
-fn expire(object: &Object, spec: &JobSpec, end: &JobCondition, now: Now) -> Plan {
-    let Some(life) = spec.ttl_seconds_after_finished else { return Plan::nothing() };
-    let ended = end.last_transition_time.as_ref().map_or(object.metadata.created, |time| time.0);
-    let rest = seconds(life).saturating_sub(elapsed(ended, now));
-    if rest.is_zero() {
+fn expire(object: &Object, spec: &JobSpec, condition: &JobCondition, now: Now) -> Plan {
+    let Some(ttl) = spec.ttl_seconds_after_finished else { return Plan::nothing() };
+    let ended =
+        condition.last_transition_time.as_ref().map_or(object.metadata.created, |time| time.0);
+    let remaining = seconds(ttl).saturating_sub(elapsed(ended, now));
+    if remaining.is_zero() {
         Plan::of(vec![object.delete(Propagation::Background)])
     } else {
-        Plan::wait(rest)
+        Plan::wait(remaining)
     }
 }
 
@@ -144,23 +151,32 @@ struct JobSync<'a> {
 }
 
 impl JobSync<'_> {
+    /// Counts finished pods, and then either finishes a Job whose result is stored, decides its result, or manages its
+    /// pods.
     fn plan(&self) -> Plan {
-        let (mut plan, mut status) = (Plan::nothing(), self.stored.clone());
+        let mut plan = Plan::nothing();
+        let mut status = self.stored.clone();
         let decided = JobResult::stored(&self.stored);
-        let ledger = PodTracker::of(self, decided.is_some(), &mut plan);
-        ledger.write(self.spec, &mut status);
+        let tracker = PodTracker::of(self, decided.is_some(), &mut plan);
+        tracker.write(self.spec, &mut status);
         status.active = nonzero(self.active().count());
         status.ready = Some(number(self.active().filter(|worker| worker.pod.ready()).count()));
         status.terminating =
-            Some(number(self.workers.iter().filter(|it| it.is_terminating()).count()));
-        let notice = if let Some(verdict) = decided {
-            self.terminate_remaining(verdict.success, &mut plan);
-            (ledger.is_settled() && self.is_quiet()).then(|| self.close(&verdict, &mut status))
+            Some(number(self.workers.iter().filter(|worker| worker.is_terminating()).count()));
+        let notice = if let Some(result) = decided {
+            self.terminate_remaining(result.success, &mut plan);
+            (tracker.is_settled() && self.has_no_running_pods())
+                .then(|| self.close(&result, &mut status))
         } else {
             let notice = self.update_start_time(&mut status);
-            match JobResult::of(self, &ledger, &mut plan) {
-                Some(it) => self.set(&mut status, (it.target(), true), &it.reason, &it.message),
-                None => self.manage_pods(&ledger, &mut plan),
+            match JobResult::of(self, &tracker, &mut plan) {
+                Some(result) => self.set_condition(
+                    &mut status,
+                    (result.target(), true),
+                    &result.reason,
+                    &result.message,
+                ),
+                None => self.manage_pods(&tracker, &mut plan),
             }
             notice
         };
@@ -181,11 +197,12 @@ impl JobSync<'_> {
     }
 
     /// Whether no pod is running. Already replaced pods on a dead node do not block the Job.
-    fn is_quiet(&self) -> bool {
+    fn has_no_running_pods(&self) -> bool {
         let is_lost =
             |pod: &Pod| self.cache.node(&pod.node).is_some_and(|node| taint::is_dead(node));
-        let mut ending = self.workers.iter().filter(|worker| worker.is_terminating());
-        self.active().next().is_none() && ending.all(|it| it.outcome.is_some() && is_lost(it.pod))
+        let mut terminating = self.workers.iter().filter(|worker| worker.is_terminating());
+        self.active().next().is_none()
+            && terminating.all(|worker| worker.outcome.is_some() && is_lost(worker.pod))
     }
 
     /// Maintains `startTime`, which resets on resume, and the `Suspended` condition.
@@ -196,15 +213,20 @@ impl JobSync<'_> {
         if true_condition(status, SUSPENDED).is_some() == suspended {
             return None;
         }
-        let word = if suspended { SUSPENDED } else { "Resumed" };
-        let message = format!("Job {}", word.to_lowercase());
-        self.set(status, (SUSPENDED, suspended), &format!("Job{word}"), &message);
-        Some(self.workload.notice(word, message))
+        let reason = if suspended { SUSPENDED } else { "Resumed" };
+        let message = format!("Job {}", reason.to_lowercase());
+        self.set_condition(status, (SUSPENDED, suspended), &format!("Job{reason}"), &message);
+        Some(self.workload.notice(reason, message))
     }
 
-    fn close(&self, verdict: &JobResult, status: &mut JobStatus) -> EventRecord {
-        let JobResult { success, reason, message } = verdict;
-        self.set(status, (if *success { COMPLETE } else { FAILED }, true), reason, message);
+    fn close(&self, result: &JobResult, status: &mut JobStatus) -> EventRecord {
+        let JobResult { success, reason, message } = result;
+        self.set_condition(
+            status,
+            (if *success { COMPLETE } else { FAILED }, true),
+            reason,
+            message,
+        );
         status.terminating = Some(0);
         if *success {
             status.completion_time = Some(Time(self.now.wall));
@@ -213,7 +235,7 @@ impl JobSync<'_> {
         self.workload.object.notice(COMPONENT, Severity::Warning, reason, message.clone())
     }
 
-    fn set(
+    fn set_condition(
         &self,
         status: &mut JobStatus,
         (kind, holds): (&str, bool),

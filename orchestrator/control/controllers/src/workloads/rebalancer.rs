@@ -1,8 +1,9 @@
 //! Pod rebalancer (comparable to the Kubernetes descheduler): spreads Deployment pods onto new or recovered nodes.
 //!
-//! A pod is evicted if the scheduler would put its replacement on such a node, and that node has at least two fewer of the Deployment's
-//! pods. One pod per Deployment moves at a time, only while all are available, and within the PodDisruptionBudget. Only pods created before
-//! the node became Ready move, so none moves twice and rebalancing terminates. Pods with node-local storage stay.
+//! A pod is evicted if the scheduler would put its replacement on such a node, and that node has at least two fewer of
+//! the Deployment's pods. One pod per Deployment moves at a time, only while all are available, and within the
+//! PodDisruptionBudget. Only pods created before the node became Ready move, so none moves twice and rebalancing
+//! terminates. Pods with node-local storage stay.
 
 use std::cmp::Reverse;
 use std::time::Duration;
@@ -42,9 +43,10 @@ impl Controller for Rebalancer {
     }
 
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
-        let [before, after] = [change.before::<Node>(), change.after()].map(|it| ready_since(it?));
-        let has_come = after.is_some() && after != before;
-        has_come.then(|| ObjectKey::new(Node::RESOURCE, "", "")).into_iter().collect()
+        let [before, after] =
+            [change.before::<Node>(), change.after()].map(|node| ready_since(node?));
+        let has_become_ready = after.is_some() && after != before;
+        if has_become_ready { vec![ObjectKey::new(Node::RESOURCE, "", "")] } else { Vec::new() }
     }
 
     fn scan_size(&self, cache: &Cache, _: &ObjectKey) -> usize {
@@ -62,19 +64,24 @@ impl Controller for Rebalancer {
     }
 }
 
+/// Evicts at most one pod of each Deployment in this pass's batch. The batches take turns by the clock.
 fn rebalance(cache: &Cache, now: Now) -> Plan {
-    let (mut plan, mut allowance) = (Plan::wait(INTERVAL), EvictionBudget::default());
-    let all = cache.all::<Deployment>().filter_map(|(_, it)| movable(cache, it, now));
-    let crowded: Vec<&PodCounts> = all.filter(|it| it.nodes().any(|(_, pods)| pods > 1)).collect();
-    let turns = crowded.len().div_ceil(BATCH_SIZE).max(1);
-    let turn = now.monotonic.div_duration_f64(INTERVAL) as usize % turns;
-    for tally in crowded.into_iter().skip(turn * BATCH_SIZE).take(BATCH_SIZE) {
-        let Some((pod, to)) = find_move(cache, tally, now) else { continue };
-        let (Some(object), Ok(())) = (cache.object(&pod.key), allowance.take(cache, pod)) else {
+    let mut plan = Plan::wait(INTERVAL);
+    let mut budget = EvictionBudget::default();
+    let movable = cache
+        .all::<Deployment>()
+        .filter_map(|(_, deployment)| find_movable_pods(cache, deployment, now));
+    let crowded: Vec<&PodCounts> =
+        movable.filter(|tally| tally.nodes().any(|(_, pods)| pods > 1)).collect();
+    let batches = crowded.len().div_ceil(BATCH_SIZE).max(1);
+    let batch = now.monotonic.div_duration_f64(INTERVAL) as usize % batches;
+    for tally in crowded.into_iter().skip(batch * BATCH_SIZE).take(BATCH_SIZE) {
+        let Some((pod, target)) = find_move(cache, tally, now) else { continue };
+        let (Some(object), Ok(())) = (cache.object(&pod.key), budget.take(cache, pod)) else {
             continue;
         };
         let message =
-            format!("Evicted from node {} to spread its workload to {}", pod.node, to.name);
+            format!("Evicted from node {} to spread its workload to {}", pod.node, target.name);
         plan.push_with_event(
             Step::Evict { pod: (*pod.key).clone(), uid: object.uid().to_owned() },
             object.notice(COMPONENT, Severity::Normal, "Rebalanced", message),
@@ -84,26 +91,38 @@ fn rebalance(cache: &Cache, now: Now) -> Plan {
 }
 
 /// The pods of a Deployment that is stable and eligible for rebalancing.
-fn movable<'a>(cache: &'a Cache, deployment: &'a Deployment, now: Now) -> Option<&'a PodCounts> {
-    let (metadata, spec) = (&deployment.metadata, &deployment.spec);
+fn find_movable_pods<'a>(
+    cache: &'a Cache,
+    deployment: &'a Deployment,
+    now: Now,
+) -> Option<&'a PodCounts> {
+    let metadata = &deployment.metadata;
+    let spec = &deployment.spec;
     let pod = spec.template.spec.as_ref().filter(|pod| pod.node_name.is_none())?;
     let mut volumes = pod.volumes.iter().flatten();
-    let keeps_files = volumes
-        .any(|it| it.empty_dir.is_some() || it.host_path.is_some() || it.ephemeral.is_some());
+    let keeps_files = volumes.any(|volume| {
+        volume.empty_dir.is_some() || volume.host_path.is_some() || volume.ephemeral.is_some()
+    });
     if keeps_files || spec.paused == Some(true) || annotation(metadata, REBALANCE) == Some("false")
     {
         return None;
     }
     let sets = cache
         .dependents(metadata.uid.as_ref()?)
-        .filter(|it| it.key.resource == ReplicaSet::RESOURCE);
+        .filter(|object| object.key.resource == ReplicaSet::RESOURCE);
     let tallies = sets.flat_map(|set| cache.tallies_of(&set.key.namespace, set.uid()));
-    let mut tallies = tallies.map(|(_, tally)| tally).filter(|it| it.active + it.terminating > 0);
-    let tally = tallies.next().filter(|_| tallies.next().is_none())?;
+    let mut tallies =
+        tallies.map(|(_, tally)| tally).filter(|tally| tally.active + tally.terminating > 0);
+    let tally = tallies.next()?;
+    // A second group of pods means that a rollout is in progress.
+    if tallies.next().is_some() {
+        return None;
+    }
     let min_ready =
         Duration::from_secs(spec.min_ready_seconds.unwrap_or_default().try_into().ok()?);
-    let counts = [tally.active + tally.terminating, tally.available(min_ready, now).0];
-    (counts == [usize::try_from(spec.replicas?).ok()?; 2]).then_some(tally)
+    let (available, _) = tally.available(min_ready, now);
+    let desired = usize::try_from(spec.replicas?).ok()?;
+    (tally.active + tally.terminating == desired && available == desired).then_some(tally)
 }
 
 /// Returns the oldest pod on the most loaded node, and the node to move it to, if a move is worthwhile.
@@ -114,16 +133,17 @@ fn find_move<'a>(
 ) -> Option<(&'a Pod, &'a NodeInfo)> {
     let counts =
         || tally.nodes().map(|(id, pods)| (pods, Reverse(&cache.nodes().node_info(id).name)));
-    let (most, Reverse(from)) = counts().max()?;
-    let there = tally.pods().filter(|pod| pod.active() && pod.node == *from);
-    let pod =
-        there.min_by_key(|pod| pod.metadata.created).filter(|pod| pod.spec.scheduler.is_empty())?;
-    let to = scheduler::next_node(cache, pod)?;
-    let since = ready_since(to.node.as_ref()?)?;
-    let is_new =
+    let (source_pods, Reverse(source)) = counts().max()?;
+    let on_source = tally.pods().filter(|pod| pod.active() && pod.node == *source);
+    let pod = on_source
+        .min_by_key(|pod| pod.metadata.created)
+        .filter(|pod| pod.spec.scheduler.is_empty())?;
+    let target = scheduler::next_node(cache, pod)?;
+    let since = ready_since(target.node.as_ref()?)?;
+    let is_target_new =
         pod.metadata.created < since && (PROBATION..NEW_NODE_PERIOD).contains(&elapsed(since, now));
-    let fewer = counts().find(|(_, name)| *name.0 == to.name).map_or(0, |(pods, _)| pods);
-    (is_new && fewer + 2 <= most).then_some((&**pod, to))
+    let target_pods = counts().find(|(_, name)| *name.0 == target.name).map_or(0, |(pods, _)| pods);
+    (is_target_new && target_pods + 2 <= source_pods).then_some((&**pod, target))
 }
 
 fn ready_since(node: &Node) -> Option<Timestamp> {

@@ -1,7 +1,8 @@
 //! ReplicaSet and ReplicationController controller: maintains the desired number of pods.
 //!
-//! Finished and terminating pods do not count, so a deleted pod is replaced immediately. Pod names derive from the ReplicaSet's UID,
-//! revision and current pods, so the same shortfall yields the same names. [`crate::pod::DeletionRank`] defines the scale-down order.
+//! Finished and terminating pods do not count, so a deleted pod is replaced immediately. Pod names derive from the
+//! ReplicaSet's UID, revision and current pods, so the same shortfall yields the same names.
+//! [`crate::pod::DeletionRank`] defines the scale-down order.
 //!
 //! The cache maintains pod counts, so a reconcile's cost depends on the work to do, not on the number of pods.
 //!
@@ -50,7 +51,8 @@ impl Controller for ReplicaSetController {
         object.view.replica_set().map(|set| plan(cache, object, set, now)).unwrap_or_default()
     }
 
-    /// Serializes a ReplicaSet with its Deployment and the Deployment's other ReplicaSets, because they share `maxSurge`.
+    /// Serializes a ReplicaSet with its Deployment and the Deployment's other ReplicaSets, because they share
+    /// `maxSurge`.
     fn family(&self, cache: &Cache, key: &ObjectKey) -> ObjectKey {
         match cache.object(key).and_then(|object| object.metadata.controller()) {
             Some(owner) if owner.kind == "Deployment" => {
@@ -76,7 +78,7 @@ impl Controller for ReplicaSetController {
         let mut after = before.clone();
         let conditions = after.conditions.get_or_insert_default();
         if refusal.reason == "FailedCreate"
-            && conditions.iter().all(|it| it.type_.as_deref() != Some(FAILURE))
+            && conditions.iter().all(|condition| condition.type_.as_deref() != Some(FAILURE))
         {
             conditions.push(ReplicaSetCondition {
                 type_: Some(FAILURE.to_owned()),
@@ -111,6 +113,7 @@ fn plan(cache: &Cache, object: &Object, set: &ReplicaSet, now: Now) -> Plan {
     plan
 }
 
+/// Creates or deletes pods, up to one burst, to reach the desired number. Deletion prefers crowded nodes.
 fn scale(
     cache: &Cache,
     object: &Object,
@@ -118,29 +121,31 @@ fn scale(
     tallies: &PodGroups<'_>,
     plan: &mut Plan,
 ) {
-    let wanted = usize::try_from(set.spec.replicas.unwrap_or(1)).unwrap_or_default();
+    let desired = usize::try_from(set.spec.replicas.unwrap_or(1)).unwrap_or_default();
     let active: usize = tallies.iter().map(|(_, tally)| tally.active).sum();
     let workload = workload(object);
-    if active < wanted {
+    if active < desired {
         let template = set.spec.template.as_ref();
-        let Some(template) = template.and_then(|it| podium_types::to_value(it).ok()) else {
+        let Some(template) = template.and_then(|template| podium_types::to_value(template).ok())
+        else {
             return;
         };
         let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
-        for name in names.take((wanted - active).min(burst_of(&template))) {
+        for name in names.take((desired - active).min(burst_of(&template))) {
             workload.create(&template, &name, plan);
         }
-    } else if active > wanted {
-        let crowds = pods_per_node(cache, object);
+    } else if active > desired {
+        let pod_counts = pods_per_node(cache, object);
         let tallies = tallies.iter().map(|(_, tally)| &**tally);
-        let surplus = (active - wanted).min(BURST);
-        for pod in first_to_go(tallies, surplus, |node| crowds[node.index()]) {
+        let surplus = (active - desired).min(BURST);
+        for pod in first_to_go(tallies, surplus, |node| pod_counts[node.index()]) {
             workload.delete(pod, plan);
         }
     }
 }
 
-/// The number of active pods on each node, counted across all ReplicaSets of the owner of `set`, or in `set` alone if it has no owner.
+/// The number of active pods on each node, counted across all ReplicaSets of the owner of `set`, or in `set` alone if
+/// it has no owner.
 fn pods_per_node(cache: &Cache, set: &Object) -> Vec<usize> {
     let owner = set.metadata.controller().map(|owner| &owner.uid);
     let siblings = owner.into_iter().flat_map(|uid| cache.dependents(uid));
@@ -155,37 +160,39 @@ fn pods_per_node(cache: &Cache, set: &Object) -> Vec<usize> {
     pods_per_node
 }
 
+/// Updates the status. The write is urgent for a new generation, and when the set becomes complete.
 fn report(object: &Object, set: &ReplicaSet, tallies: &PodGroups<'_>, now: Now, plan: &mut Plan) {
-    let all = tallies.iter().map(|(_, tally)| &**tally);
-    let counts = Counts::of(all, set.spec.min_ready_seconds, now);
+    let all_tallies = tallies.iter().map(|(_, tally)| &**tally);
+    let counts = Counts::of(all_tallies, set.spec.min_ready_seconds, now);
     if let Some(next) = counts.next {
         plan.wake(next);
     }
     let metadata = set.spec.template.as_ref().and_then(|template| template.metadata.as_ref());
     let labels = metadata.and_then(|metadata| metadata.labels.as_ref());
     let labelled = tallies.iter().filter(|(pod_class, _)| {
-        labels.is_none_or(|wanted| selector::includes(Some(&pod_class.labels), wanted))
+        labels.is_none_or(|desired| selector::includes(Some(&pod_class.labels), desired))
     });
-    let some = |count: i32| Some(count).filter(|count| *count != 0);
+    let nonzero = |count: i32| Some(count).filter(|count| *count != 0);
     let before = set.status.clone().unwrap_or_default();
-    let wanted = set.spec.replicas.unwrap_or(1);
+    let desired = set.spec.replicas.unwrap_or(1);
     let mut conditions = before.conditions.clone().unwrap_or_default();
-    conditions.retain(|it| counts.active < wanted || it.type_.as_deref() != Some(FAILURE));
+    conditions
+        .retain(|condition| counts.active < desired || condition.type_.as_deref() != Some(FAILURE));
     let after = ReplicaSetStatus {
         replicas: counts.active,
-        fully_labeled_replicas: some(number(labelled.map(|(_, tally)| tally.active).sum())),
-        ready_replicas: some(counts.ready),
-        available_replicas: some(counts.available),
+        fully_labeled_replicas: nonzero(number(labelled.map(|(_, tally)| tally.active).sum())),
+        ready_replicas: nonzero(counts.ready),
+        available_replicas: nonzero(counts.available),
         terminating_replicas: ReplicaSet::of(&object.view).map(|_| counts.terminating),
         observed_generation: set.metadata.generation,
         conditions: Some(conditions).filter(|conditions| !conditions.is_empty()),
     };
-    let complete = |status: &ReplicaSetStatus| {
-        status.replicas == wanted && status.available_replicas.unwrap_or_default() == wanted
+    let is_complete = |status: &ReplicaSetStatus| {
+        status.replicas == desired && status.available_replicas.unwrap_or_default() == desired
     };
-    let news = before.observed_generation != after.observed_generation
-        || complete(&after) && (!complete(&before) || counts.terminating == 0);
+    let is_urgent = before.observed_generation != after.observed_generation
+        || is_complete(&after) && (!is_complete(&before) || counts.terminating == 0);
     if let Some(step) = status::write(object, &before, &after) {
-        status::add(plan, step, news);
+        status::add(plan, step, is_urgent);
     }
 }

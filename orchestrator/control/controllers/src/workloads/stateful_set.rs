@@ -1,16 +1,17 @@
-//! StatefulSet controller: creates pods `NAME-0`, `NAME-1`, … in ascending order, and deletes and updates them in descending order.
+//! StatefulSet controller: creates pods `NAME-0`, `NAME-1`, … in ascending order, and deletes and updates them in
+//! descending order.
 //!
-//! With `OrderedReady`, each operation waits for the previous one and for all pods to be available. With `Parallel`, only updates wait,
-//! within `maxUnavailable`. Pods below the partition use the current revision.
+//! With `OrderedReady`, each operation waits for the previous one and for all pods to be available. With `Parallel`,
+//! only updates wait, within `maxUnavailable`. Pods below the partition use the current revision.
 //!
-//! An outdated pod that is not ready is replaced immediately if it never started, or if its revision was abandoned mid-rollout. (Kubernetes
-//! waits until it is deleted manually.)
+//! An outdated pod that is not ready is replaced immediately if it never started, or if its revision was abandoned
+//! mid-rollout. (Kubernetes waits until it is deleted manually.)
 //!
 //! # Invariant
 //!
-//! At most one pod runs per name: a pod is created only when none of that name exists, and a pod object is removed only when its node
-//! confirms termination. A dead machine's pod is therefore not replaced until the machine returns, or its Node is deleted or marked out of
-//! service, unless all its PVCs are replicated (`disks::Rescuer`).
+//! At most one pod runs per name: a pod is created only when none of that name exists, and a pod object is removed only
+//! when its node confirms termination. A dead machine's pod is therefore not replaced until the machine returns, or its
+//! Node is deleted or marked out of service, unless all its PVCs are replicated (`volume_drivers::FailoverController`).
 
 use std::collections::BTreeMap;
 use std::ops::Range;
@@ -57,10 +58,10 @@ impl Controller for StatefulSetController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found =
+        let live_set =
             cache.get_with_object::<StatefulSet>(key).filter(|(object, _)| !object.terminating());
-        let Some((object, set)) = found else { return Plan::nothing() };
-        plan(cache, object, set, now).unwrap_or_else(|first| first)
+        let Some((object, set)) = live_set else { return Plan::nothing() };
+        plan(cache, object, set, now).unwrap_or_else(|prerequisite| prerequisite)
     }
 
     fn refused(
@@ -81,10 +82,10 @@ struct StatefulSetSync<'a> {
     claims: Claims<'a>,
     ordered: bool,
     /// The ordinals that should have a pod.
-    wanted: Range<usize>,
+    desired: Range<usize>,
     members: BTreeMap<usize, Member<'a>>,
     /// `currentRevision`: the last fully rolled out template.
-    settled: Revision<'a>,
+    current: Revision<'a>,
     latest: Revision<'a>,
 }
 
@@ -95,14 +96,15 @@ struct Member<'a> {
 }
 
 impl Member<'_> {
-    fn is_of(&self, revision: Revision<'_>) -> bool {
+    fn has_revision(&self, revision: Revision<'_>) -> bool {
         self.pod.label(REVISION) == Some(revision.name())
     }
 }
 
 /// Reconciles a StatefulSet. `Err` holds a prerequisite plan that must run first.
 fn plan(cache: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<Plan, Plan> {
-    let (spec, before) = (&set.spec, set.status.clone().unwrap_or_default());
+    let spec = &set.spec;
+    let before = set.status.clone().unwrap_or_default();
     let owner = Owner { object, selector: &spec.selector };
     let history = History::of(cache, &owner, &set.metadata, &spec.template)?;
     let pods = owner.each_pod(cache, |pod| ordinal(object, pod).is_some())?;
@@ -111,33 +113,35 @@ fn plan(cache: &Cache, object: &Object, set: &StatefulSet, now: Now) -> Result<P
         let available = available(pod, spec.min_ready_seconds, now, &mut plan);
         Some((ordinal(object, pod)?, Member { pod, available }))
     });
-    let first = size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
-    let settled = before.current_revision.as_ref().and_then(|name| history.named(name));
+    let first_ordinal = size(spec.ordinals.as_ref().and_then(|ordinals| ordinals.start));
+    let current = before.current_revision.as_ref().and_then(|name| history.named(name));
     let workload = Workload { object, component: COMPONENT };
-    let roll = StatefulSetSync {
+    let sync = StatefulSetSync {
         workload,
         spec,
         claims: Claims::new(cache, workload, spec),
         ordered: spec.pod_management_policy.as_deref() != Some("Parallel"),
-        wanted: first..first + size(spec.replicas),
+        desired: first_ordinal..first_ordinal + size(spec.replicas),
         members: members.collect(),
-        settled: settled.unwrap_or(history.latest),
+        current: current.unwrap_or(history.latest),
         latest: history.latest,
     };
-    let owners = roll
-        .claims
-        .reconcile_owners(&roll.wanted, roll.members.iter().map(|(at, it)| (*at, it.pod)));
-    if !owners.is_empty() {
-        return Err(Plan::of(owners));
+    let owner_updates = sync.claims.reconcile_owners(
+        &sync.desired,
+        sync.members.iter().map(|(ordinal, member)| (*ordinal, member.pod)),
+    );
+    if !owner_updates.is_empty() {
+        return Err(Plan::of(owner_updates));
     }
-    if roll.scale_up(now, &mut plan) && roll.scale_down(&mut plan) {
-        roll.rolling_update(&mut plan);
+    if sync.scale_up(now, &mut plan) && sync.scale_down(&mut plan) {
+        sync.rolling_update(&mut plan);
     }
-    let needed = |revision: Revision<'_>| {
-        revision.name() == roll.settled.name() || roll.count(|member| member.is_of(revision)) > 0
+    let is_in_use = |revision: Revision<'_>| {
+        revision.name() == sync.current.name()
+            || sync.count(|member| member.has_revision(revision)) > 0
     };
-    history.prune(spec.revision_history_limit, needed, &mut plan);
-    roll.report(&before, &mut plan);
+    history.prune(spec.revision_history_limit, is_in_use, &mut plan);
+    sync.report(&before, &mut plan);
     Ok(plan)
 }
 
@@ -149,8 +153,8 @@ fn ordinal(set: &Object, pod: &Pod) -> Option<usize> {
 impl StatefulSetSync<'_> {
     /// Ensures that every ordinal has a viable pod. Returns whether the next phase may run.
     fn scale_up(&self, now: Now, plan: &mut Plan) -> bool {
-        let burst = burst_of(self.settled.data()).min(burst_of(self.latest.data()));
-        for ordinal in self.wanted.clone() {
+        let burst = burst_of(self.current.data()).min(burst_of(self.latest.data()));
+        for ordinal in self.desired.clone() {
             match self.members.get(&ordinal) {
                 None => self.create(ordinal, plan),
                 Some(member) if member.available => continue,
@@ -158,9 +162,9 @@ impl StatefulSetSync<'_> {
                     self.workload.delete_finished(pod, now, plan);
                 }
                 Some(Member { pod, .. }) if pod.terminating() => {
-                    plan.steps.extend(
-                        planted_bugs::active(Bug::ReuseNameOfEndingPod).then(|| pod.remove()),
-                    );
+                    if planted_bugs::active(Bug::ReuseNameOfEndingPod) {
+                        plan.steps.push(pod.remove());
+                    }
                 }
                 Some(member) => {
                     // A PVC may have been deleted before its pod was scheduled.
@@ -168,9 +172,9 @@ impl StatefulSetSync<'_> {
                         self.claims.provide(ordinal, plan);
                     }
                     let is_outdated =
-                        self.update_range().contains(&ordinal) && !member.is_of(self.latest);
+                        self.update_range().contains(&ordinal) && !member.has_revision(self.latest);
                     let may_recover = self.ordered
-                        && member.is_of(self.settled)
+                        && member.has_revision(self.current)
                         && member.pod.phase != Phase::Pending;
                     if is_outdated && !member.pod.ready() && !may_recover {
                         self.workload.delete(member.pod, plan);
@@ -187,7 +191,7 @@ impl StatefulSetSync<'_> {
     /// Deletes the pods outside the desired ordinals. Returns whether the next phase may run.
     fn scale_down(&self, plan: &mut Plan) -> bool {
         let surplus =
-            self.members.iter().rev().filter(|(ordinal, _)| !self.wanted.contains(ordinal));
+            self.members.iter().rev().filter(|(ordinal, _)| !self.desired.contains(ordinal));
         for (ordinal, member) in surplus.take(BURST) {
             // Of several unavailable pods, the highest may be the one that the others are waiting for.
             let others_unavailable =
@@ -206,36 +210,52 @@ impl StatefulSetSync<'_> {
 
     /// Deletes outdated pods, within `maxUnavailable`.
     fn rolling_update(&self, plan: &mut Plan) {
-        let rolling = self.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
-        let most = share(rolling.and_then(|it| it.max_unavailable.as_ref()), self.wanted.len());
-        let serving = |range| self.members.range(range).map(|(_, it)| it).filter(|it| it.available);
-        let missed = self.wanted.len() - serving(self.wanted.clone()).count();
-        let outdated =
-            serving(self.update_range()).rev().filter(|member| !member.is_of(self.latest));
-        for member in outdated.take(most.unwrap_or(1).saturating_sub(missed).min(BURST)) {
+        let rolling = self
+            .spec
+            .update_strategy
+            .as_ref()
+            .and_then(|strategy| strategy.rolling_update.as_ref());
+        let max_unavailable =
+            share(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()), self.desired.len());
+        let available_in = |range| {
+            self.members.range(range).map(|(_, member)| member).filter(|member| member.available)
+        };
+        let unavailable = self.desired.len() - available_in(self.desired.clone()).count();
+        let outdated = available_in(self.update_range())
+            .rev()
+            .filter(|member| !member.has_revision(self.latest));
+        for member in
+            outdated.take(max_unavailable.unwrap_or(1).saturating_sub(unavailable).min(BURST))
+        {
             self.workload.delete(member.pod, plan);
         }
     }
 
     /// The first ordinal that gets the latest template.
     fn partition(&self) -> usize {
-        let rolling = self.spec.update_strategy.as_ref().and_then(|it| it.rolling_update.as_ref());
-        (self.wanted.start + size(rolling.and_then(|it| it.partition))).min(self.wanted.end)
+        let rolling = self
+            .spec
+            .update_strategy
+            .as_ref()
+            .and_then(|strategy| strategy.rolling_update.as_ref());
+        (self.desired.start + size(rolling.and_then(|rolling| rolling.partition)))
+            .min(self.desired.end)
     }
 
     /// The ordinals whose pods are replaced when the template changes.
     fn update_range(&self) -> Range<usize> {
-        match self.spec.update_strategy.as_ref().and_then(|it| it.type_.as_deref()) {
+        match self.spec.update_strategy.as_ref().and_then(|strategy| strategy.type_.as_deref()) {
             Some("OnDelete") => 0..0,
-            _ => self.partition()..self.wanted.end,
+            _ => self.partition()..self.desired.end,
         }
     }
 
+    /// Creates the pod of an ordinal, from the revision on its side of the partition, once its PVCs exist.
     fn create(&self, ordinal: usize, plan: &mut Plan) {
         if !self.claims.provide(ordinal, plan) {
             return;
         }
-        let revision = if ordinal < self.partition() { self.settled } else { self.latest };
+        let revision = if ordinal < self.partition() { self.current } else { self.latest };
         let name = format!("{}-{ordinal}", self.workload.object.key.name);
         let mut template = revision.template();
         let labels = &mut template["metadata"]["labels"];
@@ -254,25 +274,28 @@ impl StatefulSetSync<'_> {
         self.members.values().filter(|member| counts(member)).count()
     }
 
+    /// Updates the status. The latest revision becomes the current one once all pods have it and are ready.
     fn report(&self, before: &StatefulSetStatus, plan: &mut Plan) {
-        let of = |revision| self.count(|member| member.pod.active() && member.is_of(revision));
+        let count_with =
+            |revision| self.count(|member| member.pod.active() && member.has_revision(revision));
         let ready = self.count(|member| member.pod.active() && member.pod.ready());
-        let is_complete = [self.members.len(), ready, of(self.latest)] == [self.wanted.len(); 3];
-        let settled = if is_complete { self.latest } else { self.settled };
+        let is_complete =
+            [self.members.len(), ready, count_with(self.latest)] == [self.desired.len(); 3];
+        let current = if is_complete { self.latest } else { self.current };
         let after = StatefulSetStatus {
             observed_generation: self.workload.object.metadata.generation,
             replicas: number(self.members.len()),
             ready_replicas: nonzero(ready),
             available_replicas: Some(number(self.count(|member| member.available))),
-            current_replicas: nonzero(of(settled)),
-            updated_replicas: nonzero(of(self.latest)),
-            current_revision: Some(settled.name().to_owned()),
+            current_replicas: nonzero(count_with(current)),
+            updated_replicas: nonzero(count_with(self.latest)),
+            current_revision: Some(current.name().to_owned()),
             update_revision: Some(self.latest.name().to_owned()),
             ..before.clone()
         };
         if let Some(step) = status::write(self.workload.object, before, &after) {
-            let news = is_complete || before.observed_generation != after.observed_generation;
-            status::add(plan, step, news);
+            let is_urgent = is_complete || before.observed_generation != after.observed_generation;
+            status::add(plan, step, is_urgent);
         }
     }
 }

@@ -39,8 +39,13 @@ impl Targets {
         if architectures(members).len() <= 1 {
             return Self::All(release);
         }
-        let holder = members.iter().filter(|it| it.has(&release)).find_map(|it| it.architecture);
-        Self::ByArchitecture(holder.map(|it| (it.to_owned(), release)).into_iter().collect())
+        let holder = members
+            .iter()
+            .filter(|member| member.has(&release))
+            .find_map(|member| member.architecture);
+        Self::ByArchitecture(
+            holder.map(|architecture| (architecture.to_owned(), release)).into_iter().collect(),
+        )
     }
 
     pub(super) fn of(&self, member: &Member<'_>) -> Option<&OsRelease> {
@@ -85,43 +90,50 @@ fn architectures<'a>(members: &[Member<'a>]) -> BTreeSet<&'a str> {
 pub(super) fn add_rollback_targets(
     mut status: ClusterUpgradeStatus,
     members: &[Member<'_>],
-    wanted: &Targets,
+    targets: &Targets,
 ) -> ClusterUpgradeStatus {
-    let mut by_architecture = before_by_architecture(members, wanted);
+    let mut by_architecture = before_by_architecture(members, targets);
     if let Some(Targets::ByArchitecture(recorded)) = Targets::before(&status, members) {
         by_architecture.extend(recorded);
     }
     status.before_by_architecture = by_architecture;
     if status.before.is_none() {
-        status.before = most_common_release(members, |member| !wanted.is_run_by(member));
+        status.before = most_common_release(members, |member| !targets.is_run_by(member));
     }
     status
 }
 
 /// The rollback target of each architecture. Empty unless the cluster is mixed.
-fn before_by_architecture(members: &[Member<'_>], wanted: &Targets) -> BTreeMap<String, OsRelease> {
-    let all = architectures(members);
-    let before = |architecture: &&str| {
-        let is_due =
-            |it: &Member<'_>| it.architecture == Some(*architecture) && !wanted.is_run_by(it);
-        Some(((*architecture).to_owned(), most_common_release(members, is_due)?))
-    };
-    all.iter().filter(|_| all.len() > 1).filter_map(before).collect()
+fn before_by_architecture(
+    members: &[Member<'_>],
+    targets: &Targets,
+) -> BTreeMap<String, OsRelease> {
+    let architectures = architectures(members);
+    if architectures.len() <= 1 {
+        return BTreeMap::new();
+    }
+    let releases = architectures.into_iter().filter_map(|architecture| {
+        let release = most_common_release(members, |member| {
+            member.architecture == Some(architecture) && !targets.is_run_by(member)
+        })?;
+        Some((architecture.to_owned(), release))
+    });
+    releases.collect()
 }
 
 /// The most common release that the selected machines run and have marked good.
 pub(super) fn most_common_release(
     members: &[Member<'_>],
-    some: impl Fn(&Member<'_>) -> bool,
+    is_selected: impl Fn(&Member<'_>) -> bool,
 ) -> Option<OsRelease> {
-    let mut runs = BTreeMap::new();
-    for member in members.iter().filter(|member| some(member)) {
+    let mut counts = BTreeMap::new();
+    for member in members.iter().filter(|member| is_selected(member)) {
         let Some(slot) = member.status.map(|status| &status.running) else { continue };
         if slot.blessed && !slot.digest.is_empty() {
-            *runs.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
+            *counts.entry((&slot.digest, &slot.version)).or_insert(0_usize) += 1;
         }
     }
-    let ((digest, version), _) = runs.into_iter().max_by_key(|(_, count)| *count)?;
+    let ((digest, version), _) = counts.into_iter().max_by_key(|(_, count)| *count)?;
     // An earlier request for this release has its image source and signer.
     let orders = members.iter().filter_map(|member| member.order);
     let image = orders.map(|order| &order.image).find(|image| image.digest == *digest);

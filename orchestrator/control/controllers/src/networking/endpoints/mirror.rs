@@ -1,8 +1,8 @@
 //! EndpointSlice mirroring controller: creates slices from user-written Endpoints of Services without a selector.
 //!
-//! Endpoints labelled `endpointslice.kubernetes.io/skip-mirror` and leader election locks are skipped. Surplus slices are deleted; the
-//! garbage collector removes the slices of deleted Endpoints. An Endpoints object is deleted with its Service, whose past existence is
-//! inferred from the remaining slices.
+//! Endpoints labelled `endpointslice.kubernetes.io/skip-mirror` and leader election locks are skipped. Surplus slices
+//! are deleted; the garbage collector removes the slices of deleted Endpoints. An Endpoints object is deleted with its
+//! Service, whose past existence is inferred from the remaining slices.
 
 use std::collections::BTreeMap;
 use std::collections::btree_map::Entry;
@@ -46,16 +46,17 @@ impl Controller for MirrorController {
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         let ObjectKey { resource, namespace, name } = &*change.key;
         let key = |name: &str| ObjectKey::new(Endpoints::RESOURCE, namespace, name);
-        let is_free = |service: &&std::sync::Arc<Service>| !selects_pods(service);
+
         if *resource == Endpoints::RESOURCE
-            || (*resource == Service::RESOURCE && change.sides_of().any(|it| is_free(&it)))
+            || (*resource == Service::RESOURCE
+                && change.sides_of::<Service>().any(|service| !selects_pods(service)))
         {
             return vec![key(name)];
         }
         if *resource == EndpointSlice::RESOURCE {
             return change
                 .sides()
-                .filter(|it| is_mirror(it))
+                .filter(|slice| is_mirror(slice))
                 .filter_map(service_of)
                 .map(key)
                 .collect();
@@ -72,16 +73,19 @@ impl Controller for MirrorController {
         if let (Some(object), Some(endpoints)) = (cache.object(key), cache.get::<Endpoints>(key))
             && !object.terminating()
         {
-            let own = slices
+            let mirrored = slices
                 .into_iter()
                 .filter(|slice| packing::is_managed_for(slice, object, CONTROLLER_NAME));
-            let own: Vec<&Object> = own.collect();
-            if cache.named::<Service>(&key.namespace, &key.name).is_none() && !own.is_empty() {
+            let mirrored: Vec<&Object> = mirrored.collect();
+            if cache.named::<Service>(&key.namespace, &key.name).is_none() && !mirrored.is_empty() {
                 steps.push(packing::delete(object));
             } else {
-                let is_wanted = is_wanted(cache, key, endpoints);
-                let wanted = if is_wanted { wanted(endpoints) } else { Vec::new() };
-                steps.extend(reconcile(cache, (object, endpoints), own.into_iter(), wanted));
+                let desired = if should_mirror(cache, key, endpoints) {
+                    list_desired_slices(endpoints)
+                } else {
+                    Vec::new()
+                };
+                steps.extend(reconcile(cache, (object, endpoints), mirrored.into_iter(), desired));
             }
         }
         Plan::of(steps)
@@ -93,10 +97,11 @@ fn is_mirror(slice: &Object) -> bool {
 }
 
 /// Whether an Endpoints object should be mirrored.
-fn is_wanted(cache: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
+fn should_mirror(cache: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
     let metadata = &endpoints.metadata;
     let skips = metadata.labels.as_ref().and_then(|labels| labels.get(SKIP));
-    let is_lock = metadata.annotations.as_ref().is_some_and(|it| it.contains_key(LOCK));
+    let is_lock =
+        metadata.annotations.as_ref().is_some_and(|annotations| annotations.contains_key(LOCK));
     let service = cache.named::<Service>(&key.namespace, &key.name);
     service.is_some_and(|service| !selects_pods(service))
         && skips.is_none_or(|skips| skips != "true")
@@ -104,7 +109,7 @@ fn is_wanted(cache: &Cache, key: &ObjectKey, endpoints: &Endpoints) -> bool {
 }
 
 /// The desired slice contents for an Endpoints object, grouped by address family and ports.
-fn wanted(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
+fn list_desired_slices(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
     let mut shapes: BTreeMap<ShapeKey, (SliceShape, BTreeMap<String, Endpoint>)> = BTreeMap::new();
     for subset in endpoints.subsets.iter().flatten() {
         let ports: Vec<EndpointPort> = subset.ports.iter().flatten().map(port).collect();
@@ -121,12 +126,12 @@ fn wanted(endpoints: &Endpoints) -> Vec<(SliceShape, Vec<Endpoint>)> {
             endpoints.entry(address.ip.clone()).or_insert_with(|| endpoint(address, ready));
         }
     }
-    let mut wanted = Vec::new();
+    let mut desired = Vec::new();
     for (shape, endpoints) in shapes.into_values() {
         let endpoints: Vec<Endpoint> = endpoints.into_values().collect();
-        wanted.extend(endpoints.chunks(MAX_ENDPOINTS).map(|some| (shape.clone(), some.to_vec())));
+        desired.extend(endpoints.chunks(MAX_ENDPOINTS).map(|some| (shape.clone(), some.to_vec())));
     }
-    wanted
+    desired
 }
 
 fn port(port: &podium_types::k8s::api::core::v1::EndpointPort) -> EndpointPort {
@@ -156,21 +161,24 @@ fn endpoint(address: &EndpointAddress, ready: bool) -> Endpoint {
 fn reconcile<'a>(
     cache: &Cache,
     (object, endpoints): (&Object, &Endpoints),
-    present: impl Iterator<Item = &'a Object>,
-    wanted: Vec<(SliceShape, Vec<Endpoint>)>,
+    existing: impl Iterator<Item = &'a Object>,
+    desired: Vec<(SliceShape, Vec<Endpoint>)>,
 ) -> Vec<Step> {
-    let mut left: BTreeMap<ShapeKey, Vec<(&Object, &EndpointSlice)>> = BTreeMap::new();
-    for slice in present {
+    let mut unused: BTreeMap<ShapeKey, Vec<(&Object, &EndpointSlice)>> = BTreeMap::new();
+    for slice in existing {
         let Some(view) = EndpointSlice::of(&slice.view) else { continue };
         let shape = (view.address_type.clone(), view.ports.clone().unwrap_or_default());
-        left.entry(shape_key(&shape)).or_default().push((slice, view));
+        unused.entry(shape_key(&shape)).or_default().push((slice, view));
     }
-    let (mut steps, mut made) = (Vec::new(), 0);
-    for (shape, list) in wanted {
-        let reused = left.get_mut(&shape_key(&shape)).and_then(Vec::pop);
+    let mut steps = Vec::new();
+    let mut names_generated = 0;
+    for (shape, list) in desired {
+        let reused = unused.get_mut(&shape_key(&shape)).and_then(Vec::pop);
         let mut slice = match reused {
             Some((_, view)) => view.clone(),
-            None => fresh(object, packing::new_name(cache, object, &mut made), &shape),
+            None => {
+                new_slice(object, packing::new_name(cache, object, &mut names_generated), &shape)
+            }
         };
         slice.endpoints = Some(list);
         slice.metadata.labels = Some(labels(endpoints));
@@ -180,17 +188,17 @@ fn reconcile<'a>(
         }
         let Ok(value) = podium_types::to_value(&slice) else { continue };
         steps.push(match reused {
-            Some((present, _)) => {
-                Step::Update { key: (*present.key).clone(), subresource: None, object: value }
+            Some((existing, _)) => {
+                Step::Update { key: (*existing.key).clone(), subresource: None, object: value }
             }
             None => Step::Create { resource: EndpointSlice::RESOURCE, object: value },
         });
     }
-    steps.extend(left.into_values().flatten().map(|(slice, _)| packing::delete(slice)));
+    steps.extend(unused.into_values().flatten().map(|(slice, _)| packing::delete(slice)));
     steps
 }
 
-fn fresh(owner: &Object, name: String, (family, ports): &SliceShape) -> EndpointSlice {
+fn new_slice(owner: &Object, name: String, (family, ports): &SliceShape) -> EndpointSlice {
     let metadata = ObjectMeta {
         name: Some(name),
         namespace: Some(owner.key.namespace.clone()),

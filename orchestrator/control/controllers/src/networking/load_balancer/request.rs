@@ -55,14 +55,18 @@ pub(super) struct AddressRequest<'a> {
 impl<'a> AddressRequest<'a> {
     /// Returns `None` unless the Service is a LoadBalancer with no class or Podium's class.
     pub(super) fn of(cache: &'a Cache, object: &'a Object, service: &'a Service) -> Option<Self> {
-        let spec = service.spec.as_ref().filter(|_| is_load_balancer(service))?;
+        if !is_load_balancer(service) {
+            return None;
+        }
+        let spec = service.spec.as_ref()?;
         let class = spec.load_balancer_class.as_deref();
         if class.is_some_and(|class| class != CLASS) {
             return None;
         }
         let annotation =
             |name: &str| service.metadata.annotations.as_ref()?.get(name).map(String::as_str);
-        let (pool, addresses) = (annotation(WANTED_POOL), annotation(WANTED_ADDRESSES));
+        let pool = annotation(WANTED_POOL);
+        let addresses = annotation(WANTED_ADDRESSES);
         // MetalLB itself may be running, so its annotations do not make a request explicit.
         let is_explicit = class.is_some() || pool.is_some() || addresses.is_some();
         let pool = pool.or_else(|| find_metallb_annotation(service, "address-pool"));
@@ -80,24 +84,28 @@ impl<'a> AddressRequest<'a> {
             needs_all: spec.ip_family_policy.as_deref() == Some("RequireDualStack"),
             pool,
             is_explicit,
-            named: named.split(',').map(str::trim).filter(|it| !it.is_empty()).collect(),
+            named: named.split(',').map(str::trim).filter(|entry| !entry.is_empty()).collect(),
             labels: &object.metadata.labels,
-            namespace_labels: namespace.map(|it| &*it.metadata.labels),
+            namespace_labels: namespace.map(|namespace| &*namespace.metadata.labels),
         })
     }
 
     /// The requested address of this IP family.
     pub(super) fn address(&self, family: Family) -> Option<IpAddr> {
-        self.named.iter().filter_map(|it| it.parse().ok()).find(|it| Family::of(*it) == family)
+        self.named
+            .iter()
+            .filter_map(|entry| entry.parse().ok())
+            .find(|address| Family::of(*address) == family)
     }
 
-    /// The first requested entry that is unparsable, of a family that the Service lacks, or a second address of one family.
+    /// The first requested entry that is unparsable, of a family that the Service lacks, or a second address of one
+    /// family.
     pub(super) fn invalid_entry(&self) -> Option<&'a str> {
-        let is_meant = |text: &str| {
+        let is_usable = |text: &str| {
             let address = text.parse().ok();
-            address.is_some() && self.families.iter().any(|it| self.address(*it) == address)
+            address.is_some() && self.families.iter().any(|family| self.address(*family) == address)
         };
-        self.named.iter().copied().find(|text| !is_meant(text))
+        self.named.iter().copied().find(|text| !is_usable(text))
     }
 
     /// Whether the pool's selectors match the Service.
@@ -108,22 +116,22 @@ impl<'a> AddressRequest<'a> {
 
     /// The pools that may allocate an address of this family to the Service, sorted by name.
     pub(super) fn pools<'w>(&self, cache: &'w Cache, family: Family) -> Vec<&'w AddressPool> {
-        let is_meant = |key: &ObjectKey, pool: &AddressPool| {
+        let may_allocate = |key: &ObjectKey, pool: &AddressPool| {
             self.pool.map_or(!pool.spec.on_request, |name| name == key.name)
                 && self.is_selected_by(pool)
                 && pool.spec.spans().any(|span| Family::of(span.first()) == family)
         };
-        cache.all().filter(|(key, pool)| is_meant(key, pool)).map(|(_, pool)| &**pool).collect()
+        cache.all().filter(|(key, pool)| may_allocate(key, pool)).map(|(_, pool)| &**pool).collect()
     }
 
     /// The pool of node addresses that serves the Service, unless another pool does.
     pub(super) fn find_node_pool<'w>(&self, cache: &'w Cache) -> Option<&'w AddressPool> {
-        let is_meant = |key: &ObjectKey, pool: &AddressPool| {
+        let may_serve = |key: &ObjectKey, pool: &AddressPool| {
             pool.spec.node_addresses
                 && self.pool.map_or(!pool.spec.on_request, |name| name == key.name)
                 && self.is_selected_by(pool)
         };
-        let (_, pool) = cache.all::<AddressPool>().find(|(key, pool)| is_meant(key, pool))?;
+        let (_, pool) = cache.all::<AddressPool>().find(|(key, pool)| may_serve(key, pool))?;
         (self.named.is_empty()
             && self.families.iter().all(|family| self.pools(cache, *family).is_empty()))
         .then_some(&**pool)
@@ -133,7 +141,7 @@ impl<'a> AddressRequest<'a> {
     pub(super) fn is_for_pools(&self, cache: &Cache) -> bool {
         let is_served = |family: &Family| match self.named.is_empty() {
             true => !self.pools(cache, *family).is_empty(),
-            false => self.address(*family).is_some_and(|it| pool_of(cache, it).is_some()),
+            false => self.address(*family).is_some_and(|address| pool_of(cache, address).is_some()),
         };
         self.is_explicit
             || self.families.iter().any(is_served)
@@ -146,7 +154,7 @@ impl<'a> AddressRequest<'a> {
         self.families.contains(&family)
             && self.address(family).is_none_or(|named| named == address)
             && pool_of(cache, address)
-                .is_some_and(|(pool, _)| self.pool.is_none_or(|it| it == pool))
+                .is_some_and(|(pool, _)| self.pool.is_none_or(|requested| requested == pool))
     }
 }
 

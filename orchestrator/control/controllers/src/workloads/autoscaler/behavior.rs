@@ -21,8 +21,8 @@ pub(super) struct History(VecDeque<ScaleSample>);
 struct ScaleSample {
     at: Duration,
     /// The replica count observed in this round.
-    present: i32,
-    wanted: i32,
+    current: i32,
+    desired: i32,
 }
 
 impl History {
@@ -30,37 +30,38 @@ impl History {
     pub(super) fn apply_behavior(
         &mut self,
         spec: &Spec,
-        present: i32,
-        wanted: i32,
+        current: i32,
+        desired: i32,
         now: Duration,
     ) -> (i32, Option<ConditionReason>) {
         if self.0.is_empty() {
-            self.0.push_front(ScaleSample { at: now, present, wanted: present });
+            self.0.push_front(ScaleSample { at: now, current, desired: current });
         }
         self.0.retain(|round| now.saturating_sub(round.at) < MAX_HISTORY);
-        self.0.push_front(ScaleSample { at: now, present, wanted });
-        let lately = |direction: Direction| {
-            self.within(direction.window(spec), now).map(|round| round.wanted)
+        self.0.push_front(ScaleSample { at: now, current, desired });
+        // Scale up only to the lowest recommendation in its window, and down only to the highest in its own.
+        let in_window = |direction: Direction| {
+            self.within(direction.window(spec), now).map(|round| round.desired)
         };
-        let always_wanted = lately(Direction::Up).fold(wanted, i32::min);
-        let ever_wanted = lately(Direction::Down).fold(wanted, i32::max);
-        let steady = present.clamp(always_wanted, ever_wanted);
-        let policy_limit = |direction| self.policy_limit(spec, direction, now).unwrap_or(present);
-        let paced = steady.clamp(
-            policy_limit(Direction::Down).min(present),
-            policy_limit(Direction::Up).max(present),
+        let lowest = in_window(Direction::Up).fold(desired, i32::min);
+        let highest = in_window(Direction::Down).fold(desired, i32::max);
+        let stabilized = current.clamp(lowest, highest);
+        let policy_limit = |direction| self.policy_limit(spec, direction, now).unwrap_or(current);
+        let rate_limited = stabilized.clamp(
+            policy_limit(Direction::Down).min(current),
+            policy_limit(Direction::Up).max(current),
         );
-        let bounded = paced.max(spec.min_replicas.unwrap_or(1)).min(spec.max_replicas);
+        let bounded = rate_limited.max(spec.min_replicas.unwrap_or(1)).min(spec.max_replicas);
         let limits = [
-            (bounded < paced, "TooManyReplicas", "maxReplicas"),
-            (bounded > paced, "TooFewReplicas", "minReplicas"),
-            (paced < steady, "ScaleUpLimit", "behavior.scaleUp"),
-            (paced > steady, "ScaleDownLimit", "behavior.scaleDown"),
+            (bounded < rate_limited, "TooManyReplicas", "maxReplicas"),
+            (bounded > rate_limited, "TooFewReplicas", "minReplicas"),
+            (rate_limited < stabilized, "ScaleUpLimit", "behavior.scaleUp"),
+            (rate_limited > stabilized, "ScaleDownLimit", "behavior.scaleDown"),
         ];
         let limit = limits.into_iter().find(|(holds, ..)| *holds).map(|(_, reason, field)| {
             (
                 reason,
-                format!("the metrics call for {steady} replicas, but {field} allows {bounded}"),
+                format!("the metrics call for {stabilized} replicas, but {field} allows {bounded}"),
             )
         });
         (bounded, limit)
@@ -75,18 +76,18 @@ impl History {
     #[allow(clippy::arithmetic_side_effects, reason = "products of two `i32` fit in `i64`")]
     fn policy_limit(&self, spec: &Spec, direction: Direction, now: Duration) -> Option<i32> {
         let sign = if direction == Direction::Up { 1 } else { -1 };
-        let ends = direction.policies(spec).into_iter().filter_map(|(unit, amount, period)| {
-            let (start, amount) =
-                (i64::from(self.within(period, now).last()?.present), i64::from(amount));
+        let limits = direction.policies(spec).into_iter().filter_map(|(unit, amount, period)| {
+            let start = i64::from(self.within(period, now).last()?.current);
+            let amount = i64::from(amount);
             let step = if unit == "Pods" { amount } else { (start * amount + 99) / 100 };
             Some((start + sign * step).max(0))
         });
-        let end = match direction.rules(spec).and_then(|rules| rules.select_policy.as_deref()) {
+        let limit = match direction.rules(spec).and_then(|rules| rules.select_policy.as_deref()) {
             Some("Disabled") => None,
-            Some("Min") => ends.min_by_key(|end| sign * end),
-            _ => ends.max_by_key(|end| sign * end),
+            Some("Min") => limits.min_by_key(|limit| sign * limit),
+            _ => limits.max_by_key(|limit| sign * limit),
         };
-        end.map(|end| i32::try_from(end).unwrap_or(i32::MAX))
+        limit.map(|limit| i32::try_from(limit).unwrap_or(i32::MAX))
     }
 }
 
@@ -105,8 +106,9 @@ impl Direction {
 
     /// The fraction by which a metric may deviate from its target.
     pub(super) fn tolerance(self, spec: &Spec) -> f64 {
-        let given = self.rules(spec).and_then(|it| Quantity::parse(&it.tolerance.as_ref()?.0).ok());
-        given.map_or(0.1, |share| share.milli_value() as f64 / 1000.0)
+        let configured =
+            self.rules(spec).and_then(|rules| Quantity::parse(&rules.tolerance.as_ref()?.0).ok());
+        configured.map_or(0.1, |share| share.milli_value() as f64 / 1000.0)
     }
 
     /// The stabilization window, in seconds.
@@ -114,16 +116,17 @@ impl Direction {
         if planted_bugs::active(Bug::ShrinkAtOnce) {
             return 0;
         }
-        let given = self.rules(spec).and_then(|rules| rules.stabilization_window_seconds);
-        given.unwrap_or(if self == Self::Up { 0 } else { 300 })
+        let configured = self.rules(spec).and_then(|rules| rules.stabilization_window_seconds);
+        configured.unwrap_or(if self == Self::Up { 0 } else { 300 })
     }
 
     /// The scaling policies as `(type, value, period in seconds)`.
     pub(super) fn policies(self, spec: &Spec) -> Vec<(&str, i32, i32)> {
         match self.rules(spec).and_then(|rules| rules.policies.as_ref()) {
-            Some(given) => {
-                given.iter().map(|it| (&*it.type_, it.value, it.period_seconds)).collect()
-            }
+            Some(configured) => configured
+                .iter()
+                .map(|policy| (&*policy.type_, policy.value, policy.period_seconds))
+                .collect(),
             None => vec![("Pods", 4, 15), ("Percent", 100, 15)],
         }
     }

@@ -1,7 +1,7 @@
 //! HPA metrics collection: schedules polling rounds and produces a recommendation for each HPA.
 //!
-//! An HPA is evaluated once the nodes have responded and its own [`MetricsRequest`], if any, has completed. A slow metrics server therefore
-//! delays only the HPAs that use it, and each of them has at most one query in flight.
+//! An HPA is evaluated once the nodes have responded and its own [`MetricsRequest`], if any, has completed. A slow
+//! metrics server therefore delays only the HPAs that use it, and each of them has at most one query in flight.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::mem;
@@ -42,9 +42,9 @@ pub(crate) struct MetricsPoller {
     /// The recommendation history of each HPA, by UID.
     histories: BTreeMap<Arc<str>, History>,
     /// HPAs with API queries in flight.
-    inquiring: BTreeSet<ObjectKey>,
+    in_flight: BTreeSet<ObjectKey>,
     /// Query results that arrived before the nodes responded.
-    early: BTreeMap<ObjectKey, MetricsResponse>,
+    early_responses: BTreeMap<ObjectKey, MetricsResponse>,
     /// The nodes' responses, kept while any query is in flight.
     summaries: Summaries,
     /// The last `scale` subresource read by each HPA that targets a custom resource.
@@ -68,28 +68,33 @@ impl MetricsPoller {
         cache: &Cache,
         now: Now,
     ) -> Option<(BTreeSet<Arc<str>>, Vec<MetricsRequest>)> {
-        self.next_round(cache).filter(|due| *due <= now.monotonic)?;
-        (self.is_polling, self.due) = (true, now.monotonic.saturating_add(POLL_INTERVAL));
-        let (mut nodes, mut inquiries) = (BTreeSet::new(), Vec::new());
+        if self.next_round(cache)? > now.monotonic {
+            return None;
+        }
+        self.is_polling = true;
+        self.due = now.monotonic.saturating_add(POLL_INTERVAL);
+        let mut nodes = BTreeSet::new();
+        let mut requests = Vec::new();
         for (key, autoscaler) in cache.all::<HorizontalPodAutoscaler>() {
             // `advise` repeats both look-ups, and reports their panic.
-            let inquiry = contain(COMPONENT, || {
+            let request = contain(COMPONENT, || {
                 let mut metrics = autoscaler.spec.metrics.iter().flatten();
-                if metrics.any(|it| it.resource.is_some() || it.container_resource.is_some())
+                if metrics
+                    .any(|metric| metric.resource.is_some() || metric.container_resource.is_some())
                     && let Some(workload) = self.workload(cache, key, autoscaler)
                 {
                     let ready = workload.pods(cache).filter(|pod| pod.ready());
                     nodes.extend(ready.map(|pod| Arc::clone(&pod.node)));
                 }
-                self.inquiry(cache, key, autoscaler)
+                self.build_request(cache, key, autoscaler)
             });
-            if let Ok(Some(inquiry)) = inquiry
-                && self.inquiring.insert((**key).clone())
+            if let Ok(Some(request)) = request
+                && self.in_flight.insert((**key).clone())
             {
-                inquiries.push(inquiry);
+                requests.push(request);
             }
         }
-        Some((nodes, inquiries))
+        Some((nodes, requests))
     }
 
     /// Records the nodes' summaries. Returns recommendations, by UID, for all HPAs with no query outstanding.
@@ -99,43 +104,47 @@ impl MetricsPoller {
         summaries: Summaries,
         now: Now,
     ) -> BTreeMap<Arc<str>, Recommendation> {
-        (self.is_polling, self.summaries) = (false, summaries);
+        self.is_polling = false;
+        self.summaries = summaries;
         self.histories.retain(|uid, _| cache.by_uid(uid).is_some());
         self.panics.retain(|key, _| cache.object(key).is_some());
         self.scales.retain(|key, _| cache.object(key).is_some());
-        let all = || cache.all::<HorizontalPodAutoscaler>();
-        let mut claimed = BTreeSet::new();
-        let workloads = all()
-            .filter_map(|(key, it)| contain(COMPONENT, || self.workload(cache, key, it)).ok()?);
+        let autoscalers = || cache.all::<HorizontalPodAutoscaler>();
+        // A workload is contested if it is seen a second time.
+        let mut seen = BTreeSet::new();
+        let workloads = autoscalers().filter_map(|(key, autoscaler)| {
+            contain(COMPONENT, || self.workload(cache, key, autoscaler)).ok()?
+        });
         let uids = workloads.map(|workload| Arc::clone(&workload.object.metadata.uid));
-        self.contested = uids.filter(|uid| !claimed.insert(Arc::clone(uid))).collect();
-        let early = mem::take(&mut self.early);
-        let advice = all().filter_map(|(key, _)| self.advise(cache, key, early.get(&**key), now));
-        let advice = advice.collect();
-        self.forget();
-        advice
+        self.contested = uids.filter(|uid| !seen.insert(Arc::clone(uid))).collect();
+        let early_responses = mem::take(&mut self.early_responses);
+        let recommendations = autoscalers()
+            .filter_map(|(key, _)| self.advise(cache, key, early_responses.get(&**key), now));
+        let recommendations = recommendations.collect();
+        self.drop_unneeded_summaries();
+        recommendations
     }
 
     /// Records a query result. Returns a recommendation if the HPA now has all its inputs.
     pub(crate) fn found(
         &mut self,
         cache: &Cache,
-        findings: MetricsResponse,
+        response: MetricsResponse,
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
-        let key = findings.inquiry.autoscaler.clone();
-        self.inquiring.remove(&key);
+        let key = response.inquiry.autoscaler.clone();
+        self.in_flight.remove(&key);
         if self.is_polling {
-            self.early.insert(key, findings);
+            self.early_responses.insert(key, response);
             return None;
         }
-        let advice = self.advise(cache, &key, Some(&findings), now);
-        self.forget();
-        advice
+        let recommendation = self.advise(cache, &key, Some(&response), now);
+        self.drop_unneeded_summaries();
+        recommendation
     }
 
-    fn forget(&mut self) {
-        if self.inquiring.is_empty() {
+    fn drop_unneeded_summaries(&mut self) {
+        if self.in_flight.is_empty() {
             self.summaries.clear();
         }
     }
@@ -145,11 +154,11 @@ impl MetricsPoller {
         &mut self,
         cache: &Cache,
         key: &ObjectKey,
-        findings: Option<&MetricsResponse>,
+        response: Option<&MetricsResponse>,
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
-        match contain(COMPONENT, || self.evaluate(cache, key, findings, now)) {
-            Ok(advice) => advice.inspect(|_| drop(self.panics.remove(key))),
+        match contain(COMPONENT, || self.evaluate(cache, key, response, now)) {
+            Ok(recommendation) => recommendation.inspect(|_| drop(self.panics.remove(key))),
             Err(panic) => {
                 self.panics.insert(key.clone(), panic);
                 self.histories.remove(cache.object(key)?.uid());
@@ -158,46 +167,49 @@ impl MetricsPoller {
         }
     }
 
-    /// Computes an HPA's recommendation. Returns `None` if the results belong to an outdated query; the next round retries.
+    /// Computes an HPA's recommendation. Returns `None` if the results belong to an outdated query; the next round
+    /// retries.
     fn evaluate(
         &mut self,
         cache: &Cache,
         key: &ObjectKey,
-        findings: Option<&MetricsResponse>,
+        response: Option<&MetricsResponse>,
         now: Now,
     ) -> Option<(Arc<str>, Recommendation)> {
         let (object, autoscaler) = cache.get_with_object::<HorizontalPodAutoscaler>(key)?;
-        if findings.is_some_and(|findings| self.record_scale(findings))
-            || findings.map(|it| &it.inquiry) != self.inquiry(cache, key, autoscaler).as_ref()
+        if response.is_some_and(|response| self.record_scale(response))
+            || response.map(|response| &response.inquiry)
+                != self.build_request(cache, key, autoscaler).as_ref()
         {
             return None;
         }
-        let (uid, generation) = (Arc::clone(&object.metadata.uid), autoscaler.metadata.generation);
+        let uid = Arc::clone(&object.metadata.uid);
+        let generation = autoscaler.metadata.generation;
         let workload = self.workload(cache, key, autoscaler);
-        let from = workload.as_ref().map_or(0, |it| it.replicas);
-        let scale = workload.as_ref().and_then(|it| it.scale.cloned());
-        let mut advice =
+        let from = workload.as_ref().map_or(0, |workload| workload.replicas);
+        let scale = workload.as_ref().and_then(|workload| workload.scale.cloned());
+        let mut recommendation =
             Recommendation { generation, from, to: from, scale, ..Recommendation::default() };
-        let validate_target = match findings.and_then(|it| it.scale.as_ref()) {
-            Some(Err(why)) => Err(("FailedGetScale", why.clone())),
+        let target = match response.and_then(|response| response.scale.as_ref()) {
+            Some(Err(cause)) => Err(("FailedGetScale", cause.clone())),
             Some(Ok(_)) | None => self.validate_target(autoscaler, workload),
         };
-        match validate_target {
+        match target {
             Ok(workload) => {
-                let answers = findings.map_or(&[][..], |it| &it.results);
+                let answers = response.map_or(&[][..], |response| &response.results);
                 let pods = workload.pods(cache).collect();
                 let target_pods = TargetPods { pods, summaries: &self.summaries, answers, now };
-                let wanted = target_pods.compute_replicas(&autoscaler.spec, &mut advice);
+                let desired = target_pods.compute_replicas(&autoscaler.spec, &mut recommendation);
                 let history = self.histories.entry(Arc::clone(&uid)).or_default();
-                (advice.to, advice.limit) =
-                    history.apply_behavior(&autoscaler.spec, from, wanted, now.monotonic);
+                (recommendation.to, recommendation.limit) =
+                    history.apply_behavior(&autoscaler.spec, from, desired, now.monotonic);
             }
-            Err(why) => {
+            Err(cause) => {
                 self.histories.remove(&uid);
-                advice.failure = Some(why);
+                recommendation.failure = Some(cause);
             }
         }
-        Some((uid, advice))
+        Some((uid, recommendation))
     }
 
     /// Caches the fetched scale. Returns whether its selector differs from the one used in this round's queries.
@@ -209,7 +221,7 @@ impl MetricsPoller {
     }
 
     /// Returns the API queries that an HPA needs in addition to node stats, if any.
-    fn inquiry(
+    fn build_request(
         &self,
         cache: &Cache,
         key: &ObjectKey,
@@ -223,12 +235,12 @@ impl MetricsPoller {
             return None;
         }
         let workload = self.validate_target(autoscaler, self.workload(cache, key, autoscaler));
-        let questions = match workload.ok().and_then(|workload| workload.selector()) {
+        let queries = match workload.ok().and_then(|workload| workload.selector()) {
             Some(pods) => metrics().map(|metric| metric.query(&pods)).collect(),
             None => Vec::new(),
         };
-        let is_needed = target.is_some() || !questions.is_empty();
-        is_needed.then(|| MetricsRequest { autoscaler: key.clone(), target, queries: questions })
+        let is_needed = target.is_some() || !queries.is_empty();
+        is_needed.then(|| MetricsRequest { autoscaler: key.clone(), target, queries })
     }
 
     fn workload<'a>(
@@ -237,9 +249,9 @@ impl MetricsPoller {
         key: &ObjectKey,
         autoscaler: &HorizontalPodAutoscaler,
     ) -> Option<Workload<'a>> {
-        let known = self.scales.get(key);
-        let known = known.filter(|(named, _)| target::custom(autoscaler).as_ref() == Some(named));
-        Workload::of(cache, autoscaler, known.map(|(_, scale)| scale))
+        let cached = self.scales.get(key);
+        let cached = cached.filter(|(named, _)| target::custom(autoscaler).as_ref() == Some(named));
+        Workload::of(cache, autoscaler, cached.map(|(_, scale)| scale))
     }
 
     /// Returns the workload if the HPA may scale it.
@@ -248,32 +260,35 @@ impl MetricsPoller {
         autoscaler: &HorizontalPodAutoscaler,
         workload: Option<Workload<'a>>,
     ) -> Result<Workload<'a>, ConditionReason> {
-        let named = &autoscaler.spec.scale_target_ref;
-        let called = format!("{}/{}", named.kind, named.name);
+        let target = &autoscaler.spec.scale_target_ref;
+        let target_name = format!("{}/{}", target.kind, target.name);
         let Some(workload) = workload else {
             return Err((
                 "FailedGetScale",
-                format!("scale target {called} does not exist or is not scalable"),
+                format!("scale target {target_name} does not exist or is not scalable"),
             ));
         };
         if workload.replicas == 0 {
-            let why = format!("scaling is disabled because {called} has been scaled to zero");
-            return Err(("ScalingDisabled", why));
+            let cause =
+                format!("scaling is disabled because {target_name} has been scaled to zero");
+            return Err(("ScalingDisabled", cause));
         }
         if self.contested.contains(workload.object.uid()) {
             return Err((
                 "AmbiguousSelector",
-                format!("{called} is also targeted by another autoscaler"),
+                format!("{target_name} is also targeted by another autoscaler"),
             ));
         }
         if workload.selector().is_none() {
             return Err((
                 "InvalidSelector",
-                format!("the scale subresource of {called} has no pod selector"),
+                format!("the scale subresource of {target_name} has no pod selector"),
             ));
         }
-        let (spec, ways) = (&autoscaler.spec, [Direction::Up, Direction::Down]);
-        let policies: usize = ways.map(|way| way.policies(spec).len()).iter().sum();
+        let spec = &autoscaler.spec;
+        let directions = [Direction::Up, Direction::Down];
+        let policies: usize =
+            directions.map(|direction| direction.policies(spec).len()).iter().sum();
         if spec.metrics.as_ref().map_or(0, Vec::len) + policies > MAX_RULES {
             return Err((
                 "TooManyRules",

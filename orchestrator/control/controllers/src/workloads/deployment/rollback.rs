@@ -1,11 +1,12 @@
 //! Opt-in automatic rollback of a Deployment whose release crashes or exceeds its progress deadline.
 //!
-//! [`monitor`] judges a release. When it passes, the controller copies the ConfigMaps that it uses and marks its ReplicaSet as known-good.
-//! When it fails, the controller restores the last known-good pod template. If a ConfigMap has changed since then, the restored template
-//! references the copy instead. The user's ConfigMaps are never modified, and Secrets are never copied. If the rollback also fails, there
-//! is no further rollback.
+//! [`monitor`] judges a release. When it passes, the controller copies the ConfigMaps that it uses and marks its
+//! ReplicaSet as known-good. When it fails, the controller restores the last known-good pod template. If a ConfigMap
+//! has changed since then, the restored template references the copy instead. The user's ConfigMaps are never modified,
+//! and Secrets are never copied. If the rollback also fails, there is no further rollback.
 //!
-//! Copies are owned by the Deployment, immutable, named by content hash, and deleted with the last ReplicaSet that needs them.
+//! Copies are owned by the Deployment, immutable, named by content hash, and deleted with the last ReplicaSet that
+//! needs them.
 
 mod monitor;
 
@@ -68,9 +69,14 @@ impl Controller for RollbackController {
         {
             return Vec::new();
         }
-        let owner = change.sides().find_map(|it| cache.by_uid(&it.metadata.controller()?.uid));
-        let asking = change.after.iter().chain(owner).filter(|it| asking(it).is_some());
-        asking.map(|it| (*it.key).clone()).collect()
+        let owner =
+            change.sides().find_map(|object| cache.by_uid(&object.metadata.controller()?.uid));
+        let enabled = change
+            .after
+            .iter()
+            .chain(owner)
+            .filter(|object| read_enabled_deployment(object).is_some());
+        enabled.map(|object| (*object.key).clone()).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -84,10 +90,13 @@ impl Controller for RollbackController {
         verb: Verb,
         message: &str,
     ) -> Option<EventRecord> {
+        if verb != Verb::Create {
+            return None;
+        }
         let message = format!(
             "Failed to copy a ConfigMap, so this revision cannot be a rollback target: {message}"
         );
-        let object = cache.object(key).filter(|_| verb == Verb::Create)?;
+        let object = cache.object(key)?;
         Some(object.notice(COMPONENT, Severity::Warning, "FailedCopy", message))
     }
 }
@@ -103,15 +112,19 @@ pub(super) fn find_target<'a>(
 
 fn find_last_good(sets: &ReplicaSets) -> Option<(&PlannedReplicaSet, LastGoodRevision)> {
     let marked = sets.all().filter_map(|set| Some((set, LastGoodRevision::of(set)?)));
-    marked.max_by_key(|(_, served)| served.revision)
+    marked.max_by_key(|(_, last_good)| last_good.revision)
 }
 
 fn is_enabled(deployment: &Deployment) -> bool {
     annotation(&deployment.metadata, ROLL_BACK) == Some("true")
 }
 
-fn asking(object: &Object) -> Option<&Deployment> {
-    let deployment = Deployment::of(&object.view).filter(|_| !object.terminating())?;
+/// Returns the Deployment in an object if it has opted in, and is neither paused nor terminating.
+fn read_enabled_deployment(object: &Object) -> Option<&Deployment> {
+    if object.terminating() {
+        return None;
+    }
+    let deployment = Deployment::of(&object.view)?;
     (is_enabled(deployment) && deployment.spec.paused != Some(true)).then_some(&**deployment)
 }
 
@@ -124,26 +137,28 @@ fn find_deployment_of_pod(cache: &Cache, change: &Change) -> Option<ObjectKey> {
     }
     let set = change.sides().find_map(|pod| cache.by_uid(&pod.metadata.controller()?.uid))?;
     let owner = cache.by_uid(&set.metadata.controller()?.uid)?;
-    asking(owner)?;
+    read_enabled_deployment(owner)?;
     Some((*owner.key).clone())
 }
 
+/// Judges a Deployment's newest ReplicaSet, and then marks it as known-good, rolls it back, or waits.
 fn plan(cache: &Cache, object: &Object, now: Now) -> Option<Plan> {
-    let deployment = asking(object)?;
+    let deployment = read_enabled_deployment(object)?;
     if deployment.status.as_ref()?.observed_generation != object.metadata.generation {
         return None;
     }
     let owned = Owner { object, selector: &deployment.spec.selector }.objects::<ReplicaSet>(cache);
     let sets = ReplicaSets::new(cache, deployment, &owned.objects, now);
-    let (keeper, new) = (RollbackSync { cache, object, deployment }, sets.new.as_ref()?);
+    let sync = RollbackSync { cache, object, deployment };
+    let new = sets.new.as_ref()?;
     if LastGoodRevision::of(new)
-        .is_some_and(|served| served.revision == revision::number(&new.annotations))
+        .is_some_and(|last_good| last_good.revision == revision::number(&new.annotations))
     {
-        return Some(keeper.prune_copies(&sets));
+        return Some(sync.prune_copies(&sets));
     }
     match monitor::judge(cache, deployment, &sets, now)? {
-        Verdict::Good => keeper.mark_known_good(new),
-        Verdict::Failed(failure) => keeper.roll_back(&sets, &failure),
+        Verdict::Good => sync.mark_known_good(new),
+        Verdict::Failed(failure) => sync.roll_back(&sets, &failure),
         Verdict::Pending(wake_after) => Some(Plan { wake_after, ..Plan::nothing() }),
     }
 }
@@ -165,7 +180,7 @@ impl RollbackSync<'_> {
                 self.object.notice(COMPONENT, Severity::Warning, "UntestedConfig", message);
             return Some(Plan { reports: vec![Report { notice, of: None }], ..Plan::nothing() });
         }
-        let mut served = LastGoodRevision {
+        let mut last_good = LastGoodRevision {
             revision: revision::number(&set.annotations),
             copies: BTreeMap::new(),
         };
@@ -174,7 +189,8 @@ impl RollbackSync<'_> {
             let Some((name, values)) = self.copy_of(&original) else { continue };
             if self.config_map(&name).is_none() {
                 let mut object = values.fields();
-                (object["apiVersion"], object["kind"]) = (json!("v1"), json!("ConfigMap"));
+                object["apiVersion"] = json!("v1");
+                object["kind"] = json!("ConfigMap");
                 object["immutable"] = json!(true);
                 object["metadata"] = json!({
                     "name": name, "namespace": set.key.namespace, "labels": {COPY: "true"},
@@ -182,11 +198,11 @@ impl RollbackSync<'_> {
                 });
                 plan.push(Step::Create { resource: CONFIG_MAPS, object });
             }
-            served.copies.insert(original, name);
+            last_good.copies.insert(original, name);
         }
         if plan.is_empty() {
             let uid = &set.before.as_ref()?.metadata.uid;
-            let patch = json!({"metadata": {"uid": uid, "annotations": {SERVED: json!(served).to_string()}}});
+            let patch = json!({"metadata": {"uid": uid, "annotations": {SERVED: json!(last_good).to_string()}}});
             plan.push(Step::Patch { key: set.key.clone(), subresource: None, patch });
         }
         Some(plan)
@@ -207,11 +223,14 @@ impl RollbackSync<'_> {
         })
     }
 
+    /// Restores the pod template of the last known-good ReplicaSet, with the copies of the ConfigMaps that have changed
+    /// since. `None` if there is no such ReplicaSet, or the template is that one already.
     fn roll_back(&self, sets: &ReplicaSets, failure: &Failure) -> Option<Plan> {
-        let (set, served) = find_last_good(sets)?;
-        let then = set.before.as_ref()?.spec.template.as_ref()?;
-        let mut template = json!({"metadata": revision::bare_metadata(then), "spec": then.spec});
-        for (original, copy) in &served.copies {
+        let (set, last_good) = find_last_good(sets)?;
+        let good_template = set.before.as_ref()?.spec.template.as_ref()?;
+        let mut template =
+            json!({"metadata": revision::bare_metadata(good_template), "spec": good_template.spec});
+        for (original, copy) in &last_good.copies {
             let has_changed = self.copy_of(original).is_none_or(|(name, _)| name != *copy);
             if has_changed && self.config_map(copy).is_some() {
                 References::rename_config_map(&mut template["spec"], original, copy);
@@ -223,7 +242,7 @@ impl RollbackSync<'_> {
         }
         object["spec"]["template"] = template;
         podium_types::object::set_metadata(&mut object, "managedFields", None);
-        let message = format!("{failure}: rolling back to revision {}", served.revision);
+        let message = format!("{failure}: rolling back to revision {}", last_good.revision);
         let mut plan = Plan::nothing();
         plan.push_with_event(
             Step::Update { key: (*self.object.key).clone(), subresource: None, object },
@@ -237,17 +256,20 @@ impl RollbackSync<'_> {
         let kept = sets
             .all()
             .filter_map(LastGoodRevision::of)
-            .flat_map(|served| served.copies.into_values());
+            .flat_map(|last_good| last_good.copies.into_values());
         let needed: BTreeSet<String> = sets.all().flat_map(config_maps).chain(kept).collect();
-        let copies =
-            self.cache.dependents(self.object.uid()).filter(|it| is_copy(it) && !it.terminating());
+        let copies = self
+            .cache
+            .dependents(self.object.uid())
+            .filter(|object| is_copy(object) && !object.terminating());
         let spare = copies.filter(|copy| !needed.contains(&copy.key.name));
         Plan::of(spare.map(|copy| copy.delete(Propagation::Background)).collect())
     }
 
     /// Returns the name and content that a copy of this ConfigMap would have if it were made now.
     fn copy_of(&self, name: &str) -> Option<(String, &Values)> {
-        let content = self.config_map(name).filter(|it| !is_copy(it))?.view.values()?;
+        let content =
+            self.config_map(name).filter(|config_map| !is_copy(config_map))?.view.values()?;
         let digest = derived::digest(&[self.object.uid(), name, content.digest()]);
         Some((derived::join(name, '-', &digest, 10), content))
     }

@@ -34,14 +34,10 @@ impl JobResult {
     }
 
     /// Returns `None` while the Job is undecided, and requeues the plan for its deadline.
-    pub(super) fn of(
-        batch: &JobSync<'_>,
-        ledger: &PodTracker<'_>,
-        plan: &mut Plan,
-    ) -> Option<Self> {
-        let failure = failure(batch, ledger, plan);
+    pub(super) fn of(job: &JobSync<'_>, tracker: &PodTracker<'_>, plan: &mut Plan) -> Option<Self> {
+        let failure = check_failure(job, tracker, plan);
         let is_success = failure.is_none();
-        let (reason, message) = failure.or_else(|| success(batch, ledger))?;
+        let (reason, message) = failure.or_else(|| check_success(job, tracker))?;
         Some(Self { success: is_success, reason: reason.to_owned(), message })
     }
 
@@ -51,27 +47,31 @@ impl JobResult {
     }
 }
 
-fn failure(
-    batch: &JobSync<'_>,
-    ledger: &PodTracker<'_>,
+/// Returns why the Job has failed, if it has, in the order of Kubernetes' checks.
+fn check_failure(
+    job: &JobSync<'_>,
+    tracker: &PodTracker<'_>,
     plan: &mut Plan,
 ) -> Option<ConditionReason> {
-    for worker in &batch.workers {
-        if let Some(Outcome::FailsJob(why)) = &worker.outcome {
-            return Some(("PodFailurePolicy", why.clone()));
+    for worker in &job.workers {
+        if let Some(Outcome::FailsJob(message)) = &worker.outcome {
+            return Some(("PodFailurePolicy", message.clone()));
         }
     }
-    let (spec, given_up) = (batch.spec, ledger.failed_indexes.count());
-    let (reason, message) = if is_out_of_tries(batch, ledger) {
+    let spec = job.spec;
+    let failed_indexes = tracker.failed_indexes.count();
+    let (reason, message) = if exceeds_backoff_limit(job, tracker) {
         ("BackoffLimitExceeded", "Job has reached the specified backoff limit")
-    } else if is_out_of_time(batch, plan) {
+    } else if exceeds_deadline(job, plan) {
         ("DeadlineExceeded", "Job was active longer than specified deadline")
-    } else if spec.max_failed_indexes.is_some() && given_up > size(spec.max_failed_indexes) {
+    } else if spec.max_failed_indexes.is_some() && failed_indexes > size(spec.max_failed_indexes) {
         (
             "MaxFailedIndexesExceeded",
             "Job has exceeded the specified maximal number of failed indexes",
         )
-    } else if given_up > 0 && given_up + ledger.completed.count() >= size(spec.completions) {
+    } else if failed_indexes > 0
+        && failed_indexes + tracker.completed.count() >= size(spec.completions)
+    {
         ("FailedIndexes", "Job has failed indexes")
     } else {
         return None;
@@ -79,32 +79,37 @@ fn failure(
     Some((reason, message.to_owned()))
 }
 
-fn is_out_of_tries(batch: &JobSync<'_>, ledger: &PodTracker<'_>) -> bool {
-    let (limit, pod) = (batch.spec.backoff_limit, batch.spec.template.spec.as_ref());
-    let in_place = pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure");
-    let restarts: i64 = batch.active().map(|worker| worker.pod.record.restarts).sum();
-    ledger.failed() > size(limit) || in_place && restarts >= limit.unwrap_or_default().max(1).into()
+fn exceeds_backoff_limit(job: &JobSync<'_>, tracker: &PodTracker<'_>) -> bool {
+    let limit = job.spec.backoff_limit;
+    let pod = job.spec.template.spec.as_ref();
+    let restarts_in_place = pod.and_then(|pod| pod.restart_policy.as_deref()) == Some("OnFailure");
+    let restarts: i64 = job.active().map(|worker| worker.pod.record.restarts).sum();
+    tracker.failed() > size(limit)
+        || restarts_in_place && restarts >= limit.unwrap_or_default().max(1).into()
 }
 
-fn is_out_of_time(batch: &JobSync<'_>, plan: &mut Plan) -> bool {
-    let start = batch.stored.start_time.as_ref().filter(|_| !batch.is_suspended());
-    let Some((start, limit)) = start.zip(batch.spec.active_deadline_seconds) else { return false };
-    let rest = seconds(limit).saturating_sub(elapsed(start.0, batch.now));
-    // Waking at once would replan without pause for as long as the driver defers the status write.
-    if !rest.is_zero() {
-        plan.wake(rest);
+fn exceeds_deadline(job: &JobSync<'_>, plan: &mut Plan) -> bool {
+    if job.is_suspended() {
+        return false;
     }
-    rest.is_zero()
+    let start = job.stored.start_time.as_ref();
+    let Some((start, limit)) = start.zip(job.spec.active_deadline_seconds) else { return false };
+    let remaining = seconds(limit).saturating_sub(elapsed(start.0, job.now));
+    // Waking at once would replan without pause for as long as the driver defers the status write.
+    if !remaining.is_zero() {
+        plan.wake(remaining);
+    }
+    remaining.is_zero()
 }
 
-fn success(batch: &JobSync<'_>, ledger: &PodTracker<'_>) -> Option<ConditionReason> {
-    let mut rules = batch.spec.success_policy.iter().flat_map(|policy| &policy.rules);
-    if let Some(place) = rules.position(|rule| is_met(rule, &ledger.completed)) {
-        return Some(("SuccessPolicy", format!("Matched rules at index {place}")));
+fn check_success(job: &JobSync<'_>, tracker: &PodTracker<'_>) -> Option<ConditionReason> {
+    let mut rules = job.spec.success_policy.iter().flat_map(|policy| &policy.rules);
+    if let Some(index) = rules.position(|rule| is_met(rule, &tracker.completed)) {
+        return Some(("SuccessPolicy", format!("Matched rules at index {index}")));
     }
     // Without `completions` the pods share a work queue, and one success means that it is empty.
-    let enough = ledger.succeeded(batch.spec) >= size(batch.spec.completions.or(Some(1)));
-    (enough && batch.active().next().is_none())
+    let enough = tracker.succeeded(job.spec) >= size(job.spec.completions.or(Some(1)));
+    (enough && job.active().next().is_none())
         .then(|| ("CompletionsReached", "Reached expected number of succeeded pods".to_owned()))
 }
 

@@ -35,7 +35,7 @@ pub(super) enum Outcome {
 /// The number of indexes of an Indexed Job.
 pub(super) fn indexes(spec: &JobSpec) -> Option<u32> {
     let is_indexed = spec.completion_mode.as_deref() == Some("Indexed");
-    u32::try_from(size(spec.completions)).ok().filter(|_| is_indexed)
+    if is_indexed { u32::try_from(size(spec.completions)).ok() } else { None }
 }
 
 impl<'a> JobPod<'a> {
@@ -79,35 +79,38 @@ impl<'a> JobPod<'a> {
 /// Applies the first matching pod failure policy rule.
 fn apply_failure_policy(pod: &Pod, spec: &JobSpec) -> Outcome {
     let rules = spec.pod_failure_policy.iter().flat_map(|policy| &policy.rules);
-    let found = rules.enumerate().find_map(|(place, rule)| {
-        let what = by_code(pod, rule).or_else(|| by_condition(pod, rule))?;
+    let outcome = rules.enumerate().find_map(|(index, rule)| {
+        let cause = match_exit_code(pod, rule).or_else(|| match_condition(pod, rule))?;
         Some(match rule.action.as_str() {
             "Ignore" => Outcome::Ignored,
             "FailIndex" => Outcome::FailsIndex,
             "FailJob" => {
-                Outcome::FailsJob(format!("{what} matching FailJob rule at index {place}"))
+                Outcome::FailsJob(format!("{cause} matching FailJob rule at index {index}"))
             }
             _ => Outcome::Failure,
         })
     });
-    found.unwrap_or(Outcome::Failure)
+    outcome.unwrap_or(Outcome::Failure)
 }
 
-fn by_code(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
+fn match_exit_code(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
     let codes = rule.on_exit_codes.as_ref()?;
     let Exit { container, code, .. } = pod.record.exits.iter().find(|exit| {
         exit.code != 0
             && codes.container_name.as_ref().is_none_or(|name| *name == exit.container)
             && codes.values.contains(&exit.code) == (codes.operator == "In")
     })?;
-    let (namespace, name) = (&pod.key.namespace, &pod.key.name);
+    let namespace = &pod.key.namespace;
+    let name = &pod.key.name;
     Some(format!("Container {container} for pod {namespace}/{name} failed with exit code {code}"))
 }
 
-fn by_condition(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
+fn match_condition(pod: &Pod, rule: &PodFailurePolicyRule) -> Option<String> {
     let patterns = rule.on_pod_conditions.as_ref()?;
-    let condition = pod.conditions().into_iter().find(|has| {
-        patterns.iter().any(|it| it.type_ == has.type_ && it.status.as_ref() == Some(&has.status))
+    let condition = pod.conditions().into_iter().find(|condition| {
+        patterns.iter().any(|pattern| {
+            pattern.type_ == condition.type_ && pattern.status.as_ref() == Some(&condition.status)
+        })
     })?;
     Some(format!("Pod {}/{} has condition {}", pod.key.namespace, pod.key.name, condition.type_))
 }

@@ -1,4 +1,5 @@
-//! Job tracking with finalizers (KEP-2307): counts each pod exactly once, although pod and Job cannot be written atomically.
+//! Job tracking with finalizers (KEP-2307): counts each pod exactly once, although pod and Job cannot be written
+//! atomically.
 //!
 //! ```text
 //!   the pod has finished, and a finalizer keeps it
@@ -7,8 +8,8 @@
 //!     3. once that is stored, drop the UID and increment the counter
 //! ```
 //!
-//! An index's failure count is stored only on its latest pod, so that pod is kept until it has a successor. A pod that determines a backoff
-//! is kept until the backoff expires.
+//! An index's failure count is stored only on its latest pod, so that pod is kept until it has a successor. A pod that
+//! determines a backoff is kept until the backoff expires.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -68,59 +69,74 @@ impl<'a> TerminatedPods<'a> {
 }
 
 impl<'a> PodTracker<'a> {
-    /// Records finished pods, and plans finalizer removal for those already persisted. `decided` means that no more pods will be created.
-    pub(super) fn of(batch: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
-        let mut ledger = Self::stored(batch);
-        let closed = ledger.completed.union(&ledger.failed_indexes);
-        let ended = batch.workers.iter().filter(|it| is_tracked(it.pod) && it.outcome.is_some());
+    /// Records finished pods, and plans finalizer removal for those already persisted. `decided` means that no more
+    /// pods will be created.
+    pub(super) fn of(job: &'a JobSync<'a>, decided: bool, plan: &mut Plan) -> Self {
+        let mut tracker = Self::stored(job);
+        let finished_indexes = tracker.completed.union(&tracker.failed_indexes);
+        let ended = job.workers.iter().filter(|pod| is_tracked(pod.pod) && pod.outcome.is_some());
         for worker in ended {
             let uid = &*worker.pod.metadata.uid;
             let is_listed =
-                ledger.successes.listed.contains(uid) || ledger.failures.listed.contains(uid);
-            let open = worker.index.filter(|index| !closed.contains(*index));
-            let latest = open.and_then(|index| ledger.latest.get(&index));
-            let is_needed = !decided && latest.is_some_and(|it| it.pod.key == worker.pod.key);
+                tracker.successes.listed.contains(uid) || tracker.failures.listed.contains(uid);
+            let open_index = worker.index.filter(|index| !finished_indexes.contains(*index));
+            let latest = open_index.and_then(|index| tracker.latest.get(&index));
+            let holds_index_failures =
+                !decided && latest.is_some_and(|pod| pod.pod.key == worker.pod.key);
             let is_unrecorded = !is_listed && worker.outcome != Some(Outcome::Ignored);
             if is_unrecorded && !planted_bugs::active(Bug::ReleaseUncounted) {
-                ledger.enter(worker, batch.spec);
-            } else if !is_needed && (decided || !batch.delays_replacement(worker, &ledger, plan)) {
+                tracker.enter(worker, job.spec);
+            } else if !holds_index_failures
+                && (decided || !job.delays_replacement(worker, &tracker, plan))
+            {
                 plan.push(track(worker.pod, false));
             }
         }
-        ledger
+        tracker
     }
 
-    fn stored(batch: &'a JobSync<'a>) -> Self {
-        let (status, end) = (&batch.stored, indexes(batch.spec).unwrap_or_default());
-        let read = |text: &Option<String>| {
-            text.as_deref().and_then(Indexes::parse).unwrap_or_default().below(end)
+    /// Reads the accounting from the Job's stored status. The controller wrote the index lists, so they parse.
+    fn stored(job: &'a JobSync<'a>) -> Self {
+        let status = &job.stored;
+        let index_count = indexes(job.spec).unwrap_or_default();
+        let read_indexes = |text: &Option<String>| {
+            text.as_deref().and_then(Indexes::parse).unwrap_or_default().below(index_count)
         };
-        let tracked = batch.workers.iter().filter(|worker| is_tracked(worker.pod));
+        let tracked = job.workers.iter().filter(|worker| is_tracked(worker.pod));
         let tracked = tracked.map(|worker| &*worker.pod.metadata.uid).collect();
         let lists = status.uncounted_terminated_pods.as_ref();
-        let has_own_tries = batch.spec.backoff_limit_per_index.is_some();
-        let mut workers: Vec<_> = batch.workers.iter().filter(|_| has_own_tries).collect();
-        workers.sort_by_key(|it| (it.failures(), it.outcome.is_none(), it.pod.metadata.created));
+        let mut workers = Vec::new();
+        if job.spec.backoff_limit_per_index.is_some() {
+            workers.extend(&job.workers);
+        }
+        // The last pod of each index wins.
+        workers.sort_by_key(|worker| {
+            (worker.failures(), worker.outcome.is_none(), worker.pod.metadata.created)
+        });
         Self {
             successes: TerminatedPods::of(
                 status.succeeded,
-                lists.and_then(|it| it.succeeded.as_ref()),
+                lists.and_then(|lists| lists.succeeded.as_ref()),
                 &tracked,
             ),
             failures: TerminatedPods::of(
                 status.failed,
-                lists.and_then(|it| it.failed.as_ref()),
+                lists.and_then(|lists| lists.failed.as_ref()),
                 &tracked,
             ),
-            completed: read(&status.completed_indexes),
-            failed_indexes: read(&status.failed_indexes),
-            latest: workers.into_iter().filter_map(|it| Some((it.index?, it))).collect(),
+            completed: read_indexes(&status.completed_indexes),
+            failed_indexes: read_indexes(&status.failed_indexes),
+            latest: workers
+                .into_iter()
+                .filter_map(|worker| Some((worker.index?, worker)))
+                .collect(),
         }
     }
 
+    /// Counts a finished pod, and marks its index as completed, or as failed once it may not be retried.
     fn enter(&mut self, worker: &JobPod<'a>, spec: &JobSpec) {
         let is_open =
-            |it: &u32| !self.completed.contains(*it) && !self.failed_indexes.contains(*it);
+            |index: &u32| !self.completed.contains(*index) && !self.failed_indexes.contains(*index);
         let index = worker.index.filter(is_open);
         if worker.outcome == Some(Outcome::Success) {
             self.successes.enter(&worker.pod.metadata.uid);
@@ -148,7 +164,8 @@ impl<'a> PodTracker<'a> {
     }
 
     pub(super) fn write(&self, spec: &JobSpec, status: &mut JobStatus) {
-        let (succeeded, failed) = (self.successes.uids(), self.failures.uids());
+        let succeeded = self.successes.uids();
+        let failed = self.failures.uids();
         status.uncounted_terminated_pods = Some(UncountedTerminatedPods { succeeded, failed });
         status.failed = nonzero(self.failures.counted);
         status.succeeded =

@@ -1,8 +1,9 @@
-//! StatefulSet PVCs (`volumeClaimTemplates`): one per template and ordinal, named `TEMPLATE-NAME-ORDINAL` so that a recreated pod finds its
-//! data.
+//! StatefulSet PVCs (`volumeClaimTemplates`): one per template and ordinal, named `TEMPLATE-NAME-ORDINAL` so that a
+//! recreated pod finds its data.
 //!
-//! PVCs are never deleted directly. `persistentVolumeClaimRetentionPolicy` determines the owner, and the garbage collector does the rest:
-//! the set for `whenDeleted: Delete`, the departing pod for `whenScaled: Delete`. The owner is written before the pod is deleted.
+//! PVCs are never deleted directly. `persistentVolumeClaimRetentionPolicy` determines the owner, and the garbage
+//! collector does the rest: the set for `whenDeleted: Delete`, the departing pod for `whenScaled: Delete`. The owner is
+//! written before the pod is deleted.
 
 use std::ops::Range;
 
@@ -28,8 +29,11 @@ pub(super) struct Claims<'a> {
 
 /// The StatefulSets that a changed PVC may belong to.
 pub(super) fn concerned(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
-    let stem = change.key.name.rsplit_once('-').filter(|_| change.key.resource == Claim::RESOURCE);
-    let Some((stem, _)) = stem else { return Vec::new() };
+    if change.key.resource != Claim::RESOURCE {
+        return Vec::new();
+    }
+    // The name is TEMPLATE-NAME-ORDINAL, and the first two parts may contain dashes.
+    let Some((stem, _ordinal)) = change.key.name.rsplit_once('-') else { return Vec::new() };
     let names = stem.match_indices('-').map(|(at, _)| &stem[at + 1..]);
     let keys = names.map(|name| ObjectKey::new(StatefulSet::RESOURCE, &change.key.namespace, name));
     keys.filter(|key| cache.object(key).is_some()).collect()
@@ -37,25 +41,26 @@ pub(super) fn concerned(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
 
 impl<'a> Claims<'a> {
     pub(super) fn new(cache: &'a Cache, workload: Workload<'a>, spec: &'a StatefulSetSpec) -> Self {
-        let templates = spec.volume_claim_templates.iter().flatten().map(|it| json!(it)).collect();
+        let templates =
+            spec.volume_claim_templates.iter().flatten().map(|template| json!(template)).collect();
         Self { cache, workload, spec, templates }
     }
 
     /// Each template with the key of its PVC for an ordinal.
-    fn of(&self, ordinal: usize) -> impl Iterator<Item = (&Value, ObjectKey)> {
+    fn list_claims(&self, ordinal: usize) -> impl Iterator<Item = (&Value, ObjectKey)> {
         let ObjectKey { namespace, name, .. } = &*self.workload.object.key;
-        let key = move |it: &Value| {
-            claim_key(namespace, &format!("{}-{name}-{ordinal}", object::name(it)))
+        let key = move |template: &Value| {
+            claim_key(namespace, &format!("{}-{name}-{ordinal}", object::name(template)))
         };
         self.templates.iter().map(move |template| (template, key(template)))
     }
 
     /// Creates an ordinal's missing PVCs. Returns whether all are usable; a PVC pending deletion is waited for.
     pub(super) fn provide(&self, ordinal: usize, plan: &mut Plan) -> bool {
-        let mut are_there = true;
-        for (template, key) in self.of(ordinal) {
+        let mut are_usable = true;
+        for (template, key) in self.list_claims(ordinal) {
             if let Some(claim) = self.cache.object(&key) {
-                are_there &= !self.is_pending_deletion(claim);
+                are_usable &= !self.is_pending_deletion(claim);
                 continue;
             }
             let mut claim = claim_from(template, &key.namespace, &key.name);
@@ -68,9 +73,9 @@ impl<'a> Claims<'a> {
             let notice =
                 self.workload.notice("SuccessfulCreate", format!("Created claim: {}", key.name));
             plan.push_with_event(Step::Create { resource: Claim::RESOURCE, object: claim }, notice);
-            are_there = false;
+            are_usable = false;
         }
-        are_there
+        are_usable
     }
 
     /// Adds an ordinal's PVC volumes to a pod template, replacing volumes of the same names.
@@ -78,39 +83,43 @@ impl<'a> Claims<'a> {
         if self.templates.is_empty() {
             return;
         }
-        let claimed = self.of(ordinal).map(|(it, key)| {
-            json!({"name": object::name(it), "persistentVolumeClaim": {"claimName": key.name}})
+        let claimed = self.list_claims(ordinal).map(|(claim_template, key)| {
+            json!({"name": object::name(claim_template), "persistentVolumeClaim": {"claimName": key.name}})
         });
-        let own = object::list_at(template, &["spec", "volumes"]).iter();
-        let own =
-            own.filter(|volume| self.templates.iter().all(|it| volume["name"] != object::name(it)));
-        let volumes: Value = claimed.chain(own.cloned()).collect();
+        let other_volumes = object::list_at(template, &["spec", "volumes"]).iter();
+        let other_volumes = other_volumes.filter(|volume| {
+            self.templates
+                .iter()
+                .all(|claim_template| volume["name"] != object::name(claim_template))
+        });
+        let volumes: Value = claimed.chain(other_volumes.cloned()).collect();
         template["spec"]["volumes"] = volumes;
     }
 
     /// The steps that set PVC owners according to the retention policy. `pods` are the set's pods by ordinal.
     pub(super) fn reconcile_owners<'p>(
         &self,
-        wanted: &Range<usize>,
+        desired: &Range<usize>,
         pods: impl Iterator<Item = (usize, &'p Pod)>,
     ) -> Vec<Step> {
         if self.templates.is_empty() {
             return Vec::new();
         }
-        let of_pods = pods.flat_map(|(ordinal, pod)| {
-            let leaving = self.cache.object(&pod.key).filter(|_| !wanted.contains(&ordinal));
-            let claims = self.of(ordinal).filter_map(|(_, key)| self.cache.object(&key));
+        let updates = pods.flat_map(|(ordinal, pod)| {
+            let leaving =
+                if desired.contains(&ordinal) { None } else { self.cache.object(&pod.key) };
+            let claims = self.list_claims(ordinal).filter_map(|(_, key)| self.cache.object(&key));
             claims.filter_map(move |claim| {
                 self.set_owner(claim, &pod.metadata.uid, self.owner(leaving))
             })
         });
-        let steps: Vec<Step> = of_pods.take(BURST).collect();
+        let steps: Vec<Step> = updates.take(BURST).collect();
         if !steps.is_empty() || self.owner(None).is_some() {
             return steps;
         }
         // Also release the PVCs of ordinals that no longer have a pod.
         let owned = self.cache.dependents(self.workload.object.uid());
-        let owned = owned.filter(|it| it.key.resource == Claim::RESOURCE);
+        let owned = owned.filter(|object| object.key.resource == Claim::RESOURCE);
         owned.filter_map(|claim| self.set_owner(claim, "", None)).take(BURST).collect()
     }
 
@@ -118,36 +127,47 @@ impl<'a> Claims<'a> {
     fn owner(&self, leaving: Option<&Object>) -> Option<OwnerReference> {
         let policy = self.spec.persistent_volume_claim_retention_policy.as_ref()?;
         let deletes = |when: &Option<String>| when.as_deref() == Some("Delete");
-        let set = deletes(&policy.when_deleted).then_some(self.workload.object);
-        let owner = leaving.filter(|_| deletes(&policy.when_scaled)).or(set)?;
-        Some(reference_to(owner))
+        match leaving {
+            Some(pod) if deletes(&policy.when_scaled) => Some(reference_to(pod)),
+            _ if deletes(&policy.when_deleted) => Some(reference_to(self.workload.object)),
+            _ => None,
+        }
     }
 
-    /// The step that replaces a PVC's owner references to the StatefulSet and the pod with `owner`. If the PVC has another controller,
-    /// those references are only removed.
+    /// The step that replaces a PVC's owner references to the StatefulSet and the pod with `owner`. If the PVC has
+    /// another controller, those references are only removed.
     fn set_owner(
         &self,
         claim: &Object,
         pod_uid: &str,
         owner: Option<OwnerReference>,
     ) -> Option<Step> {
-        let is_ours =
-            |it: &OwnerReference| [self.workload.object.uid(), pod_uid].contains(&&*it.uid);
+        let is_set_or_pod = |reference: &OwnerReference| {
+            [self.workload.object.uid(), pod_uid].contains(&&*reference.uid)
+        };
         let before = &claim.metadata.owners;
-        let is_foreign = claim.metadata.controller().is_some_and(|it| !is_ours(it));
-        let owner = owner.filter(|_| !is_foreign);
-        if claim.terminating() || before.iter().filter(|it| is_ours(it)).eq(&owner) {
+        let has_other_controller =
+            claim.metadata.controller().is_some_and(|reference| !is_set_or_pod(reference));
+        let owner = if has_other_controller { None } else { owner };
+        if claim.terminating()
+            || before.iter().filter(|reference| is_set_or_pod(reference)).eq(&owner)
+        {
             return None;
         }
-        let after = before.iter().filter(|it| !is_ours(it)).cloned().chain(owner).collect();
+        let after = before
+            .iter()
+            .filter(|reference| !is_set_or_pod(reference))
+            .cloned()
+            .chain(owner)
+            .collect();
         Some(replace_references(&claim.key, claim.revision, &claim.metadata, after))
     }
 
     /// Whether a PVC is terminating, or about to be collected because its owning pod or set is gone.
     fn is_pending_deletion(&self, claim: &Object) -> bool {
-        let is_gone = |it: &OwnerReference| {
-            [Pod::KIND, StatefulSet::KIND].contains(&it.kind.as_str())
-                && self.cache.by_uid(&it.uid).is_none()
+        let is_gone = |owner: &OwnerReference| {
+            [Pod::KIND, StatefulSet::KIND].contains(&owner.kind.as_str())
+                && self.cache.by_uid(&owner.uid).is_none()
         };
         let owners = &claim.metadata.owners;
         claim.terminating() || (!owners.is_empty() && owners.iter().all(is_gone))
