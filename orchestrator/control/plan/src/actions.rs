@@ -5,12 +5,13 @@ use std::collections::BTreeSet;
 use podium_api::Status;
 use podium_controllers::Cache;
 use podium_controllers::cache::ZONE;
+use podium_controllers::pod::Pod;
 use podium_types::kind::resources::{CLUSTER_UPGRADES, MACHINES, NODES};
 use podium_types::{ClusterUpgrade, Machine, ObjectKey, Step, object};
-use serde_json::json;
+use serde_json::{Value, json};
 
-use crate::findings::Findings;
-use crate::findings::describe;
+use crate::findings::{Findings, Outage, describe};
+use crate::fork::Fork;
 use crate::nodes::PLANNED_VERSION;
 use crate::simulation::Simulation;
 
@@ -29,7 +30,7 @@ pub(crate) fn select(
     if let Some(zone) = zone {
         let nodes = cache
             .of(&NODES)
-            .filter(|node| node.metadata.labels.get(ZONE).is_some_and(|it| it == zone));
+            .filter(|node| node.metadata.labels.get(ZONE).is_some_and(|label| label == zone));
         selected.extend(nodes.map(|node| node.key.name.clone()));
         if selected.is_empty() {
             return Err(Status::path_not_found(format!(
@@ -47,27 +48,29 @@ pub(crate) fn select(
 pub(crate) fn drain(simulation: &mut Simulation<'_>, machine: &str) -> Result<(), Status> {
     let cache = &simulation.snapshot.cache;
     select(cache, &[machine.to_owned()], None)?;
-    let (node, patch) =
-        (ObjectKey::new(NODES, "", machine), json!({"spec": {"unschedulable": true}}));
+    let node = ObjectKey::new(NODES, "", machine);
+    let patch = json!({"spec": {"unschedulable": true}});
     simulation.fork.call(Step::Patch { key: node.clone(), subresource: None, patch })?;
     let pods = cache
         .pods_on(machine)
         .filter(|pod| pod.is_movable() || pod.metadata.controller().is_none());
+    // Each pod that has not been evicted yet, with the error of the last attempt.
     let mut remaining: Vec<_> = pods.filter(|pod| !pod.finished()).map(|pod| (pod, None)).collect();
     if !remaining.is_empty() && !simulation.nodes.is_up(machine) {
         let message = "is unreachable, so its pods stay Terminating and the drain does not finish";
         simulation.findings.block("NodeUnreachable", describe("Node", &node), message.to_owned());
     }
     simulation.converge(&mut |fork| {
-        remaining.retain_mut(|(pod, error)| {
-            let evict = Step::Evict { pod: (*pod.key).clone(), uid: pod.metadata.uid.to_string() };
-            *error = fork.call(evict).err().filter(|status| ![404, 409].contains(&status.code));
-            error.is_some()
+        remaining.retain_mut(|(pod, last_error)| {
+            *last_error = evict(fork, pod).err();
+            last_error.is_some()
         });
     })?;
-    for (pod, status) in remaining.into_iter().filter_map(|(pod, error)| Some((pod, error?))) {
+    for (pod, last_error) in remaining {
+        let Some(status) = last_error else { continue };
         let cause =
             status.details.causes.first().map_or(&status.message, |(_, message, _)| message);
+        // The Eviction API answers 429 for an exhausted budget, and 500 for a pod with several budgets.
         let reason =
             if [429, 500].contains(&status.code) { "DisruptionBudget" } else { "Rejected" };
         simulation.findings.block(
@@ -79,10 +82,23 @@ pub(crate) fn drain(simulation: &mut Simulation<'_>, machine: &str) -> Result<()
     Ok(())
 }
 
+/// Evicts a pod. One that is gone or has been replaced counts as evicted.
+fn evict(fork: &Fork, pod: &Pod) -> Result<(), Status> {
+    match fork.call(Step::Evict { pod: (*pod.key).clone(), uid: pod.metadata.uid.to_string() }) {
+        Err(status) if ![404, 409].contains(&status.code) => Err(status),
+        _ => Ok(()),
+    }
+}
+
 /// Lets the controllers react to machines that stop sending heartbeats. Without quorum, no controller runs.
 pub(crate) fn lose(simulation: &mut Simulation<'_>, lost: &[String]) -> Result<(), Status> {
     let cache = &simulation.snapshot.cache;
-    simulation.findings.record_outage(cache, lost, &|node| simulation.nodes.is_up(node), true);
+    simulation.findings.record_outage(
+        cache,
+        lost,
+        &|node| simulation.nodes.is_up(node),
+        Outage::Permanent,
+    );
     simulation
         .changed_pods
         .extend(lost.iter().flat_map(|node| cache.pods_on(node)).map(|pod| (*pod.key).clone()));
@@ -101,7 +117,12 @@ pub(crate) fn lose(simulation: &mut Simulation<'_>, lost: &[String]) -> Result<(
 /// Takes machines down for [`REBOOT_SECONDS`], and brings them back.
 pub(crate) fn reboot(simulation: &mut Simulation<'_>, machines: &[String]) -> Result<(), Status> {
     let cache = &simulation.snapshot.cache;
-    simulation.findings.record_outage(cache, machines, &|node| simulation.nodes.is_up(node), false);
+    simulation.findings.record_outage(
+        cache,
+        machines,
+        &|node| simulation.nodes.is_up(node),
+        Outage::Reboot,
+    );
     simulation
         .findings
         .unknowns
@@ -137,20 +158,11 @@ pub(crate) fn upgrade(
     let current = simulation.fork.get(&key);
     let limit =
         max_unavailable.map(i64::from).or(object::i64_at(&current, &["spec", "maxUnavailable"]));
-    let mut spec = json!({"version": PLANNED_VERSION, "maxUnavailable": limit.unwrap_or(1)});
-    let image = |number: usize| json!({"digest": format!("sha256:{number:f>64}")});
-    let machines = simulation.driver.cache().all::<Machine>();
-    let architectures: BTreeSet<&str> =
-        machines.filter_map(|(_, it)| it.status.as_ref()?.architecture.as_deref()).collect();
-    if architectures.len() <= 1 {
-        spec["image"] = image(0);
-    } else {
-        for (number, name) in architectures.into_iter().enumerate() {
-            spec["architectures"][name] = json!({"image": image(number)});
-        }
-    }
-    let object = json!({"apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": key.name}, "spec": spec});
+    let spec = build_upgrade_spec(simulation.driver.cache(), limit.unwrap_or(1));
     if current.is_null() {
+        let object = json!({
+            "apiVersion": "podium.dev/v1", "kind": "ClusterUpgrade", "metadata": {"name": key.name}, "spec": spec,
+        });
         simulation.fork.call(Step::Create { resource: CLUSTER_UPGRADES, object })?;
     } else {
         simulation.fork.edit(&key, &|stored| {
@@ -161,7 +173,7 @@ pub(crate) fn upgrade(
     }
     simulation.converge(&mut |_| {})?;
     let upgrade = simulation.driver.cache().get::<ClusterUpgrade>(&key);
-    let status = upgrade.and_then(|it| it.status.clone()).unwrap_or_default();
+    let status = upgrade.and_then(|upgrade| upgrade.status.clone()).unwrap_or_default();
     if status.updated < status.machines {
         let message = format!(
             "stops after {} of {} machines: {}",
@@ -181,4 +193,22 @@ pub(crate) fn upgrade(
         .unknowns
         .insert("The new image is assumed to pass its checks and to boot.".to_owned());
     Ok(())
+}
+
+/// Builds a ClusterUpgrade spec that has an imaginary image for each CPU architecture of the machines.
+fn build_upgrade_spec(cache: &Cache, max_unavailable: i64) -> Value {
+    let mut spec = json!({"version": PLANNED_VERSION, "maxUnavailable": max_unavailable});
+    let image = |number: usize| json!({"digest": format!("sha256:{number:f>64}")});
+    let architectures: BTreeSet<&str> = cache
+        .all::<Machine>()
+        .filter_map(|(_, machine)| machine.status.as_ref()?.architecture.as_deref())
+        .collect();
+    if architectures.len() <= 1 {
+        spec["image"] = image(0);
+    } else {
+        for (number, name) in architectures.into_iter().enumerate() {
+            spec["architectures"][name] = json!({"image": image(number)});
+        }
+    }
+    spec
 }

@@ -1,5 +1,5 @@
-//! Simulates `kubectl apply` for `podium plan`. Writes each object to a private copy of the store, through the normal API request pipeline
-//! and with the requesting user's permissions.
+//! Simulates `kubectl apply` for `podium plan`. Writes each object to a private copy of the store, through the normal
+//! API request pipeline and with the requesting user's permissions.
 
 use std::sync::Arc;
 
@@ -12,12 +12,13 @@ use podium_types::problem::WriteRejection;
 use podium_types::{ObjectKey, object};
 use serde_json::Value;
 
-use crate::findings::{describe, has_endpoints};
+use crate::findings::{Endpoints, describe, read_endpoints};
 use crate::fork::Fork;
 use crate::simulation::Simulation;
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
 
+/// Applies the manifests in order, and runs the simulation to its end. `namespace` is their default.
 pub(crate) fn run(
     simulation: &mut Simulation<'_>,
     user: &User,
@@ -25,22 +26,15 @@ pub(crate) fn run(
     objects: &[Value],
 ) -> Result<(), Status> {
     for (index, manifest) in objects.iter().enumerate() {
-        let required = |path: &[&str]| {
-            let value = object::str_at(manifest, path).filter(|it| !it.is_empty());
-            value.ok_or_else(|| {
-                Status::bad_request(format!(
-                    "objects[{index}].{}: a string is required",
-                    path.join(".")
-                ))
-            })
-        };
-        let (version, kind, name) =
-            (required(&["apiVersion"])?, required(&["kind"])?, required(&["metadata", "name"])?);
+        let version = read_required(manifest, index, &["apiVersion"])?;
+        let kind = read_required(manifest, index, &["kind"])?;
+        let name = read_required(manifest, index, &["metadata", "name"])?;
         let resources = simulation.fork.pipeline.resources();
-        let Some(resource) =
-            resources.all().find(|it| it.kind.api_version() == version && it.kind.name == kind)
+        let mut versions = resources.all().filter(|resource| resource.kind.name == kind).peekable();
+        let first_version = versions.peek().copied();
+        let Some(resource) = versions.find(|resource| resource.kind.api_version() == version)
         else {
-            let advice = match resources.all().find(|resource| resource.kind.name == kind) {
+            let advice = match first_version {
                 Some(served) => format!("use {}", served.kind.api_version()),
                 None => "install its CRD first".to_owned(),
             };
@@ -48,47 +42,70 @@ pub(crate) fn run(
             simulation.findings.block("Rejected", format!("{kind} {name}"), message);
             continue;
         };
-        let namespace = required(&["metadata", "namespace"]).unwrap_or(namespace);
-        let key = ObjectKey::new(
-            resource.stored_as().clone(),
-            if resource.namespaced() { namespace } else { "" },
-            name,
-        );
-        simulation.note_change(kind, &key)?;
-        let object = describe(kind, &key);
-        match write(&simulation.fork, user, resource, &key, manifest) {
-            Ok(warnings) => simulation.findings.add_api_warnings(&object, warnings),
-            // A conversion webhook, which a plan never calls, fails in this way.
-            Err(status) if status.code == 500 && resource.definition.custom.is_some() => {
-                simulation
-                    .findings
-                    .unknowns
-                    .insert(format!("{object} cannot be simulated: {}", status.message));
-            }
-            Err(status) => {
-                // The error of a patch quotes the whole object before the unknown fields.
-                let message = match status.message.rsplit_once("strict decoding error: ") {
-                    Some((_, fields)) => fields.to_owned(),
-                    None if key.resource == SECRETS => redact(&status),
-                    None => status.message,
-                };
-                simulation.findings.block(
-                    rejection_reason(&message),
-                    object,
-                    format!("is rejected: {message}"),
-                );
-            }
-        }
-        // Later objects may depend on the controllers: a CRD must be established, and a namespace needs its ServiceAccount.
-        simulation.run_controllers()?;
-        let is_up = |node: &str| simulation.nodes.is_up(node);
-        if key.resource == SERVICES
-            && has_endpoints(simulation.driver.cache(), &key, &is_up) == Some(false)
-        {
-            simulation.findings.interrupted_services.insert(key);
-        }
+        let namespace = match object::namespace(manifest) {
+            _ if !resource.namespaced() => "",
+            "" => namespace,
+            explicit => explicit,
+        };
+        let key = ObjectKey::new(resource.stored_as().clone(), namespace, name);
+        apply_one(simulation, user, resource, key, manifest)?;
     }
     simulation.converge(&mut |_| {})
+}
+
+/// Returns a string field of the request's manifest number `index`, which must not be empty.
+fn read_required<'a>(manifest: &'a Value, index: usize, path: &[&str]) -> Result<&'a str, Status> {
+    let value = object::str_at(manifest, path).filter(|value| !value.is_empty());
+    value.ok_or_else(|| {
+        Status::bad_request(format!("objects[{index}].{}: a string is required", path.join(".")))
+    })
+}
+
+/// Writes one object, records the API server's answer as a finding, and lets the controllers react.
+fn apply_one(
+    simulation: &mut Simulation<'_>,
+    user: &User,
+    resource: &Arc<Resource>,
+    key: ObjectKey,
+    manifest: &Value,
+) -> Result<(), Status> {
+    simulation.note_change(&resource.kind.name, &key)?;
+    let object = describe(&resource.kind.name, &key);
+    let findings = &mut simulation.findings;
+    match write(&simulation.fork, user, resource, &key, manifest) {
+        Ok(warnings) => findings.add_api_warnings(&object, warnings),
+        Err(status) if needs_conversion_webhook(resource, &status) => {
+            findings.unknowns.insert(format!("{object} cannot be simulated: {}", status.message));
+        }
+        Err(status) => {
+            let message = match extract_unknown_fields(&status.message) {
+                Some(fields) => fields.to_owned(),
+                None if key.resource == SECRETS => redact(&status),
+                None => status.message,
+            };
+            findings.block(rejection_reason(&message), object, format!("is rejected: {message}"));
+        }
+    }
+    // Later objects may depend on the controllers: a CRD must be established, and a namespace needs its ServiceAccount.
+    simulation.run_controllers()?;
+    let is_up = |node: &str| simulation.nodes.is_up(node);
+    if key.resource == SERVICES
+        && read_endpoints(simulation.driver.cache(), &key, &is_up) == Endpoints::Empty
+    {
+        simulation.findings.interrupted_services.insert(key);
+    }
+    Ok(())
+}
+
+/// Whether a write has failed as it does for want of a conversion webhook, which a plan never calls.
+pub(crate) fn needs_conversion_webhook(resource: &Resource, error: &Status) -> bool {
+    error.code == 500 && resource.definition.custom.is_some()
+}
+
+/// Returns the field errors in a strict decoding error. That of a patch quotes the whole object before them, and has no
+/// causes.
+fn extract_unknown_fields(message: &str) -> Option<&str> {
+    message.rsplit_once("strict decoding error: ").map(|(_object, fields)| fields)
 }
 
 /// Classifies an API error by the message that Kubernetes' ResourceQuota admission plugin uses.
@@ -130,8 +147,9 @@ fn write(
         "namespace",
         resource.namespaced().then(|| key.namespace.clone().into()),
     );
+    // An unreadable record cannot tell which fields to remove, so the object is treated as having none.
     let previous = object::annotation(&fork.get(key), LAST_APPLIED)
-        .and_then(|it| serde_json::from_str(it).ok());
+        .and_then(|json| serde_json::from_str(json).ok());
     let Some(previous) = previous else {
         return block_on(fork.pipeline.apply(user, &target, manifest.into(), true, &options))
             .map(|(result, _)| result.warnings);
@@ -145,8 +163,8 @@ fn write(
     block_on(fork.pipeline.patch(user, &target, &patch, &options)).map(|result| result.warnings)
 }
 
-/// Sets the fields that `previous` has and `patch` lacks to null in `patch`, except inside lists. Returns whether any list differs in more
-/// than container images.
+/// Sets the fields that `previous` has and `patch` lacks to null in `patch`, except inside lists. Returns whether any
+/// list differs in more than container images.
 fn mark_removed_fields(previous: &Value, patch: &mut Value) -> bool {
     match (previous, patch) {
         (Value::Object(previous), Value::Object(patch)) => {
@@ -159,13 +177,16 @@ fn mark_removed_fields(previous: &Value, patch: &mut Value) -> bool {
         }
         (Value::Array(previous), Value::Array(patch)) => {
             // A Pod's containers must be merged, since admission has added immutable mounts to them.
-            let without_image = |item: &Value| {
-                let mut item = item.clone();
-                item.as_object_mut().map(|fields| fields.remove("image"));
-                item
-            };
             previous.iter().map(without_image).ne(patch.iter().map(without_image))
         }
         _ => false,
     }
+}
+
+fn without_image(list_item: &Value) -> Value {
+    let mut list_item = list_item.clone();
+    if let Some(fields) = list_item.as_object_mut() {
+        fields.remove("image");
+    }
+    list_item
 }

@@ -29,6 +29,7 @@ struct Sample {
     services: BTreeMap<String, Vec<(Protocol, u16)>>,
 }
 
+/// Warns of each Service that some workload could reach under the old NetworkPolicies, and cannot under the new ones.
 pub(crate) fn warn_of_lost_connections(simulation: &mut Simulation<'_>) {
     let before = read_policies(&simulation.snapshot.view);
     let after = read_policies(&simulation.fork.view());
@@ -65,11 +66,13 @@ fn read_policies(view: &View) -> Vec<Value> {
     view.range(&prefix).filter_map(|record| serde_json::from_slice(&record.value).ok()).collect()
 }
 
+/// Picks one active pod of each workload in the plan's scope, up to [`WORKLOADS_MAX`].
 fn list_samples(simulation: &Simulation<'_>) -> Vec<Sample> {
     let cache = simulation.driver.cache();
     let mut pods = BTreeMap::new();
     for (key, pod) in cache.all::<Pod>() {
         if pod.active() && simulation.scope.includes(&key.namespace) {
+            // `false` sorts first, which puts the changed namespaces before the others.
             let is_unchanged = !simulation.changed_namespaces.contains(&key.namespace);
             pods.entry((is_unchanged, workload_of(cache, key))).or_insert(pod);
         }
@@ -79,6 +82,7 @@ fn list_samples(simulation: &Simulation<'_>) -> Vec<Sample> {
         .collect()
 }
 
+/// Reads a pod's identity and the Service ports that lead to it. `number` is unique among the samples.
 fn read_sample(simulation: &Simulation<'_>, workload: String, pod: &Pod, number: u8) -> Sample {
     let stored = simulation.fork.get(&pod.key);
     let namespace = simulation.fork.get(&ObjectKey::new(NAMESPACES, "", &pod.key.namespace));

@@ -10,8 +10,10 @@ use podium_types::kind::resources::{PERSISTENT_VOLUME_CLAIMS, PERSISTENT_VOLUMES
 use podium_types::{ObjectKey, object};
 
 use crate::findings::describe;
+use crate::fork::Fork;
 use crate::simulation::Simulation;
 
+/// Deletes `objects`, each given as `KIND/NAME`, and reports rejections, lost data and deletions that do not finish.
 pub(crate) fn run(
     simulation: &mut Simulation<'_>,
     user: &User,
@@ -57,21 +59,7 @@ pub(crate) fn run(
         }
     }
     simulation.converge(&mut |_| {})?;
-
-    for claim in erasable {
-        if simulation
-            .driver
-            .cache()
-            .object(&claim)
-            .is_none_or(podium_controllers::Object::terminating)
-        {
-            simulation.findings.block(
-                "DataDeleted",
-                describe("PersistentVolumeClaim", &claim),
-                "is deleted together with its data, which only the trash or a backup can bring back".to_owned(),
-            );
-        }
-    }
+    report_deleted_data(simulation, &erasable);
     for (object, key) in deleted {
         if object::deletion_timestamp(&simulation.fork.get(&key)).is_some() {
             simulation.findings.warn(
@@ -84,18 +72,35 @@ pub(crate) fn run(
     Ok(())
 }
 
+/// Adds a blocker for each of the `erasable` PVCs that is gone or terminating.
+fn report_deleted_data(simulation: &mut Simulation<'_>, erasable: &[ObjectKey]) {
+    let message =
+        "is deleted together with its data, which only the trash or a backup can bring back";
+    for key in erasable {
+        let claim = simulation.driver.cache().object(key);
+        if claim.is_none_or(podium_controllers::Object::terminating) {
+            simulation.findings.block(
+                "DataDeleted",
+                describe("PersistentVolumeClaim", key),
+                message.to_owned(),
+            );
+        }
+    }
+}
+
+/// Lists the PVCs in the plan's scope whose deletion would also delete their data.
 fn list_erasable_claims(simulation: &Simulation<'_>) -> Vec<ObjectKey> {
-    let is_erasable = |claim: &ObjectKey| {
-        let volume = simulation.fork.get(claim)["spec"]["volumeName"]
-            .as_str()
-            .map(|name| ObjectKey::new(PERSISTENT_VOLUMES, "", name));
-        volume.is_some_and(|volume| {
-            simulation.fork.get(&volume)["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
-        })
-    };
-    let claims =
-        simulation.snapshot.cache.of(&PERSISTENT_VOLUME_CLAIMS).filter(|claim| {
-            !claim.terminating() && simulation.scope.includes(&claim.key.namespace)
-        });
-    claims.map(|claim| (*claim.key).clone()).filter(is_erasable).collect()
+    let claims = simulation.snapshot.cache.of(&PERSISTENT_VOLUME_CLAIMS);
+    claims
+        .filter(|claim| !claim.terminating() && simulation.scope.includes(&claim.key.namespace))
+        .filter(|claim| has_reclaim_policy_delete(&simulation.fork, &claim.key))
+        .map(|claim| (*claim.key).clone())
+        .collect()
+}
+
+fn has_reclaim_policy_delete(fork: &Fork, claim: &ObjectKey) -> bool {
+    let claim = fork.get(claim);
+    let Some(name) = claim["spec"]["volumeName"].as_str() else { return false };
+    let volume = fork.get(&ObjectKey::new(PERSISTENT_VOLUMES, "", name));
+    volume["spec"]["persistentVolumeReclaimPolicy"] == "Delete"
 }

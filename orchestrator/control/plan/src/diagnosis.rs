@@ -8,8 +8,8 @@ use podium_store::View;
 use crate::predecessors;
 use crate::simulation::Simulation;
 
-/// The causes that follow from the objects, and from the ports of the pods that keep running. Others depend on what real nodes would
-/// report, or have their own blocker in the report.
+/// The causes that follow from the objects, and from the ports of the pods that keep running. Others depend on what
+/// real nodes would report, or have their own blocker in the report.
 const PREDICTABLE: [Reason; 19] = [
     Reason::BackendMissing,
     Reason::BindingBroken,
@@ -32,18 +32,19 @@ const PREDICTABLE: [Reason; 19] = [
     Reason::WrongTargetPort,
 ];
 
-/// A new problem is a blocker. One that the changed namespaces have already, and keep, is a warning.
+/// Compares the diagnoses before and after the change. A new problem is a blocker. One that the changed namespaces have
+/// already, and keep, is a warning.
 pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) -> Result<(), Status> {
     simulation.build_routes()?;
     let before = diagnose(simulation, &simulation.snapshot.view).troubles;
     let after = list_problems(simulation);
     for trouble in &after {
-        let is_known = before.iter().any(|known| is_known_as(trouble, known));
+        let existed_before = before.iter().any(|earlier| is_same_as(trouble, earlier));
         let is_action_required = trouble.severity < Severity::Waiting;
         let mut finding = convert(trouble);
-        if !is_known && (is_action_required || is_route_without_endpoints(trouble)) {
+        if !existed_before && (is_action_required || is_route_without_endpoints(trouble)) {
             simulation.findings.diagnosed.push(finding);
-        } else if !is_known {
+        } else if !existed_before {
             simulation.findings.warnings.insert(finding);
         } else if is_action_required
             && simulation.changed_namespaces.contains(&trouble.about.namespace)
@@ -52,16 +53,21 @@ pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) -> Result<(), St
             simulation.findings.warnings.insert(finding);
         }
     }
-    if !predecessors::inherit_ports(simulation)? {
-        return Ok(());
+    if predecessors::inherit_ports(simulation)? {
+        warn_of_inherited_ports(simulation, &after);
     }
+    Ok(())
+}
+
+/// Warns of the port problems that arise if the new pods listen as their predecessors did, unless the object is already
+/// among the `reported`.
+fn warn_of_inherited_ports(simulation: &mut Simulation<'_>, reported: &[Trouble]) {
     for trouble in list_problems(simulation) {
         let is_about_ports = matches!(trouble.reason, Reason::PortClosed | Reason::WrongTargetPort);
-        let mut reported = after.iter().filter(|known| known.severity < Severity::Waiting);
-        if is_about_ports
-            && trouble.severity < Severity::Waiting
-            && !reported.any(|known| known.about == trouble.about)
-        {
+        let is_reported = reported
+            .iter()
+            .any(|other| other.severity < Severity::Waiting && other.about == trouble.about);
+        if is_about_ports && trouble.severity < Severity::Waiting && !is_reported {
             let mut finding = convert(&trouble);
             finding.message.push_str(
                 " This assumes that the new pods listen on the same ports as the old ones.",
@@ -69,9 +75,9 @@ pub(crate) fn add_new_problems(simulation: &mut Simulation<'_>) -> Result<(), St
             simulation.findings.warnings.insert(finding);
         }
     }
-    Ok(())
 }
 
+/// Adds a blocker for each relevant problem of the result that needs action, whether it is new or not.
 pub(crate) fn add_problems(
     simulation: &mut Simulation<'_>,
     is_relevant: &dyn Fn(&Trouble) -> bool,
@@ -83,17 +89,18 @@ pub(crate) fn add_problems(
     }
 }
 
-/// The wording of other causes includes details that any change may alter, such as the labels of the existing pods.
-fn is_known_as(trouble: &Trouble, known: &Trouble) -> bool {
-    if known.severity == Severity::Waiting && trouble.severity < Severity::Waiting {
+/// Whether `trouble` is the `earlier` problem, and has not become one that needs action. Most reasons are compared
+/// without their wording, which has details that any change may alter, such as the labels of the existing pods.
+fn is_same_as(trouble: &Trouble, earlier: &Trouble) -> bool {
+    if earlier.severity == Severity::Waiting && trouble.severity < Severity::Waiting {
         return false;
     }
     match trouble.reason {
         Reason::ConfigMissing
         | Reason::PolicyForbids
         | Reason::CreateRefused
-        | Reason::PortClosed => known.is_same_problem(trouble),
-        _ => known.about == trouble.about && known.reason == trouble.reason,
+        | Reason::PortClosed => earlier.is_same_problem(trouble),
+        _ => earlier.about == trouble.about && earlier.reason == trouble.reason,
     }
 }
 
@@ -121,13 +128,13 @@ fn diagnose(simulation: &Simulation<'_>, view: &View) -> TroubleReport {
     let PlanScope::Namespaces(namespaces) = simulation.scope else {
         return pipeline.diagnose(view.clone());
     };
-    let mut all = TroubleReport::default();
+    let mut merged = TroubleReport::default();
     for namespace in namespaces {
         let report = pipeline.diagnose_namespace(view.clone(), namespace);
-        all.troubles.extend(report.troubles);
-        all.more = all.more.saturating_add(report.more);
+        merged.troubles.extend(report.troubles);
+        merged.more = merged.more.saturating_add(report.more);
     }
-    all
+    merged
 }
 
 fn convert(Trouble { about, reason, cause, .. }: &Trouble) -> Finding {

@@ -1,11 +1,10 @@
-//! Collects the findings of a `podium plan` simulation: blockers, warnings, and effects that cannot be predicted. Also detects Service and
-//! volume outages while the simulation runs.
+//! Collects the findings of a `podium plan` simulation: blockers, warnings, and effects that cannot be predicted. Also
+//! detects Service and volume outages while the simulation runs.
 
 use std::collections::BTreeSet;
 
 use podium_controllers::Cache;
 use podium_controllers::pod::Pod;
-use podium_controllers::selector::Labels;
 use podium_controllers::volumes::storage::availability::{VolumeImpact, affected_claims};
 use podium_diagnostics::plan::Finding;
 use podium_types::ObjectKey;
@@ -13,6 +12,22 @@ use podium_types::k8s::api::core::v1::Service;
 
 /// Tells whether the named node is running.
 pub(crate) type IsUp<'a> = &'a dyn Fn(&str) -> bool;
+
+/// Why machines are down.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Outage {
+    Permanent,
+    Reboot,
+}
+
+/// Whether a Service selects a Ready pod on a running node.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Endpoints {
+    Ready,
+    Empty,
+    /// There is no such Service, or it has no selector.
+    Unmanaged,
+}
 
 #[derive(Default)]
 pub(crate) struct Findings {
@@ -51,7 +66,7 @@ impl Findings {
     /// Records the Services that select `pod` and have no Ready pod left.
     pub(crate) fn check_services(&mut self, cache: &Cache, pod: &Pod, is_up: IsUp<'_>) {
         for (key, _) in cache.selecting::<Service>(&pod.key.namespace, &pod.pod_class.labels) {
-            if has_endpoints(cache, key, is_up) == Some(false) {
+            if read_endpoints(cache, key, is_up) == Endpoints::Empty {
                 self.interrupted_services.insert((**key).clone());
             }
         }
@@ -63,21 +78,20 @@ impl Findings {
         cache: &Cache,
         down: &[String],
         is_up: IsUp<'_>,
-        is_permanent: bool,
+        outage: Outage,
     ) {
         for pod in down.iter().flat_map(|node| cache.pods_on(node)) {
             self.check_services(cache, pod, is_up);
         }
-        let when = format!(
-            "{} {}",
-            if is_permanent { "without" } else { "during the reboot of" },
-            down.join(", ")
-        );
+        let when = match outage {
+            Outage::Permanent => format!("without {}", down.join(", ")),
+            Outage::Reboot => format!("during the reboot of {}", down.join(", ")),
+        };
         for (key, impact) in affected_claims(cache, down, is_up) {
             let object = describe("PersistentVolumeClaim", key);
             if impact == VolumeImpact::Degraded {
                 self.warn("VolumeDegraded", object, format!("has fewer in-sync replicas {when}"));
-            } else if is_permanent {
+            } else if outage == Outage::Permanent {
                 self.block("VolumeUnavailable", object, format!("is unavailable {when}"));
             } else {
                 self.warn("VolumeUnavailable", object, format!("is unavailable {when}"));
@@ -86,15 +100,19 @@ impl Findings {
     }
 }
 
-/// Returns whether a Service selects a Ready pod on a running node, or `None` if there is no such Service or it has no selector.
-pub(crate) fn has_endpoints(cache: &Cache, key: &ObjectKey, is_up: IsUp<'_>) -> Option<bool> {
-    let selector: &Labels =
-        cache.get::<Service>(key)?.spec.as_ref()?.selector.as_ref().filter(|it| !it.is_empty())?;
+/// Finds out whether a Service would have endpoints, without waiting for its EndpointSlices.
+pub(crate) fn read_endpoints(cache: &Cache, key: &ObjectKey, is_up: IsUp<'_>) -> Endpoints {
+    let selector =
+        cache.get::<Service>(key).and_then(|service| service.spec.as_ref()?.selector.as_ref());
+    let Some(selector) = selector.filter(|selector| !selector.is_empty()) else {
+        return Endpoints::Unmanaged;
+    };
     let groups = cache.tallies_with(&key.namespace, Some(selector));
     let groups = groups.filter(|(group, _)| {
         selector.iter().all(|(name, value)| group.labels.get(name) == Some(value))
     });
-    Some(groups.flat_map(|(_, counts)| counts.pods()).any(|pod| is_serving(pod, is_up)))
+    let mut pods = groups.flat_map(|(_, counts)| counts.pods());
+    if pods.any(|pod| is_serving(pod, is_up)) { Endpoints::Ready } else { Endpoints::Empty }
 }
 
 pub(crate) fn is_serving(pod: &Pod, is_up: IsUp<'_>) -> bool {

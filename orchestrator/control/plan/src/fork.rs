@@ -1,5 +1,5 @@
-//! A private, writable copy of the cluster's store, on which `podium plan` simulates changes. It has its own API request pipeline and a
-//! simulated clock.
+//! A private, writable copy of the cluster's store, on which `podium plan` simulates changes. It has its own API
+//! request pipeline and a simulated clock.
 
 use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Duration;
@@ -63,11 +63,12 @@ impl Fork {
     pub(crate) fn get(&self, key: &ObjectKey) -> Value {
         let view = self.view();
         view.get(&key.storage_key())
-            .and_then(|it| serde_json::from_slice(&it.value).ok())
+            .and_then(|record| serde_json::from_slice(&record.value).ok())
             .unwrap_or_default()
     }
 
-    /// Changes a stored object without admission, which lets a simulated node skip the intermediate states of a real one.
+    /// Changes a stored object without admission, which lets a simulated node skip the intermediate states of a real
+    /// one.
     pub(crate) fn edit(&self, key: &ObjectKey, change: &dyn Fn(&mut Value)) -> Result<(), Status> {
         let before = self.get(key);
         let mut after = before.clone();

@@ -1,4 +1,5 @@
-//! Simulates `podium cluster import`: admission, the controllers, the scheduler and the gateway's route builder see the objects.
+//! Simulates `podium cluster import`: admission, the controllers, the scheduler and the gateway's route builder see the
+//! objects.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -6,13 +7,13 @@ use std::sync::Arc;
 use futures::executor::block_on;
 use podium_api::patch::Patch;
 use podium_api::pipeline::WriteOptions;
-use podium_api::{Status, Target, User};
+use podium_api::{Pipeline, Status, Target, User};
 use podium_controllers::pod::Pod;
 use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, NAMESPACES, SECRETS};
 use podium_types::object;
 use serde_json::{Value, json};
 
-use crate::apply::{redact, rejection_reason};
+use crate::apply::{needs_conversion_webhook, redact, rejection_reason};
 use crate::diagnosis;
 use crate::findings::describe;
 use crate::simulation::Simulation;
@@ -20,6 +21,7 @@ use crate::simulation::Simulation;
 /// The controllers run at least after this many objects, so that the limits of the simulation are checked.
 const BATCH_OBJECTS: usize = 100;
 
+/// Creates the objects, runs the simulation to its end, and reports all problems of their namespaces.
 pub(crate) fn run(
     simulation: &mut Simulation<'_>,
     user: &User,
@@ -43,23 +45,28 @@ pub(crate) fn run(
     diagnosis::add_problems(simulation, &|trouble| {
         namespaces.contains(trouble.about.namespace.as_str())
     });
-    let pods = simulation.driver.cache().all::<Pod>();
-    for (key, pod) in
-        pods.filter(|(key, pod)| pod.bound() && namespaces.contains(key.namespace.as_str()))
-    {
-        let nodes = pod
-            .spec
-            .claims
-            .iter()
-            .map(|claim| (format!("{}/{}", key.namespace, claim.name), pod.node.to_string()));
-        simulation.findings.claim_nodes.extend(nodes);
-    }
+    record_claim_nodes(simulation, &namespaces);
     Ok(())
 }
 
+/// Records, for each PVC of these namespaces, the node of a pod that uses it.
+fn record_claim_nodes(simulation: &mut Simulation<'_>, namespaces: &BTreeSet<&str>) {
+    for (key, pod) in simulation.driver.cache().all::<Pod>() {
+        if !pod.bound() || !namespaces.contains(key.namespace.as_str()) {
+            continue;
+        }
+        for claim in pod.spec.claims.as_slice() {
+            let name = format!("{}/{}", key.namespace, claim.name);
+            simulation.findings.claim_nodes.insert(name, pod.node.to_string());
+        }
+    }
+}
+
+/// Creates one object, or updates it if it exists. A rejection becomes a finding, not an error.
 fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Result<(), Status> {
     let [version, kind] =
         ["apiVersion", "kind"].map(|field| manifest[field].as_str().unwrap_or_default());
+    // Only the namespace and the name of this key are used.
     let key = object::key_of(NAMESPACES, manifest);
     let pipeline = &simulation.fork.pipeline;
     let resources = pipeline.resources();
@@ -77,21 +84,16 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
     let collection = Target::collection(Arc::clone(resource), &key.namespace);
     let existing = Target { name: &key.name, ..collection.clone() };
     let options = WriteOptions { restores: true, ..WriteOptions::default() };
-    if !simulation.fork.get(&object::key_of(resource.stored_as().clone(), manifest)).is_null() {
+    let stored = simulation.fork.get(&object::key_of(resource.stored_as().clone(), manifest));
+    if !stored.is_null() {
         if resource.namespaced() || *resource.stored_as() == NAMESPACES {
-            let pods = json!({"spec": {"replicas": manifest["spec"]["replicas"], "template": manifest["spec"]["template"]}});
-            let patch = |patch: Value| {
-                block_on(pipeline.patch(user, &existing, &Patch::Merge(patch), &options))
-            };
-            // An object that cannot take the changes in place is simulated as it is.
-            drop(patch(manifest.clone()).or_else(|_| patch(pods)));
+            update_existing(pipeline, user, &existing, manifest, &options);
         }
         return Ok(());
     }
     match block_on(pipeline.create(user, &collection, manifest.clone().into(), &options)) {
         Ok(_) => {}
-        // A conversion webhook, which a plan never calls, fails in this way.
-        Err(status) if status.code == 500 && resource.definition.custom.is_some() => {
+        Err(status) if needs_conversion_webhook(resource, &status) => {
             simulation.findings.warn("NotSimulated", describe(kind, &key), status.message);
         }
         Err(status) => {
@@ -109,4 +111,21 @@ fn create(simulation: &mut Simulation<'_>, user: &User, manifest: &Value) -> Res
         simulation.run_controllers()?;
     }
     Ok(())
+}
+
+/// Merges a manifest into an existing object, or else only its replicas and pod template. An object that accepts
+/// neither is simulated as it is.
+fn update_existing(
+    pipeline: &Pipeline,
+    user: &User,
+    target: &Target<'_>,
+    manifest: &Value,
+    options: &WriteOptions,
+) {
+    let merge =
+        |patch: Value| block_on(pipeline.patch(user, target, &Patch::Merge(patch), options));
+    if merge(manifest.clone()).is_err() {
+        let spec = &manifest["spec"];
+        drop(merge(json!({"spec": {"replicas": spec["replicas"], "template": spec["template"]}})));
+    }
 }

@@ -1,4 +1,5 @@
-//! What-if analysis for `podium plan`: runs the real scheduler, controllers and admission chain on a copy of the cluster state.
+//! What-if analysis for `podium plan`: runs the real scheduler, controllers and admission chain on a copy of the
+//! cluster state.
 //!
 //! ```text
 //!   Snapshot ──► Simulation: forked store + API pipeline + controller driver + simulated nodes ──► PlanReport
@@ -6,8 +7,8 @@
 //!                  action: drain, lose, upgrade or apply
 //! ```
 //!
-//! The fork shares unchanged objects with the real store and has no webhook client, so a plan has no side effects. Time is simulated.
-//! The functions block until they finish; the caller chooses the thread and the deadline.
+//! The fork shares unchanged objects with the real store and has no webhook client, so a plan has no side effects. Time
+//! is simulated. The functions block until they finish; the caller chooses the thread and the deadline.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -57,10 +58,10 @@ impl<'a> Snapshot<'a> {
         let nodes =
             cache.all::<Node>().filter(|(_, node)| !condition::is(node, "Ready", "Unknown"));
         let reachable = nodes.map(|(key, _)| key.name.clone()).collect();
-        let flagged = cache.all::<Machine>().filter(|(_, machine)| machine.is_voter());
+        let voter_machines = cache.all::<Machine>().filter(|(_, machine)| machine.is_voter());
         let voters = pipeline
             .read_voters(&view)
-            .unwrap_or_else(|| flagged.map(|(key, _)| key.name.clone()).collect());
+            .unwrap_or_else(|| voter_machines.map(|(key, _)| key.name.clone()).collect());
         Self { pipeline, view, cache, reachable, voters, is_overdue }
     }
 
@@ -83,8 +84,8 @@ impl<'a> Snapshot<'a> {
         request: &PlanRequest,
     ) -> Result<PlanReport, Status> {
         if !changes_objects(request) && *scope != PlanScope::Cluster {
-            let why = "this kind of plan requires read access to the whole cluster";
-            return Err(Status::forbidden(&NODES, "", why));
+            let message = "this kind of plan requires read access to the whole cluster";
+            return Err(Status::forbidden(&NODES, "", message));
         }
         let mut simulation = self.simulate(user, scope, request)?;
         let changed_objects = std::mem::take(&mut simulation.changed_objects);
@@ -92,7 +93,8 @@ impl<'a> Snapshot<'a> {
         let has_side_effects =
             report.blockers.iter().any(|blocker| !changed_objects.contains(&blocker.object));
         if changes_objects(request) && has_side_effects {
-            // The simulation also completes what is in progress in the real cluster. That must not count against the change.
+            // The simulation also completes what is in progress in the real cluster. That must not count against the
+            // change.
             let no_change = PlanRequest::Apply { namespace: String::new(), objects: Vec::new() };
             let baseline = report::build(self.simulate(user, scope, &no_change)?, &no_change);
             report::demote_unrelated_blockers(&mut report, &baseline, &changed_objects);
@@ -100,6 +102,7 @@ impl<'a> Snapshot<'a> {
         Ok(report)
     }
 
+    /// Runs the requested action on a fork of the snapshot, and returns the simulation in its final state.
     fn simulate<'s>(
         &'s self,
         user: &User,
@@ -144,8 +147,11 @@ impl<'a> Snapshot<'a> {
     pub fn fault_tolerance(&self) -> FaultTolerance {
         let mut machines: Vec<_> = self.reachable.iter().collect();
         machines.sort_by_key(|name| !self.voters().any(|voter| voter == *name));
-        let (revision, count) = (self.cache.revision(), machines.len());
-        let mut result = FaultTolerance { revision, machines: count, ..FaultTolerance::default() };
+        let mut result = FaultTolerance {
+            revision: self.cache.revision(),
+            machines: machines.len(),
+            ..FaultTolerance::default()
+        };
         for name in machines.into_iter().take_while(|_| !(self.is_overdue)()) {
             let request = PlanRequest::Lose { machines: vec![name.clone()], zone: None };
             let Ok(report) = self.plan(&User::anonymous(), &request) else { continue };

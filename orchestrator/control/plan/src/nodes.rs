@@ -1,4 +1,5 @@
-//! Simulated nodes and CSI attachers, on which every operation succeeds: pods start and stop, volumes are created, and machines reboot.
+//! Simulated nodes and CSI attachers, on which every operation succeeds: pods start and stop, volumes are created, and
+//! machines reboot.
 
 use std::collections::BTreeSet;
 
@@ -12,7 +13,7 @@ use podium_types::kinds::podium::replicated_volume::ReplicatedVolume;
 use podium_types::{Machine, ObjectKey, OsPhase, OsSlot, Step};
 use serde_json::json;
 
-use crate::findings::Findings;
+use crate::findings::{Findings, Outage};
 use crate::fork::Fork;
 
 /// The version of the imaginary OS images that a planned upgrade installs.
@@ -58,12 +59,15 @@ impl SimulatedNodes {
 
     /// Queues changed objects. A pod that a real node already has keeps its real status until it is deleted.
     pub(crate) fn observe(&mut self, before: &Cache, now: &Cache, keys: Vec<ObjectKey>) {
-        self.queue.extend(keys.into_iter().filter(|key| {
-            let pods = before.get::<Pod>(key).zip(now.get::<Pod>(key));
-            !pods.is_some_and(|(old, new)| {
+        for key in keys {
+            let versions = before.get::<Pod>(&key).zip(now.get::<Pod>(&key));
+            let is_real_pod = versions.is_some_and(|(old, new)| {
                 old.bound() && old.metadata.uid == new.metadata.uid && !new.terminating()
-            })
-        }));
+            });
+            if !is_real_pod {
+                self.queue.insert(key);
+            }
+        }
     }
 
     /// Completes the nodes' pending operations.
@@ -73,7 +77,7 @@ impl SimulatedNodes {
         cache: &Cache,
         findings: &mut Findings,
     ) -> Result<(), Status> {
-        let rebooted = self.reboots.len();
+        let earlier_reboots = self.reboots.len();
         for key in std::mem::take(&mut self.queue) {
             let Some(object) = cache.object(&key) else { continue };
             match &object.view {
@@ -84,11 +88,12 @@ impl SimulatedNodes {
                     self.upgrade(fork, &key, machine)?;
                 }
                 TypedView::ReplicatedVolume(volume) => self.sync_replicas(fork, &key, volume)?,
-                TypedView::Allotment(it)
-                    if self.is_up(&it.spec.node_name) && it.status.phase.is_none() =>
+                TypedView::Allotment(allotment)
+                    if self.is_up(&allotment.spec.node_name)
+                        && allotment.status.phase.is_none() =>
                 {
                     fork.edit(&key, &|stored| {
-                        stored["status"] = json!({"phase": "Ready", "bytes": it.spec.bytes});
+                        stored["status"] = json!({"phase": "Ready", "bytes": allotment.spec.bytes});
                     })?;
                 }
                 TypedView::Attachment(_) if object.terminating() => {
@@ -101,18 +106,19 @@ impl SimulatedNodes {
                 _ => {}
             }
         }
-        let down = &self.reboots[rebooted..];
+        let down = &self.reboots[earlier_reboots..];
         if !down.is_empty() {
             findings.record_outage(
                 cache,
                 down,
-                &|node| self.is_up(node) && !down.iter().any(|it| it == node),
-                false,
+                &|node| self.is_up(node) && !down.iter().any(|name| name == node),
+                Outage::Reboot,
             );
         }
         Ok(())
     }
 
+    /// Stops a terminating pod, and starts one that is pending or was interrupted by a reboot.
     fn run_pod(
         &mut self,
         fork: &Fork,
@@ -121,41 +127,27 @@ impl SimulatedNodes {
         findings: &mut Findings,
     ) -> Result<(), Status> {
         if pod.terminating() {
-            if !pod.spec.claims.is_empty() {
-                // The attach/detach controller keeps the volumes that the node's other pods need.
-                let node = ObjectKey::new(NODES, "", &*pod.node);
-                fork.edit(&node, &|stored| stored["status"]["volumesInUse"] = json!([]))?;
-            }
-            if !pod.finished() {
-                // The API server releases the pod's quota with this write.
-                let patch = json!({"status": {"phase": "Failed"}});
-                fork.call(Step::Patch {
-                    key: (*pod.key).clone(),
-                    subresource: Some("status"),
-                    patch,
-                })?;
-            }
-            if !pod.is_shut_down() && !fork.get(&pod.key).is_null() {
-                fork.call(pod.remove())?;
-            }
-        } else if unattached_claim(cache, pod).is_some() {
-            self.queue.insert((*pod.key).clone());
-        } else if pod.phase == Phase::Pending
-            || (pod.active()
-                && !pod.ready()
-                && self.restarted.iter().any(|name| **name == *pod.node))
-        {
-            if let Some(obstacle) = crate::startup::find_obstacle(fork, &pod.key, findings) {
-                findings.stalled_pods.insert((*pod.key).clone(), obstacle);
-                return Ok(());
-            }
-            let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": fork.pipeline.now().time()});
-            fork.edit(&pod.key, &|stored| {
-                stored["status"]["phase"] = json!("Running");
-                stored["status"]["conditions"] = json!([ready]);
-            })?;
+            return stop_pod(fork, pod);
         }
-        Ok(())
+        if unattached_claim(cache, pod).is_some() {
+            // Try again once the volume is attached.
+            self.queue.insert((*pod.key).clone());
+            return Ok(());
+        }
+        let was_interrupted =
+            pod.active() && !pod.ready() && self.restarted.iter().any(|name| **name == *pod.node);
+        if pod.phase != Phase::Pending && !was_interrupted {
+            return Ok(());
+        }
+        if let Some(obstacle) = crate::startup::find_obstacle(fork, &pod.key, findings) {
+            findings.stalled_pods.insert((*pod.key).clone(), obstacle);
+            return Ok(());
+        }
+        let ready = json!({"type": "Ready", "status": "True", "lastTransitionTime": fork.pipeline.now().time()});
+        fork.edit(&pod.key, &|stored| {
+            stored["status"]["phase"] = json!("Running");
+            stored["status"]["conditions"] = json!([ready]);
+        })
     }
 
     /// Brings the replicas on running nodes in sync, if the volume is new or has an in-sync replica on a running node.
@@ -166,16 +158,17 @@ impl SimulatedNodes {
         volume: &ReplicatedVolume,
     ) -> Result<(), Status> {
         if !volume.status.in_sync.is_empty()
-            && !volume.in_sync().any(|it| self.is_up(&it.node_name))
+            && !volume.in_sync().any(|replica| self.is_up(&replica.node_name))
         {
             return Ok(());
         }
         let mut status = volume.status.clone();
-        for replica in volume.spec.copies.iter().filter(|it| self.is_up(&it.node_name)) {
+        for replica in volume.spec.copies.iter().filter(|replica| self.is_up(&replica.node_name)) {
             if volume.spec.is_member(replica.id) {
                 let state = status.copy_mut(replica.id);
-                (state.phase, state.bytes, state.was_in_sync) =
-                    (Some(AllotmentPhase::Ready), volume.spec.bytes, true);
+                state.phase = Some(AllotmentPhase::Ready);
+                state.bytes = volume.spec.bytes;
+                state.was_in_sync = true;
                 status.in_sync.insert(replica.id);
                 status.bytes = volume.spec.bytes;
             } else {
@@ -188,11 +181,12 @@ impl SimulatedNodes {
 
     /// Stages or boots the planned image, as the upgrade controller requests.
     fn upgrade(&mut self, fork: &Fork, key: &ObjectKey, machine: &Machine) -> Result<(), Status> {
-        let Some(order) = machine.spec.os.as_ref().filter(|it| it.version == PLANNED_VERSION)
+        let Some(order) = machine.spec.os.as_ref().filter(|order| order.version == PLANNED_VERSION)
         else {
             return Ok(());
         };
-        let mut status = machine.status.as_ref().and_then(|it| it.os.clone()).unwrap_or_default();
+        let mut status =
+            machine.status.as_ref().and_then(|status| status.os.clone()).unwrap_or_default();
         if status.running.digest == order.image.digest {
             return Ok(());
         }
@@ -203,11 +197,31 @@ impl SimulatedNodes {
         };
         status.generation = order.generation;
         if order.boot {
-            (status.phase, status.running) = (OsPhase::Running, slot);
+            status.phase = OsPhase::Running;
+            status.running = slot;
             self.reboots.push(key.name.clone());
         } else {
-            (status.phase, status.other) = (OsPhase::Staged, Some(slot));
+            status.phase = OsPhase::Staged;
+            status.other = Some(slot);
         }
         fork.edit(key, &|stored| stored["status"]["os"] = json!(status))
     }
+}
+
+/// Releases a terminating pod's volumes and quota, and confirms its deletion.
+fn stop_pod(fork: &Fork, pod: &Pod) -> Result<(), Status> {
+    if !pod.spec.claims.is_empty() {
+        // The attach/detach controller keeps the volumes that the node's other pods need.
+        let node = ObjectKey::new(NODES, "", &*pod.node);
+        fork.edit(&node, &|stored| stored["status"]["volumesInUse"] = json!([]))?;
+    }
+    if !pod.finished() {
+        // The API server releases the pod's quota with this write.
+        let patch = json!({"status": {"phase": "Failed"}});
+        fork.call(Step::Patch { key: (*pod.key).clone(), subresource: Some("status"), patch })?;
+    }
+    if !pod.is_shut_down() && !fork.get(&pod.key).is_null() {
+        fork.call(pod.remove())?;
+    }
+    Ok(())
 }

@@ -1,4 +1,5 @@
-//! Predicts how new pods behave from what nodes have observed of the real pods with the same images: their user and their ports.
+//! Predicts how new pods behave from what nodes have observed of the real pods with the same images: their user and
+//! their ports.
 
 use std::collections::BTreeMap;
 
@@ -21,22 +22,28 @@ pub(crate) fn is_root_image(real: &View, namespace: &str, image: &str) -> bool {
     let mut pods = texts
         .filter(|text| text.contains(image))
         .filter_map(|text| serde_json::from_str::<Value>(text).ok());
-    pods.any(|pod| {
-        let mut containers = list_at(&pod, &["spec", "containers"]).iter();
-        pod["spec"]["securityContext"]["runAsUser"].is_null()
-            && containers.any(|container| {
-                let mut statuses = list_at(&pod, &["status", "containerStatuses"]).iter();
-                container["image"] == image
-                    && container["securityContext"]["runAsUser"].is_null()
-                    && statuses.any(|status| {
-                        status["name"] == container["name"] && status["user"]["linux"]["uid"] == 0
-                    })
-            })
-    })
+    pods.any(|pod| runs_image_as_root(&pod, image))
 }
 
-/// Gives the new pods of the changed namespaces the address and the ports of the pods that they replace, if the images are the same.
-/// Returns whether there was such a pod.
+/// Whether a container of this image runs as root, although neither it nor its pod sets `runAsUser`.
+fn runs_image_as_root(pod: &Value, image: &str) -> bool {
+    let sets_user = |spec: &Value| !spec["securityContext"]["runAsUser"].is_null();
+    if sets_user(&pod["spec"]) {
+        return false;
+    }
+    let statuses = list_at(pod, &["status", "containerStatuses"]);
+    let containers = list_at(pod, &["spec", "containers"]).iter();
+    containers.filter(|container| container["image"] == image && !sets_user(container)).any(
+        |container| {
+            statuses.iter().any(|status| {
+                status["name"] == container["name"] && status["user"]["linux"]["uid"] == 0
+            })
+        },
+    )
+}
+
+/// Gives the new pods of the changed namespaces the address and the ports of the pods that they replace, if the images
+/// are the same. Returns whether there was such a pod.
 pub(crate) fn inherit_ports(simulation: &mut Simulation<'_>) -> Result<bool, Status> {
     let before = &simulation.snapshot.cache;
     let after = simulation.driver.cache();
@@ -49,9 +56,11 @@ pub(crate) fn inherit_ports(simulation: &mut Simulation<'_>) -> Result<bool, Sta
         let record = simulation.snapshot.view.get(&key.storage_key());
         let pod: Option<Value> =
             record.and_then(|record| serde_json::from_slice(&record.value).ok());
-        predecessors.extend(
-            pod.filter(|pod| find_ports(pod).is_some()).map(|pod| (workload_of(before, key), pod)),
-        );
+        if let Some(pod) = pod
+            && find_ports_condition(&pod).is_some()
+        {
+            predecessors.insert(workload_of(before, key), pod);
+        }
     }
     let mut has_inherited = false;
     for key in changed.filter(|key| after.get::<Pod>(key).is_some_and(|pod| pod.ready())) {
@@ -66,7 +75,7 @@ pub(crate) fn inherit_ports(simulation: &mut Simulation<'_>) -> Result<bool, Sta
     Ok(has_inherited)
 }
 
-fn find_ports(pod: &Value) -> Option<&Value> {
+fn find_ports_condition(pod: &Value) -> Option<&Value> {
     list_at(pod, &["status", "conditions"]).iter().find(|condition| condition["type"] == LISTENING)
 }
 
@@ -75,7 +84,8 @@ fn list_images(pod: &Value) -> impl Iterator<Item = &Value> {
 }
 
 fn copy_observations(predecessor: &Value, pod: &mut Value) {
-    let conditions = list_at(pod, &["status", "conditions"]).iter().chain(find_ports(predecessor));
+    let conditions =
+        list_at(pod, &["status", "conditions"]).iter().chain(find_ports_condition(predecessor));
     pod["status"]["conditions"] = json!(conditions.collect::<Vec<_>>());
     for field in ["podIP", "podIPs"] {
         pod["status"][field] = predecessor["status"][field].clone();

@@ -1,4 +1,5 @@
-//! Builds the report that `podium plan` prints, by comparing the cluster state at the end of the simulation with the state at its start.
+//! Builds the report that `podium plan` prints, by comparing the cluster state at the end of the simulation with the
+//! state at its start.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -13,7 +14,7 @@ use podium_types::kind::resources::{CUSTOM_RESOURCE_DEFINITIONS, HORIZONTAL_POD_
 use podium_types::{GroupResource, ObjectKey, kinds, object};
 
 use crate::apply::rejection_reason;
-use crate::findings::{Findings, IsUp, describe, has_endpoints, is_serving};
+use crate::findings::{Endpoints, Findings, IsUp, describe, is_serving, read_endpoints};
 use crate::simulation::Simulation;
 
 /// The most objects that one message names.
@@ -26,14 +27,14 @@ struct PodDiff<'a> {
     added: Vec<&'a Pod>,
 }
 
+/// Compares the result of a finished simulation with its snapshot, and adds what it has found on the way.
 pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> PlanReport {
     let mut findings = std::mem::take(&mut simulation.findings);
-    let (before, after) = (&simulation.snapshot.cache, simulation.driver.cache());
-    let was_up = |node: &str| simulation.snapshot.reachable.contains(node);
-    let is_up = |node: &str| simulation.nodes.is_up(node);
+    let after = simulation.driver.cache();
     let mut report = PlanReport {
-        revision: before.revision(),
+        revision: simulation.snapshot.cache.revision(),
         quorum: simulation.lowest_quorum.unwrap_or_else(|| simulation.quorum()),
+        reboots: simulation.nodes.reboots.clone(),
         ..PlanReport::default()
     };
     for (key, message) in &simulation.rejected_creates {
@@ -44,57 +45,90 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
         );
     }
     for (workload, diff) in diff_pods(&simulation) {
-        diff.added.iter().for_each(|pod| explain_pending(&mut findings, after, &workload, pod));
-        let namespace =
-            diff.removed.first().or(diff.added.first()).map_or("", |pod| &pod.key.namespace);
-        let nodes = ready_pods(after, namespace, &workload, &is_up);
-        let ready_before = ready_pods(before, namespace, &workload, &was_up).values().sum();
-        // Applying a manifest removes the pods of a workload on purpose.
-        let is_intended = |pod: &Pod| {
-            matches!(request, PlanRequest::Delete { .. })
-                || matches!(request, PlanRequest::Apply { .. } | PlanRequest::Import { .. })
-                    && pod.metadata.controller().is_some()
-        };
-        if let Some(pod) = diff
-            .removed
-            .get(diff.added.len())
-            .filter(|pod| report.quorum.holds && !is_intended(pod))
-        {
-            explain_missing_replacement(&mut findings, after, &workload, pod);
+        for pod in &diff.added {
+            explain_pending(&mut findings, after, &workload, pod);
         }
+        // Without quorum no pod is replaced, and that has its own blocker.
+        if let Some(unreplaced) = diff.removed.get(diff.added.len())
+            && report.quorum.holds
+            && !is_removal_intended(request, unreplaced)
+        {
+            explain_missing_replacement(&mut findings, after, &workload, unreplaced);
+        }
+        let before = &simulation.snapshot.cache;
         if diff.added.iter().any(|pod| pod.ready() && has_only_unready_siblings(before, pod)) {
-            let message = "gets more pods of a template whose existing pods are not ready; `podium why` shows the cause";
+            let message = "gets more pods of a template whose existing pods are not ready; `podium why` \
+                shows the cause";
             findings.warn("NotReady", workload.clone(), message.to_owned());
         }
         if matches!(request, PlanRequest::Drain { .. }) {
             warn_of_empty_dirs(&mut findings, &simulation.snapshot.view, &workload, &diff.removed);
         }
         report.pods.extend(pair_pods(&workload, &diff));
-        report.workloads.push(WorkloadChange {
-            workload,
-            ready_before,
-            ready_after: nodes.values().sum(),
-            nodes,
-        });
+        report.workloads.push(compare_readiness(&simulation, workload, &diff));
     }
-    findings.interrupted_services.retain(|key| simulation.scope.includes(&key.namespace));
+    explain_interrupted_services(&mut findings, &simulation);
+    add_findings(&mut report, findings, &simulation);
+    report
+}
+
+/// Whether the request removes a pod on purpose: it deletes objects, or changes the manifest of a workload.
+fn is_removal_intended(request: &PlanRequest, pod: &Pod) -> bool {
+    match request {
+        PlanRequest::Delete { .. } => true,
+        PlanRequest::Apply { .. } | PlanRequest::Import { .. } => {
+            pod.metadata.controller().is_some()
+        }
+        _ => false,
+    }
+}
+
+/// Counts a workload's Ready pods before and after the action.
+fn compare_readiness(
+    simulation: &Simulation<'_>,
+    workload: String,
+    diff: &PodDiff<'_>,
+) -> WorkloadChange {
+    let namespace =
+        diff.removed.first().or(diff.added.first()).map_or("", |pod| &pod.key.namespace);
+    let was_up = |node: &str| simulation.snapshot.reachable.contains(node);
+    let is_up = |node: &str| simulation.nodes.is_up(node);
+    let before = count_ready_pods(&simulation.snapshot.cache, namespace, &workload, &was_up);
+    let after = count_ready_pods(simulation.driver.cache(), namespace, &workload, &is_up);
+    WorkloadChange {
+        workload,
+        ready_before: before.values().sum(),
+        ready_after: after.values().sum(),
+        nodes: after,
+    }
+}
+
+/// Reports the Services that had endpoints and lost them, as a blocker if they have none in the end.
+fn explain_interrupted_services(findings: &mut Findings, simulation: &Simulation<'_>) {
+    let was_up = |node: &str| simulation.snapshot.reachable.contains(node);
+    let is_up = |node: &str| simulation.nodes.is_up(node);
     for key in std::mem::take(&mut findings.interrupted_services) {
+        if !simulation.scope.includes(&key.namespace)
+            || read_endpoints(&simulation.snapshot.cache, &key, &was_up) != Endpoints::Ready
+        {
+            continue;
+        }
         let object = describe("Service", &key);
-        match (has_endpoints(before, &key, &was_up), has_endpoints(after, &key, &is_up)) {
-            (Some(true), Some(false)) => {
+        match read_endpoints(simulation.driver.cache(), &key, &is_up) {
+            Endpoints::Empty => {
                 findings.block("NoEndpoints", object, "loses all endpoints".to_owned());
             }
-            (Some(true), Some(true)) => {
-                findings.warn(
-                    "NoEndpoints",
-                    object,
-                    "has no endpoints until a pod is Ready again".to_owned(),
-                );
+            Endpoints::Ready => {
+                let message = "has no endpoints until a pod is Ready again";
+                findings.warn("NoEndpoints", object, message.to_owned());
             }
-            _ => {}
+            Endpoints::Unmanaged => {}
         }
     }
-    report.reboots.clone_from(&simulation.nodes.reboots);
+}
+
+/// Moves the findings into the report. A diagnosis is a blocker only for an object that has no other.
+fn add_findings(report: &mut PlanReport, mut findings: Findings, simulation: &Simulation<'_>) {
     findings
         .diagnosed
         .retain(|finding| findings.blockers.iter().all(|blocker| blocker.object != finding.object));
@@ -109,9 +143,8 @@ pub(crate) fn build(mut simulation: Simulation<'_>, request: &PlanRequest) -> Pl
             ));
         }
     }
-    report.unknowns =
-        general_unknowns(after, simulation.scope).into_iter().chain(findings.unknowns).collect();
-    report
+    report.unknowns = list_general_unknowns(simulation.driver.cache(), simulation.scope);
+    report.unknowns.extend(findings.unknowns);
 }
 
 /// Turns the blockers that also arise without the change into warnings, except those of the changed objects themselves.
@@ -121,9 +154,11 @@ pub(crate) fn demote_unrelated_blockers(
     changed_objects: &BTreeSet<String>,
 ) {
     for mut blocker in std::mem::take(&mut report.blockers) {
-        let mut known = baseline.blockers.iter().filter(|known| known.object == blocker.object);
-        let is_unrelated = known.any(|known| known.reason == blocker.reason)
-            && !changed_objects.contains(&blocker.object);
+        let is_in_baseline = baseline
+            .blockers
+            .iter()
+            .any(|other| other.object == blocker.object && other.reason == blocker.reason);
+        let is_unrelated = is_in_baseline && !changed_objects.contains(&blocker.object);
         if is_unrelated && blocker.reason != Reason::Incomplete.as_str() {
             blocker.message =
                 format!("{}, also without this change", blocker.message.trim_end_matches('.'));
@@ -161,9 +196,11 @@ fn warn_of_empty_dirs(findings: &mut Findings, before: &View, workload: &str, ev
     }
 }
 
-/// Groups the pods that differ between the snapshot and the result by workload. A pod on a lost machine counts as removed.
+/// Groups the pods that differ between the snapshot and the result by workload. A pod on a lost machine counts as
+/// removed.
 fn diff_pods<'a>(simulation: &'a Simulation<'_>) -> BTreeMap<String, PodDiff<'a>> {
-    let (before, after) = (&simulation.snapshot.cache, simulation.driver.cache());
+    let before = &simulation.snapshot.cache;
+    let after = simulation.driver.cache();
     let mut diffs = BTreeMap::<_, PodDiff<'a>>::new();
     for key in &simulation.changed_pods {
         let old = before.get::<Pod>(key).filter(|pod| pod.active());
@@ -204,15 +241,18 @@ pub(crate) fn workload_of(cache: &Cache, key: &ObjectKey) -> String {
     let Some(mut object) = cache.object(key) else { return key.to_string() };
     for kind in ["Pod", "ReplicaSet"] {
         if object.type_names().1 == kind {
-            object =
-                object.metadata.controller().and_then(|it| cache.by_uid(&it.uid)).unwrap_or(object);
+            object = object
+                .metadata
+                .controller()
+                .and_then(|owner| cache.by_uid(&owner.uid))
+                .unwrap_or(object);
         }
     }
     describe(object.type_names().1, &object.key)
 }
 
 /// Counts a workload's Ready pods on each running node.
-fn ready_pods(
+fn count_ready_pods(
     cache: &Cache,
     namespace: &str,
     workload: &str,
@@ -221,6 +261,7 @@ fn ready_pods(
     let mut nodes = BTreeMap::<_, usize>::new();
     for (group, counts) in cache.tallies(namespace) {
         let belongs = |pod: &Pod| workload_of(cache, &pod.key) == workload;
+        // The pods of a group with a controller all have the same workload, so the first one decides.
         let is_managed = group.controller().is_some();
         if is_managed && !counts.pods().next().is_some_and(|pod| belongs(pod)) {
             continue;
@@ -234,6 +275,8 @@ fn ready_pods(
     nodes
 }
 
+/// Records why a new pod is not ready: as a blocker if the cause is known, and as an unknown if it waits for something
+/// outside the simulation.
 fn explain_pending(findings: &mut Findings, cache: &Cache, workload: &str, pod: &Pod) {
     if pod.ready() {
         return;
@@ -267,12 +310,14 @@ fn explain_pending(findings: &mut Findings, cache: &Cache, workload: &str, pod: 
     findings.unknowns.insert(format!("{workload} waits for {awaited}."));
 }
 
+/// Records why a removed pod has no successor, unless it cannot move or its workload has a blocker already.
 fn explain_missing_replacement(findings: &mut Findings, cache: &Cache, workload: &str, pod: &Pod) {
     let is_built_in = |owner: &Object| kinds::stored(&owner.key.resource).is_some();
     let message = match pod.metadata.controller() {
         None => "has no controller, so it is not recreated".to_owned(),
         Some(_)
-            if !pod.is_movable() || findings.blockers.iter().any(|it| it.object == workload) =>
+            if !pod.is_movable()
+                || findings.blockers.iter().any(|blocker| blocker.object == workload) =>
         {
             return;
         }
@@ -294,7 +339,7 @@ fn explain_missing_replacement(findings: &mut Findings, cache: &Cache, workload:
 }
 
 /// Lists the components of this cluster that act outside the simulation.
-fn general_unknowns(cache: &Cache, scope: &PlanScope) -> Vec<String> {
+fn list_general_unknowns(cache: &Cache, scope: &PlanScope) -> Vec<String> {
     let webhooks = |resource| GroupResource::new("admissionregistration.k8s.io", resource);
     let mut unknowns =
         vec!["New pods are assumed to start, become Ready and keep running.".to_owned()];
@@ -309,24 +354,24 @@ fn general_unknowns(cache: &Cache, scope: &PlanScope) -> Vec<String> {
         (HORIZONTAL_POD_AUTOSCALERS, "HorizontalPodAutoscalers are not run"),
         (CUSTOM_RESOURCE_DEFINITIONS, "The operators of these custom resources are not run"),
     ] {
-        let has_instances = |name: &&str| {
-            let parts = name.split_once('.');
-            parts.is_some_and(|(plural, group)| {
-                cache.of(&GroupResource::named(group, plural)).next().is_some()
-            })
-        };
-        let names = cache.of(&resource).map(|object| object.key.name.as_str());
-        let is_relevant = |name: &&str| {
-            resource != CUSTOM_RESOURCE_DEFINITIONS
-                || (!name.ends_with(".k8s.io") && has_instances(name))
-        };
-        let names: Vec<_> = names.filter(is_relevant).collect();
-        let (shown, rest) = names.split_at(names.len().min(MAX_NAMES));
+        let mut names: Vec<&str> =
+            cache.of(&resource).map(|object| object.key.name.as_str()).collect();
+        if resource == CUSTOM_RESOURCE_DEFINITIONS {
+            names.retain(|name| !name.ends_with(".k8s.io") && has_instances(cache, name));
+        }
+        if names.is_empty() {
+            continue;
+        }
+        let (listed, omitted) = names.split_at(names.len().min(MAX_NAMES));
         let more =
-            if rest.is_empty() { String::new() } else { format!(" and {} more", rest.len()) };
-        unknowns.extend(
-            (!shown.is_empty()).then(|| format!("{statement}: {}{more}.", shown.join(", "))),
-        );
+            if omitted.is_empty() { String::new() } else { format!(" and {} more", omitted.len()) };
+        unknowns.push(format!("{statement}: {}{more}.", listed.join(", ")));
     }
     unknowns
+}
+
+/// Whether the CRD with this name, `plural.group`, has any custom resource.
+fn has_instances(cache: &Cache, crd_name: &str) -> bool {
+    let Some((plural, group)) = crd_name.split_once('.') else { return false };
+    cache.of(&GroupResource::named(group, plural)).next().is_some()
 }

@@ -1,5 +1,5 @@
-//! The simulation loop of `podium plan`. Runs the controllers and the simulated nodes in turn, and advances the simulated clock when both
-//! are idle.
+//! The simulation loop of `podium plan`. Runs the controllers and the simulated nodes in turn, and advances the
+//! simulated clock when both are idle.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::time::Duration;
@@ -14,7 +14,7 @@ use podium_controllers::pod::Pod;
 use podium_controllers::scheduler::{Scheduler, filter};
 use podium_controllers::volumes::volume_drivers;
 use podium_controllers::workloads::{autoscaler, cron_job, deployment, rebalancer};
-use podium_controllers::{Cache, Controller, Settings, controllers};
+use podium_controllers::{Controller, Settings, controllers};
 use podium_diagnostics::plan::{PlanScope, Quorum};
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::ConfigMap;
@@ -29,8 +29,8 @@ use crate::nodes::SimulatedNodes;
 
 /// The first clock step after a write. Each step without a write is twice as long as the previous one.
 const FIRST_TICK: Duration = Duration::from_millis(250);
-/// The time without a write, in addition to the cluster's pod eviction delay, after which the simulation has converged. It outlasts the
-/// usual toleration of 300 s.
+/// The time without a write, in addition to the cluster's pod eviction delay, after which the simulation has converged.
+/// It outlasts the usual toleration of 300 s.
 const QUIET_PERIOD: Duration = Duration::from_secs(360);
 /// The limit on the growth of the forked store.
 const MAX_GROWTH_BYTES: usize = 16 << 20;
@@ -61,15 +61,16 @@ impl<'a> Simulation<'a> {
         scope: &'a PlanScope,
         lost: &[String],
     ) -> Result<Self, Status> {
-        let (fork, cache) = (Fork::new(snapshot.pipeline, &snapshot.view)?, &snapshot.cache);
+        let fork = Fork::new(snapshot.pipeline, &snapshot.view)?;
+        let cache = &snapshot.cache;
         let up: BTreeSet<_> =
             snapshot.reachable.iter().filter(|name| !lost.contains(name)).cloned().collect();
         let lease = cache.named::<Lease>(SYSTEM, leader_lease::NAME);
-        let holder = lease.and_then(|it| it.spec.as_ref()?.holder_identity.as_ref());
+        let holder = lease.and_then(|lease| lease.spec.as_ref()?.holder_identity.as_ref());
         let leader = holder.into_iter().chain(snapshot.voters()).find(|name| up.contains(*name));
         let ca = cache
             .named::<ConfigMap>(SYSTEM, ROOT_CA)
-            .and_then(|it| it.data.as_ref()?.get("ca.crt"));
+            .and_then(|config_map| config_map.data.as_ref()?.get("ca.crt"));
         let settings = Settings {
             leader: leader.cloned().unwrap_or_default(),
             root_ca_pem: ca.cloned().unwrap_or_default(),
@@ -82,7 +83,6 @@ impl<'a> Simulation<'a> {
         let driver = Driver::resume(simulated_controllers(&settings), cache.clone())
             .with_health_monitor(health, now);
         let nodes = SimulatedNodes::new(cache, up);
-        let (findings, changed_pods, rejected_creates) = Default::default();
         Ok(Self {
             snapshot,
             scope,
@@ -91,10 +91,10 @@ impl<'a> Simulation<'a> {
             fork,
             driver,
             nodes,
-            findings,
+            findings: Findings::default(),
             lowest_quorum: None,
-            changed_pods,
-            rejected_creates,
+            changed_pods: BTreeSet::new(),
+            rejected_creates: BTreeMap::new(),
         })
     }
 
@@ -104,8 +104,9 @@ impl<'a> Simulation<'a> {
     /// Its namespace is outside the scope. For a cluster-scoped object, only the user's permissions count.
     pub(crate) fn note_change(&mut self, kind: &str, key: &ObjectKey) -> Result<(), Status> {
         if !key.namespace.is_empty() && !self.scope.includes(&key.namespace) {
-            let why = format!("the plan is not authorized for the namespace {:?}", key.namespace);
-            return Err(Status::forbidden(&key.resource, &key.name, &why));
+            let message =
+                format!("the plan is not authorized for the namespace {:?}", key.namespace);
+            return Err(Status::forbidden(&key.resource, &key.name, &message));
         }
         self.changed_namespaces.insert(key.namespace.clone());
         self.changed_objects.insert(crate::findings::describe(kind, key));
@@ -118,7 +119,8 @@ impl<'a> Simulation<'a> {
         Quorum { voters, available, holds: available > voters / 2 }
     }
 
-    /// Runs until nothing changes any more. `client` is called at every clock step, like a command that retries its requests.
+    /// Runs until nothing changes any more. `client` is called at every clock step, like a command that retries its
+    /// requests.
     pub(crate) fn converge(&mut self, client: &mut dyn FnMut(&Fork)) -> Result<(), Status> {
         let quiet_period = QUIET_PERIOD.saturating_add(eviction_delay(self.driver.cache()));
         let mut tick = FIRST_TICK;
@@ -151,6 +153,7 @@ impl<'a> Simulation<'a> {
         Ok(())
     }
 
+    /// Sends a heartbeat for each running node. A restarted node reports the readiness that it has in the real cluster.
     fn send_heartbeats(&mut self) {
         let now = self.fork.pipeline.now();
         for name in &self.nodes.up {
@@ -202,7 +205,8 @@ impl<'a> Simulation<'a> {
         for step in routes.steps {
             let has_status = matches!(&step, Step::Patch { subresource: Some("status"), .. });
             if self.fork.call(step).is_err() && has_status {
-                let unknown = "The status of a Gateway or route could not be updated, so their findings may be outdated.";
+                let unknown = "The status of a Gateway or route could not be updated, so their findings may \
+                    be outdated.";
                 self.findings.unknowns.insert(unknown.to_owned());
             }
         }
@@ -218,18 +222,18 @@ impl<'a> Simulation<'a> {
         if growth > MAX_GROWTH_BYTES { Err(too_large()) } else { Ok(()) }
     }
 
+    /// Passes the new writes to the controllers and the nodes, and notes Services that have lost their last Ready pod.
+    /// Returns the actions that the controllers request.
     fn deliver_events(&mut self) -> Result<Vec<Action>, Status> {
         let events = self.fork.take_events()?;
         let keys: Vec<_> = events.iter().map(|event| event.key.clone()).collect();
-        let is_serving = |cache: &Cache, key| {
-            cache.get::<Pod>(key).filter(|pod| pod.ready() && pod.active()).cloned()
-        };
-        let served: Vec<_> =
-            keys.iter().filter_map(|key| is_serving(self.driver.cache(), key)).collect();
+        let pods_before = keys.iter().filter_map(|key| self.driver.cache().get::<Pod>(key));
+        let previously_ready: Vec<_> =
+            pods_before.filter(|pod| pod.ready() && pod.active()).cloned().collect();
         let through = self.fork.view().revision().0;
         let actions =
             self.driver.step(self.fork.pipeline.now(), Input::Observed { events, through });
-        for pod in served {
+        for pod in previously_ready {
             self.findings.check_services(self.driver.cache(), &pod, &|node| self.nodes.is_up(node));
         }
         let pods =
@@ -274,7 +278,8 @@ impl<'a> Simulation<'a> {
     }
 }
 
-/// Returns all controllers except those that act on elapsed time or on metrics, whose changes are not effects of the planned action.
+/// Returns all controllers except those that act on elapsed time or on metrics, whose changes are not effects of the
+/// planned action.
 fn simulated_controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
     let excluded = [
         autoscaler::Autoscaler.name(),
@@ -284,7 +289,7 @@ fn simulated_controllers(settings: &Settings) -> Vec<Box<dyn Controller>> {
         rebalancer::Rebalancer.name(),
         volume_drivers::ReplicaRebalancer.name(),
     ];
-    let mut all = controllers(settings);
-    all.retain(|controller| !excluded.contains(&controller.name()));
-    all
+    let mut simulated = controllers(settings);
+    simulated.retain(|controller| !excluded.contains(&controller.name()));
+    simulated
 }

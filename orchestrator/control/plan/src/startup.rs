@@ -23,6 +23,7 @@ use crate::simulation::Simulation;
 /// A controller creates this ConfigMap in every namespace.
 const ROOT_CA: &str = "kube-root-ca.crt";
 
+/// Returns why the pod's node could not start it, and records in `findings` the images that it would have to pull.
 pub(crate) fn find_obstacle(
     fork: &Fork,
     key: &ObjectKey,
@@ -57,14 +58,18 @@ pub(crate) fn find_obstacle(
 
 /// Whether a container with `runAsNonRoot` is known to have the user ID 0.
 fn would_run_as_root(fork: &Fork, namespace: &str, spec: &PodSpec, container: &Container) -> bool {
-    let of_pod = spec.security_context.as_ref();
-    let own = container.security_context.as_ref();
-    let requires_non_root =
-        own.and_then(|own| own.run_as_non_root).or(of_pod.and_then(|pod| pod.run_as_non_root));
+    let pod_context = spec.security_context.as_ref();
+    let container_context = container.security_context.as_ref();
+    let requires_non_root = container_context
+        .and_then(|context| context.run_as_non_root)
+        .or_else(|| pod_context?.run_as_non_root);
     if requires_non_root != Some(true) {
         return false;
     }
-    match own.and_then(|own| own.run_as_user).or(of_pod.and_then(|pod| pod.run_as_user)) {
+    let user = container_context
+        .and_then(|context| context.run_as_user)
+        .or_else(|| pod_context?.run_as_user);
+    match user {
         Some(user) => user == 0,
         None => container
             .image
@@ -73,8 +78,8 @@ fn would_run_as_root(fork: &Fork, namespace: &str, spec: &PodSpec, container: &C
     }
 }
 
-/// Reports the running pods that lose a ConfigMap, Secret or key, which shows only at their next start. The diagnosis finds that for
-/// workloads, but not for bare pods, Jobs and operators' pods.
+/// Reports the running pods that lose a ConfigMap, Secret or key, which shows only at their next start. The diagnosis
+/// finds that for workloads, but not for bare pods, Jobs and operators' pods.
 pub(crate) fn check_running_pods(simulation: &mut Simulation<'_>) {
     let cache = simulation.driver.cache();
     let after = simulation.fork.view();
@@ -107,7 +112,7 @@ fn find_missing_config(view: &View, namespace: &str, spec: &PodSpec) -> Option<S
     references.retain(|reference| reference.name != ROOT_CA);
     references.sort_by_key(|reference| (reference.kind, reference.name));
     let mut by_object =
-        references.chunk_by(|one, other| (one.kind, one.name) == (other.kind, other.name));
+        references.chunk_by(|left, right| (left.kind, left.name) == (right.kind, right.name));
     let missing = by_object.find_map(|references| {
         let stored = read_config(view, namespace, *references.first()?);
         references.iter().find_map(|reference| reference.resolve(namespace, stored.as_ref()).err())
@@ -121,7 +126,7 @@ fn find_missing_config(view: &View, namespace: &str, spec: &PodSpec) -> Option<S
     })
 }
 
-/// An object that cannot be decoded counts as missing, as it does on a node.
+/// Reads a ConfigMap or Secret. One that cannot be decoded counts as missing, as it does on a node.
 fn read_config(
     view: &View,
     namespace: &str,
