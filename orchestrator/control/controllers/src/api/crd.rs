@@ -1,12 +1,12 @@
-//! CustomResourceDefinition (CRD) controller. Accepts a CRD's names once a conflicting CRD no longer uses them, and deletes a deleted CRD's
-//! custom resources before removing its finalizer.
+//! CustomResourceDefinition (CRD) controller. Accepts a CRD's names once a conflicting CRD no longer uses them, and
+//! deletes a deleted CRD's custom resources before removing its finalizer.
 //!
 //! ```text
 //!   Established ── delete ──► Terminating: no new objects ── its objects are deleted, and have gone ──► finalizer removed ──► gone
 //! ```
 //!
-//! A CRD without name conflicts has its names accepted in the write that creates it. Creating a custom resource is conditional on the CRD
-//! not being deleted, so all its objects are known by the time the deletion is observed.
+//! A CRD without name conflicts has its names accepted in the write that creates it. Creating a custom resource is
+//! conditional on the CRD not being deleted, so all its objects are known by the time the deletion is observed.
 
 use podium_types::crd::naming::{CrdSummary, FINALIZER};
 use podium_types::{Now, ObjectKey, Propagation};
@@ -32,14 +32,14 @@ impl Controller for CrdController {
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         if let Some(changed) = change.sides_of::<CrdSummary>().next() {
-            let rivals =
+            let competing =
                 cache.all::<CrdSummary>().filter(|(_, other)| changed.competes_with(other));
-            let keys = rivals.map(|(key, _)| key).chain([&change.key]);
+            let keys = competing.map(|(key, _)| key).chain([&change.key]);
             return keys.map(|key| (**key).clone()).collect();
         }
         // Only deletions advance finalization. Most objects are in API groups without a dot, which cannot be custom.
-        let goes = change.after.as_ref().is_none_or(Object::terminating);
-        if !goes || !change.key.resource.group.contains('.') {
+        let is_deleted = change.after.as_ref().is_none_or(Object::terminating);
+        if !is_deleted || !change.key.resource.group.contains('.') {
             return Vec::new();
         }
         let key = ObjectKey::new(CrdSummary::RESOURCE, "", change.key.resource.to_string());
@@ -47,22 +47,24 @@ impl Controller for CrdController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let Some((definition, outline)) = cache.get_with_object::<CrdSummary>(key) else {
+        let Some((definition, summary)) = cache.get_with_object::<CrdSummary>(key) else {
             return Plan::nothing();
         };
-        let (time, mut plan) = (now.time(), Plan::nothing());
-        let mut standing =
-            outline.compute_status(cache.all::<CrdSummary>().map(|(_, it)| &**it), &time);
+        let time = now.time();
+        let mut plan = Plan::nothing();
+        let mut new_status =
+            summary.compute_status(cache.all::<CrdSummary>().map(|(_, crd)| &**crd), &time);
         if definition.terminating() && definition.metadata.has_finalizer(FINALIZER) {
-            let resource = outline.resource();
+            let resource = summary.resource();
             // A CRD whose resource became built-in in a later Podium version owns no objects.
-            let is_own = podium_types::kinds::stored(&resource).is_none();
-            let objects = || cache.of(&resource).filter(move |_| is_own);
-            let Some(first) = objects().next() else {
+            let is_custom = podium_types::kinds::stored(&resource).is_none();
+            let first = if is_custom { cache.of(&resource).next() } else { None };
+            let Some(first) = first else {
                 return Plan::of(vec![remove_finalizer(definition, FINALIZER)]);
             };
-            let living = objects().filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
-            plan.steps.extend(living.map(|object| object.delete(Propagation::Background)));
+            let undeleted =
+                cache.of(&resource).filter(|object| !object.terminating()).take(DELETE_BATCH_SIZE);
+            plan.steps.extend(undeleted.map(|object| object.delete(Propagation::Background)));
             let message = match plan.steps.is_empty() {
                 true => format!(
                     "deletion of {} is waiting for the finalizers {}",
@@ -71,9 +73,9 @@ impl Controller for CrdController {
                 ),
                 false => "CustomResource deletion is in progress".to_owned(),
             };
-            standing.set_terminating(&message, &time);
+            new_status.set_terminating(&message, &time);
         }
-        plan.steps.extend(status::write(definition, &outline.status, &standing));
+        plan.steps.extend(status::write(definition, &summary.status, &new_status));
         plan
     }
 }

@@ -1,5 +1,5 @@
-//! API Priority and Fairness controller: sets each FlowSchema's `Dangling` condition, and recreates deleted built-in FlowSchemas and
-//! priority levels.
+//! API Priority and Fairness controller: sets each FlowSchema's `Dangling` condition, and recreates deleted built-in
+//! FlowSchemas and priority levels.
 
 use podium_types::k8s::api::flowcontrol::v1::{FlowSchema, FlowSchemaCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -31,8 +31,8 @@ impl Controller for FlowController {
         if key.resource != PRIORITY_LEVELS {
             return Vec::new();
         }
-        let its = cache.all::<FlowSchema>().filter(|(_, schema)| level_of(schema) == *key);
-        its.map(|(key, _)| (**key).clone()).chain([key.clone()]).collect()
+        let schemas = cache.all::<FlowSchema>().filter(|(_, schema)| level_of(schema) == *key);
+        schemas.map(|(key, _)| (**key).clone()).chain([key.clone()]).collect()
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
@@ -41,8 +41,9 @@ impl Controller for FlowController {
                 .get_with_object::<FlowSchema>(key)
                 .and_then(|(object, schema)| update_condition(cache, object, schema, now))
         } else {
-            let missed = builtin::objects().into_iter().find(|(of, _)| of == key);
-            missed.map(|(key, object)| Step::Create { resource: key.resource, object })
+            let builtin =
+                builtin::objects().into_iter().find(|(builtin_key, _)| builtin_key == key);
+            builtin.map(|(key, object)| Step::Create { resource: key.resource, object })
         };
         Plan::of(step.into_iter().collect())
     }
@@ -60,10 +61,11 @@ fn update_condition(cache: &Cache, object: &Object, schema: &FlowSchema, now: No
         None => ("True", "NotFound", "is not"),
     };
     let conditions = schema.status.iter().flat_map(|status| status.conditions.iter().flatten());
-    let (before, mut all): (Vec<_>, Vec<_>) = conditions.partition(|it| it.type_ == DANGLING);
-    let same = before.first().filter(|it| it.status.as_deref() == Some(status));
-    let since = same.and_then(|it| it.last_transition_time.clone());
-    let own = FlowSchemaCondition {
+    let (before, others): (Vec<_>, Vec<_>) =
+        conditions.partition(|condition| condition.type_ == DANGLING);
+    let unchanged = before.first().filter(|condition| condition.status.as_deref() == Some(status));
+    let since = unchanged.and_then(|condition| condition.last_transition_time.clone());
+    let dangling = FlowSchemaCondition {
         type_: DANGLING.to_owned(),
         status: Some(status.to_owned()),
         reason: Some(reason.to_owned()),
@@ -73,9 +75,14 @@ fn update_condition(cache: &Cache, object: &Object, schema: &FlowSchema, now: No
         )),
         last_transition_time: Some(since.unwrap_or(Time(now.wall))),
     };
-    if before == [&own] {
+    if before == [&dangling] {
         return None;
     }
-    all.push(&own);
-    Some(status::write_with_annotations(object, &Value::Null, json!({"conditions": all}), None))
+    let conditions: Vec<_> = others.into_iter().chain([&dangling]).collect();
+    Some(status::write_with_annotations(
+        object,
+        &Value::Null,
+        json!({"conditions": conditions}),
+        None,
+    ))
 }

@@ -87,7 +87,10 @@ impl Index {
 
     fn relink(&mut self, before: Option<&Object>, after: Option<&Object>) {
         let [old, new] = [before, after].map(|object| object.map(links).unwrap_or_default());
-        let Some(Object { key, .. }) = after.or(before).filter(|_| old != new) else { return };
+        if old == new {
+            return;
+        }
+        let Some(Object { key, .. }) = after.or(before) else { return };
         for link in &old {
             remove_from(&mut self.linked, link, key);
         }

@@ -1,4 +1,5 @@
-//! CertificateSigningRequest (CSR) and PodCertificateRequest cleaner. Deleting a request does not affect its certificate.
+//! CertificateSigningRequest (CSR) and PodCertificateRequest cleaner. Deleting a request does not affect its
+//! certificate.
 
 use std::time::Duration;
 
@@ -17,7 +18,8 @@ use crate::pod::elapsed;
 const PENDING_TTL: Duration = Duration::from_secs(24 * 3600);
 /// Retention of a CSR after its last condition update, so that the requester can fetch the certificate.
 const DECIDED_TTL: Duration = Duration::from_secs(3600);
-/// Retention of a PodCertificateRequest in any state. The node fetches the result within seconds, or sends a new request.
+/// Retention of a PodCertificateRequest in any state. The node fetches the result within seconds, or sends a new
+/// request.
 const POD_REQUEST_TTL: Duration = Duration::from_secs(30 * 60);
 
 #[derive(Debug, Clone, Copy)]
@@ -36,19 +38,21 @@ impl Controller for CertificateCollector {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
         let mut plan = Plan::nothing();
-        let Some(object) = cache.object(key).filter(|it| !it.terminating()) else { return plan };
+        let Some(object) = cache.object(key).filter(|object| !object.terminating()) else {
+            return plan;
+        };
         let created = object.metadata.created;
-        let (since, kept) = match CertificateSigningRequest::of(&object.view) {
+        let (since, ttl) = match CertificateSigningRequest::of(&object.view) {
             Some(request) => last_condition_update(request)
-                .map_or((created, PENDING_TTL), |said| (said, DECIDED_TTL)),
+                .map_or((created, PENDING_TTL), |updated| (updated, DECIDED_TTL)),
             None if key.resource == resources::POD_CERTIFICATE_REQUESTS => {
                 (created, POD_REQUEST_TTL)
             }
             None => return plan,
         };
-        let left = kept.saturating_sub(elapsed(since, now));
-        if !left.is_zero() {
-            plan.wake(left);
+        let remaining = ttl.saturating_sub(elapsed(since, now));
+        if !remaining.is_zero() {
+            plan.wake(remaining);
             return plan;
         }
         plan.push(Step::Delete {
@@ -64,7 +68,7 @@ impl Controller for CertificateCollector {
 /// The time of the CSR's latest condition update.
 fn last_condition_update(request: &CertificateSigningRequest) -> Option<Timestamp> {
     let conditions = request.status.as_ref()?.conditions.as_ref()?;
-    conditions.iter().filter_map(|it| Some(it.last_update_time.as_ref()?.0)).max()
+    conditions.iter().filter_map(|condition| Some(condition.last_update_time.as_ref()?.0)).max()
 }
 
 #[cfg(test)]
@@ -104,10 +108,13 @@ mod tests {
 
     #[test]
     fn csrs_expire_an_hour_after_decision_or_after_a_day_pending() {
-        let said = |at: &str| json!([{"type": "Approved", "status": "True", "lastUpdateTime": at}]);
-        for (conditions, left_hours) in
-            [(json!([]), 14), (said("2026-11-21T10:00:00Z"), 1), (said("2026-11-21T09:00:00Z"), 0)]
-        {
+        let approved =
+            |at: &str| json!([{"type": "Approved", "status": "True", "lastUpdateTime": at}]);
+        for (conditions, left_hours) in [
+            (json!([]), 14),
+            (approved("2026-11-21T10:00:00Z"), 1),
+            (approved("2026-11-21T09:00:00Z"), 0),
+        ] {
             let plan = plan(&conditions);
             let left = Duration::from_secs(left_hours * 3600);
             assert_eq!(plan.wake_after, Some(left).filter(|left| !left.is_zero()), "{conditions}");

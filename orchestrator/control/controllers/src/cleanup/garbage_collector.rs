@@ -1,7 +1,8 @@
 //! Garbage collector: cascading deletion through `ownerReferences`, as in kube-controller-manager.
 //!
-//! Each object is reconciled independently. Each of its owners is *solid* (exists and is not waiting for its dependents to be deleted),
-//! *waiting* (in foreground deletion) or *gone* (no object with that UID in the reference's scope). One solid owner keeps the object alive:
+//! Each object is reconciled independently. Each of its owners is *solid* (exists and is not waiting for its dependents
+//! to be deleted), *waiting* (in foreground deletion) or *gone* (no object with that UID in the reference's scope). One
+//! solid owner keeps the object alive:
 //!
 //! ```text
 //!   some solid ───────────────────────► references to the others are taken away
@@ -13,8 +14,9 @@
 //!
 //! An ownership cycle would deadlock foreground deletion, so a cycle in which every object is waiting is released.
 //!
-//! The controller cache holds every object of every resource, and a dependent is written after its owner, so an unknown UID means that the
-//! owner is gone. Only objects of aggregated API servers are not cached: such an owner counts as solid while its APIService is registered.
+//! The controller cache holds every object of every resource, and a dependent is written after its owner, so an unknown
+//! UID means that the owner is gone. Only objects of aggregated API servers are not cached: such an owner counts as
+//! solid while its APIService is registered.
 
 use std::collections::BTreeSet;
 
@@ -48,7 +50,7 @@ impl Controller for GarbageCollector {
             return Vec::new();
         }
         let mut keys = Vec::new();
-        if change.after.as_ref().is_some_and(|object| concerns(cache, object)) {
+        if change.after.as_ref().is_some_and(|object| may_need_collection(cache, object)) {
             keys.push((*change.key).clone());
         }
         if owner_state(change.before.as_ref()) != owner_state(change.after.as_ref()) {
@@ -60,7 +62,9 @@ impl Controller for GarbageCollector {
         }
         for side in change.sides() {
             let owners = side.metadata.owners.iter().filter_map(|owner| cache.by_uid(&owner.uid));
-            keys.extend(owners.filter(|o| o.terminating()).map(|o| (*o.key).clone()));
+            keys.extend(
+                owners.filter(|owner| owner.terminating()).map(|owner| (*owner.key).clone()),
+            );
         }
         keys.sort();
         keys.dedup();
@@ -89,23 +93,25 @@ fn gc_fields(object: &Object) -> (&str, &[OwnerReference], &[String], bool) {
 }
 
 /// Whether an object may need garbage collection. Most do not, because all their owners exist.
-fn concerns(cache: &Cache, object: &Object) -> bool {
+fn may_need_collection(cache: &Cache, object: &Object) -> bool {
     let metadata = &object.metadata;
     if object.terminating() {
         return metadata.has_finalizer(ORPHAN) || metadata.has_finalizer(FOREGROUND);
     }
-    let stands = |reference| owner(cache, object, reference).is_some_and(|owner| !waits(owner));
-    !metadata.owners.iter().all(stands)
+    let is_solid = |reference| {
+        owner(cache, object, reference).is_some_and(|owner| !is_in_foreground_deletion(owner))
+    };
+    !metadata.owners.iter().all(is_solid)
 }
 
 /// Whether an object is being deleted in the foreground.
-fn waits(object: &Object) -> bool {
+fn is_in_foreground_deletion(object: &Object) -> bool {
     object.terminating() && object.metadata.has_finalizer(FOREGROUND)
 }
 
 /// The owner state that affects dependents: existence, deletion, and foreground deletion.
 fn owner_state(object: Option<&Object>) -> Option<(bool, bool)> {
-    object.map(|object| (object.terminating(), waits(object)))
+    object.map(|object| (object.terminating(), is_in_foreground_deletion(object)))
 }
 
 /// Resolves an owner reference of `object`. A namespaced owner must be in its dependent's namespace.
@@ -119,18 +125,23 @@ fn owner<'a>(cache: &'a Cache, object: &Object, reference: &OwnerReference) -> O
 fn is_aggregated(cache: &Cache, reference: &OwnerReference) -> bool {
     let Some((group, version)) = reference.api_version.split_once('/') else { return false };
     let registered = cache.get::<APIService>(&api_service::key(group, version));
-    registered.and_then(|it| it.spec.as_ref()).is_some_and(|spec| spec.service.is_some())
+    registered
+        .and_then(|api_service| api_service.spec.as_ref())
+        .is_some_and(|spec| spec.service.is_some())
 }
 
+/// Deletes an object that has no solid owner (see the module's documentation). If it has one, removes only the
+/// references to its other owners.
 fn collect(cache: &Cache, object: &Object) -> Vec<Step> {
     let references = &object.metadata.owners;
     if references.is_empty() {
         return Vec::new();
     }
-    let (mut solid, mut waiting) = (Vec::new(), 0_usize);
+    let mut solid = Vec::new();
+    let mut waiting = 0_usize;
     for reference in references.iter() {
         match owner(cache, object, reference) {
-            Some(owner) if waits(owner) => waiting += 1,
+            Some(owner) if is_in_foreground_deletion(owner) => waiting += 1,
             Some(_) => solid.push(reference.clone()),
             None if is_aggregated(cache, reference) => solid.push(reference.clone()),
             None => {}
@@ -190,22 +201,23 @@ fn blocking<'a>(cache: &'a Cache, object: &'a Object) -> impl Iterator<Item = &'
     cache.dependents(object.uid()).filter(blocks)
 }
 
-/// Whether an object's foreground deletion is blocked by an ownership cycle: no object in the cycle, and none of their dependents, can be
-/// deleted first.
+/// Whether an object's foreground deletion is blocked by an ownership cycle: no object in the cycle, and none of their
+/// dependents, can be deleted first.
 fn waits_for_itself(cache: &Cache, object: &Object) -> bool {
-    let (mut seen, mut ahead) = (BTreeSet::new(), vec![object]);
-    while let Some(next) = ahead.pop() {
-        let mut first = true;
+    let mut seen = BTreeSet::new();
+    let mut to_visit = vec![object];
+    while let Some(next) = to_visit.pop() {
+        let mut is_blocked = false;
         for dependent in blocking(cache, next) {
-            if !waits(dependent) {
+            if !is_in_foreground_deletion(dependent) {
                 return false;
             }
             if seen.insert(dependent.uid()) {
-                ahead.push(dependent);
+                to_visit.push(dependent);
             }
-            first = false;
+            is_blocked = true;
         }
-        if first {
+        if !is_blocked {
             return false;
         }
     }

@@ -1,4 +1,5 @@
-//! Automatic Raft membership management: selects the voters (control-plane members) and proposes at most one membership change at a time.
+//! Automatic Raft membership management: selects the voters (control-plane members) and proposes at most one membership
+//! change at a time.
 //!
 //! ```text
 //!   Raft members ────────┐
@@ -6,20 +7,21 @@
 //!   node health ─────────┘    (tracks how long each machine has been up or down)
 //! ```
 //!
-//! A voter is replaced in three steps: a machine becomes a learner, it catches up, and one change promotes it and removes the old voter.
-//! That change uses joint consensus, so a three-voter cluster never has four.
+//! A voter is replaced in three steps: a machine becomes a learner, it catches up, and one change promotes it and
+//! removes the old voter. That change uses joint consensus, so a three-voter cluster never has four.
 //!
 //! # Rules
 //!
-//! - There are three voters, or five with at least five eligible machines, unless fewer are configured. A cluster bootstrapped with one
-//!   voter keeps one until it has three machines. Two voters occur only after bootstrapping with two, or when a third was expelled without
-//!   a replacement.
+//! - There are three voters, or five with at least five eligible machines, unless fewer are configured. A cluster
+//!   bootstrapped with one voter keeps one until it has three machines. Two voters occur only after bootstrapping with
+//!   two, or when a third was expelled without a replacement.
 //! - Eligibility is the Machine's `spec.voting`, which nodes cannot write. A voter with that field unset stays a voter.
-//! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter therefore stays until it has a
-//!   replacement; an expelled one does not.
-//! - A voter that is down for [`VoterTimeouts::away`], or [`VoterTimeouts::maintenance`] if cordoned, is replaced if a candidate exists. On
-//!   its return it does not displace a healthy voter.
-//! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for [`VoterTimeouts::steady`].
+//! - A change must increase fault tolerance, or leave it at one failure or more. A demoted voter therefore stays until
+//!   it has a replacement; an expelled one does not.
+//! - A voter that is down for [`VoterTimeouts::away`], or [`VoterTimeouts::maintenance`] if cordoned, is replaced if a
+//!   candidate exists. On its return it does not displace a healthy voter.
+//! - Voters are spread over zones where possible: at promotion, and after the cluster has been healthy for
+//!   [`VoterTimeouts::steady`].
 //! - A machine with a failing disk is treated as demoted, and transfers leadership immediately.
 //! - A leader transfers leadership before it is removed.
 //!
@@ -98,12 +100,13 @@ pub enum Change {
 /// Timeouts for membership changes.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct VoterTimeouts {
-    /// The downtime after which a voter is replaced. Servers take up to five minutes to boot, longer with much memory; meanwhile a
-    /// three-voter cluster tolerates no further failure.
+    /// The downtime after which a voter is replaced. Servers take up to five minutes to boot, longer with much memory;
+    /// meanwhile a three-voter cluster tolerates no further failure.
     pub away: Duration,
     /// The downtime after which a cordoned voter, which is under planned maintenance, is replaced.
     pub maintenance: Duration,
-    /// How long the cluster must be stable before a healthy voter is swapped for another machine, which is never urgent.
+    /// How long the cluster must be stable before a healthy voter is swapped for another machine, which is never
+    /// urgent.
     pub steady: Duration,
     /// The grace period for a new learner, which restarts its daemon and is briefly unreachable.
     pub entering: Duration,
@@ -149,7 +152,8 @@ impl VoterSelector {
         Self { timeouts, eviction_delay: Duration::ZERO, max_voters, availability: BTreeMap::new() }
     }
 
-    /// Sets the cluster's [eviction delay](crate::machines::node_health::eviction_delay), the lower bound of [`VoterTimeouts::away`].
+    /// Sets the cluster's [eviction delay](crate::machines::node_health::eviction_delay), the lower bound of
+    /// [`VoterTimeouts::away`].
     pub fn set_eviction_delay(&mut self, delay: Duration) {
         self.eviction_delay = delay;
     }
@@ -184,8 +188,9 @@ impl VoterSelector {
         let mut participants: Vec<Participant> =
             machines.iter().map(Participant::from_machine).collect();
         for (id, member) in &members.all {
-            let known = participants.iter_mut().find(|it| it.key == member.key);
-            let participant = match known {
+            let existing =
+                participants.iter_mut().find(|participant| participant.key == member.key);
+            let participant = match existing {
                 Some(participant) => participant,
                 None => {
                     participants.push(Participant::without_machine(member));
@@ -202,18 +207,19 @@ impl VoterSelector {
         for participant in &mut participants {
             let here =
                 if participant.member.is_some() { participant.follows } else { participant.fit };
-            let known = before.get(&participant.key).copied().filter(|known| known.here == here);
-            let availability = known.unwrap_or(Presence { here, since: now });
+            let unchanged =
+                before.get(&participant.key).copied().filter(|unchanged| unchanged.here == here);
+            let availability = unchanged.unwrap_or(Presence { here, since: now });
             participant.time_in_state = now.saturating_sub(availability.since);
             self.availability.insert(participant.key.clone(), availability);
         }
         if planted_bugs::active(Bug::LetAnybodyVote) {
-            let may = |it: &VoterEligibility| {
-                !matches!(it, VoterEligibility::Denied | VoterEligibility::Expelled)
+            let may_vote = |voting: &VoterEligibility| {
+                !matches!(voting, VoterEligibility::Denied | VoterEligibility::Expelled)
             };
             for participant in &mut participants {
                 participant.voting =
-                    participant.voting.filter(may).or(Some(VoterEligibility::Allowed));
+                    participant.voting.filter(may_vote).or(Some(VoterEligibility::Allowed));
             }
         }
         participants

@@ -5,12 +5,13 @@
 //!                     at revision r                  reach revision r or later
 //! ```
 //!
-//! The pod's node watches for the pod's removal from its EndpointSlices ([`PodEndpoints`]). Every node tells every control-plane machine up
-//! to which store revision it has programmed its Service rules. Each control-plane machine records this in [`ProxyRevisions`] and notifies
-//! the waiting nodes. Nodes therefore never poll each other, and the result does not depend on which machine is the Raft leader.
+//! The pod's node watches for the pod's removal from its EndpointSlices ([`PodEndpoints`]). Every node tells every
+//! control-plane machine up to which store revision it has programmed its Service rules. Each control-plane machine
+//! records this in [`ProxyRevisions`] and notifies the waiting nodes. Nodes therefore never poll each other, and the
+//! result does not depend on which machine is the Raft leader.
 //!
-//! A timeout ends the wait if a node never reports, or if there is no leader to update the slices. The timeout and the transport are
-//! implemented elsewhere.
+//! A timeout ends the wait if a node never reports, or if there is no leader to update the slices. The timeout and the
+//! transport are implemented elsewhere.
 
 use std::collections::BTreeMap;
 
@@ -41,8 +42,8 @@ pub struct PodEndpoints {
     is_deleted: bool,
     /// For each EndpointSlice that lists or listed the pod, whether that slice still routes to the pod.
     slices: BTreeMap<String, bool>,
-    /// The latest revision of any EndpointSlice. A slice that does not list the pod may have dropped it at that revision, before tracking
-    /// began.
+    /// The latest revision of any EndpointSlice. A slice that does not list the pod may have dropped it at that
+    /// revision, before tracking began.
     latest: u64,
 }
 
@@ -69,8 +70,8 @@ impl PodEndpoints {
         }
     }
 
-    /// Returns whether any Service still routes new connections to the pod. If no EndpointSlice lists the pod, the Services are checked as
-    /// well: the pod may have just become ready, so that its slice is still to be written.
+    /// Returns whether any Service still routes new connections to the pod. If no EndpointSlice lists the pod, the
+    /// Services are checked as well: the pod may have just become ready, so that its slice is still to be written.
     #[must_use]
     pub fn verdict<'a>(&self, services: impl IntoIterator<Item = &'a [u8]>) -> EndpointState {
         if self.slices.values().any(|offers| *offers) {
@@ -110,8 +111,8 @@ impl PodEndpoints {
         Some(endpoints.any(|endpoint| self.is_offered(endpoint)))
     }
 
-    /// Whether an endpoint may receive new connections. Until a deleted pod is marked terminating, it may still become ready. After that it
-    /// is withdrawn, even with `publishNotReadyAddresses`.
+    /// Whether an endpoint may receive new connections. Until a deleted pod is marked terminating, it may still become
+    /// ready. After that it is withdrawn, even with `publishNotReadyAddresses`.
     fn is_offered(&self, endpoint: &Endpoint) -> bool {
         let Some(conditions) = &endpoint.conditions else { return true };
         let serves = conditions.ready != Some(false) && conditions.serving != Some(false);
@@ -124,7 +125,7 @@ impl PodEndpoints {
 pub struct ProxyRevisions {
     nodes: BTreeMap<String, ProxyRevision>,
     /// The number of live nodes whose Service rules are at each revision.
-    counts: BTreeMap<u64, usize>,
+    nodes_by_revision: BTreeMap<u64, usize>,
 }
 
 #[derive(Debug, Clone, Copy, Default)]
@@ -132,48 +133,50 @@ struct ProxyRevision {
     /// The revision of the node's Service rules; zero until the node has reported.
     revision: u64,
     /// Whether the Node exists and is not considered dead.
-    counts: bool,
+    is_counted: bool,
 }
 
 impl ProxyRevisions {
     /// Records an added, changed or deleted (`None`) Node.
     pub fn observe(&mut self, name: &str, node: Option<&Node>) {
-        let counts = node.is_some_and(|node| !is_dead(node));
-        self.change(name, |table| table.counts = counts);
+        let is_counted = node.is_some_and(|node| !is_dead(node));
+        self.update(name, |proxy| proxy.is_counted = is_counted);
         if node.is_none() {
             self.nodes.remove(name);
         }
     }
 
-    /// Records the revision up to which a node has programmed its Service rules. It may decrease after the node restarts.
+    /// Records the revision up to which a node has programmed its Service rules. It may decrease after the node
+    /// restarts.
     pub fn record_revision(&mut self, name: &str, revision: u64) {
-        self.change(name, |table| table.revision = revision);
+        self.update(name, |proxy| proxy.revision = revision);
     }
 
     /// The store revision up to which all live nodes have programmed their Service rules.
     #[must_use]
     pub fn min_revision(&self) -> u64 {
-        let found = match active(Bug::FirstTableSpeaksForAll) {
-            false => self.counts.first_key_value(),
-            true => self.counts.last_key_value(),
+        let lowest = match active(Bug::FirstTableSpeaksForAll) {
+            false => self.nodes_by_revision.first_key_value(),
+            true => self.nodes_by_revision.last_key_value(),
         };
-        found.map_or(0, |(revision, _)| *revision)
+        lowest.map_or(0, |(revision, _)| *revision)
     }
 
-    fn change(&mut self, name: &str, change: impl FnOnce(&mut ProxyRevision)) {
-        let table = self.nodes.entry(name.to_owned()).or_default();
-        let before = *table;
-        change(table);
-        let after = *table;
-        if after.counts {
-            *self.counts.entry(after.revision).or_default() += 1;
+    /// Applies `change` to the node's record and keeps `nodes_by_revision` consistent with it.
+    fn update(&mut self, name: &str, change: impl FnOnce(&mut ProxyRevision)) {
+        let proxy = self.nodes.entry(name.to_owned()).or_default();
+        let before = *proxy;
+        change(proxy);
+        let after = *proxy;
+        if after.is_counted {
+            *self.nodes_by_revision.entry(after.revision).or_default() += 1;
         }
-        if before.counts
-            && let Some(count) = self.counts.get_mut(&before.revision)
+        if before.is_counted
+            && let Some(count) = self.nodes_by_revision.get_mut(&before.revision)
         {
             *count -= 1;
             if *count == 0 {
-                self.counts.remove(&before.revision);
+                self.nodes_by_revision.remove(&before.revision);
             }
         }
     }
@@ -313,7 +316,7 @@ mod tests {
 
     #[test]
     fn drain_waits_for_every_node_that_is_not_dead() {
-        for (ready, taint, counts) in [
+        for (ready, taint, is_counted) in [
             ("True", None, true),
             ("False", None, true),
             // Most nodes were silent, so the fault may be the leader's.
@@ -327,7 +330,7 @@ mod tests {
             tables.record_revision("n1", 9);
             tables.record_revision("n2", 4);
             tables.observe("n2", Some(&node(ready, taint)));
-            assert_eq!(tables.min_revision(), if counts { 4 } else { 9 }, "{ready} {taint:?}");
+            assert_eq!(tables.min_revision(), if is_counted { 4 } else { 9 }, "{ready} {taint:?}");
         }
     }
 
@@ -343,7 +346,7 @@ mod tests {
                     Some(revision) => tables.record_revision(&name, revision),
                     None => tables.observe(&name, lives.then(|| node("True", None)).as_ref()),
                 }
-                let least = tables.nodes.values().filter(|it| it.counts).map(|it| it.revision).min();
+                let least = tables.nodes.values().filter(|proxy| proxy.is_counted).map(|proxy| proxy.revision).min();
                 prop_assert_eq!(tables.min_revision(), least.unwrap_or(0));
             }
         }

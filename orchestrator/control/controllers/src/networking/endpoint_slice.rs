@@ -1,10 +1,11 @@
 //! EndpointSlice controller: tracks the pods that back each Service.
 //!
-//! Every selected pod that has an IP and has not finished is an endpoint. Terminating pods stay listed as not ready until they are gone,
-//! which tells every node to stop sending them new connections. Services without a selector are not managed.
+//! Every selected pod that has an IP and has not finished is an endpoint. Terminating pods stay listed as not ready
+//! until they are gone, which tells every node to stop sending them new connections. Services without a selector are
+//! not managed.
 //!
-//! Endpoints with different ports (a named port may resolve differently per pod) go into different slices. [`packing`] distributes them
-//! into slices of at most [`packing::MOST`] with the fewest writes.
+//! Endpoints with different ports (a named port may resolve differently per pod) go into different slices. [`packing`]
+//! distributes them into slices of at most [`packing::MOST`] with the fewest writes.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -130,6 +131,8 @@ fn zone_changed(change: &Change) -> bool {
     zone(change.before::<Node>()) != zone(change.after::<Node>())
 }
 
+/// Groups the Service's pods by IP family and resolved ports, and packs each group into slices. A family without
+/// endpoints gets one empty slice.
 fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
     let Some(spec) = &service.spec else { return Plan::nothing() };
     let selector = spec.selector.as_ref().filter(|selector| !selector.is_empty());
@@ -140,7 +143,7 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
     let selected = cache.tallies_with(&object.key.namespace, selector);
     let selected = selected.filter(|(pod_class, _)| selects(service, &pod_class.labels));
     let pods: Vec<_> = selected.flat_map(|(_, tally)| tally.ranked()).collect();
-    let mut wanted: BTreeMap<ShapeKey, (SliceShape, Vec<Backend<'_>>)> = BTreeMap::new();
+    let mut desired: BTreeMap<ShapeKey, (SliceShape, Vec<Backend<'_>>)> = BTreeMap::new();
     for family in families(service) {
         let mut backends: Vec<(&Arc<Spec>, Vec<Backend<'_>>)> = Vec::new();
         for (rank, pod) in pods.iter().filter(|(_, pod)| !pod.finished()) {
@@ -150,21 +153,22 @@ fn plan(cache: &Cache, object: &Object, service: &Service) -> Plan {
             let backend = Backend::new(service, pod, address, zone);
             // Pods of one template have one spec, and so the same ports.
             match backends.last_mut() {
-                Some((spec, alike)) if Arc::ptr_eq(spec, &pod.spec) => alike.push(backend),
+                Some((spec, same_spec)) if Arc::ptr_eq(spec, &pod.spec) => same_spec.push(backend),
                 _ => backends.push((&pod.spec, vec![backend])),
             }
         }
         if backends.is_empty() {
             let shape = (family.clone(), Vec::new());
-            wanted.insert(shape_key(&shape), (shape, Vec::new()));
+            desired.insert(shape_key(&shape), (shape, Vec::new()));
         }
-        for (spec, alike) in backends {
+        for (spec, same_spec) in backends {
             let shape = (family.clone(), ports(service, spec));
-            let entry = wanted.entry(shape_key(&shape)).or_insert_with(|| (shape, Vec::new()));
-            entry.1.extend(alike);
+            let (_, shape_backends) =
+                desired.entry(shape_key(&shape)).or_insert_with(|| (shape, Vec::new()));
+            shape_backends.extend(same_spec);
         }
     }
-    Plan::of(packing::pack(cache, object, service, wanted.into_values()))
+    Plan::of(packing::pack(cache, object, service, desired.into_values()))
 }
 
 /// A sortable form of a slice's family and ports; the port type has no ordering.
@@ -181,12 +185,12 @@ pub(crate) fn shape_key((family, ports): &SliceShape) -> ShapeKey {
 /// The Service's `ipFamilies`, or else the family of its cluster IP.
 pub(crate) fn families(service: &Service) -> Vec<String> {
     let spec = service.spec.as_ref();
-    let asked = spec.and_then(|spec| spec.ip_families.clone()).unwrap_or_default();
-    if !asked.is_empty() {
-        return asked;
+    let configured = spec.and_then(|spec| spec.ip_families.clone()).unwrap_or_default();
+    if !configured.is_empty() {
+        return configured;
     }
-    let own = spec.and_then(|spec| spec.cluster_ip.as_deref()).unwrap_or_default();
-    let family = if own.contains(':') { "IPv6" } else { "IPv4" };
+    let cluster_ip = spec.and_then(|spec| spec.cluster_ip.as_deref()).unwrap_or_default();
+    let family = if cluster_ip.contains(':') { "IPv6" } else { "IPv4" };
     vec![family.to_owned()]
 }
 
@@ -218,9 +222,9 @@ fn target(port: &ServicePort, pod: &Spec) -> Option<i32> {
         Some(IntOrString::Int(number)) => return Some(*number),
         Some(IntOrString::String(name)) => name,
     };
-    let wanted = protocol(port.protocol.as_deref());
+    let port_protocol = protocol(port.protocol.as_deref());
     let mut ports = pod.ports.iter();
-    ports.find(|port| port.name == *name && port.protocol == wanted).map(|port| port.number)
+    ports.find(|port| port.name == *name && port.protocol == port_protocol).map(|port| port.number)
 }
 
 fn protocol(protocol: Option<&str>) -> &str {

@@ -1,7 +1,7 @@
 //! IPAddress repair controller: ensures that each Service cluster IP has an IPAddress object.
 //!
-//! The API server writes both together. Repair is needed only if an IPAddress is deleted, or an older server without IPAddress support
-//! creates or deletes a Service.
+//! The API server writes both together. Repair is needed only if an IPAddress is deleted, or an older server without
+//! IPAddress support creates or deletes a Service.
 
 use std::net::IpAddr;
 
@@ -26,10 +26,11 @@ impl Controller for AddressController {
 
     fn keys_for(&self, _: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Service::RESOURCE {
-            let of = |service: Option<&std::sync::Arc<Service>>| {
+            let cluster_ips = |service: Option<&std::sync::Arc<Service>>| {
                 service.map(|service| addresses(service)).unwrap_or_default()
             };
-            let (before, after) = (of(change.before()), of(change.after()));
+            let before = cluster_ips(change.before());
+            let after = cluster_ips(change.after());
             if before == after {
                 return Vec::new();
             }
@@ -37,7 +38,7 @@ impl Controller for AddressController {
             return gone.chain([(*change.key).clone()]).collect();
         }
         if change.key.resource == IPAddress::RESOURCE {
-            let services = change.sides_of().filter_map(|it| service_of(it));
+            let services = change.sides_of().filter_map(|address| service_of(address));
             return services.chain([(*change.key).clone()]).collect();
         }
         Vec::new()
@@ -57,12 +58,12 @@ impl Controller for AddressController {
         let (Some(object), Some(view)) = (cache.object(key), cache.get::<IPAddress>(key)) else {
             return Plan::nothing();
         };
-        let is_ours = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == ALLOCATOR);
+        let is_managed = object.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == ALLOCATOR);
         let service = service_of(view).and_then(|key| cache.get::<Service>(&key));
         let is_used = service.is_some_and(|service| {
             addresses(service).iter().any(|address| address.to_string() == key.name)
         });
-        if !is_ours || is_used || object.terminating() {
+        if !is_managed || is_used || object.terminating() {
             return Plan::nothing();
         }
         Plan::of(vec![packing::delete(object)])

@@ -1,7 +1,7 @@
 //! Scheduler filter plugins and their user-facing failure reasons.
 //!
-//! Each node reports its first failing filter, in Kubernetes' order: cordon, taints, readiness, node selector and affinity, volumes, host
-//! ports, resources (each insufficient one), topology spread, inter-pod affinity.
+//! Each node reports its first failing filter, in Kubernetes' order: cordon, taints, readiness, node selector and
+//! affinity, volumes, host ports, resources (each insufficient one), topology spread, inter-pod affinity.
 
 use std::borrow::Cow;
 
@@ -30,8 +30,8 @@ pub(super) fn by_node(spec: &Spec, node_info: &NodeInfo) -> Option<Reason> {
     // Fast path: thousands of nodes are checked, and most accept every pod.
     let by_state = if node_info.open { None } else { by_state(&spec.tolerations, node) };
     by_state.or_else(|| {
-        let wanted = node_affinity::wants(spec, node);
-        (!wanted).then(|| UNWANTED.into())
+        let is_selected = node_affinity::wants(spec, node);
+        (!is_selected).then(|| UNWANTED.into())
     })
 }
 
@@ -71,16 +71,17 @@ impl<'a> PodRequirements<'a> {
 
     /// The reasons why the pod does not fit in the node's remaining capacity.
     pub(super) fn unmet<'s>(&'s self, node: &'s Candidate<'_>) -> impl Iterator<Item = &'s str> {
-        let (usage, offered) = (node.usage(), &node.node_info.allocatable);
-        let is_full = i64::try_from(usage.pods).unwrap_or(i64::MAX) >= offered.pods();
-        let short = self.amounts.iter().filter(move |(resource, amount, _)| {
-            *amount > offered.get(resource).saturating_sub(usage.requests.get(resource))
+        let usage = node.usage();
+        let allocatable = &node.node_info.allocatable;
+        let is_full = i64::try_from(usage.pods).unwrap_or(i64::MAX) >= allocatable.pods();
+        let insufficient = self.amounts.iter().filter(move |(resource, amount, _)| {
+            *amount > allocatable.get(resource).saturating_sub(usage.requests.get(resource))
         });
-        let by_room = is_full.then_some(NodeRejection::TooManyPods.template()).into_iter();
-        let by_room = by_room.chain(short.map(|(.., why)| why.as_str()));
+        let by_resources = is_full.then_some(NodeRejection::TooManyPods.template()).into_iter();
+        let by_resources = by_resources.chain(insufficient.map(|(.., reason)| reason.as_str()));
         let lacks_port = node.port_taken(self.needs);
         let by_port = lacks_port.then_some(NodeRejection::HostPorts.template());
-        by_port.into_iter().chain(by_room.filter(move |_| !lacks_port))
+        by_port.into_iter().chain(by_resources.filter(move |_| !lacks_port))
     }
 }
 
@@ -101,7 +102,8 @@ fn no_schedule(key: &str) -> Taint {
     Taint { key: key.to_owned(), effect: "NoSchedule".to_owned(), ..Taint::default() }
 }
 
-/// Whether one of the tolerations covers a taint. An empty key with `Exists` covers every key, an empty effect every effect.
+/// Whether one of the tolerations covers a taint. An empty key with `Exists` covers every key, an empty effect every
+/// effect.
 #[must_use]
 pub fn tolerated(tolerations: &[Toleration], taint: &Taint) -> bool {
     tolerations.iter().any(|toleration| covers(toleration, taint))

@@ -243,7 +243,7 @@ impl<'a> PodGroup<'a> {
         if spreads().any(|(spread, domain)| spread.objection(*domain).is_some()) {
             return None;
         }
-        Some(score::of_place(
+        Some(score::of_spread(
             &self.profile,
             spreads().map(|(spread, domain)| spread.score(*domain)),
         ))

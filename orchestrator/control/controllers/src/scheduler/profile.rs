@@ -52,14 +52,15 @@ impl<'a> Profile<'a> {
     pub(super) fn extenders(&self, spec: &Spec) -> impl Iterator<Item = (usize, &'a Extender)> {
         self.extenders.iter().enumerate().filter(|(_, extender)| {
             let managed = &extender.managed_resources;
-            managed.is_empty() || managed.iter().any(|it| spec.needs.requests.get(&it.name) > 0)
+            managed.is_empty()
+                || managed.iter().any(|resource| spec.needs.requests.get(&resource.name) > 0)
         })
     }
 
     /// The scheduler extenders that a pod spec needs, if any.
     pub(super) fn extender_chain(&self, spec: &Spec) -> Option<ExtenderChain> {
         let object = self.object?;
-        let extenders: Vec<usize> = self.extenders(spec).map(|(place, _)| place).collect();
+        let extenders: Vec<usize> = self.extenders(spec).map(|(index, _)| index).collect();
         let profile = (object.metadata.uid.clone(), object.metadata.generation);
         (!extenders.is_empty()).then_some(ExtenderChain { profile, extenders })
     }
@@ -68,7 +69,7 @@ impl<'a> Profile<'a> {
     pub(super) fn needs<'s>(&self, spec: &'s Spec) -> Cow<'s, PodRequests> {
         let mut needs = Cow::Borrowed(&spec.needs);
         let managed = self.extenders.iter().flat_map(|extender| &extender.managed_resources);
-        for resource in managed.filter(|it| it.ignored_by_scheduler) {
+        for resource in managed.filter(|resource| resource.ignored_by_scheduler) {
             needs.to_mut().requests.set(&resource.name, 0);
         }
         needs

@@ -7,15 +7,16 @@
 //! ```
 //!
 //! `protection` blocks deletion of objects in use, and `ephemeral` creates the PVCs of generic ephemeral volumes. For a
-//! WaitForFirstConsumer PVC, the scheduler chooses the PV or node (`scheduler::volume_binding`). Built-in or third-party drivers provision,
-//! expand and delete storage, driven by the annotations in [`podium_types::storage`].
+//! WaitForFirstConsumer PVC, the scheduler chooses the PV or node (`scheduler::volume_binding`). Built-in or
+//! third-party drivers provision, expand and delete storage, driven by the annotations in [`podium_types::storage`].
 //!
 //! # Invariants
 //!
-//! - **A PV has one PVC.** `claimRef` is set only by a conditional write to a PV that had none. Once the PVC has been bound, only an
-//!   administrator removes it.
-//! - **A single-writer volume is attached to one node.** It leaves a Node's `status.volumesAttached` only by a conditional write to a Node
-//!   that does not report it in use, and is added to another's afterwards. A replicated volume also leaves a lost node.
+//! - **A PV has one PVC.** `claimRef` is set only by a conditional write to a PV that had none. Once the PVC has been
+//!   bound, only an administrator removes it.
+//! - **A single-writer volume is attached to one node.** It leaves a Node's `status.volumesAttached` only by a
+//!   conditional write to a Node that does not report it in use, and is added to another's afterwards. A replicated
+//!   volume also leaves a lost node.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kind::resources;
@@ -54,19 +55,22 @@ pub(crate) fn claim_key(namespace: &str, name: &str) -> ObjectKey {
 
 /// The existing PVCs that a pod references and may use.
 pub(crate) fn claims_of<'a>(cache: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a Claim> {
-    pod.spec.claims.iter().filter_map(move |wanted| {
-        let claim: &Claim = cache.named::<Claim>(&pod.key.namespace, &wanted.name)?;
-        claim.serves(wanted).then_some(claim)
+    pod.spec.claims.iter().filter_map(move |claim_use| {
+        let claim: &Claim = cache.named::<Claim>(&pod.key.namespace, &claim_use.name)?;
+        claim.serves(claim_use).then_some(claim)
     })
 }
 
 /// The bound pods that use a PVC, until their nodes confirm termination.
 pub(crate) fn users<'a>(cache: &'a Cache, claim: &'a Claim) -> impl Iterator<Item = &'a Pod> {
-    let has_it = move |pod: &&Pod| {
-        pod.spec.claims.iter().any(|it| it.name == claim.head.key.name && claim.serves(it))
+    let may_use_claim = move |pod: &&Pod| {
+        pod.spec
+            .claims
+            .iter()
+            .any(|claim_use| claim_use.name == claim.head.key.name && claim.serves(claim_use))
     };
-    let naming = cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
-    naming.filter(|pod| pod.bound() && !pod.is_shut_down()).filter(has_it)
+    let referring = cache.linked::<Pod>(&IndexKey::Uses((*claim.head.key).clone()));
+    referring.filter(|pod| pod.bound() && !pod.is_shut_down()).filter(may_use_claim)
 }
 
 /// Whether a node has been declared shut down: its Node is deleted, or is not Ready and tainted out-of-service.
@@ -78,8 +82,8 @@ pub(crate) fn is_out_of_service(node: Option<&Node>) -> bool {
 
 /// The unique volume names in a Node's `status.volumesAttached`.
 pub(crate) fn listed(node: &Node) -> impl Iterator<Item = &str> {
-    let all = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
-    all.map(|volume| volume.name.as_str())
+    let volumes = node.status.iter().flat_map(|status| status.volumes_attached.iter().flatten());
+    volumes.map(|volume| volume.name.as_str())
 }
 
 /// The severity, reason and message of an Event.
@@ -92,7 +96,9 @@ pub(crate) fn emit_once(
     component: &'static str,
     event: EventMessage,
 ) -> Plan {
-    let notice = cache.object(about).map(|it| it.notice(component, event.0, event.1, event.2));
+    let (severity, reason, message) = event;
+    let notice =
+        cache.object(about).map(|object| object.notice(component, severity, reason, message));
     let fresh = notice.filter(|notice| cache.object(&notice.key()).is_none());
     let reports = fresh.map(|notice| Report { notice, of: None }).into_iter().collect();
     Plan { reports, ..Plan::nothing() }

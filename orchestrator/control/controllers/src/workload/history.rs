@@ -71,27 +71,27 @@ impl<'a> History<'a> {
         if !owned.steps.is_empty() {
             return Err(Plan::of(owned.steps));
         }
-        let all = owned.objects.into_iter();
-        let mut all: Vec<Revision<'a>> = all
+        let revisions = owned.objects.into_iter();
+        let mut revisions: Vec<Revision<'a>> = revisions
             .filter_map(|(key, record)| Some(Revision { object: cache.object(key)?, record }))
             .collect();
-        all.sort_by_key(|revision| revision.number());
-        let highest = all.last().map_or(0, |revision| revision.number());
+        revisions.sort_by_key(|revision| revision.number());
+        let highest = revisions.last().map_or(0, |revision| revision.number());
         let mut data = json!({"spec": {"template": template}});
         data["spec"]["template"]["$patch"] = json!("replace");
         let next = highest.saturating_add(1);
-        let step = match all.iter().rposition(|revision| *revision.data() == data) {
-            Some(place) if all[place].number() == highest => {
-                return Ok(Self { latest: all.remove(place), earlier: all });
+        let step = match revisions.iter().rposition(|revision| *revision.data() == data) {
+            Some(index) if revisions[index].number() == highest => {
+                return Ok(Self { latest: revisions.remove(index), earlier: revisions });
             }
-            Some(place) => renumber(all[place].object, next),
+            Some(index) => renumber(revisions[index].object, next),
             None => create(cache, owner.object, metadata, &data, next),
         };
         Err(Plan::of(vec![step]))
     }
 
     pub(crate) fn named(&self, name: &str) -> Option<Revision<'a>> {
-        self.earlier.iter().chain([&self.latest]).find(|it| it.name() == name).copied()
+        self.earlier.iter().chain([&self.latest]).find(|revision| revision.name() == name).copied()
     }
 
     /// Deletes the oldest unused revisions until `keep` remain.
@@ -101,7 +101,11 @@ impl<'a> History<'a> {
         needed: impl Fn(Revision<'_>) -> bool,
         plan: &mut Plan,
     ) {
-        let idle = self.earlier.iter().rev().filter(|it| !it.object.terminating() && !needed(**it));
+        let idle = self
+            .earlier
+            .iter()
+            .rev()
+            .filter(|revision| !revision.object.terminating() && !needed(**revision));
         for revision in idle.skip(size(keep)) {
             plan.push(revision.object.delete(Propagation::Background));
         }

@@ -1,7 +1,7 @@
 //! Controller references: a workload owns the objects that name it as their controller and match its selector.
 //!
-//! Matching orphans are adopted, and owned objects that no longer match are released. Invariant: an object with another controller is never
-//! touched, whatever its labels.
+//! Matching orphans are adopted, and owned objects that no longer match are released. Invariant: an object with another
+//! controller is never touched, whatever its labels.
 
 use std::borrow::Cow;
 use std::sync::Arc;
@@ -65,21 +65,26 @@ pub(crate) fn reference_to(owner: &Object) -> OwnerReference {
     }
 }
 
-/// The workloads of kind `T` that a change affects: the changed one, or those that own or may adopt the changed pod or revision.
+/// The workloads of kind `T` that a change affects: the changed one, or those that own or may adopt the changed pod or
+/// revision.
 pub(crate) fn concerned<T: Typed + 'static>(cache: &Cache, change: &Change) -> Vec<ObjectKey> {
     if change.key.resource == T::RESOURCE {
         return vec![(*change.key).clone()];
     }
-    let matters = change.counts() || change.key.resource == resources::CONTROLLER_REVISIONS;
-    let sides = change.sides().filter(|_| matters);
-    let mut keys: Vec<_> = sides.flat_map(|object| claimants::<T>(cache, object)).collect();
+    let is_relevant = change.counts() || change.key.resource == resources::CONTROLLER_REVISIONS;
+    if !is_relevant {
+        return Vec::new();
+    }
+    let mut keys: Vec<_> =
+        change.sides().flat_map(|object| claimants::<T>(cache, object)).collect();
     keys.dedup();
     keys
 }
 
 /// The workload of kind `T` that owns an object, or the workloads that may adopt it.
 pub(crate) fn claimants<T: Typed + 'static>(cache: &Cache, object: &Object) -> Vec<ObjectKey> {
-    let (namespace, labels) = (&object.key.namespace, &object.metadata.labels);
+    let namespace = &object.key.namespace;
+    let labels = &object.metadata.labels;
     if let Some(owner) = object.metadata.controller() {
         let key = || ObjectKey::new(T::RESOURCE, namespace, &owner.name);
         return (owner.kind == T::KIND).then(key).into_iter().collect();
@@ -88,8 +93,8 @@ pub(crate) fn claimants<T: Typed + 'static>(cache: &Cache, object: &Object) -> V
         let selector = cache.object(key).and_then(|workload| workload.view.selector());
         selector.is_some_and(|selector| selector::selects(selector, Some(labels)))
     };
-    let near = cache.selecting::<T>(namespace, labels).map(|(key, _)| key);
-    near.filter(selects).map(|key| (**key).clone()).collect()
+    let candidates = cache.selecting::<T>(namespace, labels).map(|(key, _)| key);
+    candidates.filter(selects).map(|key| (**key).clone()).collect()
 }
 
 impl<'a> Owner<'a> {
@@ -107,9 +112,11 @@ impl<'a> Owner<'a> {
         Ok(tallies.flat_map(|(_, tally)| tally.pods()).map(|pod| &**pod).collect())
     }
 
-    /// Classifies the namespace's pods, at a cost proportional to the number of groups. A matching orphan is adopted if `suits` accepts it.
+    /// Classifies the namespace's pods, at a cost proportional to the number of groups. A matching orphan is adopted if
+    /// `suits` accepts it.
     pub(crate) fn pods<'w>(&self, cache: &'w Cache, suits: impl Fn(&Pod) -> bool) -> OwnedPods<'w> {
-        let (namespace, uid) = (&self.object.key.namespace, self.object.uid());
+        let namespace = &self.object.key.namespace;
+        let uid = self.object.uid();
         let candidates: Vec<_> = if planted_bugs::active(Bug::AdoptForeignPod) {
             cache.tallies(namespace).collect()
         } else {
@@ -146,12 +153,13 @@ impl<'a> Owner<'a> {
             cache.in_namespace::<T>(namespace).collect()
         } else {
             let dependents = cache.dependents(self.object.uid());
-            let near = dependents.filter(|object| object.key.namespace == *namespace);
-            near.chain(cache.unowned::<T>(namespace)).collect()
+            let in_namespace = dependents.filter(|object| object.key.namespace == *namespace);
+            in_namespace.chain(cache.unowned::<T>(namespace)).collect()
         };
         let mut owned = OwnedObjects { objects: Vec::new(), steps: Vec::new() };
         for object in candidates {
-            let (Some(typed), metadata) = (T::of(&object.view), &object.metadata) else { continue };
+            let Some(typed) = T::of(&object.view) else { continue };
+            let metadata = &object.metadata;
             let controller = metadata.controller().map(|owner| &*owner.uid);
             match self.relation(controller, &metadata.labels) {
                 Relation::Owned => owned.objects.push((&object.key, typed)),
@@ -171,10 +179,10 @@ impl<'a> Owner<'a> {
 
     fn relation(&self, controller: Option<&str>, labels: &Labels) -> Relation {
         let selected = selector::selects(self.selector, Some(labels));
-        let going = self.object.terminating();
+        let is_terminating = self.object.terminating();
         match controller {
             Some(uid) if uid == self.object.uid() => {
-                if selected || going {
+                if selected || is_terminating {
                     Relation::Owned
                 } else {
                     Relation::Strayed
@@ -182,7 +190,11 @@ impl<'a> Owner<'a> {
             }
             foreign => {
                 let free = foreign.is_none() || planted_bugs::active(Bug::AdoptForeignPod);
-                if selected && free && !going { Relation::Adoptable } else { Relation::Foreign }
+                if selected && free && !is_terminating {
+                    Relation::Adoptable
+                } else {
+                    Relation::Foreign
+                }
             }
         }
     }

@@ -7,7 +7,8 @@
 //!   maxSurge         create the new pod, then delete the old one once the new one is available
 //! ```
 //!
-//! An unavailable old pod is replaced regardless of these limits. Each reconcile scans every node, so it is rate-limited in large clusters.
+//! An unavailable old pod is replaced regardless of these limits. Each reconcile scans every node, so it is
+//! rate-limited in large clusters.
 //!
 //! `placement` selects the nodes; `startup` removes a new node's startup taint.
 
@@ -59,10 +60,10 @@ impl Controller for DaemonSetController {
     }
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan {
-        let found =
+        let live_set =
             cache.get_with_object::<DaemonSet>(key).filter(|(object, _)| !object.terminating());
-        let Some((object, set)) = found else { return Plan::nothing() };
-        plan(cache, object, set, now).unwrap_or_else(|first| first)
+        let Some((object, set)) = live_set else { return Plan::nothing() };
+        plan(cache, object, set, now).unwrap_or_else(|prerequisite| prerequisite)
     }
 
     fn refused(
@@ -106,8 +107,8 @@ struct PodChanges<'a> {
 }
 
 impl NodeDaemons<'_> {
-    fn has(&self, such: impl Fn(&DaemonPod<'_>) -> bool) -> bool {
-        self.new.iter().chain(&self.old).any(such)
+    fn has(&self, predicate: impl Fn(&DaemonPod<'_>) -> bool) -> bool {
+        self.new.iter().chain(&self.old).any(predicate)
     }
 }
 
@@ -119,93 +120,103 @@ fn plan(cache: &Cache, object: &Object, set: &DaemonSet, now: Now) -> Result<Pla
     let placement = Placement::of(set).ok_or_else(Plan::nothing)?;
     let mut pods =
         owner.each_pod(cache, |pod| pod.active() && placement::node_of(pod).is_some())?;
+    // Of two pods with the same revision on a node, the first is kept.
     pods.sort_by_key(|pod| (!pod.ready(), !pod.bound(), pod.metadata.created));
-    let (mut plan, mut moves) = (Plan::nothing(), PodChanges::default());
-    let post =
+    let mut plan = Plan::nothing();
+    let mut changes = PodChanges::default();
+    let without_pods =
         |node: &Node| NodeDaemons { eligibility: placement.on(node), ..NodeDaemons::default() };
-    let mut posts: DaemonsByNode<'_> =
-        cache.all::<Node>().map(|(key, node)| (&*key.name, post(node))).collect();
+    let mut nodes: DaemonsByNode<'_> =
+        cache.all::<Node>().map(|(key, node)| (&*key.name, without_pods(node))).collect();
     for pod in &pods {
         let Some(node) = placement::node_of(pod) else { continue };
-        let post = posts.entry(node).or_default();
+        let daemons = nodes.entry(node).or_default();
         let is_new = pod.label(REVISION) == Some(history.latest.hash());
-        let place = if is_new { &mut post.new } else { &mut post.old };
+        let slot = if is_new { &mut daemons.new } else { &mut daemons.old };
         if !pod.active() {
-            post.has_terminating_pod = true;
+            daemons.has_terminating_pod = true;
             workload.delete_finished(pod, now, &mut plan);
-        } else if place.is_some() || post.eligibility == NodeEligibility::None {
-            moves.delete.push(pod);
+        } else if slot.is_some() || daemons.eligibility == NodeEligibility::None {
+            changes.delete.push(pod);
         } else {
             let available = available(pod, set.spec.min_ready_seconds, now, &mut plan);
-            *place = Some(DaemonPod { pod, available });
+            *slot = Some(DaemonPod { pod, available });
         }
     }
-    advance(set, &posts, &mut moves);
+    advance(set, &nodes, &mut changes);
     let names = workload.fresh_names(cache, &object.key.name, workload.fingerprint(cache));
-    for (node, name) in moves.create.into_iter().zip(names).take(burst_of(&placement.template)) {
+    for (node, name) in changes.create.into_iter().zip(names).take(burst_of(&placement.template)) {
         let mut template = placement.template_for(node);
         template["metadata"]["labels"][REVISION] = json!(history.latest.hash());
         workload.create(&template, &name, &mut plan);
     }
-    moves.delete.into_iter().take(BURST).for_each(|pod| workload.delete(pod, &mut plan));
-    let needed = |it: Revision<'_>| pods.iter().any(|pod| pod.label(REVISION) == Some(it.hash()));
-    history.prune(set.spec.revision_history_limit, needed, &mut plan);
-    report(object, set, &posts, &mut plan);
+    changes.delete.into_iter().take(BURST).for_each(|pod| workload.delete(pod, &mut plan));
+    let is_in_use = |revision: Revision<'_>| {
+        pods.iter().any(|pod| pod.label(REVISION) == Some(revision.hash()))
+    };
+    history.prune(set.spec.revision_history_limit, is_in_use, &mut plan);
+    report(object, set, &nodes, &mut plan);
     Ok(plan)
 }
 
 /// Moves each node one step towards running exactly one up-to-date pod.
-fn advance<'a>(set: &DaemonSet, posts: &DaemonsByNode<'a>, moves: &mut PodChanges<'a>) {
-    let wanted = || posts.iter().filter(|(_, post)| post.eligibility == NodeEligibility::Wanted);
+fn advance<'a>(set: &DaemonSet, nodes: &DaemonsByNode<'a>, changes: &mut PodChanges<'a>) {
+    let eligible =
+        || nodes.iter().filter(|(_, daemons)| daemons.eligibility == NodeEligibility::Wanted);
     let strategy = set.spec.update_strategy.as_ref();
     let strategy = strategy.filter(|strategy| strategy.type_.as_deref() != Some("OnDelete"));
     let rolling = strategy.and_then(|strategy| strategy.rolling_update.as_ref());
-    let most = |amount| share(amount, wanted().count()).unwrap_or_default();
-    let surge = most(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
+    let resolve = |amount| share(amount, eligible().count()).unwrap_or_default();
+    let surge = resolve(rolling.and_then(|rolling| rolling.max_surge.as_ref()));
     let mut budget = if surge > 0 {
-        let doubled = |post: &NodeDaemons<'_>| post.new.is_some() && post.old.is_some();
-        surge.saturating_sub(wanted().filter(|(_, post)| doubled(post)).count())
+        let is_surging = |daemons: &NodeDaemons<'_>| daemons.new.is_some() && daemons.old.is_some();
+        surge.saturating_sub(eligible().filter(|(_, daemons)| is_surging(daemons)).count())
     } else {
-        let missed = wanted().filter(|(_, post)| !post.has(|daemon| daemon.available)).count();
-        most(rolling.and_then(|rolling| rolling.max_unavailable.as_ref())).saturating_sub(missed)
+        let unavailable =
+            eligible().filter(|(_, daemons)| !daemons.has(|daemon| daemon.available)).count();
+        resolve(rolling.and_then(|rolling| rolling.max_unavailable.as_ref()))
+            .saturating_sub(unavailable)
     };
-    for (node, post) in wanted() {
-        match (post.new, post.old) {
+    for (node, daemons) in eligible() {
+        match (daemons.new, daemons.old) {
             (Some(new), Some(old)) if new.available || !old.pod.ready() || surge == 0 => {
-                moves.delete.push(old.pod);
+                changes.delete.push(old.pod);
             }
-            _ if post.has_terminating_pod => {}
-            (None, None) => moves.create.push(node),
+            _ if daemons.has_terminating_pod => {}
+            (None, None) => changes.create.push(node),
             (None, Some(old)) if rolling.is_some() && (budget > 0 || !old.available) => {
                 budget -= usize::from(old.available);
-                if surge > 0 { moves.create.push(node) } else { moves.delete.push(old.pod) }
+                if surge > 0 { changes.create.push(node) } else { changes.delete.push(old.pod) }
             }
             (Some(_) | None, _) => {}
         }
     }
 }
 
-fn report(object: &Object, set: &DaemonSet, posts: &DaemonsByNode<'_>, plan: &mut Plan) {
-    let (wanted, others): (Vec<&NodeDaemons<'_>>, Vec<_>) =
-        posts.values().partition(|post| post.eligibility == NodeEligibility::Wanted);
-    let with =
-        |such: fn(&DaemonPod<'_>) -> bool| wanted.iter().filter(|post| post.has(such)).count();
-    let available = with(|daemon| daemon.available);
-    let updated = wanted.iter().filter(|post| post.new.is_some() && post.old.is_none()).count();
+/// Updates the status. The write is urgent for a new generation, and when the rollout is complete.
+fn report(object: &Object, set: &DaemonSet, nodes: &DaemonsByNode<'_>, plan: &mut Plan) {
+    let (eligible, others): (Vec<&NodeDaemons<'_>>, Vec<_>) =
+        nodes.values().partition(|daemons| daemons.eligibility == NodeEligibility::Wanted);
+    let count_nodes_with = |predicate: fn(&DaemonPod<'_>) -> bool| {
+        eligible.iter().filter(|daemons| daemons.has(predicate)).count()
+    };
+    let available = count_nodes_with(|daemon| daemon.available);
+    let updated =
+        eligible.iter().filter(|daemons| daemons.new.is_some() && daemons.old.is_none()).count();
     let before = set.status.clone().unwrap_or_default();
     let after = DaemonSetStatus {
         observed_generation: object.metadata.generation,
-        desired_number_scheduled: number(wanted.len()),
-        current_number_scheduled: number(with(|_| true)),
-        number_misscheduled: number(others.iter().filter(|post| post.has(|_| true)).count()),
-        number_ready: number(with(|daemon| daemon.pod.ready())),
+        desired_number_scheduled: number(eligible.len()),
+        current_number_scheduled: number(count_nodes_with(|_| true)),
+        number_misscheduled: number(others.iter().filter(|daemons| daemons.has(|_| true)).count()),
+        number_ready: number(count_nodes_with(|daemon| daemon.pod.ready())),
         number_available: nonzero(available),
-        number_unavailable: nonzero(wanted.len() - available),
+        number_unavailable: nonzero(eligible.len() - available),
         updated_number_scheduled: nonzero(updated),
         ..before.clone()
     };
     if let Some(step) = status::write(object, &before, &after) {
-        let is_complete = [available, updated] == [wanted.len(); 2];
+        let is_complete = [available, updated] == [eligible.len(); 2];
         status::add(
             plan,
             step,

@@ -61,10 +61,11 @@ pub(super) enum MachinePhase {
 
 /// Returns all machines of the cluster, sorted by name. `leader` is the leader's name.
 pub(super) fn observe<'a>(cache: &'a Cache, leader: &str) -> Vec<Member<'a>> {
-    let all = cache.all::<Machine>();
-    let all = all.filter(|(_, machine)| machine.spec.voting != Some(VoterEligibility::Expelled));
-    let all = all.filter(|(_, machine)| !machine.spec.is_pending());
-    all.map(|(key, machine)| observe_machine(cache, leader, key, machine)).collect()
+    let machines = cache.all::<Machine>();
+    let machines =
+        machines.filter(|(_, machine)| machine.spec.voting != Some(VoterEligibility::Expelled));
+    let machines = machines.filter(|(_, machine)| !machine.spec.is_pending());
+    machines.map(|(key, machine)| observe_machine(cache, leader, key, machine)).collect()
 }
 
 fn observe_machine<'a>(
@@ -73,15 +74,16 @@ fn observe_machine<'a>(
     key: &'a ObjectKey,
     machine: &'a Machine,
 ) -> Member<'a> {
-    let (name, node) = (key.name.as_str(), cache.node(&key.name));
-    let lives = cache.judgement(name).is_none_or(|judgement| judgement.life == Liveness::Alive);
+    let name = key.name.as_str();
+    let node = cache.node(&key.name);
+    let is_alive = cache.judgement(name).is_none_or(|judgement| judgement.life == Liveness::Alive);
     let status = machine.status.as_ref();
     Member {
         name,
         architecture: status.and_then(|status| status.architecture.as_deref()),
         votes: status.is_some_and(|status| status.voter == Some(true)),
         leads: name == leader,
-        serves: lives && node.is_some_and(|node| serves(node)),
+        serves: is_alive && node.is_some_and(|node| serves(node)),
         is_shutting_down: status.is_some_and(|status| status.shutting_down == Some(true)),
         cordon: node.map_or(Cordon::No, |node| cordon(node)),
         disruption: read_disruption(machine),
@@ -102,12 +104,13 @@ pub(super) fn serves(node: &Node) -> bool {
 
 /// Returns a node's cordon state.
 pub(super) fn cordon(node: &Node) -> Cordon {
-    let (annotation, ours) = CORDONED_BY;
-    let by = node.metadata.annotations.as_ref().and_then(|all| all.get(annotation));
+    let (annotation, upgrade) = CORDONED_BY;
+    let cordoned_by =
+        node.metadata.annotations.as_ref().and_then(|annotations| annotations.get(annotation));
     match node.spec.as_ref().and_then(|spec| spec.unschedulable) {
         // A manual uncordon leaves a stale annotation behind.
         None | Some(false) => Cordon::No,
-        Some(true) if by.is_some_and(|by| by == ours) => Cordon::Ours,
+        Some(true) if cordoned_by.is_some_and(|cordoned_by| cordoned_by == upgrade) => Cordon::Ours,
         Some(true) => Cordon::Theirs,
     }
 }

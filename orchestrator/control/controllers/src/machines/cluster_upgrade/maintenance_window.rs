@@ -14,7 +14,8 @@ const FIRST_DAY: i64 = 3;
 #[allow(clippy::arithmetic_side_effects, reason = "a timestamp has at most 39 bits of seconds")]
 pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
     let seconds = wall.as_second() + FIRST_DAY * DAY * 60;
-    let (minute, second) = (seconds.div_euclid(60).rem_euclid(WEEK), seconds.rem_euclid(60));
+    let minute = seconds.div_euclid(60).rem_euclid(WEEK);
+    let second = seconds.rem_euclid(60);
     let wait = |(begins, length): (i64, i64)| {
         let since = (minute - begins).rem_euclid(WEEK);
         if since < length { 0 } else { (WEEK - since) * 60 - second }
@@ -27,9 +28,11 @@ pub(super) fn opens_in(windows: &[OsWindow], wall: Timestamp) -> Duration {
 #[allow(clippy::arithmetic_side_effects, reason = "minutes of one week")]
 fn spans(window: &OsWindow) -> impl Iterator<Item = (i64, i64)> {
     let minute = |text: &str| minute_of_day(text).map(i64::from).unwrap_or_default();
-    let (from, to) = (minute(&window.from), minute(&window.to));
+    let from = minute(&window.from);
+    let to = minute(&window.to);
     let length = if to > from { to - from } else { to - from + DAY };
-    let opens = move |day: &&str| window.days.is_empty() || window.days.iter().any(|it| it == day);
+    let opens =
+        move |day: &&str| window.days.is_empty() || window.days.iter().any(|listed| listed == day);
     let days = (0..).zip(DAYS).filter(move |(_, day)| opens(day));
     days.map(move |(day, _)| (day * DAY + from, length))
 }

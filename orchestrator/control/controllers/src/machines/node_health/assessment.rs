@@ -1,8 +1,9 @@
-//! One pass of the node failure detector: decides for each node whether it is alive, from its own heartbeats and from what other nodes
-//! report about it.
+//! One pass of the node failure detector: decides for each node whether it is alive, from its own heartbeats and from
+//! what other nodes report about it.
 //!
-//! All nodes are assessed against the heartbeat table as it was before the pass. The few nodes that report on their peers are called
-//! *witnesses*, and their reports are read only for silent, dead or recovering nodes. The cost is therefore linear in the number of nodes.
+//! All nodes are assessed against the heartbeat table as it was before the pass. The few nodes that report on their
+//! peers are called *witnesses*, and their reports are read only for silent, dead or recovering nodes. The cost is
+//! therefore linear in the number of nodes.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -26,7 +27,8 @@ pub(super) struct AssessmentPass<'a> {
     pub(super) storm: bool,
     /// Whether many live nodes' heartbeats are arriving late, which indicates congestion.
     pub(super) jam: bool,
-    /// Whether nodes may be declared dead: a full timeout has passed since monitoring started and since most nodes were last overdue.
+    /// Whether nodes may be declared dead: a full timeout has passed since monitoring started and since most nodes were
+    /// last overdue.
     pub(super) may_die: bool,
     /// The nodes that report on their peers, excluding the leader and dead nodes.
     pub(super) witnesses: Vec<PeerObserver<'a>>,
@@ -47,63 +49,63 @@ struct PeerReports {
 
 impl AssessmentPass<'_> {
     /// Computes a node's new liveness state.
-    pub(super) fn judge(&self, name: &str, known: &NodeEntry) -> Liveness {
-        match known.life {
-            Liveness::Alive if !self.is_silent(name, known) => Liveness::Alive,
+    pub(super) fn judge(&self, name: &str, entry: &NodeEntry) -> Liveness {
+        match entry.life {
+            Liveness::Alive if !self.is_silent(name, entry) => Liveness::Alive,
             Liveness::Alive if self.storm => Liveness::Doubted,
             Liveness::Alive if self.may_die => Liveness::Dead,
             Liveness::Alive => Liveness::Alive,
-            Liveness::Doubted if self.is_heard(name, known) => Liveness::Alive,
-            Liveness::Doubted if self.may_die && self.is_silent(name, known) => Liveness::Dead,
+            Liveness::Doubted if self.is_heard(name, entry) => Liveness::Alive,
+            Liveness::Doubted if self.may_die && self.is_silent(name, entry) => Liveness::Dead,
             Liveness::Doubted => Liveness::Doubted,
-            Liveness::Dead if self.is_heard(name, known) => Liveness::Returning,
+            Liveness::Dead if self.is_heard(name, entry) => Liveness::Returning,
             Liveness::Dead => Liveness::Dead,
-            Liveness::Returning if self.is_silent(name, known) => Liveness::Dead,
-            Liveness::Returning if self.has_passed_probation(name, known) => Liveness::Alive,
+            Liveness::Returning if self.is_silent(name, entry) => Liveness::Dead,
+            Liveness::Returning if self.has_passed_probation(name, entry) => Liveness::Alive,
             Liveness::Returning => Liveness::Returning,
         }
     }
 
-    fn has_passed_probation(&self, name: &str, known: &NodeEntry) -> bool {
-        let doublings = known.deaths.saturating_sub(1).min(16);
+    fn has_passed_probation(&self, name: &str, entry: &NodeEntry) -> bool {
+        let doublings = entry.deaths.saturating_sub(1).min(16);
         let probation = self.timings.probation.saturating_mul(1 << doublings);
-        self.now >= known.since.saturating_add(probation.min(self.timings.probation_max))
-            && self.is_heard(name, known)
+        self.now >= entry.since.saturating_add(probation.min(self.timings.probation_max))
+            && self.is_heard(name, entry)
     }
 
     /// Whether the leader, or a majority of the reporting peers, heard from the node recently.
-    fn is_heard(&self, name: &str, known: &NodeEntry) -> bool {
-        known.has_recent_heartbeat(&self.timings, self.now) || {
-            let peer_reports = self.testimony(name);
+    fn is_heard(&self, name: &str, entry: &NodeEntry) -> bool {
+        entry.has_recent_heartbeat(&self.timings, self.now) || {
+            let peer_reports = self.count_peer_reports(name);
             peer_reports.heard * 2 > peer_reports.reports
         }
     }
 
     /// Whether the node has timed out for both the leader and a majority of the reporting peers.
-    fn is_silent(&self, name: &str, known: &NodeEntry) -> bool {
-        let age = self.now.saturating_sub(known.heard);
+    fn is_silent(&self, name: &str, entry: &NodeEntry) -> bool {
+        let age = self.now.saturating_sub(entry.heard);
         let timeout = if self.jam { self.timings.jam } else { self.timings.silence };
         if age < timeout {
             return false;
         }
-        let peer_reports = self.testimony(name);
+        let peer_reports = self.count_peer_reports(name);
         if peer_reports.reports == 0 {
             return age >= self.timings.alone || peer_reports.witnesses == 0;
         }
         peer_reports.silent * 2 > peer_reports.reports
     }
 
-    fn testimony(&self, name: &str) -> PeerReports {
-        let mut testimony = PeerReports::default();
+    fn count_peer_reports(&self, name: &str) -> PeerReports {
+        let mut counts = PeerReports::default();
         for witness in self.witnesses.iter().filter(|witness| witness.name != name) {
             let Some(age) = witness.hears.get(name) else { continue };
-            testimony.witnesses += 1;
+            counts.witnesses += 1;
             if witness.reports {
-                testimony.reports += 1;
-                testimony.heard += usize::from(*age < self.timings.quiet);
-                testimony.silent += usize::from(*age >= self.timings.silence);
+                counts.reports += 1;
+                counts.heard += usize::from(*age < self.timings.quiet);
+                counts.silent += usize::from(*age >= self.timings.silence);
             }
         }
-        testimony
+        counts
     }
 }

@@ -41,22 +41,24 @@ pub(super) fn reconcile(
     now: Now,
 ) -> Option<Step> {
     let judgement = judgement?;
-    let mut all =
+    let mut conditions =
         node.status.as_ref().and_then(|status| status.conditions.clone()).unwrap_or_default();
     match judgement.life {
         Liveness::Dead | Liveness::Doubted if is(node, "Ready", "Unknown") => return None,
         Liveness::Dead | Liveness::Doubted => {
             if ready(node).is_none() {
-                all.push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
+                conditions
+                    .push(NodeCondition { type_: "Ready".to_owned(), ..NodeCondition::default() });
             }
-            all.iter_mut()
+            conditions
+                .iter_mut()
                 .filter(|condition| SELF_REPORTED.contains(&condition.type_.as_str()))
                 .for_each(|condition| set(condition, "Unknown", (REASON, MESSAGE), now));
         }
         Liveness::Alive | Liveness::Returning if !is(node, "Ready", "Unknown") => return None,
         // The node restores its other conditions itself.
         Liveness::Alive | Liveness::Returning => {
-            let ready = all.iter_mut().find(|condition| condition.type_ == "Ready")?;
+            let ready = conditions.iter_mut().find(|condition| condition.type_ == "Ready")?;
             if judgement.ready {
                 set(ready, "True", ("KubeletReady", "the node runs pods"), now);
             } else {
@@ -64,7 +66,7 @@ pub(super) fn reconcile(
             }
         }
     }
-    Some(super::patch(key, node, Some("status"), ("status", &json!({"conditions": all}))))
+    Some(super::patch(key, node, Some("status"), ("status", &json!({"conditions": conditions}))))
 }
 
 /// The step that sets a silent Machine's Ready condition to Unknown. The machine restores it on recovery.
@@ -79,8 +81,10 @@ pub(super) fn machine_unknown(
     }
     let key = ObjectKey::new(Machine::RESOURCE, "", name);
     let machine = cache.get::<Machine>(&key)?;
-    let mut all = machine.status.as_ref()?.conditions.clone();
-    let ready = all.iter_mut().find(|it| it.type_ == "Ready" && it.status != "Unknown")?;
+    let mut conditions = machine.status.as_ref()?.conditions.clone();
+    let ready = conditions
+        .iter_mut()
+        .find(|condition| condition.type_ == "Ready" && condition.status != "Unknown")?;
     *ready = Condition {
         status: "Unknown".to_owned(),
         reason: REASON.to_owned(),
@@ -88,10 +92,10 @@ pub(super) fn machine_unknown(
         last_transition_time: Time(now.wall),
         ..ready.clone()
     };
-    let of = json!({
+    let preconditions = json!({
         "uid": machine.metadata.uid, "resourceVersion": machine.metadata.resource_version,
     });
-    let patch = json!({"metadata": of, "status": {"conditions": all}});
+    let patch = json!({"metadata": preconditions, "status": {"conditions": conditions}});
     Some(Step::Patch { key, subresource: Some("status"), patch })
 }
 

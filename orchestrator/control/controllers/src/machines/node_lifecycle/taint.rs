@@ -1,4 +1,5 @@
-//! Taints derived from node state (Kubernetes' taint nodes by condition). Using taints lets pods opt out with tolerations.
+//! Taints derived from node state (Kubernetes' taint nodes by condition). Using taints lets pods opt out with
+//! tolerations.
 
 use podium_types::k8s::api::core::v1::{Node, Taint};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -44,8 +45,8 @@ pub fn all(node: &Node) -> impl Iterator<Item = &Taint> {
 
 fn is_managed(taint: &Taint) -> bool {
     let key = taint.key.as_str();
-    let known = key == UNREACHABLE || key == NOT_READY || key == UNSCHEDULABLE;
-    (known || PRESSURES.iter().any(|(_, pressure)| *pressure == key))
+    let is_state_taint = key == UNREACHABLE || key == NOT_READY || key == UNSCHEDULABLE;
+    (is_state_taint || PRESSURES.iter().any(|(_, pressure)| *pressure == key))
         && matches!(taint.effect.as_str(), NO_SCHEDULE | NO_EXECUTE)
 }
 
@@ -56,15 +57,17 @@ pub(super) fn reconcile(
     judgement: Option<&NodeAssessment>,
     now: Now,
 ) -> Option<Step> {
-    let wanted = wanted(node, judgement);
-    let is = |taint: &Taint, mark: &TaintKey| taint.key == mark.0 && taint.effect == mark.1;
-    let surplus = |taint: &Taint| is_managed(taint) && !wanted.iter().any(|mark| is(taint, mark));
-    let missing = |mark: &&TaintKey| !all(node).any(|taint| is(taint, mark));
-    let missing: Vec<&TaintKey> = wanted.iter().filter(missing).collect();
-    if missing.is_empty() && !all(node).any(surplus) {
+    let desired = list_desired(node, judgement);
+    let matches =
+        |taint: &Taint, (key, effect): &TaintKey| taint.key == *key && taint.effect == *effect;
+    let is_surplus =
+        |taint: &Taint| is_managed(taint) && !desired.iter().any(|entry| matches(taint, entry));
+    let missing = |entry: &&TaintKey| !all(node).any(|taint| matches(taint, entry));
+    let missing: Vec<&TaintKey> = desired.iter().filter(missing).collect();
+    if missing.is_empty() && !all(node).any(is_surplus) {
         return None;
     }
-    let mut taints: Vec<Taint> = all(node).filter(|taint| !surplus(taint)).cloned().collect();
+    let mut taints: Vec<Taint> = all(node).filter(|taint| !is_surplus(taint)).cloned().collect();
     taints.extend(missing.into_iter().map(|(key, effect)| Taint {
         key: (*key).to_owned(),
         effect: (*effect).to_owned(),
@@ -75,38 +78,42 @@ pub(super) fn reconcile(
     Some(super::patch(key, node, None, ("spec", &json!({"taints": taints}))))
 }
 
-fn wanted(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
-    let mut wanted = Vec::new();
+/// Lists the managed taints that a node should have, from its cordon, its health assessment and its conditions.
+fn list_desired(node: &Node, judgement: Option<&NodeAssessment>) -> Vec<TaintKey> {
+    let mut desired = Vec::new();
     let cordoned = node.spec.as_ref().and_then(|spec| spec.unschedulable) == Some(true);
     if cordoned {
-        wanted.push((UNSCHEDULABLE, NO_SCHEDULE));
+        desired.push((UNSCHEDULABLE, NO_SCHEDULE));
     }
     match judgement.map(|judgement| judgement.life) {
         Some(Liveness::Dead | Liveness::Returning) => {
-            wanted.extend([(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)]);
+            desired.extend([(UNREACHABLE, NO_SCHEDULE), (UNREACHABLE, NO_EXECUTE)]);
         }
-        Some(Liveness::Doubted) => wanted.push((UNREACHABLE, NO_SCHEDULE)),
+        Some(Liveness::Doubted) => desired.push((UNREACHABLE, NO_SCHEDULE)),
         Some(Liveness::Alive) | None => {
-            let long = judgement.is_some_and(|judgement| judgement.long_unready);
+            let is_long_unready = judgement.is_some_and(|judgement| judgement.long_unready);
             // Without a health assessment, keep the previous leader's.
             let unjudged = judgement.is_none() && condition::is(node, "Ready", "Unknown");
-            let stays = is_dead(node);
             match condition::ready(node).map(|ready| ready.status.as_str()) {
                 Some("True") => {}
                 Some("Unknown") if unjudged => {
-                    wanted.push((UNREACHABLE, NO_SCHEDULE));
-                    wanted.extend(stays.then_some((UNREACHABLE, NO_EXECUTE)));
+                    desired.push((UNREACHABLE, NO_SCHEDULE));
+                    if is_dead(node) {
+                        desired.push((UNREACHABLE, NO_EXECUTE));
+                    }
                 }
                 // Heartbeats have resumed, and the condition is about to be updated.
                 Some("Unknown") => {}
                 Some(_) | None => {
-                    wanted.push((NOT_READY, NO_SCHEDULE));
-                    wanted.extend(long.then_some((NOT_READY, NO_EXECUTE)));
+                    desired.push((NOT_READY, NO_SCHEDULE));
+                    if is_long_unready {
+                        desired.push((NOT_READY, NO_EXECUTE));
+                    }
                 }
             }
         }
     }
     let pressed = PRESSURES.iter().filter(|(kind, _)| condition::is(node, kind, "True"));
-    wanted.extend(pressed.map(|(_, key)| (*key, NO_SCHEDULE)));
-    wanted
+    desired.extend(pressed.map(|(_, key)| (*key, NO_SCHEDULE)));
+    desired
 }

@@ -1,5 +1,5 @@
-//! The properties of a machine, taken from its Machine and Node objects, that determine whether it should be a Raft voter (a control-plane
-//! member).
+//! The properties of a machine, taken from its Machine and Node objects, that determine whether it should be a Raft
+//! voter (a control-plane member).
 
 use std::sync::Arc;
 
@@ -24,7 +24,8 @@ pub struct VoterCandidate {
     pub name: String,
     /// The Machine's public identity key.
     pub key: String,
-    /// Whether the machine may be a voter, as set by an administrator or the join token. A machine behind NAT is always denied.
+    /// Whether the machine may be a voter, as set by an administrator or the join token. A machine behind NAT is always
+    /// denied.
     pub voting: Option<VoterEligibility>,
     /// The machine's zone; empty if unset.
     pub zone: String,
@@ -42,12 +43,12 @@ pub struct VoterCandidate {
 #[must_use]
 pub fn contenders(cache: &Cache) -> Vec<VoterCandidate> {
     let machines = cache.all::<Machine>().filter_map(|(key, machine)| {
-        let identity = machine.spec.identity_key.clone().filter(|it| !it.is_empty())?;
+        let identity = machine.spec.identity_key.clone().filter(|key| !key.is_empty())?;
         let nodes = cache.nodes();
         let id = nodes.id(&key.name);
         let node_info = id.map(|id| nodes.node_info(id));
         let node = node_info.and_then(|node_info| node_info.node.as_deref());
-        let lives =
+        let is_alive =
             cache.judgement(&key.name).is_none_or(|judgement| judgement.life == Liveness::Alive);
         Some(VoterCandidate {
             name: key.name.clone(),
@@ -59,7 +60,7 @@ pub fn contenders(cache: &Cache) -> Vec<VoterCandidate> {
                 voting => voting,
             },
             zone: id.and_then(|id| nodes.zone(id)).unwrap_or_default().to_owned(),
-            fit: lives && node.is_some_and(is_fit),
+            fit: is_alive && node.is_some_and(is_fit),
             cordoned: node.is_some_and(is_cordoned),
             failing: node.is_some_and(|node| condition::is(node, "DiskFailing", "True")),
             memory_bytes: node_info.map_or(0, memory_bytes),
@@ -71,22 +72,24 @@ pub fn contenders(cache: &Cache) -> Vec<VoterCandidate> {
 /// The steps that clear `status.voter` on dead Machines that have been replaced.
 #[must_use]
 pub fn corrections(cache: &Cache, members: &Members) -> Vec<Step> {
-    let votes = |key: &str| members.all.values().any(|it| it.votes && it.key == key);
-    let wrong = cache.all::<Machine>().filter(|(key, machine)| {
+    let votes = |key: &str| members.all.values().any(|member| member.votes && member.key == key);
+    let replaced = cache.all::<Machine>().filter(|(key, machine)| {
         let reports_voter =
             machine.status.as_ref().is_some_and(|status| status.voter == Some(true));
-        let silent = || cache.judgement(&key.name).is_some_and(|it| it.life == Liveness::Dead);
+        let is_dead = || {
+            cache.judgement(&key.name).is_some_and(|assessment| assessment.life == Liveness::Dead)
+        };
         reports_voter
-            && silent()
+            && is_dead()
             && !votes(machine.spec.identity_key.as_deref().unwrap_or_default())
     });
-    let correct = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
+    let clear_flag = |(key, machine): (&Arc<ObjectKey>, &Arc<Machine>)| {
         let Metadata { uid, resource_version, .. } = &machine.metadata;
-        let of = json!({"uid": uid, "resourceVersion": resource_version});
-        let patch = json!({"metadata": of, "status": {"voter": false}});
+        let preconditions = json!({"uid": uid, "resourceVersion": resource_version});
+        let patch = json!({"metadata": preconditions, "status": {"voter": false}});
         Step::Patch { key: (**key).clone(), subresource: Some("status"), patch }
     };
-    wrong.map(correct).collect()
+    replaced.map(clear_flag).collect()
 }
 
 /// Whether a node is healthy enough to vote. Taints are ignored, since dedicated control-plane nodes have them.

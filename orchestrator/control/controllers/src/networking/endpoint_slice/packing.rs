@@ -1,7 +1,7 @@
 //! Packing of endpoints into EndpointSlices with the fewest writes.
 //!
-//! An endpoint never moves between slices. New endpoints fill slices that must be written anyway, then others with capacity, then new
-//! slices. An empty slice is deleted unless it is the Service's only one.
+//! An endpoint never moves between slices. New endpoints fill slices that must be written anyway, then others with
+//! capacity, then new slices. An empty slice is deleted unless it is the Service's only one.
 
 use std::collections::{BTreeMap, HashMap, VecDeque};
 
@@ -32,30 +32,30 @@ struct Slice<'a> {
     changed: bool,
 }
 
-/// Returns the API calls that make the Service's EndpointSlices contain exactly the endpoints in `wanted`.
+/// Returns the API calls that make the Service's EndpointSlices contain exactly the endpoints in `desired`.
 pub(super) fn pack<'a>(
     cache: &'a Cache,
     service: &Object,
     typed: &Service,
-    wanted: impl Iterator<Item = (SliceShape, Vec<Backend<'a>>)>,
+    desired: impl Iterator<Item = (SliceShape, Vec<Backend<'a>>)>,
 ) -> Vec<Step> {
     let labels = labels(typed);
-    let mut ours = ours(cache, service, &labels);
-    let mut fresh = SliceFactory { cache, service, labels, made: 0 };
+    let mut managed = list_managed(cache, service, &labels);
+    let mut factory = SliceFactory { cache, service, labels, made: 0 };
     let mut steps = Vec::new();
-    for (shape, backends) in wanted {
-        let slices = ours.remove(&shape_key(&shape)).unwrap_or_default();
-        fill(slices, &shape, backends, &mut fresh, &mut steps);
+    for (shape, backends) in desired {
+        let slices = managed.remove(&shape_key(&shape)).unwrap_or_default();
+        fill(slices, &shape, backends, &mut factory, &mut steps);
     }
-    for slice in ours.into_values().flatten() {
+    for slice in managed.into_values().flatten() {
         steps.push(delete(slice.object));
     }
     steps.extend(abandoned(cache, service).map(delete));
     steps
 }
 
-/// Slices orphaned by a deleted Service of the same name. They are unmaintained, but their label still routes this Service's clients to
-/// possibly stale addresses.
+/// Slices orphaned by a deleted Service of the same name. They are unmaintained, but their label still routes this
+/// Service's clients to possibly stale addresses.
 fn abandoned<'a>(cache: &'a Cache, service: &'a Object) -> impl Iterator<Item = &'a Object> {
     cache.slices_of(&service.key.namespace, &service.key.name).filter(|object| {
         let managed =
@@ -67,17 +67,17 @@ fn abandoned<'a>(cache: &'a Cache, service: &'a Object) -> impl Iterator<Item = 
 /// Whether a slice is managed by `controller`, owned by `owner` (by UID) and not terminating.
 pub(crate) fn is_managed_for(slice: &Object, owner: &Object, controller: &str) -> bool {
     let managed = slice.metadata.labels.get(MANAGED_BY).is_some_and(|by| by == controller);
-    let owned = slice.metadata.owners.iter().any(|it| it.uid == owner.metadata.uid);
+    let owned = slice.metadata.owners.iter().any(|reference| reference.uid == owner.metadata.uid);
     managed && owned && !slice.terminating()
 }
 
 /// The Service's slices that this controller manages, by address family and ports.
-fn ours<'a>(
+fn list_managed<'a>(
     cache: &'a Cache,
     service: &Object,
     labels: &Labels,
 ) -> BTreeMap<ShapeKey, Vec<Slice<'a>>> {
-    let mut ours: BTreeMap<_, Vec<Slice<'_>>> = BTreeMap::new();
+    let mut managed: BTreeMap<_, Vec<Slice<'_>>> = BTreeMap::new();
     for object in cache.slices_of(&service.key.namespace, &service.key.name) {
         let Some(before) = EndpointSlice::of(&object.view) else { continue };
         let present = &*object.metadata.labels;
@@ -87,9 +87,9 @@ fn ours<'a>(
         let shape = (before.address_type.clone(), before.ports.clone().unwrap_or_default());
         let changed = present != labels;
         let slice = Slice { object, before, backends: Vec::new(), changed };
-        ours.entry(shape_key(&shape)).or_default().push(slice);
+        managed.entry(shape_key(&shape)).or_default().push(slice);
     }
-    ours
+    managed
 }
 
 /// Distributes backends with the same address family and ports into their slices.
@@ -97,43 +97,45 @@ fn fill<'a>(
     mut slices: Vec<Slice<'a>>,
     shape: &SliceShape,
     backends: Vec<Backend<'a>>,
-    fresh: &mut SliceFactory<'_>,
+    factory: &mut SliceFactory<'_>,
     steps: &mut Vec<Step>,
 ) {
     // A hash map, because there may be thousands. The remainder is sorted before use, for determinism.
-    let mut left: HashMap<&str, Backend<'_>> =
+    let mut unplaced: HashMap<&str, Backend<'_>> =
         backends.into_iter().map(|backend| (backend.uid(), backend)).collect();
     for slice in &mut slices {
         for endpoint in slice.before.endpoints.iter().flatten() {
-            let backend = left.remove(target(endpoint));
+            let backend = unplaced.remove(target(endpoint));
             slice.changed |= backend.is_none_or(|backend| !backend.matches_endpoint(endpoint));
             slice.backends.extend(backend);
         }
     }
-    let mut left: Vec<Backend<'_>> = left.into_values().collect();
-    left.sort_unstable_by_key(Backend::uid);
-    let mut left = VecDeque::from(left);
+    let mut unplaced: Vec<Backend<'_>> = unplaced.into_values().collect();
+    unplaced.sort_unstable_by_key(Backend::uid);
+    let mut unplaced = VecDeque::from(unplaced);
     slices.sort_by_key(|slice| !slice.changed);
     for slice in &mut slices {
-        let room = MOST.saturating_sub(slice.backends.len()).min(left.len());
-        slice.changed |= room > 0;
-        slice.backends.extend(left.drain(..room));
+        let added = MOST.saturating_sub(slice.backends.len()).min(unplaced.len());
+        slice.changed |= added > 0;
+        slice.backends.extend(unplaced.drain(..added));
     }
-    let none = slices.iter().all(|slice| slice.backends.is_empty()) && left.is_empty();
+    // A Service without endpoints keeps one empty slice.
+    let has_no_endpoints =
+        slices.iter().all(|slice| slice.backends.is_empty()) && unplaced.is_empty();
     for (index, slice) in slices.iter().enumerate() {
-        if slice.backends.is_empty() && !(none && index == 0) {
+        if slice.backends.is_empty() && !(has_no_endpoints && index == 0) {
             steps.push(delete(slice.object));
         } else if slice.changed {
-            steps.extend(rewrite(slice, &fresh.labels));
+            steps.extend(rewrite(slice, &factory.labels));
         }
     }
-    if slices.is_empty() && left.is_empty() {
-        steps.extend(fresh.slice(shape, Vec::new()));
+    if slices.is_empty() && unplaced.is_empty() {
+        steps.extend(factory.slice(shape, Vec::new()));
     }
-    while !left.is_empty() {
-        let some = left.drain(..MOST.min(left.len()));
-        let some = some.map(|backend| backend.endpoint()).collect();
-        steps.extend(fresh.slice(shape, some));
+    while !unplaced.is_empty() {
+        let batch = unplaced.drain(..MOST.min(unplaced.len()));
+        let batch = batch.map(|backend| backend.endpoint()).collect();
+        steps.extend(factory.slice(shape, batch));
     }
 }
 
@@ -166,8 +168,8 @@ fn labels(service: &Service) -> Labels {
     labels.remove(HEADLESS);
     labels.insert(SERVICE_NAME.to_owned(), service.metadata.name.clone().unwrap_or_default());
     labels.insert(MANAGED_BY.to_owned(), CONTROLLER_NAME.to_owned());
-    let own = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref());
-    if own == Some("None") {
+    let cluster_ip = service.spec.as_ref().and_then(|spec| spec.cluster_ip.as_deref());
+    if cluster_ip == Some("None") {
         labels.insert(HEADLESS.to_owned(), String::new());
     }
     labels
@@ -214,10 +216,11 @@ impl SliceFactory<'_> {
     }
 }
 
-/// Generates an unused EndpointSlice name for a Service or its Endpoints. The name derives from the existing slices and from `made`, the
-/// number of names generated so far.
+/// Generates an unused EndpointSlice name for a Service or its Endpoints. The name derives from the existing slices and
+/// from `made`, the number of names generated so far.
 pub(crate) fn new_name(cache: &Cache, owner: &Object, made: &mut usize) -> String {
-    let (namespace, base) = (&owner.key.namespace, &owner.key.name);
+    let namespace = &owner.key.namespace;
+    let base = &owner.key.name;
     let present = cache.slices_of(namespace, base);
     let present: Vec<String> =
         present.map(|slice| format!("{}@{}", slice.key.name, slice.revision)).collect();

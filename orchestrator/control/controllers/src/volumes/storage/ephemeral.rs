@@ -1,5 +1,5 @@
-//! Generic ephemeral volume controller: creates a PVC for each `ephemeral` volume of a pod. The pod owns the PVCs, so they are
-//! garbage-collected with it.
+//! Generic ephemeral volume controller: creates a PVC for each `ephemeral` volume of a pod. The pod owns the PVCs, so
+//! they are garbage-collected with it.
 
 use podium_types::{EventRecord, Now, ObjectKey, Severity, Step};
 use serde_json::{Value, json};
@@ -36,9 +36,9 @@ impl Controller for EphemeralClaims {
 
     fn plan(&self, cache: &Cache, key: &ObjectKey, _: Now) -> Plan {
         let Some((object, pod)) = cache.get_with_object::<Pod>(key) else { return Plan::nothing() };
-        let create = |wanted: &ClaimUse| {
-            let template = serde_json::from_str(&wanted.made.as_ref()?.template).ok()?;
-            let mut claim = claim_from(&template, &key.namespace, &wanted.name);
+        let create = |claim_use: &ClaimUse| {
+            let template = serde_json::from_str(&claim_use.made.as_ref()?.template).ok()?;
+            let mut claim = claim_from(&template, &key.namespace, &claim_use.name);
             claim["metadata"]["ownerReferences"] = json!([reference_to(object)]);
             Some(Step::Create { resource: Claim::RESOURCE, object: claim })
         };
@@ -58,16 +58,19 @@ impl Controller for EphemeralClaims {
 }
 
 fn missing<'a>(cache: &'a Cache, pod: &'a Pod) -> impl Iterator<Item = &'a ClaimUse> {
-    let made = pod.spec.claims.iter().filter(move |it| it.made.is_some() && pod.active());
-    made.filter(move |it| cache.named::<Claim>(&pod.key.namespace, &it.name).is_none())
+    let made =
+        pod.spec.claims.iter().filter(move |claim_use| claim_use.made.is_some() && pod.active());
+    made.filter(move |claim_use| {
+        cache.named::<Claim>(&pod.key.namespace, &claim_use.name).is_none()
+    })
 }
 
 /// Builds a PVC from a template.
 pub(crate) fn claim_from(template: &Value, namespace: &str, name: &str) -> Value {
     let mut metadata = json!({"name": name, "namespace": namespace});
     for field in ["labels", "annotations"] {
-        if let Some(marks) = template["metadata"].get(field) {
-            metadata[field] = marks.clone();
+        if let Some(entries) = template["metadata"].get(field) {
+            metadata[field] = entries.clone();
         }
     }
     json!({"apiVersion": "v1", "kind": Claim::KIND, "metadata": metadata, "spec": template["spec"]})

@@ -1,4 +1,5 @@
-//! Secondary index keys for storage objects. The cache indexes each object under all its keys, so no reconcile scans all PVCs, PVs or pods.
+//! Secondary index keys for storage objects. The cache indexes each object under all its keys, so no reconcile scans
+//! all PVCs, PVs or pods.
 
 use podium_types::ObjectKey;
 use podium_types::kinds::podium::replicated_volume::SOURCE_PREFIX;
@@ -22,7 +23,8 @@ pub(crate) enum IndexKey {
     ReservedFor(ObjectKey),
     /// PVs of a StorageClass that have no `claimRef`.
     Free(String),
-    /// PVs with this unique volume name, as used in a Node's `volumesAttached`. Several PVs may refer to the same storage.
+    /// PVs with this unique volume name, as used in a Node's `volumesAttached`. Several PVs may refer to the same
+    /// storage.
     Called(String),
     /// PVCs and PVs of a VolumeAttributesClass.
     AttributesClass(String),
@@ -36,7 +38,8 @@ pub(crate) enum IndexKey {
     CapacityFor(String),
     /// ReplicatedVolumes with a replica on a node.
     Keeps(String),
-    /// The backing objects of built-in volumes (Allotments and ReplicatedVolumes) that are cloned from this volume handle.
+    /// The backing objects of built-in volumes (Allotments and ReplicatedVolumes) that are cloned from this volume
+    /// handle.
     CopyOf(String),
     /// Allotments in the trash on a node.
     TrashOn(String),
@@ -47,31 +50,43 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
     match &object.view {
         TypedView::Pod(pod) => {
             let claims = pod.spec.claims.iter();
-            let claims = claims.map(|it| claim_key(&pod.key.namespace, &it.name));
+            let claims = claims.map(|claim| claim_key(&pod.key.namespace, &claim.name));
             claims.chain(resource_claim::references(pod)).map(IndexKey::Uses).collect()
         }
         TypedView::Claim(claim) => {
-            let unbound = || IndexKey::Unbound(claim.shape.class.clone());
-            let own = claim.volume.clone().map_or_else(unbound, IndexKey::Names);
-            let selected = claim.provisioning.node.clone().filter(|_| claim.volume.is_none());
-            let tuned = claim.attributes_classes.iter().cloned().map(IndexKey::AttributesClass);
-            tuned.chain([own]).chain(selected.map(IndexKey::Selected)).collect()
+            let mut keys: Vec<_> =
+                claim.attributes_classes.iter().cloned().map(IndexKey::AttributesClass).collect();
+            match &claim.volume {
+                Some(volume) => keys.push(IndexKey::Names(volume.clone())),
+                None => {
+                    keys.push(IndexKey::Unbound(claim.shape.class.clone()));
+                    keys.extend(claim.provisioning.node.clone().map(IndexKey::Selected));
+                }
+            }
+            keys
         }
         TypedView::Volume(volume) => {
             let free = || IndexKey::Free(volume.shape.class.clone());
-            let own = volume
+            let binding = volume
                 .claim_ref
                 .clone()
                 .map_or_else(free, |(claim, _)| IndexKey::ReservedFor(claim));
-            let (called, tuned) =
-                (volume.unique_name.clone(), volume.shape.attributes_class.clone());
-            [Some(own), called.map(IndexKey::Called), tuned.map(IndexKey::AttributesClass)]
-                .into_iter()
-                .flatten()
-                .collect()
+            let unique_name = volume.unique_name.clone();
+            let attributes_class = volume.shape.attributes_class.clone();
+            [
+                Some(binding),
+                unique_name.map(IndexKey::Called),
+                attributes_class.map(IndexKey::AttributesClass),
+            ]
+            .into_iter()
+            .flatten()
+            .collect()
         }
-        TypedView::Attachment(it) => {
-            vec![IndexKey::Attaches(it.volume.clone()), IndexKey::AttachesTo(it.node.clone())]
+        TypedView::Attachment(attachment) => {
+            vec![
+                IndexKey::Attaches(attachment.volume.clone()),
+                IndexKey::AttachesTo(attachment.node.clone()),
+            ]
         }
         TypedView::Node(node) => {
             listed(node).map(|name| IndexKey::Lists(name.to_owned())).collect()
@@ -83,9 +98,10 @@ pub(crate) fn links(object: &Object) -> Vec<IndexKey> {
             let trash = is_in_trash.then(|| IndexKey::TrashOn(allotment.spec.node_name.clone()));
             copy_of(&allotment.spec.source).into_iter().chain(trash).collect()
         }
-        TypedView::ReplicatedVolume(it) => {
-            let keepers = it.spec.copies.iter().map(|copy| IndexKey::Keeps(copy.node_name.clone()));
-            keepers.chain(copy_of(&it.spec.source)).collect()
+        TypedView::ReplicatedVolume(volume) => {
+            let replica_nodes =
+                volume.spec.copies.iter().map(|copy| IndexKey::Keeps(copy.node_name.clone()));
+            replica_nodes.chain(copy_of(&volume.spec.source)).collect()
         }
         _ => Vec::new(),
     }

@@ -1,4 +1,5 @@
-//! HPA scale target: a built-in workload from the controller cache, or a custom resource read through its `scale` subresource.
+//! HPA scale target: a built-in workload from the controller cache, or a custom resource read through its `scale`
+//! subresource.
 
 use podium_types::k8s::api::autoscaling::v2::{
     CrossVersionObjectReference, HorizontalPodAutoscaler,
@@ -26,9 +27,9 @@ impl<'a> Workload<'a> {
         autoscaler: &HorizontalPodAutoscaler,
         scale: Option<&'a Scale>,
     ) -> Option<Self> {
-        if let Some(found) = scale {
-            let object = cache.object(&found.key).filter(|it| it.uid() == found.uid)?;
-            return Some(Self { object, replicas: found.replicas, scale });
+        if let Some(fetched) = scale {
+            let object = cache.object(&fetched.key).filter(|object| object.uid() == fetched.uid)?;
+            return Some(Self { object, replicas: fetched.replicas, scale });
         }
         let ObjectRef { group, kind, name } = named(&autoscaler.spec.scale_target_ref);
         let resource = kinds::of_kind(&group, "v1", &kind)?.stored_as().clone();
@@ -61,8 +62,8 @@ impl<'a> Workload<'a> {
     where
         'a: 'w,
     {
-        let (selector, object) =
-            (self.selector().unwrap_or_else(LabelSelector::nothing), self.object);
+        let selector = self.selector().unwrap_or_else(LabelSelector::nothing);
+        let object = self.object;
         let tallies = cache.tallies(&object.key.namespace).filter(move |(pod_class, _)| {
             selector.matches_labels(|key| pod_class.labels.get(key).map(String::as_str))
         });
@@ -77,7 +78,8 @@ pub(super) fn custom(autoscaler: &HorizontalPodAutoscaler) -> Option<ObjectRef> 
 }
 
 pub(super) fn named(reference: &CrossVersionObjectReference) -> ObjectRef {
-    let parts = reference.api_version.as_deref().and_then(|it| it.split_once('/'));
+    let parts =
+        reference.api_version.as_deref().and_then(|api_version| api_version.split_once('/'));
     let group = parts.map_or("", |(group, _)| group).to_owned();
     ObjectRef { group, kind: reference.kind.clone(), name: reference.name.clone() }
 }

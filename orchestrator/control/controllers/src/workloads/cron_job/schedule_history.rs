@@ -1,9 +1,9 @@
-//! Records which of a CronJob's scheduled times have already run. Every time up to `status.lastScheduleTime` counts as run, except for time
-//! ranges (gaps) that are listed in an annotation.
+//! Records which of a CronJob's scheduled times have already run. Every time up to `status.lastScheduleTime` counts as
+//! run, except for time ranges (gaps) that are listed in an annotation.
 //!
-//! Gaps handle clock errors. If the clock briefly jumps a year ahead, `lastScheduleTime` ends up in the future. The skipped year is
-//! recorded as a gap, so the CronJob resumes once the clock is corrected. If a gap is dropped from the annotation, its times count as run,
-//! so no time runs twice.
+//! Gaps handle clock errors. If the clock briefly jumps a year ahead, `lastScheduleTime` ends up in the future. The
+//! skipped year is recorded as a gap, so the CronJob resumes once the clock is corrected. If a gap is dropped from the
+//! annotation, its times count as run, so no time runs twice.
 
 use jiff::Timestamp;
 use podium_types::Step;
@@ -36,18 +36,24 @@ pub(super) struct ScheduleHistory {
 
 impl ScheduleHistory {
     pub(super) fn of(cron: &CronJob) -> Self {
-        let note = |key| cron.metadata.annotations.as_ref()?.get(key);
-        let gaps = note(GAPS).into_iter().flat_map(|text| text.split(',')).filter_map(|gap| {
-            let (from, to) = gap.split_once('/')?;
-            parse_time(from).zip(parse_time(to))
-        });
+        let annotation = |key| cron.metadata.annotations.as_ref()?.get(key);
+        let gaps =
+            annotation(GAPS).into_iter().flat_map(|text| text.split(',')).filter_map(|gap| {
+                let (from, to) = gap.split_once('/')?;
+                parse_time(from).zip(parse_time(to))
+            });
         let last = cron.status.as_ref().and_then(|status| status.last_schedule_time.as_ref());
         Self {
-            created: cron.metadata.creation_timestamp.as_ref().map(|it| it.0).unwrap_or_default(),
+            created: cron
+                .metadata
+                .creation_timestamp
+                .as_ref()
+                .map(|time| time.0)
+                .unwrap_or_default(),
             last: last.map(|time| time.0),
             gaps: gaps.take(MAX_GAPS).collect(),
-            since: note(SINCE).and_then(|text| parse_time(text)),
-            missed: note(MISSED).and_then(|text| parse_time(text)),
+            since: annotation(SINCE).and_then(|text| parse_time(text)),
+            missed: annotation(MISSED).and_then(|text| parse_time(text)),
         }
     }
 
@@ -58,26 +64,29 @@ impl ScheduleHistory {
     /// The scheduled time to run now, if any. A time in a recorded gap is run only while the clock is inside that gap.
     pub(super) fn due(&self, schedule: &Schedule, now: Timestamp) -> Option<Timestamp> {
         let time = schedule.latest(now)?;
-        let is_behind = self.gap_around(time).is_some_and(|place| self.gaps[place].1 <= now);
+        let is_behind = self.gap_around(time).is_some_and(|index| self.gaps[index].1 <= now);
         (!self.has_run(time) && !is_behind).then_some(time)
     }
 
+    /// Marks a scheduled time as run. This splits the gap around it, or opens one after the previous run. Gaps that
+    /// contain no scheduled time are dropped.
     pub(super) fn record_run(&mut self, time: Timestamp, schedule: &Schedule) {
         let last = self.last.unwrap_or(self.created);
-        let mut left = Vec::new();
-        while let Some(place) = self.gap_around(time) {
-            let (from, to) = self.gaps.remove(place);
-            left = vec![(from, time), (time, to)];
+        let mut new_gaps = Vec::new();
+        while let Some(index) = self.gap_around(time) {
+            let (from, to) = self.gaps.remove(index);
+            new_gaps = vec![(from, time), (time, to)];
         }
         if time > last {
-            left = vec![(last, time)];
+            new_gaps = vec![(last, time)];
             self.last = Some(time);
         }
-        left.retain(|(from, to)| schedule.next(*from).is_some_and(|next| next < *to));
-        self.open(left);
+        new_gaps.retain(|(from, to)| schedule.next(*from).is_some_and(|next| next < *to));
+        self.open(new_gaps);
     }
 
-    /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait until that time.
+    /// Extends the history backwards, so that a CronJob with a creation time in the future does not wait until that
+    /// time.
     pub(super) fn reach_back(&mut self, schedule: &Schedule, now: Timestamp) {
         let since = self.since.unwrap_or(self.created);
         let Some(first) = schedule.next(now).filter(|first| *first <= since) else { return };
@@ -109,8 +118,13 @@ impl ScheduleHistory {
         }
         let gaps = self.gaps.iter().map(|(from, to)| [*from, *to].map(print_time).join("/"));
         let gaps = Some(gaps.collect::<Vec<_>>().join(",")).filter(|text| !text.is_empty());
-        let notes = json!({GAPS: gaps, SINCE: self.since.map(print_time), MISSED: self.missed.map(print_time)});
-        Some(status::write_with_annotations(object, &json!(before), json!(after), Some(notes)))
+        let annotations = json!({GAPS: gaps, SINCE: self.since.map(print_time), MISSED: self.missed.map(print_time)});
+        Some(status::write_with_annotations(
+            object,
+            &json!(before),
+            json!(after),
+            Some(annotations),
+        ))
     }
 
     fn gap_around(&self, time: Timestamp) -> Option<usize> {

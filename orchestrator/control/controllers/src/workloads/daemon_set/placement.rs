@@ -29,26 +29,29 @@ pub(super) struct Placement<'a> {
     pub(super) template: Value,
     spec: Spec,
     /// The template's `nodeName`, which restricts the DaemonSet to one node.
-    only: Option<&'a String>,
+    node_name: Option<&'a String>,
 }
 
 impl<'a> Placement<'a> {
+    /// Builds the placement of a DaemonSet. `None` if its template has no valid pod spec.
     pub(super) fn of(set: &'a DaemonSet) -> Option<Self> {
         let mut template = json!(set.spec.template);
         // A daemon pod stays on its node whatever the node's condition.
-        let staying = [taint::NOT_READY, taint::UNREACHABLE].map(|key| (key, NO_EXECUTE));
-        let coming = taint::PRESSURES
+        let no_execute = [taint::NOT_READY, taint::UNREACHABLE].map(|key| (key, NO_EXECUTE));
+        let no_schedule = taint::PRESSURES
             .map(|(_, key)| key)
             .into_iter()
             .chain([taint::UNSCHEDULABLE, STARTING]);
-        let default_tolerations = staying.into_iter().chain(coming.map(|key| (key, NO_SCHEDULE)));
+        let default_tolerations =
+            no_execute.into_iter().chain(no_schedule.map(|key| (key, NO_SCHEDULE)));
         let default_tolerations = default_tolerations
             .map(|(key, effect)| json!({"key": key, "operator": "Exists", "effect": effect}));
-        let own = list_at(&template, &["spec", "tolerations"]).iter().cloned();
-        template["spec"]["tolerations"] = own.chain(default_tolerations).collect();
+        let tolerations = list_at(&template, &["spec", "tolerations"]).iter().cloned();
+        template["spec"]["tolerations"] = tolerations.chain(default_tolerations).collect();
         map_of(&mut template["spec"]).remove("nodeName");
-        let only = set.spec.template.spec.as_ref()?.node_name.as_ref().filter(|it| !it.is_empty());
-        Some(Self { spec: Spec::of_template(&template)?, template, only })
+        let node_name =
+            set.spec.template.spec.as_ref()?.node_name.as_ref().filter(|name| !name.is_empty());
+        Some(Self { spec: Spec::of_template(&template)?, template, node_name })
     }
 
     pub(super) fn on(&self, node: &Node) -> NodeEligibility {
@@ -56,7 +59,7 @@ impl<'a> Placement<'a> {
             let mut taints = taint::all(node).filter(|taint| taint.effect == effect);
             taints.all(|taint| tolerated(&self.spec.tolerations, taint))
         };
-        let is_meant = self.only.is_none() || self.only == node.metadata.name.as_ref();
+        let is_meant = self.node_name.is_none() || self.node_name == node.metadata.name.as_ref();
         match (
             is_meant && node_affinity::wants(&self.spec, node) && tolerates(NO_EXECUTE),
             tolerates(NO_SCHEDULE),
@@ -83,8 +86,10 @@ pub(super) fn node_of(pod: &Pod) -> Option<&str> {
     if pod.bound() {
         return Some(&pod.node);
     }
-    let affinity = pod.spec.affinity.node_affinity.as_ref();
-    let affinity = affinity.filter(|_| !planted_bugs::active(Bug::OverlookWaitingDaemon))?;
+    if planted_bugs::active(Bug::OverlookWaitingDaemon) {
+        return None;
+    }
+    let affinity = pod.spec.affinity.node_affinity.as_ref()?;
     let required = affinity.required_during_scheduling_ignored_during_execution.as_ref()?;
     let name = required.node_selector_terms.first()?.match_fields.as_ref()?.first()?;
     name.values.as_ref()?.first().map(String::as_str)

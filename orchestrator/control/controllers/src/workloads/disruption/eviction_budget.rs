@@ -1,5 +1,5 @@
-//! Predicts whether PodDisruptionBudgets allow a batch of evictions that a controller is planning. It follows the same rules as the
-//! Eviction API, which makes the final decision.
+//! Predicts whether PodDisruptionBudgets allow a batch of evictions that a controller is planning. It follows the same
+//! rules as the Eviction API, which makes the final decision.
 
 use std::collections::BTreeMap;
 
@@ -33,9 +33,11 @@ impl<'a> EvictionBudget<'a> {
             Budget::Some { key, allowed: ..=0 } => Err(EvictionBlocker::By(key)),
             Budget::Some { key, allowed } => {
                 let taken = self.0.entry(key).or_default();
-                (*taken < allowed)
-                    .then(|| *taken = taken.saturating_add(1))
-                    .ok_or(EvictionBlocker::Later)
+                if *taken >= allowed {
+                    return Err(EvictionBlocker::Later);
+                }
+                *taken = taken.saturating_add(1);
+                Ok(())
             }
         }
     }
@@ -48,6 +50,8 @@ enum Budget<'a> {
     Several,
 }
 
+/// Finds the budget that a pod's eviction would be charged to. An unready pod is free if the budget's policy allows it,
+/// and a budget with an outdated status allows nothing.
 fn budget<'a>(cache: &'a Cache, pod: &Pod) -> Budget<'a> {
     // Evicting a pod that is not running causes no disruption.
     if pod.phase != Phase::Running {
@@ -58,21 +62,23 @@ fn budget<'a>(cache: &'a Cache, pod: &Pod) -> Budget<'a> {
         let selector = budget.spec.as_ref().and_then(|spec| spec.selector.as_ref());
         selector.is_some_and(|selector| selector::selects(selector, Some(labels)))
     };
-    let all = cache.selecting::<PodDisruptionBudget>(&pod.key.namespace, labels);
-    let mut all = all.filter(|(_, budget)| selects(budget));
-    let Some((key, budget)) = all.next() else { return Budget::None };
-    if all.next().is_some() {
+    let budgets = cache.selecting::<PodDisruptionBudget>(&pod.key.namespace, labels);
+    let mut budgets = budgets.filter(|(_, budget)| selects(budget));
+    let Some((key, budget)) = budgets.next() else { return Budget::None };
+    if budgets.next().is_some() {
         return Budget::Several;
     }
     let status = budget.status.clone().unwrap_or_default();
-    let (healthy, desired) = (status.current_healthy, status.desired_healthy);
+    let healthy = status.current_healthy;
+    let desired = status.desired_healthy;
     let policy =
         budget.spec.as_ref().and_then(|spec| spec.unhealthy_pod_eviction_policy.as_deref());
-    let enough = healthy >= desired && desired.unwrap_or_default() > 0;
-    if !pod.ready() && (policy == Some("AlwaysAllow") || enough) {
+    let is_healthy_enough = healthy >= desired && desired.unwrap_or_default() > 0;
+    if !pod.ready() && (policy == Some("AlwaysAllow") || is_healthy_enough) {
         return Budget::None;
     }
-    let is_counted = status.observed_generation >= budget.metadata.generation;
-    let allowed = status.disruptions_allowed.filter(|_| is_counted).unwrap_or_default();
+    let is_status_current = status.observed_generation >= budget.metadata.generation;
+    let allowed =
+        if is_status_current { status.disruptions_allowed.unwrap_or_default() } else { 0 };
     Budget::Some { key, allowed }
 }
