@@ -405,7 +405,7 @@ impl Cache {
         // An opaque object is not indexed, so it could be missing from the result.
         self.require_cached(|key| key.resource == T::RESOURCE && key.resource != Pod::RESOURCE);
         let objects = self.keyed(self.index.linked.get(link));
-        objects.filter_map(|object| T::of(&object.view)).map(|it| &**it)
+        objects.filter_map(|object| T::of(&object.view)).map(|view| &**view)
     }
 
     /// The failure detector's current assessment of a node's health, or `None` if health monitoring is disabled.

@@ -183,7 +183,8 @@ impl Nodes {
             [HOSTNAME, ZONE].into_iter().zip(self.places.iter_mut().zip(&mut node_info.places))
         {
             // Release the old value last, so that an unchanged value keeps its number.
-            let after = node.and_then(|node| label(node, name, key)).map(|it| domains.enter(it));
+            let after =
+                node.and_then(|node| label(node, name, key)).map(|value| domains.enter(value));
             if let Some(before) = node_info.node.as_ref().and_then(|node| label(node, name, key)) {
                 domains.leave(before);
             }
@@ -229,7 +230,9 @@ impl Nodes {
         let Some(id) = self.id(&pod.node) else { return };
         let node_info = &mut self.entries[id.index()];
         node_info.pods.remove(&pod.key);
-        if let Some(held) = self.held.get_mut(&pod.pod_class.namespace).filter(|_| pod.active()) {
+        if pod.active()
+            && let Some(held) = self.held.get_mut(&pod.pod_class.namespace)
+        {
             held.release(&pod.spec.needs);
             if held.pods == 0 {
                 self.held.remove(&pod.pod_class.namespace);

@@ -101,7 +101,8 @@ fn waits(pod: &Pod) -> bool {
 
 /// A pod's scheduler name and queue: active (0), gated (1) or unschedulable (2).
 fn queue(pod: &Pod) -> (String, usize) {
-    let fits_nowhere = pod.refusal.as_ref().is_some_and(|it| it.reason == "Unschedulable");
+    let fits_nowhere =
+        pod.refusal.as_ref().is_some_and(|refusal| refusal.reason == "Unschedulable");
     (pod.spec.scheduler.clone(), if pod.spec.gated { 1 } else { 2 * usize::from(fits_nowhere) })
 }
 

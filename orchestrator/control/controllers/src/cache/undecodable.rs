@@ -82,7 +82,8 @@ impl Cache {
     pub(crate) fn require_dependents(&self, owner: &ObjectKey) {
         let owner_of = |key: &ObjectKey| self.by_uid(&self.object(key)?.metadata.controller()?.uid);
         self.require_cached(|key| {
-            owner_of(key).is_some_and(|it| *it.key == *owner && !it.terminating())
+            owner_of(key)
+                .is_some_and(|controller| *controller.key == *owner && !controller.terminating())
         });
     }
 

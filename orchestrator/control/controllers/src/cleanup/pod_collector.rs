@@ -40,7 +40,7 @@ impl Controller for PodCollector {
 
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey> {
         if change.key.resource == Node::RESOURCE
-            && is_out_of_service(change.after::<Node>().map(|it| &**it))
+            && is_out_of_service(change.after::<Node>().map(|node| &**node))
         {
             return cache.pods_on(&change.key.name).map(|pod| (*pod.key).clone()).collect();
         }

@@ -282,8 +282,8 @@ mod tests {
     fn truncation_keeps_ready_addresses() {
         let some = |count: usize| Some(vec![EndpointAddress::default(); count]);
         let subset = |ready, not_ready| EndpointSubset {
-            addresses: some(ready).filter(|it| !it.is_empty()),
-            not_ready_addresses: some(not_ready).filter(|it| !it.is_empty()),
+            addresses: some(ready).filter(|addresses| !addresses.is_empty()),
+            not_ready_addresses: some(not_ready).filter(|addresses| !addresses.is_empty()),
             ports: None,
         };
         let mut few = vec![subset(600, 400)];

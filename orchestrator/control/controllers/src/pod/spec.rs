@@ -84,8 +84,9 @@ impl Spec {
     /// The required pod anti-affinity terms.
     pub(crate) fn required_anti_affinity(&self) -> &[PodAffinityTerm] {
         let against = self.affinity.pod_anti_affinity.as_ref();
-        let terms =
-            against.and_then(|it| it.required_during_scheduling_ignored_during_execution.as_ref());
+        let terms = against.and_then(|anti_affinity| {
+            anti_affinity.required_during_scheduling_ignored_during_execution.as_ref()
+        });
         terms.map_or(&[], Vec::as_slice)
     }
 }

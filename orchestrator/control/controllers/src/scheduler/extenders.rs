@@ -158,8 +158,10 @@ impl ExtenderPods {
 
     /// Records a response, unless the pod now needs different extenders.
     pub(crate) fn record_response(&mut self, answer: ExtenderResponse, now: Duration) {
-        let Some(case) =
-            self.0.get_mut(&answer.uid).filter(|it| it.extender_chain == answer.extender_chain)
+        let Some(case) = self
+            .0
+            .get_mut(&answer.uid)
+            .filter(|entry| entry.extender_chain == answer.extender_chain)
         else {
             return;
         };

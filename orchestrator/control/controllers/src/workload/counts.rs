@@ -90,7 +90,10 @@ pub(crate) fn available(
     now: Now,
     plan: &mut Plan,
 ) -> bool {
-    let Some(since) = pod.ready_since.filter(|_| pod.active()) else { return false };
+    if !pod.active() {
+        return false;
+    }
+    let Some(since) = pod.ready_since else { return false };
     let rest = remaining_delay(seconds(min_ready_seconds.unwrap_or_default()), since, now);
     rest.inspect(|rest| plan.wake(*rest)).is_none()
 }

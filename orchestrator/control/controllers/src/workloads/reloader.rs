@@ -53,9 +53,9 @@ impl Controller for Reloader {
 /// The metadata and pod template of a workload that has opted in.
 pub(crate) fn opted_in(object: &Object) -> Option<(&ObjectMeta, &PodTemplateSpec)> {
     let (metadata, template) = match &object.view {
-        TypedView::Deployment(it) => (&it.metadata, &it.spec.template),
-        TypedView::StatefulSet(it) => (&it.metadata, &it.spec.template),
-        TypedView::DaemonSet(it) => (&it.metadata, &it.spec.template),
+        TypedView::Deployment(deployment) => (&deployment.metadata, &deployment.spec.template),
+        TypedView::StatefulSet(set) => (&set.metadata, &set.spec.template),
+        TypedView::DaemonSet(set) => (&set.metadata, &set.spec.template),
         _ => return None,
     };
     let asks = annotation(metadata, ROLL_ON_CHANGE) == Some("true") && !object.terminating();

@@ -53,7 +53,7 @@ mod tests {
         let service = json!({"metadata": {"annotations": {ANNOTATIONS[1]: mode}}, "spec": {"trafficDistribution": distribution}});
         let nearness =
             TrafficDistribution::of(&serde_json::from_value(service).expect("a Service"));
-        json!(nearness.and_then(|it| it.hints(Some("n1"), zone)))
+        json!(nearness.and_then(|nearness| nearness.hints(Some("n1"), zone)))
     }
 
     #[test]

@@ -76,7 +76,7 @@ fn is_in_use(cache: &Cache, object: &Object) -> bool {
             let claim = volume.claim(cache);
             let mut attachments = cache.linked::<Attachment>(&IndexKey::Attaches(name.clone()));
             claim.is_some_and(|claim| claim.volume.as_ref().is_none_or(|named| named == name))
-                || attachments.any(|it| it.of_cluster(cache).is_some())
+                || attachments.any(|attachment| attachment.of_cluster(cache).is_some())
         }
         _ => {
             let link = IndexKey::AttributesClass(name.clone());

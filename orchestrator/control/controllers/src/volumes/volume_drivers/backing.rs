@@ -73,8 +73,8 @@ impl<'a> BackingVolume<'a> {
 
     pub(super) fn of(object: &'a Object) -> Option<Self> {
         match &object.view {
-            TypedView::Allotment(it) => Some(Self::Single(it)),
-            TypedView::ReplicatedVolume(it) => Some(Self::Replicated(it)),
+            TypedView::Allotment(allotment) => Some(Self::Single(allotment)),
+            TypedView::ReplicatedVolume(volume) => Some(Self::Replicated(volume)),
             _ => None,
         }
     }
@@ -90,32 +90,32 @@ impl<'a> BackingVolume<'a> {
     /// `namespace/name` of the PVC that the storage was provisioned for.
     pub(super) fn claim(self) -> &'a str {
         match self {
-            Self::Single(it) => &it.spec.claim,
-            Self::Replicated(it) => &it.spec.claim,
+            Self::Single(allotment) => &allotment.spec.claim,
+            Self::Replicated(volume) => &volume.spec.claim,
         }
     }
 
     /// The UID of the requesting object, until a PV or snapshot references the storage.
     pub(super) fn made_for(self) -> &'a str {
         match self {
-            Self::Single(it) => &it.spec.made_for,
-            Self::Replicated(it) => &it.spec.made_for,
+            Self::Single(allotment) => &allotment.spec.made_for,
+            Self::Replicated(volume) => &volume.spec.made_for,
         }
     }
 
     /// The handle of the clone source; empty for a blank volume.
     pub(super) fn source(self) -> &'a str {
         match self {
-            Self::Single(it) => it.spec.source.trim_start_matches(SOURCE_PREFIX),
-            Self::Replicated(it) => &it.spec.source,
+            Self::Single(allotment) => allotment.spec.source.trim_start_matches(SOURCE_PREFIX),
+            Self::Replicated(volume) => &volume.spec.source,
         }
     }
 
     /// Whether the storage has yet to be populated from its [source](Self::source).
     pub(super) fn needs_source(self) -> bool {
         let is_filled = match self {
-            Self::Single(it) => it.status.was_created() || it.status.failed,
-            Self::Replicated(it) => it.status.bytes > 0,
+            Self::Single(allotment) => allotment.status.was_created() || allotment.status.failed,
+            Self::Replicated(volume) => volume.status.bytes > 0,
         };
         !is_filled && !self.is_to_be_erased()
     }
@@ -123,15 +123,15 @@ impl<'a> BackingVolume<'a> {
     /// The requested and the actual size.
     pub(super) fn bytes(self) -> (u64, u64) {
         match self {
-            Self::Single(it) => (it.spec.bytes, it.status.bytes),
-            Self::Replicated(it) => (it.spec.bytes, it.status.bytes),
+            Self::Single(allotment) => (allotment.spec.bytes, allotment.status.bytes),
+            Self::Replicated(volume) => (volume.spec.bytes, volume.status.bytes),
         }
     }
 
     pub(super) fn is_to_be_erased(self) -> bool {
         match self {
-            Self::Single(it) => it.spec.erase,
-            Self::Replicated(it) => it.spec.erase,
+            Self::Single(allotment) => allotment.spec.erase,
+            Self::Replicated(volume) => volume.spec.erase,
         }
     }
 
@@ -142,21 +142,24 @@ impl<'a> BackingVolume<'a> {
             Self::Single(Allotment { spec, status, .. }) => {
                 status.phase == erased || (spec.nfs.is_none() && has_left(cache, &spec.node_name))
             }
-            Self::Replicated(ReplicatedVolume { spec, status, .. }) => spec
-                .copies
-                .iter()
-                .all(|it| status.copy(it.id).phase == erased || has_left(cache, &it.node_name)),
+            Self::Replicated(ReplicatedVolume { spec, status, .. }) => {
+                spec.copies.iter().all(|replica| {
+                    status.copy(replica.id).phase == erased || has_left(cache, &replica.node_name)
+                })
+            }
         }
     }
 
     /// An error reported by a node, prefixed with the node's name.
     pub(super) fn node_error(self) -> Option<String> {
         let (node, message) = match self {
-            Self::Single(it) => Some((&it.spec.node_name, &it.status.message)),
+            Self::Single(allotment) => Some((&allotment.spec.node_name, &allotment.status.message)),
             Self::Replicated(ReplicatedVolume { spec, status, .. }) => {
-                let mut all =
-                    spec.copies.iter().map(|it| (&it.node_name, &status.copy(it.id).message));
-                all.find(|(_, message)| !message.is_empty())
+                let mut messages = spec
+                    .copies
+                    .iter()
+                    .map(|replica| (&replica.node_name, &status.copy(replica.id).message));
+                messages.find(|(_, message)| !message.is_empty())
             }
         }?;
         (!message.is_empty()).then(|| format!("on {node}: {message}"))

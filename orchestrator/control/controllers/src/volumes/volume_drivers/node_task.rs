@@ -53,7 +53,7 @@ pub fn next_status(
         (Task::Grow | Task::Erase, Err(why)) => (before.phase, before.bytes, why),
     };
     // Ignore digits: free space differs at each attempt and does not justify a write.
-    let words = |text: &str| text.replace(|it: char| it.is_ascii_digit(), "");
+    let words = |text: &str| text.replace(|character: char| character.is_ascii_digit(), "");
     let has_changed = words(&message) != words(&before.message);
     AllotmentStatus {
         phase,

@@ -63,7 +63,9 @@ pub(super) fn report(
     let mut status = counts(deployment, sets, &before);
     status.collision_count = collisions.or(before.collision_count);
     set_available(deployment, &mut status, now);
-    if let Some(deadline) = deadline(deployment).filter(|_| !object.terminating()) {
+    if !object.terminating()
+        && let Some(deadline) = deadline(deployment)
+    {
         if deployment.spec.paused == Some(true) {
             pause(&mut status, now);
         } else {
@@ -90,7 +92,11 @@ fn is_significant(
     };
     let reasons = |status: &DeploymentStatus| -> Vec<_> {
         let conditions = status.conditions.iter().flatten();
-        conditions.map(|it| (it.type_.clone(), it.status.clone(), it.reason.clone())).collect()
+        conditions
+            .map(|condition| {
+                (condition.type_.clone(), condition.status.clone(), condition.reason.clone())
+            })
+            .collect()
     };
     before.observed_generation != after.observed_generation
         || reasons(before) != reasons(after)

@@ -42,7 +42,12 @@ pub(super) fn is_tracked(pod: &Pod) -> bool {
 
 /// The step that adds or removes the tracking finalizer, conditional on the pod's resourceVersion.
 pub(super) fn track(pod: &Pod, tracked: bool) -> Step {
-    let others = pod.metadata.finalizers.iter().map(String::as_str).filter(|it| *it != TRACKING);
+    let others = pod
+        .metadata
+        .finalizers
+        .iter()
+        .map(String::as_str)
+        .filter(|finalizer| *finalizer != TRACKING);
     let all: Vec<&str> = others.chain(tracked.then_some(TRACKING)).collect();
     let patch = json!({"metadata": {
         "uid": pod.metadata.uid, "resourceVersion": pod.revision.to_string(),
