@@ -1,20 +1,22 @@
-//! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with precomputed totals
-//! (aggregates).
+//! Controller cache (the counterpart of shared informers): every object, typed and indexed at one revision, with
+//! precomputed totals (aggregates).
 //!
-//! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health ([`Cache::judgement`]),
-//! autoscaler recommendations, extender state and device selector results. Indexes are updated together with the objects, so they are
-//! exact after every call. All iterated collections are ordered, so iteration is the same on every node.
+//! [`Cache::apply`] builds the cache from the store's watch stream. The only other contents are node health
+//! ([`Cache::judgement`]), autoscaler recommendations, extender state and device selector results. Indexes are updated
+//! together with the objects, so they are exact after every call. All iterated collections are ordered, so iteration is
+//! the same on every node.
 //!
 //! # Aggregates
 //!
-//! Controllers read counts instead of scanning a node's or workload's pods. [`Cache::nodes`] has each node's capacity and usage,
-//! [`Cache::tallies`] the readiness and locations of each pod group, and [`Cache::waiting`] the pending pods. Each event updates them
-//! incrementally.
+//! Controllers read counts instead of scanning a node's or workload's pods. [`Cache::nodes`] has each node's capacity
+//! and usage, [`Cache::tallies`] the readiness and locations of each pod group, and [`Cache::waiting`] the pending
+//! pods. Each event updates them incrementally.
 //!
 //! # Revision
 //!
-//! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision whose events have *all* been applied,
-//! as signalled by [`Cache::complete`]. Controllers reconcile only at such revisions, so they never see part of a transaction.
+//! A transaction may write several objects at one revision. [`Cache::revision`] is the last revision whose events have
+//! *all* been applied, as signalled by [`Cache::complete`]. Controllers reconcile only at such revisions, so they never
+//! see part of a transaction.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -72,7 +74,8 @@ impl ObjectEvent {
         Self::shared(key, revision, Bytes::copy_from_slice(json))
     }
 
-    /// An event for a created or changed object that shares the store's buffer, so that keeping the bytes takes no extra memory.
+    /// An event for a created or changed object that shares the store's buffer, so that keeping the bytes takes no
+    /// extra memory.
     #[must_use]
     pub fn shared(key: ObjectKey, revision: u64, json: Bytes) -> Self {
         Self { revision, key, stored: Some(json) }
@@ -177,8 +180,8 @@ impl Cache {
         self.revision = self.revision.max(revision);
     }
 
-    /// Applies one event, in revision order. Returns `None` for an event no newer than the cached object, since a snapshot and its watch
-    /// may overlap.
+    /// Applies one event, in revision order. Returns `None` for an event no newer than the cached object, since a
+    /// snapshot and its watch may overlap.
     pub fn apply(&mut self, event: &ObjectEvent) -> Option<Change> {
         let before = self.objects.get(&event.key).cloned();
         if before.as_ref().is_some_and(|before| before.revision >= event.revision) {
@@ -282,7 +285,8 @@ impl Cache {
         self.dependents(uid).filter_map(|object| Some((&object.key, self.typed(object)?)))
     }
 
-    /// A namespace's orphaned ReplicaSets or ControllerRevisions. For orphaned pods, call [`Cache::tallies_of`] with an empty controller.
+    /// A namespace's orphaned ReplicaSets or ControllerRevisions. For orphaned pods, call [`Cache::tallies_of`] with an
+    /// empty controller.
     pub fn unowned<T: Typed>(&self, namespace: &str) -> impl Iterator<Item = &Object> {
         self.keyed(self.index.unowned.get(&(T::RESOURCE, namespace.to_owned())))
     }
@@ -292,8 +296,8 @@ impl Cache {
         self.keyed(self.index.rolling.get(&(T::RESOURCE, namespace.to_owned())))
     }
 
-    /// Returns the namespace's Services, workloads or PodDisruptionBudgets whose selectors may match these labels. The result can include
-    /// some that do not match.
+    /// Returns the namespace's Services, workloads or PodDisruptionBudgets whose selectors may match these labels. The
+    /// result can include some that do not match.
     pub fn selecting<'a, T: Typed + 'static>(
         &'a self,
         namespace: &str,
@@ -338,8 +342,8 @@ impl Cache {
         self.index.tallies.from(&PodClass::first(namespace, ""))
     }
 
-    /// Returns the pod groups (pods with the same controller and labels) that may have all these labels, at a cost proportional to the
-    /// result. The result can include groups that do not have them.
+    /// Returns the pod groups (pods with the same controller and labels) that may have all these labels, at a cost
+    /// proportional to the result. The result can include groups that do not have them.
     pub fn tallies_with<'a>(
         &'a self,
         namespace: &str,
@@ -350,7 +354,8 @@ impl Cache {
         marked.into_iter().flatten().chain(all.into_iter().flatten())
     }
 
-    /// The pod counts, grouped by labels, of the controller with this UID. An empty UID selects the pods without a controller.
+    /// The pod counts, grouped by labels, of the controller with this UID. An empty UID selects the pods without a
+    /// controller.
     pub fn tallies_of<'a>(
         &'a self,
         namespace: &str,

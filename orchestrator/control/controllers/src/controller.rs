@@ -1,7 +1,8 @@
 //! The controller (reconciler) trait and the list of all controllers, as in kube-controller-manager.
 //!
-//! Controllers are level-triggered: an event only enqueues keys, and each reconcile computes its API writes (a *plan*) from the current
-//! controller cache, never from the event. Controllers are stateless, so a new leader resumes where the previous one stopped.
+//! Controllers are level-triggered: an event only enqueues keys, and each reconcile computes its API writes (a *plan*)
+//! from the current controller cache, never from the event. Controllers are stateless, so a new leader resumes where
+//! the previous one stopped.
 
 use podium_types::{EventRecord, Now, ObjectKey, Step};
 
@@ -48,10 +49,12 @@ use crate::workloads::stateful_set::StatefulSetController;
 
 /// A reconciler: a pure function from the controller cache to a plan of API writes.
 pub trait Controller: Send + Sync {
-    /// The controller's name, in lower case with hyphens. It appears in logs, metrics and the user name `system:controller:<name>`.
+    /// The controller's name, in lower case with hyphens. It appears in logs, metrics and the user name
+    /// `system:controller:<name>`.
     fn name(&self) -> &'static str;
 
-    /// The keys to reconcile after a change, which the cache `cache` already includes. Extra keys cost time; a missing key is a bug.
+    /// The keys to reconcile after a change, which the cache `cache` already includes. Extra keys cost time; a missing
+    /// key is a bug.
     fn keys_for(&self, cache: &Cache, change: &Change) -> Vec<ObjectKey>;
 
     /// The keys to reconcile when the leader's health assessment of a node changes.
@@ -74,14 +77,16 @@ pub trait Controller: Send + Sync {
     /// Reconciles a key. A key that no longer exists yields [`Plan::nothing`].
     fn plan(&self, cache: &Cache, key: &ObjectKey, now: Now) -> Plan;
 
-    /// Returns the key's family: a group of keys that are reconciled one at a time, across controllers, each seeing all writes of the
-    /// earlier ones. Keys that share a limit form one family, such as a Deployment and its ReplicaSets, which share `maxSurge`.
+    /// Returns the key's family: a group of keys that are reconciled one at a time, across controllers, each seeing all
+    /// writes of the earlier ones. Keys that share a limit form one family, such as a Deployment and its ReplicaSets,
+    /// which share `maxSurge`.
     fn family(&self, cache: &Cache, key: &ObjectKey) -> ObjectKey {
         let _ = cache;
         key.clone()
     }
 
-    /// Whether running workloads depend on this controller for availability. If so, its keys go first when the work queue is long.
+    /// Whether running workloads depend on this controller for availability. If so, its keys go first when the work
+    /// queue is long.
     fn is_high_priority(&self) -> bool {
         false
     }
@@ -118,14 +123,16 @@ pub struct Settings {
     pub leader: String,
     /// The PEM CA bundle for clients in pods, published as `kube-root-ca.crt` in each namespace.
     pub root_ca_pem: String,
-    /// Finished pods beyond this number are removed, oldest first. Kubernetes' 12,500 would fill a store of the usual size.
+    /// Finished pods beyond this number are removed, oldest first. Kubernetes' 12,500 would fill a store of the usual
+    /// size.
     pub terminated_pods: usize,
     /// Events are removed this long after they last occurred.
     pub event_ttl: std::time::Duration,
-    /// The time from a node's last heartbeat until its pods are evicted, as set in the machine config. It overrides the delay that the
-    /// cluster has stored.
+    /// The time from a node's last heartbeat until its pods are evicted, as set in the machine config. It overrides the
+    /// delay that the cluster has stored.
     pub eviction_seconds: Option<u32>,
-    /// Whether the leader runs on a detected cloud, which selects a new cluster's default delay before a failed node's pods are evicted.
+    /// Whether the leader runs on a detected cloud, which selects a new cluster's default delay before a failed node's
+    /// pods are evicted.
     pub on_cloud: bool,
 }
 

@@ -1,7 +1,8 @@
 //! Cached API objects: metadata, plus a typed view for the kinds that controllers inspect.
 //!
-//! Objects are reference-counted. For high-cardinality kinds ([`Pod`]s and [`Event`]s), only the fields that controllers use are decoded.
-//! Small kinds are kept in full. For kinds that no controller inspects, such as custom resources, only the metadata is kept.
+//! Objects are reference-counted. For high-cardinality kinds ([`Pod`]s and [`Event`]s), only the fields that
+//! controllers use are decoded. Small kinds are kept in full. For kinds that no controller inspects, such as custom
+//! resources, only the metadata is kept.
 
 use std::sync::Arc;
 
@@ -278,7 +279,8 @@ pub struct Object {
     pub metadata: Arc<Metadata>,
     /// The decoded contents.
     pub view: TypedView,
-    /// The decoding error, if any. Such an object is invisible to typed controllers, but not to garbage collection or namespace deletion.
+    /// The decoding error, if any. Such an object is invisible to typed controllers, but not to garbage collection or
+    /// namespace deletion.
     pub decode_error: Option<Arc<str>>,
 }
 

@@ -1,6 +1,8 @@
-//! `Plan`, the result of one reconcile: the API calls (steps) that a controller wants to make, and the Events to record.
+//! `Plan`, the result of one reconcile: the API calls (steps) that a controller wants to make, and the Events to
+//! record.
 //!
-//! If the API server rejects one step, the other steps still run, and the object is reconciled again with a newer cache.
+//! If the API server rejects one step, the other steps still run, and the object is reconciled again with a newer
+//! cache.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
@@ -13,15 +15,15 @@ use crate::scheduler::extenders::ExtenderWork;
 /// The result of reconciling one key: API calls, Events and a requeue delay.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct Plan {
-    /// The API calls to make. Steps that name the same object are applied in this order, and a later one is dropped if an earlier one
-    /// failed; steps on different objects are independent and may overlap.
+    /// The API calls to make. Steps that name the same object are applied in this order, and a later one is dropped if
+    /// an earlier one failed; steps on different objects are independent and may overlap.
     pub steps: Vec<Step>,
     /// Events to record, fire-and-forget.
     pub reports: Vec<Report>,
     /// Requeue the key after this delay, even without a change.
     pub wake_after: Option<Duration>,
-    /// How long the steps may be deferred, measured from when they were first planned; the key is then reconciled again. With a delay of
-    /// 500 ms, a counter that changes 1,000 times per second is written twice per second.
+    /// How long the steps may be deferred, measured from when they were first planned; the key is then reconciled
+    /// again. With a delay of 500 ms, a counter that changes 1,000 times per second is written twice per second.
     pub may_wait: Option<Duration>,
     /// Asynchronous requests to scheduler extenders.
     pub extender_requests: Option<Box<ExtenderWork>>,

@@ -1,5 +1,5 @@
-//! Deliberate controller bugs that a test build can switch on, to check that the tests detect them (mutation testing). See
-//! [`podium_planted_bugs`].
+//! Deliberate controller bugs that a test build can switch on, to check that the tests detect them (mutation testing).
+//! See [`podium_planted_bugs`].
 
 podium_planted_bugs::define! {
     /// The scheduler binds a pod that it has already bound.

@@ -1,8 +1,8 @@
 //! Compact cached form of a Pod, decoded directly from its stored JSON.
 //!
-//! A cluster can have hundreds of thousands of pods, so only the fields that controllers use are kept; mounts, environment and the rest
-//! matter only to the node. Data common to one template's pods ([`Spec`], [`PodClass`], labels, owners) is shared. A new field must also be
-//! added to [`decode`].
+//! A cluster can have hundreds of thousands of pods, so only the fields that controllers use are kept; mounts,
+//! environment and the rest matter only to the node. Data common to one template's pods ([`Spec`], [`PodClass`],
+//! labels, owners) is shared. A new field must also be added to [`decode`].
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -206,8 +206,8 @@ impl Pod {
         Step::Delete { key, uid, grace_seconds, propagation: Propagation::Background }
     }
 
-    /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get the condition. Other pods may be gone before any
-    /// client reads it, and the extra write per pod would slow down node failover.
+    /// The step that sets the `DisruptionTarget` condition. Only pods with a finalizer get the condition. Other pods
+    /// may be gone before any client reads it, and the extra write per pod would slow down node failover.
     #[must_use]
     pub fn mark_disrupted(&self, reason: &str, message: &str, now: Now) -> Option<Step> {
         if self.metadata.finalizers.is_empty() || self.finished() {
@@ -265,8 +265,8 @@ pub fn elapsed(then: Timestamp, now: Now) -> Duration {
     Duration::try_from(now.wall.duration_since(then)).unwrap_or_default()
 }
 
-/// The remainder of a delay that started at `then`. If `then` is more than `pause` in the future, it came from a wrong clock and the delay
-/// is ignored.
+/// The remainder of a delay that started at `then`. If `then` is more than `pause` in the future, it came from a wrong
+/// clock and the delay is ignored.
 #[must_use]
 pub fn remaining_delay(pause: Duration, then: Timestamp, now: Now) -> Option<Duration> {
     let is_over = now.wall.duration_since(then).unsigned_abs() >= pause;

@@ -1,14 +1,14 @@
 //! Namespace controller: default ServiceAccount, root CA publisher and namespace deletion.
 //!
-//! Each namespace gets the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`. Both are recreated if deleted, and the
-//! ConfigMap's contents are restored.
+//! Each namespace gets the ServiceAccount `default` and the ConfigMap `kube-root-ca.crt`. Both are recreated if
+//! deleted, and the ConfigMap's contents are restored.
 //!
 //! ```text
 //!   Active ── delete ──► Terminating ──► pods deleted ──► the rest deleted ──► finalizer `kubernetes` removed ──► gone
 //! ```
 //!
-//! Pods are deleted before the objects that they may use. The API server rejects new objects in a terminating namespace, so each stage
-//! terminates. The namespace's conditions report what remains.
+//! Pods are deleted before the objects that they may use. The API server rejects new objects in a terminating
+//! namespace, so each stage terminates. The namespace's conditions report what remains.
 
 use std::time::Duration;
 
@@ -28,8 +28,8 @@ mod remaining_content;
 
 const FINALIZER: &str = "kubernetes";
 const SERVICE_ACCOUNT: &str = "default";
-/// As in Kubernetes, the contents are kept this long. `kubectl delete -f` deletes a file's namespace first, and fails if the file's other
-/// objects are already gone.
+/// As in Kubernetes, the contents are kept this long. `kubectl delete -f` deletes a file's namespace first, and fails
+/// if the file's other objects are already gone.
 const DELETION_DELAY: Duration = Duration::from_secs(5);
 
 #[derive(Debug, Clone, Default)]
@@ -153,7 +153,8 @@ impl NamespaceController {
 const DESCRIPTION: &str =
     "The certificate authority that signs the API's serving certificate, for clients in pods.";
 
-/// Returns the rest of [`DELETION_DELAY`]. A deletion time far in the future comes from a wrong clock, and causes no delay.
+/// Returns the rest of [`DELETION_DELAY`]. A deletion time far in the future comes from a wrong clock, and causes no
+/// delay.
 fn remaining_delay(namespace: &Namespace, now: Now) -> Option<Duration> {
     let deleted = namespace.metadata.deletion_timestamp.as_ref()?.0;
     let end = deleted.checked_add(DELETION_DELAY).ok()?;

@@ -1,5 +1,5 @@
-//! ClusterRole aggregation controller: merges the rules of label-selected roles, for example to extend `view`, `edit` and `admin` to a new
-//! kind.
+//! ClusterRole aggregation controller: merges the rules of label-selected roles, for example to extend `view`, `edit`
+//! and `admin` to a new kind.
 //!
 //! Aggregation may be nested. Each update triggers the next until a fixed point is reached.
 

@@ -1,7 +1,7 @@
 //! Deduplication (interning) of values that many objects in the controller cache have in common.
 //!
-//! Pods created from one template have the same labels, owner and resource requests. They share one copy of these values, so each pod takes
-//! memory only for its unique fields.
+//! Pods created from one template have the same labels, owner and resource requests. They share one copy of these
+//! values, so each pod takes memory only for its unique fields.
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -1,7 +1,8 @@
-//! Per-node resource accounting (the counterpart of kube-scheduler's NodeInfo): allocatable resources, usage and bound pods.
+//! Per-node resource accounting (the counterpart of kube-scheduler's NodeInfo): allocatable resources, usage and bound
+//! pods.
 //!
-//! Entries are stored in one array, in arrival order, so that the scheduler scans thousands at memory speed. A node's index is its
-//! [`NodeId`], valid while a Node of that name or a pod bound to it exists.
+//! Entries are stored in one array, in arrival order, so that the scheduler scans thousands at memory speed. A node's
+//! index is its [`NodeId`], valid while a Node of that name or a pod bound to it exists.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};

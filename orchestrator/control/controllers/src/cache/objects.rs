@@ -1,7 +1,7 @@
 //! Primary object map of the controller cache, nested by resource, namespace and name.
 //!
-//! There may be a million objects, and a reconcile looks up about a dozen. Nesting keeps lookups of rare kinds fast regardless of how
-//! numerous other kinds are.
+//! There may be a million objects, and a reconcile looks up about a dozen. Nesting keeps lookups of rare kinds fast
+//! regardless of how numerous other kinds are.
 
 use std::borrow::Borrow;
 use std::cmp::Ordering;

@@ -1,6 +1,8 @@
-//! The scheduler's queues of pending pods. Pods with the same namespace, controller, labels and spec share one queue, oldest first.
+//! The scheduler's queues of pending pods. Pods with the same namespace, controller, labels and spec share one queue,
+//! oldest first.
 //!
-//! Such pods are interchangeable for scheduling, so the scheduler's result for the first pod applies to the whole queue.
+//! Such pods are interchangeable for scheduling, so the scheduler's result for the first pod applies to the whole
+//! queue.
 
 use std::collections::{BTreeMap, btree_map};
 use std::sync::Arc;

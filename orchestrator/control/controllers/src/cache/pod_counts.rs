@@ -1,7 +1,8 @@
-//! Running pod counts in the controller cache, by state and by node, for each group of pods with the same namespace, controller and labels.
+//! Running pod counts in the controller cache, by state and by node, for each group of pods with the same namespace,
+//! controller and labels.
 //!
-//! A workload with 30,000 pods needs its counts at every pod change, so they are updated incrementally rather than recomputed. Invariant:
-//! removing a pod exactly undoes its insertion.
+//! A workload with 30,000 pods needs its counts at every pod change, so they are updated incrementally rather than
+//! recomputed. Invariant: removing a pod exactly undoes its insertion.
 
 use std::collections::btree_map::Entry;
 use std::collections::{BTreeMap, BTreeSet};
@@ -16,8 +17,8 @@ use super::nodes::NodeId;
 use crate::pod::{DeletionRank, Pod, PodClass, elapsed};
 use crate::selector::Labels;
 
-/// The pods with the same namespace, controller and labels, and their counts. Finished pods are not counted, and terminating pods count
-/// only as terminating.
+/// The pods with the same namespace, controller and labels, and their counts. Finished pods are not counted, and
+/// terminating pods count only as terminating.
 #[derive(Debug, Clone, Default, PartialEq)]
 pub struct PodCounts {
     /// The number of pods that are neither finished nor terminating.
@@ -139,7 +140,8 @@ impl PodCountIndex {
         tally.insert(pod, node);
     }
 
-    /// Removes a pod. An empty group is kept until [`PodCountIndex::tidy`], because most removals are updates that reinsert the pod.
+    /// Removes a pod. An empty group is kept until [`PodCountIndex::tidy`], because most removals are updates that
+    /// reinsert the pod.
     pub(super) fn remove(&mut self, pod: &Pod, node: Option<NodeId>) {
         if let Some(tally) = self.all.get_mut(&pod.pod_class) {
             tally.remove(pod, node);
@@ -161,8 +163,8 @@ impl PodCountIndex {
         }
     }
 
-    /// The namespace's pod groups that have the least common of these labels, a superset of those that have all. `None` if `labels` is
-    /// empty.
+    /// The namespace's pod groups that have the least common of these labels, a superset of those that have all. `None`
+    /// if `labels` is empty.
     pub(super) fn marked<'a>(
         &'a self,
         namespace: &str,

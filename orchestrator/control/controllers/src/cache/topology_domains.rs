@@ -1,5 +1,5 @@
-//! Assigns an integer index to each topology domain (each value of a node label, such as a zone), so that the scheduler's topology spread
-//! plugin can count pods in arrays.
+//! Assigns an integer index to each topology domain (each value of a node label, such as a zone), so that the
+//! scheduler's topology spread plugin can count pods in arrays.
 
 use std::collections::BTreeMap;
 

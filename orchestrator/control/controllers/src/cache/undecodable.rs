@@ -1,8 +1,8 @@
 //! Handling of objects that cause a panic when the controller cache decodes or indexes them.
 //!
-//! Such an object stays in the cache with only its metadata, so garbage collection and namespace deletion still see it. Other controllers
-//! must not mistake it for deleted, or they would release a PVC's volume or create replacement pods endlessly. Any reconcile that looks the
-//! object up therefore fails, and so does every reconcile of its owner.
+//! Such an object stays in the cache with only its metadata, so garbage collection and namespace deletion still see it.
+//! Other controllers must not mistake it for deleted, or they would release a PVC's volume or create replacement pods
+//! endlessly. Any reconcile that looks the object up therefore fails, and so does every reconcile of its owner.
 
 use std::sync::Arc;
 
@@ -52,7 +52,8 @@ impl Cache {
         self.objects.get(key).cloned()
     }
 
-    /// Rebuilds the index after a panic left it half updated. Objects for which `insert` panics keep only their metadata.
+    /// Rebuilds the index after a panic left it half updated. Objects for which `insert` panics keep only their
+    /// metadata.
     fn reindex(&mut self, insert: impl Fn(&mut Index, &Object)) {
         loop {
             self.index = Index::default();
@@ -78,7 +79,8 @@ impl Cache {
         view
     }
 
-    /// Fails the current reconcile if `owner` is not being deleted and controls an object that could not be cached because of a panic.
+    /// Fails the current reconcile if `owner` is not being deleted and controls an object that could not be cached
+    /// because of a panic.
     pub(crate) fn require_dependents(&self, owner: &ObjectKey) {
         let owner_of = |key: &ObjectKey| self.by_uid(&self.object(key)?.metadata.controller()?.uid);
         self.require_cached(|key| {

@@ -1,10 +1,10 @@
 //! Event garbage collector (the counterpart of kube-apiserver's `--event-ttl`).
 //!
-//! There may be a million Events, so a single work queue key covers all of them. The cache sorts them by last occurrence. Each reconcile
-//! deletes the expired Events, and sets a timer for the next one to expire.
+//! There may be a million Events, so a single work queue key covers all of them. The cache sorts them by last
+//! occurrence. Each reconcile deletes the expired Events, and sets a timer for the next one to expire.
 //!
-//! An Event's timestamp is never ahead of the clock of the server that accepted it. An Event more than one TTL in the future therefore came
-//! from a wrong clock, and is deleted too.
+//! An Event's timestamp is never ahead of the clock of the server that accepted it. An Event more than one TTL in the
+//! future therefore came from a wrong clock, and is deleted too.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,8 +1,8 @@
 //! Pod garbage collector (Kubernetes' PodGC): removes pods that no node will remove.
 //!
-//! A node confirms a pod's termination by deleting it. That never happens for an unbound pod, or one whose node has left the cluster.
-//! Deleting a Node asserts that its pods are not running, as does the `out-of-service` taint on an unreachable node. Finished pods are kept
-//! for their logs and exit codes, up to a limit.
+//! A node confirms a pod's termination by deleting it. That never happens for an unbound pod, or one whose node has
+//! left the cluster. Deleting a Node asserts that its pods are not running, as does the `out-of-service` taint on an
+//! unreachable node. Finished pods are kept for their logs and exit codes, up to a limit.
 
 use std::time::Duration;
 

@@ -1,8 +1,8 @@
 //! Controller backlog measurement and overload reporting.
 //!
-//! The backlog consists of the objects that are waiting to be reconciled and the pods that the scheduler has not tried yet. When it is both
-//! large and old, the Raft leader emits one Warning Event and annotates its Lease, where `podium why` reads it. These two writes bypass the
-//! work queue.
+//! The backlog consists of the objects that are waiting to be reconciled and the pods that the scheduler has not tried
+//! yet. When it is both large and old, the Raft leader emits one Warning Event and annotates its Lease, where
+//! `podium why` reads it. These two writes bypass the work queue.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use crate::pod::elapsed;
 use crate::scheduler;
 use crate::workload::annotation;
 
-/// The smallest backlog, in objects, that counts as overload. A smaller one does not, however old: it is blocked elsewhere, or there was no
-/// leader.
+/// The smallest backlog, in objects, that counts as overload. A smaller one does not, however old: it is blocked
+/// elsewhere, or there was no leader.
 const MIN_OVERLOAD_BACKLOG: usize = 100;
 /// The lag at which Normal Events are dropped. An Event costs about as much as the work that it reports.
 const DROP_EVENTS_LAG: Duration = Duration::from_secs(2);

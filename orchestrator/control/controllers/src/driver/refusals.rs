@@ -1,6 +1,7 @@
 //! Reports of controller writes that the API server keeps refusing, for example because of an admission webhook.
 //!
-//! Each retry repeats a Warning Event, and a Normal Event follows once the key has no refused write. `podium why` reads both.
+//! Each retry repeats a Warning Event, and a Normal Event follows once the key has no refused write. `podium why` reads
+//! both.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -14,7 +15,8 @@ use crate::cache::Cache;
 use crate::machines::leader_lease;
 use crate::plan::Verb;
 
-/// How long a key's writes must have been refused before that is reported. Conflicts with other writers end much sooner.
+/// How long a key's writes must have been refused before that is reported. Conflicts with other writers end much
+/// sooner.
 const REPORT_AFTER: Duration = Duration::from_secs(10);
 
 /// The verb and the resource of an API call.
@@ -37,7 +39,8 @@ impl From<&Step> for Write {
 }
 
 impl Write {
-    /// Describes the write. Returns `None` if its refusal has a diagnosis of its own: that of a workload, a drain or a pending pod.
+    /// Describes the write. Returns `None` if its refusal has a diagnosis of its own: that of a workload, a drain or a
+    /// pending pod.
     fn describe(&self) -> Option<String> {
         let verb = match self.verb {
             Verb::Create if self.resource == resources::PODS => return None,
@@ -81,7 +84,8 @@ impl Refusals {
         if now.monotonic.saturating_sub(refusal.since) < REPORT_AFTER {
             return None;
         }
-        // The key may name an object that is yet to be created, or a whole kind. An Event about an Event could be refused in turn.
+        // The key may name an object that is yet to be created, or a whole kind. An Event about an Event could be
+        // refused in turn.
         let key = &run.task.key;
         let own = cache.object(key).filter(|_| key.resource != resources::EVENTS);
         let object = own.or_else(|| cache.object(&leader_lease::key()))?;

@@ -1,8 +1,8 @@
-//! The controllers' work queue (the counterpart of client-go's workqueue), with delays and backoff. It is a state machine that reads no
-//! clock.
+//! The controllers' work queue (the counterpart of client-go's workqueue), with delays and backoff. It is a state
+//! machine that reads no clock.
 //!
-//! Related keys, such as a Deployment and its ReplicaSets, form a *family*. A key is *parked* while another key of its family is running,
-//! or until the cache shows the family's last write.
+//! Related keys, such as a Deployment and its ReplicaSets, form a *family*. A key is *parked* while another key of its
+//! family is running, or until the cache shows the family's last write.
 //!
 //! ```text
 //!           add, timer               start                    done
@@ -14,8 +14,9 @@
 //!                        └───── add, timer ────── deferred
 //! ```
 //!
-//! Keys run in FIFO order, except that a parked key lets others pass. A key added while running is requeued when it finishes; one added
-//! during a backoff or cooldown waits that out. Urgent keys go first only in a long queue, and keep their relative order.
+//! Keys run in FIFO order, except that a parked key lets others pass. A key added while running is requeued when it
+//! finishes; one added during a backoff or cooldown waits that out. Urgent keys go first only in a long queue, and keep
+//! their relative order.
 //!
 //! The cost of each operation is proportional to what it changes, not to the number of keys and families.
 
@@ -49,7 +50,8 @@ enum State {
     Idle,
     /// In `queued` at this position.
     Queued { place: u64 },
-    /// Waiting until a related key has finished or the cache shows its writes. The key then returns to this queue position.
+    /// Waiting until a related key has finished or the cache shows its writes. The key then returns to this queue
+    /// position.
     Parked { place: u64 },
     /// Being planned and applied. `asked` is set if the key was enqueued again meanwhile.
     Running { family: ObjectKey, asked: bool },
@@ -84,7 +86,8 @@ pub struct WorkQueue {
     tasks: BTreeMap<TaskKey, Task>,
     queued: BTreeMap<u64, TaskKey>,
     timers: BTreeSet<(Duration, TaskKey)>,
-    /// The families (groups of keys that run one at a time) that are running, or waiting for the cache to show their last write.
+    /// The families (groups of keys that run one at a time) that are running, or waiting for the cache to show their
+    /// last write.
     families: BTreeMap<ObjectKey, ControllerTasks>,
     /// The groups of related keys that wait for the cache, ordered by the revision that it must reach.
     barriers: BTreeSet<(u64, ObjectKey)>,
@@ -107,7 +110,8 @@ impl WorkQueue {
         Self { urgent: controllers.into_iter().collect(), ..Self::default() }
     }
 
-    /// Sets the current time, from which newly queued keys' waits are measured. The first call also stamps keys already queued.
+    /// Sets the current time, from which newly queued keys' waits are measured. The first call also stamps keys already
+    /// queued.
     pub fn set_time(&mut self, now: Duration) {
         if self.now.is_zero() && !now.is_zero() {
             self.tasks.values_mut().for_each(|task| task.queued_at = now);
@@ -171,7 +175,8 @@ impl WorkQueue {
         self.non_idle == 0
     }
 
-    /// Records the revision that the cache has reached, and releases the keys that were waiting for the cache to show an earlier write.
+    /// Records the revision that the cache has reached, and releases the keys that were waiting for the cache to show
+    /// an earlier write.
     pub fn reached(&mut self, revision: u64) {
         self.revision = self.revision.max(revision);
         while self.barriers.first().is_some_and(|(barrier, _)| *barrier <= self.revision) {
@@ -181,8 +186,8 @@ impl WorkQueue {
         }
     }
 
-    /// Takes the next key to reconcile. It counts as running until [`WorkQueue::done`], [`WorkQueue::failed`] or [`WorkQueue::defer`] is
-    /// called.
+    /// Takes the next key to reconcile. It counts as running until [`WorkQueue::done`], [`WorkQueue::failed`] or
+    /// [`WorkQueue::defer`] is called.
     pub fn start(&mut self, family_of: impl Fn(&TaskKey) -> ObjectKey) -> Option<TaskKey> {
         while let Some((position, task)) = self.queued.pop_first() {
             if let Some(&until) = self.cooldowns.get(&task) {
@@ -253,8 +258,9 @@ impl WorkQueue {
         self.set_timer(task, now.saturating_add(delay));
     }
 
-    /// Postpones a key's work, for at most `patience` since it was first postponed. Returns `false` if that time has already passed.
-    /// Otherwise the key stops running, and is requeued on a change, after `wake_after`, or when `patience` runs out.
+    /// Postpones a key's work, for at most `patience` since it was first postponed. Returns `false` if that time has
+    /// already passed. Otherwise the key stops running, and is requeued on a change, after `wake_after`, or when
+    /// `patience` runs out.
     pub fn defer(
         &mut self,
         now: Duration,
@@ -291,8 +297,8 @@ impl WorkQueue {
         Some(dirty)
     }
 
-    /// Drops a family (a group of keys that run one at a time) that is neither running nor waiting for the cache, and requeues its waiting
-    /// keys at their old positions.
+    /// Drops a family (a group of keys that run one at a time) that is neither running nor waiting for the cache, and
+    /// requeues its waiting keys at their old positions.
     fn release(&mut self, name: &ObjectKey) {
         let parked = self.families.remove(name).map(|family| family.parked).unwrap_or_default();
         for task in parked {

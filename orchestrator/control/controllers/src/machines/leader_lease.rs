@@ -1,8 +1,8 @@
 //! Informational Lease `kube-system/podium-leader`, which shows users and tools the current leader.
 //!
-//! It is not used for leader election: the store elects its leader, and each write carries the leader's term. The Lease is written only
-//! when the leader changes. Renewing it every few seconds, as Kubernetes does, would keep an idle cluster's disks busy. It therefore has no
-//! duration, and names a dead leader until a successor takes over.
+//! It is not used for leader election: the store elects its leader, and each write carries the leader's term. The Lease
+//! is written only when the leader changes. Renewing it every few seconds, as Kubernetes does, would keep an idle
+//! cluster's disks busy. It therefore has no duration, and names a dead leader until a successor takes over.
 
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::{Now, ObjectKey, Step, namespace};

@@ -1,7 +1,8 @@
 //! Node Lease controller: creates `kube-node-lease/<name>` for tools that read node heartbeat times.
 //!
-//! Each Lease is created once and owned by its Node. It is never renewed in the store: heartbeats bypass the Raft log, and the latest is
-//! filled in on read (`podium_api::host_traits::HeartbeatSource`). Failure detection uses `crate::machines::node_health`, not the Lease.
+//! Each Lease is created once and owned by its Node. It is never renewed in the store: heartbeats bypass the Raft log,
+//! and the latest is filled in on read (`podium_api::host_traits::HeartbeatSource`). Failure detection uses
+//! `crate::machines::node_health`, not the Lease.
 
 use podium_types::k8s::api::coordination::v1::Lease;
 use podium_types::k8s::api::core::v1::Node;

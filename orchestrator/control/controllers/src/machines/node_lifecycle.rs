@@ -11,13 +11,14 @@
 //!   recovering              as reported       unreachable, also NoExecute, during probation   as reported
 //! ```
 //!
-//! While a Node's Ready condition is Unknown, so is that of its Machine object; otherwise the machine reports its own. Raft voters get the
-//! control-plane label. Cordoned nodes and nodes under pressure are tainted as in Kubernetes.
+//! While a Node's Ready condition is Unknown, so is that of its Machine object; otherwise the machine reports its own.
+//! Raft voters get the control-plane label. Cordoned nodes and nodes under pressure are tainted as in Kubernetes.
 //!
 //! # Invariants
 //!
 //! - Taints that this controller does not manage are never changed.
-//! - If a node is silent together with most other nodes, its pods stay in their Services, because the fault may be the leader's.
+//! - If a node is silent together with most other nodes, its pods stay in their Services, because the fault may be the
+//!   leader's.
 
 use podium_types::k8s::api::core::v1::{Node, PodCondition};
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::Time;
@@ -72,7 +73,8 @@ impl Controller for NodeLifecycle {
         }
         let judgement = cache.judgement(&key.name);
         let mut plan = Plan::nothing();
-        // The patches share a resourceVersion precondition, so send one at a time. Taints go first because they trigger eviction.
+        // The patches share a resourceVersion precondition, so send one at a time. Taints go first because they trigger
+        // eviction.
         if let Some(step) = taint::reconcile(key, node, judgement, now) {
             plan.push(step);
         } else if let Some(step) = condition::reconcile(key, node, judgement, now) {

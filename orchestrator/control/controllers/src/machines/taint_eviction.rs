@@ -1,15 +1,16 @@
 //! Taint eviction controller: deletes pods that do not, or no longer, tolerate their node's `NoExecute` taints.
 //!
 //! A pod with no toleration for the `unreachable` taint is evicted after the cluster's [eviction
-//! delay](crate::machines::node_health::eviction_delays), which replaces Kubernetes' default toleration. The pod stays terminating until its node
-//! confirms termination or the Node is removed, since nothing else proves that it has stopped.
+//! delay](crate::machines::node_health::eviction_delays), which replaces Kubernetes' default toleration. The pod stays
+//! terminating until its node confirms termination or the Node is removed, since nothing else proves that it has
+//! stopped.
 //!
-//! While a machine reboots for an upgrade, pods without a controller are not evicted, because nothing would recreate them; they restart
-//! after the reboot. The other pods have already been drained.
+//! While a machine reboots for an upgrade, pods without a controller are not evicted, because nothing would recreate
+//! them; they restart after the reboot. The other pods have already been drained.
 //!
-//! `tolerationSeconds` is measured in two ways, and both must have elapsed. One is the time since the leader observed the taint, on its
-//! monotonic clock, so that a clock change evicts nothing. The other is the time since the pod's creation, so that a pod placed on an
-//! already tainted node gets its full time. A new leader restarts the count.
+//! `tolerationSeconds` is measured in two ways, and both must have elapsed. One is the time since the leader observed
+//! the taint, on its monotonic clock, so that a clock change evicts nothing. The other is the time since the pod's
+//! creation, so that a pod placed on an already tainted node gets its full time. A new leader restarts the count.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Built-in load balancer controllers (comparable to MetalLB): allocate pool addresses to LoadBalancer Services and the API server, and
-//! choose the nodes that advertise them. Each allocated address is recorded in an Announcement object.
+//! Built-in load balancer controllers (comparable to MetalLB): allocate pool addresses to LoadBalancer Services and the
+//! API server, and choose the nodes that advertise them. Each allocated address is recorded in an Announcement object.
 //!
 //! ```text
 //!  AddressPool ─┐  AddressAllocator            Announcers
@@ -10,9 +10,10 @@
 //!
 //! # Invariants
 //!
-//! - An address has one holder: its Announcement is created before it appears in a Service's status, and deleted once no status lists it.
-//!   Other Services may [share](sharing) it, and one of them takes it over when the holder leaves.
-//! - A Service keeps its address while the pool contains it and the Service requests no other. Pool selectors apply only at allocation.
+//! - An address has one holder: its Announcement is created before it appears in a Service's status, and deleted once
+//!   no status lists it. Other Services may [share](sharing) it, and one of them takes it over when the holder leaves.
+//! - A Service keeps its address while the pool contains it and the Service requests no other. Pool selectors apply
+//!   only at allocation.
 //! - A Service that matches no pool is never written to, because a cloud load balancer may manage it.
 //! - Addresses that another controller keeps overwriting are written again only after a backoff.
 
@@ -50,8 +51,8 @@ fn key_of(service: &AnnouncedService) -> ObjectKey {
     ObjectKey::new(Service::RESOURCE, service.namespace.clone(), service.name.clone())
 }
 
-/// Returns the Announcements (address allocation records) of the addresses allocated to a Service of this name, or to the API server for
-/// `None`.
+/// Returns the Announcements (address allocation records) of the addresses allocated to a Service of this name, or to
+/// the API server for `None`.
 fn allocated_to<'a>(
     cache: &'a Cache,
     service: Option<&'a ObjectKey>,
@@ -67,7 +68,8 @@ fn keys<T: Typed + 'static>(cache: &Cache) -> Vec<ObjectKey> {
     cache.all::<T>().map(|(key, _)| (**key).clone()).collect()
 }
 
-/// Whether a pool was created or deleted, or changed its spec or its hold (a block on announcements after a backup restore).
+/// Whether a pool was created or deleted, or changed its spec or its hold (a block on announcements after a backup
+/// restore).
 fn pool_changed(change: &Change) -> bool {
     change.before::<AddressPool>().map(|pool| (&pool.spec, is_on_hold(pool)))
         != change.after::<AddressPool>().map(|pool| (&pool.spec, is_on_hold(pool)))

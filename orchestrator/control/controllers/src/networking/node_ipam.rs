@@ -1,7 +1,7 @@
 //! Node IPAM controller: publishes each node's IPv6 pod CIDR once the cluster is dual-stack.
 //!
-//! The IPv6 CIDR is derived from the IPv4 CIDR, so nothing is allocated and no node waits for it. It is written to `spec.podCIDRs` only for
-//! clients that read it there.
+//! The IPv6 CIDR is derived from the IPv4 CIDR, so nothing is allocated and no node waits for it. It is written to
+//! `spec.podCIDRs` only for clients that read it there.
 
 use podium_types::cidr::Cidr;
 use podium_types::k8s::api::core::v1::Node;

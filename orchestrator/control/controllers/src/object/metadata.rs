@@ -1,6 +1,7 @@
 //! Cached subset of `ObjectMeta`: identity, ownership and deletion state.
 //!
-//! Annotations are not kept. Controllers read them from the typed view, and a pod's deletion cost is decoded with the pod.
+//! Annotations are not kept. Controllers read them from the typed view, and a pod's deletion cost is decoded with the
+//! pod.
 
 use std::sync::Arc;
 

@@ -1,5 +1,5 @@
-//! The data of ConfigMaps and Secrets in the controller cache. Controllers rarely read it, so the cache shares the store's bytes and
-//! decodes them only on demand.
+//! The data of ConfigMaps and Secrets in the controller cache. Controllers rarely read it, so the cache shares the
+//! store's bytes and decodes them only on demand.
 
 use std::sync::OnceLock;
 

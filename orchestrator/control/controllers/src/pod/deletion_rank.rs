@@ -1,10 +1,11 @@
 //! Pod ranking for scale-down: the least valuable pods are deleted first.
 //!
-//! The order is Kubernetes': unscheduled before scheduled; pending before running; not ready before ready; lower `pod-deletion-cost`; more
-//! pods of the same workload on the node; ready for less time; more restarts; newer. The name breaks ties, so the order is total.
+//! The order is Kubernetes': unscheduled before scheduled; pending before running; not ready before ready; lower
+//! `pod-deletion-cost`; more pods of the same workload on the node; ready for less time; more restarts; newer. The name
+//! breaks ties, so the order is total.
 //!
-//! A [`DeletionRank`] covers everything except the per-node pod count, which depends on other pods. The cache keeps each pod group in this
-//! order to avoid full scans; [`first_to_go`] adds the per-node counts.
+//! A [`DeletionRank`] covers everything except the per-node pod count, which depends on other pods. The cache keeps
+//! each pod group in this order to avoid full scans; [`first_to_go`] adds the per-node counts.
 
 use std::cmp::Reverse;
 use std::sync::Arc;
@@ -66,7 +67,8 @@ impl DeletionRank {
 
 /// The `count` pods to delete first. `crowd` returns the workload's pod count on a node.
 ///
-/// In each group, examines the first `count` pods and all that tie with the last of them. If all pods are healthy, that is the whole group.
+/// In each group, examines the first `count` pods and all that tie with the last of them. If all pods are healthy, that
+/// is the whole group.
 pub(crate) fn first_to_go<'a>(
     tallies: impl Iterator<Item = &'a PodCounts>,
     count: usize,

@@ -100,8 +100,8 @@ pub struct Port {
     pub number: i32,
 }
 
-/// A value that is compared and ordered by its JSON text, because the API types have no ordering. Stored JSON is canonical, so equal values
-/// have equal text.
+/// A value that is compared and ordered by its JSON text, because the API types have no ordering. Stored JSON is
+/// canonical, so equal values have equal text.
 #[derive(Debug, Clone, Default)]
 pub struct RawJson<T> {
     text: Option<Box<str>>,

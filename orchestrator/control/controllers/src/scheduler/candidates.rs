@@ -1,7 +1,7 @@
 //! Node snapshot for one scheduling cycle, including that cycle's placements.
 //!
-//! Nodes are sorted by name, so ties break deterministically. Their accounting is borrowed from the cache, and copied only for nodes that
-//! receive a pod.
+//! Nodes are sorted by name, so ties break deterministically. Their accounting is borrowed from the cache, and copied
+//! only for nodes that receive a pod.
 
 use std::cell::Cell;
 use std::collections::BTreeMap;

@@ -1,8 +1,9 @@
-//! The scheduler's cache of which devices match the CEL selectors of ResourceClaims and DeviceClasses (Dynamic Resource Allocation).
+//! The scheduler's cache of which devices match the CEL selectors of ResourceClaims and DeviceClasses (Dynamic Resource
+//! Allocation).
 //!
-//! CEL runs in separate processes, and a scheduling cycle cannot wait for them. A cycle therefore lists the results that it lacks,
-//! `podium_leader` evaluates them asynchronously, and the response triggers the next cycle. Nothing is persisted: a new leader evaluates
-//! the selectors again.
+//! CEL runs in separate processes, and a scheduling cycle cannot wait for them. A cycle therefore lists the results
+//! that it lacks, `podium_leader` evaluates them asynchronously, and the response triggers the next cycle. Nothing is
+//! persisted: a new leader evaluates the selectors again.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! State machine for scheduler extenders, the external HTTP services that filter, score or bind pods as in kube-scheduler. Defines the
-//! requests, the responses and the state of each pod.
+//! State machine for scheduler extenders, the external HTTP services that filter, score or bind pods as in
+//! kube-scheduler. Defines the requests, the responses and the state of each pod.
 //!
 //! ```text
 //!   fits somewhere ──► Asking ──► Advised ──┬─► Placed ─────────────┬─► on its node: forgotten
@@ -8,12 +8,12 @@
 //!        └─────────── Resting ◄── told why ◄── Failed ◄───────┘
 //! ```
 //!
-//! A scheduling cycle emits requests ([`ExtenderWork`]), `podium_leader` sends them, and the [`ExtenderResponse`] is cached for the next
-//! cycle. Nothing is persisted: a new leader repeats the requests.
+//! A scheduling cycle emits requests ([`ExtenderWork`]), `podium_leader` sends them, and the [`ExtenderResponse`] is
+//! cached for the next cycle. Nothing is persisted: a new leader repeats the requests.
 //!
-//! Extenders track resource usage themselves, so they are asked about the next pod only after the previous one is bound, as in Kubernetes.
-//! Only pods that need the same extenders (a [`ExtenderChain`]) wait for each other, and the pod in flight reserves capacity on a node
-//! meanwhile.
+//! Extenders track resource usage themselves, so they are asked about the next pod only after the previous one is
+//! bound, as in Kubernetes. Only pods that need the same extenders (a [`ExtenderChain`]) wait for each other, and the
+//! pod in flight reserves capacity on a node meanwhile.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -25,8 +25,8 @@ use podium_types::kinds::podium::scheduler_profile::Extender;
 /// How long to wait for a binding made by an extender to appear in the cache.
 const BINDING_TIME: Duration = Duration::from_secs(10);
 
-/// The set of extenders that a pod needs, from one generation of a SchedulerProfile. Pods that need the same set are processed one at a
-/// time.
+/// The set of extenders that a pod needs, from one generation of a SchedulerProfile. Pods that need the same set are
+/// processed one at a time.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub struct ExtenderChain {
     pub(super) profile: (Arc<str>, Option<i64>),

@@ -181,8 +181,8 @@ fn unschedulable_pods_do_not_starve_later_pods() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 128, ..ProptestConfig::default() })]
 
-    /// Two workloads place pods alternately on partly filled nodes. Each workload's incremental node ranking must still choose the same
-    /// node as a full scan.
+    /// Two workloads place pods alternately on partly filled nodes. Each workload's incremental node ranking must still
+    /// choose the same node as a full scan.
     #[test]
     fn incremental_node_ranking_picks_same_node_as_full_scan(
         machines in prop::collection::vec(machine(), 1..60),

@@ -12,7 +12,8 @@ use crate::pod::{Pod, Unschedulable};
 
 const SCHEDULED: &str = "PodScheduled";
 
-/// Formats the FailedScheduling message, such as `0/3 nodes are available: 1 node(s) had untolerated taint {k: v}, 2 Insufficient cpu.`
+/// Formats the FailedScheduling message, such as `0/3 nodes are available: 1 node(s) had untolerated taint {k: v}, 2
+/// Insufficient cpu.`
 pub(super) fn message(nodes: usize, reasons: &BTreeMap<Reason, usize>) -> String {
     if nodes == 0 {
         return Unscheduled::NoNodes.to_string();

@@ -1,9 +1,10 @@
-//! Volume-aware scheduling (the counterpart of kube-scheduler's VolumeBinding, VolumeRestrictions and NodeVolumeLimits plugins).
+//! Volume-aware scheduling (the counterpart of kube-scheduler's VolumeBinding, VolumeRestrictions and NodeVolumeLimits
+//! plugins).
 //!
-//! A bound PVC restricts the pod to nodes that can access the PV and, if single-writer, to the node of the pods already using it. A
-//! replicated volume is accessible on nodes with an in-sync replica. For a WaitForFirstConsumer PVC, the node is chosen together with the
-//! volume: an available PV, or a new one requested through `selected-node`. The pod is bound once all its PVCs are; until then each cycle
-//! picks the same node and reserves its capacity.
+//! A bound PVC restricts the pod to nodes that can access the PV and, if single-writer, to the node of the pods already
+//! using it. A replicated volume is accessible on nodes with an in-sync replica. For a WaitForFirstConsumer PVC, the
+//! node is chosen together with the volume: an available PV, or a new one requested through `selected-node`. The pod is
+//! bound once all its PVCs are; until then each cycle picks the same node and reserves its capacity.
 //!
 //! A provisioner that fails on a node clears the selection. The feasible nodes are then tried in name order.
 //!

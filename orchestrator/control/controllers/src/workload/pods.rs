@@ -13,14 +13,15 @@ use crate::object::Object;
 use crate::plan::{Plan, Verb};
 use crate::pod::{Pod, remaining_delay};
 
-/// Maximum pod creations or deletions per plan, so that one workload cannot monopolize the store. The rest follow once these are observed.
+/// Maximum pod creations or deletions per plan, so that one workload cannot monopolize the store. The rest follow once
+/// these are observed.
 pub(crate) const BURST: usize = 500;
 
 /// Minimum interval for recreating a pod that its node rejects, to avoid a hot loop.
 const RETRY: Duration = Duration::from_secs(10);
 
-/// The maximum number of pods per plan for a template. Each pod is a copy of the template in the leader's memory, made before any quota
-/// check.
+/// The maximum number of pods per plan for a template. Each pod is a copy of the template in the leader's memory, made
+/// before any quota check.
 pub(crate) fn burst_of(template: &Value) -> usize {
     const PLAN_BYTES: usize = 1 << 20;
     (PLAN_BYTES / template.to_string().len()).clamp(1, BURST)
@@ -34,8 +35,8 @@ pub(crate) struct Workload<'a> {
 }
 
 impl Workload<'_> {
-    /// Generates unused pod names with the prefix `base`. `pods` is a hash of the current pods; the names repeat until it or the workload
-    /// changes.
+    /// Generates unused pod names with the prefix `base`. `pods` is a hash of the current pods; the names repeat until
+    /// it or the workload changes.
     pub(crate) fn fresh_names(
         self,
         cache: &Cache,

@@ -1,4 +1,5 @@
-//! Writes the status of workloads. An unchanged status is not written, and updates are batched while many pods are changing.
+//! Writes the status of workloads. An unchanged status is not written, and updates are batched while many pods are
+//! changing.
 
 use std::time::Duration;
 
@@ -9,8 +10,8 @@ use serde_json::{Value, json};
 use crate::object::Object;
 use crate::plan::Plan;
 
-/// The maximum delay of a counter-only update. A rollout shows two updates per second; a fast-growing workload would otherwise write at
-/// every store commit.
+/// The maximum delay of a counter-only update. A rollout shows two updates per second; a fast-growing workload would
+/// otherwise write at every store commit.
 pub(crate) const PATIENCE: Duration = Duration::from_millis(500);
 
 /// The step that writes a changed status, conditional on the resourceVersion.
@@ -41,8 +42,8 @@ pub(crate) fn write_with_annotations(
     Step::Patch { key: (*object.key).clone(), subresource: Some("status"), patch }
 }
 
-/// Adds a status update to a plan. If it is the only step, it may be deferred by [`PATIENCE`], unless `news` indicates that clients are
-/// waiting for it.
+/// Adds a status update to a plan. If it is the only step, it may be deferred by [`PATIENCE`], unless `news` indicates
+/// that clients are waiting for it.
 pub(crate) fn add(plan: &mut Plan, step: Step, news: bool) {
     let alone = plan.steps.is_empty();
     plan.push(step);

@@ -1,7 +1,8 @@
 //! Deployment controller: rolling updates, Recreate rollouts and scaling.
 //!
-//! A Deployment owns one ReplicaSet per template revision. The one that matches the current template is *new*; the others are *old*. Each
-//! reconcile computes a list of API writes (a *plan*) that moves replicas from the old ones to the new one:
+//! A Deployment owns one ReplicaSet per template revision. The one that matches the current template is *new*; the
+//! others are *old*. Each reconcile computes a list of API writes (a *plan*) that moves replicas from the old ones to
+//! the new one:
 //!
 //! ```text
 //!   paused, or spec.replicas changed ──► scale every ReplicaSet in proportion, start nothing
@@ -11,15 +12,15 @@
 //!
 //! # Invariants
 //!
-//! - The active pods of all ReplicaSets never exceed `spec.replicas + maxSurge`. Each ReplicaSet counts with the larger of its actual and
-//!   desired replicas, so a pod awaiting deletion still counts.
+//! - The active pods of all ReplicaSets never exceed `spec.replicas + maxSurge`. Each ReplicaSet counts with the larger
+//!   of its actual and desired replicas, so a pod awaiting deletion still counts.
 //! - A plan never lets the available pods fall below `spec.replicas − maxUnavailable`.
 //! - Both hold because the plans of a Deployment and its ReplicaSets never run concurrently.
 //!
 //! Pods are counted in the controller cache, because ReplicaSet statuses lag.
 //!
-//! `replica_sets` holds the ReplicaSets of one plan, `rollout` computes replica counts, `revision` assigns names and revisions, and
-//! `status` writes the status. `rollback` is a separate controller for automatic rollback.
+//! `replica_sets` holds the ReplicaSets of one plan, `rollout` computes replica counts, `revision` assigns names and
+//! revisions, and `status` writes the status. `rollback` is a separate controller for automatic rollback.
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::{Now, ObjectKey, Propagation, Severity, Step};
@@ -156,8 +157,9 @@ fn emit(object: &Object, deployment: &Deployment, sets: &ReplicaSets, plan: &mut
     }
 }
 
-/// Returns the step that copies the new ReplicaSet's revision annotation to the Deployment. The step follows the status update and has no
-/// resourceVersion, so that both fit in one plan. It uses the status subresource, which leaves the generation unchanged.
+/// Returns the step that copies the new ReplicaSet's revision annotation to the Deployment. The step follows the status
+/// update and has no resourceVersion, so that both fit in one plan. It uses the status subresource, which leaves the
+/// generation unchanged.
 fn build_revision_patch(
     object: &Object,
     deployment: &Deployment,

@@ -1,7 +1,7 @@
 //! Disruption controller: computes the allowed disruptions of each PodDisruptionBudget (PDB).
 //!
-//! An eviction decrements that number in the transaction that deletes the pod, and adds the pod to `disruptedPods`. The pod counts as
-//! unhealthy until its deletion is observed, so a stale cache cannot grant the same disruption twice.
+//! An eviction decrements that number in the transaction that deletes the pod, and adds the pod to `disruptedPods`. The
+//! pod counts as unhealthy until its deletion is observed, so a stale cache cannot grant the same disruption twice.
 //!
 //! The API server (`podium-api`) enforces the budget. A PDB only blocks evictions; it does not keep pods alive.
 
@@ -192,7 +192,8 @@ fn compute_requirement<'a>(
     })
 }
 
-/// Resolves a number of pods, or a percentage of `total` rounded up. Validation rejects any other string, so the default is not used.
+/// Resolves a number of pods, or a percentage of `total` rounded up. Validation rejects any other string, so the
+/// default is not used.
 fn resolve_pod_count(amount: &IntOrString, total: i64) -> i64 {
     let amount = podium_types::to_value(amount).ok();
     amount.and_then(|amount| resolve(&amount, total, Rounding::Up)).unwrap_or_default()

@@ -1,8 +1,9 @@
 //! Config reloader: restarts an opted-in workload when a ConfigMap or Secret that its pods use changes.
 //!
-//! The workload stores a hash of each ConfigMap and Secret that it uses. When one changes, a single write updates the hash and annotates
-//! the pod template, like `kubectl rollout restart`. Each change therefore causes exactly one rollout, even if the leader changes. A
-//! ConfigMap or Secret that is missing, or is seen for the first time, triggers no rollout.
+//! The workload stores a hash of each ConfigMap and Secret that it uses. When one changes, a single write updates the
+//! hash and annotates the pod template, like `kubectl rollout restart`. Each change therefore causes exactly one
+//! rollout, even if the leader changes. A ConfigMap or Secret that is missing, or is seen for the first time, triggers
+//! no rollout.
 
 use std::collections::BTreeMap;
 

@@ -10,8 +10,8 @@ use crate::object::Object;
 
 const CONTENT_FAILURE: &str = "NamespaceDeletionContentFailure";
 
-/// The conditions of a namespace with this content. The first three are about errors that cannot happen here, and are always
-/// false; clients look for them.
+/// The conditions of a namespace with this content. The first three are about errors that cannot happen here, and are
+/// always false; clients look for them.
 pub(super) fn conditions(
     before: Option<&[NamespaceCondition]>,
     content: &[&Object],

@@ -5,7 +5,8 @@ use podium_types::kinds::coordination::lease::BEHIND;
 use super::*;
 use crate::machines::leader_lease;
 
-/// A stub controller that writes and emits an Event for each node. The high-priority variant handles nodes named `alive…`.
+/// A stub controller that writes and emits an Event for each node. The high-priority variant handles nodes named
+/// `alive…`.
 #[derive(Default)]
 struct BusyController {
     keeps_alive: bool,

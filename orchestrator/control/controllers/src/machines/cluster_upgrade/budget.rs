@@ -24,8 +24,8 @@ pub(super) fn find_quorum_obstacle(
         .then(|| format!("the cluster has no quorum without {}", leaving.join(", ")))
 }
 
-/// Finds a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a single replica is back
-/// after a reboot, so only a shutdown must keep it.
+/// Finds a volume that has no in-sync replica without the machine `name` and those in `leaving`. A volume with a single
+/// replica is back after a reboot, so only a shutdown must keep it.
 pub(super) fn find_last_replica(
     cache: &Cache,
     members: &[Member<'_>],

@@ -1,4 +1,5 @@
-//! Paces a drain for workloads without a PodDisruptionBudget: each gives up its next pod only once the previous one has been replaced.
+//! Paces a drain for workloads without a PodDisruptionBudget: each gives up its next pod only once the previous one has
+//! been replaced.
 
 use std::collections::{BTreeMap, BTreeSet};
 

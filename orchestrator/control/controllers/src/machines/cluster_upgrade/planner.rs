@@ -1,5 +1,5 @@
-//! Rolling upgrade state machine. Decisions depend only on the current ClusterUpgrade and machines, so a new leader resumes where the
-//! previous one stopped.
+//! Rolling upgrade state machine. Decisions depend only on the current ClusterUpgrade and machines, so a new leader
+//! resumes where the previous one stopped.
 //!
 //! ```text
 //!            order            cordon, evict           order: boot                 uncordon
@@ -10,11 +10,13 @@
 //!
 //! # Rules
 //!
-//! - The rollback version is persisted before any machine upgrades, and the decision to roll back before any machine rolls back.
+//! - The rollback version is persisted before any machine upgrades, and the decision to roll back before any machine
+//!   rolls back.
 //! - Nothing starts until there is an image for every machine's architecture.
-//! - One canary for each image goes first: a machine that has the image, else a worker, else a voter. The others wait until the canaries are
-//!   healthy and the channel's soak period has passed. The leader goes last.
-//! - At most `maxUnavailable` machines are cordoned for the upgrade or down, and a voter only if all other voters are healthy.
+//! - One canary for each image goes first: a machine that has the image, else a worker, else a voter. The others wait
+//!   until the canaries are healthy and the channel's soak period has passed. The leader goes last.
+//! - At most `maxUnavailable` machines are cordoned for the upgrade or down, and a voter only if all other voters are
+//!   healthy.
 //! - A machine is not cordoned while a PodDisruptionBudget blocks eviction of its pods.
 //! - After the upgrade has completed, a late machine that rolls back does not trigger a cluster-wide rollback.
 //! - A machine instructed to boot is left alone until it reports the result.
@@ -34,8 +36,8 @@ use super::{maintenance_window, progress};
 use crate::planted_bugs::{self, Bug};
 use crate::pod::elapsed;
 
-/// Recheck interval for a blocked drain. Budget changes trigger a reconcile immediately, but a pod that disappears for another reason does
-/// not.
+/// Recheck interval for a blocked drain. Budget changes trigger a reconcile immediately, but a pod that disappears for
+/// another reason does not.
 const DRAIN_RECHECK_INTERVAL: Duration = Duration::from_secs(10);
 
 /// Lazily computes the drain state of one machine.
@@ -108,7 +110,8 @@ pub(super) fn next(
     };
     let machines = sort_for_upgrade(members, &targets, &requested, generation, is_rollback);
     let missing_images = if is_rollback { Vec::new() } else { requested.missing(members) };
-    // A machine of another architecture that joins after the upgrade has completed keeps its image and holds up no other.
+    // A machine of another architecture that joins after the upgrade has completed keeps its image and holds up no
+    // other.
     let lacks_image = !missing_images.is_empty() && !has_completed;
     let rollout = Rollout {
         upgrade,
@@ -300,7 +303,8 @@ impl Rollout<'_> {
         decision
     }
 
-    /// Returns the healthy machines that are cordoned for the upgrade and not rebooting. Each is either drained or uncordoned.
+    /// Returns the healthy machines that are cordoned for the upgrade and not rebooting. Each is either drained or
+    /// uncordoned.
     fn list_cordoned_not_booting(&self) -> impl Iterator<Item = &UpgradingMachine<'_>> {
         self.machines.iter().filter(|machine| {
             machine.is_serving_cordoned() && machine.phase != MachinePhase::Booting
@@ -352,7 +356,8 @@ impl Rollout<'_> {
                 .iter()
                 .filter(|machine| machine.digest().is_some_and(|digest| !proven.contains(digest)))
         };
-        // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps the turn.
+        // Several machines have begun if the canary was unreachable for a while. The one that is furthest along keeps
+        // the turn.
         let started = unproven().filter(|machine| machine.has_started());
         let furthest = started.min_by_key(|machine| {
             (machine.phase != MachinePhase::Booting, machine.member.cordon != Cordon::Ours)
@@ -409,8 +414,8 @@ impl Rollout<'_> {
         Some((machine.member.name.to_owned(), order))
     }
 
-    /// Continues draining cordoned machines within `maxUnavailable`, and adds their names to `draining`. Returns how many more may become
-    /// unavailable.
+    /// Continues draining cordoned machines within `maxUnavailable`, and adds their names to `draining`. Returns how
+    /// many more may become unavailable.
     fn continue_drains<'a>(
         &'a self,
         next: NextMachines<'_>,

@@ -2,8 +2,8 @@
 
 use podium_types::problem::UpgradeWait;
 
-/// Checks whether a machine may go down. `voters` lists every voter and whether it is healthy. A non-voter always may; a voter only if all
-/// other voters are healthy, which leaves a margin for a failure while it is down.
+/// Checks whether a machine may go down. `voters` lists every voter and whether it is healthy. A non-voter always may;
+/// a voter only if all other voters are healthy, which leaves a margin for a failure while it is down.
 ///
 /// # Errors
 /// Names the unavailable voters, in text that follows "quorum: ".

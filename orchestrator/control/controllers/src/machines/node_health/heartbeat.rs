@@ -8,7 +8,8 @@ use super::Timings;
 /// A peer that is silent for this long is no longer reported: it is known to be dead, or removed.
 const PEER_EXPIRY: Duration = Duration::from_secs(3600);
 
-/// The heartbeat that a node sends to the control-plane machines every [`Timings::beat`]. It is never written to the Raft log.
+/// The heartbeat that a node sends to the control-plane machines every [`Timings::beat`]. It is never written to the
+/// Raft log.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Heartbeat {
     /// The sender's node name.
@@ -45,8 +46,8 @@ impl PeerTracker {
         }
     }
 
-    /// Builds the next heartbeat. One that is more than [`Timings::stall`] late lists no peers, because this node was paused and its
-    /// records are unreliable.
+    /// Builds the next heartbeat. One that is more than [`Timings::stall`] late lists no peers, because this node was
+    /// paused and its records are unreliable.
     pub fn beat(&mut self, from: &str, ready: bool, now: Duration) -> Heartbeat {
         let max_interval = self.timings.beat.saturating_add(self.timings.stall);
         let on_time = self.last_beat.is_none_or(|last| now.saturating_sub(last) <= max_interval);

@@ -361,8 +361,9 @@ fn removed_node_is_forgotten() {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 48, ..ProptestConfig::default() })]
 
-    /// With 20 % message loss and occasional 2 s pauses, no node is declared dead. Loss is bounded, or some seed would exceed the timeout:
-    /// at most nine consecutive heartbeats are lost, and a pause, which skips seven, starts only after at most two losses.
+    /// With 20 % message loss and occasional 2 s pauses, no node is declared dead. Loss is bounded, or some seed would
+    /// exceed the timeout: at most nine consecutive heartbeats are lost, and a pause, which skips seven, starts only
+    /// after at most two losses.
     #[test]
     fn packet_loss_and_short_pauses_cause_no_false_deaths(seed: u64, nodes in 3..8_usize, voters in 2..4_usize) {
         const AT_ONCE: u64 = 9;

@@ -1,5 +1,5 @@
-//! Sets the control-plane role label on the Nodes that are Raft voters, so that `kubectl get nodes` shows their role. The label is
-//! informational.
+//! Sets the control-plane role label on the Nodes that are Raft voters, so that `kubectl get nodes` shows their role.
+//! The label is informational.
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::{Machine, ObjectKey, Step};

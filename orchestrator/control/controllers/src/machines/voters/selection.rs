@@ -1,4 +1,5 @@
-//! Chooses which machines should be Raft voters (control-plane members), and the next single membership change that leads towards that set.
+//! Chooses which machines should be Raft voters (control-plane members), and the next single membership change that
+//! leads towards that set.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet};
@@ -12,7 +13,8 @@ use crate::planted_bugs::{self, Bug};
 /// The minimum number of voters that tolerates a failure.
 const MIN_FAULT_TOLERANT: usize = 3;
 
-/// A deleted machine cannot return. The delay covers a founding voter that has not registered yet, and a new leader's first contact.
+/// A deleted machine cannot return. The delay covers a founding voter that has not registered yet, and a new leader's
+/// first contact.
 const DELETED_TIMEOUT: Duration = Duration::from_secs(15);
 
 /// An input to voter selection: a machine, a Raft member, or both.
@@ -32,7 +34,8 @@ pub(super) struct Participant {
     pub(super) votes: bool,
     pub(super) follows: bool,
     pub(super) leads: bool,
-    /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last changed.
+    /// The time since a member last started or stopped keeping up with the leader, or since a machine's health last
+    /// changed.
     pub(super) time_in_state: Duration,
 }
 
@@ -103,7 +106,8 @@ enum Preference {
     Demoted,
 }
 
-/// The order in which machines become desired voters. The fields are in order of significance, and the smallest rank is the best.
+/// The order in which machines become desired voters. The fields are in order of significance, and the smallest rank is
+/// the best.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Rank<'a> {
     preference: Preference,
@@ -272,8 +276,8 @@ impl<'a> Selection<'a> {
         round_down_to_odd(available, self.max_voters).max(maintained).max(minimum)
     }
 
-    /// Whether to replace the current voters with the proposed ones: the new set tolerates more failures, or fixes another problem and
-    /// tolerates at least one.
+    /// Whether to replace the current voters with the proposed ones: the new set tolerates more failures, or fixes
+    /// another problem and tolerates at least one.
     fn is_improvement(&self, current: &Voters<'_>, proposed: &Voters<'_>) -> bool {
         let tolerance = fault_tolerance(proposed);
         let removes_expelled =
@@ -321,7 +325,8 @@ impl<'a> Selection<'a> {
         (zone_concentration(&best) < zone_concentration(current)).then_some(best)
     }
 
-    /// Returns the best eligible non-voter of each zone, among the learners and the machines that have been healthy for a while.
+    /// Returns the best eligible non-voter of each zone, among the learners and the machines that have been healthy for
+    /// a while.
     fn list_swap_candidates(&self) -> Voters<'a> {
         let mut candidates: Voters = self
             .participants
@@ -394,7 +399,8 @@ fn failing_leader_successor(voters: &Voters<'_>) -> Option<u64> {
     voters.iter().find(|voter| voter.follows && !voter.is_denied_or_expelled())?.member
 }
 
-/// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only copy of the store.
+/// The largest odd voter count for this many machines. Two machines both vote, since a single voter would hold the only
+/// copy of the store.
 fn round_down_to_odd(machines: usize, max_voters: usize) -> usize {
     match machines.min(max_voters) {
         few @ 0..=2 => few,
@@ -403,7 +409,8 @@ fn round_down_to_odd(machines: usize, max_voters: usize) -> usize {
     }
 }
 
-/// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted only once caught up.
+/// The number of further failures that the quorum tolerates. Future voters count as available, since they are promoted
+/// only once caught up.
 fn fault_tolerance(voters: &Voters<'_>) -> i64 {
     let available = voters.iter().filter(|voter| voter.follows || !voter.votes).count();
     let majority = voters.len() / 2 + 1;

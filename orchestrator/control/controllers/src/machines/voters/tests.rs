@@ -495,8 +495,8 @@ fn random(seed: u64) -> impl FnMut(u64) -> u64 {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 12, ..ProptestConfig::default() })]
 
-    /// Under random failures, recoveries, and zone and eligibility changes, the invariants of [`TestCluster::elect`] hold, and the
-    /// membership converges to the right number of eligible voters.
+    /// Under random failures, recoveries, and zone and eligibility changes, the invariants of [`TestCluster::elect`]
+    /// hold, and the membership converges to the right number of eligible voters.
     #[test]
     fn membership_invariants_hold_and_converge_under_random_events(seed: u64, machines in 3..9_usize) {
         let mut town = TestCluster::new(machines, 3);

@@ -1,7 +1,7 @@
 //! A pod seen as a Service endpoint, without copying its data. Used by the EndpointSlice controller.
 //!
-//! A large Service has thousands of endpoints, but they change one at a time. Pods are therefore compared with existing endpoints in place,
-//! and endpoint objects are built only for slices that must be written.
+//! A large Service has thousands of endpoints, but they change one at a time. Pods are therefore compared with existing
+//! endpoints in place, and endpoint objects are built only for slices that must be written.
 
 use podium_types::k8s::api::core::v1::{ObjectReference, Service};
 use podium_types::k8s::api::discovery::v1::{Endpoint, EndpointConditions, EndpointHints};

@@ -1,7 +1,7 @@
 //! EndpointSlice topology hints for `trafficDistribution` (KEP-4444, KEP-3015).
 //!
-//! The older annotation `topology-mode: Auto` means "same zone" here. Kubernetes instead allocates endpoints by each zone's CPUs, and
-//! silently disables hints if it cannot balance them.
+//! The older annotation `topology-mode: Auto` means "same zone" here. Kubernetes instead allocates endpoints by each
+//! zone's CPUs, and silently disables hints if it cannot balance them.
 
 use podium_types::k8s::api::core::v1::Service;
 use podium_types::k8s::api::discovery::v1::{EndpointHints, ForNode, ForZone};

@@ -191,8 +191,8 @@ fn choose_addresses(
     desired
 }
 
-/// Returns a plan that publishes the allocation in the Service's status, if the status is out of date. While another controller keeps
-/// overwriting the status, the plan only waits.
+/// Returns a plan that publishes the allocation in the Service's status, if the status is out of date. While another
+/// controller keeps overwriting the status, the plan only waits.
 fn publish_status(
     object: &Object,
     service: &Service,
@@ -248,7 +248,8 @@ fn publish_status(
     Some(plan)
 }
 
-/// Returns the new `status.loadBalancer.ingress`. A Service that another controller manages keeps that controller's entries.
+/// Returns the new `status.loadBalancer.ingress`. A Service that another controller manages keeps that controller's
+/// entries.
 fn update_ingress(
     mut ingress: Vec<LoadBalancerIngress>,
     service: &Service,

@@ -1,8 +1,9 @@
 //! Announcement controller: chooses the nodes that announce a load balancer address by ARP, NDP or BGP.
 //!
-//! A node is eligible if it is not considered dead, the AddressPool selects it, and it has either an interface in the address's subnet or a
-//! BGP session of the same IP family. Under `externalTrafficPolicy: Local`, it must also run one of the Service's endpoints. Moving an
-//! address breaks connections, so an eligible node is replaced only by one with a better [`Rank`].
+//! A node is eligible if it is not considered dead, the AddressPool selects it, and it has either an interface in the
+//! address's subnet or a BGP session of the same IP family. Under `externalTrafficPolicy: Local`, it must also run one
+//! of the Service's endpoints. Moving an address breaks connections, so an eligible node is replaced only by one with a
+//! better [`Rank`].
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, BinaryHeap};
@@ -39,7 +40,8 @@ const ROUTES_MAX: usize = 32;
 
 #[derive(Debug, Clone, Default)]
 pub struct Announcers {
-    /// The name of the Raft leader's node. It is the last choice as an announcer, because detecting its failure also takes an election.
+    /// The name of the Raft leader's node. It is the last choice as an announcer, because detecting its failure also
+    /// takes an election.
     pub leader: String,
 }
 
@@ -52,7 +54,8 @@ struct Rank {
     has_no_api: bool,
 }
 
-/// A node that may announce an address. The fields are in order of significance, and the smallest candidate is the best.
+/// A node that may announce an address. The fields are in order of significance, and the smallest candidate is the
+/// best.
 #[derive(PartialEq, Eq, PartialOrd, Ord)]
 struct Candidate<'a> {
     rank: Rank,
@@ -253,8 +256,8 @@ fn can_announce(cache: &Cache, pool: &AddressPool, address: IpAddr, node: &Node)
         && AnnounceCapabilities::of(&node.metadata).is_some_and(reaches)
 }
 
-/// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the Service's external
-/// traffic policy is Local.
+/// Maps each node that has a serving endpoint of the Service to whether any of them is ready. Returns `None` unless the
+/// Service's external traffic policy is Local.
 pub(super) fn endpoints<'a>(
     cache: &'a Cache,
     service: &ObjectKey,
@@ -282,7 +285,8 @@ pub(super) fn endpoints<'a>(
     Some(nodes)
 }
 
-/// Rendezvous hash that spreads addresses over nodes without counting, so all of a dead node's addresses can move at once.
+/// Rendezvous hash that spreads addresses over nodes without counting, so all of a dead node's addresses can move at
+/// once.
 fn rendezvous_hash(address: &str, node: &str) -> u64 {
     let mut hasher = DefaultHasher::new();
     (address, node).hash(&mut hasher);

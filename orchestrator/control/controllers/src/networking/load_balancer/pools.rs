@@ -1,5 +1,5 @@
-//! Chooses the IP addresses for a LoadBalancer Service from the AddressPools. Error messages never name another Service, because it may
-//! belong to another tenant.
+//! Chooses the IP addresses for a LoadBalancer Service from the AddressPools. Error messages never name another
+//! Service, because it may belong to another tenant.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -86,7 +86,8 @@ fn check_requested_address(
     Err(AllocationFailure { reason: NOT_AVAILABLE, message })
 }
 
-/// Finds the best address in `ranges` that is free for the Service at `key`. Addresses that other restored Services had are used last.
+/// Finds the best address in `ranges` that is free for the Service at `key`. Addresses that other restored Services had
+/// are used last.
 fn find_free_address(cache: &Cache, key: &ObjectKey, ranges: &[AddressRange]) -> Option<IpAddr> {
     // Prefer an address already in the status, as after migrating from another load balancer: clients know it.
     let service = cache.get::<Service>(key);
@@ -125,11 +126,13 @@ fn list_previous_addresses(service: &Service) -> impl Iterator<Item = IpAddr> {
         .filter_map(|address| address.parse().ok())
 }
 
-/// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service that `key` cannot share with.
+/// Addresses that are allocated, reserved for the API server, used by a node, or in the status of a Service that `key`
+/// cannot share with.
 fn collect_taken_addresses(cache: &Cache, key: &ObjectKey) -> BTreeSet<IpAddr> {
     let requester = cache.get::<Service>(key);
     let is_partner = |other: &Service| requester.is_some_and(|service| can_share(service, other));
-    // The holder's status decides, so that a Service keeps a shared address while the Announcement of a holder that has left is replaced.
+    // The holder's status decides, so that a Service keeps a shared address while the Announcement of a holder that has
+    // left is replaced.
     let is_shared = |announcement: &Announcement| {
         let holder = announcement.spec.service.as_ref();
         let holder = holder.and_then(|holder| cache.get::<Service>(&key_of(holder)));

@@ -1,4 +1,5 @@
-//! Addresses that serve several Services on different ports: those shared by MetalLB's `allow-shared-ip`, and the nodes' own.
+//! Addresses that serve several Services on different ports: those shared by MetalLB's `allow-shared-ip`, and the
+//! nodes' own.
 
 use std::net::IpAddr;
 

@@ -1,4 +1,5 @@
-//! Controller that writes the status of the built-in load balancer's AddressPools (address usage) and BGPPeers (session state).
+//! Controller that writes the status of the built-in load balancer's AddressPools (address usage) and BGPPeers (session
+//! state).
 
 use podium_types::k8s::api::core::v1::Node;
 use podium_types::kinds::podium::address_pool::{AddressPool, AddressPoolStatus, AddressRange};

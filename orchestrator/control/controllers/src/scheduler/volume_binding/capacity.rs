@@ -1,5 +1,5 @@
-//! Finds the ways in which a node could provide a volume for an unbound WaitForFirstConsumer PVC: an available PersistentVolume, or
-//! provisioning a new one within the capacity that CSIStorageCapacity objects report.
+//! Finds the ways in which a node could provide a volume for an unbound WaitForFirstConsumer PVC: an available
+//! PersistentVolume, or provisioning a new one within the capacity that CSIStorageCapacity objects report.
 
 use std::collections::BTreeMap;
 
@@ -39,8 +39,8 @@ impl<'a> AvailableStorage<'a> {
         Self { class, volumes, capacities, in_flight }
     }
 
-    /// Returns the smallest available PV that the node can access, or `None` if a new volume can be provisioned there instead. `chosen`
-    /// holds the decisions for the pod's other PVCs. `withheld` is capacity that must stay free.
+    /// Returns the smallest available PV that the node can access, or `None` if a new volume can be provisioned there
+    /// instead. `chosen` holds the decisions for the pod's other PVCs. `withheld` is capacity that must stay free.
     pub(super) fn choose(
         &self,
         claim: &Claim,
@@ -84,7 +84,8 @@ impl<'a> AvailableStorage<'a> {
         if has_room { Ok(None) } else { Err(NodeRejection::NoStorage.into()) }
     }
 
-    /// Returns the total size of the volumes that will be provisioned from a capacity, which still reports their space as free.
+    /// Returns the total size of the volumes that will be provisioned from a capacity, which still reports their space
+    /// as free.
     fn sum_pending(
         &self,
         capacity: &Capacity,

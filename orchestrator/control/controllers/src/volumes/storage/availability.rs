@@ -1,5 +1,5 @@
-//! Read-only queries about volumes for the what-if simulations of `podium plan`: which PVCs stay usable if given nodes are lost, and which
-//! PVCs a pod is waiting for.
+//! Read-only queries about volumes for the what-if simulations of `podium plan`: which PVCs stay usable if given nodes
+//! are lost, and which PVCs a pod is waiting for.
 
 use podium_types::ObjectKey;
 use podium_types::k8s::api::core::v1::Node;

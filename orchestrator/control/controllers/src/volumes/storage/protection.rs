@@ -1,5 +1,5 @@
-//! Storage object in use protection: finalizers keep a PVC while a bound pod uses it, a PV while it is bound or attached, and a
-//! VolumeAttributesClass while either references it.
+//! Storage object in use protection: finalizers keep a PVC while a bound pod uses it, a PV while it is bound or
+//! attached, and a VolumeAttributesClass while either references it.
 //!
 //! The API server adds each finalizer at creation. This controller restores it if an update drops it.
 

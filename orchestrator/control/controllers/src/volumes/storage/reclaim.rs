@@ -1,7 +1,8 @@
 //! PersistentVolume phases and reclaiming.
 //!
-//! A PV whose PVC is gone becomes `Released` and is not rebound, because it holds a user's data. Its driver deletes it if the reclaim
-//! policy requires. The cache has every object, and a PVC predates any reference to its UID, so a missing PVC has been deleted.
+//! A PV whose PVC is gone becomes `Released` and is not rebound, because it holds a user's data. Its driver deletes it
+//! if the reclaim policy requires. The cache has every object, and a PVC predates any reference to its UID, so a
+//! missing PVC has been deleted.
 
 use podium_types::storage::BOUND_BY_CONTROLLER;
 use podium_types::{Now, ObjectKey, Step};

@@ -1,5 +1,5 @@
-//! Common interface to the two kinds that represent the storage behind a built-in driver's PersistentVolume: Allotment (local and NFS
-//! volumes) and ReplicatedVolume. Used to provision, expand and erase volumes.
+//! Common interface to the two kinds that represent the storage behind a built-in driver's PersistentVolume: Allotment
+//! (local and NFS volumes) and ReplicatedVolume. Used to provision, expand and erase volumes.
 
 use podium_types::ObjectKey;
 use podium_types::k8s::apimachinery::pkg::apis::meta::v1::ObjectMeta;

@@ -1,7 +1,7 @@
 //! Resolution of a PVC's `dataSource`: a PVC or VolumeSnapshot in the same namespace.
 //!
-//! A replicated volume is never cloned directly, because all its replicas may be receiving writes. A temporary snapshot of it serves as the
-//! source.
+//! A replicated volume is never cloned directly, because all its replicas may be receiving writes. A temporary snapshot
+//! of it serves as the source.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::object::str_at;

@@ -1,5 +1,6 @@
-//! Decides what a node must do next for an Allotment (a request to allocate storage for a volume or snapshot), and which status it reports
-//! afterwards. The code does no I/O. It runs on the nodes and in the cluster simulator, not in the controller manager.
+//! Decides what a node must do next for an Allotment (a request to allocate storage for a volume or snapshot), and
+//! which status it reports afterwards. The code does no I/O. It runs on the nodes and in the cluster simulator, not in
+//! the controller manager.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentStatus};
 

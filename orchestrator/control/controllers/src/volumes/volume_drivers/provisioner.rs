@@ -1,8 +1,10 @@
-//! Dynamic volume provisioner (the counterpart of the CSI external-provisioner): requests storage from a node, then creates the PV.
+//! Dynamic volume provisioner (the counterpart of the CSI external-provisioner): requests storage from a node, then
+//! creates the PV.
 //!
-//! The request is an Allotment object, which like the PV is named `pvc-<PVC UID>`. If the node lacks space, the scheduler selects another
-//! node for the PVC. A clone is created on the node of its source without waiting for a pod, and the pod is then scheduled there. If no
-//! node can serve a PVC, its selected node is cleared; otherwise it would count against that node's capacity forever.
+//! The request is an Allotment object, which like the PV is named `pvc-<PVC UID>`. If the node lacks space, the
+//! scheduler selects another node for the PVC. A clone is created on the node of its source without waiting for a pod,
+//! and the pod is then scheduled there. If no node can serve a PVC, its selected node is cleared; otherwise it would
+//! count against that node's capacity forever.
 //!
 //! For a replicated volume, these rules place the first replica. The PV is created once all replicas are in sync.
 
@@ -131,7 +133,8 @@ impl Controller for Provisioner {
     }
 }
 
-/// Checks that the class's built-in driver supports the class's parameters and the PVC's spec. Always succeeds for other drivers.
+/// Checks that the class's built-in driver supports the class's parameters and the PVC's spec. Always succeeds for
+/// other drivers.
 pub(crate) fn check_supported<'a>(claim: &Claim, class: &'a Class) -> Result<(), Unsupported<'a>> {
     let Some(driver) = driver_of(class) else { return Ok(()) };
     let is_local = is_on_disks(driver);
@@ -216,7 +219,8 @@ impl<'a> ProvisionRequest<'a> {
         }
     }
 
-    /// Returns the step that requests the storage or its prerequisite, or `None` while the data source is being prepared.
+    /// Returns the step that requests the storage or its prerequisite, or `None` while the data source is being
+    /// prepared.
     fn request_storage(&self) -> Result<Option<Step>, ProvisionError<'a>> {
         let claim = self.claim;
         let key = &self.object.key;
@@ -260,7 +264,8 @@ impl<'a> ProvisionRequest<'a> {
         Ok(Some(order::<Allotment>(&self.name, &spec)))
     }
 
-    /// The step that creates a ReplicatedVolume with the size and source of `template`, and its first replica on `first_node`.
+    /// The step that creates a ReplicatedVolume with the size and source of `template`, and its first replica on
+    /// `first_node`.
     fn request_replicated_volume(
         &self,
         template: AllotmentSpec,
@@ -355,7 +360,8 @@ impl<'a> ProvisionRequest<'a> {
         }
     }
 
-    /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the others.
+    /// Acts on a ReplicatedVolume's status. Once one replica is in sync, `replicated::ReplicaController` manages the
+    /// others.
     fn sync_replicated_volume(
         &self,
         object: &Object,

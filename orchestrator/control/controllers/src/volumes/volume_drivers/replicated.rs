@@ -1,18 +1,18 @@
 //! Controllers specific to `replicated.podium.dev`: replica placement and pod failover.
 //!
-//! - [`ReplicaController`], keyed by volume: maintains the number of healthy replicas, and adds a replica on the node where the pod must
-//!   run.
+//! - [`ReplicaController`], keyed by volume: maintains the number of healthy replicas, and adds a replica on the node
+//!   where the pod must run.
 //! - [`ReplicaRebalancer`], with a single key: moves a replica to a zone that has none, or to a less loaded machine.
 //! - [`SnapshotRequests`], keyed by volume: has the nodes take the requested snapshots, one at a time.
 //! - [`FailoverController`], keyed by node: removes pods from a lost node if their volumes can be opened elsewhere.
 //!
-//! Data safety does not depend on these controllers. The nodes agree on the primary and the in-sync set in the volume's status, and the API
-//! server rejects removal of the last in-sync replica. A bug here costs only time or space.
+//! Data safety does not depend on these controllers. The nodes agree on the primary and the in-sync set in the volume's
+//! status, and the API server rejects removal of the last in-sync replica. A bug here costs only time or space.
 //!
 //! # Invariants
 //!
-//! - **Add before remove.** A replica that was ever in sync and still has its file is removed only when the desired number of others are in
-//!   sync on available machines.
+//! - **Add before remove.** A replica that was ever in sync and still has its file is removed only when the desired
+//!   number of others are in sync on available machines.
 //! - **The replica on a pod's node is kept.**
 //! - **A machine rebuilds at most two replicas at a time**, and is the source for at most two.
 

@@ -1,8 +1,9 @@
-//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter). For each
-//! VolumeSnapshotContent, it creates an Allotment object, which asks a node to allocate storage and copy the volume into it.
+//! Snapshotter for `local.podium.dev` and `replicated.podium.dev` (the counterpart of the CSI external-snapshotter).
+//! For each VolumeSnapshotContent, it creates an Allotment object, which asks a node to allocate storage and copy the
+//! volume into it.
 //!
-//! The VolumeSnapshotContent gets its snapshot handle once the copy is complete. A lost snapshot is never retaken, because it would capture
-//! a different point in time.
+//! The VolumeSnapshotContent gets its snapshot handle once the copy is complete. A lost snapshot is never retaken,
+//! because it would capture a different point in time.
 
 use podium_types::kinds::podium::allotment::{Allotment, AllotmentPhase, AllotmentSpec};
 use podium_types::{Now, ObjectKey, Propagation, Step, time};
@@ -88,7 +89,8 @@ pub(super) fn needs_allotment(content: &Content<'_>, name: &str) -> bool {
     is_on_disks(content.driver()) && content.handle() == Some(name) && !content.is_due()
 }
 
-/// Finds the Allotment with this name. A VolumeSnapshotContent's author could name a volume's Allotment, so only a snapshot's is accepted.
+/// Finds the Allotment with this name. A VolumeSnapshotContent's author could name a volume's Allotment, so only a
+/// snapshot's is accepted.
 fn find_snapshot<'a>(cache: &'a Cache, name: &str) -> Option<(&'a Object, &'a Allotment)> {
     allotment(cache, name).filter(|(_, allotment)| allotment.spec.snapshot)
 }
@@ -140,7 +142,8 @@ fn mark_ready(content: &Content<'_>, handle: &str, snapshot: &Allotment, now: No
     content.object.patch(Some("status"), patch)
 }
 
-/// Builds the storage request (Allotment spec) for a snapshot of volume `handle`, on behalf of the VolumeSnapshotContent with this UID.
+/// Builds the storage request (Allotment spec) for a snapshot of volume `handle`, on behalf of the
+/// VolumeSnapshotContent with this UID.
 fn build_snapshot_spec<'a>(
     cache: &Cache,
     handle: &'a str,

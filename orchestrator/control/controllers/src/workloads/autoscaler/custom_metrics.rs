@@ -1,4 +1,5 @@
-//! Custom and external HPA metrics (`Pods`, `Object`, `External`): builds the queries and computes the desired replica count.
+//! Custom and external HPA metrics (`Pods`, `Object`, `External`): builds the queries and computes the desired replica
+//! count.
 
 use std::collections::BTreeMap;
 
@@ -76,7 +77,8 @@ impl<'a> Metric<'a> {
             _ if is_average => {
                 fully_measured(UsageSum { pods: replicas, used, target_usage: target * replicas })
             }
-            // Scale up from the ready pods only, so that no more replicas are requested while the last ones are starting.
+            // Scale up from the ready pods only, so that no more replicas are requested while the last ones are
+            // starting.
             _ if used > target => {
                 let ready = pods.iter().filter(|pod| pod.ready()).count();
                 fully_measured(UsageSum { pods: ready as f64, used, target_usage: target })
@@ -113,7 +115,8 @@ impl<'a> Metric<'a> {
     }
 }
 
-/// Sums a `Pods` metric. A pod that is not ready counts as unmeasured, and samples of pods outside the workload are ignored.
+/// Sums a `Pods` metric. A pod that is not ready counts as unmeasured, and samples of pods outside the workload are
+/// ignored.
 fn sum_pod_samples(
     pods: &[&Pod],
     samples: &[MetricSample],

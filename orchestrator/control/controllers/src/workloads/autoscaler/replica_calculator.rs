@@ -1,7 +1,7 @@
 //! HPA replica calculator: the replica count that brings every metric to its target.
 //!
-//! Missing data dampens scaling: a pod without metrics counts as idle on scale-up, and as at its target on scale-down. A metric that is
-//! entirely unavailable blocks scale-down.
+//! Missing data dampens scaling: a pod without metrics counts as idle on scale-up, and as at its target on scale-down.
+//! A metric that is entirely unavailable blocks scale-down.
 
 use std::time::Duration;
 
@@ -182,7 +182,8 @@ impl Recommendation {
     }
 }
 
-/// Returns the replica count that brings the usage to its target, or the current count if the usage is within the tolerance.
+/// Returns the replica count that brings the usage to its target, or the current count if the usage is within the
+/// tolerance.
 pub(super) fn scale_to_target(
     spec: &HorizontalPodAutoscalerSpec,
     current_replicas: i32,

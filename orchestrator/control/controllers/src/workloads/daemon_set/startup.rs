@@ -1,5 +1,5 @@
-//! Node startup controller: removes a new node's startup taint once its DaemonSet pods are ready. The API server adds the taint at
-//! creation, and only DaemonSet pods tolerate it.
+//! Node startup controller: removes a new node's startup taint once its DaemonSet pods are ready. The API server adds
+//! the taint at creation, and only DaemonSet pods tolerate it.
 
 use std::time::Duration;
 
@@ -19,8 +19,8 @@ use crate::pod::{Pod, remaining_delay};
 
 const COMPONENT: &str = "node-startup-controller";
 
-/// The time after which the startup taint is removed regardless; long enough to pull large images. The timeout keeps any tenant's broken
-/// DaemonSet from blocking the node.
+/// The time after which the startup taint is removed regardless; long enough to pull large images. The timeout keeps
+/// any tenant's broken DaemonSet from blocking the node.
 const STARTUP_TIMEOUT: Duration = Duration::from_secs(300);
 
 /// The node startup controller, keyed by Node.

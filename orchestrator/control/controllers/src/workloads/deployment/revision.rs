@@ -1,7 +1,7 @@
 //! Deployment revisions: matches a template to its ReplicaSet, and assigns ReplicaSet names and revision numbers.
 //!
-//! The revision increases with every template change. A rollback reuses the template's old ReplicaSet and gives it the next revision; its
-//! earlier revisions stay in its history annotation.
+//! The revision increases with every template change. A rollback reuses the template's old ReplicaSet and gives it the
+//! next revision; its earlier revisions stay in its history annotation.
 
 use podium_types::k8s::api::apps::v1::{Deployment, ReplicaSet};
 use podium_types::k8s::api::core::v1::PodTemplateSpec;
@@ -74,8 +74,8 @@ pub(super) fn sync(deployment: &Deployment, sets: &mut ReplicaSets) {
     }
 }
 
-/// Adds the missing ReplicaSet for the template, with zero replicas. A name collision increments the collision count, which is returned if
-/// it changed.
+/// Adds the missing ReplicaSet for the template, with zero replicas. A name collision increments the collision count,
+/// which is returned if it changed.
 pub(super) fn create(
     cache: &Cache,
     deployment: &Deployment,
@@ -129,8 +129,8 @@ pub(super) fn object(
     }))
 }
 
-/// Old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first, with their UIDs. Excludes those with actual or desired pods,
-/// and the target of an automatic rollback.
+/// Old ReplicaSets beyond `revisionHistoryLimit`, lowest revision first, with their UIDs. Excludes those with actual or
+/// desired pods, and the target of an automatic rollback.
 pub(super) fn surplus(deployment: &Deployment, sets: &ReplicaSets) -> Vec<(ObjectKey, String)> {
     let keep = deployment.spec.revision_history_limit.unwrap_or(10);
     let keep = usize::try_from(keep).unwrap_or_default();

@@ -1,4 +1,5 @@
-//! Rollout arithmetic (`maxSurge`, `maxUnavailable`, proportional scaling): computes each ReplicaSet's replicas from [`ReplicaSets`] alone.
+//! Rollout arithmetic (`maxSurge`, `maxUnavailable`, proportional scaling): computes each ReplicaSet's replicas from
+//! [`ReplicaSets`] alone.
 
 use podium_types::k8s::api::apps::v1::Deployment;
 use podium_types::k8s::apimachinery::pkg::util::intstr::IntOrString;
@@ -26,8 +27,8 @@ pub(super) struct Limits {
 }
 
 impl Limits {
-    /// Resolves percentages against `spec.replicas`, rounding the surge up and unavailability down. If both are zero, one pod may be
-    /// unavailable so that the rollout can progress.
+    /// Resolves percentages against `spec.replicas`, rounding the surge up and unavailability down. If both are zero,
+    /// one pod may be unavailable so that the rollout can progress.
     pub(super) fn of(deployment: &Deployment) -> Self {
         let desired = deployment.spec.replicas.unwrap_or(1).max(0);
         let strategy = deployment.spec.strategy.as_ref();
@@ -81,7 +82,8 @@ pub(super) fn scaled(sets: &ReplicaSets, limits: &Limits) -> bool {
     running.any(|set| noted(set).is_some_and(|noted| noted != limits.desired))
 }
 
-/// Applies the Deployment's size without advancing the rollout: entirely to a single active ReplicaSet, otherwise proportionally.
+/// Applies the Deployment's size without advancing the rollout: entirely to a single active ReplicaSet, otherwise
+/// proportionally.
 pub(super) fn scale_in_proportion(sets: &mut ReplicaSets, limits: &Limits) {
     let running = sets.all().filter(|set| set.replicas > 0).count();
     if running <= 1 {
@@ -125,8 +127,8 @@ fn saturated(sets: &ReplicaSets, limits: &Limits) -> bool {
     })
 }
 
-/// Kubernetes' proportional scaling: scales each active ReplicaSet, largest first, by the ratio of the new to the old maximum size. The
-/// rounding remainder goes to the first.
+/// Kubernetes' proportional scaling: scales each active ReplicaSet, largest first, by the ratio of the new to the old
+/// maximum size. The rounding remainder goes to the first.
 fn distribute(sets: &mut ReplicaSets, limits: &Limits) {
     let allowed = if limits.desired > 0 { limits.max_pods() } else { 0 };
     let wanted = sets.sum(|set| set.replicas);
@@ -172,8 +174,8 @@ fn share(set: &PlannedReplicaSet, limits: &Limits) -> i32 {
     i32::try_from(size).unwrap_or(i32::MAX).saturating_sub(set.replicas)
 }
 
-/// Recreate strategy: scales the old ReplicaSets to zero, then scales up the new one. Old pods must be gone and old desired replicas zero,
-/// since a ReplicaSet would otherwise replace deleted pods.
+/// Recreate strategy: scales the old ReplicaSets to zero, then scales up the new one. Old pods must be gone and old
+/// desired replicas zero, since a ReplicaSet would otherwise replace deleted pods.
 pub(super) fn recreate(sets: &mut ReplicaSets, limits: &Limits) {
     let old_ended = sets.old_pods() == 0 && sets.old.iter().all(|set| set.replicas == 0);
     sets.old.iter_mut().for_each(|set| set.replicas = 0);
@@ -197,7 +199,8 @@ pub(super) fn roll(sets: &mut ReplicaSets, limits: &Limits) {
             room.max(0).saturating_add(free).min(limits.desired.saturating_sub(new.replicas));
         new.replicas = new.replicas.saturating_add(grow);
     }
-    // The old replicas are added last: subtracting from a saturated sum would remove only a few of them with each write.
+    // The old replicas are added last: subtracting from a saturated sum would remove only a few of them with each
+    // write.
     let spare = new.available().saturating_sub(limits.min_available());
     let removable = sets.old.iter().map(|set| set.replicas).fold(spare, i32::saturating_add);
     drop_unavailable(&mut sets.old, removable);

@@ -1,8 +1,9 @@
-//! Ranks machines for the replicas of a replicated volume. The same ranking decides where to add a replica and which surplus replica to
-//! remove.
+//! Ranks machines for the replicas of a replicated volume. The same ranking decides where to add a replica and which
+//! surplus replica to remove.
 //!
-//! In order of priority, it prefers a machine that is in a zone without another replica, that can run the volume's pods, that holds those
-//! pods' other volumes (a pod needs all its volumes on one node), and that has the fewest replicas.
+//! In order of priority, it prefers a machine that is in a zone without another replica, that can run the volume's
+//! pods, that holds those pods' other volumes (a pod needs all its volumes on one node), and that has the fewest
+//! replicas.
 
 use std::cmp::Reverse;
 
@@ -181,7 +182,8 @@ pub(super) fn count_replicas(cache: &Cache, node: &str) -> usize {
     volumes_on_node(cache, node).count()
 }
 
-/// The reported free space of a machine's disk (by default its emptiest) and its trash, minus allocations requested since.
+/// The reported free space of a machine's disk (by default its emptiest) and its trash, minus allocations requested
+/// since.
 pub(super) fn free_space(cache: &Cache, node: &str, disk: &str) -> u64 {
     let reported = cache
         .named::<Machine>("", node)

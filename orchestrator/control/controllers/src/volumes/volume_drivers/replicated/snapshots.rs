@@ -1,8 +1,8 @@
 //! Controller that has nodes take snapshots of replicated volumes.
 //!
-//! A snapshot is stored like a local volume, on the machine of one replica. It is represented by an Allotment (a request for storage on a
-//! node) that names the volume as its source. The controller names one pending snapshot at a time in the volume's spec, and the nodes then
-//! copy the data.
+//! A snapshot is stored like a local volume, on the machine of one replica. It is represented by an Allotment (a
+//! request for storage on a node) that names the volume as its source. The controller names one pending snapshot at a
+//! time in the volume's spec, and the nodes then copy the data.
 
 use std::time::Duration;
 
@@ -99,8 +99,8 @@ fn find_failure<'a>(
 const STALE: &str = "the replica on the snapshot's machine is not in sync";
 const GONE: &str = "the snapshot's machine no longer has a copy of the volume";
 
-/// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates another, possibly on a
-/// different replica.
+/// Deletes a failed snapshot's Allotment (its storage request) after the retry interval. Its requester then creates
+/// another, possibly on a different replica.
 fn give_up(cache: &Cache, target: &Object, message: &str, now: Now) -> Plan {
     let Some(delay) = remaining_delay(RETRY, target.metadata.created, now) else {
         return Plan::of(vec![target.delete(Propagation::Background)]);
@@ -124,8 +124,8 @@ pub(super) fn list_snapshot_sources<'a>(
     handles.filter_map(|handle| cache.named::<ReplicatedVolume>("", handle)).map(|volume| &**volume)
 }
 
-/// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume. Those on an unavailable machine
-/// are left out, so that they hold up neither later snapshots nor a rebuild.
+/// The Allotments (allocated storage) that are waiting to be filled with a snapshot of a volume. Those on an
+/// unavailable machine are left out, so that they hold up neither later snapshots nor a rebuild.
 pub(super) fn waiting_allotments<'a>(
     cache: &'a Cache,
     handle: &str,
@@ -148,7 +148,8 @@ pub(in crate::volumes::volume_drivers) struct NoReplicaAvailable;
 
 /// Builds the Allotment spec for a snapshot requested by the object with UID `made_for`.
 ///
-/// The primary is preferred, because a secondary must be detached. A primary of an older release would block writes for the whole copy.
+/// The primary is preferred, because a secondary must be detached. A primary of an older release would block writes for
+/// the whole copy.
 pub(in crate::volumes::volume_drivers) fn build_snapshot_spec(
     cache: &Cache,
     volume: &ReplicatedVolume,

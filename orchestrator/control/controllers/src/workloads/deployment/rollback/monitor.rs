@@ -1,7 +1,8 @@
-//! The verdict on a Deployment's current release, for automatic rollback. Docker Swarm's counterpart is `--update-monitor`.
+//! The verdict on a Deployment's current release, for automatic rollback. Docker Swarm's counterpart is
+//! `--update-monitor`.
 //!
-//! A pod is *stable* once it has been ready, without a restart, for the monitor period. A release is good when its rollout is complete and
-//! all its pods are stable. Only pods that are not stable can make it fail.
+//! A pod is *stable* once it has been ready, without a restart, for the monitor period. A release is good when its
+//! rollout is complete and all its pods are stable. Only pods that are not stable can make it fail.
 //!
 //! The verdict depends only on API objects and the time, so a new leader continues the observation where it was.
 
@@ -19,7 +20,8 @@ use crate::workload::annotation;
 use crate::workloads::deployment::replica_sets::ReplicaSets;
 use crate::workloads::deployment::status;
 
-/// Long enough for a typical timeout of a first connection, and short enough that few releases are replaced before they pass.
+/// Long enough for a typical timeout of a first connection, and short enough that few releases are replaced before they
+/// pass.
 const DEFAULT_PERIOD: Duration = Duration::from_secs(30);
 /// The restarts that a pod may have while the rollout is in progress, for example until its database has started.
 const STARTUP_RESTARTS_MAX: i64 = 2;
@@ -110,7 +112,8 @@ impl Monitor {
         }
     }
 
-    /// A pod that the node ends for its own fault is replaced instead of restarted. Pods that ended earlier say nothing about this release.
+    /// A pod that the node ends for its own fault is replaced instead of restarted. Pods that ended earlier say nothing
+    /// about this release.
     fn judge_finished_pod(&self, pod: &Pod) -> Verdict {
         let ended_at = pod.record.exits.iter().filter_map(|exit| exit.at).max();
         let times = self.completed_at.zip(ended_at);
@@ -131,7 +134,8 @@ impl Monitor {
             && (has_restarted_since || pod.record.restarts > STARTUP_RESTARTS_MAX)
     }
 
-    /// Applies the progress deadline after the rollout has completed. A pod that waits for a machine says nothing about the release.
+    /// Applies the progress deadline after the rollout has completed. A pod that waits for a machine says nothing about
+    /// the release.
     fn judge_unready_pod(&self, pod: &Pod) -> Verdict {
         let (Some(completed_at), Some(deadline), Phase::Running) =
             (self.completed_at, self.deadline, pod.phase)
