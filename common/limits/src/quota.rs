@@ -89,17 +89,19 @@ impl<Who: Ord + Clone> QuotaPermit<Who> {
     /// Enlarges the reservation. Returns `false` and leaves it unchanged if a limit would be exceeded.
     #[must_use]
     pub fn grow(&self, more: usize) -> bool {
-        let QuotaLimits { all, each } = self.quota.limits;
+        let QuotaLimits { all: total_limit, each: client_limit } = self.quota.limits;
         let mut usage = self.quota.lock();
         let client_amount = usage.by_client.get(&self.owner).copied().unwrap_or_default();
-        if more > all.saturating_sub(usage.all) || more > each.saturating_sub(client_amount) {
+        if more > total_limit.saturating_sub(usage.all)
+            || more > client_limit.saturating_sub(client_amount)
+        {
             return false;
         }
         if more > 0
             && let Some(group) = (self.quota.find_group)(&self.owner)
         {
             let group_amount = usage.by_group.get(group).copied().unwrap_or_default() + more;
-            let free_amount = all - usage.all - more;
+            let free_amount = total_limit - usage.all - more;
             if group_amount > free_amount * GROUP_FACTOR {
                 return false;
             }
