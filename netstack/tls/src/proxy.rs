@@ -43,7 +43,8 @@ impl Proxy {
     /// The proxy's address and credentials for a request to `url`, or `None` for a direct connection.
     #[must_use]
     pub fn intercept(&self, url: &Url) -> Option<Intercept> {
-        let (host, port) = (url.host_str()?, url.port_or_known_default()?);
+        let host = url.host_str()?;
+        let port = url.port_or_known_default()?;
         // The matcher knows neither ports nor `*.domain`, and applies `*` to names only.
         let suffix = format!(":{port}");
         let except: Vec<&str> = (self.except.split(',').map(str::trim))

@@ -126,9 +126,15 @@ impl ServerCertVerifier for Verifier {
         } else {
             let mut roots = RootCertStore::empty();
             roots.add_parsable_certificates(self.trust.certificates.iter().cloned());
-            let all = self.algorithms.all;
-            verify_server_cert_signed_by_trust_anchor(&parsed, &roots, intermediates, now, all)
-                .map_err(|error| clarify(error, leaf))?;
+            let algorithms = self.algorithms.all;
+            verify_server_cert_signed_by_trust_anchor(
+                &parsed,
+                &roots,
+                intermediates,
+                now,
+                algorithms,
+            )
+            .map_err(|error| clarify(error, leaf))?;
         }
         let has_name = |name: &String| match ServerName::try_from(name.as_str()) {
             Ok(name) => verify_server_name(&parsed, &name).is_ok(),
@@ -190,15 +196,16 @@ fn clarify(error: Error, leaf: &[u8]) -> Error {
 fn has_literal_name(certificate: &[u8], name: &str) -> bool {
     let Ok((_, parsed)) = x509_parser::parse_x509_certificate(certificate) else { return false };
     let Ok(Some(extension)) = parsed.subject_alternative_name() else { return false };
-    let wanted =
+    let expected =
         if name.starts_with("*.") { GeneralName::DNSName(name) } else { GeneralName::URI(name) };
-    extension.value.general_names.contains(&wanted)
+    extension.value.general_names.contains(&expected)
 }
 
 fn check_validity(certificate: &[u8], now: UnixTime) -> Result<(), CertificateError> {
     let parsed = x509_parser::parse_x509_certificate(certificate);
     let (_, parsed) = parsed.map_err(|_| CertificateError::BadEncoding)?;
-    let (validity, now) = (parsed.validity(), i64::try_from(now.as_secs()).unwrap_or(i64::MAX));
+    let validity = parsed.validity();
+    let now = i64::try_from(now.as_secs()).unwrap_or(i64::MAX);
     if now < validity.not_before.timestamp() {
         return Err(CertificateError::NotValidYet);
     }
