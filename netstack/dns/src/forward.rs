@@ -31,7 +31,7 @@ use tokio::sync::watch;
 use self::cache::{Cache, CachedResponse};
 pub(crate) use self::upstream::UpstreamServer;
 use crate::stats::Source;
-use crate::wire::Reply;
+use crate::wire::{DnssecFlags, Reply};
 use crate::zone::normalize;
 
 /// The delay before the next upstream is also queried. Most lookups finish sooner, even recursive ones.
@@ -55,8 +55,7 @@ pub struct Upstreams {
 pub(crate) struct CacheKey {
     pub(crate) name: Name,
     pub(crate) kind: RecordType,
-    /// The DNSSEC flags DO (DNSSEC OK) and CD (checking disabled).
-    pub(crate) signatures: (bool, bool),
+    pub(crate) dnssec: DnssecFlags,
 }
 
 pub(crate) enum ForwardResult {
@@ -101,18 +100,22 @@ impl Forwarder {
     pub(crate) fn route(&self, upstreams: &Upstreams) -> Vec<Arc<UpstreamServer>> {
         let mut routes = lock(&self.routes);
         if routes.upstreams != *upstreams {
-            let stubs = upstreams.stubs.iter().map(|(domain, all)| (normalize(domain), all));
+            let stubs =
+                upstreams.stubs.iter().map(|(domain, addresses)| (normalize(domain), addresses));
             let mut remotes = HashMap::new();
             for (domain, addresses) in stubs.chain([(String::new(), &upstreams.machine)]) {
-                let before = routes.remotes.get(&domain).map_or(&[][..], Vec::as_slice);
-                let mut all: Vec<Arc<UpstreamServer>> = Vec::new();
+                let previous = routes.remotes.get(&domain).map_or(&[][..], Vec::as_slice);
+                let mut servers: Vec<Arc<UpstreamServer>> = Vec::new();
                 for address in addresses {
-                    if all.iter().all(|it| it.address != *address) {
-                        let queries = before.iter().find(|it| it.address == *address).cloned();
-                        all.push(queries.unwrap_or_else(|| UpstreamServer::new(*address, &domain)));
+                    if servers.iter().all(|server| server.address != *address) {
+                        let existing =
+                            previous.iter().find(|server| server.address == *address).cloned();
+                        servers.push(
+                            existing.unwrap_or_else(|| UpstreamServer::new(*address, &domain)),
+                        );
                     }
                 }
-                remotes.insert(domain, all);
+                remotes.insert(domain, servers);
             }
             let upstreams = upstreams.clone();
             *routes = Arc::new(Routes { upstreams, remotes, queries: Mutex::default() });
@@ -141,21 +144,22 @@ impl Forwarder {
                 _permit: permit,
             });
         }
-        let tries = upstream::in_order(remotes, &key);
-        if tries.is_empty() {
+        let candidates = upstream::in_order(remotes, &key);
+        if candidates.is_empty() {
             return failure();
         }
-        let (tell, response) = watch::channel(None);
+        let (response_tx, response) = watch::channel(None);
         queries.pending.insert(key.clone(), response.clone());
-        let (routes, held) = (Arc::clone(&routes), Arc::clone(&permit));
+        let routes = Arc::clone(&routes);
+        let task_permit = Arc::clone(&permit);
         // Use a separate task, because the first client may disconnect.
         tokio::spawn(async move {
-            let response = find(tries, &key).await;
+            let response = query_hedged(candidates, &key).await;
             let mut queries = lock(&routes.queries);
             queries.pending.remove(&key);
             queries.cache.put(key, response.clone(), Instant::now());
-            tell.send_replace(Some(response));
-            drop(held);
+            response_tx.send_replace(Some(response));
+            drop(task_permit);
         });
         ForwardResult::Later(PendingQuery { response, _permit: permit })
     }
@@ -186,34 +190,35 @@ impl PendingQuery {
 }
 
 /// Queries the upstreams in staggered order, keeping earlier attempts open, until one gives a usable response.
-async fn find(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedResponse {
+async fn query_hedged(mut remotes: Vec<Arc<UpstreamServer>>, key: &CacheKey) -> CachedResponse {
     remotes.truncate(TRIES_MAX);
     if let [only] = remotes.as_slice() {
         // Retry a single upstream, because a datagram may be lost.
         remotes.push(Arc::clone(only));
     }
-    let (mut next, mut open) = (VecDeque::from(remotes), FuturesUnordered::new());
-    let mut last = CachedResponse::default();
+    let mut untried = VecDeque::from(remotes);
+    let mut in_flight = FuturesUnordered::new();
+    let mut last_refusal = CachedResponse::default();
     loop {
-        let pending = next.pop_front();
-        if let Some(remote) = pending.clone() {
-            open.push(async move { (remote.ask(key, true, QUERY_TIMEOUT).await, remote) });
+        let started = untried.pop_front();
+        if let Some(remote) = started.clone() {
+            in_flight.push(async move { (remote.query(key, true, QUERY_TIMEOUT).await, remote) });
         }
-        let ended = tokio::select! {
-            ended = open.next() => ended,
-            () = tokio::time::sleep(HEDGE_DELAY), if pending.is_some() => {
-                pending.iter().for_each(UpstreamServer::mark_suspect);
+        let finished = tokio::select! {
+            finished = in_flight.next() => finished,
+            () = tokio::time::sleep(HEDGE_DELAY), if started.is_some() => {
+                started.iter().for_each(UpstreamServer::mark_suspect);
                 continue;
             }
         };
-        match ended {
+        match finished {
             Some((Some(response), _)) if response.is_answer() => return response,
             Some((Some(refusal), remote)) => {
-                next.retain(|other| !Arc::ptr_eq(other, &remote));
-                last = refusal;
+                untried.retain(|other| !Arc::ptr_eq(other, &remote));
+                last_refusal = refusal;
             }
             Some((None, remote)) => remote.mark_suspect(),
-            None => return last,
+            None => return last_refusal,
         }
     }
 }

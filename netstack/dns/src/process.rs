@@ -123,6 +123,7 @@ impl Session {
         Self { resolver, staged: None }
     }
 
+    /// Applies an update to the staged zone if there is one, else to the served zone. `Synced` swaps the staged zone in.
     fn apply(&mut self, update: Update) {
         let mut served = self.resolver.zone();
         let zone = self.staged.as_mut().map_or(&mut *served, |(zone, _)| zone);

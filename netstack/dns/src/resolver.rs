@@ -55,7 +55,7 @@ pub(crate) enum Resolution {
 /// A query that awaits an upstream's response.
 pub(crate) struct DeferredQuery {
     resolver: DnsResolver,
-    question: DnsQuery,
+    query: DnsQuery,
     /// The cluster CNAME records that led to the forwarded name.
     aliases: Vec<Record>,
     pending: PendingQuery,
@@ -81,8 +81,13 @@ impl DnsResolver {
         encoder.set_name_encoding(NameEncoding::Uncompressed);
         // Two names and five numbers always fit.
         let _ = authority.emit(&mut encoder);
-        let (zone, forwarder) = (RwLock::new(zone), Forwarder::default());
-        Self(Arc::new(Shared { zone, authority, authority_bytes, forwarder, stats }))
+        Self(Arc::new(Shared {
+            zone: RwLock::new(zone),
+            authority,
+            authority_bytes,
+            forwarder: Forwarder::default(),
+            stats,
+        }))
     }
 
     /// Locks the zone for writing. This blocks all queries, so hold it for one Service at a time.
@@ -99,55 +104,56 @@ impl DnsResolver {
         self.0.stats.set_upstreams(self.0.forwarder.route(upstreams));
     }
 
+    /// Answers a DNS message from the zone or the cache into `buffers.out`, or forwards it upstream.
     pub(crate) fn answer(
         &self,
         message: &[u8],
         (client, transport): (IpAddr, Transport),
         buffers: &mut QueryBuffers,
     ) -> Resolution {
-        let question = match DnsQuery::read(message, transport) {
-            Ok(question) => question,
-            Err(no_question) => return self.refuse(no_question, &mut buffers.out),
+        let query = match DnsQuery::read(message, transport) {
+            Ok(query) => query,
+            Err(invalid) => return self.refuse(invalid, &mut buffers.out),
         };
         let (aliases, name) = {
             let zone = self.0.zone.read().unwrap_or_else(PoisonError::into_inner);
-            wire::normalize(&question.query.name, &mut buffers.name);
-            let answer = zone.lookup(&buffers.name, kind_of(&question));
-            if let Some((code, short)) = self.short(&zone, &buffers.name, &answer) {
-                let written = question.write_fast(message, short, &mut buffers.out);
-                return self.done(Source::Cluster, code, written);
+            wire::normalize(&query.query.name, &mut buffers.name);
+            let answer = zone.lookup(&buffers.name, to_query_type(&query));
+            if let Some((code, fast_reply)) = self.find_fast_reply(&zone, &buffers.name, &answer) {
+                let written = query.write_fast(message, fast_reply, &mut buffers.out);
+                return self.finish(Source::Cluster, code, written);
             }
-            match self.follow(&zone, &question, answer, &mut buffers.name) {
+            match self.build_reply(&zone, &query, answer, &mut buffers.name) {
                 ZoneLookup::Reply(reply) => {
-                    return self.reply(Source::Cluster, &question, reply, &mut buffers.out);
+                    return self.reply(Source::Cluster, &query, reply, &mut buffers.out);
                 }
                 ZoneLookup::Elsewhere(aliases, name) => (aliases, name),
             }
         };
-        let key =
-            CacheKey { name, kind: question.query.query_type, signatures: question.signatures() };
+        let key = CacheKey { name, kind: query.query.query_type, dnssec: query.dnssec_flags() };
         match self.0.forwarder.resolve(client, key, &buffers.name) {
             ForwardResult::Now(source, reply) => {
-                self.reply(source, &question, prepend_aliases(aliases, reply), &mut buffers.out)
+                self.reply(source, &query, prepend_aliases(aliases, reply), &mut buffers.out)
             }
             ForwardResult::Later(pending) => Resolution::Deferred(Box::new(DeferredQuery {
                 resolver: self.clone(),
-                question,
+                query,
                 aliases,
                 pending,
             })),
         }
     }
 
-    fn short<'a>(
+    /// Returns the reply for an answer that needs no records to be built: addresses, or a negative answer.
+    fn find_fast_reply<'a>(
         &'a self,
         zone: &'a Zone,
         name: &str,
         answer: &'a Answer<'_>,
     ) -> Option<(ResponseCode, FastReply<'a>)> {
         let code = match answer {
-            Answer::Addresses(all) => {
-                return Some((ResponseCode::NoError, FastReply::Addresses(all)));
+            Answer::Addresses(addresses) => {
+                return Some((ResponseCode::NoError, FastReply::Addresses(addresses)));
             }
             Answer::NoData => ResponseCode::NoError,
             Answer::NoSuchName => ResponseCode::NXDomain,
@@ -155,38 +161,42 @@ impl DnsResolver {
                 return None;
             }
         };
-        let (apex, authority) = (zone.apex(name), self.0.authority_bytes.as_slice());
+        let apex = zone.apex(name);
+        let authority = self.0.authority_bytes.as_slice();
         Some((code, FastReply::Nothing { code, apex, authority }))
     }
 
     /// Converts a zone answer to records, following CNAMEs. `normalized` always holds the last name in the chain.
-    fn follow<'a>(
+    fn build_reply<'a>(
         &self,
         zone: &'a Zone,
-        question: &DnsQuery,
+        query: &DnsQuery,
         mut answer: Answer<'a>,
         normalized: &mut String,
     ) -> ZoneLookup {
         let mut reply = Reply { is_authoritative: true, ..Reply::default() };
-        let mut name = question.query.name.clone();
+        let mut name = query.query.name.clone();
         while let Answer::Alias(target) = answer {
-            let Some(next) = wire::name(target).filter(|_| reply.answers.len() < ALIASES_MAX)
-            else {
-                return ZoneLookup::Reply(Reply::of(ResponseCode::ServFail));
+            let next = match wire::name(target) {
+                Some(next) if reply.answers.len() < ALIASES_MAX => next,
+                Some(_) | None => return ZoneLookup::Reply(Reply::of(ResponseCode::ServFail)),
             };
             reply.answers.push(record(name, RData::CNAME(CNAME(next.clone()))));
             wire::normalize(&next, normalized);
-            (name, answer) = (next, zone.lookup(normalized, kind_of(question)));
+            name = next;
+            answer = zone.lookup(normalized, to_query_type(query));
         }
         match answer {
             Answer::Elsewhere => return ZoneLookup::Elsewhere(reply.answers, name),
             Answer::NotKnownYet | Answer::Alias(_) => reply = Reply::of(ResponseCode::ServFail),
-            Answer::Addresses(all) => {
-                let fitting = all.iter().take(records_max(question));
-                reply.answers.extend(fitting.map(|it| record(name.clone(), RData::from(*it))));
+            Answer::Addresses(addresses) => {
+                let fitting = addresses.iter().take(records_max(query));
+                reply
+                    .answers
+                    .extend(fitting.map(|address| record(name.clone(), RData::from(*address))));
             }
-            Answer::Records(found) => {
-                found.into_iter().for_each(|data| self.add(&name, data, &mut reply));
+            Answer::Records(records) => {
+                records.into_iter().for_each(|data| self.add_record(&name, data, &mut reply));
             }
             Answer::NoData | Answer::NoSuchName => {
                 if answer == Answer::NoSuchName {
@@ -200,20 +210,28 @@ impl DnsResolver {
         ZoneLookup::Reply(reply)
     }
 
-    fn add(&self, name: &Name, data: RecordData, reply: &mut Reply) {
+    /// Adds one record to the reply. An SRV record also adds its target's addresses to the additional section.
+    fn add_record(&self, name: &Name, data: RecordData, reply: &mut Reply) {
         const PRIORITY: u16 = 0;
         const WEIGHT: u16 = 100;
         let data = match data {
-            RecordData::Alias(target) => wire::name(&target).map(|it| RData::CNAME(CNAME(it))),
-            RecordData::Pointer(target) => wire::name(&target).map(|it| RData::PTR(PTR(it))),
-            RecordData::NameServer(target) => wire::name(&target).map(|it| RData::NS(NS(it))),
+            RecordData::Alias(target) => {
+                wire::name(&target).map(|target| RData::CNAME(CNAME(target)))
+            }
+            RecordData::Pointer(target) => {
+                wire::name(&target).map(|target| RData::PTR(PTR(target)))
+            }
+            RecordData::NameServer(target) => {
+                wire::name(&target).map(|target| RData::NS(NS(target)))
+            }
             RecordData::Text(text) => Some(RData::TXT(TXT::new(vec![text.to_owned()]))),
             RecordData::Authority => Some(RData::SOA(self.0.authority.clone())),
             RecordData::Server { port, target, addresses } => wire::name(&target).map(|target| {
                 // SRV records of the same target are adjacent.
                 if reply.additionals.last().is_none_or(|last| last.name != target) {
-                    let own = addresses.iter().map(|&it| record(target.clone(), it.into()));
-                    reply.additionals.extend(own);
+                    let address_records =
+                        addresses.iter().map(|&address| record(target.clone(), address.into()));
+                    reply.additionals.extend(address_records);
                 }
                 RData::SRV(SRV::new(PRIORITY, WEIGHT, port, target))
             }),
@@ -221,35 +239,37 @@ impl DnsResolver {
         reply.answers.extend(data.map(|data| record(name.clone(), data)));
     }
 
-    fn refuse(&self, no_question: InvalidQuery, out: &mut Vec<u8>) -> Resolution {
-        match no_question {
+    fn refuse(&self, invalid: InvalidQuery, out: &mut Vec<u8>) -> Resolution {
+        match invalid {
             InvalidQuery::Ignored => Resolution::Ignored,
-            InvalidQuery::Refused(asked, code) => {
-                self.done(Source::Cluster, code, wire::write_error(&asked, code, out))
+            InvalidQuery::Refused(metadata, code) => {
+                self.finish(Source::Cluster, code, wire::write_error(&metadata, code, out))
             }
-            InvalidQuery::Declined(question, code) => {
-                self.reply(Source::Cluster, &question, Reply::of(code), out)
+            InvalidQuery::Declined(query, code) => {
+                self.reply(Source::Cluster, &query, Reply::of(code), out)
             }
         }
     }
 
+    /// Encodes `reply` into `out`, or SERVFAIL if that fails.
     fn reply(
         &self,
         source: Source,
-        question: &DnsQuery,
+        query: &DnsQuery,
         mut reply: Reply,
         out: &mut Vec<u8>,
     ) -> Resolution {
-        question.rotate(&mut reply.answers);
-        if question.write_reply(&reply, out).is_ok() {
-            return self.done(source, reply.code, Ok(()));
+        query.rotate(&mut reply.answers);
+        if query.write_reply(&reply, out).is_ok() {
+            return self.finish(source, reply.code, Ok(()));
         }
         // The upstream's response could be parsed but not encoded again.
         let code = ResponseCode::ServFail;
-        self.done(source, code, question.write_reply(&Reply::of(code), out))
+        self.finish(source, code, query.write_reply(&Reply::of(code), out))
     }
 
-    fn done(
+    /// Counts a response in the statistics. It is sent only if it was `written`.
+    fn finish(
         &self,
         source: Source,
         code: ResponseCode,
@@ -271,7 +291,7 @@ impl DeferredQuery {
     pub(crate) async fn answer(self) -> Option<Vec<u8>> {
         let reply = prepend_aliases(self.aliases, self.pending.reply().await);
         let mut out = Vec::new();
-        let step = self.resolver.reply(Source::Upstream, &self.question, reply, &mut out);
+        let step = self.resolver.reply(Source::Upstream, &self.query, reply, &mut out);
         matches!(step, Resolution::Answered).then_some(out)
     }
 }
@@ -290,18 +310,18 @@ fn record(name: Name, data: RData) -> Record {
 }
 
 /// The number of records to look up: one more than fits in the response, so that truncation is detected.
-fn records_max(question: &DnsQuery) -> usize {
-    usize::from(question.max_response_bytes) / RECORD_BYTES_MIN + 1
+fn records_max(query: &DnsQuery) -> usize {
+    usize::from(query.max_response_bytes) / RECORD_BYTES_MIN + 1
 }
 
-fn kind_of(question: &DnsQuery) -> QueryType {
-    match question.query.query_type {
+fn to_query_type(query: &DnsQuery) -> QueryType {
+    match query.query.query_type {
         // An ANY query may be answered with a subset of the records (RFC 8482).
         RecordType::A | RecordType::ANY => QueryType::V4,
         RecordType::AAAA => QueryType::V6,
         RecordType::CNAME => QueryType::Alias,
         RecordType::PTR => QueryType::Pointer,
-        RecordType::SRV => QueryType::Servers(records_max(question)),
+        RecordType::SRV => QueryType::Servers(records_max(query)),
         RecordType::TXT => QueryType::Text,
         RecordType::NS => QueryType::NameServer,
         RecordType::SOA => QueryType::Authority,

@@ -104,18 +104,21 @@ impl DnsStats {
     /// The current upstreams, sorted by address.
     #[must_use]
     pub fn upstreams(&self) -> Vec<Upstream> {
-        let mut all: BTreeMap<SocketAddr, Upstream> = BTreeMap::new();
+        let mut by_address: BTreeMap<SocketAddr, Upstream> = BTreeMap::new();
         for remote in self.upstreams.lock().unwrap_or_else(PoisonError::into_inner).iter() {
             let report = remote.report();
-            all.entry(remote.address).and_modify(|known| known.add(&report)).or_insert(report);
+            by_address
+                .entry(remote.address)
+                .and_modify(|upstream| upstream.add(&report))
+                .or_insert(report);
         }
-        all.into_values().collect()
+        by_address.into_values().collect()
     }
 
     /// The upstreams that are not responding.
     #[must_use]
     pub fn silent(&self) -> Vec<Upstream> {
-        self.upstreams().into_iter().filter(|it| it.is_silent).collect()
+        self.upstreams().into_iter().filter(|upstream| upstream.is_silent).collect()
     }
 
     pub(crate) fn counter(&self, source: Source, outcome: Outcome) -> &AtomicU64 {

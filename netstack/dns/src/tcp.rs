@@ -42,12 +42,12 @@ pub(crate) async fn serve(listener: TcpListener, resolver: DnsResolver) -> io::R
             continue;
         };
         let (closer, displaced) = oneshot::channel::<Infallible>();
-        let place = clients.enter(client.ip(), closer);
+        let slot = clients.enter(client.ip(), closer);
         let resolver = resolver.clone();
         connections.spawn(async move {
-            let _place = place;
+            let _slot = slot;
             tokio::select! {
-                () = answer(stream, client, &resolver) => {}
+                () = serve_connection(stream, client, &resolver) => {}
                 // Completes only when the connection is evicted.
                 _ = displaced => {}
             }
@@ -55,20 +55,20 @@ pub(crate) async fn serve(listener: TcpListener, resolver: DnsResolver) -> io::R
     }
 }
 
-async fn answer(stream: TcpStream, client: SocketAddr, resolver: &DnsResolver) {
-    let (questions, mut answers) =
-        hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
-            AsyncIoTokioAsStd(stream),
-            client,
-            ANSWERS_MAX,
-        );
-    let mut questions = TimeoutStream::new(questions, IDLE);
-    while let Some(Ok(question)) = questions.next().await {
-        let (bytes, _) = question.into_parts();
+/// Answers the queries of one connection in order, until it is idle or closed.
+async fn serve_connection(stream: TcpStream, client: SocketAddr, resolver: &DnsResolver) {
+    let (queries, mut answers) = hickory_server::net::tcp::TcpStream::from_stream_with_buffer_size(
+        AsyncIoTokioAsStd(stream),
+        client,
+        ANSWERS_MAX,
+    );
+    let mut queries = TimeoutStream::new(queries, IDLE);
+    while let Some(Ok(query)) = queries.next().await {
+        let (bytes, _) = query.into_parts();
         let mut buffers = QueryBuffers::default();
         let answer = match resolver.answer(&bytes, (client.ip(), Transport::Tcp), &mut buffers) {
             Resolution::Answered => Some(buffers.out),
-            Resolution::Deferred(later) => later.answer().await,
+            Resolution::Deferred(deferred) => deferred.answer().await,
             Resolution::Ignored => None,
         };
         // Close the connection after a message that is not a query.

@@ -20,6 +20,7 @@ const BATCH: usize = 16;
 
 type Datagrams = [Vec<u8>; BATCH];
 
+/// Receives and answers queries in batches, until the socket fails.
 pub(crate) async fn serve(socket: Arc<UdpSocket>, resolver: DnsResolver) -> io::Result<()> {
     let mut queries: Datagrams = array::from_fn(|_| vec![0; DATAGRAM_BYTES.into()]);
     let mut buffers: [QueryBuffers; BATCH] = Default::default();
@@ -36,11 +37,13 @@ pub(crate) async fn serve(socket: Arc<UdpSocket>, resolver: DnsResolver) -> io::
                 Resolution::Answered => {
                     responses.push((client.into(), [IoSlice::new(&buffers.out)]));
                 }
-                Resolution::Deferred(later) => {
+                Resolution::Deferred(deferred) => {
                     // Hold a weak reference, so that the address is released as soon as the server stops.
                     let socket = Arc::downgrade(&socket);
                     tokio::spawn(async move {
-                        if let Some((answer, socket)) = later.answer().await.zip(socket.upgrade()) {
+                        if let Some((answer, socket)) =
+                            deferred.answer().await.zip(socket.upgrade())
+                        {
                             let _ = socket.try_send_to(&answer, client);
                         }
                     });
@@ -58,7 +61,7 @@ fn receive(
     datagrams: &mut Datagrams,
 ) -> io::Result<Vec<(usize, Option<SocketAddr>)>> {
     let mut headers = MultiHeaders::<SockaddrStorage>::preallocate(BATCH, None);
-    let mut slices = datagrams.each_mut().map(|it| [IoSliceMut::new(it)]);
+    let mut slices = datagrams.each_mut().map(|datagram| [IoSliceMut::new(datagram)]);
     let sender = |address: SockaddrStorage| match address.as_sockaddr_in() {
         Some(address) => Some(SocketAddr::from(*address)),
         None => address.as_sockaddr_in6().map(|address| SocketAddr::from(*address)),

@@ -37,12 +37,27 @@ pub(crate) enum Transport {
 pub(crate) struct DnsQuery {
     pub(crate) query: Query,
     metadata: Metadata,
-    /// The DNSSEC OK flag; `None` without EDNS.
-    edns: Option<bool>,
+    /// `None` if the query has no OPT record.
+    edns: Option<QueryEdns>,
     /// The maximum response size.
     pub(crate) max_response_bytes: u16,
     /// The offset of the end of the question section.
     end: usize,
+}
+
+/// The flag of a query's OPT record that the response depends on.
+#[derive(Clone, Copy)]
+struct QueryEdns {
+    dnssec_ok: bool,
+}
+
+/// The DNSSEC flags of a query (RFC 4035, 3.2).
+#[derive(Clone, Copy, Debug, Default, PartialEq, Eq, Hash)]
+pub(crate) struct DnssecFlags {
+    /// DO: the client wants signatures.
+    pub(crate) dnssec_ok: bool,
+    /// CD: the client validates them itself.
+    pub(crate) checking_disabled: bool,
 }
 
 /// The handling of a message that is not a supported query.
@@ -78,6 +93,7 @@ pub(crate) enum FastReply<'a> {
 }
 
 impl DnsQuery {
+    /// Parses a message with exactly one question. The error says how to respond to any other message.
     pub(crate) fn read(message: &[u8], transport: Transport) -> Result<Self, InvalidQuery> {
         let mut decoder = BinDecoder::new(message);
         let Header { metadata, counts } =
@@ -88,7 +104,7 @@ impl DnsQuery {
         if metadata.op_code != OpCode::Query {
             return Err(InvalidQuery::Refused(metadata, ResponseCode::NotImp));
         }
-        let (query, end, edns) = body(&mut decoder, counts)
+        let (query, end, edns) = read_body(&mut decoder, counts)
             .ok_or(InvalidQuery::Refused(metadata, ResponseCode::FormErr))?;
         let max_response_bytes = match transport {
             Transport::Udp => edns.as_ref().map_or(0, Edns::max_payload).clamp(512, DATAGRAM_BYTES),
@@ -100,7 +116,7 @@ impl DnsQuery {
             _ if is_transfer || query.query_class != DNSClass::IN => Some(ResponseCode::Refused),
             _ => None,
         };
-        let edns = edns.map(|edns| edns.flags().dnssec_ok);
+        let edns = edns.map(|edns| QueryEdns { dnssec_ok: edns.flags().dnssec_ok });
         let question = Self { query, metadata, edns, max_response_bytes, end };
         match declined {
             Some(code) => Err(InvalidQuery::Declined(Box::new(question), code)),
@@ -108,28 +124,30 @@ impl DnsQuery {
         }
     }
 
-    /// The DNSSEC flags DO (DNSSEC OK) and CD (checking disabled); see RFC 4035, 3.2.
-    pub(crate) fn signatures(&self) -> (bool, bool) {
-        (self.edns == Some(true), self.metadata.checking_disabled)
+    pub(crate) fn dnssec_flags(&self) -> DnssecFlags {
+        DnssecFlags {
+            dnssec_ok: self.edns.is_some_and(|edns| edns.dnssec_ok),
+            checking_disabled: self.metadata.checking_disabled,
+        }
     }
 
     /// Encodes a fast-path response. `message` must be the bytes this query was parsed from.
     pub(crate) fn write_fast(
         &self,
         message: &[u8],
-        short: FastReply<'_>,
+        reply: FastReply<'_>,
         out: &mut Vec<u8>,
     ) -> Result<(), ProtoError> {
         self.write(out, |encoder, header| {
             header.metadata.authoritative = true;
             encoder.emit_vec(&message[HEADER_BYTES..self.end])?;
-            match short {
-                FastReply::Addresses(addresses) => self.addresses(addresses, encoder, header),
+            match reply {
+                FastReply::Addresses(addresses) => self.write_addresses(addresses, encoder, header),
                 FastReply::Nothing { code, apex, authority } => {
                     header.metadata.response_code = code;
                     header.counts.authorities = 1;
                     // The apex is preceded by a length byte and followed by the root label, type and class.
-                    record(self.end - 5 - apex.len() - 1, RecordType::SOA, authority, encoder)
+                    write_record(self.end - 5 - apex.len() - 1, RecordType::SOA, authority, encoder)
                 }
             }
         })
@@ -152,7 +170,7 @@ impl DnsQuery {
         self.write(out, |encoder, Header { metadata, counts }| {
             metadata.response_code = reply.code;
             metadata.authoritative = reply.is_authoritative;
-            let is_asked_for = self.metadata.authentic_data || self.edns == Some(true);
+            let is_asked_for = self.metadata.authentic_data || self.dnssec_flags().dnssec_ok;
             metadata.authentic_data = reply.is_authentic && is_asked_for;
             self.query.emit(encoder)?;
             for (records, count, is_needed) in [
@@ -164,7 +182,8 @@ impl DnsQuery {
                     Ok(written) => *count = written as u16,
                     Err(ProtoError::NotAllRecordsWritten { count: written, .. }) => {
                         encoder.trim();
-                        (*count, metadata.truncation) = (written as u16, is_needed);
+                        *count = written as u16;
+                        metadata.truncation = is_needed;
                         break;
                     }
                     Err(error) => return Err(error),
@@ -175,13 +194,14 @@ impl DnsQuery {
     }
 
     /// Writes address records in rotated order, because most clients use the first.
-    fn addresses(
+    fn write_addresses(
         &self,
-        all: &[IpAddr],
+        addresses: &[IpAddr],
         encoder: &mut BinEncoder<'_>,
         header: &mut Header,
     ) -> Result<(), ProtoError> {
-        let (before, after) = all.split_at(usize::from(self.metadata.id) % all.len().max(1));
+        let (before, after) =
+            addresses.split_at(usize::from(self.metadata.id) % addresses.len().max(1));
         for address in after.iter().chain(before) {
             let (kind, data): (_, &[u8]) = match address {
                 IpAddr::V4(address) => (RecordType::A, &address.octets()),
@@ -191,7 +211,7 @@ impl DnsQuery {
                 header.metadata.truncation = true;
                 break;
             }
-            record(HEADER_BYTES, kind, data, encoder)?;
+            write_record(HEADER_BYTES, kind, data, encoder)?;
             header.counts.answers = header.counts.answers.saturating_add(1);
         }
         Ok(())
@@ -209,19 +229,19 @@ impl DnsQuery {
     ) -> Result<(), ProtoError> {
         out.clear();
         let mut encoder = BinEncoder::new(out);
-        let place = encoder.place::<Header>()?;
+        let header_slot = encoder.place::<Header>()?;
         let mut header = response(&self.metadata);
         header.counts.queries = 1;
         encoder.set_max_size(self.records_end());
         body(&mut encoder, &mut header)?;
         encoder.set_max_size(self.max_response_bytes);
-        if let Some(wants_signatures) = self.edns {
-            let mut edns = edns(wants_signatures);
+        if let Some(QueryEdns { dnssec_ok }) = self.edns {
+            let mut edns = edns(dnssec_ok);
             edns.set_rcode_high(header.metadata.response_code.high());
             edns.emit(&mut encoder)?;
             header.counts.additionals = header.counts.additionals.saturating_add(1);
         }
-        place.replace(&mut encoder, header)
+        header_slot.replace(&mut encoder, header)
     }
 }
 
@@ -271,7 +291,7 @@ pub(crate) fn name(text: &str) -> Option<Name> {
 }
 
 /// Parses the single question, its end offset and the client's EDNS record.
-fn body(
+fn read_body(
     decoder: &mut BinDecoder<'_>,
     counts: HeaderCounts,
 ) -> Option<(Query, usize, Option<Edns>)> {
@@ -286,8 +306,9 @@ fn body(
     if end != HEADER_BYTES + name_bytes + 4 {
         return None;
     }
-    let more = usize::from(counts.additionals);
-    let (_, edns, _) = Message::read_records(decoder, more, true, OpCode::Query).ok()?;
+    let additional_count = usize::from(counts.additionals);
+    let (_, edns, _) =
+        Message::read_records(decoder, additional_count, true, OpCode::Query).ok()?;
     Some((query, end, edns))
 }
 
@@ -298,7 +319,7 @@ fn response(request: &Metadata) -> Header {
 }
 
 /// Writes a record whose name is a pointer to offset `name_at`.
-fn record(
+fn write_record(
     name_at: usize,
     kind: RecordType,
     data: &[u8],

@@ -97,21 +97,21 @@ pub struct Zone {
     ranges: Vec<(IpAddr, u8)>,
     custom: CustomNames,
     aliases: Aliases,
-    own: Vec<IpAddr>,
+    server_addresses: Vec<IpAddr>,
     is_synced: bool,
 }
 
 impl Zone {
-    /// Creates an empty zone served at the addresses `own`. `domain` is usually `cluster.local`.
+    /// Creates an empty zone served at the addresses `server_addresses`. `domain` is usually `cluster.local`.
     #[must_use]
-    pub fn new(domain: &str, own: &[IpAddr]) -> Self {
+    pub fn new(domain: &str, server_addresses: &[IpAddr]) -> Self {
         Self {
             domain: normalize(domain),
             services: HashMap::new(),
             namespaces: HashMap::new(),
             pointers: BTreeSet::new(),
             ranges: Vec::new(),
-            own: sorted(own.to_vec()),
+            server_addresses: sorted(server_addresses.to_vec()),
             custom: CustomNames::default(),
             aliases: Aliases::default(),
             is_synced: false,
@@ -129,7 +129,7 @@ impl Zone {
 
     /// Creates an empty zone with the same domain and server addresses.
     pub(crate) fn to_empty(&self) -> Self {
-        Self::new(&self.domain, &self.own)
+        Self::new(&self.domain, &self.server_addresses)
     }
 
     /// Sets the cluster's CIDRs. Reverse lookups within them are never forwarded.
@@ -151,7 +151,7 @@ impl Zone {
         self.remove(&service.namespace, &service.name);
         let key = format!("{}.{}", service.name, service.namespace);
         let namespace = service.namespace.as_str().into();
-        let Some(entry) = Entry::of(service) else { return };
+        let Some(entry) = Entry::new(service) else { return };
         *self.namespaces.entry(namespace).or_default() += 1;
         self.pointers.extend(entry.pointers(&key));
         self.services.insert(key.into(), entry);
@@ -182,8 +182,8 @@ impl Zone {
     /// Looks up a name normalized by [`normalize`].
     pub(crate) fn lookup(&self, name: &str, kind: QueryType) -> Answer<'_> {
         let answer = match (below(name, &self.domain), reverse::apex(name)) {
-            (Some(inside), _) => self.inside(inside, name, kind),
-            (None, Some(_)) => self.pointer(name, kind),
+            (Some(inside), _) => self.lookup_in_domain(inside, name, kind),
+            (None, Some(_)) => self.lookup_pointer(name, kind),
             (None, None) => Answer::Elsewhere,
         };
         match answer {
@@ -195,7 +195,8 @@ impl Zone {
         }
     }
 
-    fn inside(&self, inside: &str, name: &str, kind: QueryType) -> Answer<'_> {
+    /// Looks up a name in the cluster domain. `inside` is the part of `name` before that domain.
+    fn lookup_in_domain(&self, inside: &str, name: &str, kind: QueryType) -> Answer<'_> {
         let (rest, last) = inside.rsplit_once('.').unwrap_or(("", inside));
         match (rest, last, kind) {
             ("", "", QueryType::Authority) => Answer::Records(vec![RecordData::Authority]),
@@ -206,9 +207,9 @@ impl Zone {
                 Answer::Records(vec![RecordData::Text(SCHEMA_VERSION)])
             }
             ("", "" | "dns-version" | "dns" | "pod" | "svc", _) => Answer::NoData,
-            ("ns", "dns", _) => addresses(&self.own, kind),
-            (_, "svc", _) => match self.service(rest, name, kind) {
-                Answer::NoSuchName => self.alias(rest, kind),
+            ("ns", "dns", _) => addresses(&self.server_addresses, kind),
+            (_, "svc", _) => match self.lookup_service(rest, name, kind) {
+                Answer::NoSuchName => self.lookup_alias(rest, kind),
                 answer => answer,
             },
             (_, "pod", _) => pod(rest, kind),
@@ -217,46 +218,49 @@ impl Zone {
     }
 
     /// Looks up a Service name. `rest` is the part of `name` before `.svc`.
-    fn service(&self, rest: &str, name: &str, kind: QueryType) -> Answer<'_> {
-        let mut dots = rest.rmatch_indices('.').map(|(at, _)| at);
-        let (before, from) = match (dots.next(), dots.next()) {
+    fn lookup_service(&self, rest: &str, name: &str, kind: QueryType) -> Answer<'_> {
+        let mut dots = rest.rmatch_indices('.').map(|(dot, _)| dot);
+        let (prefix, key_start) = match (dots.next(), dots.next()) {
             (None, _) if self.namespaces.contains_key(rest) => return Answer::NoData,
             (None, _) => return Answer::NoSuchName,
             (Some(_), None) => ("", 0),
-            (Some(_), Some(at)) => (&rest[..at], at + 1),
+            (Some(_), Some(dot)) => (&rest[..dot], dot + 1),
         };
-        match self.services.get(&rest[from..]) {
-            Some(entry) => entry.lookup(before, &name[from..], kind),
+        match self.services.get(&rest[key_start..]) {
+            Some(entry) => entry.lookup(prefix, &name[key_start..], kind),
             None => Answer::NoSuchName,
         }
     }
 
     /// Looks up `alias.namespace`, which has the addresses of all Services with that alias.
-    fn alias(&self, rest: &str, kind: QueryType) -> Answer<'_> {
+    fn lookup_alias(&self, rest: &str, kind: QueryType) -> Answer<'_> {
         /// Bounds the work per query. Tenants control the number of Services with one alias, and their endpoints.
         const COUNT_MAX: usize = 256;
         let entries =
             self.aliases.services(rest).take(COUNT_MAX).filter_map(|key| self.services.get(key));
-        let mut found = entries.flat_map(Entry::addresses).copied().take(COUNT_MAX).peekable();
-        if found.peek().is_none() { Answer::NoSuchName } else { owned(found, kind) }
+        let mut addresses = entries.flat_map(Entry::addresses).copied().take(COUNT_MAX).peekable();
+        if addresses.peek().is_none() {
+            Answer::NoSuchName
+        } else {
+            computed_addresses(addresses, kind)
+        }
     }
 
-    fn pointer(&self, name: &str, kind: QueryType) -> Answer<'_> {
+    /// Looks up a reverse name. An unknown address is forwarded unless it is in one of the cluster's CIDRs.
+    fn lookup_pointer(&self, name: &str, kind: QueryType) -> Answer<'_> {
         /// The maximum PTR records per address. Tenants control endpoints, so any number of names may share one.
         const NAMES_MAX: usize = 16;
         let Some(address) = reverse::address(name) else { return Answer::Elsewhere };
-        let found = self.pointers.range((address, Box::default())..);
-        let found = found.take_while(|(it, _)| *it == address).take(NAMES_MAX);
-        let names: Vec<RecordData> = found
+        let pointers = self.pointers.range((address, Box::default())..);
+        let pointers = pointers.take_while(|(other, _)| *other == address).take(NAMES_MAX);
+        let names: Vec<RecordData> = pointers
             .map(|(_, name)| RecordData::Pointer(format!("{name}.svc.{}", self.domain)))
             .collect();
-        let is_own = || self.ranges.iter().any(|range| reverse::contains(*range, address));
-        match names.is_empty() {
-            false if kind == QueryType::Pointer => Answer::Records(names),
-            false => Answer::NoData,
-            true if is_own() => Answer::NoSuchName,
-            true => Answer::Elsewhere,
+        if names.is_empty() {
+            let is_in_cluster = self.ranges.iter().any(|range| reverse::contains(*range, address));
+            return if is_in_cluster { Answer::NoSuchName } else { Answer::Elsewhere };
         }
+        if kind == QueryType::Pointer { Answer::Records(names) } else { Answer::NoData }
     }
 }
 
@@ -275,7 +279,9 @@ fn below<'a>(name: &'a str, domain: &str) -> Option<&'a str> {
 fn pod(rest: &str, kind: QueryType) -> Answer<'static> {
     let Some((label, namespace)) = rest.split_once('.') else { return Answer::NoData };
     match service::undashed(label) {
-        Some(address) if !namespace.contains('.') => owned([address].into_iter(), kind),
+        Some(address) if !namespace.contains('.') => {
+            computed_addresses([address].into_iter(), kind)
+        }
         Some(_) | None => Answer::NoSuchName,
     }
 }
@@ -298,7 +304,7 @@ fn addresses(all: &[IpAddr], kind: QueryType) -> Answer<'_> {
 }
 
 /// The answer for a name whose addresses are computed rather than stored.
-fn owned(all: impl Iterator<Item = IpAddr>, kind: QueryType) -> Answer<'static> {
+fn computed_addresses(all: impl Iterator<Item = IpAddr>, kind: QueryType) -> Answer<'static> {
     match addresses(&sorted(all.collect()), kind) {
         Answer::Addresses(found) => Answer::Addresses(found.into_owned().into()),
         _ => Answer::NoData,

@@ -52,14 +52,14 @@ impl CachedResponse {
             _ => return Self::default(),
         };
         // Negative responses are cached for the SOA minimum, and not at all without an SOA (RFC 2308, 5).
-        let absence = message.authorities.iter().find_map(|record| match &record.data {
+        let negative_ttl = message.authorities.iter().find_map(|record| match &record.data {
             RData::SOA(authority) => Some(authority.minimum),
             _ => None,
         });
-        let is_there = code == ResponseCode::NoError && !message.answers.is_empty();
-        let most = absence.unwrap_or(if is_there { TTL_MAX_SECONDS } else { 0 });
-        let lives = message.all_sections().map(|record| record.ttl);
-        let ttl_seconds = lives.fold(most.min(TTL_MAX_SECONDS), u32::min);
+        let has_answers = code == ResponseCode::NoError && !message.answers.is_empty();
+        let ttl_limit = negative_ttl.unwrap_or(if has_answers { TTL_MAX_SECONDS } else { 0 });
+        let record_ttls = message.all_sections().map(|record| record.ttl);
+        let ttl_seconds = record_ttls.fold(ttl_limit.min(TTL_MAX_SECONDS), u32::min);
         Self { message: Some(bytes.into()), code, ttl_seconds }
     }
 
@@ -101,28 +101,29 @@ impl Cache {
         key: &CacheKey,
         now: Instant,
     ) -> Option<(CachedResponse, Duration)> {
-        if let Some((key, (response, came))) = self.old.remove_entry(key) {
-            self.put(key, response, came);
+        if let Some((key, (response, received_at))) = self.old.remove_entry(key) {
+            self.put(key, response, received_at);
         }
-        let (response, came) = self.young.get(key)?;
-        let age = now.saturating_duration_since(*came);
+        let (response, received_at) = self.young.get(key)?;
+        let age = now.saturating_duration_since(*received_at);
         (age.as_secs() < u64::from(response.ttl_seconds)).then(|| (response.clone(), age))
     }
 
-    pub(super) fn put(&mut self, key: CacheKey, response: CachedResponse, came: Instant) {
+    pub(super) fn put(&mut self, key: CacheKey, response: CachedResponse, received_at: Instant) {
         if response.ttl_seconds == 0 || response.bytes() > ANSWER_BYTES_MAX {
             return;
         }
         let name_bytes = key.name.len();
-        let weight = |response: &CachedResponse| ENTRY_BYTES + name_bytes + response.bytes();
+        let entry_bytes = |response: &CachedResponse| ENTRY_BYTES + name_bytes + response.bytes();
         self.old.remove(&key);
-        self.young_bytes -= self.young.remove(&key).map_or(0, |(before, _)| weight(&before));
-        if self.young_bytes + weight(&response) > generation_bytes() {
+        self.young_bytes -=
+            self.young.remove(&key).map_or(0, |(replaced, _)| entry_bytes(&replaced));
+        if self.young_bytes + entry_bytes(&response) > generation_bytes() {
             self.old = std::mem::take(&mut self.young);
             self.young_bytes = 0;
         }
-        self.young_bytes += weight(&response);
-        self.young.insert(key, (response, came));
+        self.young_bytes += entry_bytes(&response);
+        self.young.insert(key, (response, received_at));
     }
 }
 
@@ -137,7 +138,7 @@ mod tests {
 
     fn key(number: usize) -> CacheKey {
         let name = wire::name(&format!("n{number}.example.org")).expect("a name");
-        CacheKey { name, kind: RecordType::A, signatures: (false, false) }
+        CacheKey { name, kind: RecordType::A, dnssec: crate::wire::DnssecFlags::default() }
     }
 
     fn response(

@@ -30,62 +30,65 @@ pub(super) async fn send_query(
     key: &CacheKey,
     recursive: bool,
 ) -> io::Result<CachedResponse> {
-    let mut question = Message::query();
-    question.queries.push(Query::query(key.name.clone(), key.kind));
-    question.metadata.recursion_desired = recursive;
-    question.metadata.authentic_data = true;
-    question.metadata.checking_disabled = key.signatures.1;
-    question.edns = Some(wire::edns(key.signatures.0));
-    let (mut header, mut answer) = over_udp(server, &question).await?;
+    let mut query = Message::query();
+    query.queries.push(Query::query(key.name.clone(), key.kind));
+    query.metadata.recursion_desired = recursive;
+    query.metadata.authentic_data = true;
+    query.metadata.checking_disabled = key.dnssec.checking_disabled;
+    query.edns = Some(wire::edns(key.dnssec.dnssec_ok));
+    let (mut header, mut response) = over_udp(server, &query).await?;
     if header.metadata.response_code == ResponseCode::FormErr {
         // The server does not support EDNS (RFC 6891, 7).
-        question.edns = None;
-        (header, answer) = over_udp(server, &question).await?;
+        query.edns = None;
+        (header, response) = over_udp(server, &query).await?;
     }
     if header.metadata.truncation {
         // A server that refuses TCP still counts as responsive.
-        answer = over_tcp(server, &question).await.unwrap_or_default();
+        response = over_tcp(server, &query).await.unwrap_or_default();
     }
-    Ok(Message::from_vec(&answer).map(|it| CachedResponse::new(&answer, &it)).unwrap_or_default())
+    // A response that does not parse counts as SERVFAIL, which is the default.
+    Ok(Message::from_vec(&response)
+        .map(|message| CachedResponse::new(&response, &message))
+        .unwrap_or_default())
 }
 
-async fn over_udp(server: SocketAddr, question: &Message) -> io::Result<(Header, Vec<u8>)> {
+async fn over_udp(server: SocketAddr, query: &Message) -> io::Result<(Header, Vec<u8>)> {
     let any: IpAddr =
         if server.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     let socket = UdpSocket::bind((any, 0)).await?;
     socket.connect(server).await?;
-    socket.send(&question.to_vec().map_err(io::Error::other)?).await?;
-    let mut answer = Vec::with_capacity(DATAGRAM_BYTES_MAX);
+    socket.send(&query.to_vec().map_err(io::Error::other)?).await?;
+    let mut response = Vec::with_capacity(DATAGRAM_BYTES_MAX);
     loop {
-        answer.clear();
-        socket.recv_buf(&mut answer).await?;
-        if let Some(header) = matching_header(&answer, question) {
-            return Ok((header, answer));
+        response.clear();
+        socket.recv_buf(&mut response).await?;
+        if let Some(header) = matching_header(&response, query) {
+            return Ok((header, response));
         }
     }
 }
 
-async fn over_tcp(server: SocketAddr, question: &Message) -> io::Result<Vec<u8>> {
-    let _turn = STREAMS.acquire().await.map_err(io::Error::other)?;
-    let bytes = question.to_vec().map_err(io::Error::other)?;
+async fn over_tcp(server: SocketAddr, query: &Message) -> io::Result<Vec<u8>> {
+    let _permit = STREAMS.acquire().await.map_err(io::Error::other)?;
+    let bytes = query.to_vec().map_err(io::Error::other)?;
     let mut stream = TcpStream::connect(server).await?;
     stream.write_all(&[&(bytes.len() as u16).to_be_bytes(), bytes.as_slice()].concat()).await?;
-    let mut answer = vec![0; usize::from(stream.read_u16().await?)];
-    stream.read_exact(&mut answer).await?;
-    matching_header(&answer, question).ok_or(io::ErrorKind::InvalidData)?;
-    Ok(answer)
+    let mut response = vec![0; usize::from(stream.read_u16().await?)];
+    stream.read_exact(&mut response).await?;
+    matching_header(&response, query).ok_or(io::ErrorKind::InvalidData)?;
+    Ok(response)
 }
 
 /// Returns the header if the message is the response to this query.
-fn matching_header(message: &[u8], question: &Message) -> Option<Header> {
+fn matching_header(message: &[u8], query: &Message) -> Option<Header> {
     let mut decoder = BinDecoder::new(message);
     let header = Header::read(&mut decoder).ok()?;
-    let is_repeated = match (header.counts.queries, header.metadata.response_code) {
+    let repeats_question = match (header.counts.queries, header.metadata.response_code) {
         (0, ResponseCode::NoError | ResponseCode::NXDomain) => false,
         // An error response may omit the question section.
         (0, _) => true,
-        _ => Query::read(&mut decoder).ok().as_ref() == question.queries.first(),
+        _ => Query::read(&mut decoder).ok().as_ref() == query.queries.first(),
     };
     let is_response = header.metadata.message_type == MessageType::Response;
-    (is_response && is_repeated && header.metadata.id == question.metadata.id).then_some(header)
+    (is_response && repeats_question && header.metadata.id == query.metadata.id).then_some(header)
 }

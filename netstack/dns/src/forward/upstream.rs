@@ -19,7 +19,7 @@ use hickory_resolver::proto::rr::RecordType;
 use super::cache::CachedResponse;
 use super::{CacheKey, exchange, lock};
 use crate::stats::Upstream;
-use crate::wire;
+use crate::wire::{self, DnssecFlags};
 
 /// The probe timeout. A server can answer the first probe of a round without recursion.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -107,7 +107,7 @@ impl UpstreamServer {
     }
 
     /// Queries the server. Returns `None` on timeout.
-    pub(super) async fn ask(
+    pub(super) async fn query(
         &self,
         key: &CacheKey,
         recursive: bool,
@@ -164,11 +164,11 @@ impl UpstreamServer {
             state.sample_query.take()
         };
         let key = |name: &str, kind| {
-            wire::name(name).map(|name| CacheKey { name, kind, signatures: (false, false) })
+            wire::name(name).map(|name| CacheKey { name, kind, dnssec: DnssecFlags::default() })
         };
         let query = async |key: Option<CacheKey>, recursive| {
             if let Some(key) = key {
-                self.ask(&key, recursive, PROBE_TIMEOUT).await;
+                self.query(&key, recursive, PROBE_TIMEOUT).await;
             }
         };
         tokio::join!(
@@ -189,7 +189,8 @@ async fn watch(remote: Weak<UpstreamServer>) {
         tokio::time::sleep(PAUSE).await;
         let mut state = lock(&remote.state);
         if state.failed_rounds == 0 && !state.loops {
-            (state.is_suspect, state.sample_query) = (false, None);
+            state.is_suspect = false;
+            state.sample_query = None;
             return;
         }
     }

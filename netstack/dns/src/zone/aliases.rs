@@ -18,6 +18,7 @@ pub(super) struct Aliases {
 }
 
 impl Aliases {
+    /// Replaces the aliases of one Service. Empty, overlong and excess aliases are ignored.
     pub(super) fn replace(&mut self, namespace: &str, name: &str, aliases: &[String]) {
         let key: Box<str> = format!("{name}.{namespace}").into();
         for alias in self.by_service.remove(&key).unwrap_or_default() {

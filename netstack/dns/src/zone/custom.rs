@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, QueryType, RecordData, owned};
+use super::{Answer, QueryType, RecordData, computed_addresses};
 
 /// A name that starts with `*.` stands for all subdomains.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -15,6 +15,7 @@ pub struct CustomNames {
 }
 
 impl CustomNames {
+    /// Looks up the name itself, and then the wildcards of its parent domains, the most specific first.
     pub(super) fn lookup(&self, name: &str, kind: QueryType) -> Option<Answer<'_>> {
         if self.hosts.is_empty() && self.aliases.is_empty() {
             return None;
@@ -26,7 +27,7 @@ impl CustomNames {
                     Some(Answer::Records(vec![RecordData::Alias(target.clone())]))
                 }
                 Some(target) => Some(Answer::Alias(target)),
-                None => match owned(self.hosts.get(&key)?.iter().copied(), kind) {
+                None => match computed_addresses(self.hosts.get(&key)?.iter().copied(), kind) {
                     // The cluster's SOA record does not cover the name.
                     Answer::NoData => Some(Answer::Records(Vec::new())),
                     addresses => Some(addresses),

@@ -18,7 +18,8 @@ pub(super) fn address(name: &str) -> Option<IpAddr> {
         let backwards: Ipv4Addr = backwards.parse().ok()?;
         return Some(Ipv4Addr::from_bits(backwards.to_bits().swap_bytes()).into());
     }
-    let (mut bits, mut count) = (0_u128, 0_usize);
+    let mut bits = 0_u128;
+    let mut count = 0_usize;
     for label in below(name, V6)?.rsplit('.') {
         let &[digit] = label.as_bytes() else { return None };
         bits = (bits << 4) | u128::from(char::from(digit).to_digit(16)?);
@@ -28,10 +29,14 @@ pub(super) fn address(name: &str) -> Option<IpAddr> {
 }
 
 pub(super) fn contains((network, prefix_length): (IpAddr, u8), address: IpAddr) -> bool {
-    let alike = match (network, address) {
-        (IpAddr::V4(one), IpAddr::V4(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
-        (IpAddr::V6(one), IpAddr::V6(other)) => (one.to_bits() ^ other.to_bits()).leading_zeros(),
+    let common_bits = match (network, address) {
+        (IpAddr::V4(network), IpAddr::V4(address)) => {
+            (network.to_bits() ^ address.to_bits()).leading_zeros()
+        }
+        (IpAddr::V6(network), IpAddr::V6(address)) => {
+            (network.to_bits() ^ address.to_bits()).leading_zeros()
+        }
         _ => return false,
     };
-    alike >= u32::from(prefix_length)
+    common_bits >= u32::from(prefix_length)
 }

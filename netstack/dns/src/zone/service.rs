@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use super::{Answer, QueryType, RecordData, addresses, normalize, owned, sorted};
+use super::{Answer, QueryType, RecordData, addresses, computed_addresses, normalize, sorted};
 
 /// The fields of a Service that determine its DNS records. Names are lower case, as in the API.
 #[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
@@ -84,7 +84,7 @@ pub(super) struct Hosts {
 
 impl Entry {
     /// Returns `None` for a Service without records, such as a headless one with no ready endpoint.
-    pub(super) fn of(service: Service) -> Option<Self> {
+    pub(super) fn new(service: Service) -> Option<Self> {
         let Service { kind, mut ports, mut backends, .. } = service;
         backends.sort_unstable();
         backends.dedup();
@@ -100,20 +100,22 @@ impl Entry {
             ServiceKind::External(target) => return Some(Self::Alias(normalize(&target))),
             ServiceKind::Cluster(addresses) => (false, addresses),
             ServiceKind::Headless => {
-                let mut all: Vec<&Port> = ports_of(&backends).collect();
-                all.sort_unstable();
-                all.dedup();
-                ports = all.into_iter().cloned().collect();
-                (true, backends.iter().map(|it| it.address).collect())
+                let mut backend_ports: Vec<&Port> = ports_of(&backends).collect();
+                backend_ports.sort_unstable();
+                backend_ports.dedup();
+                ports = backend_ports.into_iter().cloned().collect();
+                (true, backends.iter().map(|backend| backend.address).collect())
             }
         };
         let addresses: Box<[IpAddr]> = sorted(addresses).into();
-        let (ports, backends) = (ports.into(), backends.into());
-        (!addresses.is_empty()).then_some(Self::Hosts(Hosts {
+        if addresses.is_empty() {
+            return None;
+        }
+        Some(Self::Hosts(Hosts {
             is_headless,
             addresses,
-            ports,
-            backends,
+            ports: ports.into(),
+            backends: backends.into(),
         }))
     }
 
@@ -128,90 +130,102 @@ impl Entry {
     /// The PTR entries of the Service named `key`.
     pub(super) fn pointers(&self, key: &str) -> Vec<(IpAddr, Box<str>)> {
         let Self::Hosts(hosts) = self else { return Vec::new() };
-        let named = hosts.backends.iter().filter(|it| hosts.is_headless || it.hostname.is_some());
-        let pods = named.map(|it| (it.address, it.name(key).into()));
-        let own = hosts.addresses.iter().filter(|_| !hosts.is_headless);
-        own.map(|address| (*address, key.into())).chain(pods).collect()
+        let named =
+            hosts.backends.iter().filter(|backend| hosts.is_headless || backend.hostname.is_some());
+        let pods = named.map(|backend| (backend.address, backend.name(key).into()));
+        let cluster_ips = if hosts.is_headless { &[] } else { &hosts.addresses[..] };
+        cluster_ips.iter().map(|address| (*address, key.into())).chain(pods).collect()
     }
 
-    /// Looks up the name `{before}.{base}`. `base` is the Service's fully qualified name, and `before` may be empty.
-    pub(super) fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
+    /// Looks up the name `{before}.{base}`. `base` is the Service's fully qualified name, and `prefix` may be empty.
+    pub(super) fn lookup(&self, prefix: &str, base: &str, kind: QueryType) -> Answer<'_> {
         match self {
-            Self::Alias(_) if !before.is_empty() => Answer::NoSuchName,
+            Self::Alias(_) if !prefix.is_empty() => Answer::NoSuchName,
             Self::Alias(target) if kind == QueryType::Alias => {
                 Answer::Records(vec![RecordData::Alias(target.clone())])
             }
             Self::Alias(target) => Answer::Alias(target),
-            Self::Hosts(hosts) => hosts.lookup(before, base, kind),
+            Self::Hosts(hosts) => hosts.lookup(prefix, base, kind),
         }
     }
 }
 
 impl Hosts {
-    fn lookup(&self, before: &str, base: &str, kind: QueryType) -> Answer<'_> {
-        if before.is_empty() {
+    /// Looks up the Service's own name, an endpoint's label, or an SRV name of the form `_port._protocol`.
+    fn lookup(&self, prefix: &str, base: &str, kind: QueryType) -> Answer<'_> {
+        if prefix.is_empty() {
             return match kind {
                 // Not in the specification, but clients use this query for peer discovery.
                 QueryType::Servers(limit) => self.servers(|_| true, base, limit),
                 _ => addresses(&self.addresses, kind),
             };
         }
-        let Some(port) = before.strip_prefix('_') else {
-            return match self.by_label(before) {
+        let Some(port) = prefix.strip_prefix('_') else {
+            return match self.by_label(prefix) {
                 [] => Answer::NoSuchName,
-                found => owned(found.iter().map(|it| it.address), kind),
+                backends => {
+                    computed_addresses(backends.iter().map(|backend| backend.address), kind)
+                }
             };
         };
         let (name, protocol) = match port.split_once("._") {
             Some((name, protocol)) => (Some(name), protocol),
             None => (None, port),
         };
-        let is_meant = |port: &Port| {
+        let is_requested = |port: &Port| {
             !port.name.is_empty()
                 && port.protocol == protocol
                 && name.is_none_or(|name| name == port.name)
         };
         match kind {
-            _ if !self.ports.iter().any(is_meant) => Answer::NoSuchName,
-            QueryType::Servers(limit) if name.is_some() => self.servers(is_meant, base, limit),
+            _ if !self.ports.iter().any(is_requested) => Answer::NoSuchName,
+            QueryType::Servers(limit) if name.is_some() => self.servers(is_requested, base, limit),
             _ => Answer::NoData,
         }
     }
 
     /// The endpoints whose DNS label is `label`.
     fn by_label(&self, label: &str) -> &[Backend] {
-        let named = self.equal(|it| it.hostname.as_deref().cmp(&Some(label)));
+        let named = self.find_range(|backend| backend.hostname.as_deref().cmp(&Some(label)));
         match undashed(label) {
-            Some(address) if named.is_empty() => {
-                self.equal(|it| (it.hostname.is_some(), it.address).cmp(&(false, address)))
-            }
+            Some(address) if named.is_empty() => self.find_range(|backend| {
+                (backend.hostname.is_some(), backend.address).cmp(&(false, address))
+            }),
             Some(_) | None => named,
         }
     }
 
-    fn equal(&self, order: impl Fn(&Backend) -> std::cmp::Ordering) -> &[Backend] {
-        let from = self.backends.partition_point(|it| order(it).is_lt());
-        &self.backends[from..self.backends.partition_point(|it| order(it).is_le())]
+    /// The run of sorted endpoints for which `order` is `Equal`.
+    fn find_range(&self, order: impl Fn(&Backend) -> std::cmp::Ordering) -> &[Backend] {
+        let from = self.backends.partition_point(|backend| order(backend).is_lt());
+        &self.backends[from..self.backends.partition_point(|backend| order(backend).is_le())]
     }
 
-    fn servers(&self, is_meant: impl Fn(&Port) -> bool, base: &str, limit: usize) -> Answer<'_> {
+    /// Builds up to `limit` SRV records for the requested ports. They point to each pod of a headless Service, and otherwise to the Service.
+    fn servers(
+        &self,
+        is_requested: impl Fn(&Port) -> bool,
+        base: &str,
+        limit: usize,
+    ) -> Answer<'_> {
         let mut records = Vec::new();
         if self.is_headless {
-            let is_one = |one: &Backend, other: &Backend| {
+            let is_same_pod = |one: &Backend, other: &Backend| {
                 one.hostname == other.hostname
                     && (one.hostname.is_some() || one.address == other.address)
             };
-            for pod in self.backends.chunk_by(is_one) {
+            for pod in self.backends.chunk_by(is_same_pod) {
                 if records.len() >= limit {
                     break;
                 }
-                let ports = ports_of(pod).filter(|port| is_meant(port));
-                let addresses = sorted(pod.iter().take(limit).map(|it| it.address).collect());
-                let left = limit - records.len();
-                records.extend(servers(ports, &pod[0].name(base), &addresses, left));
+                let ports = ports_of(pod).filter(|port| is_requested(port));
+                let addresses =
+                    sorted(pod.iter().take(limit).map(|backend| backend.address).collect());
+                let remaining = limit - records.len();
+                records.extend(servers(ports, &pod[0].name(base), &addresses, remaining));
             }
         } else {
-            let ports = self.ports.iter().filter(|port| is_meant(port));
+            let ports = self.ports.iter().filter(|port| is_requested(port));
             records.extend(servers(ports, base, &self.addresses, limit));
         }
         if records.is_empty() { Answer::NoData } else { Answer::Records(records) }
@@ -229,7 +243,7 @@ impl Backend {
 
 /// The ports of these endpoints. The list shared within an EndpointSlice is visited once.
 fn ports_of(backends: &[Backend]) -> impl Iterator<Item = &Port> {
-    let mut lists: Vec<&Arc<[Port]>> = backends.iter().map(|it| &it.ports).collect();
+    let mut lists: Vec<&Arc<[Port]>> = backends.iter().map(|backend| &backend.ports).collect();
     lists.sort_unstable_by_key(|list| Arc::as_ptr(list).cast::<Port>());
     lists.dedup_by(|one, other| Arc::ptr_eq(one, other));
     lists.into_iter().flat_map(|list| list.iter())
@@ -242,7 +256,7 @@ fn servers<'a>(
     addresses: &[IpAddr],
     limit: usize,
 ) -> Vec<RecordData> {
-    let mut numbers: Vec<u16> = ports.map(|it| it.port).collect();
+    let mut numbers: Vec<u16> = ports.map(|port| port.port).collect();
     numbers.sort_unstable();
     numbers.dedup();
     let addresses: Arc<[IpAddr]> = addresses.into();
