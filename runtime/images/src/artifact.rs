@@ -46,39 +46,41 @@ impl ArtifactSource {
 }
 
 /// Opens the file at the first endpoint that serves it.
-pub(crate) async fn open(config: &Config, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
-    let endpoints = match place {
+pub(crate) async fn open(
+    config: &Config,
+    source: &ArtifactSource,
+) -> Result<RemoteFile, PullError> {
+    let endpoints = match source {
         ArtifactSource::Url(url) => registry::file(config, url).map(|endpoint| vec![endpoint]),
         ArtifactSource::Blob(reference, _) => registry::endpoints(config, reference, None),
     };
-    let mut failed = Vec::new();
-    for endpoint in endpoints.map_err(|error| place.failed(vec![error]))? {
-        match fetch(&endpoint, place, 0).await {
+    let mut errors = Vec::new();
+    for endpoint in endpoints.map_err(|error| source.failed(vec![error]))? {
+        match fetch(&endpoint, source, 0).await {
             Ok(BlobResponse { length, body, .. }) => {
-                let (place, retries) = (place.clone(), config.retries);
                 let download = Download {
-                    place,
+                    source: source.clone(),
                     endpoint,
                     body,
                     arrived: 0,
                     delivered: 0,
-                    policy: retries,
-                    retries,
+                    policy: config.retries,
+                    retries: config.retries,
                 };
                 return Ok(RemoteFile { bytes: length, body: download.into_stream() });
             }
-            Err(error) => failed.push(error),
+            Err(error) => errors.push(error),
         }
     }
-    Err(place.failed(failed))
+    Err(source.failed(errors))
 }
 
 async fn fetch(
     endpoint: &Endpoint,
-    place: &ArtifactSource,
+    source: &ArtifactSource,
     from: u64,
 ) -> Result<BlobResponse, RegistryError> {
-    match place {
+    match source {
         ArtifactSource::Url(_) => endpoint.file_from(from).await,
         ArtifactSource::Blob(reference, digest) => {
             endpoint.blob_from(reference.repository(), digest.as_str(), from).await
@@ -88,7 +90,7 @@ async fn fetch(
 
 /// A resumable download.
 struct Download {
-    place: ArtifactSource,
+    source: ArtifactSource,
     endpoint: Arc<Endpoint>,
     body: BoxStream<'static, Result<Bytes, RegistryError>>,
     /// The file offset that the current response has reached.
@@ -105,8 +107,8 @@ impl Download {
     fn into_stream(self) -> BoxStream<'static, Result<Bytes, PullError>> {
         let next = |mut download: Self| async move {
             match download.next().await {
-                Ok(piece) => Ok(piece.map(|piece| (piece, download))),
-                Err(error) => Err(download.place.failed(vec![error])),
+                Ok(chunk) => Ok(chunk.map(|chunk| (chunk, download))),
+                Err(error) => Err(download.source.failed(vec![error])),
             }
         };
         stream::try_unfold(self, next).boxed()
@@ -118,28 +120,33 @@ impl Download {
             match self.body.next().await {
                 None => return Ok(None),
                 Some(Err(error)) => self.resume_after(error).await?,
-                Some(Ok(piece)) => {
-                    let known = usize::try_from(self.delivered.saturating_sub(self.arrived))
-                        .unwrap_or(usize::MAX);
-                    self.arrived = self.arrived.saturating_add(piece.len() as u64);
-                    let piece = piece.slice(known.min(piece.len())..);
-                    if !piece.is_empty() {
-                        self.delivered = self.delivered.saturating_add(piece.len() as u64);
+                Some(Ok(chunk)) => {
+                    let already_delivered =
+                        usize::try_from(self.delivered.saturating_sub(self.arrived))
+                            .unwrap_or(usize::MAX);
+                    self.arrived = self.arrived.saturating_add(chunk.len() as u64);
+                    let chunk = chunk.slice(already_delivered.min(chunk.len())..);
+                    if !chunk.is_empty() {
+                        self.delivered = self.delivered.saturating_add(chunk.len() as u64);
                         self.retries = self.policy;
-                        return Ok(Some(piece));
+                        return Ok(Some(chunk));
                     }
                 }
             }
         }
     }
 
+    /// Requests the rest of the file after `error`, with backoff. Returns the last error if no retry succeeds.
     async fn resume_after(&mut self, mut error: RegistryError) -> Result<(), RegistryError> {
-        while let Some(delay) = error.retry_after().and_then(|it| self.retries.next_delay(it)) {
-            tracing::debug!(place = %self.place, %error, "resuming the download");
+        while let Some(delay) =
+            error.retry_after().and_then(|minimum| self.retries.next_delay(minimum))
+        {
+            tracing::debug!(place = %self.source, %error, "resuming the download");
             tokio::time::sleep(delay).await;
-            match fetch(&self.endpoint, &self.place, self.delivered).await {
+            match fetch(&self.endpoint, &self.source, self.delivered).await {
                 Ok(BlobResponse { offset, body, .. }) => {
-                    (self.arrived, self.body) = (offset, body);
+                    self.arrived = offset;
+                    self.body = body;
                     return Ok(());
                 }
                 Err(next) => error = next,

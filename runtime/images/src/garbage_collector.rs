@@ -36,8 +36,13 @@ impl Collector {
         thresholds: Thresholds,
         in_use: impl Fn() -> BTreeSet<Reference> + Send + Sync + 'static,
     ) -> Self {
-        let (usage, layer_bytes) = (Usage::default(), BTreeMap::new());
-        Self { images, in_use: Box::new(in_use), thresholds, usage, layer_bytes }
+        Self {
+            images,
+            in_use: Box::new(in_use),
+            thresholds,
+            usage: Usage::default(),
+            layer_bytes: BTreeMap::new(),
+        }
     }
 
     /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because it records when
@@ -48,12 +53,14 @@ impl Collector {
         now: Duration,
     ) -> Result<Option<Shortage>, StoreError> {
         let images = self.images.stored()?;
-        self.note(&images, now);
+        self.record_usage(&images, now);
         if self.thresholds.excess_bytes(space()?) == 0 {
             return Ok(None);
         }
         // Deleting partial downloads and the layers cached for peers may be enough.
-        self.images.collect(|all| all.iter().map(|image| image.digest.clone()).collect()).await?;
+        self.images
+            .collect(|stored| stored.iter().map(|image| image.digest.clone()).collect())
+            .await?;
         let disk = space()?;
         let wanted = self.thresholds.excess_bytes(disk);
         if wanted == 0 {
@@ -61,11 +68,12 @@ impl Collector {
         }
         self.measure(&images, now).await;
         let (collected, freed_bytes) = self.free(wanted, now).await?;
-        let (images, layers) = (collected.images, collected.layers);
+        let GcResult { images, layers } = collected;
         tracing::info!(wanted, freed_bytes, images, layers, "deleted unused images");
         Ok((freed_bytes < wanted).then_some(Shortage { disk, freed_bytes }))
     }
 
+    /// Deletes unused images until `wanted_bytes` are freed. Returns what was deleted, and its size.
     async fn free(
         &mut self,
         wanted_bytes: u64,
@@ -73,19 +81,19 @@ impl Collector {
     ) -> Result<(GcResult, u64), StoreError> {
         let images = self.images.clone();
         let mut freed = 0;
-        let collected = images.collect(|all| {
+        let collected = images.collect(|stored| {
             // Check again under the lock: an image may have come into use since.
-            self.note(all, now);
-            let unused = self.usage.unused(all, self.thresholds.age_min, now);
-            let (chosen, freed_bytes) = choose(all, &unused, &self.layer_bytes, wanted_bytes);
+            self.record_usage(stored, now);
+            let unused = self.usage.unused(stored, self.thresholds.age_min, now);
+            let (chosen, freed_bytes) = choose(stored, &unused, &self.layer_bytes, wanted_bytes);
             freed = freed_bytes;
-            let kept = all.iter().filter(|image| !chosen.contains(&image.digest));
+            let kept = stored.iter().filter(|image| !chosen.contains(&image.digest));
             kept.map(|image| image.digest.clone()).collect()
         });
         Ok((collected.await?, freed))
     }
 
-    fn note(&mut self, images: &[StoredImage], now: Duration) {
+    fn record_usage(&mut self, images: &[StoredImage], now: Duration) {
         let mut in_use = (self.in_use)();
         in_use.extend(self.images.inner.config.pinned.iter().cloned());
         self.usage.note(images, &in_use, now);
@@ -95,15 +103,15 @@ impl Collector {
     async fn measure(&mut self, images: &[StoredImage], now: Duration) {
         let unused = self.usage.unused(images, self.thresholds.age_min, now);
         let layers = unused.into_iter().flat_map(|image| &image.layers);
-        let new = layers.filter(|layer| !self.layer_bytes.contains_key(layer));
-        let new: BTreeSet<Digest> = new.cloned().collect();
+        let unmeasured = layers.filter(|layer| !self.layer_bytes.contains_key(layer));
+        let unmeasured: BTreeSet<Digest> = unmeasured.cloned().collect();
         let store = self.images.inner.store.clone();
         let measured = blocking(move || {
-            let bytes = new.iter().map(|layer| store.layer_bytes(layer)).collect::<Vec<_>>();
-            new.into_iter().zip(bytes)
+            let bytes = unmeasured.iter().map(|layer| store.layer_bytes(layer)).collect::<Vec<_>>();
+            unmeasured.into_iter().zip(bytes)
         });
         self.layer_bytes.extend(measured.await);
-        let all: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
-        self.layer_bytes.retain(|layer, _| all.contains(layer));
+        let existing: BTreeSet<&Digest> = images.iter().flat_map(|image| &image.layers).collect();
+        self.layer_bytes.retain(|layer, _| existing.contains(layer));
     }
 }

@@ -90,9 +90,10 @@ impl Usage {
         now: Duration,
     ) -> Vec<&'a StoredImage> {
         let seen = |image: &&'a StoredImage| self.seen.get(&image.digest).copied();
-        let may_go =
+        let is_deletable =
             |seen: UsageTimes| seen.used != Some(now) && now.saturating_sub(seen.first) >= age_min;
-        let mut unused: Vec<_> = images.iter().filter(|it| seen(it).is_some_and(may_go)).collect();
+        let mut unused: Vec<_> =
+            images.iter().filter(|image| seen(image).is_some_and(is_deletable)).collect();
         unused.sort_by_key(|image| seen(image).map(|seen| (seen.used, seen.first)));
         unused
     }
@@ -107,21 +108,22 @@ pub(crate) fn choose(
     layer_bytes: &BTreeMap<Digest, u64>,
     wanted_bytes: u64,
 ) -> (BTreeSet<Digest>, u64) {
-    let mut users: BTreeMap<&Digest, usize> = BTreeMap::new();
+    let mut user_counts: BTreeMap<&Digest, usize> = BTreeMap::new();
     for layer in images.iter().flat_map(|image| &image.layers) {
-        *users.entry(layer).or_default() += 1;
+        *user_counts.entry(layer).or_default() += 1;
     }
-    let (mut chosen, mut freed_bytes) = (BTreeSet::new(), 0_u64);
+    let mut chosen = BTreeSet::new();
+    let mut freed_bytes = 0_u64;
     for image in unused {
         if freed_bytes >= wanted_bytes {
             break;
         }
         for layer in &image.layers {
-            let left = users.get_mut(layer).map_or(0, |count| {
+            let remaining_users = user_counts.get_mut(layer).map_or(0, |count| {
                 *count -= 1;
                 *count
             });
-            if left == 0 {
+            if remaining_users == 0 {
                 freed_bytes =
                     freed_bytes.saturating_add(layer_bytes.get(layer).copied().unwrap_or(0));
             }

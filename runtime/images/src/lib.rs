@@ -89,7 +89,7 @@ struct Inner {
     /// Protects the layers of running pulls, which belong to no image yet.
     leases: Leases,
     /// Per-layer locks, so that concurrent pulls do not download a layer twice.
-    getting: Locks,
+    layer_locks: Locks,
     /// Serializes archive loads, so that each one's free space check stays valid.
     loading: Arc<tokio::sync::Mutex<()>>,
 }
@@ -101,7 +101,7 @@ impl Images {
             store: Store::open(dir.into())?,
             config,
             leases: Leases::default(),
-            getting: Locks::default(),
+            layer_locks: Locks::default(),
             loading: Arc::default(),
         };
         Ok(Self { inner: Arc::new(inner) })
@@ -130,7 +130,7 @@ impl Images {
         platform: &Platform,
         peers: &[Box<dyn LayerPeer>],
     ) -> Result<ContainerImage, PullError> {
-        let pull = Pull { neighbours: Some(peers), ..self.pulling(reference, platform) };
+        let pull = Pull { peers: Some(peers), ..self.pulling(reference, platform) };
         Ok(self.image(reference.clone(), pull.run(None).await?))
     }
 
@@ -148,18 +148,20 @@ impl Images {
     /// On error no name has changed, except after a disk error.
     pub async fn load(
         &self,
-        offer: ArchiveUpload,
+        upload: ArchiveUpload,
         body: impl futures::Stream<Item = std::io::Result<bytes::Bytes>> + Unpin,
     ) -> Result<Vec<ContainerImage>, LoadError> {
-        let taken = load::run(&self.inner, offer, body).await?;
-        Ok(taken.into_iter().map(|(name, record)| self.image(name, record)).collect())
+        let loaded = load::run(&self.inner, upload, body).await?;
+        Ok(loaded.into_iter().map(|(name, record)| self.image(name, record)).collect())
     }
 
     /// The images that were loaded from archives, sorted by name.
     pub fn loaded(&self) -> Result<Vec<ContainerImage>, StoreError> {
-        let mut all = self.list()?;
-        all.retain(|it| self.inner.store.named(&it.reference).is_some_and(|name| name.is_loaded));
-        Ok(all)
+        let mut images = self.list()?;
+        images.retain(|image| {
+            self.inner.store.named(&image.reference).is_some_and(|name| name.is_loaded)
+        });
+        Ok(images)
     }
 
     /// Unpins a loaded image so that it can be garbage-collected. Returns whether it was loaded.
@@ -190,15 +192,15 @@ impl Images {
         let Inner { store, config, leases, .. } = &*self.inner;
         let Some(record) = self.record(reference) else { return Ok(None) };
         let rule = signature::rule_for(&config.signatures, reference);
-        if !rule.is_none_or(|rule| store.is_signed(&record.digest, rule))
-            || !store.is_for(&record.digest, reference.host(), logins)
-        {
+        let is_signed = rule.is_none_or(|rule| store.is_signed(&record.digest, rule));
+        if !is_signed || !store.is_accessible(&record.digest, reference.host(), logins) {
             return Ok(None);
         }
-        let _layers = leases.take(record.diff_ids.iter().chain([&record.digest]));
-        let (store, diff_ids) = (store.clone(), record.diff_ids.clone());
-        let is_whole = pull::blocking(move || store.are_intact(&diff_ids)).await?;
-        Ok(is_whole.then(|| self.image(reference.clone(), record)))
+        let _lease = leases.take(record.diff_ids.iter().chain([&record.digest]));
+        let store = store.clone();
+        let diff_ids = record.diff_ids.clone();
+        let is_intact = pull::blocking(move || store.are_intact(&diff_ids)).await?;
+        Ok(is_intact.then(|| self.image(reference.clone(), record)))
     }
 
     /// The stored image for `reference`, for status reporting. Pods must use [`Images::usable`].
@@ -211,11 +213,11 @@ impl Images {
     pub fn list(&self) -> Result<Vec<ContainerImage>, StoreError> {
         let mut names = self.inner.store.names()?;
         names.sort_by(|left, right| left.reference.cmp(&right.reference));
-        let found = names.into_iter().filter_map(|name| {
+        let images = names.into_iter().filter_map(|name| {
             let record = self.inner.store.image(&name.digest)?;
             Some(self.image(name.reference, record))
         });
-        Ok(found.collect())
+        Ok(images.collect())
     }
 
     /// All images, including unnamed ones, sorted by digest.
@@ -259,8 +261,8 @@ impl Images {
     }
 
     fn pulling<'a>(&'a self, reference: &'a Reference, platform: &'a Platform) -> Pull<'a> {
-        let Inner { store, config, leases, getting, .. } = &*self.inner;
-        Pull { store, config, getting, leases, reference, platform, neighbours: None }
+        let Inner { store, config, leases, layer_locks, .. } = &*self.inner;
+        Pull { store, config, layer_locks, leases, reference, platform, peers: None }
     }
 
     fn image(&self, reference: Reference, record: ImageRecord) -> ContainerImage {

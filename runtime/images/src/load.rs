@@ -70,26 +70,27 @@ pub enum LoadError {
 /// Loads one archive at a time. An archive that does not fit is rejected before `body` is read.
 pub(crate) async fn run(
     inner: &Arc<Inner>,
-    offer: ArchiveUpload,
+    parameters: ArchiveUpload,
     body: impl Stream<Item = io::Result<Bytes>> + Unpin,
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
-    let alone = Arc::clone(&inner.loading).lock_owned().await;
-    fits(offer.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
-    let limit = IDLE_TIMEOUT
-        .saturating_add(Duration::from_micros(offer.bytes.saturating_mul(MICROSECONDS_PER_BYTE)));
-    let slow = |_| LoadError::Broken(format!("timed out after {} s", limit.as_secs()));
+    let lock = Arc::clone(&inner.loading).lock_owned().await;
+    check_space(parameters.bytes, inner.store.disk_space()?, inner.config.limits.free_percent)?;
+    let time_limit = IDLE_TIMEOUT.saturating_add(Duration::from_micros(
+        parameters.bytes.saturating_mul(MICROSECONDS_PER_BYTE),
+    ));
+    let timed_out = |_| LoadError::Broken(format!("timed out after {} s", time_limit.as_secs()));
     let (file, upload) =
-        timeout(limit, receive(inner, offer.bytes, body)).await.map_err(slow)??;
+        timeout(time_limit, receive(inner, parameters.bytes, body)).await.map_err(timed_out)??;
     let inner = Arc::clone(inner);
     blocking(move || {
-        let _alone = alone;
-        let images = take(&inner, &Archive::open(file)?, &offer)?;
+        let _lock = lock;
+        let images = load_images(&inner, &Archive::open(file)?, &parameters)?;
         let contents: Vec<String> =
             images.iter().map(|(name, record)| format!("{name} {}", record.digest)).collect();
         let names = images.iter().map(|(name, _)| name.clone()).collect();
         let archive = LoadedArchive {
             id: Digest::of(contents.join("\n").as_bytes()),
-            loaded_as: offer.name,
+            loaded_as: parameters.name,
             names,
         };
         inner.store.keep_archive(&upload, archive)?;
@@ -99,64 +100,70 @@ pub(crate) async fn run(
 }
 
 /// Checks that the disk has space for the archive and its unpacked contents at the same time.
-fn fits(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
-    let spare_bytes = spare(disk, free_percent);
+fn check_space(bytes: u64, disk: DiskSpace, free_percent: u64) -> Result<(), LoadError> {
+    let spare_bytes = count_spare_bytes(disk, free_percent);
     if bytes > spare_bytes / 2 { Err(LoadError::Room { bytes, spare_bytes }) } else { Ok(()) }
 }
 
 /// The free space in bytes beyond the share of the disk that must stay free.
-fn spare(disk: DiskSpace, free_percent: u64) -> u64 {
+fn count_spare_bytes(disk: DiskSpace, free_percent: u64) -> u64 {
     disk.free_bytes.saturating_sub((disk.total_bytes / 100).saturating_mul(free_percent))
 }
 
+/// Spools exactly `bytes` bytes of `body` to a temporary file.
 async fn receive(
     inner: &Inner,
     bytes: u64,
     mut body: impl Stream<Item = io::Result<Bytes>> + Unpin,
 ) -> Result<(File, Upload), LoadError> {
     let (file, upload) = inner.store.create_upload()?;
-    let disk = |source| StoreError::of("write the archive", &upload.0)(source);
+    let disk_error = |source| StoreError::of("write the archive", &upload.0)(source);
     let mut file = BufWriter::with_capacity(256 << 10, tokio::fs::File::from_std(file));
-    let silent =
+    let idle_error =
         |_| LoadError::Broken(format!("no data received for {} s", IDLE_TIMEOUT.as_secs()));
-    let mut left = bytes;
-    while left > 0 {
-        let piece = timeout(IDLE_TIMEOUT, body.next()).await.map_err(silent)?;
-        let piece = piece.ok_or_else(|| LoadError::Broken(format!("{left} bytes are missing")))?;
-        let piece = piece.map_err(|error| LoadError::Broken(error.to_string()))?;
-        let longer = || LoadError::Broken(format!("received more than {bytes} bytes"));
-        left = left.checked_sub(piece.len() as u64).ok_or_else(longer)?;
-        file.write_all(&piece).await.map_err(disk)?;
+    let mut remaining = bytes;
+    while remaining > 0 {
+        let chunk = timeout(IDLE_TIMEOUT, body.next()).await.map_err(idle_error)?;
+        let chunk =
+            chunk.ok_or_else(|| LoadError::Broken(format!("{remaining} bytes are missing")))?;
+        let chunk = chunk.map_err(|error| LoadError::Broken(error.to_string()))?;
+        let too_long = || LoadError::Broken(format!("received more than {bytes} bytes"));
+        remaining = remaining.checked_sub(chunk.len() as u64).ok_or_else(too_long)?;
+        file.write_all(&chunk).await.map_err(disk_error)?;
     }
-    file.flush().await.map_err(disk)?;
+    file.flush().await.map_err(disk_error)?;
     Ok((file.into_inner().into_std().await, upload))
 }
 
 /// Unpacks the archive's images and stores them under their names. Blocks.
-fn take(
+fn load_images(
     inner: &Inner,
     archive: &Archive,
-    offer: &ArchiveUpload,
+    parameters: &ArchiveUpload,
 ) -> Result<Vec<(Reference, ImageRecord)>, LoadError> {
-    let (mut taken, mut leases) = (Vec::new(), Vec::new());
-    for (name, entry) in contents::list(archive, offer)? {
-        let about = |error: LoadError| match error {
+    let mut loaded = Vec::new();
+    let mut leases = Vec::new();
+    for (name, entry) in contents::list(archive, parameters)? {
+        let add_name = |error: LoadError| match error {
             LoadError::Invalid(reason) => LoadError::Invalid(format!("{name}: {reason}")),
             other => other,
         };
-        let found = entry.read(archive, &name, &offer.platform).map_err(about)?;
+        let image = entry.read(archive, &name, &parameters.platform).map_err(add_name)?;
         // Only the lease protects the image until it has a name.
-        leases.push(inner.leases.take([&found.digest]));
-        check_signature(inner, &name, &found.digest).map_err(about)?;
-        let record = unpack_image(inner, archive, found).map_err(about)?;
-        taken.push((name, record));
+        leases.push(inner.leases.take([&image.digest]));
+        check_signature(inner, &name, &image.digest).map_err(add_name)?;
+        let record = unpack_image(inner, archive, image).map_err(add_name)?;
+        loaded.push((name, record));
     }
-    for (name, record) in &taken {
-        let (reference, digest) = (name.clone(), record.digest.clone());
-        inner.store.make_public(&digest)?;
-        inner.store.put_name(&NameRecord { reference, digest, is_loaded: true })?;
+    for (name, record) in &loaded {
+        inner.store.make_public(&record.digest)?;
+        inner.store.put_name(&NameRecord {
+            reference: name.clone(),
+            digest: record.digest.clone(),
+            is_loaded: true,
+        })?;
     }
-    Ok(taken)
+    Ok(loaded)
 }
 
 /// Rejects an image that fails the signature policy. No pod could use it, and this way the user sees the reason at load time.
@@ -170,12 +177,13 @@ fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<()
     }
 }
 
+/// Unpacks the layers that are not stored yet, and records the image.
 fn unpack_image(
     inner: &Inner,
     archive: &Archive,
-    found: VerifiedImage,
+    image: VerifiedImage,
 ) -> Result<ImageRecord, LoadError> {
-    let VerifiedImage { digest, manifest, config, size_bytes, layers, defaults } = found;
+    let VerifiedImage { digest, manifest, config, size_bytes, layers, defaults } = image;
     let diff_ids: Vec<Digest> = layers.iter().map(|layer| layer.diff_id.clone()).collect();
     let stack = LayerStack::new(&inner.store, &diff_ids);
     let _layers = inner.leases.take(stack.ids());
@@ -190,6 +198,7 @@ fn unpack_image(
     Ok(record)
 }
 
+/// Verifies the layer at `index` and unpacks it, within the disk space that may be used.
 fn unpack_layer(
     inner: &Inner,
     archive: &Archive,
@@ -205,9 +214,9 @@ fn unpack_layer(
     let file = archive.file(&layer.path)?;
     let bytes = file.limit();
     // The archive's length says little about what its layers unpack to.
-    let usual = inner.config.limits;
-    let spare_bytes = spare(inner.store.disk_space()?, usual.free_percent);
-    let limits = Limits { layer_bytes: usual.layer_bytes.min(spare_bytes), ..usual };
+    let configured = inner.config.limits;
+    let spare_bytes = count_spare_bytes(inner.store.disk_space()?, configured.free_percent);
+    let limits = Limits { layer_bytes: configured.layer_bytes.min(spare_bytes), ..configured };
     match stack.unpack(index, file, bytes, &limits, inner.config.sandbox_program.as_deref()) {
         Ok(actual) => verify("layer content (diff id)", &layer.diff_id, &actual),
         Err(LayerRejection::Disk(source)) => Err(source.into()),
@@ -222,9 +231,10 @@ fn unpack_layer(
 }
 
 fn digest_of(mut file: io::Take<&File>) -> io::Result<Digest> {
-    let (mut hash, mut piece) = (Sha256::new(), vec![0; 256 << 10]);
-    while let length @ 1.. = file.read(&mut piece)? {
-        hash.update(piece.get(..length).unwrap_or_default());
+    let mut hash = Sha256::new();
+    let mut chunk = vec![0; 256 << 10];
+    while let length @ 1.. = file.read(&mut chunk)? {
+        hash.update(chunk.get(..length).unwrap_or_default());
     }
     Ok(Digest::from_bytes(&hash.finalize()))
 }
@@ -279,8 +289,8 @@ mod tests {
     #[test]
     fn archive_is_rejected_if_it_would_leave_less_than_a_tenth_of_the_disk_free() {
         let disk = |free_bytes| DiskSpace { total_bytes: 1000, free_bytes };
-        assert!(fits(200, disk(500), 10).is_ok());
-        assert!(fits(201, disk(500), 10).is_err());
-        assert!(fits(1, disk(50), 10).is_err());
+        assert!(check_space(200, disk(500), 10).is_ok());
+        assert!(check_space(201, disk(500), 10).is_err());
+        assert!(check_space(1, disk(50), 10).is_err());
     }
 }

@@ -89,9 +89,24 @@ where
     Ok(Option::deserialize(deserializer)?.unwrap_or_default())
 }
 
+/// The reason why a document is neither an index nor a manifest.
+#[derive(Debug, thiserror::Error)]
+pub(crate) enum DocumentError {
+    #[error("it is no manifest: {0}")]
+    NotManifest(#[source] serde_json::Error),
+    #[error("it cannot be read: {0}")]
+    InvalidField(#[source] serde_json::Error),
+    #[error("the document is both an index and a manifest")]
+    Ambiguous,
+    #[error("the document lists neither manifests nor layers")]
+    Empty,
+    #[error("its schema version is {0}, only 2 is understood")]
+    SchemaVersion(u32),
+}
+
 impl Document {
-    /// Parses a document by its content, ignoring the registry's media type. The error is a user-facing message.
-    pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
+    /// Parses a document by its content, ignoring the registry's media type.
+    pub(crate) fn read(bytes: &[u8]) -> Result<Self, DocumentError> {
         #[derive(Deserialize)]
         struct RawDocument {
             #[serde(rename = "schemaVersion")]
@@ -101,21 +116,23 @@ impl Document {
             layers: Option<serde::de::IgnoredAny>,
         }
         let shape: RawDocument =
-            serde_json::from_slice(bytes).map_err(|error| format!("it is no manifest: {error}"))?;
-        let cannot_read = |error: serde_json::Error| format!("it cannot be read: {error}");
+            serde_json::from_slice(bytes).map_err(DocumentError::NotManifest)?;
+        if let Some(version) = shape.schema.filter(|version| *version != 2) {
+            return Err(DocumentError::SchemaVersion(version));
+        }
+        let is_index = shape.manifests.is_some();
         // The manifest of an image without layers may omit the list.
-        let layers = shape.layers.or(shape.config.filter(|_| shape.manifests.is_none()));
-        match (shape.schema.unwrap_or(2), shape.manifests, layers) {
-            (2, Some(_), None) => {
-                serde_json::from_slice(bytes).map(Self::Index).map_err(cannot_read)
+        let is_manifest = shape.layers.is_some() || (shape.config.is_some() && !is_index);
+        match (is_index, is_manifest) {
+            (true, false) => {
+                serde_json::from_slice(bytes).map(Self::Index).map_err(DocumentError::InvalidField)
             }
-            (2, None, Some(_)) => {
-                serde_json::from_slice(bytes).map(Self::Manifest).map_err(cannot_read)
-            }
+            (false, true) => serde_json::from_slice(bytes)
+                .map(Self::Manifest)
+                .map_err(DocumentError::InvalidField),
             // Tools could interpret an ambiguous document differently from its signer.
-            (2, Some(_), Some(_)) => Err("the document is both an index and a manifest".to_owned()),
-            (2, None, None) => Err("the document lists neither manifests nor layers".to_owned()),
-            (schema, ..) => Err(format!("its schema version is {schema}, only 2 is understood")),
+            (true, true) => Err(DocumentError::Ambiguous),
+            (false, false) => Err(DocumentError::Empty),
         }
     }
 }
@@ -126,16 +143,17 @@ impl Index {
     pub(crate) fn candidates(&self, platform: &Platform) -> Vec<&Digest> {
         let fits = |entry: &&IndexEntry| entry.is_image() && entry.platform.matches(platform);
         let mut entries: Vec<_> = self.manifests.iter().filter(fits).collect();
-        let wanted = platform.variant.as_deref().unwrap_or_default();
+        let variant = platform.variant.as_deref().unwrap_or_default();
         entries.sort_by_key(|&IndexEntry { platform, .. }| {
-            (platform.architecture.is_empty(), platform.variant != wanted, &platform.variant)
+            (platform.architecture.is_empty(), platform.variant != variant, &platform.variant)
         });
         entries.into_iter().filter_map(|entry| entry.digest.as_ref()).take(DOCUMENTS_MAX).collect()
     }
 
     /// Whether the index entry with this digest declares its platform. If not, the platform is known only from the image's configuration.
     pub(crate) fn has_platform(&self, digest: &Digest) -> bool {
-        let mut entries = self.manifests.iter().filter(|it| it.digest.as_ref() == Some(digest));
+        let mut entries =
+            self.manifests.iter().filter(|entry| entry.digest.as_ref() == Some(digest));
         entries.any(|entry| !entry.platform.architecture.is_empty())
     }
 
@@ -269,7 +287,7 @@ mod tests {
                 "cannot be read",
             ),
         ] {
-            let error = Document::read(text.as_bytes()).unwrap_err();
+            let error = Document::read(text.as_bytes()).unwrap_err().to_string();
             assert!(error.contains(reason), "{text}: {error}");
         }
     }

@@ -15,7 +15,8 @@ pub fn set_panic_boundary(boundary: PanicBoundary) {
 /// Runs `work` inside the panic boundary. Returns `None` if it panicked.
 pub(crate) fn run<T>(work: impl FnOnce() -> T) -> Option<T> {
     let Some(boundary) = BOUNDARY.get() else { return Some(work()) };
-    let (mut work, mut result) = (Some(work), None);
+    let mut work = Some(work);
+    let mut result = None;
     boundary(&mut || result = work.take().map(|work| work()));
     result
 }

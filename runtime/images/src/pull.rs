@@ -98,12 +98,12 @@ pub(crate) fn chain(error: &dyn std::error::Error) -> String {
 pub(crate) struct Pull<'a> {
     pub(crate) store: &'a Store,
     pub(crate) config: &'a Config,
-    pub(crate) getting: &'a Locks,
+    pub(crate) layer_locks: &'a Locks,
     pub(crate) leases: &'a Leases,
     pub(crate) reference: &'a Reference,
     pub(crate) platform: &'a Platform,
     /// The peers to try first for layers; `None` disables peer-to-peer distribution of this image.
-    pub(crate) neighbours: Option<&'a [Box<dyn LayerPeer>]>,
+    pub(crate) peers: Option<&'a [Box<dyn LayerPeer>]>,
 }
 
 impl Pull<'_> {
@@ -113,27 +113,30 @@ impl Pull<'_> {
         credential: Option<&Credential>,
     ) -> Result<ImageRecord, PullError> {
         // A mirror serves all pods of the machine, so only an image from the registry itself is tied to the credential.
-        let login_at = |endpoint: &Endpoint| credential.filter(|_| !endpoint.is_mirror());
-        let is_cached =
-            |endpoint: &Endpoint, image: &Digest| self.has_for(image, login_at(endpoint));
+        let login_at = |endpoint: &Endpoint| if endpoint.is_mirror() { None } else { credential };
+        let is_cached_for =
+            |endpoint: &Endpoint, image: &Digest| self.is_cached(image, login_at(endpoint));
         let (remote, root) =
-            RemoteRepository::open(self.config, self.reference, credential, &is_cached).await?;
-        let _image = self.leases.take([&root.digest]);
-        self.signed(&remote, &root.endpoint, &root.digest).await?;
-        let here = self.store.image(&root.digest);
-        let _here = self.leases.take(here.iter().flat_map(|record| &record.diff_ids));
-        let here = match here {
-            Some(record) if self.has_whole(&record.diff_ids).await? => Some(record),
+            RemoteRepository::open(self.config, self.reference, credential, &is_cached_for).await?;
+        let _image_lease = self.leases.take([&root.digest]);
+        self.require_signature(&remote, &root.endpoint, &root.digest).await?;
+        let stored = self.store.image(&root.digest);
+        let _layer_lease = self.leases.take(stored.iter().flat_map(|record| &record.diff_ids));
+        let intact = match stored {
+            Some(record) if self.are_intact(&record.diff_ids).await? => Some(record),
             Some(_) | None => None,
         };
-        if let Some(record) = here.as_ref().filter(|_| is_cached(&root.endpoint, &root.digest)) {
-            self.name(record)?;
+        if let Some(record) = &intact
+            && is_cached_for(&root.endpoint, &root.digest)
+        {
+            self.put_name(record)?;
             return Ok(record.clone());
         }
+        // Even for a stored image, fetching the manifest is what proves access with this credential.
         let resolved = remote.resolve(&root, self.platform).await?;
         self.record_credential(&root.digest, login_at(&root.endpoint))?;
-        match here {
-            Some(record) => self.name(&record).map(|()| record),
+        match intact {
+            Some(record) => self.put_name(&record).map(|()| record),
             None => self.store_image(&remote, root.digest, resolved).await,
         }
     }
@@ -145,13 +148,14 @@ impl Pull<'_> {
         digest: Digest,
         resolved: ResolvedImage,
     ) -> Result<ImageRecord, PullError> {
-        let (layers, configuration) = (&resolved.manifest.layers, resolved.configuration);
+        let layers = &resolved.manifest.layers;
+        let configuration = resolved.configuration;
         let _downloads = self.leases.take(layers.iter().map(|layer| &layer.digest));
         let diff_ids = configuration.rootfs.diff_ids;
-        self.check(layers, &diff_ids)?;
+        self.check_layers(layers, &diff_ids)?;
         let stack = LayerStack::new(self.store, &diff_ids);
         let _layers = self.leases.take(stack.ids());
-        self.layers(remote, layers, &diff_ids, &stack).await?;
+        self.ensure_layers(remote, layers, &diff_ids, &stack).await?;
         let diff_ids =
             blocking(move || stack.finish()).await.map_err(|source| self.disk(source))?;
         let record = ImageRecord {
@@ -164,7 +168,7 @@ impl Pull<'_> {
             defaults: configuration.config.unwrap_or_default(),
         };
         self.store.put_image(&record).map_err(|source| self.disk(source))?;
-        self.name(&record)?;
+        self.put_name(&record)?;
         Ok(record)
     }
 
@@ -174,39 +178,46 @@ impl Pull<'_> {
         image: &Digest,
         login: Option<&Credential>,
     ) -> Result<(), PullError> {
-        let noted = match login {
+        let recorded = match login {
             None => self.store.make_public(image),
-            Some(_) if self.has_for(image, login) => Ok(()),
+            Some(_) if self.is_cached(image, login) => Ok(()),
             Some(login) => self.store.add_login(image, self.reference.host(), login),
         };
-        noted.map_err(|source| self.disk(source))
+        recorded.map_err(|source| self.disk(source))
     }
 
     /// Whether the image is stored and may be used with these credentials.
-    fn has_for(&self, image: &Digest, login: Option<&Credential>) -> bool {
+    fn is_cached(&self, image: &Digest, login: Option<&Credential>) -> bool {
         let logins = login.map(std::slice::from_ref).unwrap_or_default();
-        self.store.image(image).is_some() && self.store.is_for(image, self.reference.host(), logins)
+        self.store.image(image).is_some()
+            && self.store.is_accessible(image, self.reference.host(), logins)
     }
 
-    async fn has_whole(&self, diff_ids: &[Digest]) -> Result<bool, PullError> {
-        let (store, diff_ids) = (self.store.clone(), diff_ids.to_vec());
+    async fn are_intact(&self, diff_ids: &[Digest]) -> Result<bool, PullError> {
+        let store = self.store.clone();
+        let diff_ids = diff_ids.to_vec();
         blocking(move || store.are_intact(&diff_ids)).await.map_err(|source| self.disk(source))
     }
 
-    fn name(&self, record: &ImageRecord) -> Result<(), PullError> {
-        let (reference, digest) = (self.reference.clone(), record.digest.clone());
+    /// Points the pulled reference at the image. A loaded image stays pinned if it has not changed.
+    fn put_name(&self, record: &ImageRecord) -> Result<(), PullError> {
+        let reference = self.reference.clone();
+        let digest = record.digest.clone();
         let before = self.store.named(&reference);
         let is_loaded = before.is_some_and(|name| name.is_loaded && name.digest == digest);
         let name = NameRecord { reference, digest, is_loaded };
         self.store.put_name(&name).map_err(|source| self.disk(source))
     }
 
-    fn check(&self, layers: &[Descriptor], diff_ids: &[Digest]) -> Result<(), PullError> {
+    /// Checks that the manifest and the configuration agree on the layers, and that these are within the limits.
+    fn check_layers(&self, layers: &[Descriptor], diff_ids: &[Digest]) -> Result<(), PullError> {
         if layers.len() != diff_ids.len() {
-            let (layers, ids) = (layers.len(), diff_ids.len());
-            return Err(
-                self.invalid(format!("its manifest has {layers} layers, its configuration {ids}"))
+            let reason = format!(
+                "its manifest has {} layers, its configuration {}",
+                layers.len(),
+                diff_ids.len()
             );
+            return Err(self.invalid(reason));
         }
         if layers.len() > LAYERS_MAX {
             return Err(self.invalid(format!(
@@ -214,12 +225,11 @@ impl Pull<'_> {
                 layers.len()
             )));
         }
-        let most = self.config.limits.layer_download_bytes;
-        for layer in layers {
-            if layer.size > most {
-                let (digest, size) = (&layer.digest, layer.size);
+        let size_max = self.config.limits.layer_download_bytes;
+        for Descriptor { digest, size } in layers {
+            if *size > size_max {
                 return Err(self.invalid(format!(
-                    "layer {digest} has {size} bytes, more than the {most} allowed"
+                    "layer {digest} has {size} bytes, more than the {size_max} allowed"
                 )));
             }
         }

@@ -127,18 +127,18 @@ impl FromStr for Reference {
     type Err = ReferenceError;
 
     fn from_str(text: &str) -> Result<Self, ReferenceError> {
-        let format = || ReferenceError::Format(text.to_owned());
-        let (named, digest) = match text.split_once('@') {
-            Some((named, digest)) => (named, Some(digest.parse()?)),
+        let format_error = || ReferenceError::Format(text.to_owned());
+        let (name_and_tag, digest) = match text.split_once('@') {
+            Some((name_and_tag, digest)) => (name_and_tag, Some(digest.parse()?)),
             None => (text, None),
         };
         // A colon after the last slash begins a tag; before it, a port.
-        let (name, tag) = match named.rsplit_once(':') {
+        let (name, tag) = match name_and_tag.rsplit_once(':') {
             Some((name, tag)) if !tag.contains('/') => (name, Some(tag)),
-            _ => (named, None),
+            _ => (name_and_tag, None),
         };
         if tag.is_some_and(|tag| !is_tag(tag)) {
-            return Err(format());
+            return Err(format_error());
         }
         let (host, path) = match name.split_once('/') {
             Some((first, rest)) if is_host(first) => (first, rest),
@@ -146,19 +146,19 @@ impl FromStr for Reference {
         };
         if !path.split('/').all(is_path_component) {
             let lower = path.to_ascii_lowercase();
-            let only_case = lower != path && lower.split('/').all(is_path_component);
-            return Err(if only_case {
+            let is_only_case_wrong = lower != path && lower.split('/').all(is_path_component);
+            return Err(if is_only_case_wrong {
                 ReferenceError::Uppercase(text.to_owned())
             } else {
-                format()
+                format_error()
             });
         }
         if !is_valid_host(host) {
-            return Err(format());
+            return Err(format_error());
         }
         let host = if host == "index.docker.io" { "docker.io" } else { host };
-        let official = host == "docker.io" && !path.contains('/');
-        let repository = if official { format!("library/{path}") } else { path.to_owned() };
+        let is_official = host == "docker.io" && !path.contains('/');
+        let repository = if is_official { format!("library/{path}") } else { path.to_owned() };
         if host.len() + 1 + repository.len() > 255 {
             return Err(ReferenceError::Length(text.to_owned()));
         }

@@ -39,8 +39,8 @@ pub(crate) fn endpoints(
         let upstream = Mirror {
             url: format!("{scheme}://{host}"),
             ca: registry.ca,
-            username: credential.map(|it| it.username.clone()),
-            password: credential.map(|it| it.password.clone()),
+            username: credential.map(|credential| credential.username.clone()),
+            password: credential.map(|credential| credential.password.clone()),
             skip_verify: registry.skip_verify,
             override_path: false,
         };

@@ -52,9 +52,9 @@ pub(crate) fn rule_for<'a>(
     reference: &Reference,
 ) -> Option<&'a SignatureRule> {
     let name = normalize(&format!("{}/{}", reference.host(), reference.repository()));
-    let fitting = rules.iter().map(|rule| (normalize(&rule.images), rule));
-    let fitting = fitting.filter(|(prefix, _)| prefix == "*/" || name.starts_with(prefix));
-    let longest = fitting.max_by_key(|(prefix, _)| prefix.len());
+    let matching = rules.iter().map(|rule| (normalize(&rule.images), rule));
+    let matching = matching.filter(|(prefix, _)| prefix == "*/" || name.starts_with(prefix));
+    let longest = matching.max_by_key(|(prefix, _)| prefix.len());
     longest.map(|(_, rule)| rule).filter(|rule| !rule.keys.is_empty())
 }
 
@@ -73,14 +73,14 @@ impl SignatureRule {
             let key = UnparsedPublicKey::new(&ECDSA_P256_SHA256_ASN1, point);
             key.verify(message.as_bytes(), &signature).is_ok()
         };
-        self.keys.iter().any(has_signed) && signed.is_of(image)
+        self.keys.iter().any(has_signed) && signed.covers(image)
     }
 }
 
 impl Signature {
     /// Extracts the signature from a Sigstore bundle.
     pub(crate) fn in_bundle(bundle: &[u8]) -> Option<Self> {
-        let bundle: Value = serde_json::from_slice(bundle).unwrap_or_default();
+        let bundle: Value = serde_json::from_slice(bundle).ok()?;
         let envelope = &bundle["dsseEnvelope"];
         let payload =
             String::from_utf8(STANDARD.decode(envelope["payload"].as_str()?).ok()?).ok()?;
@@ -99,8 +99,9 @@ impl Signature {
         }
     }
 
-    fn is_of(&self, image: &Digest) -> bool {
-        let payload: Value = serde_json::from_str(&self.payload).unwrap_or_default();
+    /// Whether the payload is a signature's, and names this image.
+    fn covers(&self, image: &Digest) -> bool {
+        let Ok(payload) = serde_json::from_str::<Value>(&self.payload) else { return false };
         match self.form {
             PayloadFormat::Simple => {
                 let critical = &payload["critical"];

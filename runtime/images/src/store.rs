@@ -112,7 +112,7 @@ pub(crate) struct Store {
     root: PathBuf,
     /// The counter for temporary names.
     count: Arc<AtomicU64>,
-    seen: Arc<checksums::VerifiedLayers>,
+    verified: Arc<checksums::VerifiedLayers>,
     archive_lock: Arc<std::sync::Mutex<()>>,
 }
 
@@ -122,7 +122,7 @@ impl Store {
         let store = Self {
             root,
             count: Arc::default(),
-            seen: Arc::default(),
+            verified: Arc::default(),
             archive_lock: Arc::default(),
         };
         for folder in BY_DIGEST.into_iter().chain(["archives", "images", "names"]) {
@@ -198,7 +198,7 @@ impl Store {
     }
 
     pub(crate) fn named(&self, reference: &Reference) -> Option<NameRecord> {
-        read_record::<NameRecord>(&self.name(reference)).filter(|it| it.reference == *reference)
+        read_record::<NameRecord>(&self.name(reference)).filter(|name| name.reference == *reference)
     }
 
     /// The image with this digest, if all its layers are present.
@@ -220,7 +220,9 @@ impl Store {
         let mut names: BTreeMap<Digest, BTreeSet<Reference>> = BTreeMap::new();
         let mut loaded = BTreeSet::new();
         for name in self.names()? {
-            loaded.extend(name.is_loaded.then(|| name.digest.clone()));
+            if name.is_loaded {
+                loaded.insert(name.digest.clone());
+            }
             names.entry(name.digest).or_default().insert(name.reference);
         }
         let records = self.records::<ImageRecord>("images")?.into_iter();
@@ -242,13 +244,15 @@ impl Store {
     ) -> Result<GcResult, StoreError> {
         let mut collected = GcResult::default();
         let mut needed: BTreeSet<Digest> = leased.digests().cloned().collect();
-        let stays = |digest: &Digest| keep.contains(digest) || needed.contains(digest);
-        let (kept, gone): (Vec<_>, Vec<_>) =
-            self.records::<ImageRecord>("images")?.into_iter().partition(|it| stays(&it.digest));
-        for name in self.names()?.iter().filter(|name| !stays(&name.digest)) {
+        let is_kept = |digest: &Digest| keep.contains(digest) || needed.contains(digest);
+        let (kept, removed): (Vec<_>, Vec<_>) = self
+            .records::<ImageRecord>("images")?
+            .into_iter()
+            .partition(|image| is_kept(&image.digest));
+        for name in self.names()?.iter().filter(|name| !is_kept(&name.digest)) {
             remove(&self.name(&name.reference))?;
         }
-        for image in gone {
+        for image in removed {
             remove(&self.root.join("images").join(image.digest.hex()))?;
             collected.images += 1;
         }
@@ -256,7 +260,7 @@ impl Store {
             needed.extend([image.digest, image.manifest, image.config]);
             needed.extend(image.diff_ids);
         }
-        self.seen.retain(|layer| needed.contains(layer));
+        self.verified.retain(|layer| needed.contains(layer));
         let needed: BTreeSet<&str> = needed.iter().map(Digest::hex).collect();
         for folder in BY_DIGEST {
             for path in self.paths(folder)? {
@@ -276,17 +280,20 @@ impl Store {
 
     /// Deletes the marked content.
     pub(crate) fn sweep(&self) -> Result<(), StoreError> {
-        let all = self.paths("ingest")?.into_iter();
-        let aside = all.filter(|path| path.extension().is_some_and(|kind| kind == ASIDE));
-        aside.map(|path| remove_all(&path)).fold(Ok(()), Result::and)
+        let paths = self.paths("ingest")?.into_iter();
+        let marked = paths.filter(|path| path.extension().is_some_and(|kind| kind == ASIDE));
+        marked.map(|path| remove_all(&path)).fold(Ok(()), Result::and)
     }
 
     pub(crate) fn disk_space(&self) -> Result<DiskSpace, StoreError> {
-        let found = rustix::fs::statvfs(&self.root);
-        let found = found
+        let statistics = rustix::fs::statvfs(&self.root);
+        let statistics = statistics
             .map_err(|error| StoreError::of("get the free space of", &self.root)(error.into()))?;
-        let bytes = |blocks: u64| blocks.saturating_mul(found.f_frsize);
-        Ok(DiskSpace { total_bytes: bytes(found.f_blocks), free_bytes: bytes(found.f_bavail) })
+        let bytes = |blocks: u64| blocks.saturating_mul(statistics.f_frsize);
+        Ok(DiskSpace {
+            total_bytes: bytes(statistics.f_blocks),
+            free_bytes: bytes(statistics.f_bavail),
+        })
     }
 
     /// The disk usage of a layer; zero if it is missing.

@@ -87,11 +87,11 @@ pub(crate) fn unpack(
     lower: &[PathBuf],
     limits: &Limits,
 ) -> Result<UnpackedLayer, UnpackError> {
-    let plain = stream::decompress(layer)?;
-    let allowed = limits
-        .layer_bytes
-        .min(limits.ratio_from_bytes.max(compressed_bytes.saturating_mul(limits.ratio)));
-    let mut archive = Archive::new(HashingReader::new(plain, allowed));
+    let uncompressed = stream::decompress(layer)?;
+    let allowed_by_ratio =
+        limits.ratio_from_bytes.max(compressed_bytes.saturating_mul(limits.ratio));
+    let allowed = limits.layer_bytes.min(allowed_by_ratio);
+    let mut archive = Archive::new(HashingReader::new(uncompressed, allowed));
     let result = extract(&mut archive, target, lower, limits);
     let source = archive.into_inner();
     if source.is_exhausted() {
@@ -109,6 +109,7 @@ pub(crate) fn unpack(
     Ok(UnpackedLayer { diff_id, bytes, depends_on_lower })
 }
 
+/// Extracts all entries into `target`. Returns whether the result depends on the lower layers.
 fn extract<R: Read>(
     archive: &mut Archive<R>,
     target: &Path,
@@ -120,8 +121,10 @@ fn extract<R: Read>(
     while let Some(entry) = archive.next_entry()? {
         entries = entries.saturating_add(1);
         if entries > limits.layer_entries {
-            let most = limits.layer_entries;
-            return Err(UnpackError::TooLarge(format!("the layer has more than {most} entries")));
+            let entries_max = limits.layer_entries;
+            return Err(UnpackError::TooLarge(format!(
+                "the layer has more than {entries_max} entries"
+            )));
         }
         extract_entry(&mut tree, &entry, archive)?;
         archive.skip_content()?;
@@ -129,6 +132,7 @@ fn extract<R: Read>(
     tree.finish().map_err(io_error("finish", target))
 }
 
+/// Creates one entry in the tree. A name with the prefix `.wh.` is a whiteout or an opaque marker.
 fn extract_entry(
     tree: &mut Tree,
     entry: &Entry,
@@ -158,6 +162,7 @@ fn extract_entry(
     result.map_err(io_error("unpack", path))
 }
 
+/// Copies a regular file's content into its extents, and leaves holes elsewhere.
 fn write_content(
     content: &mut impl Read,
     file: &File,
@@ -169,14 +174,14 @@ fn write_content(
     let mut written_to = 0;
     for extent in &entry.extents {
         for offset in extent.clone().step_by(BUFFER_BYTES as usize) {
-            let piece = &mut buffer[..extent.end.saturating_sub(offset).min(BUFFER_BYTES) as usize];
-            content.read_exact(piece).map_err(|error| match error.kind() {
+            let chunk = &mut buffer[..extent.end.saturating_sub(offset).min(BUFFER_BYTES) as usize];
+            content.read_exact(chunk).map_err(|error| match error.kind() {
                 io::ErrorKind::UnexpectedEof => {
                     UnpackError::Archive(format!("it ends within {path:?}"))
                 }
                 _ => stream::read_error(error, 0),
             })?;
-            file.write_all_at(piece, offset).map_err(io_error("write", path))?;
+            file.write_all_at(chunk, offset).map_err(io_error("write", path))?;
             written_to = extent.end;
         }
     }

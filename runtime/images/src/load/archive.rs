@@ -19,7 +19,7 @@ pub(super) struct Archive {
 
 enum Entry {
     File {
-        at: u64,
+        offset: u64,
         bytes: u64,
     },
     /// A link to another entry. Docker writes a duplicate layer as a link to `../<id>/layer.tar`.
@@ -28,7 +28,7 @@ enum Entry {
 
 impl Archive {
     pub(super) fn open(file: File) -> Result<Self, LoadError> {
-        match entries(&file) {
+        match index_entries(&file) {
             Ok(entries) => Ok(Self { file, entries }),
             Err(_) if is_compressed(&file) => {
                 Err(invalid("the archive is compressed; decompress it first"))
@@ -43,15 +43,15 @@ impl Archive {
 
     /// Opens one file. Read it before opening the next.
     pub(super) fn file(&self, name: &str) -> Result<Take<&File>, LoadError> {
-        let entry = match self.entries.get(plain(name)) {
-            Some(Entry::Link(to)) => self.entries.get(to),
+        let entry = match self.entries.get(strip_relative_prefix(name)) {
+            Some(Entry::Link(target)) => self.entries.get(target),
             entry => entry,
         };
-        let Some(Entry::File { at, bytes }) = entry else {
+        let Some(Entry::File { offset, bytes }) = entry else {
             return Err(invalid(format!("the archive has no file {name:.200}")));
         };
         let mut file = &self.file;
-        file.seek(SeekFrom::Start(*at)).map_err(|error| invalid(format!("{name}: {error}")))?;
+        file.seek(SeekFrom::Start(*offset)).map_err(|error| invalid(format!("{name}: {error}")))?;
         Ok(file.take(*bytes))
     }
 
@@ -67,28 +67,33 @@ impl Archive {
     }
 }
 
-fn entries(mut file: &File) -> io::Result<BTreeMap<String, Entry>> {
+/// Lists the files and links of a tar archive by name, without reading their content.
+fn index_entries(mut file: &File) -> io::Result<BTreeMap<String, Entry>> {
     file.rewind()?;
-    let (mut archive, mut entries) = (tar::Archive::new(file), BTreeMap::new());
+    let mut archive = tar::Archive::new(file);
+    let mut entries = BTreeMap::new();
+    let decode_name =
+        |bytes: &[u8]| strip_relative_prefix(&String::from_utf8_lossy(bytes)).to_owned();
     // Raw mode, because long names would be read into memory without a limit. The relevant names fit in a header.
-    for (count, entry) in archive.entries_with_seek()?.raw(true).enumerate() {
+    for (count, tar_entry) in archive.entries_with_seek()?.raw(true).enumerate() {
         if count >= ENTRIES_MAX {
             return Err(io::Error::other(format!("it has more than {ENTRIES_MAX} entries")));
         }
-        let entry = entry?;
-        let text = |bytes: &[u8]| plain(&String::from_utf8_lossy(bytes)).to_owned();
-        let (header, at, bytes) = (entry.header(), entry.raw_file_position(), entry.size());
-        let found = match header.link_name_bytes() {
-            _ if header.entry_type().is_file() => Entry::File { at, bytes },
-            Some(to) => Entry::Link(text(&to)),
-            None => continue,
+        let tar_entry = tar_entry?;
+        let header = tar_entry.header();
+        let entry = if header.entry_type().is_file() {
+            Entry::File { offset: tar_entry.raw_file_position(), bytes: tar_entry.size() }
+        } else if let Some(target) = header.link_name_bytes() {
+            Entry::Link(decode_name(&target))
+        } else {
+            continue;
         };
-        entries.insert(text(&header.path_bytes()), found);
+        entries.insert(decode_name(&header.path_bytes()), entry);
     }
     Ok(entries)
 }
 
-fn plain(name: &str) -> &str {
+fn strip_relative_prefix(name: &str) -> &str {
     name.trim_start_matches("../").trim_start_matches("./")
 }
 

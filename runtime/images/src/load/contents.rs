@@ -56,22 +56,23 @@ type ImageList = Vec<(Option<String>, Entry)>;
 /// The images to load, by name.
 pub(super) fn list(
     archive: &Archive,
-    offer: &ArchiveUpload,
+    upload: &ArchiveUpload,
 ) -> Result<BTreeMap<Reference, Entry>, LoadError> {
-    let mut listed = if archive.has("index.json") { layout(archive)? } else { ImageList::new() };
+    let mut listed =
+        if archive.has("index.json") { list_oci_layout(archive)? } else { ImageList::new() };
     if listed.iter().all(|(name, _)| name.is_none()) && archive.has("manifest.json") {
-        listed = docker(archive)?;
+        listed = list_docker_manifest(archive)?;
     }
     let Some((_, first)) = listed.first() else {
         return Err(invalid("the archive lists no image in either index.json or manifest.json"));
     };
-    if let Some(name) = &offer.name {
-        return match listed.iter().all(|(_, entry)| entry == first) {
-            true => Ok(BTreeMap::from([(name.clone(), first.clone())])),
-            false => Err(invalid(
+    if let Some(name) = &upload.name {
+        if listed.iter().any(|(_, entry)| entry != first) {
+            return Err(invalid(
                 "the archive contains several images, so a single name cannot be assigned",
-            )),
-        };
+            ));
+        }
+        return Ok(BTreeMap::from([(name.clone(), first.clone())]));
     }
     let mut named = BTreeMap::new();
     for (name, entry) in listed {
@@ -91,7 +92,8 @@ pub(super) fn list(
     }
 }
 
-fn layout(archive: &Archive) -> Result<ImageList, LoadError> {
+/// Lists the images in `index.json`. An annotation that is only a tag does not count as a name.
+fn list_oci_layout(archive: &Archive) -> Result<ImageList, LoadError> {
     #[derive(Deserialize)]
     struct Index {
         manifests: Vec<Item>,
@@ -110,7 +112,8 @@ fn layout(archive: &Archive) -> Result<ImageList, LoadError> {
     Ok(index.manifests.into_iter().map(entry).collect())
 }
 
-fn docker(archive: &Archive) -> Result<ImageList, LoadError> {
+/// Lists the images in Docker's `manifest.json`, with one entry for each name.
+fn list_docker_manifest(archive: &Archive) -> Result<ImageList, LoadError> {
     #[derive(Deserialize)]
     #[serde(rename_all = "PascalCase")]
     struct Item {
@@ -149,7 +152,7 @@ impl Entry {
         name: &Reference,
         platform: &Platform,
     ) -> Result<VerifiedImage, LoadError> {
-        let found = match self {
+        let verified = match self {
             Self::Layout(digest) => search(archive, digest, platform)?,
             Self::Docker { config, layers } => {
                 let bytes = archive.read(&config, CONFIGURATION_BYTES_MAX)?;
@@ -158,14 +161,16 @@ impl Entry {
                 if let Ok(expected) = format!("sha256:{}", digits.unwrap_or_default()).parse() {
                     verify("config", &expected, &Digest::of(&bytes))?;
                 }
-                if let Err(other) = configuration(&bytes)?.check_platform(platform) {
+                if let Some(other) = parse_configuration(&bytes)?.find_platform_mismatch(platform) {
                     return Err(invalid(format!("it is made for {other}, not for {platform}")));
                 }
-                image(archive, &bytes, layers.iter().map(|path| (path.clone(), None)))?
+                build_image(archive, &bytes, layers.iter().map(|path| (path.clone(), None)))?
             }
         };
-        name.digest().map(|expected| verify("manifest", expected, &found.digest)).transpose()?;
-        Ok(found)
+        if let Some(expected) = name.digest() {
+            verify("manifest", expected, &verified.digest)?;
+        }
+        Ok(verified)
     }
 }
 
@@ -175,55 +180,60 @@ fn search(
     digest: Digest,
     platform: &Platform,
 ) -> Result<VerifiedImage, LoadError> {
-    let (mut pending, mut others) = (vec![(digest.clone(), false)], Vec::new());
+    // Each digest to visit, and whether its index entry declares the platform.
+    let mut pending = vec![(digest.clone(), false)];
+    let mut other_platforms = Vec::new();
     for _ in 0..DOCUMENTS_MAX {
-        let Some((next, is_declared)) = pending.pop() else {
+        let Some((next, has_platform)) = pending.pop() else {
             return Err(invalid(format!(
                 "it is made for {}, not for {platform}",
-                others.join(", ")
+                other_platforms.join(", ")
             )));
         };
-        let document = Document::read(&blob(archive, "manifest", &next)?);
-        match document.map_err(|reason| invalid(format!("manifest: {reason}")))? {
+        let document = Document::read(&read_blob(archive, "manifest", &next)?);
+        match document.map_err(|error| invalid(format!("manifest: {error}")))? {
             Document::Index(index) => {
-                let candidates = index.candidates(platform).into_iter().rev();
-                pending.extend(candidates.map(|it| (it.clone(), index.has_platform(it))));
-                others.extend(index.platforms());
+                for candidate in index.candidates(platform).into_iter().rev() {
+                    pending.push((candidate.clone(), index.has_platform(candidate)));
+                }
+                other_platforms.extend(index.platforms());
             }
             Document::Manifest(manifest) => {
-                let config = blob(archive, "config", &manifest.config.digest)?;
+                let config = read_blob(archive, "config", &manifest.config.digest)?;
                 // Cross-built images often have the right platform only in the index.
-                if !is_declared && let Err(other) = configuration(&config)?.check_platform(platform)
+                if !has_platform
+                    && let Some(other) =
+                        parse_configuration(&config)?.find_platform_mismatch(platform)
                 {
-                    others.push(other);
+                    other_platforms.push(other);
                     continue;
                 }
-                let layers =
-                    manifest.layers.into_iter().map(|it| (path(&it.digest), Some(it.digest)));
-                return Ok(VerifiedImage {
-                    digest,
-                    manifest: next,
-                    ..image(archive, &config, layers)?
-                });
+                let layers = manifest
+                    .layers
+                    .into_iter()
+                    .map(|layer| (blob_path(&layer.digest), Some(layer.digest)));
+                let image = build_image(archive, &config, layers)?;
+                return Ok(VerifiedImage { digest, manifest: next, ..image });
             }
         }
     }
     Err(invalid(format!("no image for {platform} among its first {DOCUMENTS_MAX} manifests")))
 }
 
-fn configuration(bytes: &[u8]) -> Result<Configuration, LoadError> {
+fn parse_configuration(bytes: &[u8]) -> Result<Configuration, LoadError> {
     Configuration::read(bytes)
         .map_err(|error| invalid(format!("its configuration cannot be read: {error}")))
 }
 
 /// Builds an image that is identified by its configuration's digest.
-fn image(
+fn build_image(
     archive: &Archive,
     config: &[u8],
     layers: impl ExactSizeIterator<Item = (String, Option<Digest>)>,
 ) -> Result<VerifiedImage, LoadError> {
-    let Configuration { config: defaults, rootfs, .. } = configuration(config)?;
-    let (count, ids) = (layers.len(), rootfs.diff_ids.len());
+    let Configuration { config: defaults, rootfs, .. } = parse_configuration(config)?;
+    let count = layers.len();
+    let ids = rootfs.diff_ids.len();
     if count != ids || count > LAYERS_MAX {
         return Err(invalid(format!(
             "the image has {count} layers and its configuration lists {ids}; they must match and not exceed {LAYERS_MAX}"
@@ -235,18 +245,24 @@ fn image(
     for layer in &layers {
         size_bytes = size_bytes.saturating_add(archive.file(&layer.path)?.limit());
     }
-    let (config, defaults) = (Digest::of(config), defaults.unwrap_or_default());
-    let (digest, manifest) = (config.clone(), config.clone());
-    Ok(VerifiedImage { digest, manifest, config, size_bytes, layers, defaults })
+    let digest = Digest::of(config);
+    Ok(VerifiedImage {
+        digest: digest.clone(),
+        manifest: digest.clone(),
+        config: digest,
+        size_bytes,
+        layers,
+        defaults: defaults.unwrap_or_default(),
+    })
 }
 
-fn blob(archive: &Archive, what: &str, digest: &Digest) -> Result<Vec<u8>, LoadError> {
-    let bytes = archive.read(&path(digest), CONFIGURATION_BYTES_MAX)?;
+fn read_blob(archive: &Archive, what: &str, digest: &Digest) -> Result<Vec<u8>, LoadError> {
+    let bytes = archive.read(&blob_path(digest), CONFIGURATION_BYTES_MAX)?;
     verify(what, digest, &Digest::of(&bytes))?;
     Ok(bytes)
 }
 
-fn path(digest: &Digest) -> String {
+fn blob_path(digest: &Digest) -> String {
     format!("blobs/sha256/{}", digest.hex())
 }
 
@@ -268,7 +284,7 @@ mod tests {
             let text = document.to_string();
             let (digest, mut header) = (Digest::of(text.as_bytes()), tar::Header::new_gnu());
             header.set_size(text.len() as u64);
-            builder.append_data(&mut header, path(&digest), text.as_bytes()).unwrap();
+            builder.append_data(&mut header, blob_path(&digest), text.as_bytes()).unwrap();
             json!({"digest": digest, "size": text.len()})
         };
         let manifests = ["s390x", "amd64"].map(|architecture| {
@@ -280,9 +296,9 @@ mod tests {
         let archive = Archive::open(builder.into_inner().unwrap()).unwrap();
         let find = |architecture: &str| {
             let platform = Platform { architecture: architecture.into(), ..Platform::host() };
-            let found =
+            let verified =
                 search(&archive, outer["digest"].as_str().unwrap().parse().unwrap(), &platform);
-            found.map(|found| json!(found.manifest)).map_err(|error| error.to_string())
+            verified.map(|verified| json!(verified.manifest)).map_err(|error| error.to_string())
         };
         assert_eq!(find("amd64").unwrap(), manifests[1]["digest"]);
         assert_eq!(
@@ -296,7 +312,7 @@ mod tests {
         let with = |count: usize| {
             let layers = vec![""; count];
             let list = serde_json::json!([{"Config": "c", "RepoTags": ["a:1"], "Layers": layers}]);
-            docker(&archive_of("manifest.json", list.to_string().as_bytes()))
+            list_docker_manifest(&archive_of("manifest.json", list.to_string().as_bytes()))
         };
         assert!(with(LAYERS_MAX).is_ok());
         assert!(

@@ -77,14 +77,14 @@ fn null_is_empty<'de, T: Default + Deserialize<'de>, D: Deserializer<'de>>(
 
 impl Configuration {
     /// Parses a configuration. The error names the field.
-    pub(crate) fn read(bytes: &[u8]) -> Result<Self, String> {
-        let parsed = serde_json::from_str(&String::from_utf8_lossy(bytes));
-        parsed.map(|Lenient(configuration)| configuration).map_err(|error| error.to_string())
+    pub(crate) fn read(bytes: &[u8]) -> serde_json::Result<Self> {
+        let Lenient(configuration) = serde_json::from_str(&String::from_utf8_lossy(bytes))?;
+        Ok(configuration)
     }
 
-    /// Fails if the image is for another platform. The error is the image's `os/architecture`.
-    pub(crate) fn check_platform(&self, platform: &Platform) -> Result<(), String> {
-        if self.platform.matches(platform) { Ok(()) } else { Err(self.platform.to_string()) }
+    /// Returns the image's `os/architecture` if the image is not for `platform`.
+    pub(crate) fn find_platform_mismatch(&self, platform: &Platform) -> Option<String> {
+        (!self.platform.matches(platform)).then(|| self.platform.to_string())
     }
 }
 
@@ -97,10 +97,10 @@ trait Fields: Default {
 impl Fields for Configuration {
     fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
         match key {
-            "config" => self.config = Some(value::<Lenient<ImageDefaults>, M>(map)?.0),
-            "rootfs" => Lenient(self.rootfs) = value(map)?,
-            "os" => self.platform.os = value(map)?,
-            "architecture" => self.platform.architecture = value(map)?,
+            "config" => self.config = Some(next_or_default::<Lenient<ImageDefaults>, M>(map)?.0),
+            "rootfs" => Lenient(self.rootfs) = next_or_default(map)?,
+            "os" => self.platform.os = next_or_default(map)?,
+            "architecture" => self.platform.architecture = next_or_default(map)?,
             _ => IgnoredAny = map.next_value()?,
         }
         Ok(())
@@ -110,7 +110,7 @@ impl Fields for Configuration {
 impl Fields for RootFs {
     fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
         match key {
-            "diff_ids" => self.diff_ids = value(map)?,
+            "diff_ids" => self.diff_ids = next_or_default(map)?,
             _ => IgnoredAny = map.next_value()?,
         }
         Ok(())
@@ -120,14 +120,14 @@ impl Fields for RootFs {
 impl Fields for ImageDefaults {
     fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
         match key {
-            "entrypoint" => self.entrypoint = strings(map)?,
-            "cmd" => self.cmd = strings(map)?,
-            "env" => self.env = strings(map)?,
-            "user" => self.user = value(map)?,
-            "workingdir" => self.working_dir = value(map)?,
-            "stopsignal" => self.stop_signal = value(map)?,
-            "volumes" => self.volumes = value(map)?,
-            "exposedports" => self.exposed_ports = value(map)?,
+            "entrypoint" => self.entrypoint = next_strings(map)?,
+            "cmd" => self.cmd = next_strings(map)?,
+            "env" => self.env = next_strings(map)?,
+            "user" => self.user = next_or_default(map)?,
+            "workingdir" => self.working_dir = next_or_default(map)?,
+            "stopsignal" => self.stop_signal = next_or_default(map)?,
+            "volumes" => self.volumes = next_or_default(map)?,
+            "exposedports" => self.exposed_ports = next_or_default(map)?,
             "healthcheck" => {
                 // Most pods do not use it, so a malformed one must not keep the image from running.
                 let check: serde_json::Value = map.next_value()?;
@@ -142,24 +142,24 @@ impl Fields for ImageDefaults {
 impl Fields for HealthCheck {
     fn set<'de, M: MapAccess<'de>>(&mut self, key: &str, map: &mut M) -> Result<(), M::Error> {
         match key {
-            "test" => self.test = strings(map)?,
-            "interval" => self.interval = value(map)?,
-            "timeout" => self.timeout = value(map)?,
-            "retries" => self.retries = value(map)?,
+            "test" => self.test = next_strings(map)?,
+            "interval" => self.interval = next_or_default(map)?,
+            "timeout" => self.timeout = next_or_default(map)?,
+            "retries" => self.retries = next_or_default(map)?,
             _ => IgnoredAny = map.next_value()?,
         }
         Ok(())
     }
 }
 
-fn value<'de, T: DeserializeOwned + Default, M: MapAccess<'de>>(
+fn next_or_default<'de, T: DeserializeOwned + Default, M: MapAccess<'de>>(
     map: &mut M,
 ) -> Result<T, M::Error> {
     Ok(map.next_value::<Option<T>>()?.unwrap_or_default())
 }
 
 /// Reads a list of strings. As in Docker, a single string is accepted in place of a list.
-fn strings<'de, M: MapAccess<'de>>(map: &mut M) -> Result<Vec<String>, M::Error> {
+fn next_strings<'de, M: MapAccess<'de>>(map: &mut M) -> Result<Vec<String>, M::Error> {
     #[derive(Deserialize)]
     #[serde(untagged, expecting = "expected a list of strings")]
     enum Strings {
@@ -219,7 +219,7 @@ mod tests {
         };
         assert_eq!(Configuration::read(&bytes).unwrap().config, Some(expected));
         let bare = Configuration::read(br#"{"config":null}"#).unwrap();
-        assert_eq!(bare.check_platform(&Platform::host()), Ok(()));
+        assert_eq!(bare.find_platform_mismatch(&Platform::host()), None);
     }
 
     #[test]
@@ -237,7 +237,7 @@ mod tests {
 
     #[test]
     fn configuration_error_names_the_field() {
-        let error = Configuration::read(br#"{"config":{"Cmd":7}}"#).unwrap_err();
+        let error = Configuration::read(br#"{"config":{"Cmd":7}}"#).unwrap_err().to_string();
         assert!(error.starts_with("config: Cmd: expected a list of strings"), "{error}");
     }
 }

@@ -23,6 +23,7 @@ impl RemoteRepository<'_> {
         self.any_with_progress(attempt, count_bytes).await.map(drop)
     }
 
+    /// Downloads a layer from one endpoint, and deletes the file if its content is wrong.
     async fn download_from(
         &self,
         endpoint: &Endpoint,
@@ -43,31 +44,35 @@ impl RemoteRepository<'_> {
         }
     }
 
+    /// Appends the missing bytes of a layer to `path`, and verifies the size and digest of the whole file.
     async fn append(
         &self,
         endpoint: &Endpoint,
         Descriptor { digest, size, .. }: &Descriptor,
         path: &Path,
     ) -> Result<(), PullError> {
-        let disk = |source| PullError::Disk {
+        let disk_error = |source| PullError::Disk {
             reference: self.reference.to_string(),
             source: StoreError::of("write the download", path)(source),
         };
         let partial = path.to_owned();
-        let (mut hash, mut length) = blocking(move || hash_file(&partial)).await.map_err(disk)?;
+        let (mut hash, mut length) =
+            blocking(move || hash_file(&partial)).await.map_err(disk_error)?;
         if length < *size || length == 0 {
-            let fetched = endpoint.blob_from(self.reference.repository(), digest.as_str(), length);
-            let mut fetched = fetched.await.map_err(|error| self.failed(error))?;
-            if fetched.offset != length {
-                (hash, length) = (Sha256::new(), 0);
+            let response = endpoint.blob_from(self.reference.repository(), digest.as_str(), length);
+            let mut response = response.await.map_err(|error| self.failed(error))?;
+            if response.offset != length {
+                // The server ignored the range and starts over.
+                hash = Sha256::new();
+                length = 0;
             }
-            let file = open_at(path.to_owned(), length).await.map_err(disk)?;
+            let file = open_at(path.to_owned(), length).await.map_err(disk_error)?;
             // Each unbuffered write would be a round trip to another thread.
             let mut file = tokio::io::BufWriter::with_capacity(256 << 10, file);
-            let ended = loop {
-                let chunk = match fetched.body.try_next().await {
+            let last_read = loop {
+                let chunk = match response.body.try_next().await {
                     Ok(Some(chunk)) => chunk,
-                    ended => break ended,
+                    last_read => break last_read,
                 };
                 length = length.saturating_add(chunk.len() as u64);
                 if length > *size {
@@ -76,15 +81,17 @@ impl RemoteRepository<'_> {
                     )));
                 }
                 hash.update(&chunk);
-                file.write_all(&chunk).await.map_err(disk)?;
+                file.write_all(&chunk).await.map_err(disk_error)?;
             };
-            file.flush().await.map_err(disk)?;
-            ended.map_err(|error| self.failed(error))?;
+            file.flush().await.map_err(disk_error)?;
+            last_read.map_err(|error| self.failed(error))?;
         }
         if length < *size {
-            let (place, what) = (endpoint.place(), format!("blob {digest}"));
-            let reason = format!("the download ended after {length} of {size} bytes");
-            return Err(self.failed(RegistryError::Connection { place, what, reason }));
+            return Err(self.failed(RegistryError::Connection {
+                place: endpoint.place(),
+                what: format!("blob {digest}"),
+                reason: format!("the download ended after {length} of {size} bytes"),
+            }));
         }
         self.verify("layer", digest, &Digest::from_bytes(&hash.finalize()))
     }

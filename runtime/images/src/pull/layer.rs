@@ -13,23 +13,24 @@ use crate::store::StoreError;
 
 impl Pull<'_> {
     /// Ensures that every layer is unpacked. `layers` and `diff_ids` have the same length.
-    pub(super) async fn layers(
+    pub(super) async fn ensure_layers(
         &self,
         remote: &RemoteRepository<'_>,
         layers: &[Descriptor],
         diff_ids: &[Digest],
         stack: &LayerStack,
     ) -> Result<(), PullError> {
-        let unpacked = &tokio::sync::watch::Sender::new(0);
+        let unpacked_count = &tokio::sync::watch::Sender::new(0);
         stream::iter((0..layers.len()).map(Ok))
             .try_for_each_concurrent(self.config.parallel_layers.max(1), |index| async move {
                 let file = self.fetch_layer(remote, &layers[index], stack, index).await?;
-                let _ = unpacked.subscribe().wait_for(|count| *count == index).await;
+                // Downloads run in parallel, but a layer is unpacked only after all lower ones.
+                let _ = unpacked_count.subscribe().wait_for(|count| *count == index).await;
                 if let Some(file) = file {
                     let actual = self.unpack_layer(file, &layers[index], stack, index).await?;
                     remote.verify("layer content (diff id)", &diff_ids[index], &actual)?;
                 }
-                unpacked.send_replace(index + 1);
+                unpacked_count.send_replace(index + 1);
                 Ok(())
             })
             .await
@@ -44,16 +45,16 @@ impl Pull<'_> {
         stack: &LayerStack,
         index: usize,
     ) -> Result<Option<File>, PullError> {
-        let _alone = self.getting.hold(&layer.digest).await;
+        let _lock = self.layer_locks.hold(&layer.digest).await;
         let stack = stack.clone();
         if blocking(move || stack.has(index)).await.map_err(|source| self.disk(source))? {
             return Ok(None);
         }
         let path = self.store.download(&layer.digest);
-        if !peer_to_peer::borrow(self.neighbours.unwrap_or_default(), layer, &path).await {
+        if !peer_to_peer::download_from_peers(self.peers.unwrap_or_default(), layer, &path).await {
             remote.download(layer, &path).await?;
         }
-        if self.neighbours.is_some() {
+        if self.peers.is_some() {
             // If the link fails, peers fall back to the registry.
             let _ = std::fs::hard_link(&path, self.store.packed(&layer.digest));
         }
@@ -70,15 +71,17 @@ impl Pull<'_> {
         stack: &LayerStack,
         index: usize,
     ) -> Result<Digest, PullError> {
-        let alone = self.getting.hold(&layer.digest).await;
-        let (stack, limits, size) = (stack.clone(), self.config.limits, layer.size);
+        let lock = self.layer_locks.hold(&layer.digest).await;
+        let stack = stack.clone();
+        let limits = self.config.limits;
+        let size = layer.size;
         let path = self.store.download(&layer.digest);
         let sandbox_program = self.config.sandbox_program.clone();
         let unpacked = blocking(move || {
             let unpacked = stack.unpack(index, file, size, &limits, sandbox_program.as_deref());
             let _ = std::fs::remove_file(path);
             // The lock is held until here even if the pull was cancelled.
-            drop(alone);
+            drop(lock);
             unpacked
         });
         match unpacked.await {

@@ -28,19 +28,23 @@ pub trait LayerPeer: Send + Sync {
 }
 
 /// Tries to download the layer from a peer to `path`, and returns whether that succeeded.
-pub(super) async fn borrow(peers: &[Box<dyn LayerPeer>], layer: &Descriptor, path: &Path) -> bool {
+pub(super) async fn download_from_peers(
+    peers: &[Box<dyn LayerPeer>],
+    layer: &Descriptor,
+    path: &Path,
+) -> bool {
     // Resume a partial download from the registry instead.
     if path.exists() {
         return false;
     }
-    let lent = &UnverifiedDownload(path.with_extension("lent")).0;
+    let unverified = &UnverifiedDownload(path.with_extension("lent")).0;
     for peer in peers {
         let limit = PEER_TIMEOUT.saturating_add(Duration::from_micros(layer.size));
-        let got = tokio::time::timeout(limit, receive(&**peer, layer, lent)).await;
-        if got.is_ok_and(|digest| digest.as_ref() == Some(&layer.digest)) {
-            return std::fs::rename(lent, path).is_ok();
+        let received = tokio::time::timeout(limit, receive(&**peer, layer, unverified)).await;
+        if received.is_ok_and(|digest| digest.as_ref() == Some(&layer.digest)) {
+            return std::fs::rename(unverified, path).is_ok();
         }
-        let _ = std::fs::remove_file(lent);
+        let _ = std::fs::remove_file(unverified);
     }
     false
 }

@@ -34,7 +34,7 @@ impl<'a> RemoteRepository<'a> {
     ) -> Result<Self, PullError> {
         let mut remote = Self { reference, endpoints: Vec::new(), retries: config.retries };
         remote.endpoints =
-            endpoints(config, reference, credential).map_err(|it| remote.failed(it))?;
+            endpoints(config, reference, credential).map_err(|error| remote.failed(error))?;
         Ok(remote)
     }
 
@@ -61,7 +61,8 @@ impl<'a> RemoteRepository<'a> {
     {
         let mut most_bytes = count_bytes();
         let mut pending: Vec<usize> = (0..self.endpoints.len()).collect();
-        let (mut retries, mut errors) = (self.retries, BTreeMap::new());
+        let mut retries = self.retries;
+        let mut errors = BTreeMap::new();
         loop {
             let mut retry_after = None;
             for index in std::mem::take(&mut pending) {
@@ -83,7 +84,7 @@ impl<'a> RemoteRepository<'a> {
                 most_bytes = bytes;
                 retries = self.retries;
             }
-            match retry_after.and_then(|it| retries.next_delay(it)) {
+            match retry_after.and_then(|minimum| retries.next_delay(minimum)) {
                 Some(delay) => tokio::time::sleep(delay).await,
                 None => return Err(self.combine(errors)),
             }
@@ -101,19 +102,19 @@ impl<'a> RemoteRepository<'a> {
                 Ok(value) => return Ok(value),
                 Err(error) => error,
             };
-            let delay = error.retry_after().and_then(|it| retries.next_delay(it));
+            let delay = error.retry_after().and_then(|minimum| retries.next_delay(minimum));
             tokio::time::sleep(delay.ok_or_else(|| self.failed(error))?).await;
         }
     }
 
     /// Combines the endpoints' errors into one that lists them all. If an endpoint delivered invalid content, only that error is reported.
     fn combine(&self, errors: BTreeMap<usize, PullError>) -> PullError {
-        let mut all = Vec::new();
+        let mut registry_errors = Vec::new();
         for error in errors.into_values() {
             let PullError::Registry { places, .. } = error else { return error };
-            all.extend(places);
+            registry_errors.extend(places);
         }
-        PullError::Registry { reference: self.reference.to_string(), places: all }
+        PullError::Registry { reference: self.reference.to_string(), places: registry_errors }
     }
 
     pub(super) fn verify(

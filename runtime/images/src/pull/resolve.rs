@@ -30,8 +30,17 @@ pub(super) struct ResolvedImage {
     pub(super) documents: Vec<Bytes>,
 }
 
+/// A manifest or index that the search for a platform has yet to visit.
+struct Candidate {
+    digest: Digest,
+    /// The document, if it was already fetched.
+    bytes: Option<Bytes>,
+    /// Whether the reference or an index has already chosen it, so that its configuration's platform does not matter.
+    is_selected: bool,
+}
+
 impl<'a> RemoteRepository<'a> {
-    /// Selects the endpoints and calls [`Self::root`]. As with containerd and Docker, a registry on loopback that has no settings of its
+    /// Selects the endpoints and calls [`Self::find_root`]. As with containerd and Docker, a registry on loopback that has no settings of its
     /// own may use plain HTTP.
     pub(super) async fn open(
         config: &Config,
@@ -41,16 +50,16 @@ impl<'a> RemoteRepository<'a> {
     ) -> Result<(Self, Root), PullError> {
         let host = reference.host();
         let mut remote = Self::new(config, reference, credential)?;
-        let mut root = remote.root(is_cached).await;
+        let mut root = remote.find_root(is_cached).await;
         let error = root.as_ref().err().and_then(PullError::last_registry_error);
         if matches!(error, Some(RegistryError::PlainHttp { .. }))
             && !config.registries.contains_key(host)
-            && format!("http://{host}").parse().is_ok_and(|it| Proxy::is_loopback(&it))
+            && format!("http://{host}").parse().is_ok_and(|url| Proxy::is_loopback(&url))
         {
             let mut config = config.clone();
             config.registries.entry("*".to_owned()).or_default().plain_http = true;
             remote = Self::new(&config, reference, credential)?;
-            root = remote.root(is_cached).await;
+            root = remote.find_root(is_cached).await;
         }
         Ok((remote, root?))
     }
@@ -59,7 +68,7 @@ impl<'a> RemoteRepository<'a> {
     ///
     /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must deliver the
     /// manifest, because knowing a private image's digest must not grant access to it.
-    async fn root(
+    async fn find_root(
         &mut self,
         is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
     ) -> Result<Root, PullError> {
@@ -72,12 +81,14 @@ impl<'a> RemoteRepository<'a> {
         Ok(Root { endpoint, digest, bytes })
     }
 
+    /// Returns the reference's digest at one endpoint, with its manifest or index unless the image is cached.
     async fn root_at(
         &self,
         endpoint: &Endpoint,
         is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
     ) -> Result<(Digest, Option<Bytes>), PullError> {
-        let (repository, selector) = (self.reference.repository(), self.reference.selector());
+        let repository = self.reference.repository();
+        let selector = self.reference.selector();
         let digest = match self.reference.digest() {
             Some(digest) => Ok(Some(digest.clone())),
             None => endpoint.tag_digest(repository, selector, ACCEPT).await,
@@ -97,48 +108,63 @@ impl<'a> RemoteRepository<'a> {
         root: &Root,
         platform: &Platform,
     ) -> Result<ResolvedImage, PullError> {
-        let (mut documents, mut available) = (Vec::new(), Vec::new());
-        let mut pending = vec![(root.digest.clone(), root.bytes.clone(), true)];
+        let mut documents = Vec::new();
+        let mut available = Vec::new();
+        let mut pending = vec![Candidate {
+            digest: root.digest.clone(),
+            bytes: root.bytes.clone(),
+            is_selected: true,
+        }];
         for _ in 0..DOCUMENTS_MAX {
-            let Some((digest, bytes, is_selected)) = pending.pop() else { break };
+            let Some(Candidate { digest, bytes, is_selected }) = pending.pop() else { break };
             let bytes = match bytes {
                 Some(bytes) => bytes,
-                None => self.any(|at| self.manifest_at(at, digest.as_str())).await?.value,
+                None => {
+                    self.any(|endpoint| self.manifest_at(endpoint, digest.as_str())).await?.value
+                }
             };
             documents.push(bytes.clone());
             let manifest = match self.document(&bytes)? {
                 Document::Manifest(manifest) => manifest,
                 Document::Index(index) => {
                     available.extend(index.platforms());
-                    for candidate in index.candidates(platform).into_iter().rev() {
-                        pending.push((candidate.clone(), None, index.has_platform(candidate)));
+                    for digest in index.candidates(platform).into_iter().rev() {
+                        let is_selected = index.has_platform(digest);
+                        pending.push(Candidate {
+                            digest: digest.clone(),
+                            bytes: None,
+                            is_selected,
+                        });
                     }
                     continue;
                 }
             };
-            let bytes = self.any(|at| self.config_at(at, &manifest.config.digest)).await?.value;
-            let configuration = Configuration::read(&bytes).map_err(|reason| {
-                self.invalid(format!("its configuration cannot be read: {reason}"))
+            let bytes =
+                self.any(|endpoint| self.config_at(endpoint, &manifest.config.digest)).await?.value;
+            let configuration = Configuration::read(&bytes).map_err(|error| {
+                self.invalid(format!("its configuration cannot be read: {error}"))
             })?;
             documents.push(bytes);
-            match configuration.check_platform(platform) {
-                Err(other) if !is_selected => available.push(other),
-                Ok(()) | Err(_) => {
-                    return Ok(ResolvedImage {
-                        manifest_digest: digest,
-                        manifest,
-                        configuration,
-                        documents,
-                    });
-                }
+            if !is_selected && let Some(other) = configuration.find_platform_mismatch(platform) {
+                available.push(other);
+                continue;
             }
+            return Ok(ResolvedImage {
+                manifest_digest: digest,
+                manifest,
+                configuration,
+                documents,
+            });
         }
         if !pending.is_empty() {
             let reason = format!("no image for {platform} in the first {DOCUMENTS_MAX} manifests");
             return Err(self.invalid(reason));
         }
-        let (reference, platform) = (self.reference.to_string(), platform.clone());
-        Err(PullError::Platform { reference, platform, available })
+        Err(PullError::Platform {
+            reference: self.reference.to_string(),
+            platform: platform.clone(),
+            available,
+        })
     }
 
     /// Fetches and validates a manifest or index, so that invalid content causes a fallback to the next endpoint.

@@ -58,7 +58,8 @@ async fn save_with(
             remote.download(layer, path)
         })
         .await?;
-    let (name, target) = (remote.reference.clone(), archive.to_owned());
+    let name = remote.reference.clone();
+    let target = archive.to_owned();
     let layers: Vec<PathBuf> = layers.into_keys().collect();
     let written = blocking(move || write_archive(&target, &name, &resolved.documents, &layers));
     written.await.map_err(|source| PullError::Disk {
@@ -76,7 +77,8 @@ fn write_archive(
     documents: &[Bytes],
     layers: &[PathBuf],
 ) -> io::Result<()> {
-    let (mut tar, blobs) = (tar::Builder::new(File::create(target)?), Path::new("blobs/sha256"));
+    let mut tar = tar::Builder::new(File::create(target)?);
+    let blobs = Path::new("blobs/sha256");
     let mut append = |path: &Path, size: u64, content: &mut dyn io::Read| {
         let mut header = tar::Header::new_gnu();
         header.set_size(size);
@@ -88,7 +90,9 @@ fn write_archive(
         ("oci-layout".into(), json!({"imageLayoutVersion": "1.0.0"}).to_string().into()),
         ("index.json".into(), json!({"schemaVersion": 2, "manifests": roots}).to_string().into()),
     ]);
-    files.extend(documents.iter().map(|it| (blobs.join(Digest::of(it).hex()), it.clone())));
+    files.extend(
+        documents.iter().map(|document| (blobs.join(Digest::of(document).hex()), document.clone())),
+    );
     for (path, content) in files {
         append(&path, content.len() as u64, &mut &content[..])?;
     }
@@ -101,6 +105,7 @@ fn write_archive(
 }
 
 fn descriptor(root: &[u8], name: &Reference) -> Value {
+    // The pull has already parsed this document.
     let document: Value = serde_json::from_slice(root).unwrap_or_default();
     let kind = if document["manifests"].is_array() { "index" } else { "manifest" };
     let implied = format!("application/vnd.oci.image.{kind}.v1+json");

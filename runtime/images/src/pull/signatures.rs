@@ -31,7 +31,7 @@ struct Search<'a> {
 
 impl Pull<'_> {
     /// Fetches and stores a valid signature, if the policy requires one.
-    pub(super) async fn signed(
+    pub(super) async fn require_signature(
         &self,
         remote: &RemoteRepository<'_>,
         endpoint: &Endpoint,
@@ -42,21 +42,22 @@ impl Pull<'_> {
             return Ok(());
         }
         let mut search = Search { remote, endpoint, rule, image, others: 0 };
-        let found = match search.under_tag().await? {
-            Some(found) => Some(found),
+        let signature = match search.under_tag().await? {
+            Some(signature) => Some(signature),
             None => search.in_bundles().await?,
         };
-        let found = found.ok_or_else(|| PullError::Unsigned {
+        let signature = signature.ok_or_else(|| PullError::Unsigned {
             reference: self.reference.to_string(),
             digest: image.clone(),
             rule: rule.images.clone(),
             others: search.others,
         })?;
-        self.store.add_signature(image, found).map_err(|source| self.disk(source))
+        self.store.add_signature(image, signature).map_err(|source| self.disk(source))
     }
 }
 
 impl Search<'_> {
+    /// Searches the manifest under cosign's `.sig` tag for an accepted signature.
     async fn under_tag(&mut self) -> Result<Option<Signature>, PullError> {
         let manifest = self.manifest(&format!("sha256-{}.sig", self.image.hex())).await?;
         // Newest first.
@@ -65,20 +66,22 @@ impl Search<'_> {
                 continue;
             };
             let Ok(payload) = String::from_utf8(self.blob(layer).await?) else { continue };
-            let found =
+            let signature =
                 Signature { form: PayloadFormat::Simple, payload, signature: signature.to_owned() };
-            if self.counts(&found) {
-                return Ok(Some(found));
+            if self.check_signature(&signature) {
+                return Ok(Some(signature));
             }
         }
         Ok(None)
     }
 
+    /// Searches the Sigstore bundles among the image's referrers for an accepted signature.
     async fn in_bundles(&mut self) -> Result<Option<Signature>, PullError> {
-        let (repository, image) = (self.remote.reference.repository(), self.image);
+        let repository = self.remote.reference.repository();
+        let image = self.image;
         // Registries without the referrers API fail in many different ways.
         let listed = self.endpoint.referrers(repository, image.as_str(), MANIFEST_BYTES_MAX).await;
-        let mut index: Value = listed.map(|bytes| json(&bytes)).unwrap_or_default();
+        let mut index: Value = listed.map(|bytes| parse_or_null(&bytes)).unwrap_or_default();
         if entries(&index, "manifests").next().is_none() {
             index = self.manifest(&format!("sha256-{}", image.hex())).await?;
         }
@@ -90,31 +93,36 @@ impl Search<'_> {
             let manifest = self.manifest(digest.as_str()).await?;
             let layer = entries(&manifest, "layers").find(|layer| is_bundle(&layer["mediaType"]));
             let Some(layer) = layer else { continue };
-            let found = Signature::in_bundle(&self.blob(layer).await?);
-            if let Some(found) = found.filter(|found| self.counts(found)) {
-                return Ok(Some(found));
+            if let Some(signature) = Signature::in_bundle(&self.blob(layer).await?)
+                && self.check_signature(&signature)
+            {
+                return Ok(Some(signature));
             }
         }
         Ok(None)
     }
 
-    fn counts(&mut self, found: &Signature) -> bool {
-        let counts = self.rule.accepts(found, self.image);
-        self.others += usize::from(!counts);
-        counts
+    /// Returns whether the rule accepts the signature, and counts it if not.
+    fn check_signature(&mut self, signature: &Signature) -> bool {
+        let is_accepted = self.rule.accepts(signature, self.image);
+        self.others += usize::from(!is_accepted);
+        is_accepted
     }
 
     /// Fetches a manifest. Returns JSON null if it does not exist.
     async fn manifest(&self, selector: &str) -> Result<Value, PullError> {
         let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.manifest(repository, selector, ACCEPT, MANIFEST_BYTES_MAX);
-        Ok(json(&or_empty(self.remote.retry(fetch).await)?))
+        Ok(parse_or_null(&or_empty(self.remote.retry(fetch).await)?))
     }
 
     /// Fetches a blob. Returns no bytes if it does not exist or is too large for a signature.
     async fn blob(&self, layer: &Value) -> Result<Vec<u8>, PullError> {
         let fits = layer["size"].as_u64().is_some_and(|size| size <= SIGNATURE_BYTES_MAX as u64);
-        let Some(digest) = digest(layer).filter(|_| fits) else { return Ok(Vec::new()) };
+        if !fits {
+            return Ok(Vec::new());
+        }
+        let Some(digest) = digest(layer) else { return Ok(Vec::new()) };
         let repository = self.remote.reference.repository();
         let fetch = || self.endpoint.blob(repository, digest.as_str(), SIGNATURE_BYTES_MAX);
         or_empty(self.remote.retry(fetch).await)
@@ -132,7 +140,8 @@ fn or_empty(fetched: Result<bytes::Bytes, PullError>) -> Result<Vec<u8>, PullErr
     }
 }
 
-fn json(bytes: &[u8]) -> Value {
+/// A malformed document lists no signatures, so the image is rejected unless another document has one.
+fn parse_or_null(bytes: &[u8]) -> Value {
     serde_json::from_slice(bytes).unwrap_or_default()
 }
 

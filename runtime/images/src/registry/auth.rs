@@ -26,7 +26,9 @@ impl Challenge {
         if !scheme.eq_ignore_ascii_case("bearer") {
             return None;
         }
-        let (mut realm, mut service, mut scope) = (None, None, None);
+        let mut realm = None;
+        let mut service = None;
+        let mut scope = None;
         for (name, value) in parameters(rest) {
             match name.to_ascii_lowercase().as_str() {
                 "realm" => realm = Some(value),
@@ -41,7 +43,7 @@ impl Challenge {
 
 /// Parses challenge parameters of the form `name="value", name=value`. A quoted value may hold commas and escaped quotes.
 fn parameters(text: &str) -> Vec<(String, String)> {
-    let mut found = Vec::new();
+    let mut pairs = Vec::new();
     let mut rest = text.trim_start_matches([' ', ',']);
     while let Some((name, after)) = rest.split_once('=') {
         let mut value = String::new();
@@ -49,10 +51,10 @@ fn parameters(text: &str) -> Vec<(String, String)> {
         if let Some(quoted) = after.strip_prefix('"') {
             let mut characters = quoted.char_indices();
             let mut end = quoted.len();
-            while let Some((at, character)) = characters.next() {
+            while let Some((index, character)) = characters.next() {
                 match character {
                     '"' => {
-                        end = at + 1;
+                        end = index + 1;
                         break;
                     }
                     '\\' => value.extend(characters.next().map(|(_, escaped)| escaped)),
@@ -65,10 +67,10 @@ fn parameters(text: &str) -> Vec<(String, String)> {
             value.push_str(after.get(..end).unwrap_or_default().trim());
             after = after.get(end..).unwrap_or_default();
         }
-        found.push((name.trim().to_owned(), value));
+        pairs.push((name.trim().to_owned(), value));
         rest = after.trim_start_matches([' ', ',']);
     }
-    found
+    pairs
 }
 
 /// Derives the token scope from a registry API path, for use when the challenge names no scope.

@@ -165,7 +165,9 @@ impl Endpoint {
     fn url(&self, repository: &str, kind: &str, name: &str) -> Url {
         let mut url = self.transport.base.clone();
         url.set_path(&format!("{}/{repository}/{kind}/{name}", self.api_root));
-        if let Some(registry) = self.mirror_of.as_deref().filter(|it| *it != url.authority()) {
+        if let Some(registry) =
+            self.mirror_of.as_deref().filter(|registry| *registry != url.authority())
+        {
             url.query_pairs_mut().append_pair("ns", registry);
         }
         url

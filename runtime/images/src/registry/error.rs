@@ -169,7 +169,8 @@ impl RegistryError {
         match causes().find_map(tls_error) {
             Some(rustls::Error::InvalidCertificate(error)) => {
                 // The object does not matter here, but the name of a token server or CDN does.
-                let server = what.find(" (at ").and_then(|at| what.get(at..)).unwrap_or_default();
+                let server =
+                    what.find(" (at ").and_then(|index| what.get(index..)).unwrap_or_default();
                 Self::Certificate { place, reason: certificate_reason(error) + server }
             }
             Some(rustls::Error::InvalidMessage(InvalidMessage::InvalidContentType))
@@ -201,7 +202,8 @@ impl RegistryError {
         body: &[u8],
     ) -> Self {
         let message = registry_message(body);
-        let reason = message.as_ref().map_or(status.to_string(), |it| format!("{status}: {it}"));
+        let reason =
+            message.as_ref().map_or(status.to_string(), |message| format!("{status}: {message}"));
         match status.as_u16() {
             // Go's and nginx's servers both explain this in plain text.
             400 if message.is_none() && String::from_utf8_lossy(body).contains(" HTTPS ") => {
@@ -239,8 +241,8 @@ fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
 
 /// Finds the TLS error in an error chain. It is wrapped in an I/O error, which does not return it as its source.
 fn tls_error<'a>(error: &'a (dyn Error + 'static)) -> Option<&'a rustls::Error> {
-    if let Some(found) = error.downcast_ref::<rustls::Error>() {
-        return Some(found);
+    if let Some(tls) = error.downcast_ref::<rustls::Error>() {
+        return Some(tls);
     }
     tls_error(error.downcast_ref::<std::io::Error>()?.get_ref()?)
 }
@@ -266,5 +268,11 @@ fn registry_message(body: &[u8]) -> Option<String> {
         }
         Some(_) | None => code,
     };
-    Some(text.replace(';', ",").chars().filter(|it| !it.is_control()).take(240).collect())
+    Some(
+        text.replace(';', ",")
+            .chars()
+            .filter(|character| !character.is_control())
+            .take(240)
+            .collect(),
+    )
 }

@@ -16,17 +16,20 @@ use crate::reference::Reference;
 pub fn credentials_for(docker_configs: &[String], image: &Reference) -> Vec<Credential> {
     let mut matching = Vec::new();
     for document in docker_configs {
-        let document: Value = serde_json::from_str(document).unwrap_or_default();
+        let Ok(document) = serde_json::from_str::<Value>(document) else { continue };
         let entries = field(&document, "auths").unwrap_or(&document).as_object();
         for (key, entry) in entries.into_iter().flatten() {
             let (host, path) = split_key(key);
-            if host_matches(&host, image.host()) && image.repository().starts_with(path) {
-                matching.extend(credential(entry).map(|it| (format!("{host}/{path}"), it)));
+            if host_matches(&host, image.host())
+                && image.repository().starts_with(path)
+                && let Some(credential) = credential(entry)
+            {
+                matching.push((format!("{host}/{path}"), credential));
             }
         }
     }
     // Descending order puts longer paths before their prefixes, and literal labels before `*`.
-    matching.sort_by(|left, right| right.0.cmp(&left.0));
+    matching.sort_by(|(left_key, _), (right_key, _)| right_key.cmp(left_key));
     let mut credentials = Vec::new();
     for (_, credential) in matching {
         if !credentials.contains(&credential) {
@@ -52,9 +55,10 @@ fn split_key(key: &str) -> (String, &str) {
 fn host_matches(pattern: &str, host: &str) -> bool {
     let host = host.to_ascii_lowercase();
     // For an IPv6 literal, the "port" includes most of the address, which must be equal too.
-    let [(pattern, pattern_port), (host, port)] =
-        [pattern, &host].map(|it| it.split_once(':').unwrap_or((it, "")));
-    let (patterns, labels) = (pattern.split('.'), host.split('.'));
+    let (pattern, pattern_port) = pattern.split_once(':').unwrap_or((pattern, ""));
+    let (host, port) = host.split_once(':').unwrap_or((&host, ""));
+    let patterns = pattern.split('.');
+    let labels = host.split('.');
     pattern_port == port
         && patterns.clone().count() == labels.clone().count()
         && patterns.zip(labels).all(|(pattern, label)| label_matches(pattern, label))
@@ -67,7 +71,9 @@ fn label_matches(pattern: &str, label: &str) -> bool {
     };
     let middle = label.strip_prefix(first).and_then(|rest| rest.strip_suffix(last));
     middle
-        .and_then(|middle| literals.try_fold(middle, |rest, it| Some(rest.split_once(it)?.1)))
+        .and_then(|middle| {
+            literals.try_fold(middle, |rest, literal| Some(rest.split_once(literal)?.1))
+        })
         .is_some()
 }
 
@@ -79,7 +85,7 @@ fn credential(entry: &Value) -> Option<Credential> {
         let decoded = STANDARD_NO_PAD.decode(auth.replace(['=', '\n', '\r', ' '], ""));
         String::from_utf8(decoded.ok()?).ok()
     });
-    let (username, password) = (joined.as_deref().and_then(|it| it.split_once(':')))
+    let (username, password) = (joined.as_deref().and_then(|joined| joined.split_once(':')))
         .or_else(|| text("username").zip(text("password")))
         .filter(|pair| *pair != ("", ""))?;
     Some(Credential { username: username.to_owned(), password: password.to_owned() })
@@ -87,5 +93,9 @@ fn credential(entry: &Value) -> Option<Credential> {
 
 /// Looks up a JSON field case-insensitively, as Go does.
 fn field<'a>(object: &'a Value, name: &str) -> Option<&'a Value> {
-    object.as_object()?.iter().find(|(key, _)| key.eq_ignore_ascii_case(name)).map(|it| it.1)
+    object
+        .as_object()?
+        .iter()
+        .find(|(key, _)| key.eq_ignore_ascii_case(name))
+        .map(|(_, value)| value)
 }

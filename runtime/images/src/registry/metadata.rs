@@ -47,12 +47,12 @@ pub(super) struct LookupFailure {
 
 fn look_up(name: &str) -> Result<Vec<SocketAddr>, LookupFailure> {
     let hints = AddrInfoHints { socktype: SockType::Stream.into(), ..AddrInfoHints::default() };
-    let found =
+    let addresses =
         dns_lookup::getaddrinfo(Some(name), None, Some(hints)).map_err(|error| LookupFailure {
             is_temporary: matches!(error.kind(), LookupErrorKind::Again),
             error: error.into(),
         })?;
-    Ok(found.flatten().map(|address| address.sockaddr).collect())
+    Ok(addresses.flatten().map(|address| address.sockaddr).collect())
 }
 
 #[cfg(test)]

@@ -59,7 +59,8 @@ impl DownloadProcess {
         request: &Request,
         url: &Url,
     ) -> Result<(Head, Body), RegistryError> {
-        let (place, what) = (transport.place(), request.what.clone());
+        let place = transport.place();
+        let what = request.what.clone();
         let failed = move |error: io::Error| RegistryError::Connection {
             place: place.clone(),
             what: what.clone(),
@@ -160,6 +161,7 @@ fn receive_socket() -> io::Result<Option<OwnedFd>> {
     Ok(descriptors.next())
 }
 
+/// Serves one request in the download process: sends the response's head, and then its body in chunks.
 async fn respond(
     socket: OwnedFd,
     transport: Arc<OnceCell<Transport>>,

@@ -36,11 +36,21 @@ pub(super) struct Transport {
     pub(super) settings: Settings,
     /// The system's CAs, if they were loaded in advance.
     system_trust: Option<TrustStore>,
-    /// The HTTP clients: one for the endpoint's origin and one for all other origins. Built on first use, because most fallback endpoints
+    /// The HTTP client for the endpoint's origin, if the endpoint has its own CA. Clients are built on first use, because most fallback endpoints
     /// are never contacted.
-    clients: [OnceLock<Result<Client, String>>; 2],
+    pinned_client: OnceLock<Result<Client, ClientError>>,
+    /// The HTTP client for all other requests.
+    default_client: OnceLock<Result<Client, ClientError>>,
     /// The cached `Authorization` values, by origin.
     authorizations: Mutex<BTreeMap<String, Authorization>>,
+}
+
+#[derive(Debug, thiserror::Error)]
+enum ClientError {
+    #[error(transparent)]
+    Ca(#[from] podium_tls::NoCertificate),
+    #[error(transparent)]
+    Build(#[from] reqwest::Error),
 }
 
 #[derive(Serialize, Deserialize)]
@@ -93,7 +103,8 @@ impl Transport {
             base,
             settings,
             system_trust,
-            clients: Default::default(),
+            pinned_client: OnceLock::new(),
+            default_client: OnceLock::new(),
             authorizations: Mutex::default(),
         })
     }
@@ -126,7 +137,8 @@ impl Transport {
     }
 
     fn body(&self, response: Response, what: &str) -> Body {
-        let (place, what) = (self.place(), what.to_owned());
+        let place = self.place();
+        let what = what.to_owned();
         response
             .bytes_stream()
             .map_err(move |error| {
@@ -159,7 +171,8 @@ impl Transport {
         if response.status().is_success() {
             return Ok(response);
         }
-        let (status, headers) = (response.status(), response.headers().clone());
+        let status = response.status();
+        let headers = response.headers().clone();
         let what = self.describe(what, response.url());
         let body =
             self.read(self.body(response, &what), SMALL_BYTES_MAX, &what).await.unwrap_or_default();
@@ -188,6 +201,7 @@ impl Transport {
         RegistryError::Answer { place: self.place(), what: what.to_owned(), reason }
     }
 
+    /// Sends a request to `url`, without following redirects or answering challenges.
     async fn send_once(
         &self,
         Request { is_head, accept, offset, what }: &Request,
@@ -204,14 +218,16 @@ impl Transport {
             request = request.header(RANGE, format!("bytes={offset}-"));
         }
         let request = match authorization {
-            Some(Authorization::Basic(it)) => request.basic_auth(&it.username, Some(&it.password)),
+            Some(Authorization::Basic(login)) => {
+                request.basic_auth(&login.username, Some(&login.password))
+            }
             Some(Authorization::Bearer(token)) => request.bearer_auth(token),
             None => request,
         };
         request.send().await.map_err(|error| {
             // A redirect's query may be a signature.
-            let (error, is_proxied) =
-                (error.without_url(), self.settings.proxy.intercept(url).is_some());
+            let error = error.without_url();
+            let is_proxied = self.settings.proxy.intercept(url).is_some();
             RegistryError::from_request(self.place(), self.describe(what, url), &error, is_proxied)
         })
     }
@@ -223,11 +239,17 @@ impl Transport {
         headers: &HeaderMap,
         what: &str,
     ) -> Result<Option<Authorization>, RegistryError> {
-        let username =
-            self.settings.server.username.clone().filter(|_| is_same_server(&self.base, url));
-        let password = self.settings.server.password.clone().unwrap_or_default();
-        let basic =
-            username.map(|username| Authorization::Basic(Credential { username, password }));
+        let Mirror { username, password, .. } = &self.settings.server;
+        let basic = match username {
+            Some(username) if is_same_server(&self.base, url) => {
+                Some(Authorization::Basic(Credential {
+                    username: username.clone(),
+                    password: password.clone().unwrap_or_default(),
+                }))
+            }
+            Some(_) | None => None,
+        };
+        // Prefer a token to sending the password.
         let challenge = (headers.get_all(WWW_AUTHENTICATE).iter())
             .filter_map(|header| Challenge::read(header.to_str().ok()?))
             .min_by_key(|challenge| *challenge == Challenge::Basic);
@@ -236,19 +258,21 @@ impl Transport {
             Some(Challenge::Basic) => return Ok(basic),
             Some(Challenge::Bearer { realm, service, scope }) => (realm, service, scope),
         };
-        let invalid = |why| self.unexpected(what, format!("token server {realm:?} is not {why}"));
+        let invalid =
+            |expected| self.unexpected(what, format!("token server {realm:?} is not {expected}"));
         let mut realm = url.join(&realm).map_err(|_| invalid("a URL"))?;
         if realm.scheme() != "https" && url.scheme() == "https" {
             return Err(invalid("https"));
         }
-        let scope = scope.filter(|it| !it.is_empty()).or_else(|| pull_scope(url.path()));
+        let scope = scope.filter(|scope| !scope.is_empty()).or_else(|| pull_scope(url.path()));
         let scopes = scope.as_deref().unwrap_or_default().split_whitespace();
         realm.query_pairs_mut().extend_pairs(scopes.map(|scope| ("scope", scope)));
         realm.query_pairs_mut().extend_pairs(service.map(|service| ("service", service)));
-        Ok(Some(Authorization::Bearer(self.token(&realm, basic.as_ref(), what).await?)))
+        Ok(Some(Authorization::Bearer(self.fetch_token(&realm, basic.as_ref(), what).await?)))
     }
 
-    async fn token(
+    /// Fetches a bearer token from `realm`. The password is not sent to other servers that it redirects to.
+    async fn fetch_token(
         &self,
         realm: &Url,
         basic: Option<&Authorization>,
@@ -258,7 +282,7 @@ impl Transport {
         let mut response = self.send_once(&request, realm, basic).await?;
         for _ in 0..REDIRECTS_MAX {
             let Some(url) = redirect_target(&response) else { break };
-            let basic = basic.filter(|_| is_same_server(realm, &url));
+            let basic = if is_same_server(realm, &url) { basic } else { None };
             response = self.send_once(&request, &url, basic).await?;
         }
         let response = self.check(response, what).await?;
@@ -270,28 +294,35 @@ impl Transport {
     /// Returns the HTTP client for a URL. An endpoint's own CA replaces the public CAs for that endpoint only; its token server and blob
     /// storage may use either.
     fn client(&self, url: &Url) -> Result<&Client, RegistryError> {
-        let ca = self.settings.server.ca.as_deref();
-        let pinned = ca.filter(|_| is_same_server(&self.base, url));
-        let client = self.clients[usize::from(pinned.is_none())].get_or_init(|| {
-            let trust = match pinned {
-                _ if self.settings.server.skip_verify => TrustStore::skip_verify(),
-                Some(ca) => TrustStore::only(ca).map_err(|error| error.to_string())?,
-                None => self
-                    .system_trust
-                    .clone()
-                    .unwrap_or_else(TrustStore::system)
-                    .and(&self.settings.certificates)
-                    .and(ca.unwrap_or_default()),
-            };
-            let client =
-                podium_tls::http_client(trust, &self.settings.proxy).redirect(Policy::none());
-            let client = client.connect_timeout(CONNECT_TIMEOUT).read_timeout(READ_TIMEOUT);
-            client.dns_resolver(metadata::Resolver).build().map_err(|error| error.to_string())
-        });
-        client.as_ref().map_err(|reason| RegistryError::Configuration {
+        let client = match &self.settings.server.ca {
+            Some(ca) if is_same_server(&self.base, url) => {
+                self.pinned_client.get_or_init(|| self.build_client(Some(ca)))
+            }
+            Some(_) | None => self.default_client.get_or_init(|| self.build_client(None)),
+        };
+        client.as_ref().map_err(|error| RegistryError::Configuration {
             place: self.place(),
-            reason: reason.clone(),
+            reason: error.to_string(),
         })
+    }
+
+    /// Builds a client that trusts only `pinned_ca`, or else the system's CAs and all configured ones.
+    fn build_client(&self, pinned_ca: Option<&str>) -> Result<Client, ClientError> {
+        let Settings { server, certificates, proxy } = &self.settings;
+        let trust = match pinned_ca {
+            _ if server.skip_verify => TrustStore::skip_verify(),
+            Some(ca) => TrustStore::only(ca)?,
+            None => {
+                let system = self.system_trust.clone().unwrap_or_else(TrustStore::system);
+                system.and(certificates).and(server.ca.as_deref().unwrap_or_default())
+            }
+        };
+        let builder = podium_tls::http_client(trust, proxy)
+            .redirect(Policy::none())
+            .connect_timeout(CONNECT_TIMEOUT)
+            .read_timeout(READ_TIMEOUT)
+            .dns_resolver(metadata::Resolver);
+        Ok(builder.build()?)
     }
 
     /// Describes a request for an error message. Names the server if it is not the endpoint, because firewalls often allow a registry but
@@ -315,7 +346,10 @@ fn is_same_server(base: &Url, url: &Url) -> bool {
 }
 
 fn redirect_target(response: &Response) -> Option<Url> {
-    let location = response.headers().get(LOCATION).filter(|_| response.status().is_redirection());
-    let url = response.url().join(location?.to_str().ok()?).ok();
+    if !response.status().is_redirection() {
+        return None;
+    }
+    let location = response.headers().get(LOCATION)?;
+    let url = response.url().join(location.to_str().ok()?).ok();
     url.filter(|url| matches!(url.scheme(), "https" | "http"))
 }

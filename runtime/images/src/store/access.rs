@@ -22,9 +22,9 @@ impl Store {
 
     /// Stores an accepted signature.
     pub(crate) fn add_signature(&self, image: &Digest, new: Signature) -> Result<(), StoreError> {
-        let mut all = self.signatures(image);
-        all.push(new);
-        self.put_record(&self.root.join("signatures").join(image.hex()), &all)
+        let mut signatures = self.signatures(image);
+        signatures.push(new);
+        self.put_record(&self.root.join("signatures").join(image.hex()), &signatures)
     }
 
     fn signatures(&self, image: &Digest) -> Vec<Signature> {
@@ -32,13 +32,13 @@ impl Store {
     }
 
     /// Whether the image is public, or was pulled from `host` with one of these credentials. An unreadable record denies access.
-    pub(crate) fn is_for(&self, image: &Digest, host: &str, logins: &[Credential]) -> bool {
+    pub(crate) fn is_accessible(&self, image: &Digest, host: &str, logins: &[Credential]) -> bool {
         let path = self.logins(image);
         if path.try_exists().is_ok_and(|exists| !exists) {
             return true;
         }
-        let known: BTreeSet<Digest> = read_record(&path).unwrap_or_default();
-        logins.iter().any(|login| known.contains(&credential_hash(image, host, login)))
+        let hashes: BTreeSet<Digest> = read_record(&path).unwrap_or_default();
+        logins.iter().any(|login| hashes.contains(&credential_hash(image, host, login)))
     }
 
     /// Records that `host` accepted these credentials for the image. Call it before the image is stored.
@@ -49,12 +49,12 @@ impl Store {
         login: &Credential,
     ) -> Result<(), StoreError> {
         let path = self.logins(image);
-        let mut known: BTreeSet<Digest> = read_record(&path).unwrap_or_default();
-        if known.len() >= LOGINS_MAX {
-            known.clear();
+        let mut hashes: BTreeSet<Digest> = read_record(&path).unwrap_or_default();
+        if hashes.len() >= LOGINS_MAX {
+            hashes.clear();
         }
-        known.insert(credential_hash(image, host, login));
-        self.put_record(&path, &known)
+        hashes.insert(credential_hash(image, host, login));
+        self.put_record(&path, &hashes)
     }
 
     /// Marks the image as public.

@@ -52,7 +52,7 @@ impl Store {
         upload: &Upload,
         archive: LoadedArchive,
     ) -> Result<(), StoreError> {
-        let _alone = self.archive_lock.lock();
+        let _lock = self.archive_lock.lock();
         let mut index = self.read_archives_without(&archive.names)?;
         let path = self.archive(&archive.id);
         File::open(&upload.0)
@@ -64,7 +64,7 @@ impl Store {
     }
 
     pub(crate) fn release_archive(&self, name: &Reference) -> Result<(), StoreError> {
-        let _alone = self.archive_lock.lock();
+        let _lock = self.archive_lock.lock();
         self.put_archives(&self.read_archives_without(std::slice::from_ref(name))?)
     }
 

@@ -34,7 +34,7 @@ const DAMAGE: &[Errno] = &[
 pub(super) struct VerifiedLayers(Mutex<BTreeMap<Digest, Arc<Mutex<bool>>>>);
 
 impl VerifiedLayers {
-    fn of(&self, diff_id: &Digest) -> Arc<Mutex<bool>> {
+    fn get(&self, diff_id: &Digest) -> Arc<Mutex<bool>> {
         let mut all = self.0.lock().unwrap_or_else(PoisonError::into_inner);
         Arc::clone(all.entry(diff_id.clone()).or_default())
     }
@@ -48,13 +48,14 @@ impl VerifiedLayers {
 impl Store {
     /// Checksums a synced, unpacked layer and renames it into place, unless it is already stored. Blocks.
     pub(crate) fn adopt_layer(&self, unpacked: &Path, diff_id: &Digest) -> Result<(), StoreError> {
-        let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
-        let mut is_verified = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = self.layer(diff_id);
+        let state = self.verified.get(diff_id);
+        let mut is_verified = state.lock().unwrap_or_else(PoisonError::into_inner);
         if path.is_dir() {
             return Ok(());
         }
-        let sum = sum(unpacked).map_err(StoreError::of("read", unpacked))?;
-        self.put_record(&self.sum_file(diff_id), &sum)?;
+        let checksum = checksum_tree(unpacked).map_err(StoreError::of("read", unpacked))?;
+        self.put_record(&self.sum_file(diff_id), &checksum)?;
         fs::rename(unpacked, &path).map_err(StoreError::of("store the layer", &path))?;
         *is_verified = true;
         super::sync_folder(&self.root.join("layers"))
@@ -62,27 +63,27 @@ impl Store {
 
     /// Whether the layer is stored and intact. A corrupt layer is removed. Blocks.
     pub(crate) fn is_intact(&self, diff_id: &Digest) -> Result<bool, StoreError> {
-        let (path, seen) = (self.layer(diff_id), self.seen.of(diff_id));
-        let mut is_verified = seen.lock().unwrap_or_else(PoisonError::into_inner);
+        let path = self.layer(diff_id);
+        let state = self.verified.get(diff_id);
+        let mut is_verified = state.lock().unwrap_or_else(PoisonError::into_inner);
         if *is_verified || !path.is_dir() {
             return Ok(path.is_dir());
         }
-        let found = match sum(&path) {
-            Err(error) if Errno::from_io_error(&error).is_some_and(|it| DAMAGE.contains(&it)) => {
-                None
-            }
-            found => Some(found.map_err(StoreError::of("read", &path))?),
-        };
-        let file = self.sum_file(diff_id);
-        *is_verified = match found {
-            Some(found) if file.exists() => read_record(&file) == Some(found),
+        let sum_file = self.sum_file(diff_id);
+        *is_verified = match checksum_tree(&path) {
+            Ok(checksum) if sum_file.exists() => read_record(&sum_file) == Some(checksum),
             // An older version unpacked the layer without a checksum, so record its current one. A full disk must not keep pods from
             // starting.
-            Some(found) => {
-                let _ = self.put_record(&file, &found);
+            Ok(checksum) => {
+                let _ = self.put_record(&sum_file, &checksum);
                 true
             }
-            None => false,
+            Err(error)
+                if Errno::from_io_error(&error).is_some_and(|errno| DAMAGE.contains(&errno)) =>
+            {
+                false
+            }
+            Err(error) => return Err(StoreError::of("read", &path)(error)),
         };
         if !*is_verified {
             tracing::warn!(layer = %diff_id, "layer checksum mismatch; the layer must be pulled again");
@@ -102,32 +103,36 @@ impl Store {
 }
 
 /// Checksums a tree without following symlinks. Times are omitted, because unlisted directories get the time of unpacking.
-fn sum(root: &Path) -> io::Result<Digest> {
-    let (mut hash, mut buffer) = (Sha256::new(), vec![0; ATTRIBUTE_BYTES_MAX]);
-    let (mut waiting, mut linked) = (vec![PathBuf::new()], BTreeMap::new());
-    while let Some(inner) = waiting.pop() {
-        let path = root.join(&inner);
-        let found = fs::symlink_metadata(&path)?;
-        add(&mut hash, inner.as_os_str().as_bytes());
-        for number in [found.mode().into(), found.uid().into(), found.gid().into(), found.rdev()] {
+fn checksum_tree(root: &Path) -> io::Result<Digest> {
+    let mut hash = Sha256::new();
+    let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
+    let mut pending = vec![PathBuf::new()];
+    let mut hashes_by_inode = BTreeMap::new();
+    while let Some(relative) = pending.pop() {
+        let path = root.join(&relative);
+        let metadata = fs::symlink_metadata(&path)?;
+        add_field(&mut hash, relative.as_os_str().as_bytes());
+        for number in
+            [metadata.mode().into(), metadata.uid().into(), metadata.gid().into(), metadata.rdev()]
+        {
             hash.update(u64::to_le_bytes(number));
         }
         add_attributes(&mut hash, &path, &mut buffer)?;
-        if found.is_dir() {
-            let names = fs::read_dir(&path)?.map(|entry| Ok(inner.join(entry?.file_name())));
+        if metadata.is_dir() {
+            let names = fs::read_dir(&path)?.map(|entry| Ok(relative.join(entry?.file_name())));
             let mut names = names.collect::<io::Result<Vec<_>>>()?;
             names.sort_unstable();
-            waiting.extend(names);
-        } else if found.is_symlink() {
-            add(&mut hash, fs::read_link(&path)?.as_os_str().as_bytes());
-        } else if found.is_file() {
+            pending.extend(names);
+        } else if metadata.is_symlink() {
+            add_field(&mut hash, fs::read_link(&path)?.as_os_str().as_bytes());
+        } else if metadata.is_file() {
             // Read a hard-linked file only once: busybox has hundreds of links, and links do not count towards any size limit.
-            let contents = match linked.get(&found.ino()) {
-                Some(known) => *known,
-                None => contents(&path, found.len(), &mut buffer)?,
+            let contents = match hashes_by_inode.get(&metadata.ino()) {
+                Some(cached) => *cached,
+                None => hash_contents(&path, metadata.len(), &mut buffer)?,
             };
-            if found.nlink() > 1 {
-                linked.insert(found.ino(), contents);
+            if metadata.nlink() > 1 {
+                hashes_by_inode.insert(metadata.ino(), contents);
             }
             hash.update(contents);
         }
@@ -135,9 +140,10 @@ fn sum(root: &Path) -> io::Result<Digest> {
     Ok(Digest::from_bytes(&hash.finalize()))
 }
 
-/// Holes are hashed by position and not read: a small layer can hold a sparse file of terabytes.
-fn contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
-    let (mut hash, file) = (Sha256::new(), File::open(path)?);
+/// Hashes a file's data. Holes are hashed by position and not read: a small layer can hold a sparse file of terabytes.
+fn hash_contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
+    let mut hash = Sha256::new();
+    let file = File::open(path)?;
     let mut offset = 0;
     while offset < size {
         let hole = seek(&file, SeekFrom::Hole(offset))?;
@@ -162,19 +168,20 @@ fn contents(path: &Path, size: u64, buffer: &mut [u8]) -> io::Result<[u8; 32]> {
 fn add_attributes(hash: &mut Sha256, path: &Path, buffer: &mut [u8]) -> io::Result<()> {
     let length = rustix::fs::llistxattr(path, &mut *buffer)?;
     let listed = buffer.get(..length).unwrap_or_default().split(|byte| *byte == 0);
-    let mut names: Vec<Vec<u8>> = listed.filter(|it| !it.is_empty()).map(<[u8]>::to_vec).collect();
+    let mut names: Vec<Vec<u8>> =
+        listed.filter(|name| !name.is_empty()).map(<[u8]>::to_vec).collect();
     names.sort_unstable();
     hash.update((names.len() as u64).to_le_bytes());
     for name in names {
         let length = rustix::fs::lgetxattr(path, name.as_slice(), &mut *buffer)?;
-        add(hash, &name);
-        add(hash, buffer.get(..length).unwrap_or_default());
+        add_field(hash, &name);
+        add_field(hash, buffer.get(..length).unwrap_or_default());
     }
     Ok(())
 }
 
 /// Hashes a length-prefixed field, so that field boundaries are unambiguous.
-fn add(hash: &mut Sha256, field: &[u8]) {
+fn add_field(hash: &mut Sha256, field: &[u8]) {
     hash.update((field.len() as u64).to_le_bytes());
     hash.update(field);
 }
@@ -199,10 +206,10 @@ mod tests {
             fs::hard_link(&program, layer.path().join(number.to_string())).unwrap();
         }
         let before = read_bytes();
-        let whole = sum(layer.path()).unwrap();
+        let whole = checksum_tree(layer.path()).unwrap();
         assert!(read_bytes() - before < 2 * FILE_BYTES);
         fs::remove_file(&applet).unwrap();
         fs::write(&applet, vec![2; FILE_BYTES]).unwrap();
-        assert_ne!(sum(layer.path()).unwrap(), whole);
+        assert_ne!(checksum_tree(layer.path()).unwrap(), whole);
     }
 }

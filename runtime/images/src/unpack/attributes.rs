@@ -24,7 +24,7 @@ pub(super) struct Attributes {
 }
 
 impl Attributes {
-    pub(super) fn of(file: &File) -> io::Result<Self> {
+    pub(super) fn read(file: &File) -> io::Result<Self> {
         let mut xattrs = Vec::new();
         for name in xattr_names(file)? {
             let mut value = vec![0; ATTRIBUTE_BYTES_MAX];
@@ -35,18 +35,18 @@ impl Attributes {
         Ok(Self { xattrs, ..Self::from_metadata(&file.metadata()?) })
     }
 
-    pub(super) fn from_metadata(found: &std::fs::Metadata) -> Self {
-        let mtime = Timespec { tv_sec: found.mtime(), tv_nsec: found.mtime_nsec() };
+    pub(super) fn from_metadata(metadata: &std::fs::Metadata) -> Self {
+        let mtime = Timespec { tv_sec: metadata.mtime(), tv_nsec: metadata.mtime_nsec() };
         Self {
-            mode: found.mode() & 0o7777,
-            uid: found.uid(),
-            gid: found.gid(),
+            mode: metadata.mode() & 0o7777,
+            uid: metadata.uid(),
+            gid: metadata.gid(),
             mtime,
             xattrs: Vec::new(),
         }
     }
 
-    /// The order matters: a change of owner clears set-user-ID bits and capabilities, and an ACL changes the mode.
+    /// Sets the attributes on a file. The order matters: a change of owner clears set-user-ID bits and capabilities, and an ACL changes the mode.
     pub(super) fn apply(&self, file: &File) -> io::Result<()> {
         std::os::unix::fs::fchown(file, Some(self.uid), Some(self.gid))?;
         for (name, value) in self.xattrs.iter().filter(|(name, _)| is_kept(name)) {
@@ -63,7 +63,8 @@ impl Attributes {
     pub(super) fn apply_to_symlink(&self, parent: &File, name: &OsStr) -> io::Result<()> {
         // To chown(2), -1 means "unchanged".
         let valid = |id: u32| (id != u32::MAX).then_some(id);
-        let (uid, gid) = (valid(self.uid).map(Uid::from_raw), valid(self.gid).map(Gid::from_raw));
+        let uid = valid(self.uid).map(Uid::from_raw);
+        let gid = valid(self.gid).map(Gid::from_raw);
         chownat(parent, name, uid, gid, AtFlags::SYMLINK_NOFOLLOW)?;
         Ok(utimensat(parent, name, &self.times(), AtFlags::SYMLINK_NOFOLLOW)?)
     }

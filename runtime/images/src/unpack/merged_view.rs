@@ -88,7 +88,10 @@ impl MergedView {
             for name in &path {
                 node = Some(self.child(node.as_ref(), name)?);
             }
-            if node.and_then(|node| node.file).is_some_and(|found| found.metadata.ino() == inode) {
+            if node
+                .and_then(|node| node.file)
+                .is_some_and(|topmost| topmost.metadata.ino() == inode)
+            {
                 visible.push(path);
             }
         }
@@ -98,7 +101,8 @@ impl MergedView {
     /// Follows all symbolic links in `path`. Returns one node for each component of the result, and so none for the root.
     pub(super) fn resolve(&mut self, path: &Path) -> io::Result<Vec<Node>> {
         let mut pending: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
-        let (mut nodes, mut links) = (Vec::new(), 0);
+        let mut nodes = Vec::new();
+        let mut links = 0;
         while let Some(name) = pending.pop() {
             match name.as_encoded_bytes() {
                 b"." => {}
@@ -141,7 +145,9 @@ impl MergedView {
                 break;
             }
             let hides_lower = !metadata.is_dir() || is_opaque(&host_path);
-            node.layers.extend(metadata.is_dir().then_some(layer));
+            if metadata.is_dir() {
+                node.layers.push(layer);
+            }
             node.file.get_or_insert(VisibleFile { host_path, metadata, is_lower: layer > 0 });
             if hides_lower {
                 break;

@@ -86,26 +86,28 @@ impl<R: Read> Archive<R> {
     pub(super) fn next_entry(&mut self) -> Result<Option<Entry>, UnpackError> {
         let mut overrides = Overrides::default();
         loop {
-            let Some(header) = self.header()? else { return Ok(None) };
+            let Some(header) = self.read_header()? else { return Ok(None) };
             let size = field(&header_path(&header), "size", &header.as_old().size)?;
             match header.entry_type().as_byte() {
-                b'L' => overrides.path = Some(self.name(size)?),
-                b'K' => overrides.link = Some(self.name(size)?),
-                b'x' => overrides.read(&self.small(size, PAX_BYTES_MAX)?)?,
+                b'L' => overrides.path = Some(self.read_long_name(size)?),
+                b'K' => overrides.link = Some(self.read_long_name(size)?),
+                b'x' => overrides.read(&self.read_metadata(size, PAX_BYTES_MAX)?)?,
                 // Global pax records, which containerd ignores too, and GNU volume labels.
-                b'g' | b'V' => drop(self.small(size, PAX_BYTES_MAX)?),
-                _ => return self.entry(&header, size, overrides).map(Some),
+                b'g' | b'V' => drop(self.read_metadata(size, PAX_BYTES_MAX)?),
+                _ => return self.read_entry(&header, size, overrides).map(Some),
             }
         }
     }
 
-    fn entry(
+    /// Builds the entry for a header and the overrides before it, and reads its sparse map if it has one.
+    fn read_entry(
         &mut self,
         header: &Header,
         size: u64,
         mut overrides: Overrides,
     ) -> Result<Entry, UnpackError> {
-        let (flag, mut sparse) = (header.entry_type().as_byte(), overrides.sparse.take());
+        let flag = header.entry_type().as_byte();
+        let mut sparse = overrides.sparse.take();
         let path = sparse.as_mut().and_then(|sparse| sparse.name.take());
         let path = path.or(overrides.path.take()).unwrap_or_else(|| header_path(header));
         let link = overrides.link.take();
@@ -117,7 +119,7 @@ impl<R: Read> Archive<R> {
         if flag == b'S' {
             sparse = Some(Sparse::old_gnu(header, &mut self.inner).ok_or_else(bad_map)?);
         }
-        self.begin(size);
+        self.begin_content(size);
         let (size, extents) = match sparse {
             Some(sparse) => sparse.layout(self).ok_or_else(bad_map)?,
             None => (size, std::iter::once(0..size).collect()),
@@ -128,8 +130,8 @@ impl<R: Read> Archive<R> {
 
     /// Skips the rest of the current entry's content. The last entry may lack its padding, as `umoci insert` writes it.
     pub(super) fn skip_content(&mut self) -> Result<(), UnpackError> {
-        let (content, rest) = (self.content, self.content.saturating_add(self.padding));
-        (self.content, self.padding) = (0, 0);
+        let content = std::mem::take(&mut self.content);
+        let rest = content.saturating_add(std::mem::take(&mut self.padding));
         let skipped = io::copy(&mut (&mut self.inner).take(rest), &mut io::sink());
         match skipped.map_err(|error| read_error(error, 0))? {
             skipped if skipped >= content => Ok(()),
@@ -137,13 +139,13 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    fn begin(&mut self, size: u64) {
+    fn begin_content(&mut self, size: u64) {
         self.content = size;
         self.padding = size.wrapping_neg().rem_euclid(BLOCK as u64);
     }
 
     /// The next header. A block of zeros, or the end of the stream between entries, ends the archive.
-    fn header(&mut self) -> Result<Option<Header>, UnpackError> {
+    fn read_header(&mut self) -> Result<Option<Header>, UnpackError> {
         let mut header = Header::new_old();
         let mut filled = 0;
         while filled < BLOCK {
@@ -160,6 +162,7 @@ impl<R: Read> Archive<R> {
         if bytes.iter().all(|byte| *byte == 0) {
             return Ok(None);
         }
+        // The checksum field itself counts as spaces.
         let summed = || bytes[..148].iter().chain(&[b' '; 8]).chain(&bytes[156..]);
         let unsigned: i32 = summed().map(|byte| i32::from(*byte)).sum();
         // Some old implementations add signed bytes.
@@ -170,18 +173,18 @@ impl<R: Read> Archive<R> {
         }
     }
 
-    fn name(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
-        Ok(until_nul(&self.small(size, NAME_BYTES_MAX)?).to_vec())
+    fn read_long_name(&mut self, size: u64) -> Result<Vec<u8>, UnpackError> {
+        Ok(until_nul(&self.read_metadata(size, NAME_BYTES_MAX)?).to_vec())
     }
 
-    /// Reads the whole content of an entry that has at most `most` bytes.
-    fn small(&mut self, size: u64, most: u64) -> Result<Vec<u8>, UnpackError> {
-        if size > most {
+    /// Reads the whole content of an entry that has at most `size_max` bytes.
+    fn read_metadata(&mut self, size: u64, size_max: u64) -> Result<Vec<u8>, UnpackError> {
+        if size > size_max {
             return Err(damaged(format!(
-                "a tar entry has {size} bytes of metadata, which exceeds the limit of {most}"
+                "a tar entry has {size} bytes of metadata, which exceeds the limit of {size_max}"
             )));
         }
-        self.begin(size);
+        self.begin_content(size);
         let mut bytes = Vec::new();
         self.read_to_end(&mut bytes).map_err(|error| read_error(error, 0))?;
         if bytes.len() as u64 != size {
@@ -219,7 +222,8 @@ fn kind_of(flag: u8, path: &[u8]) -> Result<Kind, UnpackError> {
 fn header_path(header: &Header) -> Vec<u8> {
     let bytes = header.as_bytes();
     let prefix_end = if bytes.ends_with(b"tar\0") { 476 } else { 500 };
-    let (name, prefix) = (until_nul(&bytes[..100]), until_nul(&bytes[345..prefix_end]));
+    let name = until_nul(&bytes[..100]);
+    let prefix = until_nul(&bytes[345..prefix_end]);
     if bytes[257..].starts_with(b"ustar\0") && !prefix.is_empty() {
         [prefix, name].join(&b'/')
     } else {
@@ -261,22 +265,24 @@ impl Overrides {
     fn read(&mut self, mut records: &[u8]) -> Result<(), UnpackError> {
         // Consecutive pax headers must not accumulate without a bound.
         self.xattrs.clear();
-        let bad = || damaged("a pax record is malformed");
+        let malformed = || damaged("a pax record is malformed");
         while !records.is_empty() {
-            let space = records.iter().position(|byte| *byte == b' ').ok_or_else(bad)?;
-            let length: usize = number(records.get(..space).unwrap_or_default()).ok_or_else(bad)?;
-            let record = records.get(space + 1..length).ok_or_else(bad)?;
-            let record = record.strip_suffix(b"\n").ok_or_else(bad)?;
-            let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(bad)?;
-            let (key, value) =
-                (record.get(..equals).ok_or_else(bad)?, record.get(equals + 1..).ok_or_else(bad)?);
-            self.take(key, value).ok_or_else(|| invalid(key, "value in a pax record"))?;
+            let space = records.iter().position(|byte| *byte == b' ').ok_or_else(malformed)?;
+            let length: usize =
+                number(records.get(..space).unwrap_or_default()).ok_or_else(malformed)?;
+            let record = records.get(space + 1..length).ok_or_else(malformed)?;
+            let record = record.strip_suffix(b"\n").ok_or_else(malformed)?;
+            let equals = record.iter().position(|byte| *byte == b'=').ok_or_else(malformed)?;
+            let key = record.get(..equals).ok_or_else(malformed)?;
+            let value = record.get(equals + 1..).ok_or_else(malformed)?;
+            self.apply_record(key, value).ok_or_else(|| invalid(key, "value in a pax record"))?;
             records = records.get(length..).unwrap_or_default();
         }
         Ok(())
     }
 
-    fn take(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
+    /// Applies one pax record. Returns `None` if its value is malformed. Unknown keys are ignored.
+    fn apply_record(&mut self, key: &[u8], value: &[u8]) -> Option<()> {
         if let Some(name) = key.strip_prefix(b"SCHILY.xattr.") {
             self.xattrs.push((name.to_vec(), value.to_vec()));
         }

@@ -62,18 +62,19 @@ impl Tree {
 
     /// Creates an empty regular file.
     pub(super) fn file(&mut self, path: &Path) -> io::Result<File> {
-        let at = self.vacate(path)?;
+        let location = self.vacate(path)?;
         let flags = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
-        Ok(openat(&at.parent, at.name, flags, Mode::RUSR)?.into())
+        Ok(openat(&location.parent, location.name, flags, Mode::RUSR)?.into())
     }
 
     /// Creates a directory, or replaces the attributes of an existing one.
     pub(super) fn directory(&mut self, path: &Path, attributes: &Attributes) -> io::Result<()> {
-        let at = self.locate(path)?;
-        let directory = self.open_directory(&at.path).or_else(|_| self.create_directory(&at))?;
+        let location = self.locate(path)?;
+        let directory =
+            self.open_directory(&location.path).or_else(|_| self.create_directory(&location))?;
         clear_xattrs(&directory)?;
-        self.unlisted.remove(&at.path);
-        self.times.insert(at.path, attributes.times());
+        self.unlisted.remove(&location.path);
+        self.times.insert(location.path, attributes.times());
         attributes.apply(&directory)
     }
 
@@ -83,18 +84,18 @@ impl Tree {
         target: &[u8],
         attributes: &Attributes,
     ) -> io::Result<()> {
-        let at = self.vacate(path)?;
-        symlinkat(target, &at.parent, at.name)?;
-        attributes.apply_to_symlink(&at.parent, at.name)
+        let location = self.vacate(path)?;
+        symlinkat(target, &location.parent, location.name)?;
+        attributes.apply_to_symlink(&location.parent, location.name)
     }
 
     /// Links to a file of this layer or of a lower one. The file keeps its attributes: other images may share it.
     pub(super) fn hardlink(&mut self, path: &Path, target: &Path) -> io::Result<()> {
-        let at = self.locate(path)?;
-        if self.lookup(target)?.path == at.path {
+        let location = self.locate(path)?;
+        if self.lookup(target)?.path == location.path {
             return Ok(());
         }
-        self.remove(&at)?;
+        self.remove(&location)?;
         // Looked up again, because the removal may have changed what the path refers to.
         let source = self.lookup(target)?;
         let problem = match source.file {
@@ -103,17 +104,17 @@ impl Tree {
                 if file.is_lower {
                     self.copy_up(&source.path, &file)?;
                     // The new name may be one of those that were copied.
-                    self.remove(&at)?;
+                    self.remove(&location)?;
                 }
                 return Ok(linkat(
                     CWD,
                     self.target.join(&source.path),
-                    &at.parent,
-                    at.name,
+                    &location.parent,
+                    location.name,
                     AtFlags::empty(),
                 )?);
             }
-            None if self.devices.contains(&source.path) => return self.skip_device(&at.path),
+            None if self.devices.contains(&source.path) => return self.skip_device(&location.path),
             None => "is in neither this layer nor a lower one",
         };
         Err(io::Error::other(format!("hard link target {target:?} {problem}")))
@@ -131,7 +132,7 @@ impl Tree {
             let mut original = File::open(&lower.host_path)?;
             let mut copy = self.file(path)?;
             io::copy(&mut original, &mut copy)?;
-            Attributes::of(&original)?.apply(&copy)?;
+            Attributes::read(&original)?.apply(&copy)?;
         } else if lower.metadata.is_symlink() {
             let target = fs::read_link(&lower.host_path)?;
             self.symlink(
@@ -145,25 +146,25 @@ impl Tree {
         // A later whiteout still removes the file.
         self.unlisted.insert(path.to_owned());
         for name in self.merged.find_lower_names(lower)? {
-            let at = self.vacate(&name)?;
-            linkat(CWD, self.target.join(path), &at.parent, at.name, AtFlags::empty())?;
-            self.unlisted.insert(at.path);
+            let location = self.vacate(&name)?;
+            linkat(CWD, self.target.join(path), &location.parent, location.name, AtFlags::empty())?;
+            self.unlisted.insert(location.path);
         }
         Ok(())
     }
 
     pub(super) fn fifo(&mut self, path: &Path, attributes: &Attributes) -> io::Result<()> {
-        let at = self.vacate(path)?;
-        mknodat(&at.parent, at.name, FileType::Fifo, Mode::RUSR, 0)?;
+        let location = self.vacate(path)?;
+        mknodat(&location.parent, location.name, FileType::Fifo, Mode::RUSR, 0)?;
         let flags = OFlags::RDONLY | OFlags::NONBLOCK | OFlags::CLOEXEC;
-        attributes.apply(&openat(&at.parent, at.name, flags, Mode::empty())?.into())
+        attributes.apply(&openat(&location.parent, location.name, flags, Mode::empty())?.into())
     }
 
     /// Removes the file that a device node would replace. For device 0:0 this is also what overlayfs would do.
     pub(super) fn skip_device(&mut self, path: &Path) -> io::Result<()> {
-        let at = self.vacate(path)?;
-        self.whiteout(&at.path)?;
-        self.devices.insert(at.path);
+        let location = self.vacate(path)?;
+        self.whiteout(&location.path)?;
+        self.devices.insert(location.path);
         Ok(())
     }
 
@@ -185,9 +186,9 @@ impl Tree {
         self.prune(&path)?;
         let Some(file) = self.lookup(&path)?.file else { return Ok(()) };
         if file.is_lower {
-            let at = self.locate(&path)?;
-            mknodat(&at.parent, at.name, FileType::CharacterDevice, Mode::empty(), 0)?;
-            self.unlisted.insert(at.path);
+            let location = self.locate(&path)?;
+            mknodat(&location.parent, location.name, FileType::CharacterDevice, Mode::empty(), 0)?;
+            self.unlisted.insert(location.path);
         } else if file.metadata.is_dir() {
             set_opaque(&self.open_directory(&path)?)?;
         }
@@ -212,7 +213,8 @@ impl Tree {
     /// Below an opaque directory, overlayfs would list a whiteout as an entry that cannot be opened.
     fn prune(&mut self, subtree: &Path) -> io::Result<()> {
         let following = self.unlisted.range(subtree.to_owned()..);
-        let paths: Vec<_> = following.take_while(|it| it.starts_with(subtree)).cloned().collect();
+        let paths: Vec<_> =
+            following.take_while(|path| path.starts_with(subtree)).cloned().collect();
         for path in paths.iter().rev() {
             self.unlisted.remove(path);
             let (parent, name) = split(path)?;
@@ -242,9 +244,9 @@ impl Tree {
 
     /// Locates an entry and removes an earlier one of the same name.
     fn vacate<'a>(&mut self, path: &'a Path) -> io::Result<Location<'a>> {
-        let at = self.locate(path)?;
-        self.remove(&at)?;
-        Ok(at)
+        let location = self.locate(path)?;
+        self.remove(&location)?;
+        Ok(location)
     }
 
     /// Opens a directory and returns its resolved path. Missing components get the attributes that they have in lower layers.
@@ -255,16 +257,18 @@ impl Tree {
         let mut resolved = PathBuf::new();
         for Node { path, file, .. } in self.merged.resolve(path)? {
             if file.as_ref().is_none_or(|file| file.is_lower) {
-                let (parent, name) = (self.open_directory(&resolved)?, split(&path)?.1);
-                let new = self.create_directory(&Location { parent, name, path: path.clone() })?;
+                let parent = self.open_directory(&resolved)?;
+                let (_, name) = split(&path)?;
+                let created =
+                    self.create_directory(&Location { parent, name, path: path.clone() })?;
                 self.unlisted.insert(path.clone());
                 if let Some(lower) = file.filter(|file| file.metadata.is_dir()) {
-                    let attributes = Attributes::of(&File::open(lower.host_path)?)?;
-                    attributes.apply(&new)?;
+                    let attributes = Attributes::read(&File::open(lower.host_path)?)?;
+                    attributes.apply(&created)?;
                     self.times.insert(path.clone(), attributes.times());
                 } else {
-                    let inherited = new.metadata()?.mode() & SET_GROUP_ID;
-                    fchmod(&new, Mode::from_raw_mode((DIRECTORY_MODE | inherited) as _))?;
+                    let inherited = created.metadata()?.mode() & SET_GROUP_ID;
+                    fchmod(&created, Mode::from_raw_mode((DIRECTORY_MODE | inherited) as _))?;
                 }
             }
             resolved = path;
@@ -276,10 +280,10 @@ impl Tree {
         open_beneath(&self.root, path, OFlags::RDONLY | OFlags::DIRECTORY | OFlags::CLOEXEC)
     }
 
-    fn create_directory(&mut self, at: &Location<'_>) -> io::Result<File> {
-        let has_replaced = self.remove(at)?;
-        mkdirat(&at.parent, at.name, Mode::from_raw_mode(DIRECTORY_MODE as _))?;
-        let directory = self.open_directory(&at.path)?;
+    fn create_directory(&mut self, location: &Location<'_>) -> io::Result<File> {
+        let has_replaced = self.remove(location)?;
+        mkdirat(&location.parent, location.name, Mode::from_raw_mode(DIRECTORY_MODE as _))?;
+        let directory = self.open_directory(&location.path)?;
         if has_replaced {
             // The replaced file or whiteout hid the lower layers.
             set_opaque(&directory)?;
@@ -288,11 +292,11 @@ impl Tree {
     }
 
     /// Returns whether there was something to remove.
-    fn remove(&mut self, at: &Location<'_>) -> io::Result<bool> {
-        self.unlisted.remove(&at.path);
-        match unlinkat(&at.parent, at.name, AtFlags::empty()) {
+    fn remove(&mut self, location: &Location<'_>) -> io::Result<bool> {
+        self.unlisted.remove(&location.path);
+        match unlinkat(&location.parent, location.name, AtFlags::empty()) {
             Err(Errno::NOENT) => return Ok(false),
-            Err(Errno::ISDIR) => fs::remove_dir_all(self.target.join(&at.path))?,
+            Err(Errno::ISDIR) => fs::remove_dir_all(self.target.join(&location.path))?,
             result => result?,
         }
         Ok(true)

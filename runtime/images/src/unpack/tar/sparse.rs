@@ -42,7 +42,9 @@ impl Sparse {
     pub(super) fn old_gnu(header: &Header, source: &mut impl Read) -> Option<Self> {
         let size = numeric_field(&header.as_gnu()?.realsize)?;
         let mut sparse = Self { size: Some(size), ..Self::default() };
-        let (mut block, mut map) = (*header.as_bytes(), 386..482);
+        let mut block = *header.as_bytes();
+        // The bytes of `block` that hold the map. The next byte says whether an extension block follows.
+        let mut map = 386..482;
         loop {
             let is_extended = block[map.end] != 0;
             for field in block[map].chunks(FIELD_BYTES).take_while(|field| field[0] != 0) {
@@ -67,10 +69,16 @@ impl Sparse {
             _ => return None,
         }
         let size = self.size?;
-        let (mut extents, mut end, mut stored) = (Vec::new(), 0, 0_u64);
+        let mut extents = Vec::new();
+        let mut end = 0;
+        let mut stored = 0_u64;
         for pair in self.numbers.chunks(2) {
             let &[offset, length] = pair else { return None };
-            end = offset.checked_add(length).filter(|new| offset >= end && *new <= size)?;
+            let new_end = offset.checked_add(length)?;
+            if offset < end || new_end > size {
+                return None;
+            }
+            end = new_end;
             stored = stored.saturating_add(length);
             extents.push(offset..end);
         }
@@ -80,7 +88,8 @@ impl Sparse {
     /// Reads a sparse map of format 1.0, in which the content starts with the count of extents and the map: one number per line, padded to
     /// whole blocks.
     fn read_leading_map(&mut self, content: &mut impl Read) -> Option<()> {
-        let (mut wanted, mut value) = (None, 0_u64);
+        let mut expected_numbers = None;
+        let mut value = 0_u64;
         loop {
             let mut block = [0; BLOCK];
             content.read_exact(&mut block).ok()?;
@@ -90,11 +99,11 @@ impl Sparse {
                     value = value.checked_mul(10)?.checked_add(digit.into())?;
                     continue;
                 }
-                match wanted {
-                    None => wanted = Some(value.checked_mul(2)?),
+                match expected_numbers {
+                    None => expected_numbers = Some(value.checked_mul(2)?),
                     Some(_) => self.push(value)?,
                 }
-                if wanted == Some(self.numbers.len() as u64) {
+                if expected_numbers == Some(self.numbers.len() as u64) {
                     return Some(());
                 }
                 value = 0;
