@@ -3,7 +3,7 @@
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
-use std::ffi::{CString, OsStr};
+use std::ffi::{CString, NulError, OsStr};
 use std::io::{Read as _, Write as _};
 use std::os::unix::ffi::OsStrExt as _;
 use std::os::unix::process::CommandExt as _;
@@ -16,7 +16,7 @@ use libcontainer::workload::{
 use nix::errno::Errno;
 use nix::sys::signal::{SaFlags, SigAction, SigHandler, SigSet, Signal, sigaction};
 use oci_spec::runtime::Spec;
-use podium_shim_protocol::TerminalSize;
+use podium_shim_protocol::{FailureKind, TerminalSize};
 use rustix::fs::{Access, CWD, access};
 use rustix::mount::{MoveMountFlags, OpenTreeFlags, move_mount, open_tree};
 use rustix::thread::{
@@ -25,12 +25,42 @@ use rustix::thread::{
 
 use crate::cgroup::ManagedCgroup;
 use crate::seccomp::Filter;
-use crate::terminal;
+use crate::{failure, terminal};
 
-/// The prefix by which the shim recognizes errors about a command that cannot be executed.
-pub(crate) const CANNOT_EXECUTE: &str = "cannot execute ";
-/// Marks `EACCES`. libcontainer passes only text out of the container, and no program's name has this character once it is escaped.
-pub(crate) const DENIED: char = '\u{1}';
+/// The reason why a process's command line cannot be executed.
+#[derive(Debug, thiserror::Error)]
+enum InvocationError {
+    #[error("there is no process to run")]
+    NoProcess,
+    #[error("cannot execute {program:?}: {cause}")]
+    Program { program: String, cause: ProgramError },
+}
+
+#[derive(Debug, PartialEq, Eq, thiserror::Error)]
+enum ProgramError {
+    #[error("no program is named")]
+    Unnamed,
+    #[error("executable file not found in $PATH")]
+    NotInPath,
+    #[error("{}", .0.desc())]
+    Access(Errno),
+    #[error(transparent)]
+    Nul(#[from] NulError),
+}
+
+impl InvocationError {
+    /// Returns the text that carries this error out of the container, for [`failure::of_runtime`].
+    fn encode(&self) -> String {
+        let kind = match self {
+            Self::NoProcess => return self.to_string(),
+            Self::Program { cause: ProgramError::Access(Errno::EACCES), .. } => {
+                FailureKind::ExecuteDenied
+            }
+            Self::Program { .. } => FailureKind::CannotExecute,
+        };
+        failure::embed(&failure::new(kind, self.to_string()))
+    }
+}
 
 /// The libcontainer executor for a container's command.
 #[derive(Clone)]
@@ -69,7 +99,7 @@ impl Executor for Workload {
                 })
                 .map_err(|error| refused(format!("cannot mount {to:?}: {error}")))?;
         }
-        Invocation::of(spec).map_err(refused)?;
+        Invocation::from_spec(spec).map_err(|error| refused(error.encode()))?;
         if let Some(filter) = &self.filter {
             filter.load().map_err(|error| refused(format!("cannot load the filter: {error}")))?;
         }
@@ -89,8 +119,8 @@ impl Executor for Workload {
             let _ = terminal::resize(std::io::stdin(), size);
         }
         restore_signals();
-        let (message, code) = Invocation::of(spec)
-            .map_or_else(|message| (format!("podium: {message}"), 127), Invocation::execute);
+        let (message, code) = Invocation::from_spec(spec)
+            .map_or_else(|error| (format!("podium: {error}"), 127), Invocation::execute);
         let _ = writeln!(std::io::stderr(), "{message}");
         std::process::exit(code)
     }
@@ -104,22 +134,26 @@ struct Invocation {
 }
 
 impl Invocation {
-    fn of(spec: &Spec) -> Result<Self, String> {
-        let process = spec.process().as_ref().ok_or("there is no process to run")?;
-        let [args, env] =
-            [process.args(), process.env()].map(|list| list.as_deref().unwrap_or_default());
+    /// Takes the arguments and environment from the spec, and finds the program.
+    fn from_spec(spec: &Spec) -> Result<Self, InvocationError> {
+        let process = spec.process().as_ref().ok_or(InvocationError::NoProcess)?;
+        let args = process.args().as_deref().unwrap_or_default();
+        let env = process.env().as_deref().unwrap_or_default();
         let program = args.first().map_or("", String::as_str);
+        Self::new(program, args, env)
+            .map_err(|cause| InvocationError::Program { program: program.to_owned(), cause })
+    }
+
+    fn new(program: &str, args: &[String], env: &[String]) -> Result<Self, ProgramError> {
         let path = env.iter().find_map(|variable| variable.strip_prefix("PATH="));
-        let failed = |reason: String| format!("{CANNOT_EXECUTE}{program:?}: {reason}");
-        let file = find(program, path.unwrap_or_default()).map_err(failed)?;
-        let string = |bytes: &[u8]| CString::new(bytes).map_err(|error| failed(error.to_string()));
-        let strings = |list: &[String]| {
-            list.iter().map(|text| string(text.as_bytes())).collect::<Result<Vec<_>, _>>()
+        let file = find(program, path.unwrap_or_default())?;
+        let to_c_strings = |list: &[String]| {
+            list.iter().map(|text| CString::new(text.as_bytes())).collect::<Result<Vec<_>, _>>()
         };
         Ok(Self {
-            file: string(file.as_os_str().as_encoded_bytes())?,
-            args: strings(args)?,
-            env: strings(env)?,
+            file: CString::new(file.as_os_str().as_encoded_bytes())?,
+            args: to_c_strings(args)?,
+            env: to_c_strings(env)?,
         })
     }
 
@@ -129,14 +163,14 @@ impl Invocation {
         let path = Path::new(OsStr::from_bytes(self.file.as_bytes()));
         if error == Errno::ENOEXEC && !is_elf(path) {
             // Runs a script without a `#!` line in `/bin/sh`.
-            let Err(of_shell) = nix::unistd::execvpe(&self.file, &self.args, &self.env);
-            error = of_shell;
+            let Err(shell_error) = nix::unistd::execvpe(&self.file, &self.args, &self.env);
+            error = shell_error;
         }
         if error == Errno::ENOEXEC {
             // The message and exit code by which users of runc recognize a program for another architecture.
             return (format!("exec {}: exec format error", path.display()), 255);
         }
-        let message = format!("podium: {CANNOT_EXECUTE}{:?}: {}", self.file, error.desc());
+        let message = format!("podium: cannot execute {:?}: {}", self.file, error.desc());
         if error == Errno::ENOENT {
             (format!("{message} (the file exists, but not its interpreter or dynamic loader)"), 127)
         } else {
@@ -163,12 +197,14 @@ fn drop_temporary_capability() -> std::io::Result<()> {
 }
 
 /// execvp(3)'s search, made beforehand so that a missing program fails the request instead of the container.
-fn find(program: &str, path: &str) -> Result<PathBuf, String> {
+fn find(program: &str, path: &str) -> Result<PathBuf, ProgramError> {
     if program.is_empty() {
-        return Err("no program is named".to_owned());
+        return Err(ProgramError::Unnamed);
     }
     if program.contains('/') {
-        return check(Path::new(program)).map(|()| PathBuf::from(program)).map_err(describe);
+        return check(Path::new(program))
+            .map(|()| PathBuf::from(program))
+            .map_err(ProgramError::Access);
     }
     let mut denied = false;
     for folder in path.split(':') {
@@ -179,15 +215,7 @@ fn find(program: &str, path: &str) -> Result<PathBuf, String> {
             Err(_) => denied = true,
         }
     }
-    Err(if denied {
-        describe(Errno::EACCES)
-    } else {
-        "executable file not found in $PATH".to_owned()
-    })
-}
-
-fn describe(error: Errno) -> String {
-    error.desc().chars().chain((error == Errno::EACCES).then_some(DENIED)).collect()
+    Err(if denied { ProgramError::Access(Errno::EACCES) } else { ProgramError::NotInPath })
 }
 
 fn check(path: &Path) -> Result<(), Errno> {
@@ -205,8 +233,8 @@ pub(crate) fn prepare_child(
     command: &mut Command,
     group: Option<&ManagedCgroup>,
 ) -> std::io::Result<()> {
-    let open = |it: &ManagedCgroup| {
-        std::fs::File::options().write(true).open(it.path().join("cgroup.procs"))
+    let open = |group: &ManagedCgroup| {
+        std::fs::File::options().write(true).open(group.path().join("cgroup.procs"))
     };
     let mut processes = group.map(open).transpose()?;
     let prepare = move || {
@@ -260,11 +288,12 @@ mod tests {
         fs::write(&program, "").unwrap();
         let path = format!("/nonexistent:{}", folder.path().display());
         fs::set_permissions(&program, fs::Permissions::from_mode(0o644)).unwrap();
-        assert_eq!(find("tool", &path), Err(describe(Errno::EACCES)));
+        assert_eq!(find("tool", &path), Err(ProgramError::Access(Errno::EACCES)));
         fs::set_permissions(&program, fs::Permissions::from_mode(0o700)).unwrap();
         assert_eq!(find("tool", &path), Ok(program));
-        assert_eq!(find("nosuchtool", &path), Err("executable file not found in $PATH".to_owned()));
-        assert_eq!(find("/no/such", &path), Err("No such file or directory".to_owned()));
-        assert_eq!(find("/tmp", &path), Err("Is a directory".to_owned()));
+        let message = |program| find(program, &path).unwrap_err().to_string();
+        assert_eq!(message("nosuchtool"), "executable file not found in $PATH");
+        assert_eq!(message("/no/such"), "No such file or directory");
+        assert_eq!(message("/tmp"), "Is a directory");
     }
 }
