@@ -43,6 +43,7 @@ pub(crate) fn copy(from: &Path, to: &Path) -> io::Result<()> {
     copy_entry(from, to, &mut BTreeMap::new())
 }
 
+/// Copies one entry recursively. `linked` has the copy of each file with several names, by device and inode.
 fn copy_entry(
     from: &Path,
     to: &Path,

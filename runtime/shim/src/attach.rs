@@ -47,51 +47,50 @@ impl Attachment {
         }
     }
 
-    fn outlets(&mut self) -> [&mut OutputSink; 2] {
+    fn sinks(&mut self) -> [&mut OutputSink; 2] {
         [&mut self.stdout, &mut self.stderr]
     }
 
     /// Forwards container output to the client.
     pub(crate) fn copy(&mut self, stream: Stream, bytes: &[u8]) {
-        let to = match stream {
+        let sink = match stream {
             Stream::Stdout => &mut self.stdout,
             Stream::Stderr => &mut self.stderr,
         };
-        if to.waiting.is_empty() {
-            to.progress_at = Instant::now();
+        if sink.pending.is_empty() {
+            sink.progress_at = Instant::now();
         }
-        to.waiting.extend_from_slice(bytes);
-        to.flush();
+        sink.pending.extend_from_slice(bytes);
+        sink.flush();
     }
 
     /// Writes as much buffered output as the client accepts.
     pub(crate) fn flush(&mut self) {
-        self.outlets().into_iter().for_each(OutputSink::flush);
+        self.sinks().into_iter().for_each(OutputSink::flush);
     }
 
     /// Polls for writability while output is buffered. Returns whether any output is buffered.
     pub(crate) fn watch(&mut self, poll: &mut Poll) -> bool {
         let client = self.client;
-        let mut late = false;
-        for outlet in self.outlets() {
-            late |= !outlet.waiting.is_empty();
-            match (outlet.waiting.is_empty(), outlet.number) {
+        let mut has_pending = false;
+        for sink in self.sinks() {
+            has_pending |= !sink.pending.is_empty();
+            match (sink.pending.is_empty(), sink.number) {
                 (false, None) => {
                     // This fails only for files that are always writable.
-                    outlet.number =
-                        poll.add(&outlet.fd, Source::Outlet(client), EventFlags::OUT).ok();
+                    sink.number = poll.add(&sink.fd, Source::Outlet(client), EventFlags::OUT).ok();
                 }
-                (true, Some(_)) => outlet.forget(poll),
+                (true, Some(_)) => sink.forget(poll),
                 _ => {}
             }
         }
-        late
+        has_pending
     }
 
     /// Whether the client's input has ended and the container has stopped responding to it.
     pub(crate) fn is_finished(&self) -> bool {
         let is_idle = |sink: &OutputSink| {
-            sink.waiting.is_empty() && sink.progress_at.elapsed() > OUTPUT_TIMEOUT
+            sink.pending.is_empty() && sink.progress_at.elapsed() > OUTPUT_TIMEOUT
         };
         self.input_ended_at.is_some_and(|ended_at| ended_at.elapsed() > OUTPUT_TIMEOUT)
             && is_idle(&self.stdout)
@@ -102,25 +101,25 @@ impl Attachment {
     pub(crate) fn is_stuck(&self) -> bool {
         [&self.stdout, &self.stderr]
             .iter()
-            .any(|outlet| !outlet.waiting.is_empty() && outlet.progress_at.elapsed() > READ_TIMEOUT)
+            .any(|sink| !sink.pending.is_empty() && sink.progress_at.elapsed() > READ_TIMEOUT)
     }
 
     /// Moves buffered output into the client's pipes after the container has exited, because the shim may exit before the client reads.
-    pub(crate) fn leave_rest(&mut self) {
-        for outlet in self.outlets().into_iter().filter(|outlet| !outlet.waiting.is_empty()) {
-            let size = fcntl_getpipe_size(&outlet.fd).unwrap_or(0) + outlet.waiting.len();
+    pub(crate) fn flush_after_exit(&mut self) {
+        for sink in self.sinks().into_iter().filter(|sink| !sink.pending.is_empty()) {
+            let size = fcntl_getpipe_size(&sink.fd).unwrap_or(0) + sink.pending.len();
             // Double the size, because pipe pages need not be full. Output that does not fit is still in the log.
-            let _ = fcntl_setpipe_size(&outlet.fd, 2 * size);
-            outlet.flush();
+            let _ = fcntl_setpipe_size(&sink.fd, 2 * size);
+            sink.flush();
         }
     }
 
     /// Removes the attachment from the poll set.
     pub(crate) fn detach(mut self, poll: &mut Poll) {
-        if let Some((at, stdin)) = self.stdin.take() {
-            poll.remove(&stdin, at);
+        if let Some((number, stdin)) = self.stdin.take() {
+            poll.remove(&stdin, number);
         }
-        self.outlets().into_iter().for_each(|outlet| outlet.forget(poll));
+        self.sinks().into_iter().for_each(|sink| sink.forget(poll));
     }
 }
 
@@ -128,7 +127,7 @@ impl Attachment {
 #[derive(Debug)]
 struct OutputSink {
     fd: OwnedFd,
-    waiting: Vec<u8>,
+    pending: Vec<u8>,
     /// The number that identifies the descriptor in the poll set. It is in the set only while output is buffered.
     number: Option<u64>,
     /// When the client last accepted output, or when buffering started.
@@ -137,12 +136,12 @@ struct OutputSink {
 
 impl OutputSink {
     fn new(fd: OwnedFd) -> Self {
-        Self { fd, waiting: Vec::new(), number: None, progress_at: Instant::now() }
+        Self { fd, pending: Vec::new(), number: None, progress_at: Instant::now() }
     }
 
     fn flush(&mut self) {
         let mut written = 0;
-        while let Some(rest) = self.waiting.get(written..).filter(|rest| !rest.is_empty()) {
+        while let Some(rest) = self.pending.get(written..).filter(|rest| !rest.is_empty()) {
             match rustix::io::write(&self.fd, rest) {
                 Ok(count) => {
                     written += count;
@@ -151,10 +150,10 @@ impl OutputSink {
                 Err(rustix::io::Errno::INTR) => {}
                 Err(rustix::io::Errno::AGAIN) => break,
                 // The reader has closed.
-                Err(_) => written = self.waiting.len(),
+                Err(_) => written = self.pending.len(),
             }
         }
-        self.waiting.drain(..written);
+        self.pending.drain(..written);
     }
 
     fn forget(&mut self, poll: &mut Poll) {

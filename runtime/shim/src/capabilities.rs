@@ -80,14 +80,15 @@ pub(crate) fn decide(
     held: impl Fn(&str) -> bool,
 ) -> Result<BTreeSet<&'static str>, UnknownCapability> {
     let mut set = BTreeSet::from(DEFAULT);
+    // `ALL` applies first, so that named capabilities can override it.
     for wildcard in [true, false] {
-        let is_due = |name: &&String| name.eq_ignore_ascii_case("ALL") == wildcard;
-        for name in changes.add.iter().filter(is_due) {
-            set.extend(matching(name)?);
+        let is_in_this_pass = |name: &&String| name.eq_ignore_ascii_case("ALL") == wildcard;
+        for name in changes.add.iter().filter(is_in_this_pass) {
+            set.extend(expand(name)?);
         }
-        for name in changes.drop.iter().filter(is_due) {
-            let dropped = matching(name)?;
-            set.retain(|known| !dropped.contains(known));
+        for name in changes.drop.iter().filter(is_in_this_pass) {
+            let dropped = expand(name)?;
+            set.retain(|capability| !dropped.contains(capability));
         }
     }
     if privileged {
@@ -97,14 +98,14 @@ pub(crate) fn decide(
     Ok(set)
 }
 
-fn matching(name: &str) -> Result<Vec<&'static str>, UnknownCapability> {
+fn expand(name: &str) -> Result<Vec<&'static str>, UnknownCapability> {
     let upper = name.to_ascii_uppercase();
     if upper == "ALL" {
         return Ok(ALL.to_vec());
     }
     let short = upper.strip_prefix("CAP_").unwrap_or(&upper);
-    match ALL.iter().find(|known| **known == short) {
-        Some(known) => Ok(vec![*known]),
+    match ALL.iter().find(|capability| **capability == short) {
+        Some(capability) => Ok(vec![*capability]),
         None => Err(UnknownCapability(name.to_owned())),
     }
 }
@@ -165,7 +166,10 @@ fn number(name: &str) -> Option<u32> {
         "BPF",
         "CHECKPOINT_RESTORE",
     ];
-    NUMBERED.iter().position(|known| *known == name).and_then(|number| u32::try_from(number).ok())
+    NUMBERED
+        .iter()
+        .position(|capability| *capability == name)
+        .and_then(|number| u32::try_from(number).ok())
 }
 
 #[cfg(test)]

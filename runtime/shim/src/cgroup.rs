@@ -56,7 +56,7 @@ impl ManagedCgroup {
             }
             enable_controllers(&path);
             path.push(name);
-            make(&path)?;
+            create_directory(&path)?;
         }
         enable_controllers(&path);
         Ok(Self { group: Cgroup::at(cgroup) })
@@ -65,7 +65,7 @@ impl ManagedCgroup {
     /// Creates a child cgroup.
     pub(crate) fn child(&self, name: &str) -> Result<Self, CgroupError> {
         let group = self.group.below(name);
-        make(group.path())?;
+        create_directory(group.path())?;
         Ok(Self { group })
     }
 
@@ -118,7 +118,7 @@ impl ManagedCgroup {
     pub(crate) fn limit(
         &self,
         resources: &Resources,
-        whole_on_oom: bool,
+        kill_all_on_oom: bool,
     ) -> Result<(), CgroupError> {
         if let Some(weight) = resources.cpu_weight {
             self.set("cpu", "cpu.weight", weight.to_string())?;
@@ -130,7 +130,7 @@ impl ManagedCgroup {
             self.set("memory", "memory.max", max.to_string())?;
             self.set_if_present("memory.swap.max", "0")?;
         }
-        if whole_on_oom {
+        if kill_all_on_oom {
             self.set_if_present("memory.oom.group", "1")?;
         }
         if let Some(max) = resources.pids_max {
@@ -169,7 +169,7 @@ impl ManagedCgroup {
     }
 }
 
-fn make(path: &Path) -> Result<(), CgroupError> {
+fn create_directory(path: &Path) -> Result<(), CgroupError> {
     match fs::create_dir(path) {
         Err(source) if source.kind() != io::ErrorKind::AlreadyExists => {
             Err(CgroupError::Io { action: "create the cgroup", path: path.to_owned(), source })

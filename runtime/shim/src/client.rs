@@ -16,7 +16,7 @@ const PENDING_BYTES_MAX: usize = 4 << 20;
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(crate) enum Mode {
     /// The client sends requests and receives replies.
-    Asking,
+    Requesting,
     /// The client has subscribed and receives events.
     Subscribed,
     /// The client waits for the exit of the exec'd process with this PID.
@@ -46,7 +46,7 @@ impl Client {
         stream.set_nonblocking(true)?;
         Ok(Self {
             stream,
-            mode: Mode::Asking,
+            mode: Mode::Requesting,
             decoder: Decoder::default(),
             pending: VecDeque::new(),
             pending_bytes: 0,

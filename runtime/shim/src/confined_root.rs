@@ -97,17 +97,17 @@ impl ConfinedRoot {
 
     /// Creates a directory and its missing parents, following symlinks within the root.
     pub(crate) fn create_directories(&self, path: &Path) -> io::Result<()> {
-        let mut so_far = PathBuf::from("/");
+        let mut prefix = PathBuf::from("/");
         for component in path.components() {
             let Component::Normal(name) = component else {
                 if component == Component::ParentDir {
-                    so_far.push("..");
+                    prefix.push("..");
                 }
                 continue;
             };
-            let parent = self.find(&so_far, OFlags::PATH | OFlags::DIRECTORY)?;
-            so_far.push(name);
-            match self.find(&so_far, OFlags::PATH | OFlags::DIRECTORY) {
+            let parent = self.find(&prefix, OFlags::PATH | OFlags::DIRECTORY)?;
+            prefix.push(name);
+            match self.find(&prefix, OFlags::PATH | OFlags::DIRECTORY) {
                 Ok(_) => {}
                 Err(Errno::NOENT) => {
                     match mkdirat(parent.as_fd(), name, Mode::from_raw_mode(0o755)) {

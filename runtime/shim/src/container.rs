@@ -68,7 +68,15 @@ pub(crate) struct Container {
     pub(crate) hotplug: Option<Hotplug>,
     pub(crate) attachments: Vec<Attachment>,
     /// Whether output is paused for a slow attached client.
-    pub(crate) waits: bool,
+    pub(crate) is_output_paused: bool,
+}
+
+/// The init process of a new container, which waits to be started.
+pub(crate) struct CreatedProcess {
+    pub(crate) pid: i32,
+    pub(crate) user: User,
+    pub(crate) group: ManagedCgroup,
+    pub(crate) runtime: Runtime,
 }
 
 /// A container output stream that the shim reads.
@@ -83,11 +91,10 @@ impl Container {
     pub(crate) fn new(
         number: u64,
         config: ContainerConfig,
-        created: (i32, User, ManagedCgroup, Runtime),
+        CreatedProcess { pid, user, group, runtime }: CreatedProcess,
         log: Log,
         now: WallTime,
     ) -> Self {
-        let (pid, user, group, runtime) = created;
         Self {
             number,
             id: config.id,
@@ -105,7 +112,7 @@ impl Container {
             terminal: None,
             hotplug: None,
             attachments: Vec::new(),
-            waits: false,
+            is_output_paused: false,
         }
     }
 
@@ -133,7 +140,7 @@ impl Container {
     }
 
     /// The PID of the init process, while it may be alive.
-    pub(crate) fn first_process(&self) -> Option<i32> {
+    pub(crate) fn init_pid(&self) -> Option<i32> {
         match self.state {
             State::Created { pid } | State::Running { pid, .. } => Some(pid),
             State::Ending { .. } | State::Exited(_) => None,
@@ -148,9 +155,11 @@ impl Container {
             ));
         };
         match &mut self.runtime {
-            Runtime::BuiltIn(it) => it.start().map_err(|error| failure::of_runtime(&error))?,
-            Runtime::External(it) => {
-                it.start(&self.group).map_err(|error| failure::of_runtime(&error))?;
+            Runtime::BuiltIn(runtime) => {
+                runtime.start().map_err(|error| failure::of_runtime(&error))?;
+            }
+            Runtime::External(runtime) => {
+                runtime.start(&self.group).map_err(|error| failure::of_runtime(&error))?;
             }
         }
         self.state = State::Running { pid, started_at: now };
@@ -187,15 +196,17 @@ impl Container {
     /// Signals the init process, if it may be alive.
     pub(crate) fn signal(&self, number: i32) -> io::Result<()> {
         match (&self.runtime, self.state) {
-            (Runtime::External(it), State::Running { .. }) => it.signal(number, false),
-            _ => self.first_process().map_or(Ok(()), |pid| signal(pid, number)),
+            (Runtime::External(runtime), State::Running { .. }) => runtime.signal(number, false),
+            _ => self.init_pid().map_or(Ok(()), |pid| signal(pid, number)),
         }
     }
 
     /// Kills all of the container's processes.
     pub(crate) fn kill(&self) -> Result<(), Failure> {
         let _ = match (&self.runtime, self.state) {
-            (Runtime::External(it), State::Running { .. }) => it.signal(nix::libc::SIGKILL, true),
+            (Runtime::External(runtime), State::Running { .. }) => {
+                runtime.signal(nix::libc::SIGKILL, true)
+            }
             // The init process of a privileged container can leave its cgroup.
             _ => self.signal(nix::libc::SIGKILL),
         };
@@ -203,7 +214,7 @@ impl Container {
     }
 
     /// Handles the exit of the init process, and kills the container's remaining processes.
-    pub(crate) fn first_process_ended(&mut self, end: ProcessExit, now: WallTime) {
+    pub(crate) fn on_init_exit(&mut self, end: ProcessExit, now: WallTime) {
         let (pid, started_at) = match self.state {
             State::Created { pid } => (pid, None),
             State::Running { pid, started_at } => (pid, Some(started_at)),
@@ -214,13 +225,13 @@ impl Container {
         // reported.
         let _ = self.group.kill();
         match &mut self.runtime {
-            Runtime::BuiltIn(it) => crate::hooks::run_poststop(it),
-            Runtime::External(it) => it.delete(),
+            Runtime::BuiltIn(runtime) => crate::hooks::run_poststop(runtime),
+            Runtime::External(runtime) => runtime.delete(),
         }
     }
 
     /// Returns the container's exit record, once its last process has exited.
-    pub(crate) fn record(&self) -> Option<ExitRecord> {
+    pub(crate) fn exit_record(&self) -> Option<ExitRecord> {
         let State::Ending { started_at, end, finished_at, .. } = self.state else { return None };
         if self.group.is_populated() {
             return None;
@@ -271,7 +282,7 @@ fn is_readable(fd: &OwnedFd) -> bool {
 }
 
 /// Splits a wait status into exit code and signal, by shell convention.
-pub(crate) fn end_of(status: rustix::process::WaitStatus) -> Option<ProcessExit> {
+pub(crate) fn decode_wait_status(status: rustix::process::WaitStatus) -> Option<ProcessExit> {
     match (status.exit_status(), status.terminating_signal()) {
         (Some(code), _) => Some(ProcessExit { code, signal: None }),
         (None, Some(signal)) => Some(ProcessExit { code: 128 + signal, signal: Some(signal) }),

@@ -51,7 +51,7 @@ pub(crate) struct ContainerDir {
 }
 
 impl ContainerDir {
-    pub(crate) fn of(pod: &Pod, id: &str) -> Self {
+    pub(crate) fn new(pod: &Pod, id: &str) -> Self {
         Self { path: paths::container(&pod.dir, id) }
     }
 
@@ -101,14 +101,14 @@ pub(crate) fn state_root(pod: &Pod) -> PathBuf {
 pub(crate) fn create(
     pod: &Pod,
     config: &ContainerConfig,
-    processes: Option<&Namespace>,
+    pid_namespace: Option<&Namespace>,
     leftovers: &mut Vec<ManagedCgroup>,
 ) -> Result<CreatedContainer, Failure> {
     check(pod, config)?;
     pod.configure_interfaces().map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?;
-    let folder = ContainerDir::of(pod, &config.id);
+    let folder = ContainerDir::new(pod, &config.id);
     let mut group = None;
-    build(pod, config, processes, &folder, &mut group).inspect_err(|_| {
+    build(pod, config, pid_namespace, &folder, &mut group).inspect_err(|_| {
         if let Some(group) = group {
             let _ = group.kill();
             if !group.remove() {
@@ -116,17 +116,17 @@ pub(crate) fn create(
             }
         }
         folder.clear(&state_root(pod).join(&config.id));
-        rootfs::let_reuse(config);
+        rootfs::reset_work_dir(config);
     })
 }
 
 /// Validates the configuration before anything is created.
 fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     let invalid = |message: String| Err(failure::new(FailureKind::InvalidConfig, message));
-    let named = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
+    let is_id_byte = |byte: u8| byte.is_ascii_alphanumeric() || b"-_.".contains(&byte);
     for id in config.cgroup_name.iter().chain([&config.id]) {
         let is_reserved = id.starts_with('.') || id == "shim" || id == external_runtime::SANDBOX;
-        if id.is_empty() || id.len() > 64 || !id.bytes().all(named) || is_reserved {
+        if id.is_empty() || id.len() > 64 || !id.bytes().all(is_id_byte) || is_reserved {
             return invalid(format!("{id:?} is not a valid container ID"));
         }
     }
@@ -135,7 +135,9 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     {
         return invalid(pod::SetUpError::Unsupported(setting).to_string());
     }
-    if let Some(hook) = config.hooks.iter().find(|it| !crate::hooks::STAGES.contains(&&*it.stage)) {
+    if let Some(hook) =
+        config.hooks.iter().find(|hook| !crate::hooks::STAGES.contains(&&*hook.stage))
+    {
         return invalid(format!("hook {:?}: {:?} is not an OCI hook name", hook.path, hook.stage));
     }
     if config.args.is_empty() {
@@ -178,14 +180,16 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     Ok(())
 }
 
+/// Prepares the file system, cgroup, devices and OCI spec, and creates the init process. The cgroup is stored in `created_group` as
+/// soon as it exists, so that the caller can remove it after a failure.
 fn build(
     pod: &Pod,
     config: &ContainerConfig,
-    processes: Option<&Namespace>,
+    pid_namespace: Option<&Namespace>,
     folder: &ContainerDir,
-    made_group: &mut Option<ManagedCgroup>,
+    created_group: &mut Option<ManagedCgroup>,
 ) -> Result<CreatedContainer, Failure> {
-    let system = |error: &io::Error| failure::of(FailureKind::System, error);
+    let system_failure = |error: &io::Error| failure::of(FailureKind::System, error);
     let root = folder.root();
     let (mounts, identity) = filesystem::prepare(pod, config, folder)?;
     let config = &ContainerConfig { mounts, ..config.clone() };
@@ -200,15 +204,16 @@ fn build(
     })?;
 
     let name = config.cgroup_name.as_ref().unwrap_or(&config.id);
-    let group = made_group.insert(pod.group.child(name).map_err(|error| group_failure(&error))?);
-    let (mut nodes, mut device_filter) = (Vec::new(), None);
+    let group = created_group.insert(pod.group.child(name).map_err(|error| group_failure(&error))?);
+    let mut nodes = Vec::new();
+    let mut device_filter = None;
     // The cgroup of a sandboxed container has only the runtime's helper processes. The pod's limits bound the sandbox.
     if pod.external.is_none() {
         group.limit(&config.resources, true).map_err(|error| group_failure(&error))?;
         (nodes, device_filter) =
             grant_devices(pod, config, &identity, group, capabilities.contains("NET_ADMIN"))?;
     }
-    let mut value = spec::build(&SpecInputs {
+    let mut oci_spec = spec::build(&SpecInputs {
         pod: &pod.config,
         container: config,
         root: &root,
@@ -217,20 +222,22 @@ fn build(
         identity: &identity,
         capabilities: &capabilities,
         nodes: &nodes,
-        processes: processes.map(Namespace::path),
+        processes: pid_namespace.map(Namespace::path),
         users: pod.users.as_ref().map(|users| users.namespace.path()),
     });
     if pod.external.is_some() {
-        external_runtime::adapt(&mut value, &pod.config, config);
-        write_specification(folder, &value, None).map_err(|error| system(&error))?;
+        external_runtime::adapt(&mut oci_spec, &pod.config, config);
+        write_specification(folder, &oci_spec, None).map_err(|error| system_failure(&error))?;
         // The runtime reads the staged mounts only when the container starts.
-        return run(pod, config, None, group.clone(), identity);
+        return create_process(pod, config, None, group.clone(), identity);
     }
-    let filter = spec::is_filtered(config).then(|| Filter::of(&capabilities, &pod.filter_dir()));
-    let filter = filter.transpose().map_err(|error| system(&error))?;
-    write_specification(folder, &value, filter.as_ref()).map_err(|error| system(&error))?;
+    let filter =
+        spec::is_filtered(config).then(|| Filter::load_cached(&capabilities, &pod.filter_dir()));
+    let filter = filter.transpose().map_err(|error| system_failure(&error))?;
+    write_specification(folder, &oci_spec, filter.as_ref())
+        .map_err(|error| system_failure(&error))?;
     let group = group.clone();
-    let created = run(pod, config, filter, group, identity)?;
+    let created = create_process(pod, config, filter, group, identity)?;
     // The container now has its own mounts, so the staged ones are no longer needed.
     staging::clear(&folder.staged());
     let hotplug =
@@ -246,18 +253,22 @@ fn grant_devices(
     group: &ManagedCgroup,
     allow_tun: bool,
 ) -> Result<(Vec<devices::Node>, Option<devices::Filter>), Failure> {
-    let given = config.devices.iter().map(|it| devices::given(it, identity.uid, identity.gid));
-    let mut nodes = given
+    let requested = config
+        .devices
+        .iter()
+        .map(|device| devices::list_requested(device, identity.uid, identity.gid));
+    let mut nodes = requested
         .collect::<Result<Vec<_>, _>>()
         .map_err(|error| failure::of(FailureKind::InvalidConfig, &error))?
         .concat();
     let mut filter = None;
     // Privileges in a user namespace do not reach the machine's devices.
     if config.security.privileged && pod.users.is_none() {
-        let mut others = devices::machine_nodes();
-        others.retain(|other| nodes.iter().all(|own| own.path != other.path));
-        others.retain(|other| !spec::is_mounted_over(config, &other.path));
-        nodes.extend(others);
+        let mut machine_nodes = devices::machine_nodes();
+        machine_nodes
+            .retain(|machine_node| nodes.iter().all(|node| node.path != machine_node.path));
+        machine_nodes.retain(|machine_node| !spec::is_mounted_over(config, &machine_node.path));
+        nodes.extend(machine_nodes);
     } else {
         let system = |error: devices::DeviceError| failure::of(FailureKind::System, &error);
         let filter = filter.insert(devices::Filter::new(&nodes, allow_tun).map_err(system)?);
@@ -276,7 +287,8 @@ fn write_specification(
     filter.map_or(Ok(()), |filter| filter.write(&folder.filter()))
 }
 
-fn run(
+/// Creates the container's standard streams, as pipes or a terminal, and its init process in the pod's runtime.
+fn create_process(
     pod: &Pod,
     config: &ContainerConfig,
     filter: Option<Filter>,
@@ -284,27 +296,32 @@ fn run(
     identity: Identity,
 ) -> Result<CreatedContainer, Failure> {
     let uid = pod.host_id(identity.uid);
-    let system = |error: &io::Error| failure::of(FailureKind::System, error);
-    let (mut outputs, mut input, mut stdio, mut console) = (Vec::new(), None, None, None);
+    let system_failure = |error: &io::Error| failure::of(FailureKind::System, error);
+    let mut outputs = Vec::new();
+    let mut input = None;
+    let mut stdio = None;
+    let mut console = None;
     if config.stdio.terminal {
-        console = Some(Console::listen(&pod.dir).map_err(|error| system(&error))?);
+        console = Some(Console::listen(&pod.dir).map_err(|error| system_failure(&error))?);
     } else {
-        let pipes = Pipes::make(config.stdio.stdin, uid).map_err(|error| system(&error))?;
+        let pipes = Pipes::new(config.stdio.stdin, uid).map_err(|error| system_failure(&error))?;
         stdio = Some([pipes.stdin, pipes.stdout, pipes.stderr]);
-        (outputs, input) = (pipes.outputs, pipes.input);
+        outputs = pipes.outputs;
+        input = pipes.input;
     }
     let streams = (stdio, console.as_ref().map(Console::path));
     let (pid, runtime) = match &pod.external {
         Some(external) => {
-            let (pid, container) =
-                external.create(pod, config, &group, streams).map_err(|error| system(&error))?;
+            let (pid, container) = external
+                .create(pod, config, &group, streams)
+                .map_err(|error| system_failure(&error))?;
             (pid, Runtime::External(container))
         }
         None => create_with_libcontainer(pod, config, filter, streams)?,
     };
     let mut terminal = None;
     if let Some(console) = console {
-        let master = console.receive().map_err(|error| system(&error))?;
+        let master = console.receive().map_err(|error| system_failure(&error))?;
         terminal::set_owner(&master, uid).map_err(|error| {
             failure::with_context(
                 FailureKind::System,
@@ -312,9 +329,9 @@ fn run(
                 &error,
             )
         })?;
-        outputs.push((Stream::Stdout, master.try_clone().map_err(|error| system(&error))?));
+        outputs.push((Stream::Stdout, master.try_clone().map_err(|error| system_failure(&error))?));
         if config.stdio.stdin {
-            input = Some(master.try_clone().map_err(|error| system(&error))?);
+            input = Some(master.try_clone().map_err(|error| system_failure(&error))?);
         }
         terminal = Some(master);
     }
@@ -345,6 +362,7 @@ fn create_with_libcontainer(
         .map_err(|error| failure::of(FailureKind::System, &error))?;
     // libcontainer sets the shim's own score to the container's as a side effect.
     pod::set_oom_score(pod.config.resources.oom_score_adj.unwrap_or(0));
+    // libcontainer's own message omits the path and the errno, which its log has.
     let container = built.map_err(|error| match (failure::of_runtime(&error), cause) {
         (Failure { kind: FailureKind::System, .. }, Some(cause)) => {
             failure::new(FailureKind::System, cause)
@@ -368,7 +386,7 @@ struct Pipes {
 
 impl Pipes {
     /// Creates the pipes. The container's ends are owned by its user, so that it may open `/dev/stdout` and similar paths.
-    fn make(keep_stdin: bool, uid: u32) -> io::Result<Self> {
+    fn new(keep_stdin: bool, uid: u32) -> io::Result<Self> {
         let (stdout_read, stdout) = io::pipe()?;
         let (stderr_read, stderr) = io::pipe()?;
         let (stdin, input) = if keep_stdin {

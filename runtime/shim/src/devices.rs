@@ -52,9 +52,9 @@ pub(crate) struct Filter {
 }
 
 impl Filter {
-    /// Allows the default devices and the `given` ones.
-    pub(crate) fn new(given: &[Node], allow_tun: bool) -> Result<Self, DeviceError> {
-        let mut rules = rules(given)?;
+    /// Allows the default devices and the `requested` ones.
+    pub(crate) fn new(requested: &[Node], allow_tun: bool) -> Result<Self, DeviceError> {
+        let mut rules = rules(requested)?;
         if allow_tun {
             rules.push(rule(LinuxDeviceType::C, Some(10), Some(200), "rw")?);
         }
@@ -96,7 +96,8 @@ impl Filter {
     }
 }
 
-fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
+/// Builds the rules that allow mknod, the default devices and the `requested` nodes.
+fn rules(requested: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecError> {
     // mknod is harmless without read or write access, and install scripts use it.
     let mut rules = vec![
         rule(LinuxDeviceType::C, None, None, "m")?,
@@ -108,11 +109,10 @@ fn rules(given: &[Node]) -> Result<Vec<LinuxDeviceCgroup>, oci_spec::OciSpecErro
     for (major, minor) in DEFAULT_DEVICES.into_iter().filter(is_allowed) {
         rules.push(rule(LinuxDeviceType::C, Some(major), minor, "rwm")?);
     }
-    for node in given {
+    for node in requested {
         let access = if node.mode & WRITABLE == 0 { "r" } else { "rw" };
-        let (major, minor) = (Some(node.major.into()), Some(node.minor.into()));
         let kind = if node.kind == 'b' { LinuxDeviceType::B } else { LinuxDeviceType::C };
-        rules.push(rule(kind, major, minor, access)?);
+        rules.push(rule(kind, Some(node.major.into()), Some(node.minor.into()), access)?);
     }
     Ok(rules)
 }
@@ -151,7 +151,11 @@ const WRITABLE: u32 = 0o220;
 
 /// Returns the nodes to create in the container for a device or a directory of devices. This user and group own them and have access.
 /// Others have the access that they have on the machine.
-pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Vec<Node>, DeviceError> {
+pub(crate) fn list_requested(
+    device: &Device,
+    uid: u32,
+    gid: u32,
+) -> Result<Vec<Node>, DeviceError> {
     let missing = || DeviceError::NoDevice(device.source.clone());
     let source = fs::canonicalize(&device.source).map_err(|_| missing())?;
     let mut nodes = Vec::from_iter(read_node(&source));
@@ -164,23 +168,24 @@ pub(crate) fn given(device: &Device, uid: u32, gid: u32) -> Result<Vec<Node>, De
         } else {
             node.mode | 0o440 | WRITABLE
         };
-        (node.uid, node.gid) = (uid, gid);
+        node.uid = uid;
+        node.gid = gid;
     }
     if nodes.is_empty() { Err(missing()) } else { Ok(nodes) }
 }
 
 /// Returns `None` unless the path itself is a device node.
 fn read_node(path: &Path) -> Option<Node> {
-    let found = fs::symlink_metadata(path).ok()?;
-    let is_block = found.file_type().is_block_device();
-    (is_block || found.file_type().is_char_device()).then(|| Node {
+    let metadata = fs::symlink_metadata(path).ok()?;
+    let is_block = metadata.file_type().is_block_device();
+    (is_block || metadata.file_type().is_char_device()).then(|| Node {
         path: path.to_owned(),
         kind: if is_block { 'b' } else { 'c' },
-        major: rustix::fs::major(found.rdev()),
-        minor: rustix::fs::minor(found.rdev()),
-        mode: found.mode() & 0o777,
-        uid: found.uid(),
-        gid: found.gid(),
+        major: rustix::fs::major(metadata.rdev()),
+        minor: rustix::fs::minor(metadata.rdev()),
+        mode: metadata.mode() & 0o777,
+        uid: metadata.uid(),
+        gid: metadata.gid(),
     })
 }
 
@@ -192,13 +197,14 @@ pub(crate) fn machine_nodes() -> Vec<Node> {
     nodes
 }
 
+/// Adds the device nodes below `folder`, except those that are private to each container.
 fn collect(folder: &Path, nodes: &mut Vec<Node>) {
-    const OWN: [&str; 6] =
+    const PRIVATE: [&str; 6] =
         ["/dev/pts", "/dev/shm", "/dev/mqueue", "/dev/fd", "/dev/console", "/dev/ptmx"];
     let Ok(entries) = fs::read_dir(folder) else { return };
     for entry in entries.flatten() {
         let path = entry.path();
-        if OWN.iter().any(|own| path == Path::new(own)) {
+        if PRIVATE.iter().any(|private| path == Path::new(private)) {
             continue;
         }
         if entry.file_type().is_ok_and(|kind| kind.is_dir()) {
@@ -225,15 +231,15 @@ mod tests {
             read_only,
         };
         for (read_only, access) in [(false, "rw"), (true, "r")] {
-            let node = given(&device(&disk, read_only), 1, 2).unwrap();
+            let node = list_requested(&device(&disk, read_only), 1, 2).unwrap();
             let wanted = rule(LinuxDeviceType::B, Some(7), Some(300), access).unwrap();
             assert_eq!(rules(&node).unwrap().last(), Some(&wanted));
         }
-        let listed = given(&device(folder.path(), false), 0, 0).unwrap();
+        let listed = list_requested(&device(folder.path(), false), 0, 0).unwrap();
         assert_eq!((listed.len(), &*listed[0].path), (1, Path::new("/dev/data/disk")));
-        let refused = given(&device(Path::new("/etc/passwd"), false), 0, 0).unwrap_err();
+        let refused = list_requested(&device(Path::new("/etc/passwd"), false), 0, 0).unwrap_err();
         assert_eq!(refused.to_string(), "\"/etc/passwd\" is not a block or character device");
-        let null = given(&device(Path::new("/dev/null"), false), 0, 0).unwrap();
+        let null = list_requested(&device(Path::new("/dev/null"), false), 0, 0).unwrap();
         let expected = rule(LinuxDeviceType::C, Some(1), Some(3), "rw").unwrap();
         assert_eq!(null[0].mode, 0o666);
         assert_eq!(rules(&null).unwrap().last(), Some(&expected));

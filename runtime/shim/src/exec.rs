@@ -58,7 +58,7 @@ pub(crate) fn start(
     config: &ExecConfig,
     stdio: Vec<OwnedFd>,
 ) -> Result<StartedProcess, Failure> {
-    let State::Running { pid: first, .. } = container.state else {
+    let State::Running { pid: init_pid, .. } = container.state else {
         let message = format!("container {:?} is not running", container.id);
         return Err(failure::new(FailureKind::WrongState, message));
     };
@@ -75,15 +75,19 @@ pub(crate) fn start(
             .exec(config, &container.group, stdio)
             .map_err(|error| failure::of_runtime(&error));
     }
-    let started = ExecProcess::of(pod, first, &container.group, config).and_then(|guest| {
-        if config.terminal.is_some() {
-            return guest.start_with_terminal();
-        }
-        for end in &stdio {
-            create::chown_pipe(end.as_fd(), pod.host_id(guest.process.user().uid()))?;
-        }
-        Ok(StartedProcess { pid: guest.start([&stdio[0], &stdio[1], &stdio[2]])?, terminal: None })
-    });
+    let started =
+        ExecProcess::new(pod, init_pid, &container.group, config).and_then(|exec_process| {
+            if config.terminal.is_some() {
+                return exec_process.start_with_terminal();
+            }
+            for end in &stdio {
+                create::chown_pipe(end.as_fd(), pod.host_id(exec_process.process.user().uid()))?;
+            }
+            Ok(StartedProcess {
+                pid: exec_process.start([&stdio[0], &stdio[1], &stdio[2]])?,
+                terminal: None,
+            })
+        });
     started.map_err(|error| failure::of_runtime(&*error))
 }
 
@@ -95,13 +99,14 @@ struct ExecProcess {
     workload: Workload,
     group: ManagedCgroup,
     /// A descriptor for the container's init process. `namespaces` lists those that it does not share with the shim.
-    first: OwnedFd,
+    init: OwnedFd,
     namespaces: CloneFlags,
 }
 
 impl ExecProcess {
-    fn of(pod: &Pod, first: i32, group: &ManagedCgroup, config: &ExecConfig) -> Outcome<Self> {
-        let folder = ContainerDir::of(pod, &config.container);
+    /// Derives the process from the container's stored spec and seccomp filter.
+    fn new(pod: &Pod, init_pid: i32, group: &ManagedCgroup, config: &ExecConfig) -> Outcome<Self> {
+        let folder = ContainerDir::new(pod, &config.container);
         let mut spec: Spec = serde_json::from_slice(&std::fs::read(folder.specification())?)?;
         let mut process = spec.process().clone().ok_or("the container has no process")?;
         process.set_args(Some(config.args.clone())).set_terminal(Some(config.terminal.is_some()));
@@ -118,13 +123,13 @@ impl ExecProcess {
         let mut namespaces =
             CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWCGROUP | CloneFlags::CLONE_NEWPID;
         namespaces.set(CloneFlags::CLONE_NEWUSER, pod.users.is_some());
-        let first = rustix::process::Pid::from_raw(first).ok_or(Errno::ESRCH)?;
+        let init_pid = rustix::process::Pid::from_raw(init_pid).ok_or(Errno::ESRCH)?;
         Ok(Self {
             process,
             spec,
             workload: Workload::new(filter, config.terminal),
             group: group.clone(),
-            first: pidfd_open(first, PidfdFlags::empty())?,
+            init: pidfd_open(init_pid, PidfdFlags::empty())?,
             namespaces,
         })
     }
@@ -132,31 +137,33 @@ impl ExecProcess {
     /// Starts the process with a terminal. Until it has opened the terminal, its standard streams are the socket over which it sends the
     /// master side.
     fn start_with_terminal(&self) -> Outcome<StartedProcess> {
-        let (ours, theirs) = UnixStream::pair()?;
-        let pid = self.start([&OwnedFd::from(theirs); 3])?;
-        Ok(StartedProcess { pid, terminal: Some(terminal::receive(&ours)?) })
+        let (socket, child_end) = UnixStream::pair()?;
+        let pid = self.start([&OwnedFd::from(child_end); 3])?;
+        Ok(StartedProcess { pid, terminal: Some(terminal::receive(&socket)?) })
     }
 
+    /// Forks the helper, which forks the process. Returns its PID once it has executed the command.
     fn start(&self, stdio: [&OwnedFd; 3]) -> Outcome<i32> {
-        let (numbers, number) = UnixStream::pair()?;
-        let (reasons, mut reason) = UnixStream::pair()?;
+        let (pid_reader, pid_writer) = UnixStream::pair()?;
+        let (error_reader, mut error_writer) = UnixStream::pair()?;
         let Some(helper) = fork(CloneFlags::empty())? else {
-            let entered = self.enter(stdio, [number.as_raw_fd(), reason.as_raw_fd()]);
-            if let Err(error) = entered.and_then(|()| self.spawn(number)) {
-                let _ = reason.write_all(failure::chain(&*error).as_bytes());
+            let entered = self.enter(stdio, [pid_writer.as_raw_fd(), error_writer.as_raw_fd()]);
+            if let Err(error) = entered.and_then(|()| self.spawn(pid_writer)) {
+                let _ = error_writer.write_all(failure::chain(&*error).as_bytes());
             }
             std::process::exit(0)
         };
-        drop((number, reason));
-        let number = read_from_child(&numbers, Pid::from_raw(helper), START_TIMEOUT)?;
+        drop((pid_writer, error_writer));
+        let helper = Pid::from_raw(helper);
+        let pid_text = read_from_child(&pid_reader, helper, START_TIMEOUT)?;
         // The container could briefly have written to the socket, so accept only the PID of a child of the shim.
         let peek = WaitPidFlag::WEXITED | WaitPidFlag::WNOHANG | WaitPidFlag::WNOWAIT;
-        let pid = number.parse().ok().filter(|pid| *pid > 0).map(Pid::from_raw);
+        let pid = pid_text.parse().ok().filter(|pid| *pid > 0).map(Pid::from_raw);
         let pid = pid.filter(|pid| waitid(Id::Pid(*pid), peek) != Err(Errno::ECHILD));
-        let reason =
-            read_from_child(&reasons, pid.unwrap_or(Pid::from_raw(helper)), START_TIMEOUT)?;
-        if !reason.is_empty() {
-            return Err(reason.into());
+        // A successful execve(2) closes the socket without a message.
+        let error_text = read_from_child(&error_reader, pid.unwrap_or(helper), START_TIMEOUT)?;
+        if !error_text.is_empty() {
+            return Err(error_text.into());
         }
         Ok(pid.ok_or("the exec process was killed before it started the command")?.as_raw())
     }
@@ -164,7 +171,9 @@ impl ExecProcess {
     /// Gives the forked helper process the container's namespaces and credentials, and closes all files except its standard streams and
     /// `kept`.
     fn enter(&self, [stdin, stdout, stderr]: [&OwnedFd; 3], kept: [RawFd; 2]) -> Outcome {
-        let (process, user, kernel) = (&self.process, self.process.user(), create_syscall());
+        let process = &self.process;
+        let user = process.user();
+        let kernel = create_syscall();
         self.group.enter()?;
         if let Some(adjustment) = process.oom_score_adj() {
             pod::set_oom_score(adjustment);
@@ -172,7 +181,7 @@ impl ExecProcess {
         rustix::stdio::dup2_stdin(stdin)?;
         rustix::stdio::dup2_stdout(stdout)?;
         rustix::stdio::dup2_stderr(stderr)?;
-        setns(&self.first, self.namespaces)?;
+        setns(&self.init, self.namespaces)?;
         close_all_but(kept)?;
         let groups = user.additional_gids().iter().flatten().copied().map(Gid::from_raw);
         nix::unistd::setgroups(&groups.collect::<Vec<_>>())?;
@@ -193,12 +202,12 @@ impl ExecProcess {
         Ok(self.workload.validate(&self.spec)?)
     }
 
-    /// Runs in the helper process: forks the process that execs the command, and writes its PID to `number`.
-    fn spawn(&self, mut number: UnixStream) -> Outcome {
+    /// Runs in the helper process: forks the process that execs the command, and writes its PID to `pid_writer`.
+    fn spawn(&self, mut pid_writer: UnixStream) -> Outcome {
         if let Some(pid) = fork(CloneFlags::CLONE_PARENT)? {
-            return Ok(number.write_all(pid.to_string().as_bytes())?);
+            return Ok(pid_writer.write_all(pid.to_string().as_bytes())?);
         }
-        drop(number);
+        drop(pid_writer);
         rustix::process::setsid()?;
         if self.process.terminal() == Some(true) {
             let socket = rustix::io::dup(io::stdin())?.into_raw_fd();
@@ -224,8 +233,9 @@ fn read_from_child(stream: &UnixStream, child: Pid, timeout: Duration) -> io::Re
     })
 }
 
-fn close_all_but([one, other]: [RawFd; 2]) -> io::Result<()> {
-    let (low, high) = (one.min(other), one.max(other));
+fn close_all_but([left, right]: [RawFd; 2]) -> io::Result<()> {
+    let low = left.min(right);
+    let high = left.max(right);
     for (first, last) in [(3, low - 1), (low + 1, high - 1), (high + 1, RawFd::MAX)] {
         if first <= last {
             // SAFETY: the helper never returns to the code that owns these descriptors.

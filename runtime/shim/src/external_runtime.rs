@@ -59,9 +59,9 @@ impl ExternalRuntime {
     pub(crate) fn open(dir: &Path) -> io::Result<Option<Rc<Self>>> {
         match fs::symlink_metadata(paths::runtime(dir)) {
             Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
-            found => found?,
+            metadata => metadata?,
         };
-        let cli = CommandLine::of(dir)?;
+        let cli = CommandLine::read(dir)?;
         // An earlier shim of this pod may have left its state.
         let _ = fs::remove_dir_all(&cli.state);
         fs::create_dir(&cli.state)?;
@@ -93,8 +93,8 @@ impl ExternalRuntime {
             self.start_sandbox(pod, config.resources.oom_score_adj)?;
         }
         // The runtime accepts abbreviated IDs, so no ID may be a prefix of another.
-        let (id, bundle) =
-            (format!("{}.container", config.id), paths::container(&pod.dir, &config.id));
+        let id = format!("{}.container", config.id);
+        let bundle = paths::container(&pod.dir, &config.id);
         let mut create = self.cli.command(None)?;
         create.args(["create", "--bundle"]).arg(&bundle);
         if let Some(socket) = console {
@@ -111,10 +111,12 @@ impl ExternalRuntime {
         Ok((monitor.id().cast_signed(), container))
     }
 
+    /// Creates and starts the sandbox's root container in its own cgroup, and records its PID.
     fn start_sandbox(&self, pod: &Pod, oom_score: Option<i32>) -> io::Result<()> {
         let group = pod.group.child(SANDBOX).map_err(io::Error::other)?;
         let bundle = self.cli.state.join("bundle");
-        let (root, pid_file) = (bundle.join("rootfs"), bundle.join("pid"));
+        let root = bundle.join("rootfs");
+        let pid_file = bundle.join("pid");
         fs::create_dir_all(&root)?;
         let spec = spec::sandbox(&pod.config, &root, &std::env::current_exe()?, oom_score);
         fs::write(bundle.join("config.json"), spec.to_string())?;
@@ -182,7 +184,7 @@ pub fn pause() -> ! {
 pub fn monitor(dir: &Path, id: &OsStr) -> ExitCode {
     let wait = || {
         io::stdin().read_to_end(&mut Vec::new()).ok()?;
-        let mut command = CommandLine::of(dir).ok()?.command(None).ok()?;
+        let mut command = CommandLine::read(dir).ok()?.command(None).ok()?;
         let output = command.arg("wait").arg(id).stdout(Stdio::piped()).output().ok()?;
         let result: Value = serde_json::from_slice(&output.stdout).ok()?;
         u8::try_from(result["exitStatus"].as_u64()?).ok()

@@ -84,7 +84,9 @@ impl Hotplug {
             return Ok(());
         }
         let directory = self.directory.as_ref().ok_or(HotplugError::AlreadyStarted)?;
-        if let Some(filter) = self.filter.as_ref().filter(|_| self.allowed != devices) {
+        if self.allowed != devices
+            && let Some(filter) = &self.filter
+        {
             filter.attach(cgroup, devices)?;
         }
         self.allowed = devices.to_vec();

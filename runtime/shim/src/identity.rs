@@ -55,37 +55,29 @@ pub(crate) fn decide(root: &ConfinedRoot, run_as: &RunAs) -> Result<Identity, Id
     let passwd = root.read("/etc/passwd")?.unwrap_or_default();
     let group = root.read("/etc/group")?.unwrap_or_default();
     let users: Vec<Passwd<'_>> = passwd.lines().filter_map(passwd_line).collect();
-    let lines: Vec<GroupLine<'_>> = group.lines().filter_map(group_line).collect();
-
-    let (user, main_group) = match run_as.image_user.split_once(':') {
-        Some((user, group)) => (user, Some(group).filter(|group| !group.is_empty())),
-        None => (run_as.image_user.as_str(), None),
-    };
+    let group_lines: Vec<GroupLine<'_>> = group.lines().filter_map(group_line).collect();
+    let (image_user, image_group) =
+        run_as.image_user.split_once(':').unwrap_or((&run_as.image_user, ""));
     let user = match run_as.uid {
         Some(uid) => uid.to_string(),
-        None if user.is_empty() => "0".to_owned(),
-        None => user.to_owned(),
+        None if image_user.is_empty() => "0".to_owned(),
+        None => image_user.to_owned(),
     };
     // A name that happens to be all digits is a number, as in every other runtime.
-    let known = users.iter().find(|line| match user.parse::<u32>() {
-        Ok(uid) => line.uid == uid,
-        Err(_) => line.name == user,
-    });
-    let uid = match (user.parse(), known) {
-        (Ok(uid), _) => uid,
-        (Err(_), Some(known)) => known.uid,
-        (Err(_), None) => return Err(IdentityError::NoUser(user)),
+    let (uid, account) = match user.parse::<u32>() {
+        Ok(uid) => (uid, users.iter().find(|line| line.uid == uid)),
+        Err(_) => match users.iter().find(|line| line.name == user) {
+            Some(account) => (account.uid, Some(account)),
+            None => return Err(IdentityError::NoUser(user)),
+        },
     };
-    let gid = match (run_as.gid, main_group.filter(|_| run_as.uid.is_none())) {
-        (Some(gid), _) => gid,
-        (None, Some(group)) => {
-            match (group.parse(), lines.iter().find(|line| line.name == group)) {
-                (Ok(gid), _) => gid,
-                (Err(_), Some(line)) => line.gid,
-                (Err(_), None) => return Err(IdentityError::NoGroup(group.to_owned())),
-            }
+    let gid = match run_as.gid {
+        Some(gid) => gid,
+        // The image's group applies only together with the image's user.
+        None if run_as.uid.is_none() && !image_group.is_empty() => {
+            resolve_group(image_group, &group_lines)?
         }
-        (None, None) => known.map_or(0, |known| known.gid),
+        None => account.map_or(0, |account| account.gid),
     };
     if uid == u32::MAX || gid == u32::MAX {
         return Err(IdentityError::Reserved);
@@ -96,14 +88,22 @@ pub(crate) fn decide(root: &ConfinedRoot, run_as: &RunAs) -> Result<Identity, Id
 
     let mut groups = run_as.supplemental_groups.clone();
     groups.push(gid);
-    if let Some(known) = known.filter(|_| !run_as.strict_groups) {
-        let member =
-            |line: &&GroupLine<'_>| line.members.split(',').any(|name| name.trim() == known.name);
-        groups.extend(lines.iter().filter(member).map(|line| line.gid));
+    if !run_as.strict_groups
+        && let Some(account) = account
+    {
+        let has_user =
+            |line: &&GroupLine<'_>| line.members.split(',').any(|name| name.trim() == account.name);
+        groups.extend(group_lines.iter().filter(has_user).map(|line| line.gid));
     }
     groups.sort_unstable();
     groups.dedup();
     Ok(Identity { uid, gid, groups, home: home(&passwd, uid).unwrap_or_else(|| "/".to_owned()) })
+}
+
+/// Returns the ID of a group that is given by number or by name.
+fn resolve_group(group: &str, lines: &[GroupLine<'_>]) -> Result<u32, IdentityError> {
+    let named = || lines.iter().find(|line| line.name == group).map(|line| line.gid);
+    group.parse().ok().or_else(named).ok_or_else(|| IdentityError::NoGroup(group.to_owned()))
 }
 
 /// Looks up a user's home directory in the contents of a passwd file.

@@ -40,7 +40,7 @@ struct DroppedOutput {
     /// The number of bytes dropped since the container was created.
     total_bytes: u64,
     /// The size in bytes and the cause of dropped output that has not yet been noted in the log.
-    unmentioned: Option<(u64, String)>,
+    unreported: Option<(u64, String)>,
 }
 
 impl Log {
@@ -56,7 +56,7 @@ impl Log {
             partial_lines: Default::default(),
         };
         // The next write retries and counts a failure.
-        let _ = log.file();
+        let _ = log.ensure_open();
         log
     }
 
@@ -81,6 +81,7 @@ impl Log {
         self.write_entries(stream, &partial_line, now);
     }
 
+    /// Writes `bytes` as log entries, after a notice about earlier lost output if one is due. Counts what cannot be written.
     fn write_entries(&mut self, stream: Stream, bytes: &[u8], now: WallTime) {
         if bytes.is_empty() {
             return;
@@ -88,7 +89,7 @@ impl Log {
         let mut entries = std::mem::take(&mut self.entries);
         entries.clear();
         let mut notice_bytes = 0;
-        if let Some((count, reason)) = &self.lost.unmentioned {
+        if let Some((count, reason)) = &self.lost.unreported {
             let notice = format!("podium: {count} bytes of output are missing here: {reason}\n");
             entry::append(&mut entries, Stream::Stderr, notice.as_bytes(), now);
             notice_bytes = entries.len();
@@ -96,28 +97,28 @@ impl Log {
         entry::append(&mut entries, stream, bytes, now);
         let (written, result) = self.put(&entries);
         if written >= notice_bytes {
-            self.lost.unmentioned = None;
+            self.lost.unreported = None;
         }
         if let Err(error) = result {
             let rest = entries.get(written.max(notice_bytes)..).unwrap_or_default();
-            self.lose(entry::text_bytes(rest), &error);
+            self.record_loss(entry::text_bytes(rest), &error);
         }
         if entries.capacity() <= ENTRIES_BYTES_KEPT {
             self.entries = entries;
         }
     }
 
-    fn lose(&mut self, count: u64, error: &io::Error) {
+    fn record_loss(&mut self, count: u64, error: &io::Error) {
         self.lost.total_bytes += count;
-        let earlier = self.lost.unmentioned.take().map_or(0, |(count, _)| count);
-        self.lost.unmentioned = Some((earlier + count, error.to_string()));
+        let earlier = self.lost.unreported.take().map_or(0, |(count, _)| count);
+        self.lost.unreported = Some((earlier + count, error.to_string()));
     }
 
     /// Writes log entries, rotating the file only between entries. Returns how many bytes of `entries` were written.
     fn put(&mut self, entries: &[u8]) -> (usize, io::Result<()>) {
         let mut rest = entries;
         while !rest.is_empty() {
-            let part = rest.get(..self.fitting(rest)).unwrap_or(rest);
+            let part = rest.get(..self.count_fitting_bytes(rest)).unwrap_or(rest);
             let result = if part.is_empty() { self.rotate() } else { self.append(part) };
             if let Err(error) = result {
                 return (entries.len() - rest.len(), Err(error));
@@ -129,7 +130,7 @@ impl Log {
 
     /// Returns the length in bytes of the leading complete entries that fit into the current file. An entry larger than the size limit goes
     /// into an empty file.
-    fn fitting(&self, entries: &[u8]) -> usize {
+    fn count_fitting_bytes(&self, entries: &[u8]) -> usize {
         let room =
             usize::try_from(self.limits.file_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);
         if entries.len() <= room {
@@ -147,7 +148,7 @@ impl Log {
     }
 
     fn append(&mut self, part: &[u8]) -> io::Result<()> {
-        self.file()?;
+        self.ensure_open()?;
         let Some(file) = &mut self.file else { return Err(io::ErrorKind::NotFound.into()) };
         if let Err(error) = file.write_all(part) {
             // Remove a partly written entry. If that fails too, the next open continues after it.
@@ -159,7 +160,7 @@ impl Log {
         Ok(())
     }
 
-    fn file(&mut self) -> io::Result<()> {
+    fn ensure_open(&mut self) -> io::Result<()> {
         if self.file.is_some() {
             return Ok(());
         }
@@ -188,7 +189,7 @@ impl Log {
             }
         }
         self.size = 0;
-        self.file()
+        self.ensure_open()
     }
 }
 

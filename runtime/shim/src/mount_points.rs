@@ -107,8 +107,8 @@ impl MountTree {
             } else if component != "." {
                 // The component `/` of an absolute symlink restarts at the root.
                 resolved.push(component);
-                let found = self.locate(&resolved);
-                let Some(target) = found.and_then(|(mount, rest)| mount.read_link(rest)) else {
+                let location = self.locate(&resolved);
+                let Some(target) = location.and_then(|(mount, rest)| mount.read_link(rest)) else {
                     continue;
                 };
                 symlinks += 1;
@@ -125,8 +125,9 @@ impl MountTree {
     /// The topmost mount that holds a resolved path, and the path relative to it. `None` in a kernel filesystem.
     fn locate<'a>(&self, path: &'a Path) -> Option<(&ConfinedRoot, &'a Path)> {
         let mut mounts = self.mounts.iter().rev();
-        let (content, rest) =
-            mounts.find_map(|(at, content)| Some((content, path.strip_prefix(at).ok()?)))?;
+        let (content, rest) = mounts.find_map(|(destination, content)| {
+            Some((content, path.strip_prefix(destination).ok()?))
+        })?;
         Some((content.as_ref()?, rest))
     }
 }

@@ -24,7 +24,7 @@ pub(crate) fn clamp_oom_score(adjustment: i32) -> i32 {
 
 /// The directories of `/proc/sys` that have host-wide parameters.
 pub(crate) fn global_sysctls() -> Vec<PathBuf> {
-    let all = Path::new("/proc/sys");
-    let Ok(entries) = fs::read_dir(all) else { return vec![all.to_owned()] };
+    let root = Path::new("/proc/sys");
+    let Ok(entries) = fs::read_dir(root) else { return vec![root.to_owned()] };
     entries.flatten().map(|entry| entry.path()).filter(|path| !path.ends_with("net")).collect()
 }

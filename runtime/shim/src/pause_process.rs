@@ -35,7 +35,7 @@ pub(crate) struct Namespace(pub(crate) File);
 
 impl Namespace {
     /// Opens a namespace (`pid`, `net`) of a child of the shim. The PID cannot be reused before the shim reaps it.
-    pub(crate) fn of(pid: i32, kind: &str) -> io::Result<Self> {
+    pub(crate) fn open(pid: i32, kind: &str) -> io::Result<Self> {
         File::open(format!("/proc/{pid}/ns/{kind}")).map(Self)
     }
 
@@ -62,7 +62,7 @@ impl PauseProcess {
         let (socket, other_end) = UnixStream::pair()?;
         let Some(pid) = fork(namespaces)? else {
             drop(socket);
-            std::process::exit(live(other_end, filter, work).is_err().into())
+            std::process::exit(run_pause(other_end, filter, work).is_err().into())
         };
         Ok(Self { pid, socket })
     }
@@ -90,7 +90,8 @@ pub(crate) fn fork(flags: CloneFlags) -> io::Result<Option<i32>> {
     }
 }
 
-fn live(
+/// The body of the pause process: waits for `finish`, runs `work`, drops its privileges, reports, and waits for the shim to close the socket.
+fn run_pause(
     mut socket: UnixStream,
     filter: &Filter,
     work: impl FnOnce() -> io::Result<()>,
@@ -104,12 +105,14 @@ fn live(
 }
 
 fn become_user(id: u32) -> io::Result<()> {
-    let (user, group) = (Uid::from_raw(id), Gid::from_raw(id));
+    let user = Uid::from_raw(id);
+    let group = Gid::from_raw(id);
     setgroups(&[])?;
     setresgid(group, group, group)?;
     Ok(setresuid(user, user, user)?)
 }
 
+/// Leaves the pause process with an empty root, no standard streams, no privileges and the seccomp filter.
 fn drop_privileges(filter: &Filter) -> io::Result<()> {
     // SAFETY: ignoring runs no code of ours. The kernel then reaps the containers' orphans by itself.
     unsafe { signal(Signal::SIGCHLD, SigHandler::SigIgn) }?;

@@ -121,8 +121,11 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         set_oom_score(adjustment);
     }
     enter_namespaces(&config)?;
-    let mut pause = found(dir, &config).map_err(failed("start the pause process"))?;
-    let users = pause.as_ref().zip(config.first_host_id).map(|(it, id)| join(it, id));
+    let mut pause = start_pause_process(dir, &config).map_err(failed("start the pause process"))?;
+    let users = pause
+        .as_ref()
+        .zip(config.first_host_id)
+        .map(|(pause, first_host_id)| join_namespaces(pause, first_host_id));
     let users = users.transpose().map_err(failed("create the pod's user namespace"))?;
     if !config.host_network {
         loopback::bring_up().map_err(failed("bring the loopback link up"))?;
@@ -139,8 +142,9 @@ pub(crate) fn set_up(dir: &Path) -> Result<Pod, SetUpError> {
         Some(pause) => pause.finish().map_err(failed("prepare the pod's namespaces"))?,
         None => sysctl::apply(&config, Stage::Namespaces)?,
     }
-    let pause = pause.filter(|_| config.shared_pid);
-    let shm = share_memory(dir, &config)?;
+    // Only a shared PID namespace needs the pause process to stay. Dropping it lets it exit.
+    let pause = if config.shared_pid { pause } else { None };
+    let shm = mount_shm(dir, &config)?;
     Ok(Pod {
         dir: dir.to_owned(),
         config,
@@ -165,7 +169,7 @@ fn check(config: &PodConfig) -> Result<(), SetUpError> {
 }
 
 /// Starts a pause process if the pod needs one. That process sets the sysctls, because some require root in the pod's user namespace.
-fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
+fn start_pause_process(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWPID, config.shared_pid);
     if config.first_host_id.is_some() {
@@ -175,7 +179,7 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     if flags.is_empty() {
         return Ok(None);
     }
-    let filter = Filter::of(&BTreeSet::new(), &dir.join(&config.filter_dir))?;
+    let filter = Filter::load_cached(&BTreeSet::new(), &dir.join(&config.filter_dir))?;
     PauseProcess::start(flags, &filter, || {
         sysctl::apply(config, Stage::Namespaces).map_err(io::Error::other)
     })
@@ -183,9 +187,9 @@ fn found(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
 }
 
 /// Joins the namespaces that the pod's user namespace owns, but not the user namespace itself.
-fn join(pause: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
+fn join_namespaces(pause: &PauseProcess, first_host_id: u32) -> io::Result<UserNamespace> {
     for kind in ["net", "uts", "ipc"] {
-        setns(Namespace::of(pause.pid, kind)?.0, CloneFlags::empty())?;
+        setns(Namespace::open(pause.pid, kind)?.0, CloneFlags::empty())?;
     }
     UserNamespace::map(pause.pid, first_host_id)
 }
@@ -213,6 +217,7 @@ fn own_namespaces(config: &PodConfig) -> CloneFlags {
     flags
 }
 
+/// Moves the shim into new namespaces. In a pod with a user namespace, the pause process creates all but the mount namespace.
 fn enter_namespaces(config: &PodConfig) -> Result<(), SetUpError> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWNS, !config.host_mounts);
@@ -229,7 +234,8 @@ fn enter_namespaces(config: &PodConfig) -> Result<(), SetUpError> {
     Ok(())
 }
 
-fn share_memory(dir: &Path, config: &PodConfig) -> Result<PathBuf, SetUpError> {
+/// Mounts the pod's `/dev/shm` and returns its path. A pod with `hostIPC` uses the node's.
+fn mount_shm(dir: &Path, config: &PodConfig) -> Result<PathBuf, SetUpError> {
     if config.host_ipc {
         return Ok(PathBuf::from("/dev/shm"));
     }

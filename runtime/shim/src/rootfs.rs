@@ -73,7 +73,7 @@ fn can_append_layers(release: &str) -> bool {
     numbers.next().zip(numbers.next()) >= Some((6, 8))
 }
 
-/// The options of mount(2) are limited to a page. Directories are named by file descriptor, so that about 200 fit and none needs escaping.
+/// Mounts the overlay with mount(2), whose options are limited to a page. Directories are named by file descriptor, so that about 200 fit and none needs escaping.
 fn mount_with_option_string(
     layers: &[PathBuf],
     writable: Option<WritableLayer<'_>>,
@@ -102,6 +102,7 @@ fn mount_with_option_string(
         .map_err(io_error("mount the overlay at", root))
 }
 
+/// Mounts the overlay with the new mount API, which takes each layer as a separate option.
 fn mount_layer_by_layer(
     layers: &[PathBuf],
     writable: Option<WritableLayer<'_>>,
@@ -142,7 +143,7 @@ pub(crate) fn unmount_root(root: &Path) {
 
 /// Makes a container's overlay directories reusable after its creation failed. This is needed because overlayfs marks the work directory of
 /// a volatile mount as unusable.
-pub(crate) fn let_reuse(config: &ContainerConfig) {
+pub(crate) fn reset_work_dir(config: &ContainerConfig) {
     let _ = fs::remove_dir_all(Path::new(&config.work_dir).join("work/incompat"));
 }
 

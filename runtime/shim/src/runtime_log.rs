@@ -21,17 +21,18 @@ pub(crate) fn capture<T>(work: impl FnOnce() -> T) -> io::Result<(T, Option<Stri
     Ok((result, summarize(&log)))
 }
 
+/// Extracts the errno, and the mount destination if there is one, from libcontainer's log. Returns `None` if it names no errno.
 fn summarize(log: &str) -> Option<String> {
-    let after = |marker: &str, end: char| log.split_once(marker)?.1.split(end).next();
-    let numbered = after("Os { code: ", ',').and_then(|code| code.parse().ok());
-    let named = || {
+    let text_between = |marker: &str, end: char| log.split_once(marker)?.1.split(end).next();
+    let errno_by_number = text_between("Os { code: ", ',').and_then(|code| code.parse().ok());
+    let errno_by_name = || {
         let words = log.split(|letter: char| !letter.is_ascii_alphanumeric());
         words.filter(|word| word.starts_with('E')).find_map(|word| {
             (1..=nix::libc::EHWPOISON).find(|code| format!("{:?}", Errno::from_raw(*code)) == word)
         })
     };
-    let errno = io::Error::from_raw_os_error(numbered.or_else(named)?);
-    Some(match after("destination: \"", '"') {
+    let errno = io::Error::from_raw_os_error(errno_by_number.or_else(errno_by_name)?);
+    Some(match text_between("destination: \"", '"') {
         Some(destination) => format!("cannot mount \"{destination}\": {errno}"),
         None => format!("{}: {errno}", log.lines().next()?.trim()),
     })

@@ -131,20 +131,22 @@ pub(crate) struct Filter(Rc<[u8]>);
 
 impl Filter {
     /// Loads the filter for `capabilities` from the cache in `folder`, and compiles it if it is missing.
-    pub(crate) fn of(capabilities: &BTreeSet<&str>, folder: &Path) -> io::Result<Self> {
-        let matter = WITH_CAPABILITY.iter().filter(|(name, _)| capabilities.contains(name));
-        let path = folder.join(matter.fold("filter".to_owned(), |all, (name, _)| all + "-" + name));
+    pub(crate) fn load_cached(capabilities: &BTreeSet<&str>, folder: &Path) -> io::Result<Self> {
+        let relevant = WITH_CAPABILITY.iter().filter(|(name, _)| capabilities.contains(name));
+        let path = folder.join(
+            relevant.fold("filter".to_owned(), |file_name, (name, _)| file_name + "-" + name),
+        );
         if !path.exists() {
             fs::create_dir_all(folder)?;
             // Other shims may compile the same filter concurrently, so publish it by rename.
-            let new = path.with_extension(std::process::id().to_string());
-            let file = File::create(&new)?;
+            let temporary = path.with_extension(std::process::id().to_string());
+            let file = File::create(&temporary)?;
             compile(capabilities, AS_TREE, &file).map_err(io::Error::other)?;
             // libseccomp ignores a short write on a full disk. An extra write detects that.
             let length = file.metadata()?.len();
             io::Write::write_all(&mut &file, &[0])?;
             file.set_len(length)?;
-            fs::rename(&new, &path)?;
+            fs::rename(&temporary, &path)?;
         }
         Self::read(&path)
     }
@@ -175,6 +177,7 @@ impl Filter {
 /// A system call, its action, and an optional condition on its first argument.
 type Rule = (&'static str, ScmpAction, Option<ScmpArgCompare>);
 
+/// Lists the filter's rules for a container with these capabilities.
 fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
     let mut allowed: BTreeSet<&str> = ALLOWED.iter().copied().collect();
     let mut refused: BTreeSet<&str> = REFUSED.iter().copied().collect();
@@ -188,14 +191,24 @@ fn rules(capabilities: &BTreeSet<&str>) -> Vec<Rule> {
     // A filter cannot inspect the flags of `clone3`, which are in memory, so it gets ENOSYS.
     refused.retain(|name| !allowed.contains(name) && !["clone", "clone3"].contains(name));
     let allow = ScmpAction::Allow;
-    let first = |comparison, value| Some(ScmpArgCompare::new(0, comparison, value));
+    let first_argument = |comparison, value| Some(ScmpArgCompare::new(0, comparison, value));
     let mut rules: Vec<Rule> = allowed.iter().map(|name| (*name, allow, None)).collect();
     if !allowed.contains("clone") {
-        rules.push(("clone", allow, first(ScmpCompareOp::MaskedEqual(CLONE_NAMESPACES), 0)));
+        rules.push((
+            "clone",
+            allow,
+            first_argument(ScmpCompareOp::MaskedEqual(CLONE_NAMESPACES), 0),
+        ));
     }
-    rules.extend(PERSONALITIES.map(|it| ("personality", allow, first(ScmpCompareOp::Equal, it))));
-    rules.push(("socket", allow, first(ScmpCompareOp::Less, ORDINARY_FAMILIES_END)));
-    rules.push(("socket", REFUSE, first(ScmpCompareOp::GreaterEqual, ORDINARY_FAMILIES_END)));
+    rules.extend(PERSONALITIES.map(|personality| {
+        ("personality", allow, first_argument(ScmpCompareOp::Equal, personality))
+    }));
+    rules.push(("socket", allow, first_argument(ScmpCompareOp::Less, ORDINARY_FAMILIES_END)));
+    rules.push((
+        "socket",
+        REFUSE,
+        first_argument(ScmpCompareOp::GreaterEqual, ORDINARY_FAMILIES_END),
+    ));
     rules.extend(refused.iter().map(|name| (*name, REFUSE, None)));
     rules
 }
@@ -239,7 +252,7 @@ mod tests {
     #[test]
     fn filter_is_compiled_once_for_the_capabilities_that_matter() {
         let folder = tempfile::tempdir().unwrap();
-        let of = |name| Filter::of(&BTreeSet::from([name]), folder.path()).unwrap().0;
+        let of = |name| Filter::load_cached(&BTreeSet::from([name]), folder.path()).unwrap().0;
         assert_ne!(of("KILL"), of("SYS_ADMIN"));
         fs::write(folder.path().join("filter"), "kept").unwrap();
         assert_eq!(&*of("CHOWN"), b"kept");
@@ -298,7 +311,7 @@ mod tests {
             let folder = folder.path().to_owned();
             let thread = std::thread::spawn(move || {
                 rustix::thread::set_no_new_privs(true).unwrap();
-                Filter::of(&BTreeSet::from([name]), &folder).unwrap().load().unwrap();
+                Filter::load_cached(&BTreeSet::from([name]), &folder).unwrap().load().unwrap();
                 let flags = libc::c_long::from(libc::CLONE_NEWUSER | libc::CLONE_FS);
                 // SAFETY: the call fails before it touches anything.
                 Errno::result(unsafe { libc::syscall(libc::SYS_clone, flags, 0, 0, 0, 0) })

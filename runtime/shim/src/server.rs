@@ -19,7 +19,7 @@ use rustix::process::{WaitOptions, wait};
 
 use crate::cgroup::ManagedCgroup;
 use crate::client::{Client, Mode};
-use crate::container::{Container, ProcessExit, State, end_of};
+use crate::container::{Container, ProcessExit, State, decode_wait_status};
 use crate::log::Stream;
 use crate::pod::Pod;
 use crate::poll::{Poll, Source};
@@ -47,7 +47,7 @@ pub(crate) struct Server {
     /// Cgroups of removed containers that could not be deleted yet.
     leftovers: Vec<ManagedCgroup>,
     buffer: Vec<u8>,
-    ending: bool,
+    is_shutting_down: bool,
 }
 
 impl Server {
@@ -55,14 +55,15 @@ impl Server {
     pub(crate) fn new(pod: Pod, listener: UnixListener) -> io::Result<Self> {
         listener.set_nonblocking(true)?;
         // At shutdown PID 1 signals every process; the shim stays until its containers are gone and it is told to end.
-        let mut ours = SigSet::empty();
+        let mut handled = SigSet::empty();
         for signal in
             [Signal::SIGCHLD, Signal::SIGTERM, Signal::SIGINT, Signal::SIGHUP, Signal::SIGQUIT]
         {
-            ours.add(signal);
+            handled.add(signal);
         }
-        ours.thread_block()?;
-        let signals = SignalFd::with_flags(&ours, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
+        handled.thread_block()?;
+        let signals =
+            SignalFd::with_flags(&handled, SfdFlags::SFD_NONBLOCK | SfdFlags::SFD_CLOEXEC)?;
         let mut poll = Poll::new()?;
         poll.add(&listener, Source::Listener, EventFlags::IN)?;
         poll.add(&signals, Source::Signals, EventFlags::IN)?;
@@ -76,13 +77,13 @@ impl Server {
             containers: Vec::new(),
             leftovers: Vec::new(),
             buffer: vec![0; READ_BYTES],
-            ending: false,
+            is_shutting_down: false,
         })
     }
 
     /// Serves until shutdown.
     pub(crate) fn run(mut self) -> io::Result<()> {
-        while !self.ending {
+        while !self.is_shutting_down {
             for (number, flags) in self.poll.wait(self.timeout())? {
                 match self.poll.source(number) {
                     Some(Source::Listener) => self.accept(),
@@ -90,9 +91,9 @@ impl Server {
                     Some(Source::Uevents) => self.revoke_removed_devices(),
                     Some(Source::Client) => self.serve(number, flags),
                     Some(Source::Output(container, stream)) => self.pump(container, stream),
-                    Some(Source::Input(container)) => self.feed(container),
+                    Some(Source::Input(container)) => self.flush_input(container),
                     Some(Source::Attached(client)) => self.read_client_input(client),
-                    Some(Source::Outlet(client)) => self.catch_up(client),
+                    Some(Source::Outlet(client)) => self.resume_output(client),
                     None => {}
                 }
             }
@@ -101,14 +102,17 @@ impl Server {
         Ok(())
     }
 
+    /// The longest time to wait for an event, which is unlimited unless something must be polled.
     fn timeout(&self) -> Option<Duration> {
-        let ending =
+        let is_exiting =
             self.containers.iter().any(|container| matches!(container.state, State::Ending { .. }));
-        let late = self.containers.iter().any(|container| container.waits);
+        if is_exiting || !self.leftovers.is_empty() {
+            return Some(EXIT_POLL_INTERVAL);
+        }
+        let is_paused = self.containers.iter().any(|container| container.is_output_paused);
         let mut attachments = self.containers.iter().flat_map(|container| &container.attachments);
         let input_ended = attachments.any(|attachment| attachment.input_ended_at.is_some());
-        let late = (late || input_ended).then_some(ATTACH_POLL_INTERVAL);
-        if ending || !self.leftovers.is_empty() { Some(EXIT_POLL_INTERVAL) } else { late }
+        (is_paused || input_ended).then_some(ATTACH_POLL_INTERVAL)
     }
 
     fn watch_removals(&mut self) -> io::Result<()> {
@@ -148,8 +152,8 @@ impl Server {
         while alive {
             let Some(client) = self.clients.get_mut(&number) else { return };
             match client.next() {
-                Ok(Some(request)) if client.mode == Mode::Asking => {
-                    alive = self.answer(number, request);
+                Ok(Some(request)) if client.mode == Mode::Requesting => {
+                    alive = self.handle_request(number, request);
                 }
                 Ok(None) => break,
                 // An invalid frame, or a request on a connection that has been taken over.
@@ -183,7 +187,7 @@ impl Server {
         let Some(client) = self.clients.remove(&number) else { return };
         self.poll.remove(&client.stream, number);
         match client.mode {
-            Mode::Asking | Mode::Subscribed => {}
+            Mode::Requesting | Mode::Subscribed => {}
             Mode::Exec(pid) => {
                 // The process is a session leader, so this also kills its children unless they left the process group.
                 let group = nix::unistd::Pid::from_raw(pid);
@@ -218,37 +222,41 @@ impl Server {
     fn reap(&mut self) {
         while let Ok(Some(_)) = self.signals.read_signal() {}
         while let Ok(Some((pid, status))) = wait(WaitOptions::NOHANG) {
-            if let Some(end) = end_of(status) {
+            if let Some(end) = decode_wait_status(status) {
                 self.process_ended(pid.as_raw_nonzero().get(), end);
             }
         }
     }
 
+    /// Handles the exit of a child: the pause process, a sandbox, a container's init process or an exec'd process.
     fn process_ended(&mut self, pid: i32, end: ProcessExit) {
         // When the pause process exits, its PID namespace is empty and unusable, so the pod needs a new shim.
-        self.ending |= self.pod.pause.as_ref().is_some_and(|founder| founder.pid == pid);
-        self.ending |=
-            self.pod.external.as_ref().is_some_and(|it| it.child_exited(pid, end.signal.is_some()));
+        self.is_shutting_down |= self.pod.pause.as_ref().is_some_and(|pause| pause.pid == pid);
+        self.is_shutting_down |= self
+            .pod
+            .external
+            .as_ref()
+            .is_some_and(|runtime| runtime.child_exited(pid, end.signal.is_some()));
         let now = time::now();
         if let Some(container) =
-            self.containers.iter_mut().find(|container| container.first_process() == Some(pid))
+            self.containers.iter_mut().find(|container| container.init_pid() == Some(pid))
         {
-            container.first_process_ended(end, now);
+            container.on_init_exit(end, now);
             return;
         }
-        let waiting = self
+        let exec_client = self
             .clients
             .iter()
             .find(|(_, client)| client.mode == Mode::Exec(pid))
             .map(|(number, _)| *number);
-        if let Some(number) = waiting {
+        if let Some(number) = exec_client {
             if let Some(client) = self.clients.get_mut(&number) {
                 // The process has exited, so a disconnect must not kill its PID.
                 client.mode = Mode::Subscribed;
             }
             self.send(number, &Reply::ExecExited(ExecExit { code: end.code, signal: end.signal }));
             if let Some(client) = self.clients.get_mut(&number) {
-                client.mode = Mode::Asking;
+                client.mode = Mode::Requesting;
             }
         }
     }
@@ -258,13 +266,13 @@ impl Server {
         self.leftovers.retain(|group| !group.remove());
         let attachments = self.containers.iter().flat_map(|container| &container.attachments);
         let ended: Vec<u64> = attachments
-            .filter(|it| it.is_stuck() || it.is_finished())
+            .filter(|attachment| attachment.is_stuck() || attachment.is_finished())
             .map(|attachment| attachment.client)
             .collect();
         ended.into_iter().for_each(|client| self.disconnect(client));
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get(index) else { return };
-            let Some(exit) = container.record() else { continue };
+            let Some(exit) = container.exit_record() else { continue };
             let number = container.number;
             // All writers have exited, so the pipes can be drained.
             for stream in [Stream::Stdout, Stream::Stderr] {

@@ -71,39 +71,39 @@ pub(crate) struct SpecInputs<'a> {
 }
 
 /// Builds the container's OCI runtime spec.
-pub(crate) fn build(parts: &SpecInputs<'_>) -> Value {
-    let security = &parts.container.security;
+pub(crate) fn build(inputs: &SpecInputs<'_>) -> Value {
+    let security = &inputs.container.security;
     let mut linux = json!({
-        "namespaces": namespaces(parts),
-        "cgroupsPath": parts.cgroup,
-        "rootfsPropagation": root_propagation(parts.container),
+        "namespaces": namespaces(inputs),
+        "cgroupsPath": inputs.cgroup,
+        "rootfsPropagation": root_propagation(inputs.container),
         "maskedPaths": [],
         "readonlyPaths": [],
     });
     if !security.privileged && !security.unmasked_proc {
         linux["maskedPaths"] = json!(MASKED.iter().chain(&MASKED_HARDWARE).collect::<Vec<_>>());
         linux["readonlyPaths"] = json!(READ_ONLY);
-    } else if native::is_native() && parts.users.is_none() {
+    } else if native::is_native() && inputs.users.is_none() {
         let others = READ_ONLY.into_iter().filter(|path| *path != "/proc/sys").map(PathBuf::from);
         linux["readonlyPaths"] = json!(others.chain(native::global_sysctls()).collect::<Vec<_>>());
     }
-    if !parts.nodes.is_empty() {
-        linux["devices"] = parts.nodes.iter().map(device).collect();
+    if !inputs.nodes.is_empty() {
+        linux["devices"] = inputs.nodes.iter().map(device).collect();
     }
     json!({
         "ociVersion": "1.2.0",
-        "root": { "path": parts.root, "readonly": security.read_only_root },
-        "process": process(parts),
-        "mounts": mounts(parts),
+        "root": { "path": inputs.root, "readonly": security.read_only_root },
+        "process": process(inputs),
+        "mounts": mounts(inputs),
         "linux": linux,
-        "hooks": (!parts.container.hooks.is_empty()).then(|| crate::hooks::spec(&parts.container.hooks)),
+        "hooks": (!inputs.container.hooks.is_empty()).then(|| crate::hooks::spec(&inputs.container.hooks)),
     })
 }
 
 /// Whether the container has a seccomp filter.
 pub(crate) fn is_filtered(container: &ContainerConfig) -> bool {
-    let wanted = container.security.seccomp == podium_shim_protocol::Seccomp::RuntimeDefault;
-    wanted && !container.security.privileged
+    let is_requested = container.security.seccomp == podium_shim_protocol::Seccomp::RuntimeDefault;
+    is_requested && !container.security.privileged
 }
 
 /// Returns the mounts that are temporarily placed in [`WAITING_DEV`], each with its temporary and its final path.
@@ -140,22 +140,24 @@ fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
 }
 
 /// Whether the container sees the node's cgroups. Privileged containers do, as with containerd, and monitors and eBPF agents rely on that.
-fn has_host_cgroups(parts: &SpecInputs<'_>) -> bool {
-    parts.container.security.privileged && parts.users.is_none()
+fn has_host_cgroups(inputs: &SpecInputs<'_>) -> bool {
+    inputs.container.security.privileged && inputs.users.is_none()
 }
 
-fn namespaces(parts: &SpecInputs<'_>) -> Vec<Value> {
-    let mut all = vec![json!({ "type": "mount" })];
-    if !has_host_cgroups(parts) {
-        all.push(json!({ "type": "cgroup" }));
+fn namespaces(inputs: &SpecInputs<'_>) -> Vec<Value> {
+    let mut namespaces = vec![json!({ "type": "mount" })];
+    if !has_host_cgroups(inputs) {
+        namespaces.push(json!({ "type": "cgroup" }));
     }
-    if let Some(path) = &parts.processes {
-        all.push(json!({ "type": "pid", "path": path }));
-    } else if !parts.pod.host_pid {
-        all.push(json!({ "type": "pid" }));
+    if let Some(path) = &inputs.processes {
+        namespaces.push(json!({ "type": "pid", "path": path }));
+    } else if !inputs.pod.host_pid {
+        namespaces.push(json!({ "type": "pid" }));
     }
-    all.extend(parts.users.iter().map(|path| json!({ "type": "user", "path": path })));
-    all
+    if let Some(path) = &inputs.users {
+        namespaces.push(json!({ "type": "user", "path": path }));
+    }
+    namespaces
 }
 
 fn root_propagation(container: &ContainerConfig) -> &'static str {
@@ -163,24 +165,26 @@ fn root_propagation(container: &ContainerConfig) -> &'static str {
     if both { "shared" } else { "slave" }
 }
 
-fn process(parts: &SpecInputs<'_>) -> Value {
-    let container = parts.container;
-    let identity = parts.identity;
-    let names: Vec<String> = parts.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
-    let mut held = names.clone();
+/// Builds the `process` section of the OCI spec.
+fn process(inputs: &SpecInputs<'_>) -> Value {
+    let container = inputs.container;
+    let identity = inputs.identity;
+    let bounding: Vec<String> =
+        inputs.capabilities.iter().map(|name| format!("CAP_{name}")).collect();
+    let mut effective = bounding.clone();
     if is_filtered(container) || !deferred_mounts(container).is_empty() {
         // Granted temporarily, for loading the filter and for the deferred mounts.
-        held.push("CAP_SYS_ADMIN".to_owned());
+        effective.push("CAP_SYS_ADMIN".to_owned());
     }
     let cwd = if container.working_dir.is_empty() { "/" } else { container.working_dir.as_str() };
     let mut process = json!({
         "terminal": container.stdio.terminal,
         "user": { "uid": identity.uid, "gid": identity.gid, "additionalGids": identity.groups },
         "args": container.args,
-        "env": environment(parts),
+        "env": environment(inputs),
         "cwd": cwd,
         // Inheritable and ambient stay empty: a program without file capabilities, run by a user other than root, has none.
-        "capabilities": { "bounding": names, "effective": held, "permitted": held },
+        "capabilities": { "bounding": bounding, "effective": effective, "permitted": effective },
     });
     if let Some(adjustment) = container.resources.oom_score_adj {
         process["oomScoreAdj"] = json!(native::clamp_oom_score(adjustment));
@@ -191,34 +195,37 @@ fn process(parts: &SpecInputs<'_>) -> Value {
     process
 }
 
-fn environment(parts: &SpecInputs<'_>) -> Vec<String> {
-    let container = parts.container;
+/// Returns the container's environment, with defaults for `PATH`, `HOSTNAME`, `TERM` and `HOME`.
+fn environment(inputs: &SpecInputs<'_>) -> Vec<String> {
+    let container = inputs.container;
     // As in runc, an empty HOME counts as unset.
-    let given = || container.env.iter().filter(|(name, value)| name != "HOME" || !value.is_empty());
-    let has = |name: &str| given().any(|(known, _)| known == name);
+    let configured =
+        || container.env.iter().filter(|(name, value)| name != "HOME" || !value.is_empty());
+    let has = |name: &str| configured().any(|(variable, _)| variable == name);
     let mut env = Vec::with_capacity(container.env.len() + 4);
     if !has("PATH") {
         env.push(format!("PATH={DEFAULT_PATH}"));
     }
-    if !has("HOSTNAME") && !parts.pod.hostname.is_empty() {
-        env.push(format!("HOSTNAME={}", parts.pod.hostname));
+    if !has("HOSTNAME") && !inputs.pod.hostname.is_empty() {
+        env.push(format!("HOSTNAME={}", inputs.pod.hostname));
     }
     if container.stdio.terminal && !has("TERM") {
         env.push("TERM=xterm".to_owned());
     }
-    env.extend(given().map(|(name, value)| format!("{name}={value}")));
+    env.extend(configured().map(|(name, value)| format!("{name}={value}")));
     if !has("HOME") {
-        env.push(format!("HOME={}", parts.identity.home));
+        env.push(format!("HOME={}", inputs.identity.home));
     }
     env
 }
 
 /// Returns the OCI mounts: the kernel filesystems, then the container's own mounts.
-fn mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
-    let container = parts.container;
-    let points = container.mounts.iter().map(|own| json!(mount_point(container, &own.destination)));
+fn mounts(inputs: &SpecInputs<'_>) -> Vec<Value> {
+    let container = inputs.container;
+    let points =
+        container.mounts.iter().map(|mount| json!(mount_point(container, &mount.destination)));
     let points: Vec<Value> = points.collect();
-    let mut mounts = kernel_mounts(parts);
+    let mut mounts = kernel_mounts(inputs);
     mounts.retain(|mount| !points.contains(&mount["destination"]));
     for mount in &container.mounts {
         let access = if mount.read_only { "ro" } else { "rw" };
@@ -235,28 +242,29 @@ fn mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
     mounts
 }
 
-fn kernel_mounts(parts: &SpecInputs<'_>) -> Vec<Value> {
-    let access = if parts.container.security.privileged { "rw" } else { "ro" };
+/// Returns the mounts of `/proc`, `/dev`, `/sys` and the file systems below them.
+fn kernel_mounts(inputs: &SpecInputs<'_>) -> Vec<Value> {
+    let access = if inputs.container.security.privileged { "rw" } else { "ro" };
     let sysfs_access = if native::is_native() { "ro" } else { access };
-    let one = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": source, "options": options });
+    let mount = |destination: &str, kind: &str, source: &str, options: &[&str]| json!({ "destination": destination, "type": kind, "source": source, "options": options });
     vec![
-        one("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),
-        one("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
+        mount("/proc", "proc", "proc", &["nosuid", "noexec", "nodev"]),
+        mount("/dev", "tmpfs", "tmpfs", &["nosuid", "strictatime", "mode=755", "size=65536k"]),
         // Group 5 is tty's in every distribution.
-        one(
+        mount(
             "/dev/pts",
             "devpts",
             "devpts",
             &["nosuid", "noexec", "newinstance", "ptmxmode=0666", "mode=0620", "gid=5"],
         ),
-        json!({ "destination": "/dev/shm", "type": "bind", "source": parts.shm, "options": ["rbind", "rw"] }),
-        one("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
-        one("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access]),
-        if has_host_cgroups(parts) {
+        json!({ "destination": "/dev/shm", "type": "bind", "source": inputs.shm, "options": ["rbind", "rw"] }),
+        mount("/dev/mqueue", "mqueue", "mqueue", &["nosuid", "noexec", "nodev"]),
+        mount("/sys", "sysfs", "sysfs", &["nosuid", "noexec", "nodev", sysfs_access]),
+        if has_host_cgroups(inputs) {
             // A new mount in the initial cgroup namespace would reset the node's mount options, such as `nsdelegate`.
-            one("/sys/fs/cgroup", "bind", "/sys/fs/cgroup", &["rbind", "rw", "rprivate"])
+            mount("/sys/fs/cgroup", "bind", "/sys/fs/cgroup", &["rbind", "rw", "rprivate"])
         } else {
-            one(
+            mount(
                 "/sys/fs/cgroup",
                 "cgroup",
                 "cgroup",

@@ -116,15 +116,15 @@ fn stack(
     point: &Path,
     users: Option<&UserNamespace>,
 ) -> Result<PathBuf, StagingError> {
-    let whole = point.with_extension("image");
-    fs::create_dir_all(&whole).map_err(failed("create", &whole))?;
+    let merged = point.with_extension("image");
+    fs::create_dir_all(&merged).map_err(failed("create", &merged))?;
     let mut layers = layers(image, point, users)?;
     if layers.len() == 1 {
         // overlayfs needs two lower layers, so add the empty directory.
-        layers.push(whole.clone());
+        layers.push(merged.clone());
     }
-    rootfs::mount(&layers, None, &whole)?;
-    Ok(whole)
+    rootfs::mount(&layers, None, &merged)?;
+    Ok(merged)
 }
 
 /// Unmounts the temporary (staged) mounts of the sources, once the container has its own mounts.
@@ -162,23 +162,23 @@ fn open_sub_path(volume: &OwnedFd, path: &Path) -> Result<OwnedFd, Errno> {
     }
     match open_below(volume, path, OFlags::PATH) {
         Err(Errno::NOENT) => {}
-        found => return found,
+        result => return result,
     }
     let mode = Mode::from_raw_mode(fstat(volume)?.st_mode & 0o3777);
-    let mut above = PathBuf::from(".");
+    let mut parent = PathBuf::from(".");
     for part in path.components() {
-        let here = above.join(part);
-        if matches!(open_below(volume, &here, OFlags::PATH), Err(Errno::NOENT)) {
-            let folder = open_below(volume, &above, OFlags::PATH | OFlags::DIRECTORY)?;
-            make(&folder, Path::new(part.as_os_str()), mode)?;
+        let current = parent.join(part);
+        if matches!(open_below(volume, &current, OFlags::PATH), Err(Errno::NOENT)) {
+            let folder = open_below(volume, &parent, OFlags::PATH | OFlags::DIRECTORY)?;
+            create_directory(&folder, Path::new(part.as_os_str()), mode)?;
         }
-        above = here;
+        parent = current;
     }
     open_below(volume, path, OFlags::PATH)
 }
 
 /// Creates a directory with this mode, regardless of the umask. An existing one is unchanged.
-fn make(folder: &OwnedFd, name: &Path, mode: Mode) -> Result<(), Errno> {
+fn create_directory(folder: &OwnedFd, name: &Path, mode: Mode) -> Result<(), Errno> {
     match mkdirat(folder, name, mode) {
         Err(Errno::EXIST) => Ok(()),
         Err(error) => Err(error),
@@ -190,7 +190,7 @@ fn open_below(folder: &OwnedFd, path: &Path, flags: OFlags) -> Result<OwnedFd, E
     let resolve = ResolveFlags::BENEATH | ResolveFlags::NO_MAGICLINKS;
     let look_up = || openat2(folder, path, flags | OFlags::CLOEXEC, Mode::empty(), resolve);
     let mut look_ups = std::iter::repeat_with(look_up).take(LOOKUPS_MAX);
-    look_ups.find(|found| !matches!(found, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
+    look_ups.find(|result| !matches!(result, Err(Errno::AGAIN))).unwrap_or(Err(Errno::AGAIN))
 }
 
 /// Mounts a source by its descriptor, with everything that is mounted below it.
@@ -203,9 +203,9 @@ fn bind(
     let kind = FileType::from_raw_mode(
         fstat(&source).map_err(failed("stat the source of", point))?.st_mode,
     );
-    let made =
+    let created =
         if kind == FileType::Directory { fs::create_dir_all(point) } else { fs::write(point, "") };
-    made.map_err(failed("create", point))?;
+    created.map_err(failed("create", point))?;
     let flags = OpenTreeFlags::OPEN_TREE_CLONE
         | OpenTreeFlags::OPEN_TREE_CLOEXEC
         | OpenTreeFlags::AT_EMPTY_PATH

@@ -29,7 +29,7 @@ impl UserNamespace {
         for file in ["uid_map", "gid_map"] {
             fs::write(format!("/proc/{pid}/{file}"), format!("0 {first_host_id} {POD_IDS}"))?;
         }
-        Ok(Self { namespace: Namespace::of(pid, "user")?, first_host_id })
+        Ok(Self { namespace: Namespace::open(pid, "user")?, first_host_id })
     }
 
     /// ID-maps a detached mount tree, so that the pod sees the on-disk owners. A read-only flag set here cannot be cleared from inside the

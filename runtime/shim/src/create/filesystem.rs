@@ -24,7 +24,8 @@ pub(super) fn prepare(
     config: &ContainerConfig,
     folder: &ContainerDir,
 ) -> Result<(Vec<Mount>, Identity), Failure> {
-    let (root, staged) = (folder.root(), folder.staged());
+    let root = folder.root();
+    let staged = folder.staged();
     mount_root(pod, config, folder)?;
     let mut identity = identify(pod, config, &root)?;
     let mut tree = MountTree::new(&root, &pod.shm).map_err(failed("open", &root))?;
@@ -126,6 +127,7 @@ fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Res
     Ok(())
 }
 
+/// Resolves the container's user and groups, and checks that they fit into the pod's user namespace.
 fn identify(pod: &Pod, config: &ContainerConfig, root: &Path) -> Result<Identity, Failure> {
     let image = ConfinedRoot::open(root).map_err(failed("open", root))?;
     let identity = identity::decide(&image, &config.run_as).map_err(|error| {

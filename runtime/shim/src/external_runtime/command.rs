@@ -20,7 +20,7 @@ pub(super) struct CommandLine {
 
 impl CommandLine {
     /// Reads the runtime settings of the pod in `dir`.
-    pub(super) fn of(dir: &Path) -> io::Result<Self> {
+    pub(super) fn read(dir: &Path) -> io::Result<Self> {
         let handler = fs::read_link(paths::runtime(dir))?;
         Ok(Self {
             binary: handler.join(runtimes::BINARY),
@@ -55,7 +55,7 @@ impl CommandLine {
         let entries = serde_json::Deserializer::from_slice(&log).into_iter::<Value>();
         let errors = entries.map_while(Result::ok).filter(|entry| entry["level"] == "error");
         let messages: Vec<_> =
-            errors.filter_map(|it| Some(it["msg"].as_str()?.to_owned())).collect();
+            errors.filter_map(|entry| Some(entry["msg"].as_str()?.to_owned())).collect();
         Err(io::Error::other(format!(
             "{} failed ({status}): {}",
             self.binary.display(),

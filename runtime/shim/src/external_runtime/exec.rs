@@ -64,8 +64,8 @@ impl SandboxedContainer {
         let [stdin, stdout, stderr] =
             <[OwnedFd; 3]>::try_from(stdio).map_err(|_| io::ErrorKind::InvalidInput)?;
         let number = runtime.session_count.replace(runtime.session_count.get() + 1);
-        let [process_file, pid_file] =
-            ["json", "pid"].map(|it| runtime.cli.state.join(format!("exec-{number}.{it}")));
+        let [process_file, pid_file] = ["json", "pid"]
+            .map(|extension| runtime.cli.state.join(format!("exec-{number}.{extension}")));
         fs::write(&process_file, process.to_string())?;
         let mut command = runtime.cli.command(Some(group))?;
         command

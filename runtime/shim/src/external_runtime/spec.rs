@@ -61,8 +61,8 @@ pub(crate) fn adapt(spec: &mut Value, pod: &PodConfig, container: &ContainerConf
     spec["annotations"] = json!({CONTAINER_TYPE: "container", SANDBOX_ID: SANDBOX});
     // Inside the sandbox a path is only a name: containers with the same one share a PID namespace.
     let path = format!("/{}", container.pid_namespace_of.as_ref().unwrap_or(&container.id));
-    let own = (!pod.shared_pid).then(|| json!({"type": "pid", "path": path}));
-    spec["linux"] = json!({"namespaces": own.as_slice()});
+    let pid_namespace = (!pod.shared_pid).then(|| json!({"type": "pid", "path": path}));
+    spec["linux"] = json!({"namespaces": pid_namespace.as_slice()});
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.retain(|mount| mount["type"] != "cgroup");
     }

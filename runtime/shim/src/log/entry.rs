@@ -45,12 +45,12 @@ pub(super) fn append(out: &mut Vec<u8>, stream: Stream, bytes: &[u8], now: WallT
 
 /// Returns the number of bytes of container output in these log entries.
 pub(super) fn text_bytes(entries: &[u8]) -> u64 {
-    let of = |entry: &[u8]| {
+    let count_text_bytes = |entry: &[u8]| {
         let mut fields = entry.splitn(4, |byte| *byte == b' ').skip(2);
         let newline = usize::from(fields.next() == Some(b"F"));
         (fields.next().map_or(0, <[u8]>::len) + newline) as u64
     };
-    entries.split(|byte| *byte == b'\n').map(of).sum()
+    entries.split(|byte| *byte == b'\n').map(count_text_bytes).sum()
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use podium_shim_protocol::{
 
 use super::Server;
 use crate::client::Mode;
-use crate::container::{Container, State};
+use crate::container::{Container, CreatedProcess, State};
 use crate::create::{ContainerDir, state_root};
 use crate::log::Log;
 use crate::pause_process::Namespace;
@@ -15,7 +15,7 @@ use crate::{create, exec, failure, terminal, time};
 
 impl Server {
     /// Handles a request. Returns false if the client must be disconnected.
-    pub(super) fn answer(&mut self, number: u64, request: Request) -> bool {
+    pub(super) fn handle_request(&mut self, number: u64, request: Request) -> bool {
         let result = match request {
             Request::Status => Ok(Reply::Status(self.status())),
             Request::Subscribe => {
@@ -51,6 +51,7 @@ impl Server {
         self.containers.iter_mut().find(|container| container.id == id).ok_or_else(|| not_found(id))
     }
 
+    /// Creates a container, starts to log its output, and notifies subscribers.
     fn create(&mut self, config: ContainerConfig) -> Result<Reply, Failure> {
         if self.containers.iter().any(|container| container.id == config.id) {
             return Err(failure::new(
@@ -58,16 +59,22 @@ impl Server {
                 format!("container {:?} already exists", config.id),
             ));
         }
-        let processes = self.processes_for(&config)?;
-        let created = create::create(&self.pod, &config, processes.as_ref(), &mut self.leftovers)?;
+        let pid_namespace = self.find_pid_namespace(&config)?;
+        let created =
+            create::create(&self.pod, &config, pid_namespace.as_ref(), &mut self.leftovers)?;
         let pid = created.pid;
         // A leftover cgroup of the same name now belongs to this container.
         self.leftovers.retain(|group| group.path() != created.group.path());
         let path = std::path::Path::new(&self.pod.config.log_dir).join(&config.log_path);
         let log = Log::open(path, self.pod.config.log_limits);
         let number = self.poll.number();
-        let parts = (pid, created.user, created.group, created.runtime);
-        let mut container = Container::new(number, config, parts, log, time::now());
+        let process = CreatedProcess {
+            pid,
+            user: created.user,
+            group: created.group,
+            runtime: created.runtime,
+        };
+        let mut container = Container::new(number, config, process, log, time::now());
         container.terminal = created.terminal;
         container.hotplug = created.hotplug;
         let watched = self.watch_streams(&mut container, created.outputs, created.input);
@@ -85,9 +92,12 @@ impl Server {
     }
 
     /// The PID namespace that a new container joins, if any.
-    fn processes_for(&mut self, config: &ContainerConfig) -> Result<Option<Namespace>, Failure> {
+    fn find_pid_namespace(
+        &mut self,
+        config: &ContainerConfig,
+    ) -> Result<Option<Namespace>, Failure> {
         let pid = match (&self.pod.pause, &config.pid_namespace_of) {
-            (Some(founder), _) => founder.pid,
+            (Some(pause), _) => pause.pid,
             (None, Some(id)) if !self.pod.config.host_pid => {
                 let State::Running { pid, .. } = self.container(id)?.state else {
                     let message = format!("the target container {id:?} is not running");
@@ -97,7 +107,7 @@ impl Server {
             }
             (None, _) => return Ok(None),
         };
-        let namespace = Namespace::of(pid, "pid");
+        let namespace = Namespace::open(pid, "pid");
         namespace.map(Some).map_err(|error| failure::of(FailureKind::System, &error))
     }
 
@@ -130,6 +140,7 @@ impl Server {
         Ok(Reply::Done)
     }
 
+    /// Removes an exited container with its cgroup and files. A missing container is not an error.
     fn remove(&mut self, id: &str) -> Result<Reply, Failure> {
         let Some(index) = self.containers.iter().position(|container| container.id == id) else {
             return Ok(Reply::Done);
@@ -142,7 +153,7 @@ impl Server {
         if !container.group.remove() {
             self.leftovers.push(container.group);
         }
-        ContainerDir::of(&self.pod, id).clear(&state_root(&self.pod).join(id));
+        ContainerDir::new(&self.pod, id).clear(&state_root(&self.pod).join(id));
         self.broadcast(&Event::Removed { id: id.to_owned() });
         Ok(Reply::Done)
     }
@@ -151,10 +162,11 @@ impl Server {
     fn exec(&mut self, number: u64, config: &ExecConfig) -> bool {
         let Some(client) = self.clients.get_mut(&number) else { return false };
         let stdio = client.take_fds();
-        let started = match self.containers.iter().find(|it| it.id == config.container) {
-            Some(container) => exec::start(&self.pod, container, config, stdio),
-            None => Err(not_found(&config.container)),
-        };
+        let started =
+            match self.containers.iter().find(|container| container.id == config.container) {
+                Some(container) => exec::start(&self.pod, container, config, stdio),
+                None => Err(not_found(&config.container)),
+            };
         let Some(client) = self.clients.get_mut(&number) else { return false };
         match started {
             Ok(started) => {
@@ -184,6 +196,7 @@ impl Server {
         Ok(Reply::Done)
     }
 
+    /// Removes all containers and ends the event loop. Fails unless every container has exited.
     fn shut_down(&mut self) -> Result<Reply, Failure> {
         if self.containers.iter().any(|container| !matches!(container.state, State::Exited(_))) {
             return Err(failure::new(
@@ -193,13 +206,13 @@ impl Server {
         }
         for container in std::mem::take(&mut self.containers) {
             let _ = container.group.remove();
-            ContainerDir::of(&self.pod, &container.id)
+            ContainerDir::new(&self.pod, &container.id)
                 .clear(&state_root(&self.pod).join(&container.id));
         }
         if !self.pod.config.host_ipc {
             let _ = rustix::mount::unmount(&self.pod.shm, rustix::mount::UnmountFlags::DETACH);
         }
-        self.ending = true;
+        self.is_shutting_down = true;
         Ok(Reply::Done)
     }
 }

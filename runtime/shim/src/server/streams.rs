@@ -49,28 +49,28 @@ impl Server {
     }
 
     /// Resumes output to a slow attached client whose pipe has become writable.
-    pub(super) fn catch_up(&mut self, client: u64) {
+    pub(super) fn resume_output(&mut self, client: u64) {
         let Some(Mode::Attached(number)) = self.clients.get(&client).map(|client| client.mode)
         else {
             return;
         };
         let Some(index) = self.index(number) else { return };
         let attachments = self.containers[index].attachments.iter_mut();
-        attachments.filter(|it| it.client == client).for_each(Attachment::flush);
+        attachments.filter(|attachment| attachment.client == client).for_each(Attachment::flush);
         self.apply_backpressure(index);
     }
 
     /// Applies backpressure: pauses reading while an attached client is behind, so that it loses no output.
     fn apply_backpressure(&mut self, index: usize) {
         let container = &mut self.containers[index];
-        let mut waits = false;
+        let mut is_paused = false;
         for attachment in &mut container.attachments {
-            waits |= attachment.watch(&mut self.poll);
+            is_paused |= attachment.watch(&mut self.poll);
         }
-        if waits != container.waits {
-            container.waits = waits;
+        if is_paused != container.is_output_paused {
+            container.is_output_paused = is_paused;
             // epoll still reports a hangup.
-            let flags = if waits { EventFlags::empty() } else { EventFlags::IN };
+            let flags = if is_paused { EventFlags::empty() } else { EventFlags::IN };
             for output in &container.outputs {
                 self.poll.change(&output.fd, output.number, flags);
             }
@@ -103,12 +103,11 @@ impl Server {
         let Some(index) = self.index(number) else { return };
         self.close_input(index);
         self.containers[index].terminal = None;
-        let attachments = self.containers[index].attachments.iter_mut();
-        let left = attachments.map(|attachment| {
-            attachment.leave_rest();
-            attachment.client
-        });
-        let attached: Vec<u64> = left.collect();
+        let mut attached = Vec::new();
+        for attachment in &mut self.containers[index].attachments {
+            attachment.flush_after_exit();
+            attached.push(attachment.client);
+        }
         for client in attached {
             self.disconnect(client);
         }
@@ -120,6 +119,7 @@ impl Server {
         }
     }
 
+    /// Attaches a client to a container's standard streams, through the three descriptors that came with its request.
     pub(super) fn attach(&mut self, client: u64, id: &str) -> Result<Reply, Failure> {
         let fds =
             self.clients.get_mut(&client).map(crate::client::Client::take_fds).unwrap_or_default();
@@ -136,7 +136,8 @@ impl Server {
                 format!("container {id:?} is not running"),
             ));
         }
-        let (number, wants_input) = (container.number, container.input.is_some());
+        let number = container.number;
+        let wants_input = container.input.is_some();
         for fd in [&stdin, &stdout, &stderr] {
             rustix::io::ioctl_fionbio(fd, true)
                 .map_err(|error| failure::of(FailureKind::System, &error))?;
@@ -148,7 +149,7 @@ impl Server {
                 .poll
                 .add(&stdin, Source::Attached(client), EventFlags::IN)
                 .ok()
-                .map(|at| (at, stdin));
+                .map(|poll_number| (poll_number, stdin));
         }
         let container = self.container(id)?;
         container.attachments.push(Attachment::new(client, watched, stdout, stderr));
@@ -165,9 +166,9 @@ impl Server {
             return;
         };
         let attachment = attachments.remove(position);
-        let typed = attachment.stdin.is_some();
+        let had_input = attachment.stdin.is_some();
         attachment.detach(&mut self.poll);
-        if typed {
+        if had_input {
             self.input_source_ended(index);
         }
         // Output may have been paused for this client.
@@ -176,11 +177,13 @@ impl Server {
 
     /// Handles the end of a client's input: with `stdinOnce`, closes the container's standard input.
     fn input_source_ended(&mut self, index: usize) {
-        let once = self.containers[index].stdio.stdin_once;
-        let Some(input) = self.containers[index].input.as_mut().filter(|_| once) else { return };
+        if !self.containers[index].stdio.stdin_once {
+            return;
+        }
+        let Some(input) = &mut self.containers[index].input else { return };
         input.closing = true;
         let number = self.containers[index].number;
-        self.feed(number);
+        self.flush_input(number);
     }
 
     /// Handles input or end-of-file from an attached client.
@@ -196,14 +199,14 @@ impl Server {
         else {
             return;
         };
-        let Some((at, stdin)) = &attachment.stdin else { return };
+        let Some((poll_number, stdin)) = &attachment.stdin else { return };
         match rustix::io::read(stdin, &mut self.buffer[..4096]) {
             Ok(0) | Err(rustix::io::Errno::IO) => {
                 if !container.stdio.stdin_once {
                     attachment.input_ended_at = Some(std::time::Instant::now());
                 }
-                if let Some((at, stdin)) = attachment.stdin.take() {
-                    self.poll.remove(&stdin, at);
+                if let Some((poll_number, stdin)) = attachment.stdin.take() {
+                    self.poll.remove(&stdin, poll_number);
                 }
                 self.input_source_ended(index);
             }
@@ -211,15 +214,15 @@ impl Server {
                 let Some(input) = &mut container.input else { return };
                 input.push(&self.buffer[..length]);
                 // Read one chunk at a time. Further input waits in the client's pipe until the container has read it.
-                self.poll.change(stdin, *at, EventFlags::empty());
-                self.feed(number);
+                self.poll.change(stdin, *poll_number, EventFlags::empty());
+                self.flush_input(number);
             }
             Err(_) => {}
         }
     }
 
     /// Writes buffered input to a container.
-    pub(super) fn feed(&mut self, number: u64) {
+    pub(super) fn flush_input(&mut self, number: u64) {
         let Some(index) = self.index(number) else { return };
         let container = &mut self.containers[index];
         let Some(input) = &mut container.input else { return };
@@ -228,15 +231,15 @@ impl Server {
             return;
         }
         let drained = input.is_drained();
-        let (writing, typing) = if drained {
+        let (container_events, client_events) = if drained {
             (EventFlags::empty(), EventFlags::IN)
         } else {
             (EventFlags::OUT, EventFlags::empty())
         };
-        self.poll.change(&input.fd, input.number, writing);
+        self.poll.change(&input.fd, input.number, container_events);
         for attachment in &container.attachments {
-            if let Some((at, stdin)) = &attachment.stdin {
-                self.poll.change(stdin, *at, typing);
+            if let Some((poll_number, stdin)) = &attachment.stdin {
+                self.poll.change(stdin, *poll_number, client_events);
             }
         }
     }
