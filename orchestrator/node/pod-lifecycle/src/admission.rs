@@ -37,18 +37,19 @@ pub fn admit(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
             message: "Failed to admit pod as the OS field doesn't match node OS".to_owned(),
         });
     }
-    fits(pod, node)?;
-    ports_free(spec, node)
+    check_resources(pod, node)?;
+    check_host_ports(spec, node)
 }
 
-fn fits(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
+fn check_resources(pod: &Pod, node: &NodeAllocatable) -> Result<(), Rejection> {
     let max_pods = node.allocatable.get("pods");
     let pods = i64::try_from(node.used.pods).unwrap_or(i64::MAX);
     if max_pods > 0 && pods >= max_pods {
         return Err(out_of("pods", 1, pods, max_pods));
     }
     for (name, requested) in pod_requests(pod).iter().filter(|(name, _)| !is_extended(name)) {
-        let (used, capacity) = (node.used.requests.get(name), node.allocatable.get(name));
+        let used = node.used.requests.get(name);
+        let capacity = node.allocatable.get(name);
         if requested > 0 && requested > capacity.saturating_sub(used) {
             return Err(out_of(name, requested, used, capacity));
         }
@@ -65,18 +66,18 @@ pub(crate) fn out_of(resource: &str, requested: i64, used: i64, capacity: i64) -
     }
 }
 
-fn ports_free(spec: &PodSpec, node: &NodeAllocatable) -> Result<(), Rejection> {
-    let mut forwarded = host_ports(spec).into_iter().filter(|_| spec.host_network != Some(true));
-    if let Some(own) = forwarded.find(|it| podium_types::ports::is_reserved(&it.protocol, it.port))
+/// Rejects a pod that would forward one of Podium's own ports, or whose host ports another pod uses.
+fn check_host_ports(spec: &PodSpec, node: &NodeAllocatable) -> Result<(), Rejection> {
+    let ports = host_ports(spec);
+    if spec.host_network != Some(true)
+        && let Some(reserved) =
+            ports.iter().find(|port| podium_types::ports::is_reserved(&port.protocol, port.port))
     {
-        let message = PodFailure::ReservedPort { port: &format!("{}/{}", own.port, own.protocol) }
-            .to_string();
+        let port = &format!("{}/{}", reserved.port, reserved.protocol);
+        let message = PodFailure::ReservedPort { port }.to_string();
         return Err(Rejection { reason: "NodePorts".to_owned(), message });
     }
-    let taken = |port: &crate::resources::HostPort| {
-        node.used.host_ports.keys().any(|other| other.conflicts(port))
-    };
-    if host_ports(spec).iter().any(taken) {
+    if ports.iter().any(|port| node.used.host_ports.keys().any(|used| used.conflicts(port))) {
         return Err(Rejection {
             reason: "NodePorts".to_owned(),
             message: "Predicate NodePorts failed: node(s) didn't have free ports for the requested pod ports".to_owned(),

@@ -25,17 +25,17 @@ pub(super) struct Transitions(BTreeMap<String, (String, Timestamp)>);
 impl Transitions {
     pub(super) fn of(status: Option<&PodStatus>) -> Self {
         let conditions = status.and_then(|status| status.conditions.as_deref()).unwrap_or_default();
-        let known = conditions.iter().filter_map(|condition| {
+        let transitions = conditions.iter().filter_map(|condition| {
             let since = condition.last_transition_time.as_ref()?.0;
             Some((condition.type_.clone(), (condition.status.clone(), since)))
         });
-        Self(known.collect())
+        Self(transitions.collect())
     }
 
     /// Returns the last transition time, updating it if the status changed.
     fn since(&mut self, type_: &str, status: &str, now: Now) -> Timestamp {
         match self.0.get(type_) {
-            Some((known, since)) if known == status => *since,
+            Some((recorded, since)) if recorded == status => *since,
             Some(_) | None => {
                 self.0.insert(type_.to_owned(), (status.to_owned(), now.wall));
                 now.wall
@@ -46,51 +46,53 @@ impl Transitions {
 
 /// The status, reason and message of a condition.
 pub(super) struct ConditionState {
-    holds: bool,
+    is_true: bool,
     reason: Option<String>,
     message: Option<String>,
 }
 
 impl ConditionState {
     pub(super) fn because(reason: &str, message: &str) -> Self {
-        Self { holds: true, reason: Some(reason.to_owned()), message: Some(message.to_owned()) }
+        Self { is_true: true, reason: Some(reason.to_owned()), message: Some(message.to_owned()) }
     }
 
     pub(super) fn yes() -> Self {
-        Self { holds: true, reason: None, message: None }
+        Self { is_true: true, reason: None, message: None }
     }
 
     pub(super) fn no(reason: &'static str, message: Option<String>) -> Self {
-        Self { holds: false, reason: Some(reason.to_owned()), message }
+        Self { is_true: false, reason: Some(reason.to_owned()), message }
     }
 }
 
 impl PodLifecycle {
     /// Returns the pod conditions that the node writes, in the order in which the kubelet lists them.
     pub(super) fn conditions(&mut self, now: Now) -> Vec<PodCondition> {
-        let sandbox = ConditionState { holds: self.sandbox_ready, reason: None, message: None };
-        let findings =
+        let sandbox = ConditionState { is_true: self.sandbox_ready, reason: None, message: None };
+        let owned =
             [sandbox, self.find_initialized(), self.find_ready(), self.find_containers_ready()];
         let generation = self.pod.metadata.generation;
-        let disrupted =
-            self.disruption().map(|it| (DISRUPTED, ConditionState::because(BY_NODE, &it.message)));
-        let all: Vec<_> = OWNED
+        let disrupted = self
+            .disruption()
+            .map(|cause| (DISRUPTED, ConditionState::because(BY_NODE, &cause.message)));
+        let states: Vec<_> = OWNED
             .into_iter()
-            .zip(findings)
+            .zip(owned)
             .chain(self.find_resize())
             .chain(self.find_restart_of_all())
             .chain(disrupted)
             .collect();
-        self.transitions.0.retain(|known, _| all.iter().any(|(type_, _)| type_ == known));
-        all.into_iter()
-            .map(|(type_, finding)| {
-                let status = if finding.holds { "True" } else { "False" };
+        self.transitions.0.retain(|recorded, _| states.iter().any(|(type_, _)| type_ == recorded));
+        states
+            .into_iter()
+            .map(|(type_, state)| {
+                let status = if state.is_true { "True" } else { "False" };
                 let since = self.transitions.since(type_, status, now);
                 PodCondition {
                     type_: type_.to_owned(),
                     status: status.to_owned(),
-                    reason: finding.reason,
-                    message: finding.message,
+                    reason: state.reason,
+                    message: state.message,
                     last_transition_time: Some(Time(whole_seconds(since))),
                     last_probe_time: None,
                     observed_generation: generation,
@@ -101,18 +103,19 @@ impl PodLifecycle {
 
     /// Whether the pod's `Ready` condition is true.
     pub(super) fn is_ready(&self) -> bool {
-        self.find_ready().holds
+        self.find_ready().is_true
     }
 
+    /// Computes the `Initialized` condition.
     fn find_initialized(&self) -> ConditionState {
         if self.phase == Phase::Succeeded {
             return ConditionState {
-                holds: true,
+                is_true: true,
                 reason: Some("PodCompleted".to_owned()),
                 message: None,
             };
         }
-        let incomplete = self.names(|known| !known.is_initialized());
+        let incomplete = self.names(|container| !container.is_initialized());
         if incomplete.is_empty() {
             ConditionState::yes()
         } else {
@@ -121,15 +124,16 @@ impl PodLifecycle {
         }
     }
 
+    /// Computes the `ContainersReady` condition, from the main containers and sidecars.
     fn find_containers_ready(&self) -> ConditionState {
         match self.phase {
             Phase::Succeeded => return ConditionState::no("PodCompleted", None),
             Phase::Failed => return ConditionState::no("PodFailed", None),
             Phase::Pending | Phase::Running => {}
         }
-        let unready = self.names(|known| {
-            matches!(known.role, ContainerRole::Main | ContainerRole::Sidecar)
-                && !known.readiness().ready
+        let unready = self.names(|container| {
+            matches!(container.role, ContainerRole::Main | ContainerRole::Sidecar)
+                && !container.readiness().ready
         });
         if unready.is_empty() {
             ConditionState::yes()
@@ -139,20 +143,21 @@ impl PodLifecycle {
         }
     }
 
+    /// Computes the `Ready` condition: ready containers, a pod that is not stopping, and satisfied readiness gates.
     fn find_ready(&self) -> ConditionState {
         let containers = self.find_containers_ready();
-        if !containers.holds {
+        if !containers.is_true {
             return containers;
         }
         // A deleted pod leaves its Services through its deletion timestamp. Other stopping pods must become unready.
         if matches!(self.stage, Stage::Stopping(_)) && self.intent < Intent::Delete {
             return ConditionState::no("PodStopping", None);
         }
-        let texts: Vec<_> = self.unsatisfied_gates().collect();
-        if texts.is_empty() {
+        let gate_messages: Vec<_> = self.unsatisfied_gates().collect();
+        if gate_messages.is_empty() {
             ConditionState::yes()
         } else {
-            ConditionState::no("ReadinessGatesNotReady", Some(texts.join(", ")))
+            ConditionState::no("ReadinessGatesNotReady", Some(gate_messages.join(", ")))
         }
     }
 
@@ -172,10 +177,10 @@ impl PodLifecycle {
                 None => Some(format!(
                     "corresponding condition of pod readiness gate \"{type_}\" does not exist."
                 )),
-                Some(found) if found.status == "True" => None,
-                Some(found) => Some(format!(
+                Some(condition) if condition.status == "True" => None,
+                Some(condition) => Some(format!(
                     "the status of pod readiness gate \"{type_}\" is not \"True\", but {}",
-                    found.status
+                    condition.status
                 )),
             }
         })
@@ -184,8 +189,8 @@ impl PodLifecycle {
     fn names(&self, predicate: fn(&Container) -> bool) -> Vec<&str> {
         self.containers
             .iter()
-            .filter(|known| predicate(known))
-            .map(|known| known.name.as_str())
+            .filter(|container| predicate(container))
+            .map(|container| container.name.as_str())
             .collect()
     }
 }

@@ -18,7 +18,7 @@ const TERMINATED: &str = "Terminated";
 impl PodLifecycle {
     /// Whether this container is being stopped for node shutdown.
     pub(super) fn is_halted(&self, index: usize) -> bool {
-        let state = self.containers.get(index).map(|known| &known.state);
+        let state = self.containers.get(index).map(|container| &container.state);
         self.intent == Intent::Halt
             && matches!(state, Some(State::Stopping { cause: StopCause::Pod, .. }))
     }
@@ -28,7 +28,7 @@ impl PodLifecycle {
         if self.is_halted(index) && !self.should_restart(index, code, true) {
             return Some(SHUT_DOWN);
         }
-        let is_evicted = self.verdict.as_ref().is_some_and(|it| it.reason == EVICTED);
+        let is_evicted = self.verdict.as_ref().is_some_and(|verdict| verdict.reason == EVICTED);
         (is_evicted && code == 0).then_some(EVICTED)
     }
 
@@ -37,14 +37,18 @@ impl PodLifecycle {
         if self.verdict.is_some() {
             return;
         }
-        let reported = self.pod.status.iter().filter(|it| it.reason.as_deref() == Some(EVICTED));
-        let reported = reported.map(|it| (EVICTED, it.message.as_deref().unwrap_or_default()));
-        let own = self.containers.iter().filter(|known| known.role != ContainerRole::Ephemeral);
-        let recorded = own.filter_map(|known| match known.ended.as_ref()?.reason.as_str() {
-            SHUT_DOWN => Some((TERMINATED, "The node was shut down while the pod ran.")),
-            EVICTED => Some((EVICTED, "The pod was evicted because of its disk usage.")),
-            _ => None,
-        });
+        let reported =
+            self.pod.status.iter().filter(|status| status.reason.as_deref() == Some(EVICTED));
+        let reported =
+            reported.map(|status| (EVICTED, status.message.as_deref().unwrap_or_default()));
+        let regular =
+            self.containers.iter().filter(|container| container.role != ContainerRole::Ephemeral);
+        let recorded =
+            regular.filter_map(|container| match container.ended.as_ref()?.reason.as_str() {
+                SHUT_DOWN => Some((TERMINATED, "The node was shut down while the pod ran.")),
+                EVICTED => Some((EVICTED, "The pod was evicted because of its disk usage.")),
+                _ => None,
+            });
         let Some((reason, message)) = reported.chain(recorded).next() else { return };
         self.verdict = Some(Rejection { reason: reason.to_owned(), message: message.to_owned() });
         self.intent = self.intent.max(Intent::Finish);
@@ -52,6 +56,8 @@ impl PodLifecycle {
 
     /// The termination reason, if the cause lies with the node and not the pod.
     pub(super) fn disruption(&self) -> Option<&Rejection> {
-        self.verdict.as_ref().filter(|it| it.reason == TERMINATED || eviction::is_node_pressure(it))
+        self.verdict
+            .as_ref()
+            .filter(|verdict| verdict.reason == TERMINATED || eviction::is_node_pressure(verdict))
     }
 }

@@ -15,9 +15,12 @@ use super::{Intent, PodLifecycle};
 #[must_use]
 pub fn container_named<'a>(pod: &'a Pod, name: &str) -> Option<Cow<'a, core::Container>> {
     let spec = pod.spec.as_ref()?;
-    let mut own = spec.init_containers.iter().flatten().chain(&spec.containers);
-    let added = || ephemeral_containers(pod).find(|it| it.name == name).map(as_container);
-    own.find(|it| it.name == name).map(Cow::Borrowed).or_else(|| added().map(Cow::Owned))
+    let mut regular = spec.init_containers.iter().flatten().chain(&spec.containers);
+    if let Some(container) = regular.find(|container| container.name == name) {
+        return Some(Cow::Borrowed(container));
+    }
+    let ephemeral = ephemeral_containers(pod).find(|container| container.name == name)?;
+    Some(Cow::Owned(as_container(ephemeral)))
 }
 
 pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContainer> {
@@ -25,25 +28,25 @@ pub fn ephemeral_containers(pod: &Pod) -> impl Iterator<Item = &EphemeralContain
 }
 
 /// Converts an ephemeral container to a regular one, copying all allowed fields except its target container.
-fn as_container(added: &EphemeralContainer) -> core::Container {
-    let added = added.clone();
+fn as_container(ephemeral: &EphemeralContainer) -> core::Container {
+    let ephemeral = ephemeral.clone();
     core::Container {
-        name: added.name,
-        image: added.image,
-        image_pull_policy: added.image_pull_policy,
-        command: added.command,
-        args: added.args,
-        working_dir: added.working_dir,
-        env: added.env,
-        env_from: added.env_from,
-        volume_devices: added.volume_devices,
-        volume_mounts: added.volume_mounts,
-        security_context: added.security_context,
-        stdin: added.stdin,
-        stdin_once: added.stdin_once,
-        tty: added.tty,
-        termination_message_path: added.termination_message_path,
-        termination_message_policy: added.termination_message_policy,
+        name: ephemeral.name,
+        image: ephemeral.image,
+        image_pull_policy: ephemeral.image_pull_policy,
+        command: ephemeral.command,
+        args: ephemeral.args,
+        working_dir: ephemeral.working_dir,
+        env: ephemeral.env,
+        env_from: ephemeral.env_from,
+        volume_devices: ephemeral.volume_devices,
+        volume_mounts: ephemeral.volume_mounts,
+        security_context: ephemeral.security_context,
+        stdin: ephemeral.stdin,
+        stdin_once: ephemeral.stdin_once,
+        tty: ephemeral.tty,
+        termination_message_path: ephemeral.termination_message_path,
+        termination_message_policy: ephemeral.termination_message_policy,
         ..core::Container::default()
     }
 }
@@ -54,10 +57,10 @@ impl PodLifecycle {
         if self.intent >= Intent::Finish {
             return;
         }
-        for added in ephemeral_containers(&self.pod) {
-            if self.containers.iter().all(|known| known.name != added.name) {
+        for ephemeral in ephemeral_containers(&self.pod) {
+            if self.containers.iter().all(|container| container.name != ephemeral.name) {
                 self.containers
-                    .push(Container::new(&as_container(added), ContainerRole::Ephemeral));
+                    .push(Container::new(&as_container(ephemeral), ContainerRole::Ephemeral));
             }
         }
     }

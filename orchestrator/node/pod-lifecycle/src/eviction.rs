@@ -69,14 +69,15 @@ impl Disk {
     }
 
     fn shortage(&self) -> Option<DiskResource> {
-        if self.free_bytes < part(self.bytes, FREE_BYTES_PERCENT) {
+        if self.free_bytes < percent_of(self.bytes, FREE_BYTES_PERCENT) {
             return Some(DiskResource::Bytes);
         }
-        (self.free_files < part(self.files, FREE_FILES_PERCENT)).then_some(DiskResource::Files)
+        (self.free_files < percent_of(self.files, FREE_FILES_PERCENT))
+            .then_some(DiskResource::Files)
     }
 }
 
-fn part(whole: u64, percent: u64) -> u64 {
+fn percent_of(whole: u64, percent: u64) -> u64 {
     (whole / 100).saturating_mul(percent)
 }
 
@@ -150,26 +151,29 @@ impl Evictions {
         residents: &[PodDiskUsage<'_>],
     ) -> Vec<Eviction> {
         self.evicting.retain(|uid, _| residents.iter().any(|resident| uid_of(resident.pod) == uid));
-        let evictable = |it: &&PodDiskUsage<'_>| {
-            !is_critical(it.pod) && !self.evicting.contains_key(uid_of(it.pod))
+        let is_evictable = |resident: &&PodDiskUsage<'_>| {
+            !is_critical(resident.pod) && !self.evicting.contains_key(uid_of(resident.pod))
         };
-        let stay: Vec<_> = residents.iter().filter(evictable).collect();
-        let over = stay.iter().filter_map(|it| Some(eviction(it.pod, over_limit(it)?)));
-        let mut decided: Vec<_> = over.collect();
-        let is_awaited = |since: &Duration| now.saturating_sub(*since) < CLEANUP_TIMEOUT;
-        if let Some(short) = disk.shortage()
+        let candidates: Vec<_> = residents.iter().filter(is_evictable).collect();
+        let mut decided: Vec<_> = candidates
+            .iter()
+            .filter_map(|resident| Some(eviction(resident.pod, describe_exceeded_limit(resident)?)))
+            .collect();
+        // Disk pressure evicts one pod, and only while no other eviction may still free space.
+        let is_cleaning_up = |since: &Duration| now.saturating_sub(*since) < CLEANUP_TIMEOUT;
+        if let Some(scarce) = disk.shortage()
             && decided.is_empty()
-            && !self.evicting.values().any(is_awaited)
+            && !self.evicting.values().any(is_cleaning_up)
         {
-            let worth = match short {
-                DiskResource::Bytes => part(disk.bytes, MIN_USAGE_PERCENT),
-                DiskResource::Files => part(disk.files, MIN_USAGE_PERCENT),
+            let usage_min = match scarce {
+                DiskResource::Bytes => percent_of(disk.bytes, MIN_USAGE_PERCENT),
+                DiskResource::Files => percent_of(disk.files, MIN_USAGE_PERCENT),
             };
-            let helpful = stay.into_iter().filter(|resident| held(resident, short) >= worth);
-            let first = helpful.min_by_key(|resident| rank(resident, short));
-            if let Some(first) = first {
+            let large =
+                candidates.into_iter().filter(|resident| usage_of(resident, scarce) >= usage_min);
+            if let Some(victim) = large.min_by_key(|resident| rank(resident, scarce)) {
                 self.last_eviction_at = Some(now);
-                decided.push(eviction(first.pod, shortage_message(first, disk, short)));
+                decided.push(eviction(victim.pod, shortage_message(victim, disk, scarce)));
             }
         }
         self.evicting.extend(decided.iter().map(|eviction| (eviction.uid.clone(), now)));
@@ -196,8 +200,8 @@ fn eviction(pod: &Pod, message: String) -> Eviction {
 }
 
 /// The pod's usage of the exhausted resource.
-fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
-    match short {
+fn usage_of(resident: &PodDiskUsage<'_>, scarce: DiskResource) -> u64 {
+    match scarce {
         _ if resident.usage.uncounted => u64::MAX,
         DiskResource::Bytes => resident.usage.bytes(),
         DiskResource::Files => resident.usage.files,
@@ -205,13 +209,13 @@ fn held(resident: &PodDiskUsage<'_>, short: DiskResource) -> u64 {
 }
 
 /// The sort key for eviction. The pod with the lowest key is evicted first.
-fn rank(resident: &PodDiskUsage<'_>, short: DiskResource) -> (bool, i32, Reverse<u64>) {
+fn rank(resident: &PodDiskUsage<'_>, scarce: DiskResource) -> (bool, i32, Reverse<u64>) {
     // Inodes have no requests.
-    let requested = match short {
+    let requested = match scarce {
         DiskResource::Bytes => pod_requests(resident.pod).get(STORAGE),
         DiskResource::Files => 0,
     };
-    let beyond = held(resident, short).saturating_sub(u64::try_from(requested).unwrap_or(0));
+    let beyond = usage_of(resident, scarce).saturating_sub(u64::try_from(requested).unwrap_or(0));
     (beyond == 0, priority(resident.pod), Reverse(beyond))
 }
 
@@ -228,7 +232,7 @@ fn uid_of(pod: &Pod) -> &str {
 }
 
 /// The kubelet's message for the storage limit that the pod exceeds, if any.
-fn over_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
+fn describe_exceeded_limit(resident: &PodDiskUsage<'_>) -> Option<String> {
     let PodDiskUsage { pod, usage } = resident;
     let spec = pod.spec.as_ref()?;
     for volume in spec.volumes.iter().flatten() {
@@ -267,14 +271,14 @@ fn storage_limit(pod: &Pod) -> Option<Quantity> {
         .init_containers
         .iter()
         .flatten()
-        .filter(|it| ContainerRole::of_init(it) == ContainerRole::Sidecar);
-    let together = spec
+        .filter(|container| ContainerRole::of_init(container) == ContainerRole::Sidecar);
+    let concurrent_sum = spec
         .containers
         .iter()
         .chain(sidecars)
         .filter_map(container_limit)
-        .reduce(|sum, it| sum + it);
-    spec.init_containers.iter().flatten().filter_map(container_limit).chain(together).max()
+        .reduce(|sum, limit| sum + limit);
+    spec.init_containers.iter().flatten().filter_map(container_limit).chain(concurrent_sum).max()
 }
 
 fn container_limit(container: &Container) -> Option<Quantity> {
@@ -283,20 +287,21 @@ fn container_limit(container: &Container) -> Option<Quantity> {
 }
 
 fn container_request(container: &Container) -> Quantity {
-    let requests = container.resources.as_ref().and_then(|given| given.requests.as_ref());
+    let requests = container.resources.as_ref().and_then(|resources| resources.requests.as_ref());
     let request = requests.and_then(|requests| Quantity::parse(&requests.get(STORAGE)?.0).ok());
     request.unwrap_or(Quantity::ZERO)
 }
 
-fn shortage_message(resident: &PodDiskUsage<'_>, disk: Disk, short: DiskResource) -> String {
+/// The kubelet's message for a pod that is evicted under disk pressure. It lists the containers above their request.
+fn shortage_message(resident: &PodDiskUsage<'_>, disk: Disk, scarce: DiskResource) -> String {
     let bytes = |amount: u64| Quantity::from_bytes(i64::try_from(amount).unwrap_or(i64::MAX));
-    let (resource, threshold, free) = match short {
+    let (resource, threshold, free) = match scarce {
         DiskResource::Bytes => {
-            (STORAGE, part(disk.bytes, FREE_BYTES_PERCENT), bytes(disk.free_bytes))
+            (STORAGE, percent_of(disk.bytes, FREE_BYTES_PERCENT), bytes(disk.free_bytes))
         }
         DiskResource::Files => {
             let free = i64::try_from(disk.free_files).unwrap_or(i64::MAX);
-            ("inodes", part(disk.files, FREE_FILES_PERCENT), Quantity::from_value(free))
+            ("inodes", percent_of(disk.files, FREE_FILES_PERCENT), Quantity::from_value(free))
         }
     };
     let mut message = format!(
@@ -304,8 +309,10 @@ fn shortage_message(resident: &PodDiskUsage<'_>, disk: Disk, short: DiskResource
         PodFailure::NodeLow { resource },
         bytes(threshold)
     );
-    let containers = resident.pod.spec.iter().flat_map(|spec| &spec.containers);
-    for container in containers.filter(|_| short == DiskResource::Bytes) {
+    if scarce == DiskResource::Files {
+        return message;
+    }
+    for container in resident.pod.spec.iter().flat_map(|spec| &spec.containers) {
         let used = bytes(resident.usage.containers.get(&container.name).copied().unwrap_or(0));
         let request = container_request(container);
         if used > request {

@@ -25,27 +25,28 @@ impl PodLifecycle {
         out.push(PodCommand::InspectImage { container: container.name.clone(), image });
     }
 
+    /// Applies `imagePullPolicy` once it is known whether the image is present.
     pub(super) fn on_inspected(
         &mut self,
         container: &str,
-        found: Option<ImageInfo>,
+        local_image: Option<ImageInfo>,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        let Some(index) = self.index_in(container, |state| matches!(state, State::Inspecting))
+        let Some(index) = self.find_in_state(container, |state| matches!(state, State::Inspecting))
         else {
             return;
         };
         let Some(image) = self.requested_image(index) else { return };
         let policy = self.pull_policy(index, &image);
         let Some(container) = self.containers.get_mut(index) else { return };
-        match (policy, found) {
-            (PullPolicy::IfNotPresent | PullPolicy::Never, Some(facts)) => {
+        match (policy, local_image) {
+            (PullPolicy::IfNotPresent | PullPolicy::Never, Some(info)) => {
                 let text = format!(
                     "Container image \"{image}\" already present on machine and can be accessed by the pod"
                 );
                 out.push(container.normal("Pulled", text));
-                container.fetched(facts);
+                container.fetched(info);
             }
             (PullPolicy::Never, None) => {
                 let message =
@@ -70,7 +71,8 @@ impl PodLifecycle {
         took: Duration,
         out: &mut Vec<PodCommand>,
     ) {
-        let Some(index) = self.index_in(container, |state| matches!(state, State::Pulling)) else {
+        let Some(index) = self.find_in_state(container, |state| matches!(state, State::Pulling))
+        else {
             return;
         };
         let Some(container) = self.containers.get_mut(index) else { return };
@@ -86,6 +88,7 @@ impl PodLifecycle {
         container.fetched(image);
     }
 
+    /// Records Events for a failed pull, and shows the error in the status until the next attempt or the backoff.
     pub(super) fn on_pull_failed(
         &mut self,
         container: &str,
@@ -94,7 +97,8 @@ impl PodLifecycle {
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        let Some(index) = self.index_in(container, |state| matches!(state, State::Pulling)) else {
+        let Some(index) = self.find_in_state(container, |state| matches!(state, State::Pulling))
+        else {
             return;
         };
         let image = self.requested_image(index).unwrap_or_default();
@@ -108,7 +112,7 @@ impl PodLifecycle {
             ContainerEvent::PullFailed { image: &image, error: &message }.to_string(),
         ));
         out.push(container.warning("Failed", format!("Error: {reason}")));
-        let shown = match failure {
+        let shown_for = match failure {
             PullFailure::InvalidName => RECHECK_INTERVAL,
             PullFailure::Failed => {
                 container.pull.raise(now.monotonic, now.monotonic);
@@ -116,7 +120,7 @@ impl PodLifecycle {
             }
         };
         container.state =
-            State::PullFailed { reason, message, until: now.monotonic.saturating_add(shown) };
+            State::PullFailed { reason, message, until: now.monotonic.saturating_add(shown_for) };
     }
 
     /// Advances a container with a failed pull when its timer expires.
@@ -156,12 +160,11 @@ impl PodLifecycle {
 
     /// The index of the named container, if its state matches and the pod should run. The sandbox need not be ready, because pulls do not
     /// depend on it.
-    fn index_in(&self, container: &str, state: impl Fn(&State) -> bool) -> Option<usize> {
+    fn find_in_state(&self, container: &str, state: impl Fn(&State) -> bool) -> Option<usize> {
         let index = self.index_of(container)?;
-        self.containers
-            .get(index)
-            .filter(|known| self.intent == Intent::Run && state(&known.state))
-            .map(|_| index)
+        let is_in_state =
+            self.containers.get(index).is_some_and(|container| state(&container.state));
+        (self.intent == Intent::Run && is_in_state).then_some(index)
     }
 }
 

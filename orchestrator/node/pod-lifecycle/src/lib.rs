@@ -231,6 +231,7 @@ impl PodLifecycle {
         machine
     }
 
+    /// Creates the state of a pod that has not started setup, with the phase and conditions of its current status.
     fn blank(pod: Arc<Pod>, settings: Settings, now: Now) -> Self {
         let spec = pod.spec.as_ref();
         let init = spec.and_then(|spec| spec.init_containers.as_deref()).unwrap_or_default();
@@ -359,16 +360,16 @@ impl PodLifecycle {
             Stage::Deleting { again_at } => Some(*again_at),
             Stage::Active | Stage::Finished | Stage::Halted | Stage::Gone => None,
         };
-        let starting = matches!(self.stage, Stage::Setup(_) | Stage::Active);
-        let stopping = matches!(self.stage, Stage::Stopping(_));
-        let tended = |known: &&Container| {
-            starting || (stopping && matches!(known.state, State::Stopping { .. }))
+        let is_active = matches!(self.stage, Stage::Setup(_) | Stage::Active);
+        let is_stopping = matches!(self.stage, Stage::Stopping(_));
+        let has_timers = |container: &&Container| {
+            is_active || (is_stopping && matches!(container.state, State::Stopping { .. }))
         };
         let containers =
-            self.containers.iter().filter(tended).filter_map(Container::next_wake).min();
-        let deadline =
-            self.deadline.filter(|_| (starting || stopping) && self.intent < Intent::Finish);
-        let persist = self.persist_at.filter(|_| !self.is_gone());
+            self.containers.iter().filter(has_timers).filter_map(Container::next_wake).min();
+        let can_expire = (is_active || is_stopping) && self.intent < Intent::Finish;
+        let deadline = if can_expire { self.deadline } else { None };
+        let persist = if self.is_gone() { None } else { self.persist_at };
         [
             stage,
             containers,
@@ -412,14 +413,14 @@ impl PodLifecycle {
 
     /// The running instance of a container, which exec and attach connect to.
     #[must_use]
-    pub fn running_instance(&self, container: &str) -> Option<Instance> {
-        self.containers.iter().find(|known| known.name == container)?.instance()
+    pub fn running_instance(&self, name: &str) -> Option<Instance> {
+        self.containers.iter().find(|container| container.name == name)?.instance()
     }
 
     /// The attempt number of a container's latest instance, which identifies its log. `None` if it never had an instance.
     #[must_use]
-    pub fn newest_attempt(&self, container: &str) -> Option<u32> {
-        let container = self.containers.iter().find(|known| known.name == container)?;
+    pub fn newest_attempt(&self, name: &str) -> Option<u32> {
+        let container = self.containers.iter().find(|container| container.name == name)?;
         (container.attempt().is_some() || container.next > 0).then_some(container.newest)
     }
 
@@ -465,17 +466,19 @@ impl PodLifecycle {
         }
     }
 
+    /// Takes over a new version of the Pod. A container whose image has changed loses its backoffs.
     fn on_desired(&mut self, pod: Arc<Pod>, now: Now, out: &mut Vec<PodCommand>) {
-        let (old, new) = (&self.pod.metadata, &pod.metadata);
-        let renamed = old.labels != new.labels || old.annotations != new.annotations;
+        let old = &self.pod.metadata;
+        let is_metadata_changed =
+            old.labels != pod.metadata.labels || old.annotations != pod.metadata.annotations;
         for container in &mut self.containers {
-            let image = |pod| container_named(pod, &container.name).map(|it| it.image.clone());
+            let image = |pod| container_named(pod, &container.name).map(|spec| spec.image.clone());
             if image(&self.pod) != image(&pod) {
                 container.reset_back_offs();
             }
         }
         self.take_object(pod);
-        if renamed && setup::has_downward_api_volume(&self.pod) {
+        if is_metadata_changed && setup::has_downward_api_volume(&self.pod) {
             self.refresh_volumes(out);
         }
         self.schedule_resync(now);
@@ -518,7 +521,7 @@ impl PodLifecycle {
     fn sync_desired_state(&mut self, now: Now) {
         self.add_ephemeral_containers();
         let bounds = back_off::Bounds::of_crashes(&self.pod);
-        self.containers.iter_mut().for_each(|known| known.set_crash_bounds(bounds));
+        self.containers.iter_mut().for_each(|container| container.set_crash_bounds(bounds));
         if self.pod.metadata.deletion_timestamp.is_some() {
             self.intent = Intent::Delete;
         }
@@ -546,13 +549,13 @@ impl PodLifecycle {
     }
 
     fn apply_admission(&mut self, admission: Result<(), Rejection>, out: &mut Vec<PodCommand>) {
-        let Err(refusal) = admission else { return };
+        let Err(rejection) = admission else { return };
         if self.phase.is_terminal() {
             return;
         }
-        out.push(events::warning_named(refusal.reason.clone(), refusal.message.clone()));
-        let message = format!("Pod was rejected: {}", refusal.message);
-        self.verdict = Some(Rejection { reason: refusal.reason, message });
+        out.push(events::warning_named(rejection.reason.clone(), rejection.message.clone()));
+        let message = format!("Pod was rejected: {}", rejection.message);
+        self.verdict = Some(Rejection { reason: rejection.reason, message });
         self.intent = self.intent.max(Intent::Finish);
         self.stage = Stage::Finished;
     }
@@ -582,8 +585,8 @@ impl PodLifecycle {
         container_named(&self.pod, &self.containers.get(index)?.name)
     }
 
-    fn index_of(&self, container: &str) -> Option<usize> {
-        self.containers.iter().position(|known| known.name == container)
+    fn index_of(&self, name: &str) -> Option<usize> {
+        self.containers.iter().position(|container| container.name == name)
     }
 
     /// The index of the container that currently has this instance, if any.
@@ -603,7 +606,7 @@ impl PodLifecycle {
             containers: self
                 .containers
                 .iter()
-                .map(|known| (known.name.clone(), known.record(now)))
+                .map(|container| (container.name.clone(), container.record(now)))
                 .collect(),
         })
     }
@@ -625,10 +628,13 @@ impl PodLifecycle {
 
     /// Finishes the pod when no container is left to run.
     fn check_finished(&mut self) {
-        let init_failed =
-            self.containers.iter().any(|known| known.role == ContainerRole::Init && known.failed());
-        let mut main = self.containers.iter().filter(|known| known.role == ContainerRole::Main);
-        if init_failed || main.all(|known| matches!(known.state, State::Done)) {
+        let init_failed = self
+            .containers
+            .iter()
+            .any(|container| container.role == ContainerRole::Init && container.failed());
+        let mut main =
+            self.containers.iter().filter(|container| container.role == ContainerRole::Main);
+        if init_failed || main.all(|container| matches!(container.state, State::Done)) {
             self.intent = self.intent.max(Intent::Finish);
         }
     }

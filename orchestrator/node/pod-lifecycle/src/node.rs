@@ -90,16 +90,22 @@ impl NodePods {
     /// Creates the state of a node whose pods are not known yet.
     #[must_use]
     pub fn new(settings: Settings, allocatable: Resources) -> Self {
-        let (pods, returned) = (BTreeMap::new(), Vec::new());
-        Self { settings, allocatable, pods, returned, complete: false, stopping: false }
+        Self {
+            settings,
+            allocatable,
+            pods: BTreeMap::new(),
+            returned: Vec::new(),
+            complete: false,
+            stopping: false,
+        }
     }
 
-    /// Applies the full pod list. Unlisted pods are treated as removed. `left` holds the pods found on disk at startup.
+    /// Applies the full pod list. Unlisted pods are treated as removed. `on_disk` holds the pods found on disk at startup.
     pub fn list(
         &mut self,
         now: Now,
         pods: Vec<Arc<Pod>>,
-        mut left: BTreeMap<String, RecoveredState>,
+        mut on_disk: BTreeMap<String, RecoveredState>,
         out: &mut Vec<NodeCommand>,
     ) {
         let listed: BTreeSet<&str> = pods.iter().map(|pod| uid_of(pod)).collect();
@@ -108,17 +114,17 @@ impl NodePods {
             self.step(now, &uid, PodEvent::Removed, out);
         }
         // Add recovered pods first, so that admission of new pods accounts for them.
-        let (found, others): (Vec<_>, Vec<_>) =
-            pods.into_iter().partition(|pod| left.contains_key(uid_of(pod)));
-        for pod in found {
-            if let Some(recovered) = left.remove(uid_of(&pod)) {
+        let (recovered_pods, others): (Vec<_>, Vec<_>) =
+            pods.into_iter().partition(|pod| on_disk.contains_key(uid_of(pod)));
+        for pod in recovered_pods {
+            if let Some(recovered) = on_disk.remove(uid_of(&pod)) {
                 self.begin(now, pod, Some(recovered), out);
             }
         }
         for pod in others {
             self.desire(now, pod, out);
         }
-        for (record, _) in left.into_values() {
+        for (record, _) in on_disk.into_values() {
             let mut commands = Vec::new();
             let lifecycle =
                 PodLifecycle::orphan(&record, self.settings.clone(), now, &mut commands);
@@ -130,9 +136,8 @@ impl NodePods {
 
     /// Applies the current version of a Pod bound to this node.
     pub fn desire(&mut self, now: Now, pod: Arc<Pod>, out: &mut Vec<NodeCommand>) {
-        let metadata = &pod.metadata;
-        let (namespace, name) = (metadata.namespace.as_deref(), metadata.name.as_deref());
-        self.remove_others(now, (namespace, name), Some(uid_of(&pod)), out);
+        let name = (pod.metadata.namespace.as_deref(), pod.metadata.name.as_deref());
+        self.remove_others(now, name, Some(uid_of(&pod)), out);
         let uid = uid_of(&pod).to_owned();
         if self.pods.contains_key(&uid) {
             self.step(now, &uid, PodEvent::Desired(pod), out);
@@ -168,7 +173,9 @@ impl NodePods {
 
     /// Handles a ClusterTrustBundle change.
     pub fn refresh_trust(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
-        self.step_all(now, &PodEvent::ReferencesChanged, out, |it| it.references.trust_bundles);
+        self.step_all(now, &PodEvent::ReferencesChanged, out, |entry| {
+            entry.references.trust_bundles
+        });
     }
 
     /// Handles a change of the node's addresses.
@@ -182,19 +189,19 @@ impl NodePods {
         &mut self,
         now: Now,
         uid: &str,
-        answer: CommandResult,
+        result: CommandResult,
         out: &mut Vec<NodeCommand>,
     ) {
-        match answer {
+        match result {
             CommandResult::Event(event) => self.step(now, uid, event, out),
             CommandResult::Panicked(command, panic) => {
                 self.command_panicked(now, uid, (*command, panic), out);
             }
             CommandResult::Done(dispatch) => {
                 let Some(entry) = self.pods.get_mut(uid) else { return };
-                let mut begin = Vec::new();
-                entry.queue.done(dispatch, &mut begin);
-                emit(uid, begin, out);
+                let mut unblocked = Vec::new();
+                entry.queue.done(dispatch, &mut unblocked);
+                emit(uid, unblocked, out);
                 self.drop_if_gone(uid);
             }
         }
@@ -286,8 +293,9 @@ impl NodePods {
         recovered: Option<&RecoveredState>,
     ) -> Result<(Entry, Vec<PodCommand>), Panic> {
         contain(COMPONENT, || {
-            let (pod, settings, mut commands) =
-                (Arc::clone(pod), self.settings.clone(), Vec::new());
+            let pod = Arc::clone(pod);
+            let settings = self.settings.clone();
+            let mut commands = Vec::new();
             let lifecycle = match recovered.cloned() {
                 Some(recovered) => {
                     PodLifecycle::adopt(pod, settings, recovered, now, &mut commands)
@@ -311,11 +319,12 @@ impl NodePods {
 
     /// Delivers an event to a pod. Re-evaluates pending resizes if the event may have changed them or the node's free capacity.
     fn step(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
-        let takes_room = |node: &Self| node.get(uid).is_some_and(PodLifecycle::holds_resources);
-        let held_resources = takes_room(self);
+        let holds_resources =
+            |node: &Self| node.get(uid).is_some_and(PodLifecycle::holds_resources);
+        let held_resources = holds_resources(self);
         let may_resize = matches!(event, PodEvent::Desired(_) | PodEvent::Resized(_));
         self.deliver(now, uid, event, out);
-        if may_resize || held_resources != takes_room(self) {
+        if may_resize || held_resources != holds_resources(self) {
             self.admit_resizes(now, out);
         }
     }
@@ -328,25 +337,26 @@ impl NodePods {
             let resizes = active.filter_map(|entry| entry.lifecycle.requested_resize());
             let mut resizes: Vec<_> = resizes.cloned().collect();
             resizes.sort_by_key(|pod| {
-                Reverse(pod.spec.as_ref().and_then(|it| it.priority).unwrap_or(0))
+                Reverse(pod.spec.as_ref().and_then(|spec| spec.priority).unwrap_or(0))
             });
-            for wish in resizes {
-                let Some(known) = self.get(uid_of(&wish)) else { continue };
-                let decision = match contain(COMPONENT, || {
-                    resize::admit_resize(known.pod(), &wish, &self.capacity())
-                }) {
-                    Ok(decision) => decision,
-                    Err(panic) => Err(Rejection {
+            for resized in resizes {
+                let Some(lifecycle) = self.get(uid_of(&resized)) else { continue };
+                let decision = contain(COMPONENT, || {
+                    resize::admit_resize(lifecycle.pod(), &resized, &self.capacity())
+                })
+                .unwrap_or_else(|panic| {
+                    Err(Rejection {
                         reason: "Infeasible".to_owned(),
                         message: panic.event_message(),
-                    }),
-                };
+                    })
+                });
                 any_granted |= decision.is_ok();
-                self.deliver(now, uid_of(&wish), PodEvent::ResizeAdmission(decision), out);
+                self.deliver(now, uid_of(&resized), PodEvent::ResizeAdmission(decision), out);
             }
         }
     }
 
+    /// Passes an event to one pod, retries or tears it down if it is quarantined, and drops it once it is gone.
     fn deliver(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let Some(entry) = self.pods.get_mut(uid) else { return };
         if let PodEvent::Desired(pod) = &event {
@@ -354,8 +364,9 @@ impl NodePods {
         } else if matches!(event, PodEvent::Removed) {
             entry.returning = None;
         }
-        let is_retry_due = entry.quarantine.as_ref().is_some_and(|it| it.is_ended_by(&event));
-        entry.take(now, event, out);
+        let is_retry_due =
+            entry.quarantine.as_ref().is_some_and(|quarantine| quarantine.is_ended_by(&event));
+        entry.handle_event(now, event, out);
         if is_retry_due {
             self.retry(now, uid, out);
         }
@@ -415,11 +426,11 @@ impl Entry {
     }
 
     fn enqueue(&mut self, uid: &str, commands: Vec<PodCommand>, out: &mut Vec<NodeCommand>) {
-        let mut begin = Vec::new();
+        let mut ready = Vec::new();
         for command in commands {
-            self.queue.push(command, &mut begin);
+            self.queue.push(command, &mut ready);
         }
-        emit(uid, begin, out);
+        emit(uid, ready, out);
     }
 }
 

@@ -19,12 +19,23 @@ pub(super) struct Probe {
     failure_threshold: u32,
     next_at: Duration,
     in_flight: bool,
-    /// Whether the probe is passing. `None` until a threshold is first reached.
-    verdict: Option<bool>,
-    streak: (bool, u32),
+    state: ProbeState,
+    /// Whether the latest result was a success.
+    last_succeeded: bool,
+    /// The number of consecutive results that equal the latest.
+    streak: u32,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum ProbeState {
+    /// No threshold has been reached yet.
+    Unknown,
+    Passing,
+    Failing,
 }
 
 impl Probe {
+    /// Creates a probe for a container that started at `started_at`, with Kubernetes' defaults for unset fields.
     fn new(kind: ProbeKind, spec: &core::Probe, started_at: Duration) -> Self {
         let seconds = |value: Option<i32>, default: u64| {
             Duration::from_secs(
@@ -44,25 +55,23 @@ impl Probe {
             failure_threshold: threshold(spec.failure_threshold, 3),
             next_at: started_at.saturating_add(seconds(spec.initial_delay_seconds, 0)),
             in_flight: false,
-            verdict: None,
-            streak: (false, 0),
+            state: ProbeState::Unknown,
+            last_succeeded: false,
+            streak: 0,
         }
     }
 
     /// Records one result. Returns true if the state changed.
     fn count(&mut self, success: bool) -> bool {
-        if self.streak.0 == success {
-            self.streak.1 = self.streak.1.saturating_add(1);
-        } else {
-            self.streak = (success, 1);
-        }
-        let enough = if success { self.success_threshold } else { self.failure_threshold };
-        if self.streak.1 < enough {
+        self.streak =
+            if self.last_succeeded == success { self.streak.saturating_add(1) } else { 1 };
+        self.last_succeeded = success;
+        let threshold = if success { self.success_threshold } else { self.failure_threshold };
+        if self.streak < threshold {
             return false;
         }
-        let changed = self.verdict != Some(success);
-        self.verdict = Some(success);
-        changed
+        let state = if success { ProbeState::Passing } else { ProbeState::Failing };
+        std::mem::replace(&mut self.state, state) != state
     }
 }
 
@@ -103,12 +112,12 @@ impl Probes {
     /// Restores probe states from an adopted instance's status, so that a node process restart does not remove ready pods from their
     /// Services.
     pub(super) fn inherit(&mut self, started: bool, ready: bool) {
-        if let Some(startup) = self.startup.as_mut().filter(|_| started) {
-            startup.verdict = Some(true);
+        if started && let Some(startup) = &mut self.startup {
+            startup.state = ProbeState::Passing;
         }
         for probe in &mut self.others {
             if probe.kind == ProbeKind::Readiness && ready {
-                probe.verdict = Some(true);
+                probe.state = ProbeState::Passing;
             }
         }
     }
@@ -121,7 +130,7 @@ impl Probes {
 
     /// Whether the startup probe has passed or the container has none.
     pub(super) fn started(&self) -> bool {
-        self.startup.as_ref().is_none_or(|probe| probe.verdict == Some(true))
+        self.startup.as_ref().is_none_or(|probe| probe.state == ProbeState::Passing)
     }
 
     /// Whether the probes consider the container ready.
@@ -131,7 +140,7 @@ impl Probes {
                 .others
                 .iter()
                 .filter(|probe| probe.kind == ProbeKind::Readiness)
-                .all(|probe| probe.verdict == Some(true))
+                .all(|probe| probe.state == ProbeState::Passing)
     }
 
     /// Returns the due probes and marks them as in flight.
@@ -149,9 +158,9 @@ impl Probes {
 
     /// When the next probe is due.
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        let startup = self.startup.iter().filter(|_| !self.started());
-        let others = self.others.iter().filter(|_| self.started());
-        startup.chain(others).filter(|probe| !probe.in_flight).map(|probe| probe.next_at).min()
+        let eligible =
+            if self.started() { self.others.as_slice() } else { self.startup.as_slice() };
+        eligible.iter().filter(|probe| !probe.in_flight).map(|probe| probe.next_at).min()
     }
 
     /// Records a probe result.
@@ -198,10 +207,9 @@ impl Probes {
         }
     }
 
-    fn eligible(&mut self) -> impl Iterator<Item = &mut Probe> {
-        let started = self.started();
-        let startup = self.startup.iter_mut().filter(move |_| !started);
-        startup.chain(self.others.iter_mut().filter(move |_| started))
+    /// The probes that may run: only the startup probe until it has passed, and then the others.
+    fn eligible(&mut self) -> &mut [Probe] {
+        if self.started() { self.others.as_mut_slice() } else { self.startup.as_mut_slice() }
     }
 }
 

@@ -6,8 +6,8 @@ use podium_types::qos::{self, QosClass};
 /// The QoS class from the pod's status, or computed from its spec if the status has none.
 #[must_use]
 pub fn qos_class(pod: &Pod) -> QosClass {
-    let given = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
-    given.and_then(QosClass::named).unwrap_or_else(|| {
+    let reported = pod.status.as_ref().and_then(|status| status.qos_class.as_deref());
+    reported.and_then(QosClass::named).unwrap_or_else(|| {
         let spec = pod.spec.as_ref().and_then(|spec| podium_types::to_value(spec).ok());
         qos::class_of(&spec.unwrap_or_default())
     })

@@ -34,7 +34,7 @@ pub(super) struct Resize {
     /// The Pod with the requested resources, until the node has allocated them.
     requested_resize: Option<Arc<Pod>>,
     /// The reason why the resize is pending.
-    refusal: Option<Rejection>,
+    rejection: Option<Rejection>,
     step: Step,
     /// The error of the last attempt.
     failure: Option<String>,
@@ -57,23 +57,26 @@ pub(super) fn admit_resize(
     requested_resize: &Pod,
     node: &NodeAllocatable,
 ) -> Result<(), Rejection> {
-    let (has, wanted) = (pod_requests(pod), pod_requests(requested_resize));
-    let mut verdict = Ok(());
-    for (name, wanted) in wanted.iter().filter(|(name, wanted)| *wanted > has.get(name)) {
-        let all = node.allocatable.get(name);
-        let others = node.used.requests.get(name).saturating_sub(has.get(name));
-        let refusal = |reason: &str| Rejection {
+    let current = pod_requests(pod);
+    let requests = pod_requests(requested_resize);
+    let mut decision = Ok(());
+    for (name, requested) in
+        requests.iter().filter(|(name, requested)| *requested > current.get(name))
+    {
+        let allocatable = node.allocatable.get(name);
+        let used_by_others = node.used.requests.get(name).saturating_sub(current.get(name));
+        let reject = |reason: &str| Rejection {
             reason: reason.to_owned(),
-            ..out_of(name, wanted, others, all)
+            ..out_of(name, requested, used_by_others, allocatable)
         };
-        if wanted > all {
-            return Err(refusal(INFEASIBLE));
+        if requested > allocatable {
+            return Err(reject(INFEASIBLE));
         }
-        if wanted > all.saturating_sub(others) {
-            verdict = Err(refusal("Deferred"));
+        if requested > allocatable.saturating_sub(used_by_others) {
+            decision = Err(reject("Deferred"));
         }
     }
-    verdict
+    decision
 }
 
 impl PodLifecycle {
@@ -82,23 +85,20 @@ impl PodLifecycle {
     #[must_use]
     pub fn requested_resize(&self) -> Option<&Arc<Pod>> {
         let may_change = self.intent == Intent::Run && self.resize.step != Step::Running;
-        self.resize.requested_resize.as_ref().filter(|_| may_change)
+        if may_change { self.resize.requested_resize.as_ref() } else { None }
     }
 
     /// Whether a resize awaits admission. A status sent now would wrongly imply that this generation is applied.
     pub(super) fn awaits_resize_admission(&self) -> bool {
-        self.requested_resize().is_some() && self.resize.refusal.is_none()
+        self.requested_resize().is_some() && self.resize.rejection.is_none()
     }
 
     /// Takes over a new version of the Pod, but keeps the currently allocated resources. Changed resources become a pending resize.
     pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
-        if !self
-            .resize
-            .requested_resize
-            .as_ref()
-            .is_some_and(|requested_resize| sizes(requested_resize).eq(sizes(&pod)))
-        {
-            self.resize.refusal = None;
+        let pending = self.resize.requested_resize.as_ref();
+        let is_same_request = pending.is_some_and(|pending| sizes(pending).eq(sizes(&pod)));
+        if !is_same_request {
+            self.resize.rejection = None;
         }
         if sizes(&pod).eq(sizes(&self.pod)) {
             self.resize.requested_resize = None;
@@ -119,21 +119,23 @@ impl PodLifecycle {
         let Some(status) = &object.status else { return };
         let statuses = status.init_container_statuses.iter().chain(&status.container_statuses);
         let specs = containers_mut(Arc::make_mut(&mut self.pod));
-        for ((spec, known), status) in specs.zip(&mut self.containers).zip(statuses.flatten()) {
+        for ((spec, container), status) in specs.zip(&mut self.containers).zip(statuses.flatten()) {
             if status.resources.is_some() {
                 spec.resources.clone_from(&status.resources);
-                known.size.clone_from(&status.resources);
+                container.size.clone_from(&status.resources);
             }
         }
         // The cgroups may have values that were never reported and have since been reverted in the spec.
-        let was_under_way = status.conditions.iter().flatten().any(|it| it.type_ == IN_PROGRESS);
-        let unseen = status.observed_generation.zip(object.metadata.generation);
-        if was_under_way || unseen.is_some_and(|(seen, newest)| seen < newest) {
+        let was_under_way =
+            status.conditions.iter().flatten().any(|condition| condition.type_ == IN_PROGRESS);
+        let generations = status.observed_generation.zip(object.metadata.generation);
+        if was_under_way || generations.is_some_and(|(observed, newest)| observed < newest) {
             self.resize.step = Step::Due;
         }
         self.take_object(object);
     }
 
+    /// Starts a resize that the node has admitted, or records why it stays pending.
     pub(super) fn on_resize_admission(
         &mut self,
         decision: Result<(), Rejection>,
@@ -146,10 +148,10 @@ impl PodLifecycle {
                 self.resize = Resize { step: Step::Due, ..Resize::default() };
                 out.push(events::normal("ResizeStarted", "Pod resize started".to_owned()));
             }
-            Err(refusal) if self.resize.refusal.is_none() => {
-                let reason = format!("Resize{}", refusal.reason);
-                out.push(events::warning_named(reason, refusal.message.clone()));
-                self.resize.refusal = Some(refusal);
+            Err(rejection) if self.resize.rejection.is_none() => {
+                let reason = format!("Resize{}", rejection.reason);
+                out.push(events::warning_named(reason, rejection.message.clone()));
+                self.resize.rejection = Some(rejection);
             }
             // Keep the first rejection, to avoid a status write whenever another pod starts or stops.
             Err(_) => {}
@@ -164,35 +166,39 @@ impl PodLifecycle {
         if self.resize.step != Step::Due || self.intent != Intent::Run {
             return true;
         }
-        let (mut waits, mut stops) = (false, false);
+        let mut needs_restart = false;
+        let mut is_stopping = false;
         for index in 0..self.containers.len() {
             if self.must_restart(index) {
                 self.begin_stop(index, StopCause::Resize, None, now, out);
-                let state = self.containers.get(index).map(|known| &known.state);
-                stops |= matches!(state, Some(State::Stopping { .. }));
-                waits = true;
+                let state = self.containers.get(index).map(|container| &container.state);
+                is_stopping |= matches!(state, Some(State::Stopping { .. }));
+                needs_restart = true;
             }
         }
-        if !waits {
+        if !needs_restart {
             self.resize.step = Step::Running;
             out.push(PodCommand::Resize(
                 self.containers.iter().filter_map(Container::instance).collect(),
             ));
         }
-        !stops
+        !is_stopping
     }
 
     /// Whether a live container has a changed resource whose resize policy is `RestartContainer`.
     fn must_restart(&self, index: usize) -> bool {
-        let known = self.containers.get(index).filter(|known| known.is_alive());
-        let (Some(known), Some(spec)) = (known, self.container_spec(index)) else { return false };
+        let container = self.containers.get(index).filter(|container| container.is_alive());
+        let (Some(container), Some(spec)) = (container, self.container_spec(index)) else {
+            return false;
+        };
         spec.resize_policy.iter().flatten().any(|policy| {
-            let of = |size| amounts(size, &policy.resource_name);
+            let amounts_in = |size| amounts(size, &policy.resource_name);
             policy.restart_policy == "RestartContainer"
-                && of(known.size.as_ref()) != of(spec.resources.as_ref())
+                && amounts_in(container.size.as_ref()) != amounts_in(spec.resources.as_ref())
         })
     }
 
+    /// Completes a resize, or schedules a retry. A repeated failure gets no new Event.
     pub(super) fn on_resized(
         &mut self,
         result: Result<(), String>,
@@ -210,8 +216,8 @@ impl PodLifecycle {
             self.resize.step =
                 Step::Failed { again_at: now.monotonic.saturating_add(RETRY_INTERVAL) };
         } else {
-            for (known, size) in self.containers.iter_mut().zip(sizes(&self.pod)) {
-                known.size = size.cloned();
+            for (container, size) in self.containers.iter_mut().zip(sizes(&self.pod)) {
+                container.size = size.cloned();
             }
             self.resize.step = Step::Settled;
             self.refresh_volumes(out);
@@ -227,37 +233,41 @@ impl PodLifecycle {
 
     /// Returns the pod conditions that exist only during a resize.
     pub(super) fn find_resize(&self) -> Vec<(&'static str, ConditionState)> {
-        let Resize { refusal, step, failure, .. } = &self.resize;
-        let pending = refusal
-            .as_ref()
-            .map(|it| (RESIZE_PENDING, ConditionState::because(&it.reason, &it.message)));
-        let under_way = (*step != Step::Settled).then(|| {
-            (
-                IN_PROGRESS,
-                failure
-                    .as_ref()
-                    .map_or_else(ConditionState::yes, |it| ConditionState::because("Error", it)),
-            )
-        });
-        pending.into_iter().chain(under_way).filter(|_| self.intent < Intent::Finish).collect()
+        let mut conditions = Vec::new();
+        if self.intent >= Intent::Finish {
+            return conditions;
+        }
+        if let Some(Rejection { reason, message }) = &self.resize.rejection {
+            conditions.push((RESIZE_PENDING, ConditionState::because(reason, message)));
+        }
+        if self.resize.step != Step::Settled {
+            let state = match &self.resize.failure {
+                Some(message) => ConditionState::because("Error", message),
+                None => ConditionState::yes(),
+            };
+            conditions.push((IN_PROGRESS, state));
+        }
+        conditions
     }
 }
 
 /// Each container's resources, in the state machine's order.
 fn sizes(pod: &Pod) -> impl Iterator<Item = Option<&ResourceRequirements>> {
-    let all =
-        pod.spec.iter().flat_map(|it| it.init_containers.iter().flatten().chain(&it.containers));
-    all.map(|container| container.resources.as_ref())
+    let containers = pod
+        .spec
+        .iter()
+        .flat_map(|spec| spec.init_containers.iter().flatten().chain(&spec.containers));
+    containers.map(|container| container.resources.as_ref())
 }
 
 fn containers_mut(pod: &mut Pod) -> impl Iterator<Item = &mut core::Container> {
     pod.spec
         .iter_mut()
-        .flat_map(|it| it.init_containers.iter_mut().flatten().chain(&mut it.containers))
+        .flat_map(|spec| spec.init_containers.iter_mut().flatten().chain(&mut spec.containers))
 }
 
 /// The parsed request and limit of one resource.
 fn amounts(size: Option<&ResourceRequirements>, name: &str) -> [i64; 2] {
-    let lists = size.map_or([None, None], |it| [it.requests.as_ref(), it.limits.as_ref()]);
+    let lists = size.map_or([None, None], |size| [size.requests.as_ref(), size.limits.as_ref()]);
     lists.map(|list| list.map_or(0, |list| Resources::from(list).get(name)))
 }

@@ -54,17 +54,18 @@ impl Resources {
     pub fn iter(&self) -> impl Iterator<Item = (&str, i64)> {
         let fields = [("cpu", self.cpu_milli), ("memory", self.memory_bytes), ("pods", self.pods)];
         let others = self.others.iter().map(|(name, amount)| (name.as_str(), *amount));
-        let mut all: Vec<_> = fields.into_iter().filter(|(_, amount)| *amount != 0).collect();
-        all.extend(others);
-        all.sort_unstable();
-        all.into_iter()
+        let mut amounts: Vec<_> = fields.into_iter().filter(|(_, amount)| *amount != 0).collect();
+        amounts.extend(others);
+        amounts.sort_unstable();
+        amounts.into_iter()
     }
 
     /// Whether a request fits in addition to `taken`. Resources that are not requested may be overcommitted.
     #[must_use]
     pub fn fits(&self, taken: &Self, requested: &Self) -> bool {
-        let fits =
-            |all: i64, taken, requested| requested <= 0 || requested <= all.saturating_sub(taken);
+        let fits = |capacity: i64, taken, requested| {
+            requested <= 0 || requested <= capacity.saturating_sub(taken)
+        };
         fits(self.cpu_milli, taken.cpu_milli, requested.cpu_milli)
             && fits(self.memory_bytes, taken.memory_bytes, requested.memory_bytes)
             && fits(self.pods, taken.pods, requested.pods)
@@ -166,9 +167,9 @@ pub fn reserved(
                 largest_init.raise(&sidecars);
             }
             ContainerRole::Init => {
-                let mut beside = requests;
-                beside.add(&sidecars);
-                largest_init.raise(&beside);
+                let mut with_sidecars = requests;
+                with_sidecars.add(&sidecars);
+                largest_init.raise(&with_sidecars);
             }
         }
     }
@@ -305,6 +306,7 @@ impl Usage {
 
 /// Parses a quantity into the unit of its resource, rounding up as Kubernetes does for reservations.
 fn amount(name: &str, quantity: &str) -> i64 {
+    // Validation rejects an unparsable quantity before a pod is stored.
     let quantity = podium_types::quantity::Quantity::parse(quantity).unwrap_or(ZERO);
     if name == "cpu" { quantity.milli_value() } else { quantity.value() }
 }

@@ -61,9 +61,11 @@ impl PodLifecycle {
     pub(super) fn find_restart_of_all(&self) -> Option<(&'static str, ConditionState)> {
         let spec = self.spec()?;
         let containers = spec.containers.iter().chain(spec.init_containers.iter().flatten());
-        containers
-            .flat_map(|container| container.restart_policy_rules.iter().flatten())
-            .find(|rule| rule.action == ACTION)?;
+        let mut rules =
+            containers.flat_map(|container| container.restart_policy_rules.iter().flatten());
+        if !rules.any(|rule| rule.action == ACTION) {
+            return None;
+        }
         let state = if self.is_restarting_all() && self.may_start() {
             ConditionState::because(
                 "RestartAllContainersStarted",

@@ -11,7 +11,7 @@ use super::back_off::SETUP;
 use super::container::{RunningInstance, State};
 use super::interface::{Instance, PodCommand};
 use super::probe::Probes;
-use super::record::{InstanceState, PodRecord, Sandbox};
+use super::record::{ContainerRecord, InstanceState, PodRecord, Sandbox};
 use super::start::{ExitCause, RestartInputs};
 use super::status::container_id;
 use super::stop::LossCause;
@@ -21,7 +21,7 @@ use super::{Intent, PodLifecycle, Stage, container::monotonic_of, events};
 /// The pod setup step that is next or in progress.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct SetupStep {
-    what: SetupStage,
+    stage: SetupStage,
     progress: Progress,
     /// The error from the last volume setup attempt.
     volume_error: Option<String>,
@@ -71,8 +71,8 @@ impl SetupStep {
         Self::due(SetupStage::Volumes)
     }
 
-    fn due(what: SetupStage) -> Self {
-        Self { what, progress: Progress::Due { at: Duration::ZERO }, volume_error: None }
+    fn due(stage: SetupStage) -> Self {
+        Self { stage, progress: Progress::Due { at: Duration::ZERO }, volume_error: None }
     }
 
     /// The volume error that blocks setup, if any.
@@ -89,7 +89,7 @@ impl SetupStep {
 }
 
 impl PodLifecycle {
-    /// Issues the command of the setup step that is due.
+    /// Issues the command of the setup step that is due. Returns false, because the pod's stage does not change.
     pub(super) fn drive_setup(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Setup(step) = &mut self.stage else { return false };
         let Progress::Due { at } = step.progress else { return false };
@@ -97,7 +97,7 @@ impl PodLifecycle {
             return false;
         }
         step.progress = Progress::Running { outdated: false };
-        out.push(match step.what {
+        out.push(match step.stage {
             SetupStage::Volumes => PodCommand::PrepareVolumes,
             SetupStage::Sandbox => PodCommand::StartSandbox,
             SetupStage::Network => PodCommand::AttachNetwork,
@@ -108,24 +108,25 @@ impl PodLifecycle {
     /// Updates the host IPs, and the pod IPs of a `hostNetwork` pod.
     pub(super) fn on_node_addresses_changed(
         &mut self,
-        to: Vec<IpAddr>,
+        addresses: Vec<IpAddr>,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
         let on_host = self.pod.spec.as_ref().is_some_and(|spec| spec.host_network == Some(true));
         if on_host && self.sandbox_ready {
-            self.addresses.clone_from(&to);
+            self.addresses.clone_from(&addresses);
             self.persist(now, out);
         }
-        self.settings.host_addresses = to;
+        self.settings.host_addresses = addresses;
     }
 
+    /// Moves on to the next setup step, or activates the pod after the last. Ignores the result of any other step.
     pub(super) fn on_setup_done(&mut self, done: SetupResult) {
         let Stage::Setup(step) = &self.stage else { return };
         if !matches!(step.progress, Progress::Running { .. }) {
             return;
         }
-        let next = match (step.what, done) {
+        let next = match (step.stage, done) {
             (SetupStage::Volumes, SetupResult::Volumes) => Some(SetupStage::Sandbox),
             (SetupStage::Sandbox, SetupResult::Sandbox) => Some(SetupStage::Network),
             (SetupStage::Network, SetupResult::Network(addresses)) => {
@@ -137,11 +138,12 @@ impl PodLifecycle {
         };
         self.retries.reset();
         self.stage = match next {
-            Some(what) => Stage::Setup(SetupStep::due(what)),
+            Some(stage) => Stage::Setup(SetupStep::due(stage)),
             None => Stage::Active,
         };
     }
 
+    /// Records an Event for a failed setup step, and schedules a retry: with backoff, or at once if its inputs changed.
     pub(super) fn on_setup_failed(
         &mut self,
         failed: SetupFailure,
@@ -150,7 +152,7 @@ impl PodLifecycle {
         out: &mut Vec<PodCommand>,
     ) {
         let Stage::Setup(step) = &mut self.stage else { return };
-        let what = match failed {
+        let stage = match failed {
             SetupFailure::Volumes | SetupFailure::Attachment | SetupFailure::Devices(_) => {
                 SetupStage::Volumes
             }
@@ -158,10 +160,10 @@ impl PodLifecycle {
             SetupFailure::Network => SetupStage::Network,
         };
         let Progress::Running { outdated } = step.progress else { return };
-        if what != step.what {
+        if stage != step.stage {
             return;
         }
-        step.volume_error = (what == SetupStage::Volumes).then(|| message.to_owned());
+        step.volume_error = (stage == SetupStage::Volumes).then(|| message.to_owned());
         self.retries.raise(now.monotonic, now.monotonic);
         let delay = self.retries.current().map_or(SETUP.first, |(delay, _)| delay);
         let delay = if outdated { Duration::ZERO } else { delay };
@@ -182,7 +184,7 @@ impl PodLifecycle {
         if let Stage::Setup(step) = &mut self.stage {
             match &mut step.progress {
                 Progress::Due { at } => *at = (*at).min(now),
-                Progress::Running { outdated } => *outdated = step.what == SetupStage::Volumes,
+                Progress::Running { outdated } => *outdated = step.stage == SetupStage::Volumes,
             }
         }
         for container in &mut self.containers {
@@ -195,9 +197,10 @@ impl PodLifecycle {
     /// Handles a shim crash: marks the containers as exited, and recreates the sandbox unless the pod is terminating.
     pub(super) fn on_sandbox_lost(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         match &self.stage {
-            Stage::Active | Stage::Setup(SetupStep { what: SetupStage::Network, .. }) => {}
-            Stage::Setup(SetupStep { what: SetupStage::Volumes | SetupStage::Sandbox, .. })
-                if self.alive() => {}
+            Stage::Active | Stage::Setup(SetupStep { stage: SetupStage::Network, .. }) => {}
+            Stage::Setup(SetupStep {
+                stage: SetupStage::Volumes | SetupStage::Sandbox, ..
+            }) if self.alive() => {}
             Stage::Stopping(_) => {
                 self.end_all_alive(LossCause::Sandbox, now, out);
                 return;
@@ -215,8 +218,8 @@ impl PodLifecycle {
 
     /// Recreates the sandbox. Init containers run again, because their effects may have been lost with the old one.
     fn rebuild(&mut self, out: &mut Vec<PodCommand>) {
-        let main_left = self.containers.iter().any(|known| {
-            known.role == super::ContainerRole::Main && !matches!(known.state, State::Done)
+        let main_left = self.containers.iter().any(|container| {
+            container.role == super::ContainerRole::Main && !matches!(container.state, State::Done)
         });
         if self.intent != Intent::Run || !main_left {
             return;
@@ -227,7 +230,7 @@ impl PodLifecycle {
                 container.state = State::Waiting;
             }
         }
-        if self.containers.iter().any(|known| known.next > 0) {
+        if self.containers.iter().any(|container| container.next > 0) {
             let text = "Pod sandbox changed, it will be killed and re-created.";
             out.push(events::normal("SandboxChanged", text.to_owned()));
         }
@@ -253,7 +256,7 @@ impl PodLifecycle {
         for index in 0..self.containers.len() {
             let Some(container) = self.containers.get_mut(index) else { continue };
             let Some(record) = records.remove(&container.name) else { continue };
-            let (running, crash_looping) = (record.running, record.crash_looping);
+            let ContainerRecord { running, crash_looping, .. } = record;
             container.restore(record, now);
             match running {
                 Some(attempt) => {
@@ -263,24 +266,26 @@ impl PodLifecycle {
                 None => {}
             }
         }
-        let furthest = self.containers.iter().rposition(|it| {
-            it.role != super::ContainerRole::Ephemeral && !matches!(it.state, State::Waiting)
+        // Containers start in order, so all that precede the last one with progress had started.
+        let last_begun = self.containers.iter().rposition(|container| {
+            container.role != super::ContainerRole::Ephemeral
+                && !matches!(container.state, State::Waiting)
         });
-        self.containers.iter_mut().take(furthest.unwrap_or(0)).for_each(|it| it.has_started = true);
+        for container in self.containers.iter_mut().take(last_begun.unwrap_or(0)) {
+            container.has_started = true;
+        }
         self.fail_if_disrupted();
         if self.phase.is_terminal() {
             self.stage = Stage::Teardown(TeardownStep::first());
         } else if !alive {
-            self.end_all_alive(
-                if sandbox.is_some() { LossCause::Sandbox } else { LossCause::Machine },
-                now,
-                out,
-            );
+            let loss = if sandbox.is_some() { LossCause::Sandbox } else { LossCause::Machine };
+            self.end_all_alive(loss, now, out);
             self.check_finished();
             self.rebuild(out);
         }
     }
 
+    /// Restores a container whose record lists `attempt` as running, from the state that the shim has for it.
     fn take_over_instance(
         &mut self,
         index: usize,
@@ -291,9 +296,9 @@ impl PodLifecycle {
     ) {
         let Some(container) = self.containers.get(index) else { return };
         let instance = Instance { container: container.name.clone(), attempt };
-        let found = sandbox.and_then(|sandbox| sandbox.instances.get(&instance)).cloned();
+        let shim_state = sandbox.and_then(|sandbox| sandbox.instances.get(&instance)).cloned();
         let starting = |created| State::Starting { attempt, created, issued: false };
-        match found {
+        match shim_state {
             Some(InstanceState::Running { started_at }) => {
                 self.take_over_running(index, RunningInstance { attempt, started_at }, now);
             }
@@ -307,6 +312,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Adopts a running instance. Its probes start from the state that the pod's status last reported.
     fn take_over_running(&mut self, index: usize, run: RunningInstance, now: Now) {
         let Some(spec) = self.container_spec(index) else { return };
         let mut probes = Probes::new(&spec, monotonic_of(run.started_at, now));
@@ -318,11 +324,11 @@ impl PodLifecycle {
             .pod
             .status
             .iter()
-            .flat_map(|it| [&it.init_container_statuses, &it.container_statuses]);
-        let known =
-            lists.flatten().flatten().find(|known| known.container_id.as_deref() == Some(&id));
-        if let Some(known) = known {
-            probes.inherit(known.started == Some(true), known.ready);
+            .flat_map(|status| [&status.init_container_statuses, &status.container_statuses]);
+        let reported =
+            lists.flatten().flatten().find(|status| status.container_id.as_deref() == Some(&id));
+        if let Some(reported) = reported {
+            probes.inherit(reported.started == Some(true), reported.ready);
         }
         if let Some(container) = self.containers.get_mut(index) {
             container.newest = run.attempt;
@@ -336,14 +342,14 @@ impl PodLifecycle {
         let end = self.containers.get(index).and_then(|container| container.ended.clone());
         if let Some(end) = end {
             let failed_at = monotonic_of(end.exit.finished_at, now);
-            let after = RestartInputs {
+            let inputs = RestartInputs {
                 code: end.exit.code,
                 failed_at,
                 fault: ExitCause::Container,
                 ran_well: false,
                 stopped: false,
             };
-            self.apply_restart_policy(index, after, now, out);
+            self.apply_restart_policy(index, inputs, now, out);
         }
     }
 

@@ -144,6 +144,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Marks an instance as running, or runs its postStart hook first.
     pub(super) fn on_started(
         &mut self,
         instance: &Instance,
@@ -154,7 +155,8 @@ impl PodLifecycle {
         let Some(index) = self.index_of_instance(instance) else { return };
         let Some(spec) = self.container_spec(index) else { return };
         let probes = Probes::new(&spec, monotonic_of(started_at, now));
-        let hook = spec.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.post_start.is_some());
+        let has_hook =
+            spec.lifecycle.as_ref().is_some_and(|lifecycle| lifecycle.post_start.is_some());
         let Some(container) = self.containers.get_mut(index) else { return };
         let State::Starting { attempt, .. } = container.state else { return };
         let run = RunningInstance { attempt, started_at };
@@ -162,7 +164,7 @@ impl PodLifecycle {
         container.create.reset();
         container.previous = container.ended.take().or(container.previous.take());
         out.push(container.normal("Started", "Container started".to_owned()));
-        container.state = if hook && self.intent == Intent::Run {
+        container.state = if has_hook && self.intent == Intent::Run {
             out.push(PodCommand::RunHook { instance: instance.clone(), hook: Hook::PostStart });
             State::PostStart { run }
         } else {
@@ -170,6 +172,7 @@ impl PodLifecycle {
         };
     }
 
+    /// Handles a failed start. If the container was created, that counts as an exit. Otherwise creation is retried with backoff.
     pub(super) fn on_start_failed(
         &mut self,
         instance: &Instance,
@@ -194,7 +197,7 @@ impl PodLifecycle {
                     finished_at,
                     message: Some(message),
                 };
-                self.end(
+                self.record_exit(
                     index,
                     InstanceExit { exit, reason: "StartError", fault: ExitCause::Container },
                     now,
@@ -227,18 +230,18 @@ impl PodLifecycle {
         // An exit during node shutdown is not a crash.
         let fault =
             if self.intent == Intent::Halt { ExitCause::Node } else { ExitCause::Container };
-        self.end(index, InstanceExit { exit, reason, fault }, now, out);
+        self.record_exit(index, InstanceExit { exit, reason, fault }, now, out);
     }
 
     /// Records and persists the current instance's exit, then decides whether to restart.
-    pub(super) fn end(
+    pub(super) fn record_exit(
         &mut self,
         index: usize,
-        ending: InstanceExit,
+        instance_exit: InstanceExit,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        let InstanceExit { mut exit, reason, fault } = ending;
+        let InstanceExit { mut exit, reason, fault } = instance_exit;
         let reason = self.disruption_reason(index, exit.code).unwrap_or(reason);
         let is_halted = self.is_halted(index);
         let restarts_all = self.may_start() && self.restarts_all(index, exit.code);
@@ -251,17 +254,17 @@ impl PodLifecycle {
         {
             exit.started_at = exit.started_at.or(Some(run.started_at));
         }
-        if let Some(before) = container.ended.take() {
-            container.previous = Some(before);
+        if let Some(earlier) = container.ended.take() {
+            container.previous = Some(earlier);
         }
         container.newest = instance.attempt;
         container.elapsed_backoff = None;
         let failed_at = monotonic_of(exit.finished_at, now);
-        let ran = exit.started_at.map(|at| failed_at.saturating_sub(monotonic_of(at, now)));
-        let ran_well = cause.is_none() && ran >= Some(HEALTHY_RUN);
+        let run_time = exit.started_at.map(|at| failed_at.saturating_sub(monotonic_of(at, now)));
+        let ran_well = cause.is_none() && run_time >= Some(HEALTHY_RUN);
         let stopped =
             is_halted || matches!(cause, Some(StopCause::Probe(_) | StopCause::PostStart));
-        let after = RestartInputs { code: exit.code, failed_at, ran_well, stopped, fault };
+        let inputs = RestartInputs { code: exit.code, failed_at, ran_well, stopped, fault };
         let is_planned = matches!(
             cause,
             Some(StopCause::Definition | StopCause::Resize | StopCause::RestartAll)
@@ -271,15 +274,15 @@ impl PodLifecycle {
             Some(Termination { attempt: instance.attempt, exit, reason: reason.to_owned() });
         container.state = State::Waiting;
         match cause {
-            Some(StopCause::Definition) => self.restart(index, after, now, out),
+            Some(StopCause::Definition) => self.restart(index, inputs, now, out),
             Some(StopCause::RestartAll) if container.role == ContainerRole::Ephemeral => {
                 container.state = State::Done;
             }
             Some(StopCause::Resize | StopCause::RestartAll) => {
-                self.restart(index, RestartInputs { fault: ExitCause::Node, ..after }, now, out);
+                self.restart(index, RestartInputs { fault: ExitCause::Node, ..inputs }, now, out);
             }
             Some(StopCause::Probe(_) | StopCause::PostStart | StopCause::Pod) | None => {
-                self.apply_restart_policy(index, after, now, out);
+                self.apply_restart_policy(index, inputs, now, out);
             }
         }
         self.persist(now, out);
@@ -290,12 +293,12 @@ impl PodLifecycle {
     pub(super) fn apply_restart_policy(
         &mut self,
         index: usize,
-        after: RestartInputs,
+        inputs: RestartInputs,
         now: Now,
         out: &mut Vec<PodCommand>,
     ) {
-        if self.intent < Intent::Finish && self.should_restart(index, after.code, after.stopped) {
-            self.restart(index, after, now, out);
+        if self.intent < Intent::Finish && self.should_restart(index, inputs.code, inputs.stopped) {
+            self.restart(index, inputs, now, out);
         } else {
             self.set_state(index, State::Done);
         }
@@ -303,16 +306,17 @@ impl PodLifecycle {
 
     /// Whether the container restarts, according to its `restartPolicyRules`, then its own policy, then the pod's.
     pub(super) fn should_restart(&self, index: usize, code: i32, stopped: bool) -> bool {
-        let (Some(known), Some(spec)) = (self.containers.get(index), self.container_spec(index))
+        let (Some(container), Some(spec)) =
+            (self.containers.get(index), self.container_spec(index))
         else {
             return false;
         };
         let by_rule =
             spec.restart_policy_rules.iter().flatten().any(|rule| matches_exit_code(rule, code));
-        let own = spec.restart_policy.as_deref().filter(|policy| !policy.is_empty());
+        let container_policy = spec.restart_policy.as_deref().filter(|policy| !policy.is_empty());
         by_rule
-            || known.ended_with(restart_all::RESTARTING)
-            || match (known.role, own.unwrap_or(self.restart_policy())) {
+            || container.ended_with(restart_all::RESTARTING)
+            || match (container.role, container_policy.unwrap_or(self.restart_policy())) {
                 (ContainerRole::Ephemeral, _) | (_, "Never") => false,
                 (ContainerRole::Init, _) | (ContainerRole::Main, "OnFailure") => {
                     code != 0 || stopped
@@ -322,25 +326,31 @@ impl PodLifecycle {
     }
 
     /// Restarts the container. There is no backoff after the first failure, a healthy run or an exit caused by the node.
-    fn restart(&mut self, index: usize, after: RestartInputs, now: Now, out: &mut Vec<PodCommand>) {
+    fn restart(
+        &mut self,
+        index: usize,
+        inputs: RestartInputs,
+        now: Now,
+        out: &mut Vec<PodCommand>,
+    ) {
         let title = self.title();
-        let quiet = self.intent != Intent::Run
+        let is_terminating = self.intent != Intent::Run
             || matches!(self.stage, Stage::Stopping(_) | Stage::Teardown(_));
         let Some(container) = self.containers.get_mut(index) else { return };
-        if after.fault == ExitCause::Node {
+        if inputs.fault == ExitCause::Node {
             container.state = State::Waiting;
             return;
         }
-        if after.ran_well {
+        if inputs.ran_well {
             container.crash.reset_after_healthy_run(now.monotonic);
             container.state = State::Waiting;
             return;
         }
-        let failed_at = after.failed_at;
+        let failed_at = inputs.failed_at;
         match container.crash.wait_until(failed_at).filter(|until| *until > now.monotonic) {
             Some(until) => {
                 let delay = container.crash.current().map_or(RESTART.first, |(delay, _)| delay);
-                if !quiet {
+                if !is_terminating {
                     let text = format!(
                         "Back-off restarting failed container {} in pod {title}",
                         container.name
@@ -371,6 +381,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Marks the container as running once its postStart hook has finished, and stops it if the hook failed.
     fn on_post_start_done(
         &mut self,
         index: usize,
@@ -380,7 +391,7 @@ impl PodLifecycle {
     ) {
         let Some(spec) = self.container_spec(index) else { return };
         let Some(State::PostStart { run }) =
-            self.containers.get(index).map(|known| known.state.clone())
+            self.containers.get(index).map(|container| container.state.clone())
         else {
             return;
         };
@@ -393,6 +404,7 @@ impl PodLifecycle {
         }
     }
 
+    /// Records a probe result with its Event, and restarts the container if the probe requires that.
     pub(super) fn on_probe(
         &mut self,
         instance: &Instance,
@@ -408,7 +420,7 @@ impl PodLifecycle {
         else {
             return;
         };
-        let finding = probes.record_result(kind, outcome, now.monotonic);
+        let action = probes.record_result(kind, outcome, now.monotonic);
         match outcome {
             ProbeOutcome::Success => {}
             ProbeOutcome::Warning(text) => {
@@ -427,7 +439,7 @@ impl PodLifecycle {
                 out.push(container.warning("Unhealthy", message));
             }
         }
-        if let ProbeAction::Restart(kind) = finding {
+        if let ProbeAction::Restart(kind) = action {
             let grace = self.probe_grace(index, kind);
             self.begin_stop(index, StopCause::Probe(kind), grace, now, out);
         }

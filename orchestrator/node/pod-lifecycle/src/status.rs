@@ -73,26 +73,31 @@ pub fn container_id(pod_uid: &str, instance: &Instance) -> String {
     format!("podium://{}", instance.runtime_id(pod_uid))
 }
 
-/// Merges the node-owned fields in `ours` into the current status. Preserves the fields and conditions of other writers, including a Ready
+/// Merges the fields that the node owns into the current status. Preserves the fields and conditions of other writers, including a Ready
 /// condition by which the control plane has marked the pod as lost and replaced.
 #[must_use]
-pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
-    let known = || current.conditions.iter().flatten();
+pub fn merge_status(current: &PodStatus, from_node: &PodStatus) -> PodStatus {
+    let current_conditions = || current.conditions.iter().flatten();
     // The first writer of `DisruptionTarget` keeps its reason.
-    let is_disrupted = known().any(|known| known.type_ == DISRUPTED && known.status == "True");
-    let own_conditions =
-        || ours.conditions.iter().flatten().filter(|it| it.type_ != DISRUPTED || !is_disrupted);
-    let foreign = known().filter(|known| match known.type_.as_str() {
-        DISRUPTED => own_conditions().all(|it| it.type_ != DISRUPTED),
+    let is_disrupted = current_conditions()
+        .any(|condition| condition.type_ == DISRUPTED && condition.status == "True");
+    let node_conditions = || {
+        from_node
+            .conditions
+            .iter()
+            .flatten()
+            .filter(|condition| condition.type_ != DISRUPTED || !is_disrupted)
+    };
+    let foreign = current_conditions().filter(|condition| match condition.type_.as_str() {
+        DISRUPTED => node_conditions().all(|condition| condition.type_ != DISRUPTED),
         RESIZE_PENDING | IN_PROGRESS | crate::restart_all::CONDITION => false,
         other => !OWNED.contains(&other),
     });
-    let lost = known().find(|known| has_ready_reason(known, NODE_LOST));
-    let conditions = own_conditions().chain(foreign);
-    let conditions = conditions.map(|condition| match lost {
+    let lost = current_conditions().find(|condition| has_ready_reason(condition, NODE_LOST));
+    let conditions = node_conditions().chain(foreign).map(|condition| match lost {
         Some(lost) if condition.type_ == lost.type_ => lost.clone(),
         _ if condition.type_ == "PodScheduled" => {
-            PodCondition { observed_generation: ours.observed_generation, ..condition.clone() }
+            PodCondition { observed_generation: from_node.observed_generation, ..condition.clone() }
         }
         Some(_) | None => condition.clone(),
     });
@@ -106,7 +111,7 @@ pub fn merge_status(current: &PodStatus, ours: &PodStatus) -> PodStatus {
         node_allocatable_resource_claim_statuses: current
             .node_allocatable_resource_claim_statuses
             .clone(),
-        ..ours.clone()
+        ..from_node.clone()
     }
 }
 
@@ -160,13 +165,14 @@ impl PodLifecycle {
     pub(super) fn schedule_resync(&mut self, now: Now) {
         let status = self.pod.status.as_ref();
         let mut conditions = status.iter().flat_map(|status| status.conditions.iter().flatten());
-        let denied = conditions.any(|condition| has_ready_reason(condition, NODE_NOT_READY));
-        self.resync.due = denied.then(|| {
-            let pause = self
+        let is_marked_not_ready =
+            conditions.any(|condition| has_ready_reason(condition, NODE_NOT_READY));
+        self.resync.due = is_marked_not_ready.then(|| {
+            let earliest = self
                 .resync
                 .last
                 .map_or(Duration::ZERO, |last| last.saturating_add(RESYNC_INTERVAL));
-            pause.max(now.monotonic)
+            earliest.max(now.monotonic)
         });
     }
 
@@ -193,20 +199,12 @@ impl PodLifecycle {
     /// Computes the current pod status.
     fn status(&mut self, now: Now) -> PodStatus {
         // A pod is not over while its sidecars run.
-        let phase =
-            Some(self.current_phase()).filter(|phase| !phase.is_terminal() || !self.alive());
-        self.phase = self.phase.max(phase.unwrap_or(self.phase));
+        let phase = self.current_phase();
+        if !phase.is_terminal() || !self.alive() {
+            self.phase = self.phase.max(phase);
+        }
         let conditions = self.conditions(now);
         let ip = |address: &IpAddr| address.to_string();
-        let statuses = |roles: &[ContainerRole]| {
-            let list: Vec<_> = self
-                .containers
-                .iter()
-                .filter(|known| roles.contains(&known.role))
-                .map(|known| self.container_status(known))
-                .collect();
-            (!list.is_empty()).then_some(list)
-        };
         PodStatus {
             phase: Some(self.phase.as_str().to_owned()),
             reason: self.verdict.as_ref().map(|verdict| verdict.reason.clone()),
@@ -224,9 +222,10 @@ impl PodLifecycle {
             pod_ips: (!self.addresses.is_empty())
                 .then(|| self.addresses.iter().map(|address| PodIP { ip: ip(address) }).collect()),
             start_time: Some(Time(whole_seconds(self.started_at))),
-            init_container_statuses: statuses(&[ContainerRole::Init, ContainerRole::Sidecar]),
-            container_statuses: statuses(&[ContainerRole::Main]),
-            ephemeral_container_statuses: statuses(&[ContainerRole::Ephemeral]),
+            init_container_statuses: self
+                .container_statuses(&[ContainerRole::Init, ContainerRole::Sidecar]),
+            container_statuses: self.container_statuses(&[ContainerRole::Main]),
+            ephemeral_container_statuses: self.container_statuses(&[ContainerRole::Ephemeral]),
             qos_class: Some(qos_class(&self.pod).to_string()),
             observed_generation: self.pod.metadata.generation,
             ..PodStatus::default()
@@ -238,22 +237,31 @@ impl PodLifecycle {
         if self.verdict.is_some() && self.intent >= Intent::Finish && !self.alive() {
             return Phase::Failed;
         }
-        if self.containers.iter().any(|known| {
-            known.role == ContainerRole::Init && known.failed() && known.ended.is_some()
+        if self.containers.iter().any(|container| {
+            container.role == ContainerRole::Init && container.failed() && container.ended.is_some()
         }) {
             return Phase::Failed;
         }
         if !self.initialized() {
             return Phase::Pending;
         }
-        let main = || self.containers.iter().filter(|known| known.role == ContainerRole::Main);
+        let main =
+            || self.containers.iter().filter(|container| container.role == ContainerRole::Main);
         if main().any(Container::is_unstarted) {
             return Phase::Pending;
         }
-        if main().all(|known| matches!(known.state, State::Done)) {
+        if main().all(|container| matches!(container.state, State::Done)) {
             return if main().all(Container::succeeded) { Phase::Succeeded } else { Phase::Failed };
         }
         Phase::Running
+    }
+
+    /// The statuses of the containers with these roles. `None` if there are none.
+    fn container_statuses(&self, roles: &[ContainerRole]) -> Option<Vec<ContainerStatus>> {
+        let containers = self.containers.iter().filter(|container| roles.contains(&container.role));
+        let statuses: Vec<_> =
+            containers.map(|container| self.container_status(container)).collect();
+        (!statuses.is_empty()).then_some(statuses)
     }
 
     fn container_status(&self, container: &Container) -> ContainerStatus {
@@ -263,20 +271,27 @@ impl PodLifecycle {
         let (state, last_state) = self.container_states(container);
         let newest = container.reported_attempt();
         let image = spec.and_then(|spec| spec.image.clone()).unwrap_or_default();
-        let granted =
-            spec.and_then(|spec| spec.resources.as_ref()).filter(|_| !self.phase.is_terminal());
+        let allocated = if self.phase.is_terminal() {
+            None
+        } else {
+            spec.and_then(|spec| spec.resources.as_ref())
+        };
         ContainerStatus {
             name: container.name.clone(),
-            image: container.image.as_ref().map_or(image, |facts| facts.name.clone()),
-            image_id: container.image.as_ref().map(|facts| facts.id.clone()).unwrap_or_default(),
+            image: container.image.as_ref().map_or(image, |info| info.name.clone()),
+            image_id: container.image.as_ref().map(|info| info.id.clone()).unwrap_or_default(),
             container_id: newest.map(|attempt| self.id_of(container, attempt)),
             ready: readiness.ready && container.role != ContainerRole::Ephemeral,
             started: Some(readiness.started),
             restart_count: i32::try_from(container.newest).unwrap_or(i32::MAX),
             state: Some(state),
             last_state: Some(last_state),
-            allocated_resources: granted.and_then(|granted| granted.requests.clone()),
-            resources: if container.is_alive() { container.size.clone() } else { granted.cloned() },
+            allocated_resources: allocated.and_then(|allocated| allocated.requests.clone()),
+            resources: if container.is_alive() {
+                container.size.clone()
+            } else {
+                allocated.cloned()
+            },
             volume_mounts: spec
                 .and_then(|spec| spec.volume_mounts.as_ref())
                 .filter(|mounts| !mounts.is_empty())
@@ -291,29 +306,34 @@ impl PodLifecycle {
         container: &Container,
     ) -> (core::ContainerState, core::ContainerState) {
         let ended = container.ended.as_ref();
-        let before = |end: Option<&Termination>| {
+        let to_last_state = |end: Option<&Termination>| {
             end.map(|end| self.terminated(container, end)).unwrap_or_default()
         };
-        let waits =
-            |reason: &str, message: Option<String>| (waiting(reason, message), before(ended));
+        let waiting_states = |reason: &str, message: Option<String>| {
+            (waiting(reason, message), to_last_state(ended))
+        };
         if let (Stage::Setup(step), State::Waiting) = (&self.stage, &container.state)
-            && let Some(obstacle) = step.volume_error()
+            && let Some(volume_error) = step.volume_error()
         {
-            return waits(self.waiting_reason(container), Some(obstacle.to_owned()));
+            return waiting_states(self.waiting_reason(container), Some(volume_error.to_owned()));
         }
         if let Some(delay) = container.reported_backoff()
             && matches!(self.stage, Stage::Active | Stage::Setup(_))
         {
             let message = crash_loop_message(delay, &container.name, &self.title());
-            return waits("CrashLoopBackOff", Some(message));
+            return waiting_states("CrashLoopBackOff", Some(message));
         }
         match &container.state {
             State::PostStart { run } | State::Running { run, .. } | State::Stopping { run, .. } => {
-                (running(run), before(container.previous.as_ref()))
+                (running(run), to_last_state(container.previous.as_ref()))
             }
             State::PullFailed { reason, message, .. }
-            | State::CreateFailed { reason, message, .. } => waits(reason, Some(message.clone())),
-            State::PullBackOff { message, .. } => waits("ImagePullBackOff", Some(message.clone())),
+            | State::CreateFailed { reason, message, .. } => {
+                waiting_states(reason, Some(message.clone()))
+            }
+            State::PullBackOff { message, .. } => {
+                waiting_states("ImagePullBackOff", Some(message.clone()))
+            }
             State::Waiting
             | State::Inspecting
             | State::Pulling
@@ -321,11 +341,13 @@ impl PodLifecycle {
             | State::Starting { .. }
             | State::CrashLoop { .. }
             | State::Done => match ended {
-                Some(end) => (self.terminated(container, end), before(container.previous.as_ref())),
+                Some(end) => {
+                    (self.terminated(container, end), to_last_state(container.previous.as_ref()))
+                }
                 None if matches!(container.state, State::Done) && self.had_all_started() => {
                     (status_unknown(), core::ContainerState::default())
                 }
-                None => waits(self.waiting_reason(container), None),
+                None => waiting_states(self.waiting_reason(container), None),
             },
         }
     }
@@ -336,10 +358,9 @@ impl PodLifecycle {
     }
 
     fn waiting_reason(&self, container: &Container) -> &'static str {
-        let has_init = self
-            .containers
-            .iter()
-            .any(|known| matches!(known.role, ContainerRole::Init | ContainerRole::Sidecar));
+        let has_init = self.containers.iter().any(|container| {
+            matches!(container.role, ContainerRole::Init | ContainerRole::Sidecar)
+        });
         if has_init && container.role != ContainerRole::Ephemeral {
             "PodInitializing"
         } else {
@@ -371,7 +392,7 @@ impl PodLifecycle {
 impl Container {
     /// Whether no instance of the container has ever started.
     fn is_unstarted(&self) -> bool {
-        let running = match &self.state {
+        let has_run = match &self.state {
             State::PostStart { .. } | State::Running { .. } | State::Stopping { .. } => true,
             State::Done => true,
             State::Waiting
@@ -384,7 +405,7 @@ impl Container {
             | State::CreateFailed { .. }
             | State::CrashLoop { .. } => false,
         };
-        !running && self.ended.is_none()
+        !has_run && self.ended.is_none()
     }
 
     /// The attempt that `containerID` names. An instance replaces its predecessor in the status only when it has started.

@@ -59,7 +59,7 @@ impl Stop {
 }
 
 impl PodLifecycle {
-    /// Starts pod termination if the intent requires it.
+    /// Starts pod termination if the intent requires it. Returns whether it did.
     pub(super) fn begin_termination(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.intent == Intent::Run {
             return false;
@@ -79,11 +79,11 @@ impl PodLifecycle {
             .saturating_add(SHORTEST_GRACE)
             .saturating_add(SLACK);
         for container in &mut self.containers {
-            let starts = matches!(
+            let is_preparing = matches!(
                 container.state,
                 State::Inspecting | State::Pulling | State::Fetched | State::CreateFailed { .. }
             );
-            if starts {
+            if is_preparing {
                 container.state = State::Waiting;
             }
         }
@@ -102,8 +102,8 @@ impl PodLifecycle {
         let stop = *stop;
         for index in 0..self.containers.len() {
             let running = stop.gate == DrainGate::Open
-                && self.containers.get(index).is_some_and(|known| {
-                    matches!(known.state, State::Running { .. } | State::PostStart { .. })
+                && self.containers.get(index).is_some_and(|container| {
+                    matches!(container.state, State::Running { .. } | State::PostStart { .. })
                 });
             if running {
                 self.begin_stop(index, StopCause::Pod, None, now, out);
@@ -126,8 +126,10 @@ impl PodLifecycle {
     fn is_sidecar_needed(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))
-            && from_here.next().is_some_and(|it| it.role == ContainerRole::Sidecar)
-            && from_here.any(|it| it.role != ContainerRole::Ephemeral && it.is_waited_for())
+            && from_here.next().is_some_and(|container| container.role == ContainerRole::Sidecar)
+            && from_here.any(|container| {
+                container.role != ContainerRole::Ephemeral && container.is_waited_for()
+            })
     }
 
     /// Evicts the pod unless it is already finishing.
@@ -162,8 +164,9 @@ impl PodLifecycle {
         let began =
             if let Stage::Stopping(stop) = &self.stage { stop.began } else { now.monotonic };
         let spec = self.container_spec(index);
-        let hook = spec.as_ref().and_then(|spec| spec.lifecycle.as_ref());
-        let hook = hook.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
+        let lifecycle = spec.as_ref().and_then(|spec| spec.lifecycle.as_ref());
+        let runs_hook =
+            lifecycle.is_some_and(|lifecycle| lifecycle.pre_stop.is_some()) && !grace.is_zero();
         let is_held = self.is_sidecar_needed(index) && !grace.is_zero();
         let Some(container) = self.containers.get_mut(index) else { return };
         let probes =
@@ -176,16 +179,16 @@ impl PodLifecycle {
             return;
         };
         let run = run.clone();
-        out.push(container.normal("Killing", killing(cause, &container.name)));
+        out.push(container.normal("Killing", format_killing_message(cause, &container.name)));
         let instance = Instance { container: container.name.clone(), attempt: run.attempt };
         let deadline = began.saturating_add(grace);
-        let step = if hook {
+        let step = if runs_hook {
             out.push(PodCommand::RunHook { instance, hook: Hook::PreStop });
             StopStep::PreStop
         } else if is_held {
             StopStep::Held
         } else {
-            signal(instance, deadline, grace, now, out)
+            send_stop_signal(instance, deadline, grace, now, out)
         };
         container.state = State::Stopping { run, cause, step, deadline, probes };
     }
@@ -202,12 +205,16 @@ impl PodLifecycle {
         };
         let instance = Instance { container: name, attempt: *attempt };
         *step = match *step {
-            StopStep::PreStop if *deadline <= now.monotonic => {
-                signal(instance, deadline.saturating_add(SHORTEST_GRACE), SHORTEST_GRACE, now, out)
-            }
+            StopStep::PreStop if *deadline <= now.monotonic => send_stop_signal(
+                instance,
+                deadline.saturating_add(SHORTEST_GRACE),
+                SHORTEST_GRACE,
+                now,
+                out,
+            ),
             StopStep::Held if !is_held || *deadline <= now.monotonic => {
                 let kill_at = (*deadline).max(now.monotonic.saturating_add(SHORTEST_GRACE));
-                signal(instance, kill_at, SHORTEST_GRACE, now, out)
+                send_stop_signal(instance, kill_at, SHORTEST_GRACE, now, out)
             }
             StopStep::Signalled { kill_at } if kill_at <= now.monotonic => kill(instance, now, out),
             StopStep::Killed { again_at } if again_at <= now.monotonic => kill(instance, now, out),
@@ -218,6 +225,7 @@ impl PodLifecycle {
         };
     }
 
+    /// Continues with the stop signal once the preStop hook has finished. A failed hook only causes an Event.
     pub(super) fn on_pre_stop_done(
         &mut self,
         index: usize,
@@ -275,9 +283,11 @@ impl PodLifecycle {
     }
 
     fn runs_outdated_image(&self, index: usize) -> bool {
-        let running =
-            self.containers.get(index).filter(|it| matches!(it.state, State::Running { .. }));
-        running.and_then(|it| it.image.as_ref()).is_some_and(|image| {
+        let running = self
+            .containers
+            .get(index)
+            .filter(|container| matches!(container.state, State::Running { .. }));
+        running.and_then(|container| container.image.as_ref()).is_some_and(|image| {
             self.container_spec(index)
                 .is_some_and(|spec| spec.image.as_ref() != Some(&image.requested))
         })
@@ -296,7 +306,7 @@ impl PodLifecycle {
                 container.state = State::Waiting;
                 self.persist(now, out);
             } else if container.is_alive() {
-                self.end(index, loss.ending(now), now, out);
+                self.record_exit(index, loss.to_exit(now), now, out);
             }
         }
     }
@@ -327,7 +337,7 @@ pub(super) enum LossCause {
 }
 
 impl LossCause {
-    fn ending(self, now: Now) -> InstanceExit {
+    fn to_exit(self, now: Now) -> InstanceExit {
         let (code, message, reason, fault) = match self {
             Self::Sandbox => {
                 (137, Some("The pod's sandbox was lost".to_owned()), "Error", ExitCause::Container)
@@ -340,7 +350,7 @@ impl LossCause {
     }
 }
 
-fn signal(
+fn send_stop_signal(
     instance: Instance,
     kill_at: Duration,
     grace: Duration,
@@ -359,7 +369,7 @@ fn kill(instance: Instance, now: Now, out: &mut Vec<PodCommand>) -> StopStep {
     StopStep::Killed { again_at: now.monotonic.saturating_add(KILL_RETRY) }
 }
 
-fn killing(cause: StopCause, container: &str) -> String {
+fn format_killing_message(cause: StopCause, container: &str) -> String {
     match cause {
         StopCause::Pod | StopCause::RestartAll => format!("Stopping container {container}"),
         StopCause::Probe(kind) => {

@@ -17,7 +17,7 @@ const DELETE_RETRY: Duration = Duration::from_secs(10);
 /// The pod teardown step that is next or in progress.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct TeardownStep {
-    what: TeardownStage,
+    stage: TeardownStage,
     progress: Progress,
 }
 
@@ -45,7 +45,7 @@ pub(super) enum TeardownResult {
 impl TeardownStep {
     /// The first teardown step. Later steps depend on the pod's desired state at that time.
     pub(super) fn first() -> Self {
-        Self { what: TeardownStage::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
+        Self { stage: TeardownStage::Sandbox, progress: Progress::Due { at: Duration::ZERO } }
     }
 
     pub(super) fn next_wake(&self) -> Option<Duration> {
@@ -57,7 +57,7 @@ impl TeardownStep {
 }
 
 impl PodLifecycle {
-    /// Issues the command of the teardown step that is due.
+    /// Issues the command of the teardown step that is due. Returns false, because the pod's stage does not change.
     pub(super) fn drive_teardown(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         let Stage::Teardown(step) = &mut self.stage else { return false };
         let Progress::Due { at } = step.progress else { return false };
@@ -65,7 +65,7 @@ impl PodLifecycle {
             return false;
         }
         step.progress = Progress::Running;
-        out.push(match step.what {
+        out.push(match step.stage {
             TeardownStage::Sandbox => PodCommand::StopSandbox,
             TeardownStage::Network => PodCommand::DetachNetwork,
             TeardownStage::Volumes => PodCommand::RemoveVolumes,
@@ -73,6 +73,7 @@ impl PodLifecycle {
         false
     }
 
+    /// Moves on to the next teardown step, or to the stage after teardown. Ignores the result of any other step.
     pub(super) fn on_torn_down(
         &mut self,
         done: TeardownResult,
@@ -81,7 +82,7 @@ impl PodLifecycle {
     ) {
         let Stage::Teardown(step) = &self.stage else { return };
         let step = *step;
-        let next = match (step.what, done) {
+        let next = match (step.stage, done) {
             _ if step.progress != Progress::Running => return,
             (TeardownStage::Sandbox, TeardownResult::Sandbox) => {
                 self.end_all_alive(LossCause::Sandbox, now, out);
@@ -98,14 +99,15 @@ impl PodLifecycle {
         };
         self.retries.reset();
         self.stage = match next {
-            Some(what) => Stage::Teardown(TeardownStep {
-                what,
+            Some(stage) => Stage::Teardown(TeardownStep {
+                stage,
                 progress: Progress::Due { at: Duration::ZERO },
             }),
             None => self.after_teardown(now, out),
         };
     }
 
+    /// Returns the stage that follows teardown for the pod's intent, and records a pod that comes to rest.
     fn after_teardown(&mut self, now: Now, out: &mut Vec<PodCommand>) -> Stage {
         match self.intent {
             Intent::Run => Stage::Setup(SetupStep::first()),
@@ -155,7 +157,7 @@ impl PodLifecycle {
         true
     }
 
-    /// Requests the object's deletion, and drops the pod once the object is gone.
+    /// Requests the object's deletion if that is `due`, and drops the pod once the object is gone. Returns false: no further step can follow.
     pub(super) fn drive_deletion(
         &mut self,
         due: bool,

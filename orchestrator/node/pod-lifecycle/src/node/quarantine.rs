@@ -53,7 +53,8 @@ impl Quarantine {
                     | PodEvent::ReferencesChanged
             );
         };
-        let (old, new) = (&self.pod.metadata, &pod.metadata);
+        let old = &self.pod.metadata;
+        let new = &pod.metadata;
         self.pod.spec != pod.spec
             || old.labels != new.labels
             || old.annotations != new.annotations
@@ -94,8 +95,10 @@ impl NodePods {
         out: &mut Vec<NodeCommand>,
     ) {
         let mut entry = Entry::new(PodLifecycle::blank(identity(&pod), self.settings.clone(), now));
-        let held = entry.suspend(now, panic, out);
-        (held.pod, held.recovered, held.is_new) = (pod, recovered, true);
+        let quarantine = entry.suspend(now, panic, out);
+        quarantine.pod = pod;
+        quarantine.recovered = recovered;
+        quarantine.is_new = true;
         entry.abandon_if_ending(now, out);
         self.insert(entry, Vec::new(), out);
     }
@@ -122,8 +125,11 @@ impl NodePods {
     pub(super) fn retry(&mut self, now: Now, uid: &str, out: &mut Vec<NodeCommand>) {
         // Taken out, so that admission does not count the pod against itself.
         let Some(mut entry) = self.pods.remove(uid) else { return };
-        let new = entry.quarantine.as_ref().filter(|held| held.is_new);
-        match new.map(|held| self.create(now, &held.pod, held.recovered.as_ref())) {
+        // A pod whose creation panicked has only a placeholder lifecycle, so it is created again first.
+        let uncreated = entry.quarantine.as_ref().filter(|quarantine| quarantine.is_new);
+        match uncreated
+            .map(|quarantine| self.create(now, &quarantine.pod, quarantine.recovered.as_ref()))
+        {
             Some(Err(panic)) => _ = entry.suspend(now, &panic, out),
             Some(Ok((created, commands))) => {
                 entry = Entry { quarantine: entry.quarantine, ..created };
@@ -138,15 +144,16 @@ impl NodePods {
 
 impl Entry {
     pub(super) fn next_wake(&self) -> Option<Duration> {
-        self.quarantine.as_ref().map(|it| it.retry_at).or(self.wake)
+        self.quarantine.as_ref().map(|quarantine| quarantine.retry_at).or(self.wake)
     }
 
     /// Passes an event to the pod's lifecycle, or holds it back if the pod is quarantined.
-    pub(super) fn take(&mut self, now: Now, event: PodEvent, out: &mut Vec<NodeCommand>) {
-        self.take_with(PodLifecycle::step, now, event, out);
+    pub(super) fn handle_event(&mut self, now: Now, event: PodEvent, out: &mut Vec<NodeCommand>) {
+        self.handle_event_with(PodLifecycle::step, now, event, out);
     }
 
-    pub(super) fn take_with(
+    /// Applies `step` to the lifecycle. If that panics, restores the previous state and quarantines the pod.
+    pub(super) fn handle_event_with(
         &mut self,
         step: fn(&mut PodLifecycle, Now, PodEvent, &mut Vec<PodCommand>),
         now: Now,
@@ -163,7 +170,8 @@ impl Entry {
         }
         let snapshot =
             panic_containment::is_enabled().then(|| (self.lifecycle.clone(), event.clone()));
-        let (uid, mut commands) = (self.uid(), Vec::new());
+        let uid = self.uid();
+        let mut commands = Vec::new();
         let result = contain(COMPONENT, || {
             if let PodEvent::Desired(pod) = &event
                 && pod.spec != self.lifecycle.pod().spec
@@ -177,7 +185,7 @@ impl Entry {
             None => {
                 // An abandoned lifecycle has no containers, so it would report Failed while they still run.
                 if self.is_abandoned && !self.lifecycle.is_at_rest() {
-                    commands.retain(|it| !matches!(it, PodCommand::ReportStatus(_)));
+                    commands.retain(|command| !matches!(command, PodCommand::ReportStatus(_)));
                     self.lifecycle.reported = None;
                 }
                 self.enqueue(&uid, commands, out);
@@ -193,35 +201,42 @@ impl Entry {
     fn suspend(&mut self, now: Now, panic: &Panic, out: &mut Vec<NodeCommand>) -> &mut Quarantine {
         self.record(Severity::Warning, PANICKED, panic.event_message(), out);
         let pod = Arc::clone(self.lifecycle.pod());
-        let held = self
+        let quarantine = self
             .quarantine
             .get_or_insert_with(|| Box::new(Quarantine { pod, ..Quarantine::default() }));
-        held.retry_at = now.monotonic.saturating_add(RETRY_INTERVAL);
-        held
+        quarantine.retry_at = now.monotonic.saturating_add(RETRY_INTERVAL);
+        quarantine
     }
 
     fn replay(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
-        let Some(held) = self.quarantine.take() else { return };
-        for event in held.events {
-            self.take(now, event, out);
+        let Some(quarantine) = self.quarantine.take() else { return };
+        for event in quarantine.events {
+            self.handle_event(now, event, out);
         }
-        if let Some(again) = &mut self.quarantine {
-            again.commands = held.commands;
+        if let Some(renewed) = &mut self.quarantine {
+            renewed.commands = quarantine.commands;
         } else {
             self.record(Severity::Normal, RESUMED, RESUMED_MESSAGE.to_owned(), out);
-            emit(&self.uid(), held.commands, out);
+            emit(&self.uid(), quarantine.commands, out);
         }
     }
 
     /// Forcibly tears down a quarantined pod if it is deleted or evicted.
     pub(super) fn abandon_if_ending(&mut self, now: Now, out: &mut Vec<NodeCommand>) {
-        let Some(held) = self.quarantine.as_ref().filter(|_| !self.is_abandoned) else { return };
+        if self.is_abandoned {
+            return;
+        }
+        let Some(quarantine) = &self.quarantine else { return };
         let old = &self.lifecycle;
-        let removed = old.removed || held.events.iter().any(|it| matches!(it, PodEvent::Removed));
-        let eviction =
-            |it: &PodEvent| if let PodEvent::Evicted(why) = it { Some(why.clone()) } else { None };
-        let verdict = old.verdict.clone().or_else(|| held.events.iter().find_map(eviction));
-        let is_deleted = removed || held.pod.metadata.deletion_timestamp.is_some();
+        let removed =
+            old.removed || quarantine.events.iter().any(|event| matches!(event, PodEvent::Removed));
+        let as_eviction = |event: &PodEvent| match event {
+            PodEvent::Evicted(verdict) => Some(verdict.clone()),
+            _ => None,
+        };
+        let verdict =
+            old.verdict.clone().or_else(|| quarantine.events.iter().find_map(as_eviction));
+        let is_deleted = removed || quarantine.pod.metadata.deletion_timestamp.is_some();
         if !is_deleted && verdict.is_none() {
             return;
         }
@@ -230,16 +245,17 @@ impl Entry {
             stage: Stage::Teardown(TeardownStep::first()),
             intent: if is_deleted { Intent::Delete } else { Intent::Finish },
             removed,
-            frozen: removed || Phase::of(held.pod.status.as_ref()).is_terminal(),
+            frozen: removed || Phase::of(quarantine.pod.status.as_ref()).is_terminal(),
             verdict: Some(verdict.unwrap_or(Rejection { reason: PANICKED.to_owned(), message })),
-            ..PodLifecycle::blank(identity(&held.pod), old.settings.clone(), now)
+            ..PodLifecycle::blank(identity(&quarantine.pod), old.settings.clone(), now)
         };
         self.queue.cancel_waiting();
-        for command in &held.commands {
+        for command in &quarantine.commands {
             self.queue.done(command.dispatch(), &mut Vec::new());
         }
-        (self.quarantine, self.is_abandoned) = (None, true);
-        self.take(now, PodEvent::Tick, out);
+        self.quarantine = None;
+        self.is_abandoned = true;
+        self.handle_event(now, PodEvent::Tick, out);
     }
 
     /// Records an Event, bypassing the command queue, which a command that panicked may be blocking.
@@ -250,9 +266,9 @@ impl Entry {
         message: String,
         out: &mut Vec<NodeCommand>,
     ) {
-        let occurrence =
+        let event =
             LifecycleEvent { severity, reason: reason.to_owned(), message, field_path: None };
-        out.push(NodeCommand { uid: self.uid(), command: PodCommand::Record(occurrence) });
+        out.push(NodeCommand { uid: self.uid(), command: PodCommand::Record(event) });
     }
 
     fn uid(&self) -> String {
@@ -262,7 +278,8 @@ impl Entry {
 
 /// Returns a copy of the pod with only its identity, and so without any field that may have caused the panic.
 fn identity(pod: &Pod) -> Arc<Pod> {
-    let (from, mut bare) = (&pod.metadata, Pod::default());
+    let from = &pod.metadata;
+    let mut bare = Pod::default();
     bare.metadata.uid.clone_from(&from.uid);
     bare.metadata.namespace.clone_from(&from.namespace);
     bare.metadata.name.clone_from(&from.name);

@@ -57,7 +57,7 @@ pub(super) struct CommandQueue {
 
 impl CommandQueue {
     /// Enqueues a command, or emits it if it can start now.
-    pub(super) fn push(&mut self, command: PodCommand, begin: &mut Vec<PodCommand>) {
+    pub(super) fn push(&mut self, command: PodCommand, ready: &mut Vec<PodCommand>) {
         if let Some(behind) = &mut self.behind_barrier {
             behind.push_back(command);
             return;
@@ -73,21 +73,21 @@ impl CommandQueue {
             },
             Dispatch::Concurrent => {}
         }
-        begin.push(command);
+        ready.push(command);
     }
 
     /// Completes a command and emits the commands that it unblocks.
-    pub(super) fn done(&mut self, dispatch: Dispatch, begin: &mut Vec<PodCommand>) {
+    pub(super) fn done(&mut self, dispatch: Dispatch, ready: &mut Vec<PodCommand>) {
         match dispatch {
             Dispatch::Barrier => {
                 for command in self.behind_barrier.take().into_iter().flatten() {
-                    self.push(command, begin);
+                    self.push(command, ready);
                 }
             }
             Dispatch::Serial => {
                 let mut waiting = self.serial.take().unwrap_or_default();
                 if let Some(next) = waiting.pop_front() {
-                    begin.push(next);
+                    ready.push(next);
                     self.serial = Some(waiting);
                 }
             }
@@ -158,19 +158,19 @@ mod tests {
             // Append completions until no command is running.
             let rest = std::iter::repeat_n(Err(0), 2 * steps.len());
             for step in steps.into_iter().chain(rest) {
-                let mut begin = Vec::new();
+                let mut ready = Vec::new();
                 match step {
                     Ok(dispatch) => {
-                        queue.push(command(dispatch, commanded), &mut begin);
+                        queue.push(command(dispatch, commanded), &mut ready);
                         commanded += 1;
                     }
                     Err(_) if running.is_empty() => {}
                     Err(which) => {
                         let (_, dispatch) = running.remove(which % running.len());
-                        queue.done(dispatch, &mut begin);
+                        queue.done(dispatch, &mut ready);
                     }
                 }
-                for command in begin {
+                for command in ready {
                     let one = (number(&command), command.dispatch());
                     let serial = |(_, dispatch): &&(u32, Dispatch)| *dispatch == Dispatch::Serial;
                     if one.1 == Dispatch::Serial {

@@ -290,7 +290,7 @@ fn lifecycle_is_rolled_back_after_a_panic_and_its_event_is_replayed() {
     node.desire(&pod("u", "p", requesting(100)));
     node.answer("u", prepares, None);
     node.decide(|node, now, out| {
-        node.pods.get_mut("u").expect("the pod").take_with(
+        node.pods.get_mut("u").expect("the pod").handle_event_with(
             |lifecycle, now, event, out| {
                 lifecycle.step(now, event, out);
                 panic!("injected")
