@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use podium_agent::{Agent, PodVolumeUsage};
 use podium_api::client::SharedClient;
-use podium_store::{Record, StoreHandle};
+use podium_store::{Record, StoreHandle, View};
 use podium_types::kind::resources::PODS;
 use podium_types::object::list_at;
 use podium_types::problem::{
@@ -31,35 +31,15 @@ struct Condition {
     message: String,
 }
 
-/// Runs until a check panics.
+/// Periodically checks this node's pods and updates their conditions. Runs until a check panics.
 pub async fn run(agent: Agent, store: Arc<dyn StoreHandle>, client: SharedClient) {
     let mut ports = ports::PortChecker::default();
     loop {
         tokio::time::sleep(CHECK_INTERVAL).await;
-        let (agent, view) = (agent.clone(), store.local());
+        let agent = agent.clone();
+        let view = store.local();
         let check = move || {
-            let inventory = agent.census();
-            let mut warnings = BTreeMap::<ObjectKey, Vec<Condition>>::new();
-            for (pod, warning) in ports
-                .check(&view, &agent.config().node_name, &inventory)
-                .into_iter()
-                .chain(check_volumes(&inventory.volumes))
-            {
-                warnings.entry(pod).or_default().push(warning);
-            }
-            let pods = agent
-                .residents()
-                .into_iter()
-                .map(|pod| ObjectKey::new(PODS, pod.namespace, pod.name));
-            let steps: Vec<Step> = pods
-                .filter_map(|key| {
-                    update_conditions(
-                        view.get(&key.storage_key())?,
-                        &warnings.remove(&key).unwrap_or_default(),
-                        key,
-                    )
-                })
-                .collect();
+            let steps = plan_updates(&agent, &view, &mut ports);
             (ports, steps)
         };
         let Ok((checker, steps)) = podium_tasks::spawn_blocking(check).await else { return };
@@ -70,6 +50,23 @@ pub async fn run(agent: Agent, store: Arc<dyn StoreHandle>, client: SharedClient
             }
         }
     }
+}
+
+/// Checks ports and volumes, and returns the writes that bring the pods' conditions up to date. Blocks.
+fn plan_updates(agent: &Agent, view: &View, ports: &mut ports::PortChecker) -> Vec<Step> {
+    let inventory = agent.census();
+    let port_warnings = ports.check(view, &agent.config().node_name, &inventory);
+    let mut warnings = BTreeMap::<ObjectKey, Vec<Condition>>::new();
+    for (pod, warning) in port_warnings.into_iter().chain(check_volumes(&inventory.volumes)) {
+        warnings.entry(pod).or_default().push(warning);
+    }
+    let mut steps = Vec::new();
+    for pod in agent.residents() {
+        let key = ObjectKey::new(PODS, pod.namespace, pod.name);
+        let Some(record) = view.get(&key.storage_key()) else { continue };
+        steps.extend(update_conditions(record, &warnings.remove(&key).unwrap_or_default(), key));
+    }
+    steps
 }
 
 /// Returns a warning about the fullest volume of each pod.
@@ -107,8 +104,8 @@ fn update_conditions(record: &Record, wanted: &[Condition], key: ObjectKey) -> O
     let before = list_at(&pod, &["status", "conditions"]);
     let mut conditions = before.to_vec();
     conditions.retain(|condition| {
-        CONDITIONS.iter().all(|own| condition["type"] != *own)
-            || wanted.iter().any(|own| condition["message"] == own.message)
+        CONDITIONS.iter().all(|managed| condition["type"] != *managed)
+            || wanted.iter().any(|warning| condition["message"] == warning.message)
     });
     for Condition { kind, reason, message } in wanted {
         if conditions.iter().all(|kept| kept["type"] != *kind) {

@@ -77,8 +77,8 @@ pub struct ProblemDetector {
 }
 
 impl ProblemDetector {
-    /// Runs the checks forever. Also notifies `found` when a pressure condition changes, to trigger a Node status update.
-    pub fn run(mut self, found: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
+    /// Runs the checks forever. Also notifies `problems_tx` when a pressure condition changes, to trigger a Node status update.
+    pub fn run(mut self, problems_tx: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut ticks = interval(CHECK_INTERVAL.saturating_mul(self.factor));
             ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -86,7 +86,8 @@ impl ProblemDetector {
             let mut disk =
                 DiskStatsReader::open(Path::new("/sys"), &partition, scratch, self.factor);
             let mut bus = Bus::new(Path::new("/sys"));
-            let (mut drivers, mut names) = (Debounced::default(), Debounced::default());
+            let mut drivers = Debounced::default();
+            let mut dns = Debounced::default();
             let mut disk_failure =
                 DiskFailureState::open(failing_disk::STATE_FILE.into(), Instant::now());
             let mut limits = reached_limits::ReachedLimits::default();
@@ -97,30 +98,33 @@ impl ProblemDetector {
                 self.neighbours.probe().await;
                 let slow = disk.as_mut().and_then(|disk| disk.check(Instant::now()));
                 let error = self.store.as_ref().and_then(|store| store.disk_failure());
-                let dying =
-                    error.as_deref().map(failing_disk::of_error).or_else(|| disk.as_ref()?.dying());
-                let all = [
-                    self.neighbours.clock(),
+                let failing = error
+                    .as_deref()
+                    .map(failing_disk::of_error)
+                    .or_else(|| disk.as_ref()?.find_failure());
+                let results = [
+                    self.neighbours.clock_problem(),
                     slow,
-                    disk_failure.observe(dying, Instant::now()),
-                    self.neighbours.packets(),
+                    disk_failure.observe(failing, Instant::now()),
+                    self.neighbours.mtu_problem(),
                     match &*self.dns.borrow() {
                         Some(report) => {
-                            names.observe_confirmed(dns_and_init::nameservers(&report.upstreams))
+                            dns.observe_confirmed(dns_and_init::nameservers(&report.upstreams))
                         }
-                        None => names.observe(Some(dns_and_init::server_down())),
+                        None => dns.observe(Some(dns_and_init::server_down())),
                     },
                     drivers.observe(missing_drivers::to_problem(&bus.without_driver())),
                     dns_and_init::config(&self.config.borrow()),
                     limits.check(Instant::now()),
                     space.observe(check_disk_space(&self.agent)),
                 ];
-                let now: Vec<NodeProblem> = all.into_iter().flatten().collect();
+                let problems: Vec<NodeProblem> = results.into_iter().flatten().collect();
                 let pressure = self.agent.pressure();
-                let has_changed = std::mem::replace(&mut last_pressure, pressure) != pressure;
-                if has_changed || *found.borrow() != now {
-                    let before = found.send_replace(now.clone());
-                    log_transitions(&before, &now);
+                let has_pressure_changed =
+                    std::mem::replace(&mut last_pressure, pressure) != pressure;
+                if has_pressure_changed || *problems_tx.borrow() != problems {
+                    let previous = problems_tx.send_replace(problems.clone());
+                    log_transitions(&previous, &problems);
                 }
             }
         })
@@ -142,10 +146,12 @@ fn check_disk_space(agent: &Agent) -> Option<NodeProblem> {
 }
 
 fn log_transitions(before: &[NodeProblem], now: &[NodeProblem]) {
-    for new in now.iter().filter(|it| !before.contains(it)) {
+    for new in now.iter().filter(|problem| !before.contains(problem)) {
         tracing::warn!("{}: {}", new.condition, new.message);
     }
-    for old in before.iter().filter(|old| now.iter().all(|it| it.condition != old.condition)) {
+    for old in
+        before.iter().filter(|old| now.iter().all(|problem| problem.condition != old.condition))
+    {
         tracing::info!("node problem {} has cleared", old.condition);
     }
 }

@@ -61,7 +61,7 @@ struct HealthSignals {
 
 /// Derives the node's health from the signals. Only the first failed check is reported.
 fn evaluate(signals: &HealthSignals) -> Health {
-    let wanted = [
+    let checks = [
         (signals.caught_up, "the node has not synced the cluster state"),
         (signals.programmed, "the node's data path is not programmed"),
         (signals.overlay, "there is no route to pods on other nodes"),
@@ -69,12 +69,12 @@ fn evaluate(signals: &HealthSignals) -> Health {
         (signals.dns, "cluster DNS does not respond"),
         (signals.ready, "the Node is not Ready"),
     ];
-    match wanted.into_iter().find(|(there, _)| !there) {
+    match checks.into_iter().find(|(has_passed, _)| !has_passed) {
         None => Health::Serving,
-        Some((_, what)) if signals.leaderless => {
-            Health::Leaderless(format!("{what}, and the cluster has no leader"))
+        Some((_, failure)) if signals.leaderless => {
+            Health::Leaderless(format!("{failure}, and the cluster has no leader"))
         }
-        Some((_, what)) => Health::Lacking(what.to_owned()),
+        Some((_, failure)) => Health::Lacking(failure.to_owned()),
     }
 }
 
@@ -128,7 +128,7 @@ pub fn run(
     Box::pin(async move {
         loop {
             health_tx.send_replace(evaluate(
-                &health_check.look(PROBE_TIMEOUT.saturating_mul(factor)).await,
+                &health_check.collect_signals(PROBE_TIMEOUT.saturating_mul(factor)).await,
             ));
             let on_trial = {
                 let slots = slots.borrow();
@@ -140,9 +140,9 @@ pub fn run(
 }
 
 impl HealthCheck {
-    async fn look(&self, probe_timeout: Duration) -> HealthSignals {
+    async fn collect_signals(&self, probe_timeout: Duration) -> HealthSignals {
         let signals = match self.parts.get() {
-            Some(parts) => parts.check(probe_timeout).await,
+            Some(sources) => sources.check(probe_timeout).await,
             None => HealthSignals::default(),
         };
         let leaderless = !signals.caught_up && self.is_leaderless(probe_timeout).await;
@@ -155,7 +155,7 @@ impl HealthCheck {
             return !others.is_empty() && others.into_values().all(|leads| !leads);
         }
         match self.parts.get() {
-            Some(parts) => parts.voters_are_leaderless(probe_timeout).await,
+            Some(sources) => sources.voters_are_leaderless(probe_timeout).await,
             None => false,
         }
     }
@@ -164,13 +164,13 @@ impl HealthCheck {
 impl HealthSources {
     async fn check(&self, probe_timeout: Duration) -> HealthSignals {
         let view = timeout(probe_timeout, self.view());
-        let api = timeout(probe_timeout, self.api.answers());
+        let api = timeout(probe_timeout, self.api.is_ready());
         let dns = timeout(probe_timeout, dns_resolves(self.dns));
         let (view, api, dns) = tokio::join!(view, api, dns);
         let view = view.ok().flatten();
         HealthSignals {
             caught_up: view.is_some(),
-            programmed: view.as_ref().is_some_and(|it| is_programmed(it, self.progress.own())),
+            programmed: view.as_ref().is_some_and(|view| is_programmed(view, self.progress.own())),
             overlay: *self.overlay.borrow(),
             api: matches!(api, Ok(Ok(true))),
             dns: matches!(dns, Ok(Ok(true))),
@@ -191,8 +191,8 @@ impl HealthSources {
     async fn voters_are_leaderless(&self, probe_timeout: Duration) -> bool {
         let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
         let step = Step::Patch { key, subresource: Some("status"), patch: json!({}) };
-        let asked = timeout(probe_timeout, self.client.call(step)).await;
-        matches!(asked, Ok(Err(refusal)) if refusal.code == 503 && !refusal.is(NO_VOTER))
+        let result = timeout(probe_timeout, self.client.call(step)).await;
+        matches!(result, Ok(Err(error)) if error.code == 503 && !error.is(NO_VOTER))
     }
 }
 
@@ -216,9 +216,10 @@ impl ApiProbe {
     }
 
     fn connector(&self) -> Result<TlsConnector, rustls::Error> {
-        let (mut roots, published) = (RootCertStore::empty(), self.published.borrow());
-        let all = CertificateDer::pem_slice_iter(published.authority_pem.as_bytes());
-        roots.add_parsable_certificates(all.flatten());
+        let mut roots = RootCertStore::empty();
+        let published = self.published.borrow();
+        let certificates = CertificateDer::pem_slice_iter(published.authority_pem.as_bytes());
+        roots.add_parsable_certificates(certificates.flatten());
         let provider = Arc::new(rustls::crypto::ring::default_provider());
         let config = ClientConfig::builder_with_provider(provider)
             .with_safe_default_protocol_versions()?
@@ -227,7 +228,7 @@ impl ApiProbe {
         Ok(TlsConnector::from(Arc::new(config)))
     }
 
-    async fn answers(&self) -> io::Result<bool> {
+    async fn is_ready(&self) -> io::Result<bool> {
         let Some(address) = self.addresses.borrow().first().copied() else { return Ok(false) };
         let stream = TcpStream::connect((address, self.port)).await?;
         let name = ServerName::try_from(API_NAME).map_err(io::Error::other)?;
@@ -236,9 +237,9 @@ impl ApiProbe {
         let request =
             format!("GET /readyz HTTP/1.1\r\nHost: {API_NAME}\r\nConnection: close\r\n\r\n");
         stream.write_all(request.as_bytes()).await?;
-        let mut answer = [0; "HTTP/1.1 200".len()];
-        stream.read_exact(&mut answer).await?;
-        Ok(&answer == b"HTTP/1.1 200")
+        let mut status_line = [0; "HTTP/1.1 200".len()];
+        stream.read_exact(&mut status_line).await?;
+        Ok(&status_line == b"HTTP/1.1 200")
     }
 }
 
@@ -270,8 +271,8 @@ fn build_query(labels: &[&str]) -> Vec<u8> {
 /// Whether this is a successful response to the query with at least one record.
 fn is_answered(answer: &[u8]) -> bool {
     match answer {
-        [one, two, flags, code, _, _, records @ ..] if records.len() >= 6 => {
-            [*one, *two] == QUERY_HEADER[..2]
+        [id_high, id_low, flags, code, _, _, records @ ..] if records.len() >= 6 => {
+            [*id_high, *id_low] == QUERY_HEADER[..2]
                 && flags & 0x80 != 0
                 && code & 0x0f == 0
                 && records[..2] != [0, 0]
@@ -437,9 +438,9 @@ mod tests {
             )
         };
         let api = probe(&authority);
-        assert!(api.answers().await.expect("an answer"));
-        assert!(!api.answers().await.expect("an answer"));
+        assert!(api.is_ready().await.expect("an answer"));
+        assert!(!api.is_ready().await.expect("an answer"));
         let another = CertificateAuthority::obtain(&EphemeralStore::default()).await.expect("made");
-        assert!(probe(&another).answers().await.is_err());
+        assert!(probe(&another).is_ready().await.is_err());
     }
 }

@@ -51,6 +51,7 @@ struct Observation {
 }
 
 impl PortChecker {
+    /// Reads the sockets of the pods whose turn it is, and returns the current conditions of all pods.
     pub(super) fn check(
         &mut self,
         view: &View,
@@ -86,6 +87,7 @@ impl PodState {
         (1..CONFIRMING_CHECKS).contains(&self.doubtful_checks)
     }
 
+    /// Derives the pod's conditions from a check. A doubtful result changes them only once it is confirmed.
     fn update(&mut self, observation: Option<&Observation>) {
         let Some(observation) = observation else {
             self.doubtful_checks = 0;
@@ -139,7 +141,7 @@ impl Observation {
     }
 }
 
-/// Returns `None` if the pod's ports are not to be reported, or cannot be read.
+/// Reads a pod's listening ports and the ports that Services send to. Returns `None` if they are not to be reported, or cannot be read.
 fn observe(view: &View, node: &str, key: &ObjectKey, process: &Path) -> Option<Observation> {
     let pod: Value = serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()?;
     // Another runtime may have its own network stack, whose sockets the kernel does not list.

@@ -29,49 +29,51 @@ pub(super) struct Skew {
     /// The clock offset in milliseconds at the time of the report, and the reported problem.
     reported: Option<(i64, NodeProblem)>,
     /// Number of consecutive checks that disagreed with the reported state.
-    against: u32,
+    disagreements: u32,
 }
 
 impl Skew {
     /// Processes the samples from the peers that responded.
-    pub(super) fn observe(&mut self, readings: &[ClockSample]) {
+    pub(super) fn observe(&mut self, samples: &[ClockSample]) {
         let limit = if self.reported.is_some() { CLEAR_MILLISECONDS } else { SKEWED_MILLISECONDS };
-        let seen = skew(readings, limit);
-        let changed = match (&self.reported, &seen) {
+        let measured = skew(samples, limit);
+        let disagrees = match (&self.reported, &measured) {
             (None, None) => false,
-            (Some((reported, _)), Some((now, _))) => {
-                reported.abs_diff(*now) > SKEWED_MILLISECONDS.max(reported.unsigned_abs() / 4)
+            (Some((reported, _)), Some((offset, _))) => {
+                reported.abs_diff(*offset) > SKEWED_MILLISECONDS.max(reported.unsigned_abs() / 4)
             }
             (Some(_), None) | (None, Some(_)) => true,
         };
-        self.against = if changed { self.against.saturating_add(1) } else { 0 };
-        if self.against == DEBOUNCE_CHECKS {
-            (self.reported, self.against) = (seen, 0);
+        self.disagreements = if disagrees { self.disagreements.saturating_add(1) } else { 0 };
+        if self.disagreements == DEBOUNCE_CHECKS {
+            self.reported = measured;
+            self.disagreements = 0;
         }
     }
 
-    pub(super) fn finding(&self) -> Option<NodeProblem> {
-        self.reported.as_ref().map(|(_, finding)| finding.clone())
+    pub(super) fn problem(&self) -> Option<NodeProblem> {
+        self.reported.as_ref().map(|(_, problem)| problem.clone())
     }
 }
 
 /// Returns the smallest offset in milliseconds and the problem to report, if the clock differs from a majority of peers by more than
 /// `limit` in the same direction.
-fn skew(readings: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
+fn skew(samples: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
     let sides = [(1, "ClockAhead", "ahead of"), (-1, "ClockBehind", "behind")];
     sides.into_iter().find_map(|(sign, reason, side)| {
-        let is_off = |it: &&ClockSample| {
-            let surely = it.ahead_milliseconds.unsigned_abs().saturating_sub(it.error_milliseconds);
-            it.ahead_milliseconds.signum() == sign && surely > limit
+        let is_skewed = |sample: &&ClockSample| {
+            let offset_min =
+                sample.ahead_milliseconds.unsigned_abs().saturating_sub(sample.error_milliseconds);
+            sample.ahead_milliseconds.signum() == sign && offset_min > limit
         };
-        let off: Vec<&ClockSample> = readings.iter().filter(is_off).collect();
-        let least =
-            off.iter().map(|it| it.ahead_milliseconds).min_by_key(|it| it.unsigned_abs())?;
-        let peers: Vec<&str> = off.iter().map(|it| it.peer.as_str()).collect();
-        let seconds = least.unsigned_abs().saturating_add(500) / 1000;
+        let skewed: Vec<&ClockSample> = samples.iter().filter(is_skewed).collect();
+        let offsets = skewed.iter().map(|sample| sample.ahead_milliseconds);
+        let smallest = offsets.min_by_key(|offset| offset.unsigned_abs())?;
+        let peers: Vec<&str> = skewed.iter().map(|sample| sample.peer.as_str()).collect();
+        let seconds = smallest.unsigned_abs().saturating_add(500) / 1000;
         let message = format!("its clock is {seconds} s {side} that of {}", peers.join(" and "));
-        let finding = NodeProblem { condition: "ClockSkewed", reason, message };
-        (2 * off.len() > readings.len()).then_some((least, finding))
+        let problem = NodeProblem { condition: "ClockSkewed", reason, message };
+        (2 * skewed.len() > samples.len()).then_some((smallest, problem))
     })
 }
 
@@ -86,9 +88,9 @@ mod tests {
             ahead_milliseconds: *ahead,
             error_milliseconds: error,
         };
-        let readings: Vec<ClockSample> = ahead.iter().zip(1..).map(reading).collect();
-        (0..checks).for_each(|_| skew.observe(&readings));
-        skew.finding().map(|it| it.message)
+        let samples: Vec<ClockSample> = ahead.iter().zip(1..).map(reading).collect();
+        (0..checks).for_each(|_| skew.observe(&samples));
+        skew.problem().map(|it| it.message)
     }
 
     #[test]

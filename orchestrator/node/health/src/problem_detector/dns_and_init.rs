@@ -14,23 +14,27 @@ const MESSAGE_CHARS_MAX: usize = 600;
 
 /// Returns the node problem to report if upstream nameservers do not respond to queries.
 pub(super) fn nameservers(upstreams: &[Upstream]) -> Option<NodeProblem> {
-    let is_own = |it: &&Upstream| it.domains.iter().any(|domain| domain == ".");
-    let is_silent = |it: &&Upstream| it.is_silent;
-    let name = |it: &Upstream| match it.domains.first().filter(|_| !is_own(&it)) {
-        Some(domain) => format!("{} (for {domain})", it.address.ip()),
-        None => it.address.ip().to_string(),
+    let is_default = |upstream: &Upstream| upstream.domains.iter().any(|domain| domain == ".");
+    let describe = |upstream: &Upstream| match upstream.domains.first() {
+        Some(domain) if !is_default(upstream) => {
+            format!("{} (for {domain})", upstream.address.ip())
+        }
+        Some(_) | None => upstream.address.ip().to_string(),
     };
-    let names: Vec<String> = upstreams.iter().filter(is_silent).take(NAMED_MAX).map(name).collect();
-    let who = match names.as_slice() {
+    let silent = upstreams.iter().filter(|upstream| upstream.is_silent);
+    let names: Vec<String> = silent.take(NAMED_MAX).map(describe).collect();
+    let summary = match names.as_slice() {
         [] => return None,
-        [one] => format!("its nameserver {one} does not answer"),
-        all => format!("its nameservers {} do not answer", all.join(" and ")),
+        [name] => format!("its nameserver {name} does not answer"),
+        names => format!("its nameservers {} do not answer", names.join(" and ")),
     };
-    let own = || upstreams.iter().filter(is_own);
-    let (reason, message) = if own().count() > 0 && own().all(|it| is_silent(&it)) {
-        ("AllSilent", format!("{who}, so its pods cannot resolve names outside the cluster"))
+    let mut defaults = upstreams.iter().filter(|upstream| is_default(upstream)).peekable();
+    let (reason, message) = if defaults.peek().is_some()
+        && defaults.all(|upstream| upstream.is_silent)
+    {
+        ("AllSilent", format!("{summary}, so its pods cannot resolve names outside the cluster"))
     } else {
-        ("SomeSilent", who)
+        ("SomeSilent", summary)
     };
     Some(NodeProblem { condition: "NameserversSilent", reason, message })
 }
@@ -47,13 +51,13 @@ pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };
         problem.line.map_or_else(|| field.to_owned(), |line| format!("{field} (line {line})"))
     };
-    let places: Vec<String> = status.problems.iter().take(NAMED_MAX).map(location).collect();
+    let locations: Vec<String> = status.problems.iter().take(NAMED_MAX).map(location).collect();
     let (reason, message) = match &status.undone {
         Some(undone) => ("ConfigUndone", undone.clone()),
-        None if places.is_empty() => return None,
+        None if locations.is_empty() => return None,
         None => {
-            let places = places.join(" and ");
-            ("ConfigInvalid", format!("the machine config found at boot has errors in {places}"))
+            let locations = locations.join(" and ");
+            ("ConfigInvalid", format!("the machine config found at boot has errors in {locations}"))
         }
     };
     let message = message.chars().take(MESSAGE_CHARS_MAX).collect();

@@ -64,13 +64,13 @@ pub(super) struct Echo {
 impl Echo {
     /// Binds a dual-stack socket, or an IPv4 socket if the kernel lacks IPv6.
     pub(super) fn open(port: u16, token: &[u8]) -> io::Result<Self> {
-        let of = |domain| Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
-        let (socket, any) = match of(Domain::IPV6) {
+        let create_socket = |domain| Socket::new(domain, Type::DGRAM, Some(Protocol::UDP));
+        let (socket, any) = match create_socket(Domain::IPV6) {
             Ok(socket) => {
                 socket.set_only_v6(false)?;
                 (socket, IpAddr::V6(Ipv6Addr::UNSPECIFIED))
             }
-            Err(_) => (of(Domain::IPV4)?, IpAddr::from([0; 4])),
+            Err(_) => (create_socket(Domain::IPV4)?, IpAddr::from([0; 4])),
         };
         // Multicast announcements use the same port and belong to another socket.
         socket.set_reuse_address(true)?;
@@ -78,8 +78,9 @@ impl Echo {
         socket.set_nonblocking(true)?;
         socket.bind(&SocketAddr::new(any, port).into())?;
         let socket = Arc::new(UdpSocket::from_std(socket.into())?);
-        let own = hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token), b"podium node 1: echo");
-        let key = hmac::Key::new(hmac::HMAC_SHA256, own.as_ref());
+        let derived_key =
+            hmac::sign(&hmac::Key::new(hmac::HMAC_SHA256, token), b"podium node 1: echo");
+        let key = hmac::Key::new(hmac::HMAC_SHA256, derived_key.as_ref());
         let (arrived, arrivals) = mpsc::channel(WAITING_MAX);
         tokio::spawn(listen(Arc::clone(&socket), key.clone(), arrived));
         // Start at a random round to ignore replies to an earlier process.
@@ -114,26 +115,42 @@ impl Echo {
                 send(&self.socket, &bytes, *address);
             }
         }
-        let mut all = vec![ProbeResults::default(); targets.len()];
+        self.collect_replies(targets, began, reply_timeout).await
+    }
+
+    /// Collects each target's replies to the round that `began` then. The first reply of a peer gives its clock offset.
+    async fn collect_replies(
+        &mut self,
+        targets: &[(SocketAddr, Vec<u16>)],
+        began: Instant,
+        reply_timeout: Duration,
+    ) -> Vec<ProbeResults> {
+        let mut by_peer = vec![ProbeResults::default(); targets.len()];
         let mut missing: usize = targets.iter().map(|(_, sizes)| sizes.len()).sum();
-        let mut until = began.saturating_add(reply_timeout);
+        let mut deadline = began.saturating_add(reply_timeout);
         while missing > 0
-            && let Ok(Some((header, at, own))) = timeout_at(until, self.arrivals.recv()).await
+            && let Ok(Some((header, arrived_at, local_milliseconds))) =
+                timeout_at(deadline, self.arrivals.recv()).await
         {
-            let is_new = |it: &&mut ProbeResults| !it.sizes.contains(&header.size);
-            let results = all.get_mut(usize::from(header.peer_index)).filter(is_new);
-            let Some(results) = results.filter(|_| header.round == self.round) else { continue };
+            let Some(results) = by_peer.get_mut(usize::from(header.peer_index)) else { continue };
+            if header.round != self.round || results.sizes.contains(&header.size) {
+                continue;
+            }
             missing -= 1;
             results.sizes.push(header.size);
-            let half = i64::try_from(at.duration_since(began).as_millis() / 2).unwrap_or(i64::MAX);
-            let ahead = own.saturating_sub(half).saturating_sub(header.time_milliseconds);
-            results.clock.get_or_insert((ahead, half.unsigned_abs()));
-            if all.iter().all(|it| it.sizes.contains(&SMALL_BYTES)) {
-                until =
-                    until.min(at.saturating_add(reply_timeout.checked_div(5).unwrap_or_default()));
+            let half_round_trip =
+                i64::try_from(arrived_at.duration_since(began).as_millis() / 2).unwrap_or(i64::MAX);
+            let ahead = local_milliseconds
+                .saturating_sub(half_round_trip)
+                .saturating_sub(header.time_milliseconds);
+            results.clock.get_or_insert((ahead, half_round_trip.unsigned_abs()));
+            // The smallest packet is sent last, so only reordered replies can follow it.
+            if by_peer.iter().all(|results| results.sizes.contains(&SMALL_BYTES)) {
+                let reorder_time = reply_timeout.checked_div(5).unwrap_or_default();
+                deadline = deadline.min(arrived_at.saturating_add(reorder_time));
             }
         }
-        all
+        by_peer
     }
 }
 

@@ -40,36 +40,41 @@ pub(super) fn stays_slow(message: String) -> NodeProblem {
 #[derive(Debug)]
 pub struct DiskFailureState {
     state_file: PathBuf,
-    held: Option<(NodeProblem, Instant)>,
+    failure: Option<(NodeProblem, Instant)>,
 }
 
 impl DiskFailureState {
     /// Loads the state saved by an earlier process.
     pub fn open(state_file: PathBuf, now: Instant) -> Self {
         let text = fs::read_to_string(&state_file).unwrap_or_default();
-        let held = text.split_once(' ').map(|(reason, message)| {
+        let failure = text.split_once(' ').map(|(reason, message)| {
             let reason = if reason == ERRORS { ERRORS } else { STAYS_SLOW };
             (NodeProblem { condition: CONDITION, reason, message: message.to_owned() }, now)
         });
-        Self { state_file, held }
+        Self { state_file, failure }
     }
 
     /// Processes an observation and returns the problem to report.
-    pub fn observe(&mut self, seen: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
+    pub fn observe(&mut self, observed: Option<NodeProblem>, now: Instant) -> Option<NodeProblem> {
         // File errors are ignored: they only make the condition clear earlier or later.
-        match (seen, &mut self.held) {
-            (Some(_), Some((_, last))) => *last = now,
-            (Some(seen), None) => {
-                let _ = fs::write(&self.state_file, format!("{} {}", seen.reason, seen.message));
-                self.held = Some((seen, now));
+        match (observed, &mut self.failure) {
+            (Some(_), Some((_, last_seen_at))) => *last_seen_at = now,
+            (Some(observed), None) => {
+                let _ = fs::write(
+                    &self.state_file,
+                    format!("{} {}", observed.reason, observed.message),
+                );
+                self.failure = Some((observed, now));
             }
-            (None, Some((_, last))) if now.saturating_duration_since(*last) >= HOLD_TIME => {
+            (None, Some((_, last_seen_at)))
+                if now.saturating_duration_since(*last_seen_at) >= HOLD_TIME =>
+            {
                 let _ = fs::remove_file(&self.state_file);
-                self.held = None;
+                self.failure = None;
             }
             (None, _) => {}
         }
-        self.held.as_ref().map(|(finding, _)| finding.clone())
+        self.failure.as_ref().map(|(problem, _)| problem.clone())
     }
 }
 
@@ -77,16 +82,18 @@ impl DiskFailureState {
 pub async fn add_condition(
     client: &dyn Client,
     node: &str,
-    finding: &NodeProblem,
+    problem: &NodeProblem,
 ) -> Result<(), ApiError> {
     let key = ObjectKey::new(resources::NODES, "", node);
     let Some(mut object) = client.get(&key).await? else { return Ok(()) };
-    let all = object.pointer_mut("/status/conditions").and_then(|it| it.as_array_mut());
-    let Some(all) = all.filter(|all| all.iter().all(|it| it["type"] != CONDITION)) else {
+    let conditions =
+        object.pointer_mut("/status/conditions").and_then(serde_json::Value::as_array_mut);
+    let Some(conditions) = conditions else { return Ok(()) };
+    if conditions.iter().any(|condition| condition["type"] == CONDITION) {
         return Ok(());
-    };
+    }
     let now = format!("{:.0}", Timestamp::now());
-    all.push(json!({"type": CONDITION, "status": "True", "reason": finding.reason, "message": finding.message,
+    conditions.push(json!({"type": CONDITION, "status": "True", "reason": problem.reason, "message": problem.message,
         "lastHeartbeatTime": now, "lastTransitionTime": now}));
     client.call(Step::Update { key, subresource: Some("status"), object }).await.map(drop)
 }

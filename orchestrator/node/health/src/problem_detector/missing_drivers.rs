@@ -42,11 +42,13 @@ impl Bus {
             let device = before.remove(&entry.file_name()).unwrap_or_else(|| read(&entry.path()));
             self.known.insert(entry.file_name(), device);
         }
-        let lacks = |it: &&Device| !self.folder.join(&it.address).join("driver").exists();
-        self.known.values().flatten().filter(lacks).cloned().collect()
+        let lacks_driver =
+            |device: &&Device| !self.folder.join(&device.address).join("driver").exists();
+        self.known.values().flatten().filter(lacks_driver).cloned().collect()
     }
 }
 
+/// Reads a PCI device from its sysfs directory. Returns `None` unless a server needs a driver for it.
 fn read(folder: &Path) -> Option<Device> {
     let number = |file: &str| {
         let text = fs::read_to_string(folder.join(file)).ok()?;
@@ -65,7 +67,7 @@ fn read(folder: &Path) -> Option<Device> {
 
 /// Returns the node problem to report for devices without a driver, if there are any.
 pub(super) fn to_problem(devices: &[Device]) -> Option<NodeProblem> {
-    let name = |it: &Device| format!("the {} {} at {}", it.kind, it.id, it.address);
+    let name = |device: &Device| format!("the {} {} at {}", device.kind, device.id, device.address);
     let mut names: Vec<String> = devices.iter().take(NAMED_MAX).map(name).collect();
     if devices.len() > NAMED_MAX {
         names.push(format!("{} more", devices.len() - NAMED_MAX));

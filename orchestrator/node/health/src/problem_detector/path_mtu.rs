@@ -73,11 +73,14 @@ impl PathMtu {
         let sent = self.sizes();
         if self.misses >= MISSES && largest != self.passes {
             // The limit may have changed. Keep reporting the old one until the new one is confirmed.
-            (self.passes, self.misses) = (largest, 0);
+            self.passes = largest;
+            self.misses = 0;
         }
         self.passes = self.passes.max(largest);
-        self.fails = sent.into_iter().filter(|it| *it > self.passes).min().unwrap_or(self.link_mtu);
-        (self.misses, self.silences) = (self.misses.saturating_add(1), 0);
+        self.fails =
+            sent.into_iter().filter(|size| *size > self.passes).min().unwrap_or(self.link_mtu);
+        self.misses = self.misses.saturating_add(1);
+        self.silences = 0;
         if self.misses >= MISSES {
             self.limit = Some(self.passes);
         }

@@ -46,21 +46,29 @@ impl ProbePeers {
             .inspect_err(|error| tracing::warn!(%error, "cannot open the echo socket; clock skew and MTU checks are disabled"))
             .ok();
         directory.mark_changed();
-        let (paths, limit, skew) = Default::default();
         let reply_timeout = REPLY_TIMEOUT.saturating_mul(factor);
-        Self { name, directory, mtu_bytes, reply_timeout, echo, paths, limit, skew }
+        Self {
+            name,
+            directory,
+            mtu_bytes,
+            reply_timeout,
+            echo,
+            paths: BTreeMap::new(),
+            limit: watch::Sender::default(),
+            skew: Skew::default(),
+        }
     }
 
     /// Probes all selected peers once, then searches the path MTU where the large packet was lost.
     pub(super) async fn probe(&mut self) {
         self.reselect_peers();
-        let readings = self.round(|_| true).await;
-        self.skew.observe(&readings);
+        let samples = self.probe_round(|_| true).await;
+        self.skew.observe(&samples);
         while self.paths.values().any(PathMtu::is_searching) {
-            self.round(PathMtu::is_searching).await;
+            self.probe_round(PathMtu::is_searching).await;
         }
-        let least = self.paths.values().filter_map(PathMtu::limit).min();
-        self.limit.send_if_modified(|known| std::mem::replace(known, least) != least);
+        let smallest = self.paths.values().filter_map(PathMtu::limit).min();
+        self.limit.send_if_modified(|published| std::mem::replace(published, smallest) != smallest);
     }
 
     /// The lowest path MTU, if lower than the interface MTU.
@@ -69,31 +77,35 @@ impl ProbePeers {
     }
 
     /// The clock skew problem, if any.
-    pub(super) fn clock(&self) -> Option<NodeProblem> {
-        self.skew.finding()
+    pub(super) fn clock_problem(&self) -> Option<NodeProblem> {
+        self.skew.problem()
     }
 
     /// The MTU problem, if any.
-    pub(super) fn packets(&self) -> Option<NodeProblem> {
+    pub(super) fn mtu_problem(&self) -> Option<NodeProblem> {
         let limits =
             self.paths.iter().filter_map(|((peer, _), path)| Some((&**peer, path.limit()?)));
         mtu_problem(*self.mtu_bytes.borrow(), &limits.collect::<Vec<_>>())
     }
 
     fn reselect_peers(&mut self) {
-        let another_link = self.mtu_bytes.has_changed().unwrap_or(false);
-        if !another_link && !self.directory.has_changed().unwrap_or(false) {
+        let has_mtu_changed = self.mtu_bytes.has_changed().unwrap_or(false);
+        if !has_mtu_changed && !self.directory.has_changed().unwrap_or(false) {
             return;
         }
-        let claimed = u16::try_from(*self.mtu_bytes.borrow_and_update()).unwrap_or(u16::MAX);
-        let mut before = std::mem::take(&mut self.paths);
+        let link_mtu = u16::try_from(*self.mtu_bytes.borrow_and_update()).unwrap_or(u16::MAX);
+        let mut previous = std::mem::take(&mut self.paths);
+        if has_mtu_changed {
+            previous.clear();
+        }
         for peer in choose(&self.directory.borrow_and_update(), &self.name) {
-            let known = before.remove(&peer).filter(|_| !another_link);
-            self.paths.insert(peer, known.unwrap_or_else(|| PathMtu::new(claimed)));
+            let path = previous.remove(&peer).unwrap_or_else(|| PathMtu::new(link_mtu));
+            self.paths.insert(peer, path);
         }
     }
 
-    async fn round(&mut self, takes_part: fn(&PathMtu) -> bool) -> Vec<ClockSample> {
+    /// Probes the paths that take part once, updates their MTU search, and returns the clock samples.
+    async fn probe_round(&mut self, takes_part: fn(&PathMtu) -> bool) -> Vec<ClockSample> {
         let Some(echo) = &mut self.echo else { return Vec::new() };
         let paths: Vec<_> = self.paths.iter_mut().filter(|(_, path)| takes_part(path)).collect();
         let targets: Vec<_> = paths
@@ -101,18 +113,18 @@ impl ProbePeers {
             .map(|((_, address), path)| (SocketAddr::new(*address, PEER_PORT), path.sizes()))
             .collect();
         let results = echo.probe(&targets, self.reply_timeout).await;
-        let mut readings = Vec::new();
+        let mut samples = Vec::new();
         for (((peer, _), path), results) in paths.into_iter().zip(results) {
             path.observe(&results.sizes);
             if let Some((ahead_milliseconds, error_milliseconds)) = results.clock {
-                readings.push(ClockSample {
+                samples.push(ClockSample {
                     peer: peer.clone(),
                     ahead_milliseconds,
                     error_milliseconds,
                 });
             }
         }
-        readings
+        samples
     }
 }
 
@@ -120,11 +132,13 @@ impl ProbePeers {
 fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
     let after = directory.range::<str, _>((Excluded(me), Unbounded));
     let ring = after.chain(directory.range::<str, _>((Unbounded, Excluded(me))));
-    let own = directory.get(me).map(|entry| entry.addresses.as_slice()).unwrap_or_default();
+    let own_addresses =
+        directory.get(me).map(|entry| entry.addresses.as_slice()).unwrap_or_default();
     // Like the overlay tunnels, use the first address of a shared IP family.
-    let is_foreign = |it: &&IpAddr| own.iter().all(|own| own.is_ipv4() != it.is_ipv4());
+    let is_other_family =
+        |address: &&IpAddr| own_addresses.iter().all(|own| own.is_ipv4() != address.is_ipv4());
     let reachable = |(name, entry): (&String, &Entry)| {
-        let address = entry.addresses.iter().min_by_key(is_foreign)?;
+        let address = entry.addresses.iter().min_by_key(is_other_family)?;
         (!entry.key.is_empty()).then(|| (name.clone(), *address))
     };
     let voters =
@@ -136,11 +150,11 @@ fn choose(directory: &MachineDirectory, me: &str) -> Vec<(String, IpAddr)> {
     chosen
 }
 
-fn mtu_problem(claimed: u32, limits: &[(&str, u16)]) -> Option<NodeProblem> {
-    let least = limits.iter().map(|(_, limit)| *limit).min()?;
+fn mtu_problem(link_mtu: u32, limits: &[(&str, u16)]) -> Option<NodeProblem> {
+    let smallest = limits.iter().map(|(_, limit)| *limit).min()?;
     let peers: Vec<&str> = limits.iter().map(|(peer, _)| *peer).collect();
     let message = format!(
-        "its link claims an MTU of {claimed}, but packets of more than {least} bytes vanish on the way to {}",
+        "its link claims an MTU of {link_mtu}, but packets of more than {smallest} bytes vanish on the way to {}",
         peers.join(" and ")
     );
     Some(NodeProblem { condition: "MTUTooLarge", reason: "LargePacketsVanish", message })

@@ -16,6 +16,7 @@ const REPORT_PERIOD: Duration = Duration::from_secs(300);
 pub(super) struct ReachedLimits(BTreeMap<&'static str, (u64, Instant)>);
 
 impl ReachedLimits {
+    /// Returns the problem to report if a limit has refused work within [`REPORT_PERIOD`].
     pub(super) fn check(&mut self, now: Instant) -> Option<NodeProblem> {
         if is_conntrack_full() == Some(true) {
             sizing::CONNTRACK_ENTRIES.report();
@@ -38,7 +39,8 @@ impl ReachedLimits {
         let count = limit.times_reached();
         let (last_count, rose_at) = self.0.entry(limit.name).or_insert((0, now));
         if count != *last_count {
-            (*last_count, *rose_at) = (count, now);
+            *last_count = count;
+            *rose_at = now;
         }
         count > 0 && now.duration_since(*rose_at) < REPORT_PERIOD
     }

@@ -19,7 +19,7 @@ const SLOW: Duration = Duration::from_millis(50);
 /// How long the disk must be busy with only slow requests before it is reported. This is longer than a cache flush takes.
 const SLOW_DURATION: Duration = Duration::from_secs(3);
 /// Average time per request above which a disk is failing. No healthy disk is this slow, even under emulation.
-const DYING: Duration = Duration::from_millis(250);
+const FAILING: Duration = Duration::from_millis(250);
 /// How long the disk must be busy without a request below the failing threshold before it counts as failing. Occasional two-second stalls
 /// do not qualify.
 const FAILING_DURATION: Duration = Duration::from_secs(20);
@@ -40,7 +40,8 @@ struct Counts {
 
 impl Counts {
     fn parse(stat: &str) -> Option<Self> {
-        let numbers: Vec<u64> = stat.split_whitespace().map_while(|it| it.parse().ok()).collect();
+        let numbers: Vec<u64> =
+            stat.split_whitespace().map_while(|field| field.parse().ok()).collect();
         let [reads, _, read, _, writes, _, written, _, in_flight, busy_milliseconds] =
             *numbers.first_chunk::<10>()?;
         let discards = numbers.get(11).copied().unwrap_or_default();
@@ -54,68 +55,79 @@ impl Counts {
 struct SlowDiskDetector {
     disk: String,
     factor: u32,
-    /// Busy time and completed requests since the disk was last fast.
-    slow: (Duration, u64),
-    /// Busy time since the disk was last faster than [`DYING`].
-    dying: Duration,
+    /// Busy time since the disk was last fast.
+    slow_time: Duration,
+    /// The requests that completed in `slow_time`.
+    slow_requests: u64,
+    /// Busy time since the disk was last faster than [`FAILING`].
+    failing_time: Duration,
     fast_checks: u32,
     idle_checks: u32,
     reported: Option<NodeProblem>,
 }
 
 impl SlowDiskDetector {
-    fn observe(&mut self, before: Counts, now: Counts, between: Duration) {
+    /// Updates the verdict from two readings of the counters, taken `interval` apart.
+    fn observe(&mut self, before: Counts, now: Counts, interval: Duration) {
         let finished = now.finished.saturating_sub(before.finished);
         let hangs = finished == 0 && before.in_flight > 0 && now.in_flight > 0;
-        let counted = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
-        let busy = if hangs { between } else { Duration::from_millis(counted).min(between) };
-        let work =
+        let busy_milliseconds = now.busy_milliseconds.saturating_sub(before.busy_milliseconds);
+        let busy =
+            if hangs { interval } else { Duration::from_millis(busy_milliseconds).min(interval) };
+        let requests =
             finished.saturating_add(now.sectors.saturating_sub(before.sectors) / SECTORS_A_REQUEST);
-        let each = busy.checked_div(u32::try_from(work).unwrap_or(u32::MAX)).unwrap_or(busy);
-        let limit = SLOW.saturating_mul(self.factor);
+        let per_request =
+            busy.checked_div(u32::try_from(requests).unwrap_or(u32::MAX)).unwrap_or(busy);
+        let slow_threshold = SLOW.saturating_mul(self.factor);
+
         self.idle_checks =
             if finished == 0 && !hangs { self.idle_checks.wrapping_add(1) } else { 0 };
-        if each >= DYING.max(limit) {
-            self.dying = self.dying.saturating_add(busy);
+        if per_request >= FAILING.max(slow_threshold) {
+            self.failing_time = self.failing_time.saturating_add(busy);
         } else if finished > 0 {
-            self.dying = Duration::ZERO;
+            self.failing_time = Duration::ZERO;
         }
-        if each >= limit {
-            self.slow = (self.slow.0.saturating_add(busy), self.slow.1.saturating_add(finished));
+        if per_request >= slow_threshold {
+            self.slow_time = self.slow_time.saturating_add(busy);
+            self.slow_requests = self.slow_requests.saturating_add(finished);
             self.fast_checks = 0;
         } else if finished > 0 {
-            self.slow = (Duration::ZERO, 0);
-            let is_quick = each < limit.checked_div(2).unwrap_or_default();
-            self.fast_checks = if is_quick { self.fast_checks.saturating_add(1) } else { 0 };
+            self.slow_time = Duration::ZERO;
+            self.slow_requests = 0;
+            let is_fast = per_request < slow_threshold.checked_div(2).unwrap_or_default();
+            self.fast_checks = if is_fast { self.fast_checks.saturating_add(1) } else { 0 };
         }
+
         if self.fast_checks >= CHECKS {
             self.reported = None;
         } else if self.reported.is_none()
-            && self.slow.0 >= SLOW_DURATION.saturating_mul(self.factor)
+            && self.slow_time >= SLOW_DURATION.saturating_mul(self.factor)
         {
-            self.reported = Some(self.finding());
+            self.reported = Some(self.build_problem());
         }
     }
 
-    fn finding(&self) -> NodeProblem {
-        let (disk, (busy, finished)) = (&self.disk, self.slow);
-        let (reason, message) = match busy.as_millis().checked_div(finished.into()) {
-            Some(each) => {
-                ("SlowRequests", format!("its disk {disk} takes {each} ms for each read or write"))
-            }
-            None => {
-                let seconds = busy.as_secs();
-                ("RequestHangs", format!("its disk {disk} has finished nothing in {seconds} s"))
-            }
-        };
+    fn build_problem(&self) -> NodeProblem {
+        let disk = &self.disk;
+        let (reason, message) =
+            match self.slow_time.as_millis().checked_div(self.slow_requests.into()) {
+                Some(per_request) => (
+                    "SlowRequests",
+                    format!("its disk {disk} takes {per_request} ms for each read or write"),
+                ),
+                None => {
+                    let seconds = self.slow_time.as_secs();
+                    ("RequestHangs", format!("its disk {disk} has finished nothing in {seconds} s"))
+                }
+            };
         NodeProblem { condition: "DiskSlow", reason, message }
     }
 
-    fn dying(&self) -> Option<NodeProblem> {
+    fn find_failure(&self) -> Option<NodeProblem> {
         let NodeProblem { message, .. } = self.reported.as_ref()?;
-        let lasts = FAILING_DURATION.saturating_mul(self.factor);
-        let words = || format!("{message}, and has not improved for {} s", lasts.as_secs());
-        (self.dying >= lasts).then(|| failing_disk::stays_slow(words()))
+        let limit = FAILING_DURATION.saturating_mul(self.factor);
+        let describe = || format!("{message}, and has not improved for {} s", limit.as_secs());
+        (self.failing_time >= limit).then(|| failing_disk::stays_slow(describe()))
     }
 
     /// Whether a probe write is needed to detect recovery.
@@ -164,8 +176,8 @@ impl DiskStatsReader {
     }
 
     /// The problem to report if the last check found the disk slow for long enough to count as failing.
-    pub(super) fn dying(&self) -> Option<NodeProblem> {
-        self.detector.dying()
+    pub(super) fn find_failure(&self) -> Option<NodeProblem> {
+        self.detector.find_failure()
     }
 }
 
@@ -183,9 +195,9 @@ mod tests {
     fn after(
         detector: &mut SlowDiskDetector,
         seconds: u32,
-        each: (u64, u64, u64),
+        per_request: (u64, u64, u64),
     ) -> Option<String> {
-        let (finished, sectors, busy_milliseconds) = each;
+        let (finished, sectors, busy_milliseconds) = per_request;
         let now = Counts { finished, sectors, busy_milliseconds, in_flight: 0 };
         (0..seconds).for_each(|_| detector.observe(Counts::default(), now, SECOND));
         detector.reported.as_ref().map(|it| it.message.clone())
@@ -193,8 +205,8 @@ mod tests {
 
     #[test]
     fn busy_healthy_disk_is_not_slow() {
-        for each in [(0, 0, 0), (80, 640, 1000), (16, 40_000, 1000), (2, 16, 30)] {
-            assert_eq!(after(&mut detector(1), 100, each), None, "{each:?}");
+        for per_request in [(0, 0, 0), (80, 640, 1000), (16, 40_000, 1000), (2, 16, 30)] {
+            assert_eq!(after(&mut detector(1), 100, per_request), None, "{per_request:?}");
         }
         assert_eq!(after(&mut detector(5), 100, (5, 40, 1000)), None, "an emulated one");
         let stumbling = &mut detector(1);
@@ -229,9 +241,9 @@ mod tests {
         }
         after(pace, 19, (2, 16, 1000));
         after(pace, 100, (0, 0, 0));
-        assert_eq!(pace.dying(), None);
+        assert_eq!(pace.find_failure(), None);
         after(pace, 1, (2, 16, 1000));
-        assert_eq!(pace.dying().map(|it| it.condition), Some("DiskFailing"));
+        assert_eq!(pace.find_failure().map(|it| it.condition), Some("DiskFailing"));
     }
 
     #[test]
