@@ -61,9 +61,8 @@ pub(crate) enum PeerError {
     UnknownMachine,
     #[error(transparent)]
     Unreachable(#[from] ReachError),
-    /// The message of the peer-to-peer protocol.
     #[error("{0}")]
-    Request(String),
+    Request(peer_to_peer_protocol::RequestError),
 }
 
 impl Sources {
@@ -89,7 +88,7 @@ impl Sources {
         let key = key.ok_or(PeerError::UnknownMachine)?;
         let session = self.peers.open(&key, Protocol::Image).await?;
         let response = peer_to_peer_protocol::request_blob(session.stream, digest).await;
-        let (bytes, stream) = response.map_err(|error| PeerError::Request(error.to_string()))?;
+        let (bytes, stream) = response.map_err(PeerError::Request)?;
         Ok(ImageStream { bytes: Some(bytes), body: read_body(stream, bytes).boxed() })
     }
 }

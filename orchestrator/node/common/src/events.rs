@@ -27,20 +27,20 @@ pub fn node_event(name: &str, severity: Severity, reason: &str, message: String)
 }
 
 /// Creates an Event or increments the count of an identical one. Best effort: a rejected Event is dropped.
-pub async fn record(client: &SharedClient, clock: &dyn Clock, notice: &EventRecord) {
-    if let Err(refusal) = write(client, notice, clock).await {
-        tracing::debug!(reason = %notice.reason, %refusal, "cannot record Event");
+pub async fn record(client: &SharedClient, clock: &dyn Clock, event_record: &EventRecord) {
+    if let Err(refusal) = write(client, event_record, clock).await {
+        tracing::debug!(reason = %event_record.reason, %refusal, "cannot record Event");
     }
 }
 
 async fn write(
     client: &SharedClient,
-    notice: &EventRecord,
+    event_record: &EventRecord,
     clock: &dyn Clock,
 ) -> Result<(), ApiError> {
-    let known = client.get(&notice.key()).await?.map(|event| ExistingEvent {
+    let existing = client.get(&event_record.key()).await?.map(|event| ExistingEvent {
         uid: object::uid(&event).to_owned(),
         count: object::i64_at(&event, &["count"]).unwrap_or(1),
     });
-    client.call(notice.record(known.as_ref(), clock.now())).await.map(drop)
+    client.call(event_record.record(existing.as_ref(), clock.now())).await.map(drop)
 }

@@ -51,9 +51,9 @@ pub fn listen() -> anyhow::Result<InitEvents> {
     let mut events = Client::connect(SOCKET)?.subscribe()?;
     let (addresses_tx, addresses) = watch::channel(Vec::new());
     let (nameservers_tx, nameservers) = watch::channel(Vec::new());
-    let (ending_tx, shutdown) = watch::channel(None);
+    let (shutdown_tx, shutdown) = watch::channel(None);
     let (slots_tx, slots) = watch::channel(SlotsStatus::default());
-    let (stays_tx, config_committed) = watch::channel(false);
+    let (committed_tx, config_committed) = watch::channel(false);
     let (config_tx, config) = watch::channel(ConfigStatus::default());
     let (mtu_tx, mtu_bytes) = watch::channel(0);
     std::thread::Builder::new().name("machine".to_owned()).spawn(move || {
@@ -61,21 +61,24 @@ pub fn listen() -> anyhow::Result<InitEvents> {
             match events.wait() {
                 Ok(Event::Network(network)) => {
                     let usable = network.addresses();
-                    let is_first = |it: &Cidr| usable.first() == Some(&it.address);
-                    let first = network.links.iter().find(|it| it.addresses.iter().any(is_first));
-                    mtu_tx.send_if_modified(|known| replace(known, first.map_or(0, |it| it.mtu)));
-                    addresses_tx.send_if_modified(|known| replace(known, usable));
-                    nameservers_tx.send_if_modified(|known| replace(known, network.nameservers));
+                    let is_primary = |cidr: &Cidr| usable.first() == Some(&cidr.address);
+                    let primary_link =
+                        network.links.iter().find(|link| link.addresses.iter().any(is_primary));
+                    let mtu = primary_link.map_or(0, |link| link.mtu);
+                    mtu_tx.send_if_modified(|current| replace(current, mtu));
+                    addresses_tx.send_if_modified(|current| replace(current, usable));
+                    nameservers_tx
+                        .send_if_modified(|current| replace(current, network.nameservers));
                 }
                 Ok(Event::ShuttingDown { grace, reason, .. }) => {
                     tracing::info!(%reason, "the machine is shutting down");
-                    ending_tx.send_replace(Some(grace));
+                    shutdown_tx.send_replace(Some(grace));
                 }
                 Ok(Event::Slots(status)) => {
-                    slots_tx.send_if_modified(|known| replace(known, status));
+                    slots_tx.send_if_modified(|current| replace(current, status));
                 }
                 Ok(Event::Config(status)) => {
-                    stays_tx.send_if_modified(|known| replace(known, !status.on_trial));
+                    committed_tx.send_if_modified(|current| replace(current, !status.on_trial));
                     config_tx.send_replace(status);
                 }
                 Ok(Event::ClockSet(_)) => {}
@@ -115,9 +118,9 @@ pub async fn query<T: Send + 'static>(
     .await
 }
 
-fn replace<T: PartialEq>(known: &mut T, new: T) -> bool {
-    let changed = *known != new;
-    *known = new;
+fn replace<T: PartialEq>(current: &mut T, new: T) -> bool {
+    let changed = *current != new;
+    *current = new;
     changed
 }
 

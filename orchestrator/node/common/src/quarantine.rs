@@ -75,16 +75,21 @@ pub async fn report(
             .map(|(id, (panic, _))| (id.clone(), panic.event_message()))
             .collect();
         reported.extend(current.clone());
+        // This covers the current entries, and those that were reported before and have since been released.
         for (id, message) in std::mem::replace(&mut reported, current) {
-            let (severity, reason, message) = match entries().contains_key(&id) {
-                true => (Severity::Warning, PANICKED, &*message),
-                false => (Severity::Normal, RESUMED, RESUMED_MESSAGE),
+            let is_quarantined = entries().contains_key(&id);
+            let (severity, reason, message) = if is_quarantined {
+                (Severity::Warning, PANICKED, &*message)
+            } else {
+                (Severity::Normal, RESUMED, RESUMED_MESSAGE)
             };
-            let object = id.1.to_string().trim_end().to_owned();
-            let mut notice =
+            let (component, key) = id;
+            let object = key.to_string().trim_end().to_owned();
+            let mut event =
                 events::node_event(&node, severity, reason, format!("{message} ({object})"));
-            (notice.component, notice.regarding.field_path) = (id.0, object);
-            events::record(&client, &*clock, &notice).await;
+            event.component = component;
+            event.regarding.field_path = object;
+            events::record(&client, &*clock, &event).await;
         }
     }
 }

@@ -11,5 +11,5 @@ pub fn is_ready(view: &View, name: &str) -> bool {
     let node = view.get(&key).map(|record| serde_json::from_slice::<Value>(&record.value));
     let Some(Ok(node)) = node else { return false };
     let mut conditions = object::list_at(&node, &["status", "conditions"]).iter();
-    conditions.any(|it| it["type"] == "Ready" && it["status"] == "True")
+    conditions.any(|condition| condition["type"] == "Ready" && condition["status"] == "True")
 }

@@ -48,13 +48,14 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<Option<PulledImage>, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let found =
+            let image =
                 self.images.usable(&reference, &credentials_for(credentials, &reference)).await;
             let failed = |error| ImageError::Failed(format!("{:#}", anyhow::Error::from(error)));
-            Ok(found.map_err(failed)?.map(pulled))
+            Ok(image.map_err(failed)?.map(to_pulled_image))
         })
     }
 
+    /// Pulls with each matching credential in turn, until one succeeds or the error does not depend on credentials.
     fn pull<'a>(
         &'a self,
         reference: &'a str,
@@ -62,35 +63,35 @@ impl ImageStore for LocalImages {
     ) -> BoxFuture<'a, Result<PulledImage, ImageError>> {
         Box::pin(async move {
             let reference = parse(reference)?;
-            let found = credentials_for(credentials, &reference);
+            let logins = credentials_for(credentials, &reference);
             let attempts =
-                if found.is_empty() { vec![None] } else { found.iter().map(Some).collect() };
-            let mut last: Option<PullError> = None;
-            for attempt in attempts {
+                if logins.is_empty() { vec![None] } else { logins.iter().map(Some).collect() };
+            let mut last_error: Option<PullError> = None;
+            for login in attempts {
                 // Images that need a pull secret are not shared between peers.
-                let image = if attempt.is_some() {
-                    self.images.pull(&reference, &Platform::host(), attempt).await
+                let image = if login.is_some() {
+                    self.images.pull(&reference, &Platform::host(), login).await
                 } else {
-                    let neighbours = self.peer_selector.peers_with(&reference).await;
-                    self.images.pull_among(&reference, &Platform::host(), &neighbours).await
+                    let peers = self.peer_selector.peers_with(&reference).await;
+                    self.images.pull_among(&reference, &Platform::host(), &peers).await
                 };
                 match image {
-                    Ok(image) => return Ok(pulled(image)),
-                    Err(error) => last = Some(error),
+                    Ok(image) => return Ok(to_pulled_image(image)),
+                    Err(error) => last_error = Some(error),
                 }
-                let cause = last.as_ref().and_then(PullError::last_registry_error);
+                let cause = last_error.as_ref().and_then(PullError::last_registry_error);
                 if cause.is_some_and(|cause| !cause.depends_on_credentials()) {
                     break;
                 }
             }
-            let why =
-                last.map_or_else(String::new, |error| format!("{:#}", anyhow::Error::from(error)));
-            Err(ImageError::Failed(why))
+            let message = last_error
+                .map_or_else(String::new, |error| format!("{:#}", anyhow::Error::from(error)));
+            Err(ImageError::Failed(message))
         })
     }
 
     fn stop_signal(&self, reference: &str) -> Option<String> {
-        pulled(self.images.get(&parse(reference).ok()?)?).stop_signal
+        to_pulled_image(self.images.get(&parse(reference).ok()?)?).stop_signal
     }
 
     fn list(&self) -> BoxFuture<'_, Vec<(Vec<String>, u64)>> {
@@ -137,12 +138,12 @@ impl ImageCollection {
                 let mut wait = GC_INTERVAL;
                 if self.agent.images_in_use().is_some() {
                     let space = || self.images.disk_space();
-                    let seen = collector.look(space, self.clock.now().monotonic).await;
-                    if let Some((reason, message)) = gc_failure(seen) {
+                    let result = collector.look(space, self.clock.now().monotonic).await;
+                    if let Some((reason, message)) = gc_failure(result) {
                         tracing::warn!("{message}");
-                        let notice =
+                        let event =
                             events::node_event(&self.name, Severity::Warning, reason, message);
-                        events::record(&self.client, &*self.clock, &notice).await;
+                        events::record(&self.client, &*self.clock, &event).await;
                         wait = GC_FAILED_INTERVAL;
                     }
                 }
@@ -153,8 +154,8 @@ impl ImageCollection {
 }
 
 /// Returns the reason and message of the Event for a failed image garbage collection. The reasons are the kubelet's.
-fn gc_failure(seen: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
-    match seen {
+fn gc_failure(result: Result<Option<Shortage>, StoreError>) -> Option<(&'static str, String)> {
+    match result {
         Ok(None) => None,
         Ok(Some(Shortage { disk, freed_bytes })) => {
             let message = format!(
@@ -175,7 +176,7 @@ fn parse(reference: &str) -> Result<Reference, ImageError> {
     reference.parse::<Reference>().map_err(|error| ImageError::InvalidReference(error.to_string()))
 }
 
-fn pulled(image: ContainerImage) -> PulledImage {
+fn to_pulled_image(image: ContainerImage) -> PulledImage {
     let defaults = image.defaults;
     PulledImage {
         reference: image.reference.to_string(),
@@ -203,8 +204,8 @@ pub fn config(machine: &MachineConfig) -> Config {
     let mirror = |mirror: &config::Mirror| Mirror {
         url: mirror.url.clone(),
         ca: mirror.ca_pem.clone(),
-        username: mirror.credential.as_ref().map(|it| it.username.clone()),
-        password: mirror.credential.as_ref().map(|it| it.password.clone()),
+        username: mirror.credential.as_ref().map(|login| login.username.clone()),
+        password: mirror.credential.as_ref().map(|login| login.password.clone()),
         skip_verify: mirror.insecure_skip_verify,
         override_path: mirror.override_path,
     };
@@ -217,7 +218,11 @@ pub fn config(machine: &MachineConfig) -> Config {
     };
     let rule = |ImageSignatures { images, keys }| SignatureRule { images, keys };
     Config {
-        registries: machine.registries.iter().map(|it| (it.host.clone(), registry(it))).collect(),
+        registries: machine
+            .registries
+            .iter()
+            .map(|entry| (entry.host.clone(), registry(entry)))
+            .collect(),
         certificates: machine.machine.certificates.clone().unwrap_or_default(),
         signatures: machine.image_signatures.iter().cloned().map(rule).collect(),
         ..Config::default()

@@ -31,14 +31,14 @@ pub struct LoadedImageCopier {
 }
 
 impl LoadedImageCopier {
+    /// Copies the images once a voter is known, with retries. Does nothing if an earlier process has copied them.
     pub async fn run(mut self) {
-        if self.marker.exists()
-            || self
-                .directory
-                .wait_for(|machines| machines.values().any(|machine| machine.voter))
-                .await
-                .is_err()
-        {
+        if self.marker.exists() {
+            return;
+        }
+        let has_voter =
+            |machines: &MachineDirectory| machines.values().any(|machine| machine.voter);
+        if self.directory.wait_for(has_voter).await.is_err() {
             return;
         }
         for attempt in 0..ATTEMPTS {
@@ -65,6 +65,7 @@ impl LoadedImageCopier {
         Ok(tokio::fs::write(&self.marker, "").await?)
     }
 
+    /// Loads each archive in the voter's index that has an image which this machine lacks.
     async fn copy_from(&self, voter: &str) -> anyhow::Result<()> {
         let (bytes, body) = self.open(voter, &LoadedArchive::index_id()).await?;
         let mut index = Vec::new();
@@ -90,6 +91,7 @@ impl LoadedImageCopier {
         Ok(())
     }
 
+    /// Downloads and loads one archive, then drops the names that the voter has since unloaded or replaced. The outer error is that of the connection.
     async fn load(
         &self,
         voter: &str,

@@ -44,20 +44,23 @@ pub struct LocalBlob<R> {
     pub file: R,
 }
 
+#[derive(Debug, thiserror::Error)]
+pub enum RequestError {
+    #[error(transparent)]
+    Frame(#[from] FrameError),
+    #[error("the peer does not have the image, or is busy serving other peers")]
+    NotHere,
+}
+
 /// Requests a blob. Returns its length and the session to read it from.
-pub async fn request_blob<S>(mut session: S, digest: &str) -> Result<(u64, S), String>
+pub async fn request_blob<S>(mut session: S, digest: &str) -> Result<(u64, S), RequestError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    let exchange = async {
-        frame::send(&mut session, &BlobRequest { digest: digest.to_owned() }, IO_TIMEOUT).await?;
-        frame::receive(&mut session, FRAME_BYTES, IO_TIMEOUT).await
-    };
-    match exchange.await.map_err(|error: FrameError| error.to_string())? {
+    frame::send(&mut session, &BlobRequest { digest: digest.to_owned() }, IO_TIMEOUT).await?;
+    match frame::receive(&mut session, FRAME_BYTES, IO_TIMEOUT).await? {
         BlobResponse::Here { bytes } => Ok((bytes, session)),
-        BlobResponse::NotHere => {
-            Err("the peer does not have the image, or is busy serving other peers".to_owned())
-        }
+        BlobResponse::NotHere => Err(RequestError::NotHere),
     }
 }
 

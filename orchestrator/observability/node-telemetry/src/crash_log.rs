@@ -80,7 +80,7 @@ enum SessionError {
     #[error(transparent)]
     KernelLog(#[from] std::io::Error),
     #[error("{0}")]
-    Connect(String),
+    Connect(peer_session::OpenError),
     #[error(transparent)]
     Frame(#[from] FrameError),
 }
