@@ -21,18 +21,18 @@ pub(crate) async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
 
 /// Creates the built-in objects whenever this member becomes the leader.
 pub(crate) async fn run(pipeline: Pipeline) -> ! {
-    let mut wait = RETRY_MIN;
+    let mut backoff = RETRY_MIN;
     loop {
-        let standing = pipeline.store().standing();
-        if standing.leads
+        let leader_state = pipeline.store().standing();
+        if leader_state.leads
             && let Err(status) = ensure_dns_service(&pipeline).await.and(ensure(&pipeline).await)
         {
             tracing::warn!("cannot install a built-in object: {}", status.message);
-            tokio::time::sleep(wait).await;
-            wait = wait.saturating_mul(2).min(RETRY_MAX);
+            tokio::time::sleep(backoff).await;
+            backoff = backoff.saturating_mul(2).min(RETRY_MAX);
             continue;
         }
-        wait = RETRY_MIN;
-        pipeline.store().standing_other_than(standing).await;
+        backoff = RETRY_MIN;
+        pipeline.store().standing_other_than(leader_state).await;
     }
 }

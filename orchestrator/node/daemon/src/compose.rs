@@ -155,8 +155,8 @@ pub(crate) async fn run() -> anyhow::Result<()> {
     tokio::select! {
         ended = join_and_run(config, machine, opened, reported, (started, restart)) => ended,
         reason = failure => bail!("the store has stopped, so the node is exiting: {reason}"),
-        Ok(why) = restart_requested.wait_for(Option::is_some) => {
-            tracing::info!("{}; restarting the node process, pods keep running", (*why).unwrap_or_default());
+        Ok(reason) = restart_requested.wait_for(Option::is_some) => {
+            tracing::info!("{}; restarting the node process, pods keep running", (*reason).unwrap_or_default());
             Ok(())
         }
     }
@@ -171,9 +171,9 @@ async fn join_and_run(
     (started, restart): (Instant, RestartSender),
 ) -> anyhow::Result<()> {
     let ReportedState {
-        name: named,
-        join_problem: no_place,
-        cluster_problem: trouble,
+        name: reported_name,
+        join_problem,
+        cluster_problem,
         cut_off,
         registered,
         health_check,
@@ -184,29 +184,29 @@ async fn join_and_run(
     let configured = config.machine.hostname.as_deref();
     let name =
         node_name::keep(&Path::new(STATE).join("identity"), configured, &machine_status.hostname)?;
-    named.send_replace(name.clone());
+    reported_name.send_replace(name.clone());
     let firewall = firewall::HostFirewall::open(&config)?;
     if expulsion::is_recorded() {
-        no_place.send_replace(Some(expulsion::MESSAGE.to_owned()));
+        join_problem.send_replace(Some(expulsion::MESSAGE.to_owned()));
         return unless_shutdown::<()>(&machine, std::future::pending()).await.map(drop);
     }
     let discovery = DiscoveryConfig {
         name: name.clone(),
         token: config.cluster.token.as_bytes().to_vec(),
-        voter_token: config.cluster.voter_token.as_ref().map(|it| it.as_bytes().to_vec()),
-        join_token: config.cluster.join_token.as_ref().map(|it| it.as_bytes().to_vec()),
+        voter_token: config.cluster.voter_token.as_ref().map(|token| token.as_bytes().to_vec()),
+        join_token: config.cluster.join_token.as_ref().map(|token| token.as_bytes().to_vec()),
         listen: SocketAddr::from((Ipv4Addr::UNSPECIFIED, PEER_PORT)),
         addresses: machine.addresses.clone(),
         listed: config.cluster.peers.clone(),
         multicast: true,
-        problem: trouble,
+        problem: cluster_problem,
     };
     let clone_guard = identity::build_guard(&config, &machine, &opened);
-    let meeting = async {
-        clone_guard.check_at_start(&no_place).await;
+    let discover = async {
+        clone_guard.check_at_start(&join_problem).await;
         opened.meet(discovery).await
     };
-    let cluster = unless_shutdown(&machine, meeting).await?;
+    let cluster = unless_shutdown(&machine, discover).await?;
     let Some(cluster) = cluster else { return Ok(()) };
     identity::start_guard(&clone_guard, &cluster.peers);
     if cluster.joined.is_none() {
@@ -214,14 +214,16 @@ async fn join_and_run(
         let _ = health_check.store.set(Arc::clone(&cluster.store));
     }
     let clock: Arc<dyn Clock> = Arc::new(SystemClock::default());
-    let on_deleted_tables = restart.clone();
-    let entering = async {
+    let restart_on_deleted_tables = restart.clone();
+    let start_role = async {
         match &cluster.joined {
-            None => membership::voter(&config, &name, &cluster, &clock, (&no_place, restart)).await,
+            None => {
+                membership::voter(&config, &name, &cluster, &clock, (&join_problem, restart)).await
+            }
             Some(joined) => membership::worker(&name, &cluster, joined, restart),
         }
     };
-    let Some(membership) = unless_shutdown(&machine, entering).await? else {
+    let Some(membership) = unless_shutdown(&machine, start_role).await? else {
         cluster.store.shutdown().await;
         return Ok(());
     };
@@ -229,7 +231,7 @@ async fn join_and_run(
         membership;
     let ranges = Ranges::new(&config, node_pods)?;
     let overlay = overlay::mode(config.cluster.overlay, &Path::new(STATE).join("identity"))?;
-    let parts = NodeContext {
+    let context = NodeContext {
         families: ip_families::follow(Arc::clone(&state), ranges.ipv4()),
         disks: storage::open(&config),
         config,
@@ -260,9 +262,9 @@ async fn join_and_run(
         "this machine has joined the cluster"
     );
     let tables = podium_dataplane::TableMonitor::open()?;
-    podium_tasks::spawn(nftables_monitor::run(tables, on_deleted_tables));
-    podium_tasks::spawn(firewall.follow(parts.directory.clone(), parts.families.clone()));
-    parts.start(registered).await
+    podium_tasks::spawn(nftables_monitor::run(tables, restart_on_deleted_tables));
+    podium_tasks::spawn(firewall.follow(context.directory.clone(), context.families.clone()));
+    context.start(registered).await
 }
 
 /// Waits for `work`. Returns `None` if the machine shuts down first.
@@ -270,10 +272,10 @@ async fn unless_shutdown<T>(
     machine: &InitEvents,
     work: impl Future<Output = anyhow::Result<T>>,
 ) -> anyhow::Result<Option<T>> {
-    let mut ending = machine.shutdown.clone();
+    let mut shutdown = machine.shutdown.clone();
     tokio::select! {
         done = work => done.map(Some),
-        _ = ending.wait_for(Option::is_some) => Ok(None),
+        _ = shutdown.wait_for(Option::is_some) => Ok(None),
     }
 }
 
@@ -291,6 +293,7 @@ async fn wait_for_address(machine: &mut InitEvents) {
 }
 
 impl NodeContext {
+    /// Starts all components, waits for a shutdown or an expulsion, and then stops the pods, the API and the store.
     async fn start(self, registered: watch::Sender<bool>) -> anyhow::Result<()> {
         podium_images::set_panic_boundary(|work| {
             let _logged = podium_types::panic_containment::contain("images", work);
@@ -301,7 +304,7 @@ impl NodeContext {
             podium_tasks::spawn(Arc::clone(&progress).follow(Arc::clone(&self.state)));
         }
         let agent = self.start_agent(images.clone(), Arc::clone(&progress)).await?;
-        let os = self.start_upgrader(images.clone(), registered.subscribe());
+        let upgrader = self.start_upgrader(images.clone(), registered.subscribe());
         let collection = ImageCollection {
             images: images.clone(),
             agent: agent.clone(),
@@ -310,25 +313,25 @@ impl NodeContext {
             name: self.name.clone(),
         };
         podium_tasks::spawn(collection.run());
-        let handle = Arc::clone(&self.state);
+        let store = Arc::clone(&self.state);
         self.start_gateway(&progress);
         podium_tasks::spawn(service_proxy::run(
-            Arc::clone(&handle),
+            Arc::clone(&store),
             ThisNode::new(self.name.clone(), API_PORT),
             (self.machine.addresses.clone(), self.families.clone(), self.start_api_failover()),
             Arc::clone(&self.dataplane),
             Arc::clone(&progress),
         ));
         podium_tasks::spawn(service_proxy::service_cidrs::run(
-            Arc::clone(&handle),
+            Arc::clone(&store),
             Arc::clone(&self.dataplane),
         ));
         let overlay = self.start_overlay(agent.clone());
         let nameservers = self.machine.nameservers.clone();
-        let place = (self.ranges.dns, self.ranges.cluster_pods);
+        let dns_network = (self.ranges.dns, self.ranges.cluster_pods);
         podium_tasks::spawn(dns::supervise(
-            Arc::clone(&handle),
-            place,
+            Arc::clone(&store),
+            dns_network,
             nameservers,
             self.dns.clone(),
         ));
@@ -343,8 +346,8 @@ impl NodeContext {
         let _ = self.health_check.heartbeats.set(Arc::clone(&heartbeats));
         let handed_over = self.start_announcer(Arc::clone(&heartbeats));
         let streams: Arc<dyn PodStreams> = Arc::new(Streams(agent.clone()));
-        let (copies, machine) =
-            self.start_recorder(Arc::clone(&os), agent.clone(), images, progress);
+        let (peer_logs, machine_api) =
+            self.start_recorder(Arc::clone(&upgrader), agent.clone(), images, progress);
         let sessions = Sessions {
             names: KeyIndex::follow(self.directory.clone()),
             voters: self.cluster.voters.clone(),
@@ -354,35 +357,35 @@ impl NodeContext {
             }),
             heartbeats: Arc::clone(&heartbeats),
             streams: Arc::clone(&streams),
-            os: Arc::clone(&os),
-            machine: Arc::clone(&machine),
-            peer_logs: copies,
+            os: Arc::clone(&upgrader),
+            machine: Arc::clone(&machine_api),
+            peer_logs,
             in_cloud: self.config.cluster.external_cloud,
         };
         // Only set here, so this cannot fail.
         let _ = self.cluster.former.sessions.set(Arc::new(sessions));
         self.start_pod_watch(agent.clone());
-        podium_tasks::spawn(self.registration(agent.clone(), &os).run(registered));
+        podium_tasks::spawn(self.registration(agent.clone(), &upgrader).run(registered));
         self.start_kubelet_port();
-        let (close, closed) = watch::channel(false);
+        let (close_api, api_closed) = watch::channel(false);
         let server = match &self.voter {
             Some(voter) => {
-                let streams = self.all_pods(streams);
+                let streams = self.route_pod_streams(streams);
                 voter.https.set_pod_dialer(Arc::clone(&streams));
                 self.start_controller_manager(
                     voter,
                     Arc::clone(&heartbeats),
-                    self.machines(Arc::clone(&machine)),
+                    self.machines(Arc::clone(&machine_api)),
                 );
-                self.start_server(voter, (streams, machine), heartbeats, closed).await?
+                self.start_server(voter, (streams, machine_api), heartbeats, api_closed).await?
             }
-            None => self.start_api_proxy(closed).await?,
+            None => self.start_api_proxy(api_closed).await?,
         };
-        let grace = self.wait_for_end(&close).await?;
-        let left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
-        tracing::info!(left, "pod shutdown finished");
+        let grace = self.wait_for_shutdown(&close_api).await?;
+        let pods_left = agent.shutdown(grace.saturating_sub(SHUTDOWN_TIMEOUT)).await;
+        tracing::info!(left = pods_left, "pod shutdown finished");
         handed_over.await;
-        close.send_replace(true);
+        close_api.send_replace(true);
         // Process exit closes any remaining connections.
         let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, server).await;
         if let Some(voter) = &self.voter {
@@ -393,7 +396,7 @@ impl NodeContext {
     }
 
     /// Waits for a shutdown or an expulsion, and returns the pods' grace period.
-    async fn wait_for_end(&self, close_api: &watch::Sender<bool>) -> anyhow::Result<Duration> {
+    async fn wait_for_shutdown(&self, close_api: &watch::Sender<bool>) -> anyhow::Result<Duration> {
         let mut shutdown = self.machine.shutdown.clone();
         tokio::select! {
             grace = shutdown.wait_for(Option::is_some) => grace.ok().and_then(|grace| *grace).context("lost the connection to PID 1"),
@@ -406,7 +409,7 @@ impl NodeContext {
     }
 
     /// Returns a backend for the logs, exec and port forwarding of pods on any node.
-    fn all_pods(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
+    fn route_pod_streams(&self, local: Arc<dyn PodStreams>) -> Arc<dyn PodStreams> {
         let (peers, directory) = (Arc::clone(&self.cluster.peers), self.directory.clone());
         Arc::new(PodStreamProxy { name: self.name.clone(), local, peers, directory })
     }
@@ -418,7 +421,7 @@ impl NodeContext {
         heartbeats: Arc<HeartbeatTable>,
         machines: Arc<dyn MachineStreams>,
     ) {
-        let leading = ControllerManager {
+        let controllers = ControllerManager {
             store: Arc::clone(&self.state),
             pipeline: voter.pipeline.clone(),
             settings: Settings {
@@ -432,19 +435,19 @@ impl NodeContext {
                 electorate: voter.store.clone(),
                 ids: Arc::new(|_| MemberId(SystemIds.random() as u64)),
                 patience: VoterTimeouts::default(),
-                max_voters: self.config.cluster.voters.map(|most| most as usize),
+                max_voters: self.config.cluster.voters.map(|count| count as usize),
             }),
         };
         let aggregator = Arc::clone(&voter.aggregator);
         let metrics = Arc::clone(&voter.metrics);
-        let here = Arc::new(NodeLeaderEnv {
+        let environment = Arc::new(NodeLeaderEnv {
             servers: self.servers(),
             heartbeats,
             machines,
             aggregator,
             metrics,
         });
-        self.lead(voter, leading, here);
+        self.run_while_leader(voter, controllers, environment);
         podium_tasks::spawn(manifests::run(manifests::ManifestInstaller {
             manifests: self.config.cluster.manifests.clone(),
             pipeline: voter.pipeline.clone(),
@@ -483,22 +486,22 @@ impl NodeContext {
         let heartbeats =
             HeartbeatTable::new(&self.name, timings, Arc::clone(&self.clock), progress);
         self.heartbeats.get_or_init(|| (Arc::clone(&heartbeats), tokio::time::Instant::now()));
-        let voters = derived(&self.directory, &self.machine.addresses, |directory, _| {
+        let voters = watch_derived(&self.directory, &self.machine.addresses, |directory, _| {
             let voters = directory.iter().filter(|(_, entry)| entry.voter);
             voters.map(|(name, _)| name.clone()).collect()
         });
-        let reach = KnownVoters {
+        let known_voters = KnownVoters {
             way: Arc::clone(&self.cluster.uplink),
             directory: self.directory.clone(),
         };
-        let heart = HeartbeatSender {
+        let sender = HeartbeatSender {
             board: Arc::clone(&heartbeats),
             voters,
-            reach: Arc::new(reach),
+            reach: Arc::new(known_voters),
             ready: registered.subscribe(),
             cut_off: self.cut_off.clone(),
         };
-        podium_tasks::ThreadPool::Raft.spawn(heart.run());
+        podium_tasks::ThreadPool::Raft.spawn(sender.run());
         podium_tasks::spawn(large_cluster::follow(
             Arc::downgrade(&self.cluster.peers),
             self.directory.clone(),
@@ -515,6 +518,7 @@ impl NodeContext {
         Images::open(folder, config).context("cannot open the image store")
     }
 
+    /// Builds the node agent's config and its interfaces to the cluster, and starts it with the volume drivers.
     async fn start_agent(
         &self,
         images: Images,
@@ -531,13 +535,13 @@ impl NodeContext {
         config.device_resources =
             podium_tasks::spawn_blocking(move || devices::scan(&resources)).await?;
         config.drain_timeout = config.drain_timeout.saturating_mul(self.config.timings.factor);
-        let file = PathBuf::from(STATE).join("network").join("addresses.json");
+        let address_file = PathBuf::from(STATE).join("network").join("addresses.json");
         std::fs::create_dir_all(Path::new(STATE).join("network"))?;
         let store = Arc::clone(&self.state);
         let network = Network::open(
             Arc::clone(&self.dataplane),
             self.ranges.node_pods,
-            file,
+            address_file,
             (Arc::clone(&store), progress),
         )?;
         let copier = podium_node_images::loaded_images::LoadedImageCopier {
@@ -548,14 +552,14 @@ impl NodeContext {
             marker: Path::new(STATE).join("images/copied"),
         };
         podium_tasks::spawn(copier.run());
-        let neighbourhood = PeerSelector {
+        let peer_selector = PeerSelector {
             name: self.name.clone(),
             client: Arc::clone(&self.client),
             state: Arc::clone(&self.state),
             peers: Arc::clone(&self.cluster.peers),
             directory: self.directory.clone(),
         };
-        let (drivers, start_disks) = self.disks();
+        let (drivers, start_volume_tasks) = self.build_volume_drivers();
         let env = AgentEnv {
             drivers,
             storage: Arc::new(podium_node_storage::pvc_client::Storage::new(&store, &self.client)),
@@ -566,7 +570,7 @@ impl NodeContext {
             )),
             events: Arc::new(EventWriter::start(Arc::clone(&self.client), Arc::clone(&self.clock))),
             network: Arc::new(self.start_network_policy(network)?),
-            images: Arc::new(LocalImages::new(images, neighbourhood)),
+            images: Arc::new(LocalImages::new(images, peer_selector)),
             tokens: Arc::new(PodTokens {
                 client: Arc::clone(&self.client),
                 published: self.published.clone(),
@@ -578,7 +582,7 @@ impl NodeContext {
             launcher: Arc::new(ProcessLauncher::new(config.shim.clone())),
         };
         let agent = Agent::start(config, env).await.context("cannot start the node agent")?;
-        start_disks(&agent);
+        start_volume_tasks(&agent);
         devices::watch(self.config.machine.devices.clone(), agent.clone())
             .context("cannot listen for uevents")?;
         Ok(agent)
@@ -587,28 +591,30 @@ impl NodeContext {
     /// The API server addresses, updated as voters change.
     fn servers(&self) -> watch::Receiver<Vec<IpAddr>> {
         let name = self.name.clone();
-        derived(&self.directory, &self.machine.addresses, move |directory, own| {
+        watch_derived(&self.directory, &self.machine.addresses, move |directory, own| {
             machine_directory::servers(directory, &name, own)
         })
     }
 
     /// The names and addresses for this API server's certificate, updated as machines change.
     fn server_names(&self) -> watch::Receiver<ServerNames> {
-        let (node, service, pods) = (self.name.clone(), self.ranges.kubernetes, self.ranges.node);
-        derived(&self.directory, &self.machine.addresses, move |directory, own| {
+        let node = self.name.clone();
+        let Ranges { kubernetes: service, node: pod_network_address, .. } = self.ranges;
+        watch_derived(&self.directory, &self.machine.addresses, move |directory, own_addresses| {
             let others = || machine_directory::named(directory).filter(|(name, _)| **name != node);
-            let mut machine = own.to_vec();
-            machine.push(IpAddr::V4(pods));
+            let mut machine = own_addresses.to_vec();
+            machine.push(IpAddr::V4(pod_network_address));
             ServerNames {
                 node: node.clone(),
                 machine,
                 others: others().map(|(name, _)| name.clone()).collect(),
-                other_addresses: others().flat_map(|(_, it)| it.addresses.clone()).collect(),
+                other_addresses: others().flat_map(|(_, entry)| entry.addresses.clone()).collect(),
                 service,
             }
         })
     }
 
+    /// Starts a voter's API server with all its backends. It serves until `closed` becomes true.
     async fn start_server(
         &self,
         voter: &VoterParts,
@@ -619,17 +625,18 @@ impl NodeContext {
         let admin = AdminKey(self.config.cluster.admin_key.clone());
         let names = self.with_api_names(self.server_names());
         let serving_certificate = ServingCertificate::start(Arc::clone(&voter.authority), names)?;
-        let (roots, own) = (Arc::clone(&voter.authority), serving_certificate.clone());
+        let ca = Arc::clone(&voter.authority);
+        let presented = serving_certificate.clone();
         let token = self.config.cluster.token.as_bytes();
         let ca_discovery_handler =
-            CaDiscoveryHandler::new(token, move || roots.pem(), move || own.certificate());
-        let authority = OpenPath {
+            CaDiscoveryHandler::new(token, move || ca.pem(), move || presented.certificate());
+        let ca_discovery = OpenPath {
             path: podium_init::ca_discovery::PATH,
             parameter: podium_init::ca_discovery::NONCE_PARAMETER,
             answer: Box::new(move |nonce| ca_discovery_handler.answer(nonce)),
         };
         let pipeline = voter.pipeline.clone().with_heartbeats(heartbeats);
-        let server = Server::with_open_path(pipeline, Arc::clone(&streams), Some(authority));
+        let server = Server::with_open_path(pipeline, Arc::clone(&streams), Some(ca_discovery));
         let acceptor = self.tls_acceptor(voter, &server, serving_certificate, &admin)?;
         server.set_cluster_name(self.config.cluster.name.clone());
         server.set_recovery(self.build_recovery(voter));
@@ -657,25 +664,26 @@ impl NodeContext {
 
 /// Transfers leadership to another voter on graceful shutdown, to avoid waiting for an election.
 async fn hand_over(store: &RaftStore) {
-    let standing = store.standing();
+    let leader_state = store.standing();
     let successor = store.roll().and_then(|roll| roll.successor());
     if let Some(successor) = successor
         && store.transfer_leadership(successor).await.is_ok()
     {
         // If the transfer times out, a normal election follows.
-        let _ = tokio::time::timeout(SHUTDOWN_TIMEOUT, store.standing_other_than(standing)).await;
+        let _ =
+            tokio::time::timeout(SHUTDOWN_TIMEOUT, store.standing_other_than(leader_state)).await;
     }
 }
 
 /// Returns a watch channel whose value is recomputed whenever the machine directory or this machine's addresses change.
-fn derived<T: PartialEq + Send + Sync + 'static>(
+fn watch_derived<T: PartialEq + Send + Sync + 'static>(
     directory: &watch::Receiver<MachineDirectory>,
     addresses: &watch::Receiver<Vec<IpAddr>>,
-    from: impl Fn(&MachineDirectory, &[IpAddr]) -> T + Send + 'static,
+    compute: impl Fn(&MachineDirectory, &[IpAddr]) -> T + Send + 'static,
 ) -> watch::Receiver<T> {
     let (mut directory, mut addresses) = (directory.clone(), addresses.clone());
     let (sender, receiver) =
-        watch::channel(from(&directory.borrow_and_update(), &addresses.borrow_and_update()));
+        watch::channel(compute(&directory.borrow_and_update(), &addresses.borrow_and_update()));
     podium_tasks::spawn(async move {
         loop {
             tokio::select! {
@@ -684,13 +692,13 @@ fn derived<T: PartialEq + Send + Sync + 'static>(
                 () = sender.closed() => return,
                 else => return,
             }
-            let new = from(&directory.borrow_and_update(), &addresses.borrow_and_update());
-            sender.send_if_modified(|known| {
-                let news = *known != new;
-                if news {
-                    *known = new;
+            let new = compute(&directory.borrow_and_update(), &addresses.borrow_and_update());
+            sender.send_if_modified(|current| {
+                let is_changed = *current != new;
+                if is_changed {
+                    *current = new;
                 }
-                news
+                is_changed
             });
         }
     });

@@ -85,14 +85,15 @@ impl PatchController {
     pub(crate) async fn run(self) {
         let store = self.pipeline.store();
         loop {
-            let standing = store.standing();
+            let leader_state = store.standing();
             tokio::select! {
-                () = self.lead(), if standing.leads => {}
-                _ = store.standing_other_than(standing) => {}
+                () = self.lead(), if leader_state.leads => {}
+                _ = store.standing_other_than(leader_state) => {}
             }
         }
     }
 
+    /// Reconciles the machines whenever a patch changes, and periodically. Stops each pass at a machine that is busy.
     async fn lead(&self) {
         let mut changes = podium_uplink::informer::Informer::new(
             Arc::clone(self.pipeline.store()),
@@ -100,23 +101,19 @@ impl PatchController {
         );
         let mut interval = RESYNC_INTERVAL;
         loop {
-            let _ =
-                timeout(std::mem::replace(&mut interval, RESYNC_INTERVAL), changes.next()).await;
+            let _ = timeout(interval, changes.next()).await;
+            interval = RESYNC_INTERVAL;
             let mut all_work = find_work(&self.pipeline.store().local()).unwrap_or_else(|error| {
                 tracing::error!(%error, "cannot read the machines and their config patches");
                 Vec::new()
             });
             // Unfinished work comes first, and then the machines whose change risks least.
             all_work.sort_by_cached_key(|work| {
-                let risk = (
-                    work.machine["status"]["voter"] == true,
-                    object::name(&work.machine) == self.name,
-                );
-                (
-                    work.progress.trial.is_none(),
-                    work.find_step() != Some(DisruptionStep::Granted),
-                    risk,
-                )
+                let is_on_trial = work.progress.trial.is_some();
+                let is_granted = work.find_step() == Some(DisruptionStep::Granted);
+                let is_voter = work.machine["status"]["voter"] == true;
+                let is_leader = object::name(&work.machine) == self.name;
+                (!is_on_trial, !is_granted, is_voter, is_leader)
             });
             for mut work in all_work {
                 if let Err(error) = self.reconcile(&mut work).await {
@@ -136,6 +133,7 @@ impl PatchController {
         }
     }
 
+    /// Starts a config trial on the machine if one is due and no other disruption is under way, then records its outcome.
     async fn reconcile(&self, work: &mut Work) -> anyhow::Result<()> {
         let is_free = Disruption::read(&work.machine).is_none()
             || work.find_step() == Some(DisruptionStep::Granted);
@@ -172,11 +170,8 @@ impl PatchController {
             .filter(|uid| progress.checked.contains(uid))
             .cloned()
             .collect();
-        let text = match plan(
-            active["text"].as_str().context("the machine sent no config")?,
-            &work.patches,
-            &mut progress,
-        ) {
+        let active_text = active["text"].as_str().context("the machine sent no config")?;
+        let text = match plan(active_text, &work.patches, &mut progress) {
             Ok(Some(text)) => text,
             Ok(None) => return self.save(work, progress).await,
             Err(error) => {
@@ -204,6 +199,7 @@ impl PatchController {
                 .save(work, PatchProgress { applied: progress.checked.clone(), ..progress })
                 .await;
         }
+        // Request a share of the disruption budget. A later pass continues once it is granted.
         if work.find_step().is_none() {
             return self
                 .annotate(work, json!({DISRUPTION: json!(Disruption::default()).to_string()}))
@@ -217,12 +213,12 @@ impl PatchController {
         Ok(())
     }
 
+    /// Polls a machine during its config trial, and keeps the config once the machine is still connected with it.
     async fn confirm(&self, work: &Work, trial: &PatchTrial) -> TrialOutcome {
         let started = Instant::now();
         let mut obstacle = "the machine did not respond with the patched config".to_owned();
-        while started.elapsed()
-            < REVERT_TIMEOUT.saturating_add(Duration::from_secs(work.choose_trial_seconds().into()))
-        {
+        let trial_time = Duration::from_secs(work.choose_trial_seconds().into());
+        while started.elapsed() < REVERT_TIMEOUT.saturating_add(trial_time) {
             sleep(POLL_INTERVAL).await;
             if podium_api::revocations::is_name_expelled(
                 &self.pipeline.store().local(),
@@ -231,17 +227,18 @@ impl PatchController {
                 return TrialOutcome::NotStarted;
             }
             let Ok(active) = self.send(work, MachineCommand::ShowConfig).await else { continue };
+            let is_on_trial = active["onTrial"] == true;
             if active["digest"] != trial.digest {
                 match active["undone"].as_str() {
-                    _ if active["onTrial"] == true => continue,
+                    _ if is_on_trial => continue,
                     Some(reason) => return TrialOutcome::Failed(format!("{obstacle}; {reason}")),
                     None => return TrialOutcome::NotStarted,
                 }
             }
-            let lost = list_failed_checks(&active).find(|check| {
+            let blocking_check = list_failed_checks(&active).find(|check| {
                 check == "cluster" || (!work.is_forced() && !trial.failed_before.contains(check))
             });
-            if let Some(check) = lost.filter(|_| active["onTrial"] == true) {
+            if is_on_trial && let Some(check) = blocking_check {
                 obstacle = format!("the machine cannot reach its {check}");
             } else if let Err(error) =
                 podium_api::lockout::check(&self.pipeline.store().local(), &active, None)
@@ -275,7 +272,7 @@ impl PatchController {
         Ok(())
     }
 
-    /// Fails if the machine's share of the disruption budget has changed since it was read.
+    /// Patches the Machine's annotations. Fails if its share of the disruption budget has changed since it was read.
     async fn annotate(&self, work: &mut Work, annotations: Value) -> anyhow::Result<()> {
         let view = self.pipeline.store().read().await?;
         let record = view
@@ -324,11 +321,11 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
     if patches.is_empty() && !has_planned_work() {
         return Ok(all_work);
     }
-    let mut failed = Vec::new();
-    for machine in list_objects(view, &resources::MACHINES)?
-        .into_iter()
-        .filter(|machine| !is_expelled(machine))
-    {
+    let mut failed_uids = Vec::new();
+    for machine in list_objects(view, &resources::MACHINES)? {
+        if is_expelled(&machine) {
+            continue;
+        }
         let node =
             view.get(&ObjectKey::new(resources::NODES, "", object::name(&machine)).storage_key());
         // `podium why` reports unreadable progress.
@@ -337,15 +334,15 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
         let patches: Vec<Value> =
             patches.iter().filter(|patch| selects(patch, &node)).cloned().collect();
         if progress.failure.is_some() {
-            failed.extend(
+            failed_uids.extend(
                 progress.checked.iter().filter(|uid| !progress.applied.contains(uid)).cloned(),
             );
             // Another patch must not repeat the failed trial.
-            let present = list_uids(&patches);
+            let present_uids = list_uids(&patches);
             if progress
                 .checked
                 .iter()
-                .all(|uid| progress.applied.contains(uid) || present.contains(uid))
+                .all(|uid| progress.applied.contains(uid) || present_uids.contains(uid))
             {
                 continue;
             }
@@ -363,10 +360,11 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
             all_work.push(Work { machine, progress, patches });
         }
     }
+    // A patch that has failed on one machine is stopped on all others.
     all_work.retain(|Work { progress, patches, .. }| {
         let is_stopped = list_uids(patches)
             .iter()
-            .any(|uid| failed.contains(uid) && !progress.applied.contains(uid));
+            .any(|uid| failed_uids.contains(uid) && !progress.applied.contains(uid));
         progress.trial.is_some() || progress.failure.is_some() || !is_stopped
     });
     Ok(all_work)
@@ -378,18 +376,10 @@ fn plan(
     objects: &[Value],
     progress: &mut PatchProgress,
 ) -> Result<Option<String>, ConfigError> {
-    let parse = |patch: &Value| match patch["spec"]["patch"].as_str() {
-        Some(text) => Patch::parse(text),
-        None if progress.applied.iter().any(|uid| uid == object::uid(patch)) => {
-            Patch::new(json!({}))
-        }
-        None => Err(Problem {
-            field: "spec.secretName".to_owned(),
-            line: None,
-            reason: "the Secret is missing or has changed".to_owned(),
-        }),
-    };
-    let patches = objects.iter().map(parse).collect::<Result<Vec<_>, _>>()?;
+    let patches = objects
+        .iter()
+        .map(|object| parse_patch(object, progress))
+        .collect::<Result<Vec<_>, _>>()?;
     let is_pending = |index: usize| !progress.applied.contains(&progress.checked[index]);
     if (0..patches.len()).any(is_pending) {
         let patched = patch::apply_pending(config, &patches, is_pending)?;
@@ -406,6 +396,21 @@ fn plan(
         Err(error) => error.problems.into_iter().map(|problem| problem.field).collect(),
     };
     Ok(None)
+}
+
+/// Parses a patch. One whose Secret is gone counts as empty if the machine already has it.
+fn parse_patch(patch: &Value, progress: &PatchProgress) -> Result<Patch, Problem> {
+    match patch["spec"]["patch"].as_str() {
+        Some(text) => Patch::parse(text),
+        None if progress.applied.iter().any(|uid| uid == object::uid(patch)) => {
+            Patch::new(json!({}))
+        }
+        None => Err(Problem {
+            field: "spec.secretName".to_owned(),
+            line: None,
+            reason: "the Secret is missing or has changed".to_owned(),
+        }),
+    }
 }
 
 fn list_objects(view: &View, resource: &GroupResource) -> serde_json::Result<Vec<Value>> {

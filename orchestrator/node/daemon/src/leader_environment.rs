@@ -80,7 +80,8 @@ impl LeaderEnv for NodeLeaderEnv {
         query: &MetricQuery,
     ) -> BoxFuture<'static, MetricResult> {
         let aggregator = Arc::clone(&self.aggregator);
-        let (namespace, query) = (namespace.to_owned(), query.clone());
+        let namespace = namespace.to_owned();
+        let query = query.clone();
         // Use a separate task, as in `measure`.
         let fetch = async move {
             let read = aggregator.read_metric(&namespace, &query).boxed();

@@ -28,8 +28,8 @@ const NODE_TARGETS: [&str; 5] =
 
 /// Starts logging to the console and the kernel log, filtered by [`LOG_FILTER`] and any directives from the kernel command line.
 pub(crate) fn start() {
-    let added = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
-    let (filter, refused) = match log_filter(&added) {
+    let directives = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
+    let (filter, parse_error) = match log_filter(&directives) {
         Ok(filter) => (filter, None),
         Err(error) => (EnvFilter::new(LOG_FILTER), Some(error)),
     };
@@ -47,9 +47,9 @@ pub(crate) fn start() {
         .finish()
         .with(rate_limit::RateLimit::new(write_line))
         .init();
-    if let Some(error) = refused {
+    if let Some(error) = parse_error {
         tracing::warn!(
-            "{KERNEL_PARAMETER}={added} on the kernel's command line is ignored: {error}"
+            "{KERNEL_PARAMETER}={directives} on the kernel's command line is ignored: {error}"
         );
     }
 }

@@ -85,6 +85,7 @@ impl Machines {
 }
 
 impl MachineStreams for Machines {
+    /// Reads the machine's log, or a peer's replica of it if the machine is unreachable.
     fn log<'a>(
         &'a self,
         machine: &'a str,
@@ -93,17 +94,17 @@ impl MachineStreams for Machines {
         Box::pin(async move {
             let unavailable = match self.log_at(machine, machine, options).await {
                 Err(status) if status.code == 503 => status,
-                answer => return answer,
+                result => return result,
             };
-            let others: Vec<String> = replica_candidates(machine, &self.directory.borrow())
+            let holders: Vec<String> = replica_candidates(machine, &self.directory.borrow())
                 .take(LOG_HOLDERS_MAX)
                 .map(str::to_owned)
                 .collect();
-            for holder in others {
+            for holder in holders {
                 if let Ok(log) = self.log_at(&holder, machine, options).await {
-                    let head =
+                    let notice =
                         format!("-- {}; this is what {holder} has of it\n", unavailable.message);
-                    return Ok(stream::once(ready(Ok(Bytes::from(head)))).chain(log).boxed());
+                    return Ok(stream::once(ready(Ok(Bytes::from(notice)))).chain(log).boxed());
                 }
             }
             Err(unavailable)
@@ -177,13 +178,13 @@ impl MachineStreams for Machines {
             }
             let fetch =
                 async { remote::machine_usage(self.open(machine).await?, machine, depth).await };
-            let late = || {
+            let timed_out = || {
                 Status::service_unavailable(format!(
                     "timed out fetching resource usage from {machine}"
                 ))
             };
             let limit = if depth == StatsDetail::Load { STATS_TIMEOUT } else { DISK_SCAN_TIMEOUT };
-            tokio::time::timeout(limit, fetch).await.map_err(|_| late())?
+            tokio::time::timeout(limit, fetch).await.map_err(|_| timed_out())?
         })
     }
 
@@ -204,18 +205,19 @@ impl MachineStreams for Machines {
     fn metrics<'a>(
         &'a self,
         machine: &'a str,
-        page: MetricsEndpoint,
+        endpoint: MetricsEndpoint,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move {
             if machine == self.name {
-                return self.local.metrics(machine, page).await;
+                return self.local.metrics(machine, endpoint).await;
             }
-            let fetch =
-                async { remote::machine_metrics(self.open(machine).await?, machine, page).await };
-            let late = || {
+            let fetch = async {
+                remote::machine_metrics(self.open(machine).await?, machine, endpoint).await
+            };
+            let timed_out = || {
                 Status::service_unavailable(format!("timed out fetching metrics from {machine}"))
             };
-            tokio::time::timeout(STATS_TIMEOUT, fetch).await.map_err(|_| late())?
+            tokio::time::timeout(STATS_TIMEOUT, fetch).await.map_err(|_| timed_out())?
         })
     }
 

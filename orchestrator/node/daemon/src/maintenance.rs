@@ -49,36 +49,39 @@ pub(crate) fn is_on_cloud() -> bool {
 /// Runs maintenance mode until the machine shuts down.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let machine = init_client::listen()?;
-    let mut ending = machine.shutdown.clone();
+    let mut shutdown = machine.shutdown.clone();
     tokio::select! {
         failed = provision(machine) => failed,
-        _ = ending.wait_for(Option::is_some) => Ok(()),
+        _ = shutdown.wait_for(Option::is_some) => Ok(()),
     }
 }
 
+/// Obtains a config or unlock key: by download if possible, else by waiting for a client. Returns only on failure.
 async fn provision(mut machine: InitEvents) -> anyhow::Result<()> {
     let is_locked = describe().await?.challenge.is_some();
     machine.addresses.wait_for(|addresses| !addresses.is_empty()).await?;
-    if !is_locked && fetch().await {
+    if !is_locked && fetch_config().await {
         return std::future::pending().await;
     }
-    let end = MaintenanceEndpoint::new()?;
+    let endpoint = MaintenanceEndpoint::new()?;
     let listener = TcpListener::bind((Ipv4Addr::UNSPECIFIED, PORT)).await?;
-    let what = if is_locked { "unlock" } else { "setup" };
-    let fingerprint = end.fingerprint();
-    podium_tasks::spawn(serve(listener, end));
+    let command = if is_locked { "unlock" } else { "setup" };
+    let fingerprint = endpoint.fingerprint();
+    podium_tasks::spawn(serve(listener, endpoint));
     // Once PID 1 has a config, it is installing.
     while query(Client::config).await?.is_none() || is_locked {
         let addresses = machine.addresses.borrow().clone();
         if let Some(address) = addresses.first() {
             report_status(format!(
-                "waits for `podium machine {what} {address} --fingerprint {fingerprint}`"
+                "waits for `podium machine {command} {address} --fingerprint {fingerprint}`"
             ))
             .await;
         }
-        for address in addresses.into_iter().filter(|it| it.is_ipv4() && !is_locked) {
-            // A link may be down.
-            let _ = call(address).await;
+        if !is_locked {
+            for address in addresses.into_iter().filter(IpAddr::is_ipv4) {
+                // A link may be down.
+                let _ = announce(address).await;
+            }
         }
         sleep(RETRY_INTERVAL).await;
     }
@@ -91,7 +94,7 @@ async fn report_status(message: String) {
     init_client::report(NodeReport { name, message, role, ..NodeReport::default() }).await;
 }
 
-async fn call(from: IpAddr) -> std::io::Result<usize> {
+async fn announce(from: IpAddr) -> std::io::Result<usize> {
     let socket = UdpSocket::bind((from, 0)).await?;
     socket.set_broadcast(true)?;
     socket.send_to(ANNOUNCEMENT, (Ipv4Addr::BROADCAST, PORT)).await
@@ -99,39 +102,49 @@ async fn call(from: IpAddr) -> std::io::Result<usize> {
 
 /// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they do not open
 /// the machine to unauthenticated setup, unless the metadata service turns out not to exist.
-async fn fetch() -> bool {
-    let line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
+async fn fetch_config() -> bool {
+    let command_line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
+    let mut parameters = command_line.split_whitespace().rev();
     let url =
-        line.split_whitespace().rev().find_map(|it| it.strip_prefix(CONFIG_URL)?.strip_prefix('='));
+        parameters.find_map(|parameter| parameter.strip_prefix(CONFIG_URL)?.strip_prefix('='));
     let service = cloud_metadata::detect();
-    let (started, mut presence) = (Instant::now(), cloud_metadata::Presence::default());
-    let mut fetch = async || {
-        let client = http_client::client(http_client::trust(None))?;
-        let text = match (url, service) {
-            (Some(url), _) => Some(from_url(&client, url).await?),
-            (None, Some(service)) => {
-                let user_data = service.user_data(&client, cloud_metadata::ADDRESS).await;
-                if presence.is_absent(&user_data, started.elapsed()) {
-                    tracing::warn!(
-                        "the cloud's metadata service is not available; waiting for setup instead"
-                    );
-                    return Ok(false);
-                }
-                user_data?
-            }
-            (None, None) => None,
-        };
-        let Some(text) = text else { return anyhow::Ok(false) };
-        validate_config(text.clone()).await?;
-        query(|init| init.configure(text, Duration::ZERO, false)).await.map(|_| true)
-    };
+    let started = Instant::now();
+    let mut presence = cloud_metadata::Presence::default();
     loop {
-        match fetch().await {
-            Ok(has_come) => return has_come,
+        match try_fetch_config(url, service, &mut presence, started).await {
+            Ok(is_configured) => return is_configured,
             Err(error) => report_status(format!("fetching its config: {error:#}")).await,
         }
         sleep(RETRY_INTERVAL).await;
     }
+}
+
+/// Makes one attempt to download a config and pass it to PID 1. Returns false if there is no config to download.
+async fn try_fetch_config(
+    url: Option<&str>,
+    service: Option<cloud_metadata::Service>,
+    presence: &mut cloud_metadata::Presence,
+    started: Instant,
+) -> anyhow::Result<bool> {
+    let client = http_client::client(http_client::trust(None))?;
+    let text = match (url, service) {
+        (Some(url), _) => Some(from_url(&client, url).await?),
+        (None, Some(service)) => {
+            let user_data = service.user_data(&client, cloud_metadata::ADDRESS).await;
+            if presence.is_absent(&user_data, started.elapsed()) {
+                tracing::warn!(
+                    "the cloud's metadata service is not available; waiting for setup instead"
+                );
+                return Ok(false);
+            }
+            user_data?
+        }
+        (None, None) => None,
+    };
+    let Some(text) = text else { return Ok(false) };
+    validate_config(text.clone()).await?;
+    query(|init| init.configure(text, Duration::ZERO, false)).await?;
+    Ok(true)
 }
 
 /// Downloads the config. `{mac}`, `{serial}` and `{uuid}` in the URL expand to this machine's values, so that one server can provide
@@ -150,7 +163,7 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
 async fn validate_config(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
-        let proxy = machine.proxy.map(|it| podium_tls::Proxy::new(&it.url, &it.except));
+        let proxy = machine.proxy.map(|proxy| podium_tls::Proxy::new(&proxy.url, &proxy.except));
         let trust = http_client::trust(machine.certificates.as_deref());
         let client = http_client::client_with_proxy(trust, &proxy.unwrap_or_default())?;
         let image = http_client::body(client.get(url), IMAGE_BYTES_MAX)
@@ -185,33 +198,34 @@ async fn describe() -> anyhow::Result<MachineDescription> {
 }
 
 /// The client that last uploaded or claimed [`IMAGE`].
-type Sender = Option<Fingerprint>;
+type ImageOwner = Option<Fingerprint>;
 
-async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
+/// Accepts setup clients. A connection may be displaced by a newer one until its request is being handled.
+async fn serve(listener: TcpListener, endpoint: MaintenanceEndpoint) {
+    let pool =
+        UnauthenticatedPool::with_size(&podium_limits::sizing::PEER_UNKNOWN_HANDSHAKES, SESSIONS);
     // Only one session at a time may make changes.
-    let (pool, session_lock) = (
-        UnauthenticatedPool::with_size(&podium_limits::sizing::PEER_UNKNOWN_HANDSHAKES, SESSIONS),
-        Arc::new(Mutex::new(None)),
-    );
+    let session_lock = Arc::new(Mutex::new(None));
     loop {
         let Ok((stream, remote)) = listener.accept().await else { continue };
         let (closer, closed) = oneshot::channel::<()>();
-        let (slot, end, session_lock) =
-            (pool.enter(remote.ip(), closer), end.clone(), Arc::clone(&session_lock));
+        let slot = pool.enter(remote.ip(), closer);
+        let endpoint = endpoint.clone();
+        let session_lock = Arc::clone(&session_lock);
         podium_tasks::spawn(async move {
-            let waiting = async {
-                let mut session = end.accept(stream, remote).await?;
+            let receive_request = async {
+                let mut session = endpoint.accept(stream, remote).await?;
                 let client_request =
                     frame::receive(&mut session.stream, FRAME_BYTES, TIMEOUT).await?;
                 anyhow::Ok((session, client_request, session_lock.lock().await))
             };
             let served = async {
-                let (session, client_request, mut sender) = tokio::select! {
-                    heard = waiting => heard?,
+                let (session, client_request, mut image_owner) = tokio::select! {
+                    received = receive_request => received?,
                     _ = closed => bail!("displaced by a newer connection"),
                 };
                 drop(slot);
-                handle_session(session, client_request, &mut sender).await
+                handle_session(session, client_request, &mut image_owner).await
             };
             if let Err(error) = served.await {
                 tracing::debug!(%remote, "maintenance session failed: {error:#}");
@@ -223,26 +237,26 @@ async fn serve(listener: TcpListener, end: MaintenanceEndpoint) {
 /// Discards an image uploaded by a different client. Otherwise an attacker's image would be installed with the next client's secrets.
 fn discard_foreign_image(
     image: &Path,
-    sender: &mut Sender,
-    now: Fingerprint,
+    image_owner: &mut ImageOwner,
+    client: Fingerprint,
 ) -> std::io::Result<()> {
-    if *sender != Some(now) && image.exists() {
+    if *image_owner != Some(client) && image.exists() {
         std::fs::remove_file(image)?;
     }
-    *sender = Some(now);
+    *image_owner = Some(client);
     Ok(())
 }
 
 async fn handle_session(
     mut session: Session,
     client_request: MaintenanceRequest,
-    sender: &mut Sender,
+    image_owner: &mut ImageOwner,
 ) -> anyhow::Result<()> {
-    let (answer, then) = answer(client_request, &mut session, sender)
+    let (response, init_request) = answer(client_request, &mut session, image_owner)
         .await
         .unwrap_or_else(|error| (MaintenanceResponse::Refused(format!("{error:#}")), None));
-    frame::send(&mut session.stream, &answer, TIMEOUT).await?;
-    if let Some(request) = then {
+    frame::send(&mut session.stream, &response, TIMEOUT).await?;
+    if let Some(request) = init_request {
         // The request stops this process and may change the address. Wait for the client to confirm the response by disconnecting.
         let _ = timeout(TIMEOUT, session.stream.read(&mut [0])).await;
         send_to_init(session.remote, request).await;
@@ -254,17 +268,17 @@ async fn handle_session(
 async fn answer(
     client_request: MaintenanceRequest,
     session: &mut Session,
-    sender: &mut Sender,
+    image_owner: &mut ImageOwner,
 ) -> anyhow::Result<(MaintenanceResponse, Option<Request>)> {
     let description = describe().await?;
-    let waits = description.challenge.is_none() && query(Client::config).await?.is_none();
-    if waits
+    let needs_config = description.challenge.is_none() && query(Client::config).await?.is_none();
+    if needs_config
         && matches!(
             client_request,
             MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. }
         )
     {
-        discard_foreign_image(IMAGE.as_ref(), sender, session.fingerprint)?;
+        discard_foreign_image(IMAGE.as_ref(), image_owner, session.fingerprint)?;
     }
     let summary = match client_request {
         MaintenanceRequest::Describe => {
@@ -272,13 +286,13 @@ async fn answer(
         }
         MaintenanceRequest::Unlock { secret } => {
             query(move |init| init.call(&Request::Unlock { secret, dry_run: true })).await?;
-            let then = Request::Unlock { secret, dry_run: false };
+            let init_request = Request::Unlock { secret, dry_run: false };
             return Ok((
                 MaintenanceResponse::Done("opens its STATE, and goes on".to_owned()),
-                Some(then),
+                Some(init_request),
             ));
         }
-        MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. } if !waits => {
+        MaintenanceRequest::Image { .. } | MaintenanceRequest::Config { .. } if !needs_config => {
             return Ok((MaintenanceResponse::Taken, None));
         }
         MaintenanceRequest::Image { bytes } => {
@@ -293,8 +307,8 @@ async fn answer(
         MaintenanceRequest::Config { text, dry_run: true } => validate_config(text).await?,
         MaintenanceRequest::Config { text, dry_run } => {
             let summary = validate_config(text.clone()).await?;
-            let then = Request::Configure { text, limit: Duration::ZERO, dry_run };
-            return Ok((MaintenanceResponse::Done(summary), Some(then)));
+            let init_request = Request::Configure { text, limit: Duration::ZERO, dry_run };
+            return Ok((MaintenanceResponse::Done(summary), Some(init_request)));
         }
     };
     Ok((MaintenanceResponse::Done(summary), None))
@@ -314,12 +328,12 @@ mod tests {
     #[test]
     fn uploaded_image_is_not_installed_for_a_different_client() {
         let folder = tempfile::tempdir().expect("a folder");
-        let (image, mut sender) = (folder.path().join("image"), None);
+        let (image, mut image_owner) = (folder.path().join("image"), None);
         let (stranger, administrator) = (Fingerprint([1; 32]), Fingerprint([2; 32]));
-        discard_foreign_image(&image, &mut sender, stranger).expect("there is none");
+        discard_foreign_image(&image, &mut image_owner, stranger).expect("there is none");
         std::fs::write(&image, "planted").expect("written");
         for (who, stays) in [(stranger, true), (administrator, false)] {
-            discard_foreign_image(&image, &mut sender, who).expect("looked at");
+            discard_foreign_image(&image, &mut image_owner, who).expect("looked at");
             assert_eq!(image.exists(), stays);
         }
     }

@@ -80,14 +80,15 @@ fn classify(result: &Result<(), Status>) -> CreateOutcome {
 
 /// Creates the objects of the manifests whenever this member is the leader, until none is pending.
 pub(crate) async fn run(installer: ManifestInstaller) {
-    let (mut attempt, mut wait) = (0_u32, RETRY_MIN);
+    let mut attempt = 0_u32;
+    let mut backoff = RETRY_MIN;
     loop {
-        let standing = installer.pipeline.store().standing();
-        if !standing.leads {
-            installer.pipeline.store().standing_other_than(standing).await;
+        let leader_state = installer.pipeline.store().standing();
+        if !leader_state.leads {
+            installer.pipeline.store().standing_other_than(leader_state).await;
             continue;
         }
-        match installer.rounds(attempt).await {
+        match installer.create_all_queued(attempt).await {
             Ok(0) => return,
             Ok(left) => tracing::debug!(left, "some bootstrap manifests are still pending"),
             Err(StoreError::Stopped { .. }) => return,
@@ -95,50 +96,53 @@ pub(crate) async fn run(installer: ManifestInstaller) {
                 tracing::debug!(%error, "cannot apply bootstrap manifests: store error; will retry");
             }
         }
-        tokio::time::sleep(wait).await;
+        tokio::time::sleep(backoff).await;
         attempt = attempt.saturating_add(1);
-        wait = wait.saturating_mul(2).min(RETRY_MAX);
+        backoff = backoff.saturating_mul(2).min(RETRY_MAX);
     }
 }
 
 impl ManifestInstaller {
     /// Tries all pending manifests and returns how many remain.
-    async fn rounds(&self, attempt: u32) -> Result<usize, StoreError> {
-        let standard = self.round_of(STANDARD, attempt).await?;
-        let replicated = self.round_of(REPLICATED, attempt).await?;
-        Ok(standard + replicated + self.round_of(MARKER, attempt).await?)
+    async fn create_all_queued(&self, attempt: u32) -> Result<usize, StoreError> {
+        let standard = self.create_queued(STANDARD, attempt).await?;
+        let replicated = self.create_queued(REPLICATED, attempt).await?;
+        Ok(standard + replicated + self.create_queued(MARKER, attempt).await?)
     }
 
-    async fn round_of(&self, mark: &str, attempt: u32) -> Result<usize, StoreError> {
+    /// Tries to create each object in the queue under `marker`, which it fills on first use. Returns how many remain.
+    async fn create_queued(&self, marker: &str, attempt: u32) -> Result<usize, StoreError> {
         let store = self.pipeline.store();
-        if store.read().await?.get(mark).is_none() {
-            self.enqueue(mark).await?;
+        if store.read().await?.get(marker).is_none() {
+            self.enqueue(marker).await?;
         }
-        let prefix = format!("{mark}/");
-        let waiting: Vec<Arc<Record>> = store.read().await?.range(&prefix).cloned().collect();
-        let needs = |it: &Arc<Record>| {
-            serde_json::from_slice(&it.value).is_ok_and(|it| builtin_objects::is_needed_by(&it))
-        };
-        if waiting.iter().any(needs) {
+        let prefix = format!("{marker}/");
+        let queued: Vec<Arc<Record>> = store.read().await?.range(&prefix).cloned().collect();
+        let needs_builtin_objects = queued.iter().any(|record| {
+            serde_json::from_slice(&record.value)
+                .is_ok_and(|document| builtin_objects::is_needed_by(&document))
+        });
+        if needs_builtin_objects {
             // `builtin_objects` logs and retries its own failures. Only objects of a missing kind have to wait.
             let _ = crate::builtin_objects::ensure(&self.pipeline).await;
         }
-        let mut left = 0;
-        for record in waiting {
-            left += usize::from(!self.try_create(&record, attempt).await?);
+        let mut remaining = 0;
+        for record in queued {
+            let is_done = self.try_create(&record, attempt).await?;
+            remaining += usize::from(!is_done);
         }
-        Ok(left)
+        Ok(remaining)
     }
 
     /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the first leader's wins.
-    async fn enqueue(&self, mark: &str) -> Result<(), StoreError> {
+    async fn enqueue(&self, marker: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Json>().unwrap_or_else(|error| {
             let reason = error.to_string();
             tracing::error!(reason, "cannot parse the manifests in the machine config");
             Vec::new()
         });
         let documents: Vec<Value> = documents.into_iter().flat_map(flatten_list).collect();
-        let documents = match mark {
+        let documents = match marker {
             STANDARD => defaults::documents(&documents, self.default_class(&documents).await?),
             REPLICATED => defaults::replicated(&documents, self.default_class(&documents).await?),
             _ => documents,
@@ -146,13 +150,13 @@ impl ManifestInstaller {
         let count = documents.len();
         let put =
             |key: String, value: Vec<u8>| Operation::Put { key: key.into(), value: value.into() };
-        let marked = put(mark.to_owned(), count.to_string().into_bytes());
-        let waiting = documents.iter().enumerate().map(|(number, document)| {
-            put(format!("{mark}/{number:04}"), document.to_string().into_bytes())
+        let put_marker = put(marker.to_owned(), count.to_string().into_bytes());
+        let put_documents = documents.iter().enumerate().map(|(number, document)| {
+            put(format!("{marker}/{number:04}"), document.to_string().into_bytes())
         });
-        let operations = std::iter::once(marked).chain(waiting).collect();
-        self.transact(vec![Guard::Absent(mark.into())], operations).await?;
-        if count > 0 && mark == MARKER {
+        let operations = std::iter::once(put_marker).chain(put_documents).collect();
+        self.transact(vec![Guard::Absent(marker.into())], operations).await?;
+        if count > 0 && marker == MARKER {
             tracing::info!(count, "applying the manifests from the machine config");
         }
         Ok(())
@@ -163,8 +167,10 @@ impl ManifestInstaller {
         let store = self.pipeline.store();
         let state = store.read().await?;
         let prefix = ObjectKey::prefix(&resources::STORAGE_CLASSES, None);
-        let classes: Vec<Value> =
-            state.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect();
+        let classes: Vec<Value> = state
+            .range(&prefix)
+            .filter_map(|record| serde_json::from_slice(&record.value).ok())
+            .collect();
         let voters = store.status().membership.voters.last().map_or(0, BTreeSet::len);
         // Native machines cannot replicate volumes.
         let replica_hosts = if podium_init::native::is_native() { 1 } else { voters };
@@ -173,14 +179,15 @@ impl ManifestInstaller {
 
     /// Tries to create one object. Returns true if it needs no further attempts.
     async fn try_create(&self, record: &Record, attempt: u32) -> Result<bool, StoreError> {
+        // An unreadable entry becomes null, which has no kind, so it is reported and dropped like any invalid object.
         let document: Value = serde_json::from_slice(&record.value).unwrap_or_default();
         let result = self.create_object(&record.key, &document).await;
-        let verdict = classify(&result);
+        let outcome = classify(&result);
         let message = result.err().map(|status| status.message).unwrap_or_default();
-        match verdict {
+        match outcome {
             CreateOutcome::Created => return Ok(true),
             // An earlier attempt whose response was lost may have created the object.
-            CreateOutcome::Exists if self.is_settled(&record.key).await? => return Ok(true),
+            CreateOutcome::Exists if self.is_dequeued(&record.key).await? => return Ok(true),
             CreateOutcome::Exists | CreateOutcome::Rejected => {
                 self.report_failure(&document, &message).await;
                 let delete = Operation::Delete { key: Arc::clone(&record.key) };
@@ -195,19 +202,20 @@ impl ManifestInstaller {
         Ok(false)
     }
 
-    async fn is_settled(&self, key: &str) -> Result<bool, StoreError> {
+    async fn is_dequeued(&self, key: &str) -> Result<bool, StoreError> {
         Ok(self.pipeline.store().read().await?.get(key).is_none())
     }
 
+    /// Creates the object through the API pipeline, and deletes its queue entry `key` in the same transaction.
     async fn create_object(&self, key: &Arc<str>, document: &Value) -> Result<(), Status> {
-        let once = CreateOnceStore::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
-        let pipeline = self.pipeline.clone().with_store(Arc::new(once));
+        let store = CreateOnceStore::new(Arc::clone(self.pipeline.store()), Arc::clone(key));
+        let pipeline = self.pipeline.clone().with_store(Arc::new(store));
         let (group, version) = group_version(document);
         let resources = pipeline.resources();
         let kind = object::str_at(document, &["kind"]).unwrap_or_default();
         let mut served = resources.of_group_version(group, version);
         let Some(resource) = served.find(|resource| *resource.kind.name == *kind) else {
-            let is_built_in = kinds::served().iter().any(|it| it.kind.group == group);
+            let is_built_in = kinds::served().iter().any(|built_in| built_in.kind.group == group);
             // The CRD may come from a later manifest, or from an operator that a later manifest installs.
             let missing = Status::not_found(
                 &resources::CUSTOM_RESOURCE_DEFINITIONS,
@@ -215,8 +223,8 @@ impl ManifestInstaller {
             );
             return Err(if is_built_in { Status::no_such_resource() } else { missing });
         };
-        let space = if resource.namespaced() { namespace_of(document) } else { "" };
-        let target = Target::collection(Arc::clone(resource), space);
+        let namespace = if resource.namespaced() { namespace_of(document) } else { "" };
+        let target = Target::collection(Arc::clone(resource), namespace);
         let options =
             WriteOptions { field_validation: FieldValidation::Strict, ..WriteOptions::default() };
         let user = User::system("bootstrap");
@@ -234,7 +242,7 @@ impl ManifestInstaller {
             "cannot create an object from the machine config's manifests"
         );
         let resource = GroupResource::named(group_version(document).0, &kind.to_lowercase());
-        let notice = EventRecord {
+        let event = EventRecord {
             regarding: Regarding {
                 key: ObjectKey::new(resource, namespace_of(document), name),
                 api_version: text(&["apiVersion"]),
@@ -249,7 +257,7 @@ impl ManifestInstaller {
             action: "",
             component: "podium",
         };
-        events::record(&self.client, &**self.pipeline.clock(), &notice).await;
+        events::record(&self.client, &**self.pipeline.clock(), &event).await;
     }
 
     async fn transact(

@@ -45,30 +45,34 @@ impl ObjectReader for Replica {
     fn trust_bundles(&self, prefix: &str) -> Vec<ClusterTrustBundle> {
         let prefix = ObjectKey::new(resources::CLUSTER_TRUST_BUNDLES, "", prefix).storage_key();
         let view = self.store.local();
-        view.range(&prefix).filter_map(|it| serde_json::from_slice(&it.value).ok()).collect()
+        view.range(&prefix)
+            .filter_map(|record| serde_json::from_slice(&record.value).ok())
+            .collect()
     }
 
+    /// Returns the handler of a RuntimeClass, or the built-in one if an older voter withholds the classes.
     fn runtime_handler(&self, class: &str) -> Option<String> {
         if let Some(class) = self.get::<serde_json::Value>(resources::RUNTIME_CLASSES, "", class) {
             return class["handler"].as_str().map(str::to_owned);
         }
         // An older voter sends no RuntimeClasses to workers. While the cluster has one, admission allows only the built-in runtime.
         let view = self.store.local();
-        let [classes, machines] = [resources::RUNTIME_CLASSES, resources::MACHINES]
-            .map(|it| ObjectKey::prefix(&it, None));
-        let mut versions = view.range(&machines).filter_map(|it| {
-            let machine: serde_json::Value = serde_json::from_slice(&it.value).ok()?;
+        let classes = ObjectKey::prefix(&resources::RUNTIME_CLASSES, None);
+        let machines = ObjectKey::prefix(&resources::MACHINES, None);
+        let mut versions = view.range(&machines).filter_map(|record| {
+            let machine: serde_json::Value = serde_json::from_slice(&record.value).ok()?;
             Version::parse(machine["status"]["os"]["running"]["version"].as_str()?)
         });
         let is_withheld = view.range(&classes).next().is_none()
-            && versions.any(|it| it < Version::RUNTIME_HANDLERS);
+            && versions.any(|version| version < Version::RUNTIME_HANDLERS);
         is_withheld.then(|| "podium".to_owned())
     }
 
+    /// Returns the Services for a pod's environment variables: those of its namespace, and `default/kubernetes`.
     fn services(&self, namespace: &str) -> Vec<ServiceAddress> {
         let prefix = ObjectKey::prefix(&resources::SERVICES, Some(namespace));
         let view = self.store.local();
-        let mut all: Vec<ServiceAddress> = view
+        let mut services: Vec<ServiceAddress> = view
             .range(&prefix)
             .filter_map(|record| {
                 podium_types::object::from_stored(&record.value)
@@ -78,9 +82,9 @@ impl ObjectReader for Replica {
             .collect();
         if namespace != "default" {
             let kubernetes = self.get::<Service>(resources::SERVICES, "default", "kubernetes");
-            all.extend(kubernetes.and_then(|service| address(&service)));
+            services.extend(kubernetes.and_then(|service| address(&service)));
         }
-        all
+        services
     }
 }
 

@@ -80,7 +80,7 @@ enum SessionRejection {
 }
 
 /// Authorizes the machine with this key for a protocol.
-fn purpose(
+fn authorize(
     protocol: Protocol,
     key: &[u8],
     names: &KeyIndex,
@@ -104,43 +104,43 @@ fn purpose(
 }
 
 impl Sessions {
-    fn purpose(&self, protocol: Protocol, key: &[u8]) -> Result<SessionPurpose, SessionRejection> {
-        purpose(protocol, key, &self.names, &self.voters)
+    fn authorize(
+        &self,
+        protocol: Protocol,
+        key: &[u8],
+    ) -> Result<SessionPurpose, SessionRejection> {
+        authorize(protocol, key, &self.names, &self.voters)
     }
 
-    async fn serve_for(&self, purpose: SessionPurpose, session: Session) -> Result<(), String> {
+    /// Serves an authorized session until it ends.
+    async fn serve_for(&self, purpose: SessionPurpose, session: Session) -> anyhow::Result<()> {
         match purpose {
             SessionPurpose::Heartbeats { node, votes } => {
-                let served = heartbeat::serve(session.stream, &node, votes, &self.heartbeats).await;
-                served.map_err(|error| error.to_string())
+                heartbeat::serve(session.stream, &node, votes, &self.heartbeats).await?;
             }
             SessionPurpose::Calls { node } => {
                 let Some(node_service) = &self.node_service else {
-                    return Err("this node is not a voter".to_owned());
+                    anyhow::bail!("this node is not a voter");
                 };
                 let address = Some(session.remote.ip().to_canonical());
                 let caller = AuthenticatedNode { node, key: session.key, address };
-                let served = worker::serve(session.stream, node_service, &caller).await;
-                served.map_err(|error| error.to_string())
+                worker::serve(session.stream, node_service, &caller).await?;
             }
-            SessionPurpose::Trunk { node } => self.serve_mux(node, session).await,
+            SessionPurpose::Trunk { node } => self.serve_mux(node, session).await?,
             SessionPurpose::Streams => {
-                let (streams, machine) = (&*self.streams, &*self.machine);
                 streams::proxy::allow_backpressure(&session.stream);
-                let served = streams::serve::serve(session.stream, streams, machine).await;
-                served.map_err(|error| error.to_string())
+                streams::serve::serve(session.stream, &*self.streams, &*self.machine).await?;
             }
-            SessionPurpose::Image => {
-                self.os.serve_peer(session.stream).await.map_err(|error| error.to_string())
-            }
+            SessionPurpose::Image => self.os.serve_peer(session.stream).await?,
             SessionPurpose::CrashLog { node } => {
-                let served = self.peer_logs.serve(session.stream, &node).await;
-                served.map_err(|error| error.to_string())
+                self.peer_logs.serve(session.stream, &node).await?;
             }
         }
+        Ok(())
     }
 
-    async fn serve_mux(&self, node: String, session: Session) -> Result<(), String> {
+    /// Serves a worker's multiplexed connection. A voter also registers the worker again, in case its Node was deleted.
+    async fn serve_mux(&self, node: String, session: Session) -> anyhow::Result<()> {
         if let Some(service) = &self.node_service {
             let worker = JoinRequest {
                 name: node.clone(),
@@ -154,15 +154,14 @@ impl Sessions {
         }
         let address = Some(session.remote.ip().to_canonical());
         let caller = AuthenticatedNode { node, key: session.key, address };
-        let served =
-            mux::serve(session.stream, &caller, self.node_service.as_ref(), &self.heartbeats).await;
-        served.map_err(|error| error.to_string())
+        Ok(mux::serve(session.stream, &caller, self.node_service.as_ref(), &self.heartbeats)
+            .await?)
     }
 
     /// Resolves when the machine loses its authorization for the session.
-    async fn revoked(&self, protocol: Protocol, key: &[u8], given: &SessionPurpose) {
+    async fn revoked(&self, protocol: Protocol, key: &[u8], granted: &SessionPurpose) {
         let (mut names, mut voters) = (self.names.clone(), self.voters.subscribe());
-        while self.purpose(protocol, key).as_ref() == Ok(given) {
+        while self.authorize(protocol, key).as_ref() == Ok(granted) {
             tokio::select! {
                 true = names.revocation() => {}
                 Ok(()) = voters.changed() => {}
@@ -175,14 +174,15 @@ impl Sessions {
 
 impl NodeSessions for Sessions {
     fn knows(&self, key: &[u8]) -> bool {
-        self.voters.has(key) || self.purpose(Protocol::Node, key).is_ok()
+        self.voters.has(key) || self.authorize(Protocol::Node, key).is_ok()
     }
 
     fn serve(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()> {
         Box::pin(async move {
-            let (key, remote) = (session.key.clone(), session.remote);
+            let key = session.key.clone();
+            let remote = session.remote;
             let fingerprint = session.fingerprint;
-            let purpose = match self.purpose(protocol, &key) {
+            let purpose = match self.authorize(protocol, &key) {
                 Ok(purpose) => purpose,
                 Err(reason) => {
                     return tracing::warn!(%remote, key = %fingerprint, "rejected a peer session: {reason}");
@@ -195,7 +195,7 @@ impl NodeSessions for Sessions {
             };
             let ended = tokio::select! {
                 ended = served => ended,
-                () = self.revoked(protocol, &key, &purpose) => Err("the peer's authorization was revoked".to_owned()),
+                () = self.revoked(protocol, &key, &purpose) => Err(anyhow::anyhow!("the peer's authorization was revoked")),
             };
             if let Err(error) = ended {
                 tracing::debug!(%remote, key = %fingerprint, ?protocol, %error, "peer session failed");
@@ -222,7 +222,12 @@ mod tests {
 
     fn authorize(protocol: Protocol, key: &[u8]) -> Result<SessionPurpose, SessionRejection> {
         let (directory, voters) = known();
-        purpose(protocol, key, &KeyIndex::follow(tokio::sync::watch::channel(directory).1), &voters)
+        super::authorize(
+            protocol,
+            key,
+            &KeyIndex::follow(tokio::sync::watch::channel(directory).1),
+            &voters,
+        )
     }
 
     #[tokio::test]

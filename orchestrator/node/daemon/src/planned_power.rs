@@ -14,6 +14,7 @@ use crate::machine_api::commands;
 
 const RETRY_DELAY: Duration = Duration::from_secs(1);
 
+/// Waits until the Machine `name` is granted a reboot or shutdown that ends the boot with ID `boot`, and starts it.
 pub(crate) async fn run(state: Arc<dyn StoreHandle>, name: String, boot: String) {
     let key = ObjectKey::new(resources::MACHINES, "", name).storage_key();
     let mut changes = Informer::new(Arc::clone(&state), key.clone());
@@ -21,10 +22,12 @@ pub(crate) async fn run(state: Arc<dyn StoreHandle>, name: String, boot: String)
         changes.next().await;
         let machine =
             state.local().get(&key).and_then(|record| serde_json::from_slice(&record.value).ok());
-        if let Some(work) =
-            machine.as_ref().and_then(Disruption::read).filter(|work| work.ends_boot(&boot))
+        if let Some(disruption) = machine
+            .as_ref()
+            .and_then(Disruption::read)
+            .filter(|disruption| disruption.ends_boot(&boot))
         {
-            break work.action;
+            break disruption.action;
         }
     };
     let what = if action == MachineAction::Reboot { "reboot" } else { "shutdown" };

@@ -21,20 +21,21 @@ const STORAGE: [GroupResource; 4] = [
 /// Forwards changes to pods and their referenced objects to the agent.
 pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String) -> ! {
     let follow = |resource| Informer::new(Arc::clone(&store), ObjectKey::prefix(&resource, None));
-    let mut watched = follow(resources::PODS);
+    let mut pods = follow(resources::PODS);
     let mut config_maps = follow(resources::CONFIG_MAPS);
     let mut secrets = follow(resources::SECRETS);
     let mut trust_bundles = follow(resources::CLUSTER_TRUST_BUNDLES);
     let mut storage = STORAGE.map(follow);
-    let own = ObjectKey::new(resources::NODES, "", &node).storage_key();
-    let mut own = Informer::new(Arc::clone(&store), own);
+    let node_key = ObjectKey::new(resources::NODES, "", &node).storage_key();
+    let mut own_node = Informer::new(Arc::clone(&store), node_key);
     loop {
-        let of_storage = storage.iter_mut().chain([&mut own]).map(|it| Box::pin(it.next()));
+        let storage_events =
+            storage.iter_mut().chain([&mut own_node]).map(|informer| Box::pin(informer.next()));
         let changes = tokio::select! {
-            news = watched.next() => pods(&node, &news),
-            news = config_maps.next() => named(&news, |namespace, name| Change::ConfigMap { namespace, name }),
-            news = secrets.next() => named(&news, |namespace, name| Change::Secret { namespace, name }),
-            (news, ..) = select_all(of_storage) => keys(&news).map(Change::Storage).collect(),
+            event = pods.next() => to_pod_changes(&node, &event),
+            event = config_maps.next() => to_named_changes(&event, |namespace, name| Change::ConfigMap { namespace, name }),
+            event = secrets.next() => to_named_changes(&event, |namespace, name| Change::Secret { namespace, name }),
+            (event, ..) = select_all(storage_events) => keys(&event).map(Change::Storage).collect(),
             _ = trust_bundles.next() => vec![Change::TrustBundles],
         };
         for change in changes {
@@ -44,29 +45,30 @@ pub(crate) async fn run(store: Arc<dyn StoreHandle>, agent: Agent, node: String)
 }
 
 /// Converts an informer event to changes of this node's pods.
-fn pods(node: &str, update: &InformerEvent) -> Vec<Change> {
+fn to_pod_changes(node: &str, update: &InformerEvent) -> Vec<Change> {
     match update {
         InformerEvent::All(records) => {
-            let decoded: Vec<_> = records.iter().map(|record| bound(node, record)).collect();
+            let decoded: Vec<_> =
+                records.iter().map(|record| decode_if_bound(node, record)).collect();
             let is_complete = decoded.iter().all(Result::is_ok);
-            let bound = decoded.into_iter().flatten().flatten();
+            let own_pods = decoded.into_iter().flatten().flatten();
             // A list without the undecodable pod would stop that pod.
             if is_complete {
-                vec![Change::AllPods(bound.collect())]
+                vec![Change::AllPods(own_pods.collect())]
             } else {
-                bound.map(Change::Pod).collect()
+                own_pods.map(Change::Pod).collect()
             }
         }
         InformerEvent::Changes(events) => {
-            events.iter().filter_map(|event| change(node, event)).collect()
+            events.iter().filter_map(|event| to_pod_change(node, event)).collect()
         }
     }
 }
 
 /// Converts a watch event. Both a deleted pod and a pod on another node count as removed. An undecodable version is skipped.
-fn change(node: &str, event: &WatchEvent) -> Option<Change> {
+fn to_pod_change(node: &str, event: &WatchEvent) -> Option<Change> {
     if let Some(record) = &event.record
-        && let Some(pod) = bound(node, record).ok()?
+        && let Some(pod) = decode_if_bound(node, record).ok()?
     {
         return Some(Change::Pod(pod));
     }
@@ -75,7 +77,7 @@ fn change(node: &str, event: &WatchEvent) -> Option<Change> {
 }
 
 /// Decodes a pod, if it is bound to this node.
-fn bound(node: &str, record: &Record) -> Result<Option<Arc<Pod>>, serde_json::Error> {
+fn decode_if_bound(node: &str, record: &Record) -> Result<Option<Arc<Pod>>, serde_json::Error> {
     // A voter sees all pods of the cluster. A substring search is much cheaper than decoding them.
     if str::from_utf8(&record.value).is_ok_and(|json| !json.contains(&format!("\"{node}\""))) {
         return Ok(None);
@@ -90,7 +92,10 @@ fn bound(node: &str, record: &Record) -> Result<Option<Arc<Pod>>, serde_json::Er
 }
 
 /// Converts an informer event to changes that carry only names. The agent reads the objects itself.
-fn named(update: &InformerEvent, change: impl Fn(String, String) -> Change) -> Vec<Change> {
+fn to_named_changes(
+    update: &InformerEvent,
+    change: impl Fn(String, String) -> Change,
+) -> Vec<Change> {
     keys(update).map(|key| change(key.namespace, key.name)).collect()
 }
 
@@ -120,7 +125,7 @@ mod tests {
                 mod_revision: Revision(1),
                 version: 1,
             };
-            bound("n1", &record).unwrap().is_some()
+            decode_if_bound("n1", &record).unwrap().is_some()
         };
         assert!(is_bound(Some("n1"), "b"));
         assert!(!is_bound(Some("n10"), "b"));

@@ -46,7 +46,7 @@ const BOOT_TIME_TOLERANCE: Duration = Duration::from_secs(60);
 /// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix `Kubelet`.
 struct Pressure {
     condition: &'static str,
-    of: fn(&NodePressure) -> bool,
+    is_active: fn(&NodePressure) -> bool,
     /// The reason (without its prefix) and the message to report while the resource is low.
     short: (&'static str, &'static str),
     enough: (&'static str, &'static str),
@@ -55,19 +55,19 @@ struct Pressure {
 const PRESSURES: [Pressure; 3] = [
     Pressure {
         condition: "MemoryPressure",
-        of: |node| node.memory,
+        is_active: |node| node.memory,
         short: ("HasInsufficientMemory", "the node is short of memory"),
         enough: ("HasSufficientMemory", "the node has sufficient memory available"),
     },
     Pressure {
         condition: "DiskPressure",
-        of: |node| node.disk,
+        is_active: |node| node.disk,
         short: ("HasDiskPressure", "the disk of images and volumes is nearly full"),
         enough: ("HasNoDiskPressure", "the node has no disk pressure"),
     },
     Pressure {
         condition: "PIDPressure",
-        of: |node| node.pids,
+        is_active: |node| node.pids,
         short: ("HasInsufficientPID", "the node is short of process ids"),
         enough: ("HasSufficientPID", "the node has sufficient process ids available"),
     },
@@ -82,10 +82,12 @@ struct PressureChange {
 }
 
 fn pressure_changes(before: NodePressure, now: NodePressure) -> Vec<PressureChange> {
-    let changed = PRESSURES.iter().filter(|which| (which.of)(&before) != (which.of)(&now));
-    let change = |which: &Pressure| {
-        let short = (which.of)(&now);
-        let (reason, message) = if short { which.short } else { which.enough };
+    let changed = PRESSURES
+        .iter()
+        .filter(|pressure| (pressure.is_active)(&before) != (pressure.is_active)(&now));
+    let change = |pressure: &Pressure| {
+        let short = (pressure.is_active)(&now);
+        let (reason, message) = if short { pressure.short } else { pressure.enough };
         PressureChange { short, reason: format!("Node{reason}"), message }
     };
     changed.map(change).collect()
@@ -140,11 +142,13 @@ impl Registration {
             pressure = facts.pressure;
             let wait = match self.write(&facts).await {
                 Ok(()) => {
-                    registered.send_if_modified(|known| !std::mem::replace(known, true));
+                    registered.send_if_modified(|was_registered| {
+                        !std::mem::replace(was_registered, true)
+                    });
                     SYNC_INTERVAL
                 }
-                Err(refusal) => {
-                    tracing::debug!(%refusal, "this node is not registered yet");
+                Err(error) => {
+                    tracing::debug!(refusal = %error, "this node is not registered yet");
                     RETRY
                 }
             };
@@ -172,17 +176,18 @@ impl Registration {
                 tracing::info!("{}", change.message);
             }
             let message = format!("Node {} status is now: {}", self.name, change.reason);
-            let notice = events::node_event(&self.name, Severity::Normal, &change.reason, message);
-            events::record(&self.client, &*self.clock, &notice).await;
+            let event = events::node_event(&self.name, Severity::Normal, &change.reason, message);
+            events::record(&self.client, &*self.clock, &event).await;
         }
     }
 
+    /// Creates the Machine and the Node if they are missing, and brings both up to date.
     async fn write(&self, facts: &NodeFacts) -> Result<(), ApiError> {
         let addresses = self.addresses.borrow().clone();
         let key = ObjectKey::new(resources::MACHINES, "", self.name.clone());
-        let want = self.machine(facts, &addresses);
-        let present = self.ensure(&key, &want).await?;
-        if let Ok(machine) = podium_types::from_value(&present) {
+        let desired = self.build_machine(facts, &addresses);
+        let current = self.ensure(&key, &desired).await?;
+        if let Ok(machine) = podium_types::from_value(&current) {
             self.clone_guard
                 .confirm(&podium_uplink::machine_directory::entry(&machine).addresses)
                 .await;
@@ -190,45 +195,46 @@ impl Registration {
         // A Ready Node receives pods, so its Machine publishes the overlay endpoint at the same time.
         let (node, machine) = tokio::join!(
             self.write_node(facts, &addresses),
-            self.write_machine(&key, present, want, &addresses)
+            self.write_machine(&key, current, desired, &addresses)
         );
         node.and(machine)
     }
 
     async fn write_node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Result<(), ApiError> {
         let key = ObjectKey::new(resources::NODES, "", self.name.clone());
-        let want = self.node(facts, addresses);
-        let node = self.ensure(&key, &want).await?;
+        let desired = self.build_node(facts, addresses);
+        let node = self.ensure(&key, &desired).await?;
         // Apply labels and taints before the Node becomes Ready and receives pods.
         let node = self.update_metadata(&key, node, facts).await?;
-        self.update_status(&key, node, want).await
+        self.update_status(&key, node, desired).await
     }
 
+    /// Updates the Machine's overlay endpoint, and then its status, completed with the fields that change at run time.
     async fn write_machine(
         &self,
         key: &ObjectKey,
-        present: Value,
-        mut want: Value,
+        current: Value,
+        mut desired: Value,
         addresses: &[IpAddr],
     ) -> Result<(), ApiError> {
         // Other machines inherit the API rule among these, so a config on trial does not count.
         if !*self.config_committed.borrow() {
-            want["status"]["sharedSettings"] =
-                json!(object::list_at(&present, &["status", "sharedSettings"]));
+            desired["status"]["sharedSettings"] =
+                json!(object::list_at(&current, &["status", "sharedSettings"]));
         }
-        want["status"]["adminKeys"] =
-            json!(admin_keys::report_configured(&present, &self.admin_key));
+        desired["status"]["adminKeys"] =
+            json!(admin_keys::report_configured(&current, &self.admin_key));
         if let Some(revision) = *self.key_revision.borrow() {
-            want["status"]["keyRevision"] = json!(revision);
+            desired["status"]["keyRevision"] = json!(revision);
         }
         if self.shutdown.borrow().is_some() {
-            want["status"]["shuttingDown"] = json!(true);
+            desired["status"]["shuttingDown"] = json!(true);
         }
-        let machine = self.publish(key, present, addresses).await?;
+        let machine = self.publish_overlay_endpoint(key, current, addresses).await?;
         if let Some(store_key) = self.store_key.borrow().as_ref() {
-            want["status"]["storeKey"] = json!(store_key);
+            desired["status"]["storeKey"] = json!(store_key);
         }
-        self.update_status(key, machine, want).await
+        self.update_status(key, machine, desired).await
     }
 
     async fn read(&self, key: &ObjectKey) -> Result<Value, ApiError> {
@@ -244,6 +250,7 @@ impl Registration {
         self.read(key).await
     }
 
+    /// Updates the labels, annotations and taints that the node sets on itself. Returns the Node as stored.
     async fn update_metadata(
         &self,
         key: &ObjectKey,
@@ -254,22 +261,23 @@ impl Registration {
         if labels_and_taints::set_platform(&mut node, &facts.architecture) {
             node = self.update(key, node).await?;
         }
-        let clone = self.peers.find_clone().map(|address| address.to_string());
-        for (annotation, value) in [(CLONE_ADDRESS, &clone), (PORT_RULES, &self.port_rules)] {
+        let clone_address = self.peers.find_clone().map(|address| address.to_string());
+        for (annotation, value) in [(CLONE_ADDRESS, &clone_address), (PORT_RULES, &self.port_rules)]
+        {
             if object::annotation(&node, annotation) != value.as_deref() {
                 object::set_annotation(&mut node, annotation, value.as_deref());
                 node = self.update(key, node).await?;
             }
         }
-        let provided =
+        let ip_changed =
             self.in_cloud && cloud_provider::set_provided_ip(&mut node, &self.addresses.borrow());
-        let marked = *self.config_committed.borrow() && self.marks.apply(&mut node);
-        if !provided && !marked {
+        let marks_changed = *self.config_committed.borrow() && self.marks.apply(&mut node);
+        if !ip_changed && !marks_changed {
             return Ok(node);
         }
         match self.update(key, node).await {
-            Err(refusal) if refusal.is("Forbidden") || refusal.is("Invalid") => {
-                tracing::warn!("cannot set the Node's labels and taints: {refusal}");
+            Err(error) if error.is("Forbidden") || error.is("Invalid") => {
+                tracing::warn!("cannot set the Node's labels and taints: {error}");
                 self.read(key).await
             }
             updated => updated,
@@ -277,28 +285,28 @@ impl Registration {
     }
 
     /// Updates the overlay endpoint in the Machine's spec if it is out of date.
-    async fn publish(
+    async fn publish_overlay_endpoint(
         &self,
         key: &ObjectKey,
-        mut present: Value,
+        mut current: Value,
         addresses: &[IpAddr],
     ) -> Result<Value, ApiError> {
-        let spec = object::map_of(&mut present).entry("spec").or_insert_with(|| json!({}));
+        let spec = object::map_of(&mut current).entry("spec").or_insert_with(|| json!({}));
         let path_mtu = *self.path_mtu.borrow();
         if !self.overlay.write(object::map_of(spec), addresses, path_mtu) {
-            return Ok(present);
+            return Ok(current);
         }
-        self.update(key, present).await
+        self.update(key, current).await
     }
 
     /// Returns the object, after creating it if it does not exist.
-    async fn ensure(&self, key: &ObjectKey, want: &Value) -> Result<Value, ApiError> {
-        if let Some(present) = self.client.get(key).await? {
-            return Ok(present);
+    async fn ensure(&self, key: &ObjectKey, desired: &Value) -> Result<Value, ApiError> {
+        if let Some(current) = self.client.get(key).await? {
+            return Ok(current);
         }
-        let step = Step::Create { resource: key.resource.clone(), object: want.clone() };
+        let step = Step::Create { resource: key.resource.clone(), object: desired.clone() };
         match self.client.call(step).await {
-            Err(refusal) if !refusal.is("AlreadyExists") => Err(refusal),
+            Err(error) if !error.is("AlreadyExists") => Err(error),
             _ => self.read(key).await,
         }
     }
@@ -307,52 +315,55 @@ impl Registration {
     async fn update_status(
         &self,
         key: &ObjectKey,
-        mut present: Value,
-        mut want: Value,
+        mut current: Value,
+        mut desired: Value,
     ) -> Result<(), ApiError> {
-        Self::keep_times(&present, &mut want);
-        let mut status = want["status"].take();
-        keep_extended(&present["status"], &mut status);
-        keep_volumes(&present["status"], &mut status);
+        Self::keep_times(&current, &mut desired);
+        let mut status = desired["status"].take();
+        keep_extended(&current["status"], &mut status);
+        keep_volumes(&current["status"], &mut status);
         // `podium_node_storage` owns this field of the Machine status.
-        if let Some(room) = present["status"].get("room") {
+        if let Some(room) = current["status"].get("room") {
             status["room"] = room.clone();
         }
         if self.in_cloud && key.resource == resources::NODES {
-            cloud_provider::keep(&present, &mut status);
+            cloud_provider::keep(&current, &mut status);
         }
-        if present.get("status") == Some(&status) {
+        if current.get("status") == Some(&status) {
             return Ok(());
         }
-        object::map_of(&mut present).insert("status".to_owned(), status);
+        object::map_of(&mut current).insert("status".to_owned(), status);
         let key = key.clone();
-        let step = Step::Update { key, subresource: Some("status"), object: present };
+        let step = Step::Update { key, subresource: Some("status"), object: current };
         self.client.call(step).await.map(drop)
     }
 
     /// Preserves the boot time and the timestamps of unchanged conditions.
-    fn keep_times(present: &Value, want: &mut Value) {
-        keep_boot(&present["status"], &mut want["status"]);
-        let known = object::list_at(present, &["status", "conditions"]);
-        let Some(wanted) = want.pointer_mut("/status/conditions").and_then(Value::as_array_mut)
+    fn keep_times(current: &Value, desired: &mut Value) {
+        keep_boot(&current["status"], &mut desired["status"]);
+        let old_conditions = object::list_at(current, &["status", "conditions"]);
+        let Some(conditions) =
+            desired.pointer_mut("/status/conditions").and_then(Value::as_array_mut)
         else {
             return;
         };
-        for condition in wanted {
-            let Some(before) = known.iter().find(|it| it["type"] == condition["type"]) else {
+        for condition in conditions {
+            let Some(before) = old_conditions.iter().find(|old| old["type"] == condition["type"])
+            else {
                 continue;
             };
             if before["status"] == condition["status"] {
                 for time in ["lastTransitionTime", "lastHeartbeatTime"] {
-                    if let Some(known) = before.get(time) {
-                        condition[time] = known.clone();
+                    if let Some(timestamp) = before.get(time) {
+                        condition[time] = timestamp.clone();
                     }
                 }
             }
         }
     }
 
-    fn node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
+    /// Builds the Node object that describes this machine.
+    fn build_node(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
         let mut labels = json!({
             "kubernetes.io/hostname": self.name,
             "kubernetes.io/os": "linux",
@@ -369,7 +380,8 @@ impl Registration {
         let machine_id = std::fs::read_to_string("/etc/machine-id").unwrap_or_default();
         let system_uuid = podium_init::hardware::dmi_attribute("product_uuid");
         let mut spec = JoinRequest::node_spec(&self.name, self.in_cloud);
-        (spec["podCIDR"], spec["podCIDRs"]) = (json!(self.pod_cidr), json!([self.pod_cidr]));
+        spec["podCIDR"] = json!(self.pod_cidr);
+        spec["podCIDRs"] = json!([self.pod_cidr]);
         json!({
             "apiVersion": "v1", "kind": "Node",
             "metadata": {"name": self.name, "labels": labels},
@@ -400,25 +412,33 @@ impl Registration {
         })
     }
 
+    /// Builds the Node's conditions: the three kinds of pressure, the detected problems, and Ready.
     fn conditions(&self, facts: &NodeFacts) -> Vec<Value> {
         let now = format!("{:.0}", self.clock.now().wall);
-        let condition = |kind: &str, on: bool, (reason, message): (&str, &str)| {
-            json!({"type": kind, "status": if on { "True" } else { "False" }, "reason": reason, "message": message,
+        let condition = |kind: &str, is_true: bool, reason: &str, message: &str| {
+            json!({"type": kind, "status": if is_true { "True" } else { "False" }, "reason": reason, "message": message,
                 "lastHeartbeatTime": now, "lastTransitionTime": now})
         };
-        let pressure = |which: &Pressure| {
-            let on = (which.of)(&facts.pressure);
-            let (reason, message) = if on { which.short } else { which.enough };
-            condition(which.condition, on, (&format!("Kubelet{reason}"), message))
-        };
-        let ready = condition("Ready", true, ("KubeletReady", "the node runs pods"));
-        let problems = self.problems.borrow();
-        let found =
-            problems.iter().map(|it| condition(it.condition, true, (it.reason, &it.message)));
-        PRESSURES.iter().map(pressure).chain(found).chain([ready]).collect()
+        let mut conditions = Vec::new();
+        for pressure in &PRESSURES {
+            let is_active = (pressure.is_active)(&facts.pressure);
+            let (reason, message) = if is_active { pressure.short } else { pressure.enough };
+            conditions.push(condition(
+                pressure.condition,
+                is_active,
+                &format!("Kubelet{reason}"),
+                message,
+            ));
+        }
+        for problem in self.problems.borrow().iter() {
+            conditions.push(condition(problem.condition, true, problem.reason, &problem.message));
+        }
+        conditions.push(condition("Ready", true, "KubeletReady", "the node runs pods"));
+        conditions
     }
 
-    fn machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
+    /// Builds the Machine object that describes this machine.
+    fn build_machine(&self, facts: &NodeFacts, addresses: &[IpAddr]) -> Value {
         let phases: Vec<Value> = self
             .machine
             .phases
@@ -452,9 +472,9 @@ impl Registration {
 }
 
 /// Preserves extended resources that an administrator added to the capacity, and makes them allocatable.
-fn keep_extended(present: &Value, status: &mut Value) {
-    let all = present["capacity"].as_object().into_iter().flatten();
-    for (name, amount) in all.filter(|(name, _)| is_extended(name)) {
+fn keep_extended(current: &Value, status: &mut Value) {
+    let capacity = current["capacity"].as_object().into_iter().flatten();
+    for (name, amount) in capacity.filter(|(name, _)| is_extended(name)) {
         // The agent reports the resources of device plugins.
         if status["capacity"].get(name).is_none() {
             status["capacity"][name] = amount.clone();
@@ -464,22 +484,22 @@ fn keep_extended(present: &Value, status: &mut Value) {
 }
 
 /// Preserves `volumesAttached`, which the leader writes, and `volumesInUse`, which the agent writes.
-fn keep_volumes(present: &Value, status: &mut Value) {
+fn keep_volumes(current: &Value, status: &mut Value) {
     for field in ["volumesAttached", "volumesInUse"] {
-        if let Some(volumes) = present.get(field) {
+        if let Some(volumes) = current.get(field) {
             status[field] = volumes.clone();
         }
     }
 }
 
 /// Preserves `bootedAt` unless the machine rebooted or the clock was set. The value is computed from the uptime, so it jitters.
-fn keep_boot(known: &Value, want: &mut Value) {
+fn keep_boot(current: &Value, desired: &mut Value) {
     let booted = |status: &Value| status["bootedAt"].as_str()?.parse::<Timestamp>().ok();
-    if let (Some(before), Some(now)) = (booted(known), booted(want))
-        && known["bootID"] == want["bootID"]
+    if let (Some(before), Some(now)) = (booted(current), booted(desired))
+        && current["bootID"] == desired["bootID"]
         && now.duration_since(before).unsigned_abs() < BOOT_TIME_TOLERANCE
     {
-        want["bootedAt"] = known["bootedAt"].clone();
+        desired["bootedAt"] = current["bootedAt"].clone();
     }
 }
 

@@ -30,7 +30,7 @@ impl StatusWriter {
     }
 
     /// Writes the status on the basis of the cached pod, which saves a linearizable read. The cache may be stale, so only success counts.
-    async fn write_from_cache(&self, pod: &PodRef, ours: &PodStatus) -> Option<u64> {
+    async fn write_from_cache(&self, pod: &PodRef, agent_status: &PodStatus) -> Option<u64> {
         let key = key_of(pod);
         let record = self.cache.local().get(&key.storage_key()).cloned()?;
         let mut cached: Value = serde_json::from_slice(&record.value).ok()?;
@@ -38,36 +38,41 @@ impl StatusWriter {
             return None;
         }
         object::set_resource_version(&mut cached, Some(record.mod_revision.0));
-        self.client.call(plan_update(key, cached, ours).ok()??).await.ok()
+        self.client.call(plan_update(key, cached, agent_status).ok()??).await.ok()
     }
 
-    async fn attempt(&self, pod: &PodRef, ours: &PodStatus) -> Result<(), Attempt> {
+    /// Reads the pod from the API, and writes the merged status if it differs.
+    async fn try_write(&self, pod: &PodRef, agent_status: &PodStatus) -> Result<(), WriteFailure> {
         let key = key_of(pod);
-        let present = match self.client.get(&key).await {
+        let current = match self.client.get(&key).await {
             // The name now belongs to a pod on another node, which this node may not read.
-            Err(refusal) if refusal.is("Forbidden") => None,
-            present => present.map_err(ended)?,
+            Err(error) if error.is("Forbidden") => None,
+            current => current.map_err(to_final_failure)?,
         };
-        let Some(present) = present.filter(|present| object::uid(present) == pod.uid) else {
-            return Err(Attempt::Ended(SinkError::Gone));
+        let Some(current) = current.filter(|current| object::uid(current) == pod.uid) else {
+            return Err(WriteFailure::Final(SinkError::Gone));
         };
-        let Some(step) = plan_update(key, present, ours)? else { return Ok(()) };
+        let Some(step) = plan_update(key, current, agent_status)? else { return Ok(()) };
         match self.client.call(step).await {
             Ok(_) => Ok(()),
-            Err(refusal) if refusal.is("Conflict") => Err(Attempt::Again),
-            Err(refusal) => Err(ended(refusal)),
+            Err(error) if error.is("Conflict") => Err(WriteFailure::Conflict),
+            Err(error) => Err(to_final_failure(error)),
         }
     }
 }
 
 /// Returns the write that merges the agent's status into the pod, unless nothing would change.
-fn plan_update(key: ObjectKey, mut pod: Value, ours: &PodStatus) -> Result<Option<Step>, Attempt> {
+fn plan_update(
+    key: ObjectKey,
+    mut pod: Value,
+    agent_status: &PodStatus,
+) -> Result<Option<Step>, WriteFailure> {
     let refuse =
-        |error: &dyn std::fmt::Display| Attempt::Ended(SinkError::Refused(error.to_string()));
-    let known: Pod = object::from_value(&pod).map_err(|error| refuse(&error))?;
-    let known = known.status.unwrap_or_default();
-    let merged = merge_status(&known, ours);
-    if merged == known {
+        |error: &dyn std::fmt::Display| WriteFailure::Final(SinkError::Refused(error.to_string()));
+    let current: Pod = object::from_value(&pod).map_err(|error| refuse(&error))?;
+    let current = current.status.unwrap_or_default();
+    let merged = merge_status(&current, agent_status);
+    if merged == current {
         return Ok(None);
     }
     let status = object::to_value(&merged).map_err(|error| refuse(&error))?;
@@ -75,24 +80,24 @@ fn plan_update(key: ObjectKey, mut pod: Value, ours: &PodStatus) -> Result<Optio
     Ok(Some(Step::Update { key, subresource: Some("status"), object: pod }))
 }
 
-enum Attempt {
-    Again,
-    Ended(SinkError),
+enum WriteFailure {
+    Conflict,
+    Final(SinkError),
 }
 
-fn ended(refusal: ApiError) -> Attempt {
-    Attempt::Ended(sink_error(refusal))
+fn to_final_failure(error: ApiError) -> WriteFailure {
+    WriteFailure::Final(sink_error(error))
 }
 
 fn key_of(pod: &PodRef) -> ObjectKey {
     ObjectKey::new(resources::PODS, pod.namespace.clone(), pod.name.clone())
 }
 
-fn sink_error(refusal: ApiError) -> SinkError {
-    match refusal {
-        refusal if refusal.is("NotFound") => SinkError::Gone,
-        refusal if refusal.is_transient() => SinkError::Unavailable(refusal.message),
-        refusal => SinkError::Refused(refusal.message),
+fn sink_error(error: ApiError) -> SinkError {
+    match error {
+        error if error.is("NotFound") => SinkError::Gone,
+        error if error.is_transient() => SinkError::Unavailable(error.message),
+        error => SinkError::Refused(error.message),
     }
 }
 
@@ -107,9 +112,9 @@ impl StatusSink for StatusWriter {
                 return Ok(());
             }
             for _ in 0..ATTEMPTS {
-                match self.attempt(pod, status).await {
-                    Err(Attempt::Again) => {}
-                    Err(Attempt::Ended(error)) => return Err(error),
+                match self.try_write(pod, status).await {
+                    Err(WriteFailure::Conflict) => {}
+                    Err(WriteFailure::Final(error)) => return Err(error),
                     Ok(()) => return Ok(()),
                 }
             }
@@ -130,8 +135,8 @@ impl StatusSink for StatusWriter {
             match self.client.call(step).await {
                 Ok(_) => Ok(()),
                 // Another pod has the name now.
-                Err(refusal) if refusal.is("Conflict") => Err(SinkError::Gone),
-                Err(refusal) => Err(sink_error(refusal)),
+                Err(error) if error.is("Conflict") => Err(SinkError::Gone),
+                Err(error) => Err(sink_error(error)),
             }
         })
     }
@@ -147,8 +152,8 @@ impl EventWriter {
     pub(crate) fn start(client: SharedClient, clock: Arc<dyn Clock>) -> Self {
         let (queue, mut waiting) = mpsc::channel(sizing::QUEUED_EVENTS.get());
         podium_tasks::spawn(async move {
-            while let Some(notice) = waiting.recv().await {
-                record(&client, &*clock, &notice).await;
+            while let Some(event_record) = waiting.recv().await {
+                record(&client, &*clock, &event_record).await;
             }
         });
         Self { queue }
@@ -156,25 +161,25 @@ impl EventWriter {
 }
 
 impl EventSink for EventWriter {
-    fn record(&self, pod: &PodRef, occurrence: &LifecycleEvent) {
-        let notice = EventRecord {
+    fn record(&self, pod: &PodRef, event: &LifecycleEvent) {
+        let event_record = EventRecord {
             regarding: Regarding {
                 key: key_of(pod),
                 api_version: "v1".to_owned(),
                 kind: "Pod".to_owned(),
                 uid: pod.uid.clone(),
                 resource_version: String::new(),
-                field_path: occurrence.field_path.clone().unwrap_or_default(),
+                field_path: event.field_path.clone().unwrap_or_default(),
             },
-            severity: occurrence.severity,
-            reason: occurrence.reason.clone(),
-            message: occurrence.message.clone(),
+            severity: event.severity,
+            reason: event.reason.clone(),
+            message: event.message.clone(),
             action: "",
             component: "kubelet",
         };
-        if self.queue.try_send(notice).is_err() {
+        if self.queue.try_send(event_record).is_err() {
             let limit = sizing::QUEUED_EVENTS.report();
-            tracing::warn!(%pod, reason = %occurrence.reason, "dropping an Event: {limit}");
+            tracing::warn!(%pod, reason = %event.reason, "dropping an Event: {limit}");
         }
     }
 }

@@ -41,8 +41,9 @@ struct RotationInputs {
 impl RotationInputs {
     fn needs_new_key(self) -> bool {
         let Some(key) = self.key else {
-            let all_read = self.slots_read.is_some_and(|it| it >= FeatureLevel::ENCRYPTED.0);
-            return self.blessed && (all_read || self.requested > 0);
+            let all_slots_can_decrypt =
+                self.slots_read.is_some_and(|level| level >= FeatureLevel::ENCRYPTED.0);
+            return self.blessed && (all_slots_can_decrypt || self.requested > 0);
         };
         // A future timestamp comes from a wrong clock, and would otherwise postpone rotation.
         let is_old = key.made_seconds.abs_diff(self.now_seconds) >= KEY_LIFETIME.as_secs();
@@ -63,23 +64,25 @@ pub(crate) struct StoreKeyRotator {
 impl StoreKeyRotator {
     /// Runs the rotation loop and publishes the value for `Machine.status.storeKey`.
     pub(crate) async fn run(mut self, status_tx: watch::Sender<Option<StoreKey>>) -> ! {
-        let own = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
-        let mut machines = Informer::new(self.store.clone(), own.clone());
+        let machine_key = ObjectKey::new(resources::MACHINES, "", self.name.clone()).storage_key();
+        let mut machines = Informer::new(self.store.clone(), machine_key.clone());
         loop {
-            let facts = self.facts(&own);
-            if facts.needs_new_key() {
-                match self.store.rotate_key(facts.requested, facts.now_seconds).await {
+            let inputs = self.read_inputs(&machine_key);
+            if inputs.needs_new_key() {
+                match self.store.rotate_key(inputs.requested, inputs.now_seconds).await {
                     Ok(()) => tracing::info!("rotated the store's encryption key"),
                     Err(error) => tracing::warn!("{:#}", anyhow::Error::new(error)),
                 }
             }
-            let now = self.status();
-            let pause = if now.as_ref().is_some_and(|it| it.rotating) {
+            let status = self.status();
+            let pause = if status.as_ref().is_some_and(|status| status.rotating) {
                 ROTATING_POLL_INTERVAL
             } else {
                 POLL_INTERVAL
             };
-            status_tx.send_if_modified(|known| std::mem::replace(known, now.clone()) != now);
+            status_tx.send_if_modified(|published| {
+                std::mem::replace(published, status.clone()) != status
+            });
             tokio::select! {
                 _ = machines.next() => {}
                 Ok(()) = self.slot_inventory.changed() => {}
@@ -91,16 +94,20 @@ impl StoreKeyRotator {
     /// The key status for the Machine object.
     pub(crate) fn status(&self) -> Option<StoreKey> {
         let KeyStatus { number, made_seconds, alone } = self.store.key()?;
-        let made = i64::try_from(made_seconds).ok().and_then(|it| Timestamp::from_second(it).ok());
+        let made = i64::try_from(made_seconds)
+            .ok()
+            .and_then(|seconds| Timestamp::from_second(seconds).ok());
         let number = i64::try_from(number).unwrap_or(i64::MAX);
         Some(StoreKey { number, made_at: made.map(Time), rotating: !alone, sealed: self.sealed })
     }
 
-    fn facts(&self, own: &str) -> RotationInputs {
+    fn read_inputs(&self, machine_key: &str) -> RotationInputs {
         let view = self.store.local();
-        let machine = view.get(own).and_then(|it| serde_json::from_slice::<Value>(&it.value).ok());
-        let requested =
-            machine.and_then(|it| object::annotation(&it, STORE_KEY)?.parse::<u32>().ok());
+        let machine = view
+            .get(machine_key)
+            .and_then(|record| serde_json::from_slice::<Value>(&record.value).ok());
+        let requested = machine
+            .and_then(|machine| object::annotation(&machine, STORE_KEY)?.parse::<u32>().ok());
         let slot_inventory = self.slot_inventory.borrow();
         RotationInputs {
             key: self.store.key(),

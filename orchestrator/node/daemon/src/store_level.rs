@@ -13,6 +13,7 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
+/// Updates the store's offer whenever the boot slots or the Machine's annotation change.
 pub(crate) async fn run(
     name: String,
     store: Arc<RaftStore>,

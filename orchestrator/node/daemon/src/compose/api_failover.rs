@@ -21,8 +21,10 @@ impl NodeContext {
     pub(super) fn start_api_failover(&self) -> watch::Receiver<Vec<IpAddr>> {
         let (sender, receiver) = watch::channel(Vec::new());
         let Some(voter) = &self.voter else { return receiver };
-        let (store, monitor) = (Arc::clone(&voter.store), Arc::clone(&self.cluster.former));
-        let (directory, own_addresses) = (self.directory.clone(), self.machine.addresses.clone());
+        let store = Arc::clone(&voter.store);
+        let monitor = Arc::clone(&self.cluster.former);
+        let directory = self.directory.clone();
+        let own_addresses = self.machine.addresses.clone();
         let find_address = move |key: Vec<u8>| {
             directory
                 .borrow()

@@ -30,8 +30,8 @@ pub(super) struct Ranges {
 impl Ranges {
     pub(super) fn new(config: &MachineConfig, node_pods: Cidr) -> anyhow::Result<Self> {
         let services = config.cluster.service_cidr.network();
-        let (pods_first, services_first) =
-            (first(node_pods, "the node's pod CIDR")?, first(services, "cluster.serviceCIDR")?);
+        let pods_first = to_ipv4_number(node_pods, "the node's pod CIDR")?;
+        let services_first = to_ipv4_number(services, "cluster.serviceCIDR")?;
         Ok(Self {
             node_pods,
             cluster_pods: covering_cidr(config.cluster.pod_cidr, node_pods),
@@ -56,7 +56,7 @@ fn covering_cidr(first: Cidr, part: Cidr) -> Cidr {
     larger.find(|network| network.contains(part.address)).unwrap_or(first)
 }
 
-fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
+fn to_ipv4_number(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
     match cidr.address {
         IpAddr::V4(address) => Ok(u32::from(address)),
         IpAddr::V6(_) => bail!("{what}: {cidr} is not IPv4"),
@@ -65,10 +65,10 @@ fn first(cidr: Cidr, what: &str) -> anyhow::Result<u32> {
 
 /// API server settings from the machine config: allocation ranges, storage quota and Pod Security level.
 pub(super) fn pipeline_config(config: &MachineConfig) -> anyhow::Result<PipelineConfig> {
-    let (pods, services) =
-        (config.cluster.pod_cidr.network(), config.cluster.service_cidr.network());
-    let services_first = first(services, "cluster.serviceCIDR")?;
-    let pods_first = first(pods, "cluster.podCIDR")?;
+    let pods = config.cluster.pod_cidr.network();
+    let services = config.cluster.service_cidr.network();
+    let services_first = to_ipv4_number(services, "cluster.serviceCIDR")?;
+    let pods_first = to_ipv4_number(pods, "cluster.podCIDR")?;
     Ok(PipelineConfig {
         service_cidr: ApiCidr::new(Ipv4Addr::from(services_first), services.prefix_length),
         reserved: vec![Ipv4Addr::from(services_first.saturating_add(DNS_OFFSET))],

@@ -30,18 +30,19 @@ pub(super) struct ReportedState {
 impl ReportedState {
     /// Starts reporting to PID 1. Must be called early, because PID 1 treats a silent node as hung.
     pub(super) fn start(machine: &InitEvents, name: String, factor: u32, started: Instant) -> Self {
-        let (health_check, slots) = (Arc::new(HealthCheck::default()), machine.slots.clone());
+        let health_check = Arc::new(HealthCheck::default());
+        let slots = machine.slots.clone();
         let (health_tx, health) = watch::channel(Health::default());
         podium_tasks::spawn(self_check::run(Arc::clone(&health_check), slots, factor, health_tx));
-        let (name, named) = watch::channel(name);
-        let (join_problem, without_place) = watch::channel(None);
-        let (cluster_problem, problems) = watch::channel(None);
-        let (cut_off, alone) = watch::channel(None);
+        let (name, name_rx) = watch::channel(name);
+        let (join_problem, join_problem_rx) = watch::channel(None);
+        let (cluster_problem, cluster_problem_rx) = watch::channel(None);
+        let (cut_off, cut_off_rx) = watch::channel(None);
         let (registered, is_registered) = watch::channel(false);
         let reporter = Reporter {
-            name: named,
+            name: name_rx,
             addresses: machine.addresses.clone(),
-            problems: [without_place, problems, alone],
+            problems: [join_problem_rx, cluster_problem_rx, cut_off_rx],
             is_registered,
             health,
             health_check: Arc::clone(&health_check),
@@ -82,18 +83,22 @@ impl Reporter {
                 was_ready = true;
             }
             let address = self.addresses.borrow().first().copied();
-            let url = address.map(|it| format!("https://{}", SocketAddr::new(it, API_PORT)));
-            let message =
-                cluster_problem.or(url.filter(|_| ready)).unwrap_or_else(|| "starting".into());
+            let message = match (cluster_problem, address) {
+                (Some(problem), _) => problem,
+                (None, Some(address)) if ready => {
+                    format!("https://{}", SocketAddr::new(address, API_PORT))
+                }
+                (None, _) => "starting".to_owned(),
+            };
             let name = self.name.borrow_and_update().clone();
             let health = self.health.borrow_and_update().clone();
             let (role, missing) = role_and_missing_voters(&self.health_check).unwrap_or_default();
             init_client::report(NodeReport { ready, name, message, health, role, missing }).await;
-            let [one, two, three] = &mut self.problems;
+            let [join_problem, cluster_problem, cut_off] = &mut self.problems;
             tokio::select! {
-                Ok(()) = one.changed() => {}
-                Ok(()) = two.changed() => {}
-                Ok(()) = three.changed() => {}
+                Ok(()) = join_problem.changed() => {}
+                Ok(()) = cluster_problem.changed() => {}
+                Ok(()) = cut_off.changed() => {}
                 Ok(()) = self.is_registered.changed() => {}
                 Ok(()) = self.health.changed() => {}
                 else => return,
@@ -104,16 +109,17 @@ impl Reporter {
 
 /// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is essential.
 fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<String>)> {
-    let (parts, directory) = (health_check.parts.get()?, health_check.directory.get()?.borrow());
-    let view = parts.state.local();
+    let sources = health_check.parts.get()?;
+    let directory = health_check.directory.get()?.borrow();
+    let view = sources.state.local();
     let voters = directory.iter().filter(|(_, entry)| entry.voter).map(|(name, _)| name);
-    let board = health_check.heartbeats.get()?;
+    let heartbeats = health_check.heartbeats.get()?;
     // A worker does not receive other nodes' conditions, but it exchanges heartbeats with every voter.
-    let is_available = |name: &str| match parts.mirror {
-        Some(_) => board.time_since_contact(name) < board.timings().silence,
+    let is_available = |name: &str| match sources.mirror {
+        Some(_) => heartbeats.time_since_contact(name) < heartbeats.timings().silence,
         None => podium_node_common::readiness::is_ready(&view, name),
     };
     let missing =
-        voters.filter(|name| **name != parts.name && !is_available(name)).cloned().collect();
-    Some((if parts.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
+        voters.filter(|name| **name != sources.name && !is_available(name)).cloned().collect();
+    Some((if sources.mirror.is_some() { "worker" } else { "voter" }.to_owned(), missing))
 }

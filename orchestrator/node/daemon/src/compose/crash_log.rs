@@ -24,36 +24,37 @@ impl NodeContext {
         images: Images,
         progress: Arc<DrainProgress>,
     ) -> (Arc<PeerLogs>, Arc<dyn MachineStreams>) {
-        let (name, machines) = (self.name.clone(), self.directory.clone());
+        let name = self.name.clone();
+        let machines = self.directory.clone();
         let peers = Arc::clone(&self.cluster.peers);
         let replicator =
             CrashLogReplicator { name: name.clone(), peers, machines: machines.clone() };
         podium_tasks::spawn(crate::logging::log_clock());
         podium_tasks::spawn(replicator.run(self.machine_status.clone()));
         let folder = Path::new(FOLDER);
-        let copies = PeerLogs { name: name.clone(), directory: folder.join(COPIES), machines };
+        let peer_logs = PeerLogs { name: name.clone(), directory: folder.join(COPIES), machines };
         let take_image: Box<TakeImage> = Box::new(move |image, bytes, body| {
             let os = Arc::clone(&os);
             Box::pin(async move { os.take(&image, bytes, body).await })
         });
-        let pages = self.start_telemetry(agent.clone(), progress);
-        let metrics: Box<Metrics> = Box::new(move |page| Box::pin(Arc::clone(&pages).text(page)));
+        let endpoints = self.start_telemetry(agent.clone(), progress);
+        let metrics: Box<Metrics> =
+            Box::new(move |endpoint| Box::pin(Arc::clone(&endpoints).text(endpoint)));
         let measure: Box<StatsFn> = Box::new(move |depth| {
             let agent = agent.clone();
             Box::pin(async move { agent.usage(depth).await })
         });
-        let (recorder, hold) = (folder.to_owned(), self.start_backup_agent());
         let machine = ThisMachine {
             name,
-            recorder,
+            recorder: folder.to_owned(),
             take_image,
             images,
             measure,
             metrics,
-            backup_session: hold,
+            backup_session: self.start_backup_agent(),
             recovery: self.voter.as_ref().map(|voter| self.build_recovery(voter)),
         };
-        (Arc::new(copies), Arc::new(machine))
+        (Arc::new(peer_logs), Arc::new(machine))
     }
 
     /// Returns the backend through which a voter's API server reaches the machine API of any machine.

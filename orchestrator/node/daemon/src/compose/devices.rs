@@ -17,6 +17,7 @@ pub(super) fn scan(resources: &[config::DeviceResource]) -> Vec<DeviceResource> 
     if resources.is_empty() { Vec::new() } else { select(resources, &hardware::list()) }
 }
 
+/// Assigns the `present` devices to the configured resources, in the agent's types.
 fn select(resources: &[config::DeviceResource], present: &[Device]) -> Vec<DeviceResource> {
     let convert_node =
         |node: &Node| CharDevice { path: node.path.clone(), major: node.major, minor: node.minor };

@@ -35,6 +35,8 @@ pub(super) fn record() -> anyhow::Result<()> {
 }
 
 impl NodeContext {
+    /// Returns once this machine learns that it is expelled: from the store, or from the voters while it is cut off.
+    ///
     /// A voter that reads of its expulsion continues while there is a leader, because its removal may need its vote.
     pub(super) async fn wait_for_expulsion(&self) {
         let mut changes = Informer::new(
@@ -45,7 +47,7 @@ impl NodeContext {
         loop {
             let is_leaving = is_name_expelled(&self.state.local(), &self.name);
             let is_leaderless = self.cluster.former.silence().is_some();
-            let (is_cut_off, interval) = match &self.voter {
+            let (must_ask_voters, interval) = match &self.voter {
                 Some(_) if is_leaving => (true, LEAVING_INTERVAL),
                 Some(_) => (is_leaderless || started.elapsed() < STARTUP_TIME, VOTER_INTERVAL),
                 None => (
@@ -53,9 +55,8 @@ impl NodeContext {
                     WORKER_INTERVAL,
                 ),
             };
-            if (is_leaving && (is_leaderless || self.voter.is_none()))
-                || (is_cut_off && self.ask_voters().await)
-            {
+            let can_leave_now = is_leaving && (is_leaderless || self.voter.is_none());
+            if can_leave_now || (must_ask_voters && self.ask_voters().await) {
                 return;
             }
             let _ = tokio::time::timeout(interval, changes.next()).await;

@@ -39,6 +39,7 @@ impl HostFirewall {
         Ok(Self { rules, cluster })
     }
 
+    /// Keeps the firewall open to the addresses of the cluster's machines and pods as they change.
     pub(super) async fn follow(
         mut self,
         mut directory: watch::Receiver<MachineDirectory>,
@@ -108,6 +109,7 @@ fn read_cache() -> anyhow::Result<BTreeSet<Cidr>> {
     Ok(String::from_utf8(bytes)?.lines().map(str::parse).collect::<Result<_, _>>()?)
 }
 
+/// Translates `cluster.firewall` into rules for the API port, the ports between machines, and the configured ports.
 fn build_rules(config: &MachineConfig) -> Vec<HostRule> {
     let Some(firewall) = &config.cluster.firewall else { return Vec::new() };
     let port = |protocol: Protocol, number: u16| Ports { protocol, first: number, last: number };

@@ -19,7 +19,8 @@ impl NodeContext {
         if let Some(pipeline) = &pipeline {
             podium_tasks::spawn(builtin_objects::run(pipeline.clone()));
         }
-        let (client, clock) = (Arc::clone(&self.client), Arc::clone(&self.clock));
+        let client = Arc::clone(&self.client);
+        let clock = Arc::clone(&self.clock);
         podium_tasks::spawn(response_events::run(
             Arc::clone(&self.state),
             Arc::clone(&client),

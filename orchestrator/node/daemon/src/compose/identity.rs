@@ -51,8 +51,9 @@ impl NodeContext {
 
     /// Starts to act on the store: on this node's pods, and on planned reboots.
     pub(super) fn start_pod_watch(&self, agent: Agent) {
-        let (state, guard, name) =
-            (Arc::clone(&self.state), Arc::clone(&self.clone_guard), self.name.clone());
+        let state = Arc::clone(&self.state);
+        let guard = Arc::clone(&self.clone_guard);
+        let name = self.name.clone();
         if state.status().role == Role::Diverged {
             podium_node_storage::mark_store_rolled_back();
             return;
@@ -66,11 +67,8 @@ impl NodeContext {
                 .local()
                 .get(&key)
                 .and_then(|record| serde_json::from_slice(&record.value).ok());
-            guard
-                .check_registered(
-                    &machine.as_ref().map(machine_directory::entry).unwrap_or_default().addresses,
-                )
-                .await;
+            let registered = machine.as_ref().map(machine_directory::entry).unwrap_or_default();
+            guard.check_registered(&registered.addresses).await;
             pod_watch::run(state, agent, name).await;
         });
     }

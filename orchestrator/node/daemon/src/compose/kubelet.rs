@@ -12,8 +12,10 @@ use super::{API_PORT, NodeContext};
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl NodeContext {
+    /// Listens on the kubelet port and forwards connections to the local API server, or on a worker to a voter's.
     pub(super) fn start_kubelet_port(&self) {
-        let (is_voter, voters) = (self.voter.is_some(), self.voter_addresses());
+        let is_voter = self.voter.is_some();
+        let voters = self.voter_addresses();
         let local = SocketAddr::from((Ipv4Addr::LOCALHOST, API_PORT));
         let servers = move || if is_voter { vec![local] } else { voters() };
         let preamble = kubelet::preamble(&self.name);

@@ -15,13 +15,13 @@ impl NodeContext {
     /// over.
     pub(super) fn start_announcer(
         &self,
-        board: Arc<HeartbeatTable>,
+        heartbeats: Arc<HeartbeatTable>,
     ) -> impl Future<Output = ()> + use<> {
         let (chosen, mut is_chosen) = watch::channel(false);
         let announcer = Announcer {
             store: Arc::clone(&self.state),
             client: Arc::clone(&self.client),
-            heartbeats: board,
+            heartbeats,
             directory: self.directory.clone(),
             addresses: self.machine.addresses.clone(),
             shutdown: self.machine.shutdown.clone(),
@@ -38,30 +38,30 @@ impl NodeContext {
     /// Extends the server names with the configured API names and the API's load balancer addresses.
     pub(super) fn with_api_names(
         &self,
-        mut own: watch::Receiver<ServerNames>,
+        mut server_names: watch::Receiver<ServerNames>,
     ) -> watch::Receiver<ServerNames> {
         let configured = self.config.cluster.api_names.clone();
-        let mut given = load_balancer_announcer::api_addresses(Arc::clone(&self.state));
-        let with = move |mut names: ServerNames, given: Vec<IpAddr>| {
+        let mut api_addresses = load_balancer_announcer::api_addresses(Arc::clone(&self.state));
+        let extend = move |mut names: ServerNames, api_addresses: Vec<IpAddr>| {
             for name in &configured {
                 match name.parse() {
                     Ok(address) => names.other_addresses.push(address),
                     Err(_) => names.others.push(name.clone()),
                 }
             }
-            names.other_addresses.extend(given);
+            names.other_addresses.extend(api_addresses);
             names
         };
-        let (sender, receiver) = watch::channel(with(own.borrow().clone(), Vec::new()));
+        let (sender, receiver) = watch::channel(extend(server_names.borrow().clone(), Vec::new()));
         podium_tasks::spawn(async move {
             loop {
                 tokio::select! {
-                    Ok(()) = own.changed() => {}
-                    Ok(()) = given.changed() => {}
+                    Ok(()) = server_names.changed() => {}
+                    Ok(()) = api_addresses.changed() => {}
                     else => return,
                 }
-                let addresses = given.borrow_and_update().iter().copied().collect();
-                sender.send_replace(with(own.borrow_and_update().clone(), addresses));
+                let addresses = api_addresses.borrow_and_update().iter().copied().collect();
+                sender.send_replace(extend(server_names.borrow_and_update().clone(), addresses));
             }
         });
         receiver

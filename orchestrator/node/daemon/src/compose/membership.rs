@@ -104,12 +104,13 @@ pub(super) async fn voter(
     let client: SharedClient = Arc::new(LocalClient::new(pipeline.clone(), name));
     let key = cluster.identity.key.public().to_vec();
     let in_cloud = config.cluster.external_cloud;
-    let enrolment =
+    let join_request =
         JoinRequest { name: name.to_owned(), key, voter: true, may_vote: true, in_cloud };
     let authority = Arc::new(CertificateAuthority::obtain(&*state).await?);
     podium_tasks::spawn(Arc::clone(&authority).follow(Arc::clone(&state)));
     service_account_tokens::prepare(Arc::clone(&state)).await;
-    let node_pods = join_client::enrol(&enrolment, &client, || state.local(), join_problem).await;
+    let node_pods =
+        join_client::enrol(&join_request, &client, || state.local(), join_problem).await;
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     podium_tasks::spawn(join_server::found_token(pipeline.clone()));
     podium_tasks::spawn(address_verification::prove(
@@ -117,7 +118,7 @@ pub(super) async fn voter(
         Arc::clone(&client),
         Arc::clone(&cluster.peers),
     ));
-    let admission = JoinServer {
+    let join_server = JoinServer {
         pipeline: pipeline.clone(),
         cluster: cluster.id,
         authority_pem: authority.pem(),
@@ -125,23 +126,24 @@ pub(super) async fn voter(
         in_cloud,
     };
     // Only set here, so this cannot fail.
-    let _ = cluster.former.join_handler.set(Arc::new(admission));
+    let _ = cluster.former.join_handler.set(Arc::new(join_server));
     let join_response = JoinResponse {
         cluster: cluster.id,
         authority_pem: authority.pem(),
         pods: node_pods.to_string(),
         voters: Vec::new(),
     };
-    let (seating, member, others) =
-        (Arc::clone(&cluster.seating), Arc::clone(&store), any_voter(cluster));
-    let held = restart.clone();
+    let seating = Arc::clone(&cluster.seating);
+    let member = Arc::clone(&store);
+    let others = any_voter(cluster);
+    let restart_on_demotion = restart.clone();
     podium_tasks::spawn(async move {
         let reason = seating.await_demotion(&member, &others, join_response).await;
         if *seating.former.listing.borrow() == Listing::Left {
             drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
             tokio::time::sleep(podium_membership::quorum_recovery::RESTART_DELAY).await;
         }
-        held.send_replace(Some(reason));
+        restart_on_demotion.send_replace(Some(reason));
     });
     let published = PublishedKeys::initial(&authority.pem()).follow(Arc::clone(&state));
     let aggregator = Aggregator::new(pipeline.clone());
@@ -163,32 +165,32 @@ pub(super) fn worker(
     let directory = machine_directory::follow(Arc::clone(&state), &cluster.voters);
     let dial = Arc::new(any_voter(cluster));
     let client: SharedClient = Arc::new(RemoteClient::new(dial.clone()));
-    let at_first = PublishedKeys::initial(&joined.authority_pem);
-    let published = at_first.clone().follow(Arc::clone(&state));
+    let initial_keys = PublishedKeys::initial(&joined.authority_pem);
+    let published = initial_keys.clone().follow(Arc::clone(&state));
     podium_tasks::spawn(renew_credential(
         name.to_owned(),
-        at_first,
+        initial_keys,
         Arc::clone(&state),
         dial.clone(),
     ));
-    let mut hearsay =
+    let mut voter_keys =
         VoterKeyCache::new(cluster.voters.clone(), joined.clone(), cluster.files.clone());
-    let (members, told) = watch::channel(MemberList::default());
+    let (members, members_rx) = watch::channel(MemberList::default());
     let former = Arc::clone(&cluster.former);
-    let hear = move |list: MemberList| {
+    let on_member_list = move |list: MemberList| {
         former.reported_term.fetch_max(list.at.term, Ordering::Relaxed);
-        hearsay.update(list.voters());
+        voter_keys.update(list.voters());
         members.send_replace(list);
     };
-    let followed = watch_cache.clone();
+    let followed_cache = watch_cache.clone();
     let on_rollback = restart.clone();
     podium_tasks::spawn(async move {
-        worker::follow(dial, followed, hear).await;
+        worker::follow(dial, followed_cache, on_member_list).await;
         drop(podium_tasks::spawn_blocking(podium_node_storage::mark_store_rolled_back).await);
         on_rollback.send_replace(Some("the voters were rolled back to an earlier state"));
     });
     let seating = Arc::clone(&cluster.seating);
-    podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(told).await)) });
+    podium_tasks::spawn(async move { restart.send_replace(Some(seating.take(members_rx).await)) });
     podium_tasks::spawn(follow_pod_cidr(
         name.to_owned(),
         joined.pods.clone(),
@@ -243,13 +245,13 @@ async fn reboot_with_pod_cidr(files: &StateFiles, pods: &str) -> anyhow::Result<
 /// Starts renewing the node's API credential after the initial sync, because the CA may have rotated since this machine joined.
 async fn renew_credential(
     name: String,
-    at_first: PublishedKeys,
+    initial_keys: PublishedKeys,
     state: Arc<dyn StoreHandle>,
     dial: Arc<dyn worker::Dial>,
 ) {
     podium_uplink::informer::wait_for_sync(&*state).await;
     let identity = Path::new(STATE).join("identity");
-    CredentialRenewer::new(&identity, &name, at_first.follow(state), dial)
+    CredentialRenewer::new(&identity, &name, initial_keys.follow(state), dial)
         .run(watch::Sender::new(None))
         .await;
 }

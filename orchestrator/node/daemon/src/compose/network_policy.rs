@@ -25,7 +25,7 @@ impl NodeContext {
             Arc::clone(&self.client),
             Arc::clone(&self.clock),
         ));
-        let following = PolicyContext {
+        let context = PolicyContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
             families: self.families.clone(),
@@ -40,7 +40,7 @@ impl NodeContext {
         Ok(PolicyPodNetwork::start(
             network,
             attached.context("cannot list pod network interfaces")?,
-            following,
+            context,
         ))
     }
 }

@@ -15,28 +15,30 @@ use crate::leader_environment::NodeLeaderEnv;
 
 impl NodeContext {
     /// Runs the controllers whenever this member is the leader, and drives key rotation.
-    pub(super) fn lead(
+    pub(super) fn run_while_leader(
         &self,
         voter: &VoterParts,
-        mut leading: ControllerManager,
-        here: Arc<NodeLeaderEnv>,
+        mut manager: ControllerManager,
+        environment: Arc<NodeLeaderEnv>,
     ) {
-        let by_itself = self.config.cluster.issuer.is_none();
-        podium_tasks::spawn(RotationController::new(voter.pipeline.clone(), by_itself).run());
+        let rotates_automatically = self.config.cluster.issuer.is_none();
+        podium_tasks::spawn(
+            RotationController::new(voter.pipeline.clone(), rotates_automatically).run(),
+        );
         let authority = Arc::clone(&voter.authority);
         let state = Arc::clone(&self.state);
         podium_tasks::spawn(async move {
             loop {
                 // Controllers restart when the CA changes, as they do when the API server addresses change.
                 let changed = authority.changed();
-                leading.settings.root_ca_pem = authority.pem();
+                manager.settings.root_ca_pem = authority.pem();
                 let tokens = TokenController {
-                    pipeline: leading.pipeline.clone(),
+                    pipeline: manager.pipeline.clone(),
                     root_ca_pem: authority.pem(),
                 };
                 let lead = || {
                     let controllers =
-                        podium_control_plane::run_controllers(leading.clone(), here.clone());
+                        podium_control_plane::run_controllers(manager.clone(), environment.clone());
                     futures::future::join(controllers, tokens.clone().run())
                 };
                 tokio::select! {
@@ -55,7 +57,8 @@ impl NodeContext {
         certificate: ServingCertificate,
         admin: &AdminKey,
     ) -> anyhow::Result<TlsAcceptor> {
-        let (store, authority) = (Arc::clone(&self.state), Arc::clone(&voter.authority));
+        let store = Arc::clone(&self.state);
+        let authority = Arc::clone(&voter.authority);
         let tls = tls_config_from_store(Arc::clone(&store), Arc::new(certificate), admin.clone())?;
         server.set_rotation(Arc::new(RotationHandler {
             store,

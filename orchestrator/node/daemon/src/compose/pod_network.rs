@@ -37,17 +37,17 @@ impl NodeContext {
         let mut addresses = self.machine.addresses.clone();
         podium_tasks::spawn(async move {
             loop {
-                let now = host_ips(&addresses.borrow_and_update());
+                let host_addresses = host_ips(&addresses.borrow_and_update());
                 // Keep the last address between DHCP leases.
-                if !now.is_empty() {
-                    agent.move_to(now);
+                if !host_addresses.is_empty() {
+                    agent.move_to(host_addresses);
                 }
                 if addresses.changed().await.is_err() {
                     return;
                 }
             }
         });
-        let (works, working) = watch::channel(false);
+        let (works, is_working) = watch::channel(false);
         podium_tasks::spawn(overlay::run(OverlayContext {
             store: Arc::clone(&self.state),
             name: self.name.clone(),
@@ -62,6 +62,6 @@ impl NodeContext {
             machines: Arc::clone(&self.cluster.peers),
             works,
         }));
-        working
+        is_working
     }
 }

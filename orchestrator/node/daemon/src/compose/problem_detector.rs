@@ -46,11 +46,12 @@ impl NodeContext {
         };
         // Include a recorded disk failure in the first report, or the machine could briefly look healthy and become a voter.
         let now = Instant::now();
-        let noted = DiskFailureState::open(failing_disk::STATE_FILE.into(), now).observe(None, now);
-        let (found, findings) = watch::channel(Vec::from_iter(noted));
-        let limit = detector.neighbours.limit();
-        self.step_down_on_disk_failure(findings.clone());
-        podium_tasks::spawn(detector.run(found));
-        (findings, limit)
+        let recorded_failure =
+            DiskFailureState::open(failing_disk::STATE_FILE.into(), now).observe(None, now);
+        let (problems_tx, problems) = watch::channel(Vec::from_iter(recorded_failure));
+        let path_mtu = detector.neighbours.limit();
+        self.step_down_on_disk_failure(problems.clone());
+        podium_tasks::spawn(detector.run(problems_tx));
+        (problems, path_mtu)
     }
 }

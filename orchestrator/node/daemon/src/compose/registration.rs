@@ -14,12 +14,13 @@ impl NodeContext {
         })
     }
 
+    /// Starts the problem detector and store key rotation, and collects the inputs for the Node and Machine objects.
     pub(super) fn registration(&self, agent: Agent, os: &OsUpgrader) -> Registration {
-        let (findings, path_mtu) = self.start_problem_detector(agent.clone());
+        let (problems, path_mtu) = self.start_problem_detector(agent.clone());
         Registration {
             client: Arc::clone(&self.client),
             clock: Arc::clone(&self.clock),
-            problems: findings,
+            problems,
             clone_guard: Arc::clone(&self.clone_guard),
             peers: Arc::clone(&self.cluster.peers),
             path_mtu,

@@ -34,7 +34,9 @@ pub(crate) fn open_disks(given: Vec<String>) -> Arc<Disks> {
 
 impl NodeContext {
     /// Returns the drivers for the agent, and a closure that starts their background tasks once the agent exists.
-    pub(super) fn disks(&self) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
+    pub(super) fn build_volume_drivers(
+        &self,
+    ) -> (BuiltInDrivers, impl FnOnce(&Agent) + Send + use<>) {
         let disks = Arc::clone(&self.disks);
         let nfs = Arc::new(NfsDriver::new(Arc::clone(&self.state)));
         let repairs = RepairReporter {
@@ -70,21 +72,23 @@ impl NodeContext {
     }
 
     fn replicator(&self, disks: Arc<Disks>, repairs: RepairReporter) -> Replicator {
-        let (address, client) = (self.ranges.node, Arc::clone(&self.client));
-        let (node, boot) = (self.name.clone(), self.machine_status.boot_id.clone());
-        let (directory, board) = (self.directory.clone(), Arc::clone(&self.heartbeats));
+        let address = self.ranges.node;
         Replicator {
-            own: Identity { node, boot, address: address.to_string() },
+            own: Identity {
+                node: self.name.clone(),
+                boot: self.machine_status.boot_id.clone(),
+                address: address.to_string(),
+            },
             address,
             timings: Timings::default().scaled(self.config.timings.factor.max(1)),
             state: Arc::clone(&self.state),
             reachability: Arc::new(Reachability::new(
                 Arc::clone(&self.state),
-                Arc::clone(&client),
-                directory,
-                board,
+                Arc::clone(&self.client),
+                self.directory.clone(),
+                Arc::clone(&self.heartbeats),
             )),
-            client,
+            client: Arc::clone(&self.client),
             disks,
             repairs,
             agent: OnceLock::new(),

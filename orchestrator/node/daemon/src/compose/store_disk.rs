@@ -39,16 +39,16 @@ impl NodeContext {
                 StateStatus::Mounted { encrypted: true, .. }
             ),
         };
-        let (report, told) = watch::channel(rotator.status());
-        podium_tasks::spawn(rotator.run(report));
-        told
+        let (status_tx, status) = watch::channel(rotator.status());
+        podium_tasks::spawn(rotator.run(status_tx));
+        status
     }
 
     /// When the disk is failing, transfers leadership and reports the failure through other voters. This also happens just before exit if
     /// the store has stopped. A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
     pub(super) fn step_down_on_disk_failure(
         &self,
-        mut findings: watch::Receiver<Vec<NodeProblem>>,
+        mut problems: watch::Receiver<Vec<NodeProblem>>,
     ) {
         let Some(voter) = &self.voter else { return };
         let others = Arc::new(OtherVoters {
@@ -56,18 +56,20 @@ impl NodeContext {
             name: self.name.clone(),
             report_timeout: REPORT_TIMEOUT.saturating_mul(self.config.timings.factor.max(1)),
         });
-        let (store, told) = (Arc::clone(&voter.store), Arc::clone(&others));
+        let store = Arc::clone(&voter.store);
+        let others_at_exit = Arc::clone(&others);
         // Only set here, so this cannot fail.
         let _ = self.cluster.shutdown_hook.set(Box::new(move || {
-            let (others, finding) = (Arc::clone(&told), store.disk_failure());
+            let others = Arc::clone(&others_at_exit);
+            let problem = store.disk_failure();
             let is_alone = store.status().membership.members.len() < 2;
             Box::pin(async move {
-                let Some(finding) = finding.as_deref().map(failing_disk::of_error) else { return };
+                let Some(problem) = problem.as_deref().map(failing_disk::of_error) else { return };
                 let now = Instant::now();
                 DiskFailureState::open(failing_disk::STATE_FILE.into(), now)
-                    .observe(Some(finding.clone()), now);
+                    .observe(Some(problem.clone()), now);
                 if !is_alone {
-                    others.tell(&finding).await;
+                    others.report(&problem).await;
                 }
             })
         }));
@@ -75,14 +77,15 @@ impl NodeContext {
         podium_tasks::spawn(async move {
             let mut was_failing = false;
             // Also handle a failure that an earlier process recorded.
-            findings.mark_changed();
-            while findings.changed().await.is_ok() {
-                let is_disk_failure = |it: &&NodeProblem| it.condition == failing_disk::CONDITION;
-                let finding = findings.borrow().iter().find(is_disk_failure).cloned();
-                let begins = !std::mem::replace(&mut was_failing, finding.is_some());
-                if let Some(finding) = finding.filter(|_| begins) {
+            problems.mark_changed();
+            while problems.changed().await.is_ok() {
+                let is_disk_failure =
+                    |problem: &&NodeProblem| problem.condition == failing_disk::CONDITION;
+                let problem = problems.borrow().iter().find(is_disk_failure).cloned();
+                let is_new = !std::mem::replace(&mut was_failing, problem.is_some());
+                if is_new && let Some(problem) = problem {
                     hand_over(&store).await;
-                    others.tell(&finding).await;
+                    others.report(&problem).await;
                 }
             }
         });
@@ -98,16 +101,16 @@ struct OtherVoters {
 }
 
 impl OtherVoters {
-    async fn tell(&self, finding: &NodeProblem) {
-        let told = async {
-            while failing_disk::add_condition(&self.client, &self.name, finding).await.is_err() {
+    async fn report(&self, problem: &NodeProblem) {
+        let retry_until_recorded = async {
+            while failing_disk::add_condition(&self.client, &self.name, problem).await.is_err() {
                 sleep(RETRY).await;
             }
         };
-        if timeout(self.report_timeout, told).await.is_err() {
+        if timeout(self.report_timeout, retry_until_recorded).await.is_err() {
             tracing::warn!(
                 "no other voter could be notified of the disk failure: {}",
-                finding.message
+                problem.message
             );
         }
     }

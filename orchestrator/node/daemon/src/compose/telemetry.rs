@@ -21,7 +21,7 @@ impl NodeContext {
         progress: Arc<DrainProgress>,
     ) -> Arc<MetricsEndpoints> {
         let config = agent.config();
-        let shipper = Arc::new(Exporter {
+        let exporter = Arc::new(Exporter {
             node: self.name.clone(),
             dirs: LogDirs {
                 pods: config.log_dir.clone(),
@@ -35,22 +35,21 @@ impl NodeContext {
             stats: StatsByReceiver::default(),
         });
         podium_tasks::spawn(export::run(
-            Arc::clone(&shipper),
+            Arc::clone(&exporter),
             ClusterView(Arc::clone(&self.state)),
         ));
-        let (state, client) = (Arc::clone(&self.state), Arc::clone(&self.client));
         podium_tasks::spawn(quarantine::report(
             self.name.clone(),
-            state,
-            client,
+            Arc::clone(&self.state),
+            Arc::clone(&self.client),
             Arc::clone(&self.clock),
         ));
-        let census = Box::new(move || agent.census());
+        let inventory = Box::new(move || agent.census());
         let programmed = Box::new(move || progress.own());
         Arc::new(MetricsEndpoints {
-            inventory: census,
+            inventory,
             dns: self.dns.subscribe(),
-            exporter: shipper,
+            exporter,
             programmed,
             scrape_lock: Arc::default(),
         })

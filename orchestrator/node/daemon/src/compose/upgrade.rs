@@ -58,6 +58,7 @@ impl NodeContext {
                 images,
             },
             client: Arc::clone(&self.client),
+            // The version is this image's own, and the image builder has already parsed it.
             running: self.machine_status.version.parse().unwrap_or_default(),
             slots: self.machine.slots.clone(),
             keys,

@@ -41,6 +41,7 @@ impl ValidatingPlugin for PatchValidator {
     }
 }
 
+/// Rejects a patch that is unreadable or invalid. Warns if it exposes a secret, or if an existing patch overrides it.
 fn validate(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status> {
     let text = read_text(request.state, object).ok_or_else(|| {
         Status::bad_request(
@@ -56,12 +57,12 @@ fn validate(request: &AdmissionRequest<'_>, object: &Value) -> Result<(), Status
         );
     }
     patch::check_values(&text).map_err(reject)?;
-    let last = request
+    let last_patch = request
         .state
         .range(&ObjectKey::prefix(&resources::MACHINE_CONFIG_PATCHES, None))
         .last()
         .and_then(|record| ObjectKey::parse(&record.key));
-    if let Some(ObjectKey { name, .. }) = last
+    if let Some(ObjectKey { name, .. }) = last_patch
         && name.as_str() > podium_types::object::name(object)
     {
         request.warnings.say(format!("patches apply in the order of their names, so {name} overrides this one where both set a field"));

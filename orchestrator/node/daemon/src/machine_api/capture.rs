@@ -20,6 +20,7 @@ const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_BYTES: usize = 16 << 10;
 const QUEUED_BATCHES: usize = 64;
 
+/// Builds a capture filter from the request's parameters. Traffic that carries the capture is ignored or truncated.
 pub(super) fn build_filter(
     link: Option<&str>,
     host: Option<&str>,
@@ -38,18 +39,18 @@ pub(super) fn build_filter(
             .transpose()
             .map_err(|_| Status::bad_request("host: must be an IP address"))?,
         port,
-        snapshot_length: port
-            .filter(|port| [API_PORT, PEER_PORT].contains(port))
-            .map(|_| OWN_PORT_SNAPSHOT_LENGTH),
+        snapshot_length: matches!(port, Some(API_PORT | PEER_PORT))
+            .then_some(OWN_PORT_SNAPSHOT_LENGTH),
         // These carry the capture itself.
         ignored_tcp_ports: if port.is_some() { Vec::new() } else { vec![API_PORT, PEER_PORT] },
     })
 }
 
+/// Starts a capture on its own thread, and returns it as a pcap stream. It ends after `duration` or `count` packets.
 pub(super) fn start(
     filter: Filter,
     duration: Duration,
-    mut count: u32,
+    count: u32,
 ) -> Result<BoxStream<'static, io::Result<Bytes>>, Status> {
     let permit = CAPTURES
         .try_acquire()
@@ -58,34 +59,45 @@ pub(super) fn start(
     let (sender, mut receiver) = mpsc::channel(QUEUED_BATCHES);
     let run = move || {
         let _permit = permit;
-        let started = Instant::now();
-        let mut batch = Vec::new();
-        let mut sent_at = started;
-        let mut failure = None;
-        while count > 0 && failure.is_none() && started.elapsed() < duration && !sender.is_closed()
-        {
-            match capture.receive() {
-                Ok(Some(record)) => {
-                    count = count.saturating_sub(1);
-                    batch.extend(record);
-                }
-                Ok(None) => {}
-                Err(error) => failure = Some(error),
-            }
-            if batch.len() >= BATCH_BYTES
-                || (!batch.is_empty() && sent_at.elapsed() >= BATCH_INTERVAL)
-            {
-                // The loop ends if the client has gone.
-                let _ = sender.blocking_send(Ok(std::mem::take(&mut batch)));
-                sent_at = Instant::now();
-            }
-        }
-        for last in (!batch.is_empty()).then_some(Ok(batch)).into_iter().chain(failure.map(Err)) {
-            let _ = sender.blocking_send(last);
-        }
+        send_batches(&mut capture, duration, count, &sender);
     };
     std::thread::Builder::new().name("capture".to_owned()).spawn(run).map_err(Status::internal)?;
     let records = stream::iter([Ok(file_header())])
         .chain(stream::poll_fn(move |context| receiver.poll_recv(context)));
     Ok(records.map(|record| record.map(Bytes::from)).boxed())
+}
+
+/// Sends captured records in batches until a limit is reached, the capture fails or the client has gone. Blocks.
+fn send_batches(
+    capture: &mut Capture,
+    duration: Duration,
+    mut count: u32,
+    sender: &mpsc::Sender<io::Result<Vec<u8>>>,
+) {
+    let started = Instant::now();
+    let mut batch = Vec::new();
+    let mut sent_at = started;
+    let mut failure = None;
+    while count > 0 && failure.is_none() && started.elapsed() < duration && !sender.is_closed() {
+        match capture.receive() {
+            Ok(Some(record)) => {
+                count = count.saturating_sub(1);
+                batch.extend(record);
+            }
+            Ok(None) => {}
+            Err(error) => failure = Some(error),
+        }
+        if batch.len() >= BATCH_BYTES || (!batch.is_empty() && sent_at.elapsed() >= BATCH_INTERVAL)
+        {
+            // The loop ends if the client has gone.
+            let _ = sender.blocking_send(Ok(std::mem::take(&mut batch)));
+            sent_at = Instant::now();
+        }
+    }
+    if !batch.is_empty() {
+        let _ = sender.blocking_send(Ok(batch));
+    }
+    if let Some(error) = failure {
+        let _ = sender.blocking_send(Err(error));
+    }
 }

@@ -78,18 +78,19 @@ fn shutdown(kind: ShutdownKind) -> Request {
 async fn show() -> anyhow::Result<Value> {
     let (config, status) = init_client::fetch_config_and_status().await?;
     let text = query(Client::config_text).await?;
-    let mut lacks = connectivity::failed_checks(&config, &status.network).await;
-    match status.node.report {
-        Some(report) if report.ready => {}
-        report => drop(lacks.insert("cluster".to_owned(), report.unwrap_or_default().message)),
+    let mut failed_checks = connectivity::failed_checks(&config, &status.network).await;
+    let report = status.node.report.unwrap_or_default();
+    if !report.ready {
+        failed_checks.insert("cluster".to_owned(), report.message);
     }
+    let narrowed_api = if status.config.on_trial { find_narrowed_rule(&config) } else { None };
     Ok(json!({
         "text": text,
         "digest": status.config.digest,
         "onTrial": status.config.on_trial,
         "undone": status.config.undone,
-        "lacks": lacks,
-        "narrowedApi": find_narrowed_rule(&config).filter(|_| status.config.on_trial),
+        "lacks": failed_checks,
+        "narrowedApi": narrowed_api,
     }))
 }
 
@@ -111,7 +112,7 @@ fn find_narrowed_rule(config: &MachineConfig) -> Option<Value> {
 /// Removes the image directory if a wipe was requested in an earlier boot.
 pub(crate) fn wipe_images_if_requested(folder: &Path, boot: &str) -> io::Result<()> {
     if atomic_file::read(Path::new(WIPE_IMAGES_MARKER))?
-        .is_none_or(|asked| asked == boot.as_bytes())
+        .is_none_or(|requested_in| requested_in == boot.as_bytes())
     {
         return Ok(());
     }

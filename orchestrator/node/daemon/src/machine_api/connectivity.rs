@@ -27,23 +27,25 @@ pub(super) async fn failed_checks(
     network: &NetworkStatus,
 ) -> BTreeMap<String, String> {
     let mut checks: Vec<(String, BoxFuture<'_, anyhow::Result<()>>)> = vec![
-        ("router".to_owned(), router(network.gateways.first().copied()).boxed()),
-        ("resolver".to_owned(), resolver(&network.nameservers).boxed()),
+        ("router".to_owned(), check_router(network.gateways.first().copied()).boxed()),
+        ("resolver".to_owned(), check_resolver(&network.nameservers).boxed()),
     ];
-    checks.extend(config.machine.proxy.as_ref().map(|it| ("proxy".to_owned(), proxy(it).boxed())));
+    if let Some(proxy) = &config.machine.proxy {
+        checks.push(("proxy".to_owned(), check_proxy(proxy).boxed()));
+    }
     for mirror in config.registries.iter().flat_map(|registry| &registry.mirrors) {
-        let own = config.machine.certificates.as_deref();
-        checks.push((format!("mirror {}", mirror.url), registry(mirror, own).boxed()));
+        let extra_cas = config.machine.certificates.as_deref();
+        checks.push((format!("mirror {}", mirror.url), check_mirror(mirror, extra_cas).boxed()));
     }
     let checks = checks.into_iter().map(|(name, check)| async {
-        let seen = timeout(CHECK_TIMEOUT, check).await.context("timed out").flatten();
-        seen.err().map(|error| (name, format!("{error:#}")))
+        let result = timeout(CHECK_TIMEOUT, check).await.context("timed out").flatten();
+        result.err().map(|error| (name, format!("{error:#}")))
     });
     join_all(checks).await.into_iter().flatten().collect()
 }
 
 /// Checks the router with ARP, the only protocol that it must answer. IPv6 neighbour state is not checked.
-async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
+async fn check_router(address: Option<IpAddr>) -> anyhow::Result<()> {
     let address = address.context("there is no default route")?;
     // Send to the discard port to trigger address resolution.
     connect_udp(address, 9).await?.send(&[]).await?;
@@ -57,7 +59,7 @@ async fn router(address: Option<IpAddr>) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
+async fn check_resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
     ensure!(!servers.is_empty(), "no nameserver is configured");
     let ask = async |server: IpAddr| {
         let socket = connect_udp(server, 53).await?;
@@ -68,7 +70,7 @@ async fn resolver(servers: &[IpAddr]) -> anyhow::Result<()> {
     Ok(())
 }
 
-async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
+async fn check_proxy(proxy: &Proxy) -> anyhow::Result<()> {
     let url: reqwest::Url = proxy.url.parse()?;
     let host_port =
         url.host_str().zip(url.port_or_known_default()).context("the proxy URL has no host")?;
@@ -77,7 +79,7 @@ async fn proxy(proxy: &Proxy) -> anyhow::Result<()> {
 }
 
 /// Checks a registry mirror. Any HTTP response counts, because most require authentication.
-async fn registry(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
+async fn check_mirror(mirror: &Mirror, certificates: Option<&str>) -> anyhow::Result<()> {
     let trust = match &mirror.ca_pem {
         _ if mirror.insecure_skip_verify => TrustStore::skip_verify(),
         Some(ca) => TrustStore::only(ca)?,

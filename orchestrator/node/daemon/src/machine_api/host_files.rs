@@ -42,13 +42,15 @@ fn resolve_host_link(path: &Path) -> PathBuf {
     }
 }
 
+/// Rejects a path outside `/var`, and one that overlaps Podium's directories or a mount point listed in `mounts`.
 fn check(path: &Path, mounts: &str) -> Result<(), RemoveError> {
     if !path.starts_with(ROOT) {
         return Err(RemoveError::Outside);
     }
     let overlaps = |other: &Path| path.starts_with(other) || other.starts_with(path);
-    if let Some(own) = PROTECTED.into_iter().find(|own| overlaps(Path::new(own))) {
-        return Err(RemoveError::Protected(own));
+    if let Some(protected) = PROTECTED.into_iter().find(|protected| overlaps(Path::new(protected)))
+    {
+        return Err(RemoveError::Protected(protected));
     }
     // The files of another mount may be those of a volume.
     let mut points = mounts

@@ -12,11 +12,11 @@ pub(super) async fn load(
     body: ImageBody,
 ) -> Result<Vec<LoadedImage>, Status> {
     let name = archive.name.as_deref().map(parse).transpose()?;
-    let offer = ArchiveUpload { bytes: archive.bytes, name, platform: Platform::host() };
-    let loaded = images.load(offer, body).await.map_err(|error| match error {
+    let upload = ArchiveUpload { bytes: archive.bytes, name, platform: Platform::host() };
+    let loaded = images.load(upload, body).await.map_err(|error| match error {
         LoadError::Disk(error) => Status::internal(format!("{:#}", anyhow::Error::from(error))),
         // Truncate the message: it may quote the archive and must fit in a frame.
-        refusal => Status::bad_request(format!("{:.1000}", refusal.to_string())),
+        error => Status::bad_request(format!("{:.1000}", error.to_string())),
     })?;
     let loaded: Vec<LoadedImage> = loaded.iter().map(to_api_image).collect();
     for image in &loaded {

@@ -20,7 +20,7 @@ type Rows = anyhow::Result<Vec<Value>>;
 /// A process chooses its own command line, which can have megabytes.
 const COMMAND_CHARS_MAX: usize = 300;
 
-/// Blocks.
+/// Reads the table `name` as `{"columns": [...], "rows": [...]}`. Blocks.
 pub(super) fn read_table(name: &str) -> Result<Value, Status> {
     let (columns, rows): (&[&str], _) = match name {
         "disks" => (
@@ -88,7 +88,7 @@ fn list_devices() -> Rows {
         let paths: Vec<&str> = usable.map(|node| &*node.path).collect();
         let names: BTreeSet<&str> =
             nodes.iter().filter_map(|node| owners.get(&node.path).copied()).collect();
-        let address = bus.map(|_| address);
+        let address = bus.is_some().then_some(address);
         let bus = bus.map(|bus| match bus {
             Bus::Usb => "usb",
             Bus::Pci => "pci",
@@ -128,6 +128,7 @@ fn list_disks() -> Rows {
         .collect();
     let mut devices = BTreeSet::new();
     for mount in Process::myself()?.mountinfo()? {
+        // Skip bind mounts, file systems without a device (major number 0) and repeated mounts.
         if mount.root != "/" || mount.majmin.starts_with("0:") || !devices.insert(mount.majmin) {
             continue;
         }

@@ -74,12 +74,18 @@ impl MachineStreams for ThisMachine {
         options: BootLog,
     ) -> BoxFuture<'a, Result<BoxStream<'static, io::Result<Bytes>>, Status>> {
         Box::pin(async move {
-            let (own, of) = (machine == self.name, machine.to_owned());
+            let is_own_log = machine == self.name;
+            let machine = machine.to_owned();
             let recorder = self.recorder.clone();
-            let read = spawn_blocking(move || LogPage::read(&recorder, own, &of, options));
-            let page = read.await.map_err(Status::internal)?.map_err(Status::bad_request)?;
+            let read =
+                spawn_blocking(move || LogPage::read(&recorder, is_own_log, &machine, options));
+            let page = read
+                .await
+                .map_err(Status::internal)?
+                .map_err(|error| Status::bad_request(error.to_string()))?;
             let text = stream::once(ready(Ok(Bytes::from(page.text))));
-            if !(own && options.follow && options.boot == 0) {
+            // Only the current boot of this machine can be followed.
+            if !(is_own_log && options.follow && options.boot == 0) {
                 return Ok(text.boxed());
             }
             let log = KernelLog::open().map_err(Status::internal)?;
@@ -126,10 +132,10 @@ impl MachineStreams for ThisMachine {
     fn order<'a>(
         &'a self,
         _: &'a str,
-        order: MachineCommand,
+        command: MachineCommand,
     ) -> BoxFuture<'a, Result<Value, Status>> {
         Box::pin(async move {
-            match order {
+            match command {
                 MachineCommand::ShowDrops => {
                     podium_node_network::network_policy_enforcement::drops::show().await
                 }
@@ -142,7 +148,7 @@ impl MachineStreams for ThisMachine {
                 MachineCommand::UnloadImage { name } => {
                     image_import::unload(self.images.clone(), &name).await
                 }
-                order => commands::execute(order)
+                command => commands::execute(command)
                     .await
                     .map_err(|error| Status::bad_request(format!("{error:#}"))),
             }
@@ -203,29 +209,46 @@ struct LogPage {
     until: Option<Duration>,
 }
 
+/// The reason why a requested boot has no log.
+#[derive(Debug, thiserror::Error)]
+enum BootLogError {
+    #[error(
+        "the boot number must not be positive: the latest boot is 0, the one before it -1, and so on"
+    )]
+    Positive,
+    #[error("boot not found: only {kept} boots of {machine} are kept")]
+    NotKept { machine: String, kept: usize },
+}
+
 impl LogPage {
-    fn read(recorder: &Path, own: bool, machine: &str, options: BootLog) -> Result<Self, String> {
-        let boots = match own {
-            true => flight_recorder::boots(recorder),
-            false => flight_recorder::boots(&recorder.join(COPIES).join(machine)),
+    /// Reads one boot from this machine's own log, or from the replica of a peer's log.
+    fn read(
+        recorder: &Path,
+        is_own_log: bool,
+        machine: &str,
+        options: BootLog,
+    ) -> Result<Self, BootLogError> {
+        let boots = if is_own_log {
+            flight_recorder::boots(recorder)
+        } else {
+            flight_recorder::boots(&recorder.join(COPIES).join(machine))
         };
-        let back = usize::try_from(i64::from(options.boot).saturating_neg()).map_err(|_| {
-            "the boot number must not be positive: the latest boot is 0, the one before it -1, and so on".to_owned()
-        })?;
-        let boot = boots.get(back).ok_or_else(|| {
-            format!("boot not found: only {} boots of {machine} are kept", boots.len())
+        let boots_ago = usize::try_from(i64::from(options.boot).saturating_neg())
+            .map_err(|_| BootLogError::Positive)?;
+        let boot = boots.get(boots_ago).ok_or_else(|| BootLogError::NotKept {
+            machine: machine.to_owned(),
+            kept: boots.len(),
         })?;
         // A peer's shutdown cause is only known if the peer reported it after rebooting.
-        let end = match own {
-            true => (back > 0).then(|| boot.cause()),
-            false => boot.evidence().end,
-        };
+        let end =
+            if is_own_log { (boots_ago > 0).then(|| boot.cause()) } else { boot.evidence().end };
         Ok(Self::new(boot, end, options.tail_lines))
     }
 
+    /// Renders a boot's lines, or only the last `tail_lines`, followed by the cause of its `end`.
     fn new(boot: &RecordedBoot, end: Option<String>, tail_lines: Option<u64>) -> Self {
         let lines = boot.lines();
-        let shown =
+        let lines_max =
             tail_lines.map_or(usize::MAX, |lines| usize::try_from(lines).unwrap_or(usize::MAX));
         let mut text = String::new();
         if tail_lines.is_none() {
@@ -233,7 +256,10 @@ impl LogPage {
             let began = Timestamp::from_second(began).unwrap_or_default();
             let _ = writeln!(text, "-- {} booted at {began}", boot.about.version);
         }
-        push(&mut text, lines.get(lines.len().saturating_sub(shown)..).unwrap_or_default());
+        append_lines(
+            &mut text,
+            lines.get(lines.len().saturating_sub(lines_max)..).unwrap_or_default(),
+        );
         if let Some(end) = end {
             let _ = writeln!(text, "-- how it ended: {end}");
         }
@@ -241,21 +267,21 @@ impl LogPage {
     }
 }
 
-fn push(text: &mut String, lines: &[Line]) {
+fn append_lines(text: &mut String, lines: &[Line]) {
     for line in lines {
         let _ = writeln!(text, "{line}");
     }
 }
 
 /// Streams new kernel log lines.
-fn follow(log: KernelLog, shown: Option<Duration>) -> BoxStream<'static, io::Result<Bytes>> {
+fn follow(log: KernelLog, sent_until: Option<Duration>) -> BoxStream<'static, io::Result<Bytes>> {
     let parts = stream::try_unfold(log, move |mut log| async move {
         loop {
             let mut lines = log.lines().await?;
-            lines.retain(|line| shown.is_none_or(|shown| line.at > shown));
+            lines.retain(|line| sent_until.is_none_or(|sent_until| line.at > sent_until));
             if !lines.is_empty() {
                 let mut text = String::new();
-                push(&mut text, &lines);
+                append_lines(&mut text, &lines);
                 return Ok::<_, io::Error>(Some((Bytes::from(text), log)));
             }
         }

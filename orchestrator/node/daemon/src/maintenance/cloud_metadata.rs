@@ -28,9 +28,11 @@ pub(super) struct Presence {
 impl Presence {
     /// Records the result of [`Service::user_data`], and returns whether the service is absent.
     pub(super) fn is_absent<T>(&mut self, result: &anyhow::Result<T>, elapsed: Duration) -> bool {
-        let error = result.as_ref().err().and_then(|it| it.downcast_ref::<reqwest::Error>());
+        let error = result.as_ref().err().and_then(|error| error.downcast_ref::<reqwest::Error>());
         // A disabled service, or another server at its address, rejects the request.
-        let rejects = |it: StatusCode| it.is_client_error() && it != StatusCode::TOO_MANY_REQUESTS;
+        let rejects = |status: StatusCode| {
+            status.is_client_error() && status != StatusCode::TOO_MANY_REQUESTS
+        };
         self.is_confirmed |= !error.is_some_and(|error| error.status().is_none_or(rejects));
         !self.is_confirmed && elapsed >= ABSENT_AFTER
     }
@@ -90,7 +92,9 @@ const SERVICES: [Service; 7] = [
 
 /// Detects the metadata service of this machine's cloud.
 pub(super) fn detect() -> Option<Service> {
-    SERVICES.into_iter().find(|it| dmi_attribute(it.dmi_match.0).contains(it.dmi_match.1))
+    SERVICES
+        .into_iter()
+        .find(|service| dmi_attribute(service.dmi_match.0).contains(service.dmi_match.1))
 }
 
 impl Service {

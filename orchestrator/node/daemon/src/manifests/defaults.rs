@@ -17,35 +17,36 @@ pub(super) fn default_class<'a>(
     voters: usize,
     mut objects: impl Iterator<Item = &'a Value>,
 ) -> Option<&'static str> {
-    let has_one = objects.any(|it| it["kind"] == "StorageClass" && storage::is_default(it));
-    (!has_one).then_some(if voters >= VOTERS_TO_REPLICATE { REPLICATED } else { LOCAL })
+    let has_default =
+        objects.any(|object| object["kind"] == "StorageClass" && storage::is_default(object));
+    (!has_default).then_some(if voters >= VOTERS_TO_REPLICATE { REPLICATED } else { LOCAL })
 }
 
 /// The objects for the `local` StorageClass and NFS. The config's manifests take precedence.
 pub(super) fn documents(config: &[Value], default: Option<&str>) -> Vec<Value> {
-    let [driver, class, snapshots] = on_disks(LOCAL, LOCAL_DRIVER, default);
+    let [driver, class, snapshots] = build_disk_class(LOCAL, LOCAL_DRIVER, default);
     let nfs = csi_driver(NFS_DRIVER, &json!({"attachRequired": false, "fsGroupPolicy": "None"}));
     without_overridden(config, vec![driver, nfs, class, snapshots])
 }
 
 /// The objects for the `replicated` StorageClass. The config's manifests take precedence.
 pub(super) fn replicated(config: &[Value], default: Option<&str>) -> Vec<Value> {
-    without_overridden(config, on_disks(REPLICATED, REPLICATED_DRIVER, default).into())
+    without_overridden(config, build_disk_class(REPLICATED, REPLICATED_DRIVER, default).into())
 }
 
 /// The CSIDriver, StorageClass and VolumeSnapshotClass for a driver that stores volumes as files on node disks.
-fn on_disks(class: &str, driver: &str, default: Option<&str>) -> [Value; 3] {
+fn build_disk_class(class: &str, driver: &str, default: Option<&str>) -> [Value; 3] {
     let spec = json!({"attachRequired": false, "storageCapacity": true, "fsGroupPolicy": "File"});
-    let mut volumes = json!({
+    let mut storage_class = json!({
         "apiVersion": "storage.k8s.io/v1", "kind": "StorageClass", "metadata": {"name": class},
         "provisioner": driver, "volumeBindingMode": "WaitForFirstConsumer", "allowVolumeExpansion": true,
     });
     if default == Some(class) {
-        object::set_annotation(&mut volumes, storage::DEFAULT_CLASS, Some("true"));
+        object::set_annotation(&mut storage_class, storage::DEFAULT_CLASS, Some("true"));
     }
     [
         csi_driver(driver, &spec),
-        volumes,
+        storage_class,
         json!({
             "apiVersion": "snapshot.storage.k8s.io/v1", "kind": "VolumeSnapshotClass",
             "metadata": {"name": class, "annotations": {"snapshot.storage.kubernetes.io/is-default-class": "true"}},

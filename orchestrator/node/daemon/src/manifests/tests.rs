@@ -65,7 +65,7 @@ async fn formed(store: &EphemeralStore) -> ManifestInstaller {
 async fn rounds(leader: &ManifestInstaller, count: u32) -> usize {
     let mut left = 0;
     for attempt in 0..count {
-        left = leader.round_of(MARKER, attempt).await.expect("a round");
+        left = leader.create_queued(MARKER, attempt).await.expect("a round");
     }
     left
 }
@@ -183,12 +183,12 @@ spec:
 async fn local_storage_class_is_created_once_and_stays_deleted() {
     let store = EphemeralStore::default();
     let first = formed(&store).await;
-    assert_eq!(first.round_of(STANDARD, 0).await.expect("a round"), 0);
+    assert_eq!(first.create_queued(STANDARD, 0).await.expect("a round"), 0);
     let key = ObjectKey::new(resources::STORAGE_CLASSES, "", "local").storage_key();
     assert!(store.local().get(&key).is_some());
     let delete = Operation::Delete { key: key.as_str().into() };
     first.transact(Vec::new(), vec![delete]).await.expect("deleted");
-    leader(&store, APPLICATION).round_of(STANDARD, 0).await.expect("a round");
+    leader(&store, APPLICATION).create_queued(STANDARD, 0).await.expect("a round");
     assert!(store.local().get(&key).is_none());
 }
 

@@ -24,13 +24,13 @@ pub(super) fn set_provided_ip(node: &mut Value, addresses: &[IpAddr]) -> bool {
 }
 
 /// Copies the cloud-owned fields into the status that the node is about to write.
-pub(super) fn keep(present: &Value, status: &mut Value) {
-    let addresses = object::list_at(present, &["status", "addresses"]);
-    if present["spec"]["providerID"].is_string() && !addresses.is_empty() {
+pub(super) fn keep(current: &Value, status: &mut Value) {
+    let addresses = object::list_at(current, &["status", "addresses"]);
+    if current["spec"]["providerID"].is_string() && !addresses.is_empty() {
         status["addresses"] = json!(addresses);
     }
-    let known = object::list_at(present, &["status", "conditions"]).iter();
-    let routes = known.filter(|it| it["type"] == ROUTES_CONDITION).cloned();
+    let conditions = object::list_at(current, &["status", "conditions"]).iter();
+    let routes = conditions.filter(|condition| condition["type"] == ROUTES_CONDITION).cloned();
     if let Some(conditions) = status["conditions"].as_array_mut() {
         conditions.splice(..0, routes);
     }

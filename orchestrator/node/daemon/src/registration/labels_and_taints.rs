@@ -27,15 +27,16 @@ impl LabelsAndTaints {
     /// Applies the labels and taints. Returns whether the Node changed.
     pub(super) fn apply(&self, node: &mut Value) -> bool {
         let before = node.clone();
-        let had = object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
+        let previous_names =
+            object::str_at(&before, &["metadata", "annotations", OWN]).unwrap_or_default();
         let labels = object::map_of(&mut node["metadata"]["labels"]);
-        labels.retain(|name, _| !had.split(',').any(|own| own == name));
+        labels.retain(|name, _| !previous_names.split(',').any(|previous| previous == name));
         labels.extend(self.labels.iter().map(|(name, value)| (name.clone(), json!(value))));
         let names: Vec<&str> = self.labels.keys().map(String::as_str).collect();
         node["metadata"]["annotations"][OWN] = json!(names.join(","));
         for Taint { key, value, effect } in &self.taints {
             let mut taints = object::list_at(node, &["spec", "taints"]).to_vec();
-            if !taints.iter().any(|it| it["key"] == *key && it["effect"] == *effect) {
+            if !taints.iter().any(|taint| taint["key"] == *key && taint["effect"] == *effect) {
                 taints.push(json!({"key": key, "value": value, "effect": effect}));
                 node["spec"]["taints"] = json!(taints);
             }

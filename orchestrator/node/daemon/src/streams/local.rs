@@ -23,7 +23,7 @@ impl PodStreams for Streams {
         options: LogOptions,
     ) -> BoxFuture<'a, Result<BoxStream<'static, std::io::Result<Bytes>>, Status>> {
         Box::pin(async move {
-            let wanted = podium_agent::LogOptions {
+            let agent_options = podium_agent::LogOptions {
                 follow: options.follow,
                 previous: options.previous,
                 since: options.since,
@@ -37,9 +37,9 @@ impl PodStreams for Streams {
             };
             let (namespace, name) = (object::namespace(pod), object::name(pod));
             let opened = if object::uid(pod).is_empty() {
-                self.0.deleted_logs(namespace, name, &options.container, wanted).await
+                self.0.deleted_logs(namespace, name, &options.container, agent_options).await
             } else {
-                self.0.logs(namespace, name, &options.container, wanted).await
+                self.0.logs(namespace, name, &options.container, agent_options).await
             };
             let stream = opened.map_err(|error| log_status(&error))?;
             Ok(stream.map(|part| part.map_err(std::io::Error::other)).boxed())
@@ -52,8 +52,9 @@ impl PodStreams for Streams {
         request: ExecRequest,
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
-            let (namespace, name, options) =
-                (object::namespace(pod), object::name(pod), options(&request));
+            let namespace = object::namespace(pod);
+            let name = object::name(pod);
+            let options = options(&request);
             let started =
                 self.0.exec(namespace, name, &request.container, request.command, options).await;
             match started {
@@ -70,10 +71,12 @@ impl PodStreams for Streams {
         request: ExecRequest,
     ) -> BoxFuture<'a, Result<ExecSession, Status>> {
         Box::pin(async move {
-            let (namespace, name, options) =
-                (object::namespace(pod), object::name(pod), options(&request));
-            let joined_to = self.0.attach(namespace, name, &request.container, options).await;
-            joined_to.map(to_api_session).map_err(|error| stream_status(&error))
+            let options = options(&request);
+            let attached = self
+                .0
+                .attach(object::namespace(pod), object::name(pod), &request.container, options)
+                .await;
+            attached.map(to_api_session).map_err(|error| stream_status(&error))
         })
     }
 
@@ -112,9 +115,9 @@ fn options(request: &ExecRequest) -> ExecOptions {
 
 fn to_api_session(session: podium_agent::ExecSession) -> ExecSession {
     let resize = session.resizer.map(|resizer| {
-        let (sizes, mut wanted) = mpsc::unbounded_channel::<TerminalSize>();
+        let (sizes, mut resize_requests) = mpsc::unbounded_channel::<TerminalSize>();
         podium_tasks::spawn(async move {
-            while let Some(size) = wanted.recv().await {
+            while let Some(size) = resize_requests.recv().await {
                 let size = podium_agent::TerminalSize { columns: size.columns, rows: size.rows };
                 resizer.resize(size).await;
             }

@@ -39,13 +39,13 @@ pub(crate) async fn logs(
     options: LogOptions,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
     let Some(output) = options.output else {
-        return Ok(parts(
+        return Ok(stream_output(
             open(session, StreamRequest::Logs { pod: name(pod), options: options.into() }).await?,
         ));
     };
     let errors = output == LogOutput::Stderr;
     let stream_request = StreamRequest::LogsOf { pod: name(pod), options: options.into(), errors };
-    Ok(parts(open_newer(session, stream_request).await?))
+    Ok(stream_output(open_if_supported(session, stream_request).await?))
 }
 
 /// Streams the log of `machine` as stored on the remote machine.
@@ -55,7 +55,7 @@ pub(crate) async fn machine_log(
     options: BootLog,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
     let stream_request = StreamRequest::MachineLog { machine: machine.to_owned(), options };
-    Ok(parts(open_newer(session, stream_request).await?))
+    Ok(stream_output(open_if_supported(session, stream_request).await?))
 }
 
 /// Streams the remote machine's audit log.
@@ -63,8 +63,9 @@ pub(crate) async fn machine_audit(
     session: impl Session,
     machine: &str,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    Ok(parts(
-        open_newer(session, StreamRequest::MachineAudit { machine: machine.to_owned() }).await?,
+    Ok(stream_output(
+        open_if_supported(session, StreamRequest::MachineAudit { machine: machine.to_owned() })
+            .await?,
     ))
 }
 
@@ -74,16 +75,19 @@ pub(crate) async fn machine_metrics(
     machine: &str,
     page: MetricsEndpoint,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
-    Ok(parts(
-        open_newer(session, StreamRequest::MachineMetrics { machine: machine.to_owned(), page })
-            .await?,
+    Ok(stream_output(
+        open_if_supported(
+            session,
+            StreamRequest::MachineMetrics { machine: machine.to_owned(), page },
+        )
+        .await?,
     ))
 }
 
 /// Fetches the remote machine's status report.
 pub(crate) async fn machine_report(session: impl Session, machine: &str) -> Result<Value, Status> {
     let stream_request = StreamRequest::MachineReport { machine: machine.to_owned() };
-    document(session, stream_request, REPORT_PARTS_MAX).await
+    fetch_json(session, stream_request, REPORT_PARTS_MAX).await
 }
 
 /// Sends an administrative command to the remote machine and returns the response.
@@ -92,7 +96,7 @@ pub(crate) async fn machine_command(
     machine: &str,
     order: MachineCommand,
 ) -> Result<Value, Status> {
-    document(
+    fetch_json(
         session,
         StreamRequest::MachineOrder { machine: machine.to_owned(), order },
         USAGE_PARTS_MAX,
@@ -106,7 +110,7 @@ pub(crate) async fn machine_usage(
     machine: &str,
     depth: StatsDetail,
 ) -> Result<Summary, Status> {
-    document(
+    fetch_json(
         session,
         StreamRequest::MachineUsage { machine: machine.to_owned(), depth },
         USAGE_PARTS_MAX,
@@ -114,12 +118,12 @@ pub(crate) async fn machine_usage(
     .await
 }
 
-async fn document<T: DeserializeOwned>(
+async fn fetch_json<T: DeserializeOwned>(
     session: impl Session,
     stream_request: StreamRequest,
-    parts_max: usize,
+    chunks_max: usize,
 ) -> Result<T, Status> {
-    let text = parts(open_newer(session, stream_request).await?).take(parts_max);
+    let text = stream_output(open_if_supported(session, stream_request).await?).take(chunks_max);
     let text: Vec<Bytes> = text.try_collect().await.map_err(Status::internal)?;
     // Limit amplification: two bytes of JSON can decode to half a KiB.
     if text.iter().flatten().filter(|byte| b"{[".contains(byte)).count() > OBJECTS_MAX {
@@ -162,20 +166,22 @@ async fn upload(
     stream_request: StreamRequest,
     mut body: ImageBody,
 ) -> Result<StreamResponse, Status> {
-    frame::send(&mut session, &stream_request, FRAME_TIMEOUT).await.map_err(newer)?;
+    frame::send(&mut session, &stream_request, FRAME_TIMEOUT)
+        .await
+        .map_err(to_unavailable_status)?;
     match await_response(&mut session).await? {
         StreamResponse::Open => {}
-        answer => return Ok(answer),
+        response => return Ok(response),
     }
     let (mut incoming, mut outgoing) = split(session);
     let send = async {
-        while let Some(part) = body.next().await {
-            let part = match part {
-                Ok(part) => part,
+        while let Some(chunk) = body.next().await {
+            let chunk = match chunk {
+                Ok(chunk) => chunk,
                 Err(error) => return error,
             };
             // A server that rejects the upload stops reading and sends the reason.
-            if outgoing.write_all(&part).await.is_err() {
+            if outgoing.write_all(&chunk).await.is_err() {
                 break;
             }
         }
@@ -183,24 +189,24 @@ async fn upload(
         std::future::pending().await
     };
     tokio::select! {
-        answer = await_response(&mut incoming) => answer,
+        response = await_response(&mut incoming) => response,
         error = send => Err(Status::bad_request(format!("the image upload is incomplete: {error}"))),
     }
 }
 
 /// Waits for a response without a timeout: another upload may be ahead, and a slow disk takes minutes.
 async fn await_response(incoming: &mut (impl AsyncRead + Unpin)) -> Result<StreamResponse, Status> {
-    let response = frame::read(incoming, FRAME_BYTES).await.map_err(newer)?;
-    postcard::from_bytes(&response).map_err(|error| newer(error.into()))
+    let response = frame::read(incoming, FRAME_BYTES).await.map_err(to_unavailable_status)?;
+    postcard::from_bytes(&response).map_err(|error| to_unavailable_status(error.into()))
 }
 
 /// Streams the output frames that follow the response to a log request.
-fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
-    let parts = stream::unfold(Some(session), |session| async move {
+fn stream_output(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
+    let chunks = stream::unfold(Some(session), |session| async move {
         let mut session = session?;
         // No time limit: a log that is followed may be quiet for days.
-        let part = frame::read(&mut session, FRAME_BYTES).await.and_then(decode);
-        match part {
+        let chunk = frame::read(&mut session, FRAME_BYTES).await.and_then(decode);
+        match chunk {
             Ok(ServerFrame::Output(bytes) | ServerFrame::Errors(bytes)) => {
                 Some((Ok(Bytes::from(bytes)), Some(session)))
             }
@@ -217,7 +223,7 @@ fn parts(session: impl Session) -> BoxStream<'static, std::io::Result<Bytes>> {
             Err(error) => Some((Err(std::io::Error::other(error)), None)),
         }
     });
-    parts.boxed()
+    chunks.boxed()
 }
 
 /// Runs a command in a pod on the remote node.
@@ -258,7 +264,7 @@ pub(crate) async fn reach(
     port: u16,
 ) -> Result<Connection, Status> {
     let (reader, writer) =
-        split(open_newer(session, StreamRequest::Reach { pod: name(pod), port }).await?);
+        split(open_if_supported(session, StreamRequest::Reach { pod: name(pod), port }).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
@@ -268,7 +274,7 @@ pub(crate) async fn inspect_machine(
     inspection: Inspection,
 ) -> Result<BoxStream<'static, std::io::Result<Bytes>>, Status> {
     let request = StreamRequest::MachineInspection { machine: machine.to_owned(), inspection };
-    Ok(parts(open_newer(session, request).await?))
+    Ok(stream_output(open_if_supported(session, request).await?))
 }
 
 /// Connects to the remote machine's backup agent.
@@ -277,7 +283,7 @@ pub(crate) async fn machine_backups(
     machine: &str,
 ) -> Result<Connection, Status> {
     let stream_request = StreamRequest::MachineBackups { machine: machine.to_owned() };
-    let (reader, writer) = split(open_newer(session, stream_request).await?);
+    let (reader, writer) = split(open_if_supported(session, stream_request).await?);
     Ok(Connection { reader: Box::pin(reader), writer: Box::pin(writer) })
 }
 
@@ -297,11 +303,15 @@ async fn open<S: Session>(mut session: S, stream_request: StreamRequest) -> Resu
 }
 
 /// Opens a stream with a request that the remote machine may not support, if it runs an older Podium version.
-async fn open_newer<S: Session>(
+async fn open_if_supported<S: Session>(
     mut session: S,
     stream_request: StreamRequest,
 ) -> Result<S, Status> {
-    round_trip(&mut session, &stream_request).await.map_err(newer)?.accepted().map(|()| session)
+    round_trip(&mut session, &stream_request)
+        .await
+        .map_err(to_unavailable_status)?
+        .accepted()
+        .map(|()| session)
 }
 
 async fn round_trip(
@@ -312,7 +322,7 @@ async fn round_trip(
     frame::receive(session, FRAME_BYTES, FRAME_TIMEOUT).await
 }
 
-fn newer(error: FrameError) -> Status {
+fn to_unavailable_status(error: FrameError) -> Status {
     Status::service_unavailable(match error {
         FrameError::Closed => {
             "the machine closed the session; its version of Podium may be too old for this request"
@@ -356,27 +366,28 @@ fn exec_session(session: impl Session, request: &ExecRequest) -> ExecSession {
     }
 }
 
-async fn relay(session: impl Session, ends: StreamPipes) {
-    let StreamPipes { input, mut output, mut errors, sizes, mut exit } = ends;
+/// Relays an exec or attach session between the remote node and the client's pipes, and reports how it ended.
+async fn relay(session: impl Session, pipes: StreamPipes) {
+    let StreamPipes { input, mut output, mut errors, sizes, mut exit } = pipes;
     let (mut incoming, mut outgoing) = split(session);
-    let hear = async {
+    let receive_output = async {
         loop {
             match frame::read(&mut incoming, FRAME_BYTES).await.and_then(decode)? {
-                ServerFrame::Output(bytes) => pass(&mut output, &bytes).await,
-                ServerFrame::Errors(bytes) => pass(&mut errors, &bytes).await,
+                ServerFrame::Output(bytes) => write_output(&mut output, &bytes).await,
+                ServerFrame::Errors(bytes) => write_output(&mut errors, &bytes).await,
                 ServerFrame::Ended(end) => return Ok::<StreamExit, FrameError>(end),
             }
         }
     };
-    let heard = tokio::select! {
-        heard = hear => heard,
-        error = say(&mut outgoing, input, sizes) => Err(error),
+    let outcome = tokio::select! {
+        outcome = receive_output => outcome,
+        error = send_input(&mut outgoing, input, sizes) => Err(error),
         // The client is gone.
         () = exit.closed() => return,
     };
     // All output is in the pipes. Close them before reporting the exit.
     drop((output, errors));
-    let exit_status = heard.map_or_else(
+    let exit_status = outcome.map_or_else(
         |error| ExecExit::Failed(format!("the connection to the pod's node broke: {error}")),
         ExecExit::from,
     );
@@ -384,7 +395,7 @@ async fn relay(session: impl Session, ends: StreamPipes) {
 }
 
 /// Writes a chunk to the client, and discards further output once the client closes the pipe.
-async fn pass(to: &mut Option<DuplexStream>, bytes: &[u8]) {
+async fn write_output(to: &mut Option<DuplexStream>, bytes: &[u8]) {
     if let Some(pipe) = to
         && pipe.write_all(bytes).await.is_err()
     {
@@ -393,22 +404,22 @@ async fn pass(to: &mut Option<DuplexStream>, bytes: &[u8]) {
 }
 
 /// Sends stdin and terminal sizes. Returns only when the connection fails.
-async fn say(
+async fn send_input(
     outgoing: &mut (impl AsyncWrite + Unpin),
     mut input: Option<DuplexStream>,
     mut sizes: mpsc::UnboundedReceiver<TerminalSize>,
 ) -> FrameError {
-    let mut sized = true;
+    let mut accepts_sizes = true;
     loop {
-        let up = tokio::select! {
-            size = sizes.recv(), if sized => match size {
+        let client_frame = tokio::select! {
+            size = sizes.recv(), if accepts_sizes => match size {
                 Some(size) => ClientFrame::from(size),
                 None => {
-                    sized = false;
+                    accepts_sizes = false;
                     continue;
                 }
             },
-            bytes = next(&mut input), if input.is_some() => match bytes {
+            bytes = read_input(&mut input), if input.is_some() => match bytes {
                 Some(bytes) => ClientFrame::Input(bytes),
                 None => {
                     input = None;
@@ -417,13 +428,13 @@ async fn say(
             },
             else => return std::future::pending().await,
         };
-        if let Err(error) = frame::send(outgoing, &up, BACKPRESSURE_LIMIT).await {
+        if let Err(error) = frame::send(outgoing, &client_frame, BACKPRESSURE_LIMIT).await {
             return error;
         }
     }
 }
 
-async fn next(input: &mut Option<DuplexStream>) -> Option<Vec<u8>> {
+async fn read_input(input: &mut Option<DuplexStream>) -> Option<Vec<u8>> {
     let mut bytes = Vec::with_capacity(CHUNK_BYTES);
     let read = input.as_mut()?.read_buf(&mut bytes).await;
     read.is_ok_and(|count| count > 0).then_some(bytes)

@@ -22,7 +22,7 @@ use super::wire::{
 };
 
 /// Number of output chunks that may be queued. A slow client causes backpressure instead of memory growth.
-const PARTS_WAITING: usize = 4;
+const QUEUED_CHUNKS: usize = 4;
 
 /// Serves one session. The client has already been authenticated.
 pub(crate) async fn serve<S>(
@@ -35,47 +35,56 @@ where
 {
     let opened = match frame::receive(&mut stream, FRAME_BYTES, FRAME_TIMEOUT).await? {
         StreamRequest::Logs { pod, options } => {
-            let log = streams.logs(&object(&pod), options.into()).await;
-            return respond_with_log(stream, log).await;
+            let log = streams.logs(&to_pod_object(&pod), options.into()).await;
+            return respond_with_stream(stream, log).await;
         }
         StreamRequest::LogsOf { pod, options, errors } => {
             let output = if errors { LogOutput::Stderr } else { LogOutput::Stdout };
             let options = LogOptions { output: Some(output), ..options.into() };
-            let log = streams.logs(&object(&pod), options).await;
-            return respond_with_log(stream, log).await;
+            let log = streams.logs(&to_pod_object(&pod), options).await;
+            return respond_with_stream(stream, log).await;
         }
         StreamRequest::Connect { pod, port } => {
-            let connection = streams.connect(&object(&pod), port).await;
-            return join(stream, connection).await;
+            let connection = streams.connect(&to_pod_object(&pod), port).await;
+            return relay_connection(stream, connection).await;
         }
         StreamRequest::Reach { pod, port } => {
-            let connection = streams.reach(&object(&pod), port).await;
-            return join(stream, connection).await;
+            let connection = streams.reach(&to_pod_object(&pod), port).await;
+            return relay_connection(stream, connection).await;
         }
         StreamRequest::MachineLog { machine: name, options } => {
             let log = machine.log(&name, options).await;
-            return respond_with_log(stream, log).await;
+            return respond_with_stream(stream, log).await;
         }
         StreamRequest::MachineAudit { machine: name } => {
-            return respond_with_log(stream, machine.audit(&name).await).await;
+            return respond_with_stream(stream, machine.audit(&name).await).await;
         }
         StreamRequest::MachineMetrics { machine: name, page } => {
-            return respond_with_log(stream, machine.metrics(&name, page).await).await;
+            return respond_with_stream(stream, machine.metrics(&name, page).await).await;
         }
         StreamRequest::MachineInspection { machine: name, inspection } => {
-            return respond_with_log(stream, machine.inspect(&name, inspection).await).await;
+            return respond_with_stream(stream, machine.inspect(&name, inspection).await).await;
         }
         StreamRequest::MachineBackups { machine: name } => {
-            return join(stream, machine.backups(&name).await).await;
+            return relay_connection(stream, machine.backups(&name).await).await;
         }
         StreamRequest::MachineReport { machine: name } => {
-            return respond_with_log(stream, machine.report(&name).await.map(document)).await;
+            return respond_with_stream(stream, machine.report(&name).await.map(to_json_stream))
+                .await;
         }
         StreamRequest::MachineUsage { machine: name, depth } => {
-            return respond_with_log(stream, machine.usage(&name, depth).await.map(document)).await;
+            return respond_with_stream(
+                stream,
+                machine.usage(&name, depth).await.map(to_json_stream),
+            )
+            .await;
         }
         StreamRequest::MachineOrder { machine: name, order } => {
-            return respond_with_log(stream, machine.order(&name, order).await.map(document)).await;
+            return respond_with_stream(
+                stream,
+                machine.order(&name, order).await.map(to_json_stream),
+            )
+            .await;
         }
         StreamRequest::MachineImage { machine: name, image, bytes } => {
             let take = |body| machine.take_image(&name, image, bytes, body);
@@ -90,9 +99,11 @@ where
                 |body| machine.load_images(&name, archive, body).map_ok(StreamResponse::Loaded);
             return receive_file(stream, bytes, load).await;
         }
-        StreamRequest::Exec { pod, program } => streams.exec(&object(&pod), program.into()).await,
+        StreamRequest::Exec { pod, program } => {
+            streams.exec(&to_pod_object(&pod), program.into()).await
+        }
         StreamRequest::Attach { pod, program } => {
-            streams.attach(&object(&pod), program.into()).await
+            streams.attach(&to_pod_object(&pod), program.into()).await
         }
     };
     match opened {
@@ -105,7 +116,7 @@ where
 }
 
 /// A minimal Pod object with the fields that the agent reads.
-fn object(pod: &Pod) -> Value {
+fn to_pod_object(pod: &Pod) -> Value {
     json!({"metadata": {"namespace": pod.namespace, "name": pod.name, "uid": pod.uid}})
 }
 
@@ -114,7 +125,10 @@ async fn reject<S: AsyncWrite + Unpin>(stream: &mut S, status: Status) -> Result
 }
 
 /// Relays raw bytes between the session and the connection.
-async fn join<S>(mut stream: S, connection: Result<Connection, Status>) -> Result<(), FrameError>
+async fn relay_connection<S>(
+    mut stream: S,
+    connection: Result<Connection, Status>,
+) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
@@ -127,44 +141,41 @@ where
     Ok(tokio::io::copy_bidirectional(&mut stream, &mut connection).await.map(drop)?)
 }
 
-async fn respond_with_log<S>(
+async fn respond_with_stream<S>(
     mut stream: S,
-    log: Result<BoxStream<'static, io::Result<Bytes>>, Status>,
+    output: Result<BoxStream<'static, io::Result<Bytes>>, Status>,
 ) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
-    match log {
-        Ok(log) => {
+    match output {
+        Ok(output) => {
             frame::send(&mut stream, &StreamResponse::Open, FRAME_TIMEOUT).await?;
-            send_log(stream, log).await
+            send_stream(stream, output).await
         }
         Err(status) => reject(&mut stream, status).await,
     }
 }
 
-async fn send_log<S, L>(stream: S, mut log: L) -> Result<(), FrameError>
+/// Sends `output` as frames, and then a final frame that says whether it is complete.
+async fn send_stream<S, L>(stream: S, mut output: L) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
     L: futures::Stream<Item = std::io::Result<bytes::Bytes>> + Unpin,
 {
     let (mut incoming, mut outgoing) = split(stream);
     let send = async {
-        while let Some(part) = log.next().await {
-            let part = match part {
-                Ok(part) => part,
+        while let Some(chunk) = output.next().await {
+            let chunk = match chunk {
+                Ok(chunk) => chunk,
                 Err(error) => {
                     let end = ServerFrame::Ended(StreamExit::Failed(error.to_string()));
                     return frame::send(&mut outgoing, &end, BACKPRESSURE_LIMIT).await;
                 }
             };
-            for chunk in part.chunks(CHUNK_BYTES) {
-                frame::send(
-                    &mut outgoing,
-                    &ServerFrame::Output(chunk.to_vec()),
-                    BACKPRESSURE_LIMIT,
-                )
-                .await?;
+            for part in chunk.chunks(CHUNK_BYTES) {
+                frame::send(&mut outgoing, &ServerFrame::Output(part.to_vec()), BACKPRESSURE_LIMIT)
+                    .await?;
             }
         }
         frame::send(&mut outgoing, &ServerFrame::Ended(StreamExit::Complete), BACKPRESSURE_LIMIT)
@@ -178,7 +189,9 @@ where
 }
 
 /// Serializes a value as a single-chunk JSON stream.
-fn document(value: impl serde::Serialize) -> stream::BoxStream<'static, std::io::Result<Bytes>> {
+fn to_json_stream(
+    value: impl serde::Serialize,
+) -> stream::BoxStream<'static, std::io::Result<Bytes>> {
     let text = serde_json::to_vec(&value).map(Bytes::from).map_err(std::io::Error::other);
     stream::iter([text]).boxed()
 }
@@ -194,30 +207,32 @@ where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut incoming, mut outgoing) = split(session);
-    let (parts, mut waiting) = mpsc::channel(PARTS_WAITING);
-    let (want, wanted) = oneshot::channel();
-    let mut want = Some(want);
+    let (chunks, mut queue) = mpsc::channel(QUEUED_CHUNKS);
+    let (start_upload, upload_started) = oneshot::channel();
+    let mut start_upload = Some(start_upload);
     let body = stream::poll_fn(move |context| {
-        // The receiver is local to this function.
-        let _ = want.take().map(|want| want.send(()));
-        waiting.poll_recv(context)
+        if let Some(start_upload) = start_upload.take() {
+            // The receiver is local to this function.
+            let _ = start_upload.send(());
+        }
+        queue.poll_recv(context)
     });
-    let pass_on = async {
-        if wanted.await.is_ok() {
-            let asked = frame::send(&mut outgoing, &StreamResponse::Open, FRAME_TIMEOUT).await;
+    let receive_body = async {
+        if upload_started.await.is_ok() {
+            let invited = frame::send(&mut outgoing, &StreamResponse::Open, FRAME_TIMEOUT).await;
             // Expect no bytes if the session has failed.
-            receive(&mut incoming, asked.map_or(0, |()| bytes), parts).await;
+            receive(&mut incoming, invited.map_or(0, |()| bytes), chunks).await;
         }
         std::future::pending::<Infallible>().await
     };
-    let answer = tokio::select! {
+    let response = tokio::select! {
         taken = take(body.boxed()) => taken.unwrap_or_else(StreamResponse::from),
-        never = pass_on => match never {},
+        never = receive_body => match never {},
     };
-    frame::send(&mut outgoing, &answer, FRAME_TIMEOUT).await?;
+    frame::send(&mut outgoing, &response, FRAME_TIMEOUT).await?;
     // Drain the input: closing with unread bytes would reset the connection and lose the response.
-    let mut nowhere = tokio::io::sink();
-    let rest = tokio::io::copy(&mut incoming, &mut nowhere);
+    let mut sink = tokio::io::sink();
+    let rest = tokio::io::copy(&mut incoming, &mut sink);
     let _ = tokio::time::timeout(FRAME_TIMEOUT, rest).await;
     Ok(())
 }
@@ -226,53 +241,54 @@ where
 async fn receive(
     incoming: &mut (impl AsyncRead + Unpin),
     bytes: u64,
-    parts: mpsc::Sender<io::Result<Bytes>>,
+    chunks: mpsc::Sender<io::Result<Bytes>>,
 ) {
     let mut incoming = incoming.take(bytes);
     while incoming.limit() > 0 {
-        let mut part = Vec::with_capacity(CHUNK_BYTES);
-        let part = match incoming.read_buf(&mut part).await {
+        let mut chunk = Vec::with_capacity(CHUNK_BYTES);
+        let chunk = match incoming.read_buf(&mut chunk).await {
             Ok(0) => Err(io::ErrorKind::UnexpectedEof.into()),
-            Ok(_) => Ok(Bytes::from(part)),
+            Ok(_) => Ok(Bytes::from(chunk)),
             Err(error) => Err(error),
         };
-        let ended = part.is_err();
-        if parts.send(part).await.is_err() || ended {
+        let has_failed = chunk.is_err();
+        if chunks.send(chunk).await.is_err() || has_failed {
             return;
         }
     }
 }
 
+/// Relays an exec or attach session: input to the process, and its output and exit status to the API server.
 async fn serve_exec<S>(stream: S, session: ExecSession) -> Result<(), FrameError>
 where
     S: AsyncRead + AsyncWrite + Unpin,
 {
     let (mut incoming, mut outgoing) = split(stream);
-    let (parts, mut waiting) = mpsc::channel::<ServerFrame>(PARTS_WAITING);
+    let (chunks, mut queue) = mpsc::channel::<ServerFrame>(QUEUED_CHUNKS);
     let ExecSession { stdin, stdout, stderr, resize, exit } = session;
-    let say = async {
-        while let Some(part) = waiting.recv().await {
-            frame::send(&mut outgoing, &part, BACKPRESSURE_LIMIT).await?;
-            if matches!(part, ServerFrame::Ended(_)) {
+    let send_output = async {
+        while let Some(chunk) = queue.recv().await {
+            frame::send(&mut outgoing, &chunk, BACKPRESSURE_LIMIT).await?;
+            if matches!(chunk, ServerFrame::Ended(_)) {
                 return Ok(());
             }
         }
         Err(FrameError::Closed)
     };
-    let follow = async {
+    let queue_output = async {
         tokio::join!(
-            forward(stdout, parts.clone(), ServerFrame::Output),
-            forward(stderr, parts.clone(), ServerFrame::Errors),
+            forward(stdout, chunks.clone(), ServerFrame::Output),
+            forward(stderr, chunks.clone(), ServerFrame::Errors),
         );
         let end = ServerFrame::Ended(exit.await.into());
         // The receiver is only dropped after the session has ended.
-        let _ = parts.send(end).await;
+        let _ = chunks.send(end).await;
         std::future::pending::<()>().await;
     };
     tokio::select! {
-        said = say => said,
-        error = hear(&mut incoming, stdin, resize) => Err(error),
-        () = follow => Ok(()),
+        sent = send_output => sent,
+        error = receive_input(&mut incoming, stdin, resize) => Err(error),
+        () = queue_output => Ok(()),
     }?;
     // The API server closes first: input that met a closed socket would reset the connection, and discard undelivered output.
     let _ = tokio::time::timeout(
@@ -286,33 +302,33 @@ where
 /// Forwards a process's output until EOF.
 async fn forward(
     from: Option<Reader>,
-    parts: mpsc::Sender<ServerFrame>,
-    part: fn(Vec<u8>) -> ServerFrame,
+    chunks: mpsc::Sender<ServerFrame>,
+    to_frame: fn(Vec<u8>) -> ServerFrame,
 ) {
     let Some(mut from) = from else { return };
     loop {
         let mut bytes = Vec::with_capacity(CHUNK_BYTES);
         match (&mut from).take(CHUNK_BYTES as u64).read_buf(&mut bytes).await {
             Ok(0) | Err(_) => return,
-            Ok(_) if parts.send(part(bytes)).await.is_err() => return,
+            Ok(_) if chunks.send(to_frame(bytes)).await.is_err() => return,
             Ok(_) => {}
         }
     }
 }
 
 /// Handles stdin and resize frames until the client disconnects.
-async fn hear(
+async fn receive_input(
     incoming: &mut (impl AsyncRead + Unpin),
     mut stdin: Option<Writer>,
     resize: Option<mpsc::UnboundedSender<TerminalSize>>,
 ) -> FrameError {
     loop {
         // No timeout, because interactive input can pause.
-        let said = match frame::read(incoming, FRAME_BYTES).await {
+        let client_frame = match frame::read(incoming, FRAME_BYTES).await {
             Ok(bytes) => postcard::from_bytes(&bytes),
             Err(error) => return error,
         };
-        match said {
+        match client_frame {
             Ok(ClientFrame::Input(bytes)) => {
                 let Some(writer) = &mut stdin else { continue };
                 // Discard input once the process has closed its stdin.
