@@ -6,7 +6,7 @@ use anyhow::{Context as _, anyhow};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
 use futures::FutureExt as _;
-use podium_backup::bucket::{Credentials, STALL_TIMEOUT, read_credentials};
+use podium_backup::bucket::{Credentials, MissingCredential, STALL_TIMEOUT, read_credentials};
 use podium_backup::format::{BackupManifest, Volume, revision_of};
 use podium_backup::schedule::{self, Job, JobOutcome};
 use podium_backup::{
@@ -230,8 +230,8 @@ impl JobRun<'_> {
     }
 }
 
-/// Fails with the name of a missing key.
-fn read_secret(view: &View, name: &str) -> Result<Credentials, &'static str> {
+/// Reads the credentials from Secret `name` in `kube-system`. A Secret that does not exist is treated as empty.
+fn read_secret(view: &View, name: &str) -> Result<Credentials, MissingCredential> {
     let secret: Value =
         read_object(view, &ObjectKey::new(resources::SECRETS, namespace::SYSTEM, name))
             .unwrap_or_default();

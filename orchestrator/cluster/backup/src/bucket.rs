@@ -50,16 +50,22 @@ pub struct Bucket {
     link: Arc<Link>,
 }
 
-/// Creates credentials from the values of `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and `AWS_SESSION_TOKEN`. Fails
-/// with the name of a required value that is missing.
+/// A required value is missing or empty. Displayed as its name alone, because only the caller knows whether that is an
+/// environment variable or a key of a Secret.
+#[derive(Debug, thiserror::Error)]
+#[error("{0}")]
+pub struct MissingCredential(&'static str);
+
+/// Creates credentials from the values of `AWS_ACCESS_KEY_ID`, `AWS_SECRET_ACCESS_KEY` and, if it has one,
+/// `AWS_SESSION_TOKEN`.
 pub fn read_credentials(
     read: impl Fn(&str) -> Option<String>,
-) -> Result<Credentials, &'static str> {
+) -> Result<Credentials, MissingCredential> {
     let read = |name: &'static str| {
         read(name)
             .map(|value| value.trim().to_owned())
             .filter(|value| !value.is_empty())
-            .ok_or(name)
+            .ok_or(MissingCredential(name))
     };
     let id = read("AWS_ACCESS_KEY_ID")?;
     let secret = read("AWS_SECRET_ACCESS_KEY")?;
