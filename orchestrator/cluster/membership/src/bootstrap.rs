@@ -19,7 +19,7 @@ use podium_bootstrap::{
     MemberSet, PeerRequestError, Quorum,
 };
 use podium_control_plane::RaftStore;
-use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Services, Session};
+use podium_peer::{JoiningMachine, Peers, PinnedKeys, Protocol, Refusal, Services, Session};
 use podium_store::{Member, MemberId, Message, Role, Status, StoreError, StoreHandle as _};
 use podium_types::problem::PeerConflict;
 use podium_uplink::machine_directory;
@@ -46,10 +46,14 @@ pub trait NodeSessions: Send + Sync {
     fn serve(&self, protocol: Protocol, session: Session) -> BoxFuture<'_, ()>;
 }
 
+#[derive(Debug, thiserror::Error)]
+#[error("this machine cannot accept join requests; contact a voter")]
+struct NoJoinHandler;
+
 /// Handles join requests.
 pub trait JoinHandler: Send + Sync {
     /// Admits a machine whose key is authenticated, or returns the reason for rejecting it.
-    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>>;
 }
 
 /// The real clock, randomness and store for bootstrap.
@@ -535,23 +539,19 @@ impl LeaderMonitor for NodeBootstrap {
 }
 
 impl Services for NodeBootstrap {
-    fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(async move {
-            self.bootstrapper.consider(from, set).await.map_err(|error| error.to_string())
-        })
+    fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move { Ok(self.bootstrapper.consider(from, set).await?) })
     }
 
-    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(
-            async move { self.bootstrapper.narrow(only).await.map_err(|error| error.to_string()) },
-        )
+    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(async move { Ok(self.bootstrapper.narrow(only).await?) })
     }
 
-    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
         Box::pin(async move {
             match self.join_handler.get() {
                 Some(join_handler) => join_handler.join(applicant).await,
-                None => Err("this machine cannot accept join requests; contact a voter".to_owned()),
+                None => Err(NoJoinHandler.into()),
             }
         })
     }

@@ -10,7 +10,7 @@ use podium_api::client::JoinRequest;
 use podium_api::client::{EnrolmentError, LocalClient, SharedClient};
 use podium_api::pipeline::join::JoinAttempt;
 use podium_bootstrap::{ClusterId, JoinResponse, MachineIdentity};
-use podium_peer::{JoinCredential, JoiningMachine, maintenance};
+use podium_peer::{JoinCredential, JoiningMachine, Refusal, maintenance};
 use podium_types::ObjectKey;
 use podium_types::kind::resources;
 use podium_uplink::voters::Voters;
@@ -34,15 +34,15 @@ pub struct JoinServer {
 }
 
 impl JoinHandler for JoinServer {
-    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
         Box::pin(async move {
             let attempt = to_join_attempt(applicant);
-            self.pipeline.admit_machine(&attempt).await.map_err(|error| error.to_string())?;
+            self.pipeline.admit_machine(&attempt).await?;
             let JoinAttempt { name, key, may_vote, .. } = attempt;
             let client: SharedClient = Arc::new(LocalClient::new(self.pipeline.clone(), &name));
             let in_cloud = self.in_cloud;
             let request = JoinRequest { name: name.clone(), key, voter: false, may_vote, in_cloud };
-            let pods = request.complete(&client).await.map_err(|error| error.to_string())?;
+            let pods = request.complete(&client).await?;
             tracing::info!(%name, %pods, "a machine joined");
             Ok(JoinResponse {
                 cluster: self.cluster,

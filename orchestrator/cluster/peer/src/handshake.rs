@@ -355,11 +355,11 @@ async fn serve_requests(
             }
             RequestV1::Narrow(only) => match shared.services.narrow(only).await {
                 Ok(()) => ReplyV1::Accepted,
-                Err(reason) => ReplyV1::Refused(reason),
+                Err(refusal) => ReplyV1::Refused(refusal.to_string()),
             },
             RequestV1::Propose(set) => match shared.services.propose(key, set).await {
                 Ok(()) => ReplyV1::Accepted,
-                Err(reason) => ReplyV1::Refused(reason),
+                Err(refusal) => ReplyV1::Refused(refusal.to_string()),
             },
         };
         frame::send(&mut secured.stream, &Reply::V1(reply), time_limit).await?;
@@ -436,11 +436,12 @@ async fn admit(
                 .run(async move { services.join(applicant).await })
                 .await
         }
-        Err(error) => Err(error.to_string()),
+        Err(error) => Err(error.into()),
     };
     Ok(match joined {
         Ok(joined) => ReplyV1::Joined(Box::new(joined)),
-        Err(reason) => {
+        Err(refusal) => {
+            let reason = refusal.to_string();
             let logged = reason.chars().filter(|letter| !letter.is_control());
             let logged: String = logged.take(REASON_CHARS_MAX).collect();
             shared.warnings.record(format!("{address} ({name}) cannot join: {logged}"));

@@ -58,7 +58,7 @@ pub use identity::{IdentityError, NodeKey};
 pub use join_credential::{JoinCredential, JoinToken, JoiningMachine};
 pub use large_cluster::LargeCluster;
 pub use listen::bind;
-pub use peers::{Config, Peers, ReachError, Services, StartError};
+pub use peers::{Config, Peers, ReachError, Refusal, Services, StartError};
 pub use pinned_keys::PinnedKeys;
 pub use timeouts::PeerTimeouts;
 pub use tls::{Protocol, Session};

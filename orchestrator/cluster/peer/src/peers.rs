@@ -62,16 +62,19 @@ pub struct Config {
     pub hello: Hello,
 }
 
+/// Why a handler in [`Services`] refused a request. The peer receives the error's message, without its sources.
+pub type Refusal = Box<dyn std::error::Error + Send + Sync>;
+
 /// Handlers for peer requests.
 pub trait Services: Send + Sync {
     /// Handles a token-authenticated proposal of initial members. `Ok` means that it was durably accepted.
-    fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>>;
+    fn propose(&self, from: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), Refusal>>;
 
     /// Handles a token-authenticated request to bootstrap with exactly these machines, including this one.
-    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>>;
+    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>>;
 
     /// Handles a join request. `Err` gives the reason for rejection.
-    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>>;
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>>;
 
     /// Handles a store message from a member. Returns `None` while there is no local store.
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>>;

@@ -31,18 +31,18 @@ struct Echo {
 }
 
 impl Services for Echo {
-    fn propose(&self, _: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), String>> {
-        let answer = if set.cluster == ClusterId(1) { Ok(()) } else { Err("no".to_owned()) };
+    fn propose(&self, _: Fingerprint, set: MemberSet) -> BoxFuture<'_, Result<(), Refusal>> {
+        let answer = if set.cluster == ClusterId(1) { Ok(()) } else { Err("no".into()) };
         Box::pin(std::future::ready(answer))
     }
 
-    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
+    fn narrow(&self, only: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>> {
         let taken = only.len() > 2;
         *self.only.lock().expect("it") = Some(only);
-        Box::pin(std::future::ready(if taken { Err("too many".to_owned()) } else { Ok(()) }))
+        Box::pin(std::future::ready(if taken { Err("too many".into()) } else { Ok(()) }))
     }
 
-    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
+    fn join(&self, applicant: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
         let JoiningMachine { machine, ticket, .. } = applicant;
         let may_vote = ticket == JoinCredential::Founding { may_vote: true };
         self.tickets.lock().expect("it").push(ticket);
@@ -53,7 +53,7 @@ impl Services for Echo {
             voters: may_vote.then_some(machine.public_key).into_iter().collect(),
         };
         let taken = machine.name == "taken";
-        Box::pin(std::future::ready(if taken { Err("taken".to_owned()) } else { Ok(joined) }))
+        Box::pin(std::future::ready(if taken { Err("taken".into()) } else { Ok(joined) }))
     }
 
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {

@@ -16,7 +16,8 @@ use podium_bootstrap::{
 use podium_control_plane::{RaftStore, serve_peer};
 use podium_controllers::machines::node_health::Timings;
 use podium_peer::{
-    Config, JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Services, Session,
+    Config, JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Refusal, Services,
+    Session,
 };
 use podium_scale::control_plane::ControlPlane;
 use podium_scale::usage;
@@ -161,16 +162,16 @@ fn config(index: usize, key: &NodeKey, factor: u32) -> Config {
 }
 
 impl Services for SessionHandler {
-    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(ready(Err(FORMED.to_owned())))
+    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(ready(Err(FORMED.into())))
     }
 
-    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
-        Box::pin(ready(Err(FORMED.to_owned())))
+    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>> {
+        Box::pin(ready(Err(FORMED.into())))
     }
 
-    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
-        Box::pin(ready(Err(FORMED.to_owned())))
+    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
+        Box::pin(ready(Err(FORMED.into())))
     }
 
     fn store(&self, from: MemberId, message: Message) -> BoxFuture<'_, Option<Message>> {

@@ -24,7 +24,7 @@ use podium_control_plane::{
 use podium_controllers::Settings;
 use podium_leader::{ControllerManager, LeaderEnv};
 use podium_peer::{
-    JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Services, Session,
+    JoiningMachine, NodeKey, PeerTimeouts, Peers, PinnedKeys, Protocol, Refusal, Services, Session,
 };
 use podium_store::disk::os::OsDisk;
 use podium_store::{Member, MemberId, Message, Role, StoreHandle, Transport, TransportError};
@@ -196,20 +196,20 @@ impl Transport for FaultyTransport {
 #[derive(Default)]
 struct StoreService(OnceLock<RaftStore>);
 
-fn formed<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, String>> {
-    ready(Err("this cluster has its machines".to_owned())).boxed()
+fn formed<'a, T: Send + 'a>() -> BoxFuture<'a, Result<T, Refusal>> {
+    ready(Err("this cluster has its machines".into())).boxed()
 }
 
 impl Services for StoreService {
-    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), String>> {
+    fn propose(&self, _: Fingerprint, _: MemberSet) -> BoxFuture<'_, Result<(), Refusal>> {
         formed()
     }
 
-    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), String>> {
+    fn narrow(&self, _: BTreeSet<Fingerprint>) -> BoxFuture<'_, Result<(), Refusal>> {
         formed()
     }
 
-    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, String>> {
+    fn join(&self, _: JoiningMachine) -> BoxFuture<'_, Result<JoinResponse, Refusal>> {
         formed()
     }
 
