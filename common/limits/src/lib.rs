@@ -7,8 +7,9 @@
 //!                 Quota and ConnectionPool: per identity; anything above its share is rejected
 //! ```
 //!
-//! New connections are never rejected, because a legitimate client is indistinguishable from an attacker until it authenticates.
-//! Authenticated clients are rejected at their limit instead, because their older connections carry work.
+//! New connections are never rejected, because a legitimate client is indistinguishable from an attacker until it
+//! authenticates. Authenticated clients are rejected at their limit instead, because their older connections carry
+//! work.
 //!
 //! The pools have no clock or I/O. Each server closes its evicted connections.
 
@@ -36,8 +37,8 @@ pub struct QuotaLimits {
     pub each: usize,
 }
 
-/// Returns the address that identifies a client for per-client limits. An IPv6 /64 counts as one client, because a host can use any address
-/// in it (RFC 4291, 2.5.4).
+/// Returns the address that identifies a client for per-client limits. An IPv6 /64 counts as one client, because a host
+/// can use any address in it (RFC 4291, 2.5.4).
 #[must_use]
 pub fn source(address: IpAddr) -> IpAddr {
     const HOST: u128 = (1 << 64) - 1;

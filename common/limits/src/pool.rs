@@ -1,7 +1,7 @@
 //! A bounded set of connections that is shared fairly between their owners.
 //!
-//! A full pool makes room by closing the oldest connection of the owner with the most. A flooding client thus displaces only its own
-//! connections.
+//! A full pool makes room by closing the oldest connection of the owner with the most. A flooding client thus displaces
+//! only its own connections.
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
@@ -69,7 +69,8 @@ impl<Closer> UnauthenticatedPool<Closer> {
         self.admit(self.lock(), source(address), closer)
     }
 
-    /// Admits a connection if there is room, and otherwise queues it. Await [`ConnectionSlot::wait_for_admission`] before serving it.
+    /// Admits a connection if there is room, and otherwise queues it. Await [`ConnectionSlot::wait_for_admission`]
+    /// before serving it.
     #[must_use]
     pub fn enqueue(&self, address: IpAddr, closer: Closer) -> ConnectionSlot<Closer> {
         let owner = source(address);
@@ -226,7 +227,8 @@ impl<Closer, Owner: Ord + Clone> Table<Closer, Owner> {
 }
 
 impl<Closer, Owner: Ord + Clone> ConnectionSlot<Closer, Owner> {
-    /// Waits in the queue while other connections make progress, and otherwise evicts one. An owner without a slot waits only one period.
+    /// Waits in the queue while other connections make progress, and otherwise evicts one. An owner without a slot
+    /// waits only one period.
     pub async fn wait_for_admission<Timer: Future<Output = ()>>(
         &self,
         sleep: impl Fn(Duration) -> Timer,
@@ -260,8 +262,8 @@ impl<Closer, Owner: Ord + Clone> ConnectionSlot<Closer, Owner> {
         .await
     }
 
-    /// Removes an authenticated connection from the pool. It stays open while the returned closer is held. Returns `None` if it was already
-    /// evicted.
+    /// Removes an authenticated connection from the pool. It stays open while the returned closer is held. Returns
+    /// `None` if it was already evicted.
     #[must_use]
     pub fn leave(self) -> Option<Closer> {
         self.pool.lock().release(&self.owner, self.number)

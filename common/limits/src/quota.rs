@@ -1,5 +1,5 @@
-//! A limit on a server resource, such as connections or memory, with a total and a maximum per client. It is unrelated to Kubernetes'
-//! ResourceQuota.
+//! A limit on a server resource, such as connections or memory, with a total and a maximum per client. It is unrelated
+//! to Kubernetes' ResourceQuota.
 
 use std::collections::BTreeMap;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -7,7 +7,8 @@ use std::sync::{Arc, Mutex, PoisonError};
 
 use crate::{Limit, LimitReached, QuotaLimits};
 
-/// A group may hold this many times the free amount. Busy groups thus converge to equal shares, and leave room for another.
+/// A group may hold this many times the free amount. Busy groups thus converge to equal shares, and leave room for
+/// another.
 const GROUP_FACTOR: usize = 3;
 
 /// A resource quota. Clones share the same usage counters.

@@ -1,7 +1,7 @@
 //! The sizing policy: the limits that bound a machine's capacity, as functions of its memory and CPUs.
 //!
-//! A limit is a ceiling and allocates nothing, so an idle machine stays small. Limits on the size of one input, such as a header or a frame,
-//! are the same on all machines and stay with their parsers.
+//! A limit is a ceiling and allocates nothing, so an idle machine stays small. Limits on the size of one input, such as
+//! a header or a frame, are the same on all machines and stay with their parsers.
 
 use std::sync::atomic::AtomicU64;
 

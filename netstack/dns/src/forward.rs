@@ -1,15 +1,15 @@
-//! DNS forwarder for external names, the counterpart of CoreDNS' forward and cache plugins. It queries a stub domain's servers or the
-//! machine's nameservers.
+//! DNS forwarder for external names, the counterpart of CoreDNS' forward and cache plugins. It queries a stub domain's
+//! servers or the machine's nameservers.
 //!
 //! ```text
 //!  query ─► cache ─► join an identical query in flight ─► first healthy upstream ─► after 400 ms also the next
 //! ```
 //!
-//! Queries in flight are limited in total and per client. A query fails immediately if it exceeds a limit or all its upstreams are down;
-//! queueing would outlast the client's timeout.
+//! Queries in flight are limited in total and per client. A query fails immediately if it exceeds a limit or all its
+//! upstreams are down; queueing would outlast the client's timeout.
 //!
-//! If an upstream forwards a query back to this server, the copy waits for the identical query in flight and is not forwarded again, so a
-//! forwarding loop is not amplified. [`upstream`] detects loops.
+//! If an upstream forwards a query back to this server, the copy waits for the identical query in flight and is not
+//! forwarded again, so a forwarding loop is not amplified. [`upstream`] detects loops.
 
 mod cache;
 mod exchange;

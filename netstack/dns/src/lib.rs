@@ -6,11 +6,12 @@
 //!                                                               └─ a stub domain's servers, or the machine's nameservers
 //! ```
 //!
-//! [`Zone`] is a pure view of Services and endpoints, which the node updates one Service at a time from its watch. Cluster names resolve
-//! locally, even while the API is unavailable.
+//! [`Zone`] is a pure view of Services and endpoints, which the node updates one Service at a time from its watch.
+//! Cluster names resolve locally, even while the API is unavailable.
 //!
-//! Records follow the Kubernetes DNS-based service discovery specification 1.1.0. hickory-dns encodes and decodes messages. Its server is
-//! not used because it spawns a task per query, nor its resolver because it does not report which upstream is down.
+//! Records follow the Kubernetes DNS-based service discovery specification 1.1.0. hickory-dns encodes and decodes
+//! messages. Its server is not used because it spawns a task per query, nor its resolver because it does not report
+//! which upstream is down.
 //!
 //! `podium-dataplane` assigns the DNS address and exempts it from conntrack.
 

@@ -1,6 +1,8 @@
-//! The confined DNS process and its control protocol. It has no files and no capabilities, and keeps answering while `node` restarts.
+//! The confined DNS process and its control protocol. It has no files and no capabilities, and keeps answering while
+//! `node` restarts.
 //!
-//! Each connection from `node` sends the whole zone and then its changes. The previous zone is served until the new one is complete.
+//! Each connection from `node` sends the whole zone and then its changes. The previous zone is served until the new one
+//! is complete.
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
@@ -56,7 +58,8 @@ pub struct Report {
 /// Serves `domain` at `address` until a socket fails. Must be called before any other thread starts.
 pub fn run(socket: &Path, domain: &str, address: SocketAddr) -> io::Result<()> {
     MachineSize::detect()?;
-    // In a static executable, the generator of query IDs opens /dev/urandom at its first use, which must precede the sandbox.
+    // In a static executable, the generator of query IDs opens /dev/urandom at its first use, which must precede the
+    // sandbox.
     let _ = hickory_resolver::proto::op::Message::query();
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
     runtime.block_on(async {
@@ -123,7 +126,8 @@ impl Session {
         Self { resolver, staged: None }
     }
 
-    /// Applies an update to the staged zone if there is one, else to the served zone. `Synced` swaps the staged zone in.
+    /// Applies an update to the staged zone if there is one, else to the served zone. `Synced` swaps the staged zone
+    /// in.
     fn apply(&mut self, update: Update) {
         let mut served = self.resolver.zone();
         let zone = self.staged.as_mut().map_or(&mut *served, |(zone, _)| zone);

@@ -1,5 +1,5 @@
-//! DNS query resolution, independent of the transport. Cluster names and cache hits are answered on the caller's thread; a query that needs
-//! an upstream becomes a [`DeferredQuery`].
+//! DNS query resolution, independent of the transport. Cluster names and cache hits are answered on the caller's
+//! thread; a query that needs an upstream becomes a [`DeferredQuery`].
 
 use std::net::IpAddr;
 use std::sync::atomic::Ordering;

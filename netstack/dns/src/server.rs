@@ -11,8 +11,8 @@ use tokio::task::JoinSet;
 use crate::resolver::DnsResolver;
 use crate::{tcp, udp};
 
-/// The receive buffer size: about 2,500 queries. A dropped query delays its pod by five seconds, and the kernel allocates only what is
-/// used.
+/// The receive buffer size: about 2,500 queries. A dropped query delays its pod by five seconds, and the kernel
+/// allocates only what is used.
 const RECEIVE_BUFFER_BYTES: usize = 1 << 20;
 
 /// A fatal error of the DNS server.

@@ -1,5 +1,5 @@
-//! DNS statistics for metrics and node conditions: response counts and upstream health. Each response costs one atomic increment;
-//! everything else is computed on demand.
+//! DNS statistics for metrics and node conditions: response counts and upstream health. Each response costs one atomic
+//! increment; everything else is computed on demand.
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;

@@ -1,7 +1,7 @@
 //! DNS over TCP with a connection limit. hickory's listener has no limit and spins when file descriptors run out.
 //!
-//! Clients use TCP briefly, after a truncated response, so a new connection is always accepted. At the limit, the server makes room by
-//! closing the oldest connection of the client with the most connections.
+//! Clients use TCP briefly, after a truncated response, so a new connection is always accepted. At the limit, the
+//! server makes room by closing the oldest connection of the client with the most connections.
 
 use std::convert::Infallible;
 use std::io;

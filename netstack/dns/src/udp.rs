@@ -1,5 +1,5 @@
-//! DNS over UDP. Local names and cache hits are answered inline, with two system calls for all queries that are waiting. Only forwarded
-//! queries spawn a task.
+//! DNS over UDP. Local names and cache hits are answered inline, with two system calls for all queries that are
+//! waiting. Only forwarded queries spawn a task.
 
 use std::array;
 use std::io::{self, IoSlice, IoSliceMut};

@@ -1,7 +1,7 @@
 //! DNS query parsing and response encoding (RFC 1035, 4.1; EDNS: RFC 6891).
 //!
-//! Most queries are for cluster addresses or for nonexistent names from the search list. A fast path answers them without building records:
-//! it copies the question and uses compression pointers into it.
+//! Most queries are for cluster addresses or for nonexistent names from the search list. A fast path answers them
+//! without building records: it copies the question and uses compression pointers into it.
 
 use std::net::IpAddr;
 
@@ -15,7 +15,8 @@ use hickory_resolver::proto::serialize::binary::{
     BinDecodable as _, BinDecoder, BinEncodable as _, BinEncoder,
 };
 
-/// The positive and negative TTL of cluster names. It is short because a query costs microseconds and new Services should appear quickly.
+/// The positive and negative TTL of cluster names. It is short because a query costs microseconds and new Services
+/// should appear quickly.
 pub(crate) const TTL_SECONDS: u32 = 5;
 /// The maximum UDP payload sent or advertised, chosen to avoid fragmentation.
 pub(crate) const DATAGRAM_BYTES: u16 = DEFAULT_MAX_PAYLOAD_LEN;
@@ -62,8 +63,8 @@ pub(crate) struct DnssecFlags {
 
 /// The handling of a message that is not a supported query.
 pub(crate) enum InvalidQuery {
-    /// A message that gets no response: it has a truncated header, or is itself a response. Answering responses could loop between two
-    /// servers.
+    /// A message that gets no response: it has a truncated header, or is itself a response. Answering responses could
+    /// loop between two servers.
     Ignored,
     /// A message that was not parsed, which is answered with an error code.
     Refused(Metadata, ResponseCode),
@@ -153,7 +154,8 @@ impl DnsQuery {
         })
     }
 
-    /// Rotates each set of address or MX records, because most clients use the first. CNAMEs and signatures keep their places.
+    /// Rotates each set of address or MX records, because most clients use the first. CNAMEs and signatures keep their
+    /// places.
     pub(crate) fn rotate(&self, answers: &mut [Record]) {
         let is_one_set = |one: &Record, other: &Record| {
             one.record_type() == other.record_type() && one.name == other.name

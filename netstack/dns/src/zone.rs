@@ -1,5 +1,5 @@
-//! The cluster DNS zone: answers queries for cluster names from an in-memory view of the Services, without I/O. It is the counterpart of
-//! CoreDNS' kubernetes plugin.
+//! The cluster DNS zone: answers queries for cluster names from an in-memory view of the Services, without I/O. It is
+//! the counterpart of CoreDNS' kubernetes plugin.
 //!
 //! ```text
 //!  cluster.local                        SOA, NS
@@ -11,8 +11,8 @@
 //!       └─ _PORT._PROTOCOL              SRV
 //! ```
 //!
-//! Records are not stored: each query is parsed and costs one Service lookup. The parent domains of an existing name never get NXDOMAIN
-//! (RFC 8020). Names are lower case, without the trailing dot.
+//! Records are not stored: each query is parsed and costs one Service lookup. The parent domains of an existing name
+//! never get NXDOMAIN (RFC 8020). Names are lower case, without the trailing dot.
 
 mod aliases;
 mod custom;

@@ -1,7 +1,7 @@
 //! Client settings for outbound connections: which server certificates are trusted, and which HTTP proxy is used.
 //!
-//! Registries, S3, downloads, OIDC providers, webhooks, log receivers and the CLI all use this crate. Connections between the
-//! machines of a cluster are authenticated by key instead (`podium-peer`).
+//! Registries, S3, downloads, OIDC providers, webhooks, log receivers and the CLI all use this crate. Connections
+//! between the machines of a cluster are authenticated by key instead (`podium-peer`).
 
 mod algorithms;
 mod proxy;

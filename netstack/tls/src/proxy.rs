@@ -19,8 +19,8 @@ pub struct Proxy {
 }
 
 impl Proxy {
-    /// Uses one proxy for both HTTP and HTTPS. `except` lists what bypasses it: hosts and domains (each with an optional port), CIDR
-    /// networks, or `*`.
+    /// Uses one proxy for both HTTP and HTTPS. `except` lists what bypasses it: hosts and domains (each with an
+    /// optional port), CIDR networks, or `*`.
     #[must_use]
     pub fn new(url: &str, except: &[String]) -> Self {
         Self { http: url.to_owned(), https: url.to_owned(), except: except.join(",") }

@@ -1,8 +1,8 @@
 //! Server certificate verification.
 //!
-//! A certificate must be valid for the server's name and the current time, and either chain to a trusted certificate or be one
-//! itself. Go and OpenSSL accept the second case; plain webpki rejects it if the certificate has `CA:TRUE`, which is what
-//! `openssl req -x509` produces.
+//! A certificate must be valid for the server's name and the current time, and either chain to a trusted certificate or
+//! be one itself. Go and OpenSSL accept the second case; plain webpki rejects it if the certificate has `CA:TRUE`,
+//! which is what `openssl req -x509` produces.
 
 use std::sync::Arc;
 
@@ -42,8 +42,8 @@ pub struct NoCertificate;
 struct UnsupportedAlgorithm;
 
 impl TrustStore {
-    /// The operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read on each call, so that an idle node
-    /// does not keep them in memory.
+    /// The operating system's CAs, or those in `SSL_CERT_FILE` and `SSL_CERT_DIR`. They are read on each call, so that
+    /// an idle node does not keep them in memory.
     #[must_use]
     pub fn system() -> Self {
         Self {
@@ -75,7 +75,8 @@ impl TrustStore {
         self
     }
 
-    /// Identifies the server by any of these DNS names or URIs, if there are any. The server name is then used only for SNI.
+    /// Identifies the server by any of these DNS names or URIs, if there are any. The server name is then used only for
+    /// SNI.
     #[must_use]
     pub fn with_subject_alt_names(self, subject_alt_names: Vec<String>) -> Self {
         Self { subject_alt_names, ..self }
@@ -100,8 +101,9 @@ impl TrustStore {
     }
 }
 
-/// The server certificate verifier. With `skip_verify`, handshake signatures are not checked either: a signature by an unknown key proves
-/// nothing, and checking it would reject the X.509 v1 certificates that `openssl x509 -req` produces.
+/// The server certificate verifier. With `skip_verify`, handshake signatures are not checked either: a signature by an
+/// unknown key proves nothing, and checking it would reject the X.509 v1 certificates that `openssl x509 -req`
+/// produces.
 #[derive(Debug)]
 struct Verifier {
     trust: TrustStore,
@@ -177,8 +179,8 @@ impl ServerCertVerifier for Verifier {
     }
 }
 
-/// Replaces two unhelpful errors. webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which does not tell the user
-/// to trust it, and an unsupported algorithm as arrays of bytes.
+/// Replaces two unhelpful errors. webpki reports an untrusted self-signed certificate as `CaUsedAsEndEntity`, which
+/// does not tell the user to trust it, and an unsupported algorithm as arrays of bytes.
 fn clarify(error: Error, leaf: &[u8]) -> Error {
     if let Error::InvalidCertificate(
         CertificateError::UnsupportedSignatureAlgorithmContext { .. }

@@ -15,8 +15,8 @@ use crate::registry::{self, BlobResponse, Endpoint, RegistryError};
 pub enum ArtifactSource {
     /// A file at this URL, such as `https://…`.
     Url(String),
-    /// A blob in a registry, usually an artifact's only layer. Only the reference's host and repository are used, and registry mirrors
-    /// apply.
+    /// A blob in a registry, usually an artifact's only layer. Only the reference's host and repository are used, and
+    /// registry mirrors apply.
     Blob(Reference, Digest),
 }
 
@@ -95,8 +95,8 @@ struct Download {
     body: BoxStream<'static, Result<Bytes, RegistryError>>,
     /// The file offset that the current response has reached.
     arrived: u64,
-    /// The number of bytes delivered to the caller. It exceeds `arrived` if the server ignores range requests and restarts from the
-    /// beginning.
+    /// The number of bytes delivered to the caller. It exceeds `arrived` if the server ignores range requests and
+    /// restarts from the beginning.
     delivered: u64,
     policy: Retries,
     /// The retries that are left. They start over whenever the download makes progress.

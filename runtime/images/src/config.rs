@@ -24,8 +24,8 @@ pub struct Config {
     pub limits: Limits,
     /// Images that are never garbage-collected.
     pub pinned: BTreeSet<Reference>,
-    /// The number of an image's layers that are downloaded and unpacked concurrently. Three saturate a disk and a CPU; more only use
-    /// memory.
+    /// The number of an image's layers that are downloaded and unpacked concurrently. Three saturate a disk and a CPU;
+    /// more only use memory.
     pub parallel_layers: usize,
     pub retries: Retries,
     /// The program that downloads and unpacks in confined processes. Without one, this process does that work.
@@ -42,8 +42,8 @@ pub struct Retries {
 }
 
 impl Retries {
-    /// The longest `Retry-After` that is waited for. A longer one fails the pull, so that other pulls can run. The pod's pull backoff then
-    /// applies.
+    /// The longest `Retry-After` that is waited for. A longer one fails the pull, so that other pulls can run. The
+    /// pod's pull backoff then applies.
     pub(crate) const RETRY_AFTER_MAX: Duration = Duration::from_secs(60);
 
     /// Uses up one retry and returns the delay before it, which is at least `retry_after`. `None` means give up.
@@ -110,15 +110,15 @@ pub struct Limits {
     pub layer_download_bytes: u64,
     /// Maximum unpacked size of one layer.
     pub layer_bytes: u64,
-    /// Maximum ratio of unpacked to compressed size, for layers that unpack to more than `ratio_from_bytes`. gzip reaches 1,032 at most;
-    /// real layers stay below 20.
+    /// Maximum ratio of unpacked to compressed size, for layers that unpack to more than `ratio_from_bytes`. gzip
+    /// reaches 1,032 at most; real layers stay below 20.
     pub ratio: u64,
     /// The unpacked layer size above which `ratio` is enforced.
     pub ratio_from_bytes: u64,
     /// Maximum number of tar entries in one layer.
     pub layer_entries: u64,
-    /// The share of the disk that loading an archive must leave free. Loaded images are never garbage-collected, and pods are evicted below
-    /// 10 %.
+    /// The share of the disk that loading an archive must leave free. Loaded images are never garbage-collected, and
+    /// pods are evicted below 10 %.
     pub free_percent: u64,
 }
 

@@ -1,4 +1,5 @@
-//! Fuzzing entry points (`qemu-tests/fuzz`) for the parsers of registry data. None may panic or write outside its directory.
+//! Fuzzing entry points (`qemu-tests/fuzz`) for the parsers of registry data. None may panic or write outside its
+//! directory.
 
 use std::path::Path;
 

@@ -1,4 +1,5 @@
-//! Image garbage collector, the counterpart of the kubelet's image GC manager. It applies [`crate::gc_policy`] to the image store.
+//! Image garbage collector, the counterpart of the kubelet's image GC manager. It applies [`crate::gc_policy`] to the
+//! image store.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -45,8 +46,8 @@ impl Collector {
         }
     }
 
-    /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because it records when
-    /// images were last used.
+    /// Runs one garbage collection pass. `now` is monotonic. Call it regularly even when there is free space, because
+    /// it records when images were last used.
     pub async fn look(
         &mut self,
         space: impl Fn() -> Result<DiskSpace, StoreError>,

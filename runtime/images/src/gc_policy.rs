@@ -1,7 +1,7 @@
 //! Image garbage collection policy, as pure functions.
 //!
-//! The rules and defaults are the kubelet's: above the high threshold, unused images are deleted down to the low threshold, least recently
-//! used first.
+//! The rules and defaults are the kubelet's: above the high threshold, unused images are deleted down to the low
+//! threshold, least recently used first.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::Duration;
@@ -99,8 +99,8 @@ impl Usage {
     }
 }
 
-/// Selects `unused` images in order until `wanted_bytes` are freed, and returns them with the freed size. A shared layer is freed only with
-/// its last image.
+/// Selects `unused` images in order until `wanted_bytes` are freed, and returns them with the freed size. A shared
+/// layer is freed only with its last image.
 #[must_use]
 pub(crate) fn choose(
     images: &[StoredImage],

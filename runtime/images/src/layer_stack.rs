@@ -1,8 +1,9 @@
 //! Unpacks and stores an image's layers in order, the counterpart of containerd's overlay snapshotter.
 //!
-//! Layers are unpacked bottom first, because an entry can refer to lower layers: through a parent directory that the archive does not list,
-//! a hard link or a whiteout. A layer with such an entry is stored under a chain ID, and shared only by images with the same lower layers.
-//! Every other layer is stored under its diff ID, and shared by all images that contain it.
+//! Layers are unpacked bottom first, because an entry can refer to lower layers: through a parent directory that the
+//! archive does not list, a hard link or a whiteout. A layer with such an entry is stored under a chain ID, and shared
+//! only by images with the same lower layers. Every other layer is stored under its diff ID, and shared by all images
+//! that contain it.
 
 use std::io::{self, Read};
 use std::path::Path;
@@ -48,8 +49,8 @@ impl LayerStack {
         Self { store: store.clone(), layers: layers.collect(), scratch }
     }
 
-    /// Returns every ID under which one of the layers may be stored. Lease these IDs, which protects them from garbage collection, before
-    /// calling another method.
+    /// Returns every ID under which one of the layers may be stored. Lease these IDs, which protects them from garbage
+    /// collection, before calling another method.
     pub(crate) fn ids(&self) -> Vec<&Digest> {
         self.layers.iter().flat_map(|ids| [&ids.diff, &ids.chain]).chain([&self.scratch]).collect()
     }
@@ -59,8 +60,8 @@ impl LayerStack {
         Ok(self.find(&self.layers[index])?.is_some())
     }
 
-    /// Unpacks a layer of `size` compressed bytes and returns its actual diff ID. The layer is stored only if the diff ID is the expected
-    /// one. All lower layers must be stored. Blocks.
+    /// Unpacks a layer of `size` compressed bytes and returns its actual diff ID. The layer is stored only if the diff
+    /// ID is the expected one. All lower layers must be stored. Blocks.
     pub(crate) fn unpack(
         &self,
         index: usize,

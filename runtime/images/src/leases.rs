@@ -1,5 +1,5 @@
-//! Content leases, as in containerd. They protect the content of running pulls from garbage collection, without making pulls and garbage
-//! collection wait for each other.
+//! Content leases, as in containerd. They protect the content of running pulls from garbage collection, without making
+//! pulls and garbage collection wait for each other.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::{Mutex, MutexGuard, PoisonError};
@@ -23,7 +23,8 @@ pub(crate) struct Lease<'a> {
 pub(crate) struct LeaseLock<'a>(MutexGuard<'a, BTreeMap<Digest, usize>>);
 
 impl Leases {
-    /// Protects content from garbage collection, whether or not it exists yet. Take the lease before checking for the content.
+    /// Protects content from garbage collection, whether or not it exists yet. Take the lease before checking for the
+    /// content.
     pub(crate) fn take<'a>(&self, digests: impl IntoIterator<Item = &'a Digest>) -> Lease<'_> {
         let digests: BTreeSet<Digest> = digests.into_iter().cloned().collect();
         let mut counts = self.counts();

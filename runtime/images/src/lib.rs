@@ -1,16 +1,17 @@
-//! Container image service, the counterpart of containerd's: pulls and loads images into a content-addressed store, and unpacks their
-//! layers for overlayfs.
+//! Container image service, the counterpart of containerd's: pulls and loads images into a content-addressed store, and
+//! unpacks their layers for overlayfs.
 //!
-//! [`Collector`] deletes unused images when the disk fills. The agent applies pull policy and backoff, and the shim mounts layers.
+//! [`Collector`] deletes unused images when the disk fills. The agent applies pull policy and backoff, and the shim
+//! mounts layers.
 //!
 //! # Invariants
 //!
-//! - Content is verified against its digest before it is used, and an unpacked layer against its diff ID. Legacy Docker archives have no
-//!   layer digests, so only the diff ID is checked.
+//! - Content is verified against its digest before it is used, and an unpacked layer against its diff ID. Legacy Docker
+//!   archives have no layer digests, so only the diff ID is checked.
 //! - A file or directory with its final name is complete, even after a crash; see [`Images::open`].
 //! - Layers are shared between images and immutable.
-//! - An image returned by [`Images::usable`] or a pull satisfies the signature policy, is accessible with the caller's credentials, and has
-//!   layers that this process has verified.
+//! - An image returned by [`Images::usable`] or a pull satisfies the signature policy, is accessible with the caller's
+//!   credentials, and has layers that this process has verified.
 //! - No entry of an image escapes its layer's directory, creates a device, or exceeds [`Limits`].
 //!
 //! Specifications: OCI image and distribution, and the equivalent Docker schema 2.
@@ -95,7 +96,8 @@ struct Inner {
 }
 
 impl Images {
-    /// Opens or creates the image store in `dir`, and removes incomplete content. Only one process may use it at a time.
+    /// Opens or creates the image store in `dir`, and removes incomplete content. Only one process may use it at a
+    /// time.
     pub fn open(dir: impl Into<PathBuf>, config: Config) -> Result<Self, StoreError> {
         let inner = Inner {
             store: Store::open(dir.into())?,
@@ -107,9 +109,9 @@ impl Images {
         Ok(Self { inner: Arc::new(inner) })
     }
 
-    /// Pulls an image from its registry or a mirror, and records it under `reference`. A tag is always resolved again, but stored content
-    /// is not downloaded. `credential` is for the registry; mirrors have their own. If the future is dropped, unpacking of the current
-    /// layer still completes.
+    /// Pulls an image from its registry or a mirror, and records it under `reference`. A tag is always resolved again,
+    /// but stored content is not downloaded. `credential` is for the registry; mirrors have their own. If the future is
+    /// dropped, unpacking of the current layer still completes.
     ///
     /// The text of a [`PullError`] appears in the pod's Events.
     pub async fn pull(
@@ -122,8 +124,8 @@ impl Images {
         Ok(self.image(reference.clone(), record))
     }
 
-    /// Like [`Images::pull`], for an image that every machine may access. Layers are requested from peers before the registry, and are kept
-    /// so that they can be served to peers.
+    /// Like [`Images::pull`], for an image that every machine may access. Layers are requested from peers before the
+    /// registry, and are kept so that they can be served to peers.
     pub async fn pull_among(
         &self,
         reference: &Reference,
@@ -175,13 +177,14 @@ impl Images {
 
     /// Streams a file that is not a container image. The caller must store and verify it.
     ///
-    /// Returns [`PullError::Registry`] if no endpoint has the file. The body ends with that error when retries are exhausted.
+    /// Returns [`PullError::Registry`] if no endpoint has the file. The body ends with that error when retries are
+    /// exhausted.
     pub async fn file(&self, place: &ArtifactSource) -> Result<RemoteFile, PullError> {
         artifact::open(&self.inner.config, place).await
     }
 
-    /// The stored image for `reference`, if a pod with these registry credentials may use it. Otherwise the caller must pull, which reports
-    /// or repairs the problem. Contacts no registry.
+    /// The stored image for `reference`, if a pod with these registry credentials may use it. Otherwise the caller must
+    /// pull, which reports or repairs the problem. Contacts no registry.
     ///
     /// Fails if the layers cannot be read.
     pub async fn usable(
@@ -235,8 +238,9 @@ impl Images {
         self.inner.store.remove_name(reference)
     }
 
-    /// Deletes every image that `choose` does not return, and all content that neither the remaining images nor running pulls need.
-    /// `choose` receives all images. [`Images::get`] blocks meanwhile, so `choose` must not look up an image.
+    /// Deletes every image that `choose` does not return, and all content that neither the remaining images nor running
+    /// pulls need. `choose` receives all images. [`Images::get`] blocks meanwhile, so `choose` must not look up an
+    /// image.
     ///
     /// On error, earlier deletions are not undone.
     pub async fn collect(

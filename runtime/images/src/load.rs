@@ -1,7 +1,7 @@
 //! Image import from `docker save` and OCI archives.
 //!
-//! An archive's index comes last, so the archive is first spooled to an anonymous file. Names are assigned only after all images are
-//! unpacked. Loaded images are pinned, so an archive that would fill the disk is rejected.
+//! An archive's index comes last, so the archive is first spooled to an anonymous file. Names are assigned only after
+//! all images are unpacked. Loaded images are pinned, so an archive that would fill the disk is rejected.
 
 mod archive;
 mod contents;
@@ -33,7 +33,8 @@ use contents::{Layer, VerifiedImage};
 
 /// Maximum time that an upload may send nothing. Other uploads queue behind it.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
-/// The time that an upload is allowed per byte, in addition to the base timeout. It corresponds to a minimum rate of 100 kB/s.
+/// The time that an upload is allowed per byte, in addition to the base timeout. It corresponds to a minimum rate of
+/// 100 kB/s.
 const MICROSECONDS_PER_BYTE: u64 = 10;
 
 /// The parameters of an archive upload.
@@ -166,7 +167,8 @@ fn load_images(
     Ok(loaded)
 }
 
-/// Rejects an image that fails the signature policy. No pod could use it, and this way the user sees the reason at load time.
+/// Rejects an image that fails the signature policy. No pod could use it, and this way the user sees the reason at load
+/// time.
 fn check_signature(inner: &Inner, name: &Reference, image: &Digest) -> Result<(), LoadError> {
     match rule_for(&inner.config.signatures, name) {
         Some(rule) if !inner.store.is_signed(image, rule) => Err(invalid(format!(

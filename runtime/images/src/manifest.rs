@@ -1,5 +1,5 @@
-//! OCI image index, manifest and configuration. Parsing is lenient, because the Docker and OCI formats differ in details. Only the needed
-//! fields are read and validated.
+//! OCI image index, manifest and configuration. Parsing is lenient, because the Docker and OCI formats differ in
+//! details. Only the needed fields are read and validated.
 
 mod configuration;
 
@@ -13,8 +13,8 @@ use crate::reference::Digest;
 pub(crate) use configuration::Configuration;
 pub use configuration::{HealthCheck, ImageDefaults};
 
-/// The maximum number of indexes and manifests that are read to find one image. Nested indexes could otherwise multiply the work without
-/// bound.
+/// The maximum number of indexes and manifests that are read to find one image. Nested indexes could otherwise multiply
+/// the work without bound.
 pub(crate) const DOCUMENTS_MAX: usize = 32;
 
 /// The `Accept` header of manifest requests.
@@ -138,8 +138,8 @@ impl Document {
 }
 
 impl Index {
-    /// The entries that may lead to an image for `platform`, best first: the exact variant, other variants from the lowest, then
-    /// entries without a platform. Each may be another index.
+    /// The entries that may lead to an image for `platform`, best first: the exact variant, other variants from the
+    /// lowest, then entries without a platform. Each may be another index.
     pub(crate) fn candidates(&self, platform: &Platform) -> Vec<&Digest> {
         let fits = |entry: &&IndexEntry| entry.is_image() && entry.platform.matches(platform);
         let mut entries: Vec<_> = self.manifests.iter().filter(fits).collect();
@@ -150,7 +150,8 @@ impl Index {
         entries.into_iter().filter_map(|entry| entry.digest.as_ref()).take(DOCUMENTS_MAX).collect()
     }
 
-    /// Whether the index entry with this digest declares its platform. If not, the platform is known only from the image's configuration.
+    /// Whether the index entry with this digest declares its platform. If not, the platform is known only from the
+    /// image's configuration.
     pub(crate) fn has_platform(&self, digest: &Digest) -> bool {
         let mut entries =
             self.manifests.iter().filter(|entry| entry.digest.as_ref() == Some(digest));
@@ -169,7 +170,8 @@ impl Index {
 }
 
 impl IndexEntry {
-    /// Whether this entry is an image. An index may also list signatures, SBOMs and build caches, which have no platform.
+    /// Whether this entry is an image. An index may also list signatures, SBOMs and build caches, which have no
+    /// platform.
     fn is_image(&self) -> bool {
         let artifact = &self.artifact_type;
         !self.platform.architecture.is_empty()

@@ -1,5 +1,5 @@
-//! A hook through which the calling binary catches panics in this crate's blocking work, such as unpacking layers. That work runs on other
-//! threads, where the caller's own panic handling does not apply.
+//! A hook through which the calling binary catches panics in this crate's blocking work, such as unpacking layers. That
+//! work runs on other threads, where the caller's own panic handling does not apply.
 
 use std::sync::OnceLock;
 
@@ -7,7 +7,8 @@ type PanicBoundary = fn(&mut dyn FnMut());
 
 static BOUNDARY: OnceLock<PanicBoundary> = OnceLock::new();
 
-/// Runs all blocking work, such as unpacking, through `boundary`. If that catches a panic, the task that awaits the work panics instead.
+/// Runs all blocking work, such as unpacking, through `boundary`. If that catches a panic, the task that awaits the
+/// work panics instead.
 pub fn set_panic_boundary(boundary: PanicBoundary) {
     BOUNDARY.get_or_init(|| boundary);
 }

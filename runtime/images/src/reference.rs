@@ -1,5 +1,5 @@
-//! Image references, `[host/]path[:tag][@digest]`, normalized as in Docker: the default host is `docker.io`, where a single name means
-//! `library/<name>`, and the default tag is `latest`.
+//! Image references, `[host/]path[:tag][@digest]`, normalized as in Docker: the default host is `docker.io`, where a
+//! single name means `library/<name>`, and the default tag is `latest`.
 //!
 //! Grammar: the distribution project's reference specification.
 
@@ -203,8 +203,8 @@ fn is_tag(tag: &str) -> bool {
         && tag.bytes().all(|byte| word(byte) || b".-".contains(&byte))
 }
 
-/// Whether this is a valid repository path component: runs of lower-case letters and digits, joined by one dot, one or two underscores, or
-/// any number of hyphens.
+/// Whether this is a valid repository path component: runs of lower-case letters and digits, joined by one dot, one or
+/// two underscores, or any number of hyphens.
 fn is_path_component(component: &str) -> bool {
     let alphanumeric = |byte: u8| byte.is_ascii_lowercase() || byte.is_ascii_digit();
     let bytes = component.as_bytes();

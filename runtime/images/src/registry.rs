@@ -20,7 +20,8 @@ use std::sync::Arc;
 use crate::config::{Config, Credential, Mirror};
 use crate::reference::Reference;
 
-/// The endpoints for a reference, in order: its registry's mirrors, then the registry itself with the caller's credential.
+/// The endpoints for a reference, in order: its registry's mirrors, then the registry itself with the caller's
+/// credential.
 pub(crate) fn endpoints(
     config: &Config,
     reference: &Reference,
@@ -49,8 +50,8 @@ pub(crate) fn endpoints(
     Ok(endpoints)
 }
 
-/// Returns the endpoint for downloading a single file. If the URL is under a mirror's URL, that mirror's TLS settings and credentials
-/// apply.
+/// Returns the endpoint for downloading a single file. If the URL is under a mirror's URL, that mirror's TLS settings
+/// and credentials apply.
 pub(crate) fn file(config: &Config, url: &str) -> Result<Arc<Endpoint>, RegistryError> {
     let is_below = |mirror: &&Mirror| {
         let rest = url.strip_prefix(mirror.url.trim_end_matches('/'));

@@ -1,7 +1,8 @@
 //! Image signature policy and verification, as pure functions.
 //!
-//! Signatures are key-based cosign signatures: ECDSA P-256 over SHA-256. Certificates, transparency logs, timestamps and the signed image
-//! name are ignored. Signatures are stored unchanged and verified at each use, so removing a key from the config takes effect at once.
+//! Signatures are key-based cosign signatures: ECDSA P-256 over SHA-256. Certificates, transparency logs, timestamps
+//! and the signed image name are ignored. Signatures are stored unchanged and verified at each use, so removing a key
+//! from the config takes effect at once.
 //!
 //! Specifications: cosign's simple signing, the Sigstore bundle, DSSE and the in-toto statement.
 
@@ -16,13 +17,15 @@ use crate::reference::{Digest, Reference};
 /// The size of the uncompressed P-256 point at the end of a SubjectPublicKeyInfo.
 const POINT_BYTES: usize = 65;
 const STATEMENT: &str = "application/vnd.in-toto+json";
-/// The predicate type of a signature. Other attestations by the same key, such as vulnerability reports, do not approve an image.
+/// The predicate type of a signature. Other attestations by the same key, such as vulnerability reports, do not approve
+/// an image.
 const SIGN_PREDICATE: &str = "https://sigstore.dev/cosign/sign/v1";
 
 /// The signing keys required for a set of images.
 #[derive(Clone, Debug, PartialEq, Eq)]
 pub struct SignatureRule {
-    /// The images that the rule applies to: `*`, a registry or a repository prefix, in lower case. The longest match applies.
+    /// The images that the rule applies to: `*`, a registry or a repository prefix, in lower case. The longest match
+    /// applies.
     pub images: String,
     /// The accepted ECDSA P-256 keys, as DER SubjectPublicKeyInfo. If empty, no signature is required.
     pub keys: Vec<Vec<u8>>,

@@ -1,4 +1,5 @@
-//! Content-addressed image store on disk. Names point to images. Every file and directory appears atomically under its final name.
+//! Content-addressed image store on disk. Names point to images. Every file and directory appears atomically under its
+//! final name.
 //!
 //! - `blobs/sha256/<digest>`: manifests cached by older versions; unused, and collected with their image.
 //! - `layers/<id>/`: unpacked layers, by diff ID or chain ID.
@@ -171,14 +172,14 @@ impl Store {
         self.root.join("ingest").join(format!("{number}.{kind}"))
     }
 
-    /// Whether an older release unpacked this layer. That release created parent directories missing from the tar without regard to lower
-    /// layers, so such a layer is valid only for the images that already use it.
+    /// Whether an older release unpacked this layer. That release created parent directories missing from the tar
+    /// without regard to lower layers, so such a layer is valid only for the images that already use it.
     pub(crate) fn has_implied_parents(&self, diff_id: &Digest) -> bool {
         self.root.join("implied").join(diff_id.hex()).exists()
     }
 
-    /// Returns the directories of an image's layers, top first. A repeated layer is listed only at its topmost position, which hides the
-    /// others, because overlayfs rejects a repeated directory.
+    /// Returns the directories of an image's layers, top first. A repeated layer is listed only at its topmost
+    /// position, which hides the others, because overlayfs rejects a repeated directory.
     pub(crate) fn lower_directories(&self, ids: &[Digest]) -> Vec<PathBuf> {
         let mut seen = BTreeSet::new();
         ids.iter().rev().filter(|id| seen.insert(*id)).map(|id| self.layer(id)).collect()
@@ -235,8 +236,8 @@ impl Store {
         Ok(stored.collect())
     }
 
-    /// Removes the images that are not in `keep`, and marks content for deletion that is neither needed nor `leased`. Names are removed
-    /// before images, and images before layers, so that a crash leaves no dangling reference.
+    /// Removes the images that are not in `keep`, and marks content for deletion that is neither needed nor `leased`.
+    /// Names are removed before images, and images before layers, so that a crash leaves no dangling reference.
     pub(crate) fn forget(
         &self,
         keep: &BTreeSet<Digest>,

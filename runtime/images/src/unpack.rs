@@ -1,9 +1,11 @@
 //! Layer unpacking: turns a tar archive, possibly compressed, into an overlayfs lower directory.
 //!
-//! A whiteout (`.wh.<name>`) becomes character device 0:0, and an opaque marker (`.wh..wh..opq`) becomes `trusted.overlay.opaque=y`.
-//! Paths are resolved as if the archive were extracted in a chroot that holds the lower layers.
+//! A whiteout (`.wh.<name>`) becomes character device 0:0, and an opaque marker (`.wh..wh..opq`) becomes
+//! `trusted.overlay.opaque=y`. Paths are resolved as if the archive were extracted in a chroot that holds the lower
+//! layers.
 //!
-//! Archives are untrusted. No entry can write outside the directory, create a device, set an overlayfs attribute or exceed the limits.
+//! Archives are untrusted. No entry can write outside the directory, create a device, set an overlayfs attribute or
+//! exceed the limits.
 //!
 //! Formats: the OCI image specification's layer format, over POSIX pax and GNU tar.
 
@@ -78,8 +80,8 @@ pub(crate) struct UnpackedLayer {
     pub(crate) depends_on_lower: bool,
 }
 
-/// Unpacks `layer` into the empty directory `target`, on top of `lower` (top first). The caller verifies the digest and removes the
-/// directory after a failure. Blocks.
+/// Unpacks `layer` into the empty directory `target`, on top of `lower` (top first). The caller verifies the digest and
+/// removes the directory after a failure. Blocks.
 pub(crate) fn unpack(
     layer: impl Read,
     compressed_bytes: u64,

@@ -1,5 +1,5 @@
-//! Killing and removing pod cgroups. The shim (a pod's supervisor process) uses this module for its containers, and the node agent uses it
-//! for a pod whose shim has died.
+//! Killing and removing pod cgroups. The shim (a pod's supervisor process) uses this module for its containers, and the
+//! node agent uses it for a pod whose shim has died.
 
 use std::fs;
 use std::io;

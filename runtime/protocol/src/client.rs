@@ -16,8 +16,8 @@ use crate::{
 /// A failed request to a shim.
 #[derive(Debug, Error)]
 pub enum ClientError {
-    /// A socket error. `NotFound` or `ConnectionRefused` from [`Client::connect`], and `UnexpectedEof` from other calls, mean that the shim
-    /// has died and the pod's cgroup must be killed.
+    /// A socket error. `NotFound` or `ConnectionRefused` from [`Client::connect`], and `UnexpectedEof` from other
+    /// calls, mean that the shim has died and the pod's cgroup must be killed.
     #[error("the shim cannot be reached")]
     Socket(#[from] io::Error),
     #[error("cannot decode the shim's reply")]
@@ -143,8 +143,8 @@ impl Client {
         self.done(&Request::Shutdown, &[])
     }
 
-    /// Runs a process in a container. `stdio` holds its standard input, output and error; the shim closes its copies once the process has
-    /// them.
+    /// Runs a process in a container. `stdio` holds its standard input, output and error; the shim closes its copies
+    /// once the process has them.
     pub fn exec(
         self,
         container: &str,
@@ -250,7 +250,8 @@ impl Exec {
     }
 }
 
-/// An attachment to a container's standard streams, which ends when dropped. End-of-file on it means that the container has exited.
+/// An attachment to a container's standard streams, which ends when dropped. End-of-file on it means that the container
+/// has exited.
 #[derive(Debug)]
 pub struct Attachment(Client);
 

@@ -1,5 +1,5 @@
-//! Pod and container configuration, comparable to the CRI's. The node agent (kubelet) decides every value, and the pod's shim (supervisor
-//! process) applies them.
+//! Pod and container configuration, comparable to the CRI's. The node agent (kubelet) decides every value, and the
+//! pod's shim (supervisor process) applies them.
 
 use serde::{Deserialize, Serialize};
 
@@ -12,7 +12,8 @@ pub struct PodConfig {
     pub name: String,
     /// The pod's namespace.
     pub namespace: String,
-    /// The hostname inside the pod, at most 64 bytes. It is ignored with `host_network`, where the pod has the node's hostname.
+    /// The hostname inside the pod, at most 64 bytes. It is ignored with `host_network`, where the pod has the node's
+    /// hostname.
     pub hostname: String,
     /// The pod's cgroup, as an absolute path below the cgroup2 mount, such as `/kubepods/pod<uid>`.
     pub cgroup: String,
@@ -24,8 +25,8 @@ pub struct PodConfig {
     pub host_pid: bool,
     /// Use the node's System V IPC, message queues and `/dev/shm`.
     pub host_ipc: bool,
-    /// Use the node's mount namespace, as [`Propagation::Bidirectional`] requires. Set it only for pods that need it, because a killed shim
-    /// then leaks its mounts.
+    /// Use the node's mount namespace, as [`Propagation::Bidirectional`] requires. Set it only for pods that need it,
+    /// because a killed shim then leaks its mounts.
     pub host_mounts: bool,
     /// Namespaced sysctls, named with dots or slashes (`net.ipv4.ip_unprivileged_port_start`).
     pub sysctls: Vec<(String, String)>,
@@ -36,11 +37,11 @@ pub struct PodConfig {
     pub log_limits: LogLimits,
     /// All containers share a PID namespace. Incompatible with `host_pid`.
     pub shared_pid: bool,
-    /// If set, the pod gets a user namespace, whose IDs from 0 map to an exclusive range of [`POD_IDS`] host IDs starting at this one. File
-    /// owners stay the same as seen from the pod. Incompatible with host namespaces.
+    /// If set, the pod gets a user namespace, whose IDs from 0 map to an exclusive range of [`POD_IDS`] host IDs
+    /// starting at this one. File owners stay the same as seen from the pod. Incompatible with host namespaces.
     pub first_host_id: Option<u32>,
-    /// The shared cache directory for compiled seccomp filters, created if missing. It must not outlive the boot, because filters differ
-    /// between versions. If empty, the pod's directory.
+    /// The shared cache directory for compiled seccomp filters, created if missing. It must not outlive the boot,
+    /// because filters differ between versions. If empty, the pod's directory.
     pub filter_dir: String,
 }
 
@@ -74,7 +75,8 @@ pub struct ContainerConfig {
     pub attempt: u32,
     /// The command and its arguments. The command is looked up in the container's `PATH`. Never empty.
     pub args: Vec<String>,
-    /// The environment variables, in order. `PATH`, `HOME`, `HOSTNAME` and (with a terminal) `TERM` are added where missing.
+    /// The environment variables, in order. `PATH`, `HOME`, `HOSTNAME` and (with a terminal) `TERM` are added where
+    /// missing.
     pub env: Vec<(String, String)>,
     /// The working directory, created if missing. Empty means `/`.
     pub working_dir: String,
@@ -85,7 +87,8 @@ pub struct ContainerConfig {
     pub upper_dir: String,
     /// The empty overlayfs work directory.
     pub work_dir: String,
-    /// The mounts, in order. Missing destinations are created. Standard mounts such as `/proc`, `/dev`, `/dev/shm` and `/sys` are implicit.
+    /// The mounts, in order. Missing destinations are created. Standard mounts such as `/proc`, `/dev`, `/dev/shm` and
+    /// `/sys` are implicit.
     pub mounts: Vec<Mount>,
     pub security: Security,
     pub resources: Resources,
@@ -93,17 +96,19 @@ pub struct ContainerConfig {
     pub stdio: Stdio,
     /// Log file relative to [`PodConfig::log_dir`]: `<container>/<attempt>.log`.
     pub log_path: String,
-    /// The ID of a running container whose PID namespace this one joins, and with which it exits. If that container is missing or not
-    /// running, creation fails with [`crate::FailureKind::NotFound`] or [`crate::FailureKind::WrongState`]. Ignored if all containers
-    /// already share a PID namespace.
+    /// The ID of a running container whose PID namespace this one joins, and with which it exits. If that container is
+    /// missing or not running, creation fails with [`crate::FailureKind::NotFound`] or
+    /// [`crate::FailureKind::WrongState`]. Ignored if all containers already share a PID namespace.
     pub pid_namespace_of: Option<String>,
     /// The container's devices. Not supported with a user namespace.
     pub devices: Vec<Device>,
-    /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's content.
+    /// Paths that the image declares with `VOLUME`. Each one outside `mounts` gets a writable copy of the image's
+    /// content.
     pub anonymous_volumes: Vec<String>,
     /// The directory for the writable copies of `anonymous_volumes`, created if needed. Never shared between attempts.
     pub anonymous_volume_dir: String,
-    /// The name of the container's cgroup, a child of the pod's cgroup. The rules for `id` apply, and it defaults to `id`.
+    /// The name of the container's cgroup, a child of the pod's cgroup. The rules for `id` apply, and it defaults to
+    /// `id`.
     pub cgroup_name: Option<String>,
     /// The OCI hooks, in the order in which each stage runs them.
     pub hooks: Vec<Hook>,
@@ -126,7 +131,8 @@ pub struct Population {
 pub enum InitialContent {
     /// A directory of the container's image.
     Image(String),
-    /// A directory on the node that no container can write. Its files, in the order of their names, form one tar archive.
+    /// A directory on the node that no container can write. Its files, in the order of their names, form one tar
+    /// archive.
     Archive(String),
 }
 
@@ -152,8 +158,8 @@ pub struct Hook {
 pub struct Device {
     /// The absolute path of the device on the node.
     pub source: String,
-    /// The absolute path in the container. Below `/dev`, a device node owned by the container's user is created. Elsewhere a mount must
-    /// provide the device node.
+    /// The absolute path in the container. Below `/dev`, a device node owned by the container's user is created.
+    /// Elsewhere a mount must provide the device node.
     pub destination: String,
     pub read_only: bool,
 }
@@ -170,7 +176,8 @@ pub struct CharDevice {
 /// The user and groups of a container's init process.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct RunAs {
-    /// The image's user: empty, `uid`, `uid:gid`, or names that are looked up in the container's `/etc/passwd` and `/etc/group`.
+    /// The image's user: empty, `uid`, `uid:gid`, or names that are looked up in the container's `/etc/passwd` and
+    /// `/etc/group`.
     pub image_user: String,
     /// Overrides the user (`securityContext.runAsUser`).
     pub uid: Option<u32>,
@@ -189,8 +196,8 @@ pub struct RunAs {
 pub struct Mount {
     /// The absolute path of an existing file or directory on the node.
     pub source: String,
-    /// The `subPath` within the source, or empty. The shim creates missing directories, and resolution cannot escape the source even if
-    /// containers change it concurrently.
+    /// The `subPath` within the source, or empty. The shim creates missing directories, and resolution cannot escape
+    /// the source even if containers change it concurrently.
     pub sub_path: String,
     /// Absolute path in the container. Symbolic links of the image are followed inside the container only.
     pub destination: String,
@@ -236,8 +243,8 @@ pub struct Security {
     pub unmasked_proc: bool,
 }
 
-/// Changes to the default set of capabilities. Names may have any case, with or without `CAP_`, and `ALL` means every capability. As in
-/// containerd, `ALL` is applied before single names, and at each step a drop wins over an addition.
+/// Changes to the default set of capabilities. Names may have any case, with or without `CAP_`, and `ALL` means every
+/// capability. As in containerd, `ALL` is applied before single names, and at each step a drop wins over an addition.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Capabilities {
     pub add: Vec<String>,
@@ -254,8 +261,8 @@ pub enum Seccomp {
     Unconfined,
 }
 
-/// The cgroup settings of a container or pod. A field that is `None` is not set. Setting a value whose cgroup controller is unavailable
-/// fails the request, except on machines that share the host's kernel (the native provider).
+/// The cgroup settings of a container or pod. A field that is `None` is not set. Setting a value whose cgroup
+/// controller is unavailable fails the request, except on machines that share the host's kernel (the native provider).
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Resources {
     /// `cpu.weight`, 1 to 10,000; see [`cpu_weight`].
@@ -279,8 +286,8 @@ pub struct CpuQuota {
     pub period_us: u64,
 }
 
-/// Converts a CPU request to `cpu.weight` by the conventional formula: to cgroup v1 shares (1024 per core, at least 2), then linearly from
-/// 2–262,144 to 1–10,000, so that pods keep the ratio of their requests.
+/// Converts a CPU request to `cpu.weight` by the conventional formula: to cgroup v1 shares (1024 per core, at least 2),
+/// then linearly from 2–262,144 to 1–10,000, so that pods keep the ratio of their requests.
 #[must_use]
 #[allow(clippy::arithmetic_side_effects, reason = "`shares` is clamped")]
 pub fn cpu_weight(request_millicores: u64) -> u64 {
@@ -316,14 +323,15 @@ pub struct TerminalSize {
     pub rows: u16,
 }
 
-/// A process to run inside a running container. It gets the container's user, groups, capabilities, seccomp filter, limits and environment.
+/// A process to run inside a running container. It gets the container's user, groups, capabilities, seccomp filter,
+/// limits and environment.
 #[derive(Clone, Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct ExecConfig {
     /// The container's ID.
     pub container: String,
     /// The command and its arguments. Never empty.
     pub args: Vec<String>,
-    /// Allocates a terminal of this size, whose master side is returned with [`crate::Reply::ExecStarted`]. Otherwise the request carries
-    /// descriptors for standard input, output and error.
+    /// Allocates a terminal of this size, whose master side is returned with [`crate::Reply::ExecStarted`]. Otherwise
+    /// the request carries descriptors for standard input, output and error.
     pub terminal: Option<TerminalSize>,
 }

@@ -1,5 +1,5 @@
-//! Framing of the shim protocol: length (u32), version (u16), both little endian, then a postcard message. The length excludes itself. File
-//! descriptors are sent with a frame's first byte.
+//! Framing of the shim protocol: length (u32), version (u16), both little endian, then a postcard message. The length
+//! excludes itself. File descriptors are sent with a frame's first byte.
 
 use std::collections::VecDeque;
 use std::io::{self, IoSlice, IoSliceMut};
@@ -13,7 +13,8 @@ use rustix::net::{
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The protocol's version. The agent and the shim always come from the same OS image, because an upgrade reboots the machine.
+/// The protocol's version. The agent and the shim always come from the same OS image, because an upgrade reboots the
+/// machine.
 pub const VERSION: u16 = 6;
 
 /// The maximum frame length. A container's environment may contain several ConfigMaps of 1 MiB.
@@ -130,8 +131,8 @@ impl Decoder {
     }
 }
 
-/// Sends as much of `bytes` as the socket accepts, with at most [`FRAME_FDS_MAX`] descriptors, and returns the number of bytes sent. Send
-/// the rest without descriptors. On error, including `WouldBlock`, nothing was sent.
+/// Sends as much of `bytes` as the socket accepts, with at most [`FRAME_FDS_MAX`] descriptors, and returns the number
+/// of bytes sent. Send the rest without descriptors. On error, including `WouldBlock`, nothing was sent.
 pub fn send(socket: impl AsFd, bytes: &[u8], fds: &[BorrowedFd<'_>]) -> io::Result<usize> {
     let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(FRAME_FDS_MAX))];
     let mut ancillary = SendAncillaryBuffer::new(&mut space);

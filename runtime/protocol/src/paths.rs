@@ -20,8 +20,8 @@ pub fn socket(dir: &Path) -> PathBuf {
     dir.join("shim.sock")
 }
 
-/// The path of the file with the shim's PID in decimal, written before the socket accepts connections. PIDs are reused, so check liveness
-/// through the socket.
+/// The path of the file with the shim's PID in decimal, written before the socket accepts connections. PIDs are reused,
+/// so check liveness through the socket.
 #[must_use]
 pub fn pid_file(dir: &Path) -> PathBuf {
     dir.join("shim.pid")

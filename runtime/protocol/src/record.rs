@@ -1,4 +1,5 @@
-//! Reads and writes the state files that the node agent and a pod's shim (supervisor process) share. The files are replaced atomically.
+//! Reads and writes the state files that the node agent and a pod's shim (supervisor process) share. The files are
+//! replaced atomically.
 
 use std::fs::{self, File};
 use std::io::{self, Write as _};
@@ -7,8 +8,8 @@ use std::path::{Path, PathBuf};
 use serde::{Serialize, de::DeserializeOwned};
 use thiserror::Error;
 
-/// The format version at the start of every record file. Records outlive upgrades and rollbacks, so it is independent of
-/// [`crate::frame::VERSION`].
+/// The format version at the start of every record file. Records outlive upgrades and rollbacks, so it is independent
+/// of [`crate::frame::VERSION`].
 const VERSION: u16 = 1;
 
 #[derive(Debug, Error)]

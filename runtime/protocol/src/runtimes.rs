@@ -1,5 +1,5 @@
-//! The file layout of additional container runtimes, such as gVisor, that extensions add to the OS image. The image builder writes these
-//! files, and the node agent and the shim read them.
+//! The file layout of additional container runtimes, such as gVisor, that extensions add to the OS image. The image
+//! builder writes these files, and the node agent and the shim read them.
 
 /// The RuntimeClass handlers that select the shim's own runtime.
 pub const BUILT_IN: [&str; 4] = ["crun", "podium", "runc", "youki"];

@@ -23,8 +23,8 @@ pub enum Request {
         /// Kill every process of the container, instead of signalling only its init process. `signal` must then be 9.
         all: bool,
     },
-    /// Remove the mounts, cgroup and files of an unstarted or exited container, but keep its exit record and log. Answered by
-    /// [`Reply::Done`], even for an unknown container.
+    /// Remove the mounts, cgroup and files of an unstarted or exited container, but keep its exit record and log.
+    /// Answered by [`Reply::Done`], even for an unknown container.
     Remove { id: String },
     /// Run a process in a running container. Answered by [`Reply::ExecStarted`], later [`Reply::ExecExited`].
     Exec(ExecConfig),
@@ -34,12 +34,14 @@ pub enum Request {
     StopPod,
     /// Exit the shim. Rejected with [`FailureKind::WrongState`] while a container runs. Answered by [`Reply::Done`].
     Shutdown,
-    /// Attach to a container. The request carries descriptors for standard input, output and error, which may be `/dev/null` and are made
-    /// non-blocking. A slow reader blocks the container's output, and is detached after reading nothing for minutes. Answered by
-    /// [`Reply::Done`]; the attachment ends with the connection or the container.
+    /// Attach to a container. The request carries descriptors for standard input, output and error, which may be
+    /// `/dev/null` and are made non-blocking. A slow reader blocks the container's output, and is detached after
+    /// reading nothing for minutes. Answered by [`Reply::Done`]; the attachment ends with the connection or the
+    /// container.
     Attach { id: String },
-    /// Replace the devices that a container has besides [`ContainerConfig::devices`]. The first such request must precede `Start`.
-    /// Descriptors that are open stay usable. Answered by [`Reply::Done`], even if the container has exited.
+    /// Replace the devices that a container has besides [`ContainerConfig::devices`]. The first such request must
+    /// precede `Start`. Descriptors that are open stay usable. Answered by [`Reply::Done`], even if the container has
+    /// exited.
     SetDevices { id: String, devices: Vec<CharDevice> },
 }
 

@@ -24,7 +24,8 @@ impl Sandbox {
     /// The kernel refused a step. The process must then exit.
     pub fn enter(&self) -> io::Result<()> {
         thread::set_name(&CString::new(format!("podium-{}", self.role))?)?;
-        // Gives up the parent's protection from the OOM killer. This fails only if the parent is less protected than that.
+        // Gives up the parent's protection from the OOM killer. This fails only if the parent is less protected than
+        // that.
         let _ = fs::write("/proc/self/oom_score_adj", "0");
         // There is no thread limit: it is per UID, so a pod running as this user could exhaust it.
         for (resource, limit) in [(Resource::Data, self.memory_bytes as u64), (Resource::Core, 0)] {
@@ -37,8 +38,8 @@ impl Sandbox {
     }
 }
 
-/// Assembles the root in a temporary mount namespace and keeps a detached copy. Staying in that namespace would keep every volume of the
-/// machine mounted, and `pivot_root` does not work on an initramfs.
+/// Assembles the root in a temporary mount namespace and keeps a detached copy. Staying in that namespace would keep
+/// every volume of the machine mounted, and `pivot_root` does not work on an initramfs.
 fn change_root(mounts: &[Mount]) -> io::Result<()> {
     let original_namespace = File::open("/proc/thread-self/ns/mnt")?;
     unshare(CloneFlags::CLONE_NEWNS)?;

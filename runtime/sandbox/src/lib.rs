@@ -1,7 +1,8 @@
 //! Confinement of the child processes of `node` that parse untrusted input, and the connections to them.
 //!
-//! A child starts as root, opens what it needs, and calls [`Sandbox::enter`] before it reads any input. Both sides run the same binary, so
-//! messages need no stable format. The parent does not trust the child: its responses are limited in size.
+//! A child starts as root, opens what it needs, and calls [`Sandbox::enter`] before it reads any input. Both sides run
+//! the same binary, so messages need no stable format. The parent does not trust the child: its responses are limited
+//! in size.
 
 #[cfg(target_os = "linux")]
 mod enter;
@@ -20,7 +21,8 @@ pub const DNS_USER: u32 = 65_481;
 /// The UID and GID of image downloads.
 pub const DOWNLOAD_USER: u32 = 65_482;
 
-/// Cloud metadata services. They serve the machine config as user data, so neither pods nor confined processes may reach them.
+/// Cloud metadata services. They serve the machine config as user data, so neither pods nor confined processes may
+/// reach them.
 pub const METADATA_SERVICES: [IpAddr; 8] = [
     // Most clouds, Azure, Alibaba Cloud, Volcengine and Oracle Cloud Classic.
     IpAddr::V4(Ipv4Addr::new(169, 254, 169, 254)),
@@ -50,7 +52,8 @@ pub struct Sandbox {
 pub enum Privileges {
     /// Use IP sockets.
     Network { user: u32, binds_low_ports: bool },
-    /// Create files with any owner and attributes. The process has no sockets, and is killed when its parent thread ends.
+    /// Create files with any owner and attributes. The process has no sockets, and is killed when its parent thread
+    /// ends.
     Files,
 }
 

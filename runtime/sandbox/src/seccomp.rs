@@ -1,4 +1,5 @@
-//! The system calls that a confined process may make. All others fail with `ENOSYS`, on which libraries fall back to older calls.
+//! The system calls that a confined process may make. All others fail with `ENOSYS`, on which libraries fall back to
+//! older calls.
 
 use std::collections::BTreeMap;
 

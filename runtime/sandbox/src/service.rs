@@ -68,7 +68,8 @@ impl<Request: Serialize, Response: DeserializeOwned> Connection<Request, Respons
         UnixStream::connect(socket).await.map(Self::new)
     }
 
-    /// Sends a request and waits for its response. After an error the process has exited or hangs, and the connection must not be reused.
+    /// Sends a request and waits for its response. After an error the process has exited or hangs, and the connection
+    /// must not be reused.
     pub async fn call(&mut self, request: &Request) -> io::Result<Response> {
         let exchange = async {
             frame::send(&mut self.0, request).await?;

@@ -1,9 +1,10 @@
 //! Anonymous volumes: the directories that an image declares with `VOLUME`.
 //!
-//! As with containerd, each is a copy of the image's directory on the node's disk, and lasts as long as one container attempt. It is
-//! writable under a read-only root, and is not on overlayfs, which nested container engines require.
+//! As with containerd, each is a copy of the image's directory on the node's disk, and lasts as long as one container
+//! attempt. It is writable under a read-only root, and is not on overlayfs, which nested container engines require.
 //!
-//! No process runs in the container's root filesystem yet, so a path cannot change between being resolved and being used.
+//! No process runs in the container's root filesystem yet, so a path cannot change between being resolved and being
+//! used.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs::{self, Metadata};
@@ -21,8 +22,8 @@ const XATTR_BYTES_MAX: usize = 64 << 10;
 
 /// Creates the directories that the image declares with `VOLUME`, and returns those that need an anonymous volume.
 ///
-/// A directory at or below a mount of the pod gets none: it would hide the data of a persistent volume. A path that cannot be a
-/// directory is ignored.
+/// A directory at or below a mount of the pod gets none: it would hide the data of a persistent volume. A path that
+/// cannot be a directory is ignored.
 pub(crate) fn select(config: &ContainerConfig, image: &MountTree) -> Vec<PathBuf> {
     let resolve = |path: &String| image.resolve(Path::new(path)).ok();
     let mounted = config.mounts.iter().filter_map(|mount| resolve(&mount.destination));
@@ -74,7 +75,8 @@ fn copy_entry(
     copy_attributes(from, to, &metadata)
 }
 
-/// Copies a file's attributes. The owner is set first, because changing it clears set-user-ID bits and file capabilities.
+/// Copies a file's attributes. The owner is set first, because changing it clears set-user-ID bits and file
+/// capabilities.
 fn copy_attributes(from: &Path, to: &Path, metadata: &Metadata) -> io::Result<()> {
     lchown(to, Some(metadata.uid()), Some(metadata.gid()))?;
     if !metadata.is_symlink() {

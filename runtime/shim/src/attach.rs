@@ -10,8 +10,8 @@ use rustix::pipe::{fcntl_getpipe_size, fcntl_setpipe_size};
 use crate::log::Stream;
 use crate::poll::{Poll, Source};
 
-/// A client that reads nothing for this long is detached, because it blocks the container. This matches the API server's timeout, which
-/// allows for a user who pauses in a pager.
+/// A client that reads nothing for this long is detached, because it blocks the container. This matches the API
+/// server's timeout, which allows for a user who pauses in a pager.
 const READ_TIMEOUT: Duration = Duration::from_secs(5 * 60);
 
 /// How long a client whose input has ended waits for more output.
@@ -104,7 +104,8 @@ impl Attachment {
             .any(|sink| !sink.pending.is_empty() && sink.progress_at.elapsed() > READ_TIMEOUT)
     }
 
-    /// Moves buffered output into the client's pipes after the container has exited, because the shim may exit before the client reads.
+    /// Moves buffered output into the client's pipes after the container has exited, because the shim may exit before
+    /// the client reads.
     pub(crate) fn flush_after_exit(&mut self) {
         for sink in self.sinks().into_iter().filter(|sink| !sink.pending.is_empty()) {
             let size = fcntl_getpipe_size(&sink.fd).unwrap_or(0) + sink.pending.len();

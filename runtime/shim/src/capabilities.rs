@@ -72,8 +72,8 @@ const ALL: [&str; 41] = [
 #[error("{0:?} is not a capability")]
 pub(crate) struct UnknownCapability(String);
 
-/// A container's capabilities, without the `CAP_` prefix. Capabilities for which `held` is false are omitted, even for privileged
-/// containers.
+/// A container's capabilities, without the `CAP_` prefix. Capabilities for which `held` is false are omitted, even for
+/// privileged containers.
 pub(crate) fn decide(
     privileged: bool,
     changes: &Capabilities,

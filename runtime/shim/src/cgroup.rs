@@ -1,7 +1,7 @@
 //! Pod cgroups (v2): one for the pod, with the children `shim` and one per container.
 //!
-//! The shim writes all limits itself and gives libcontainer an existing cgroup. So a missing controller is an error only when a limit needs
-//! it, and the message names it.
+//! The shim writes all limits itself and gives libcontainer an existing cgroup. So a missing controller is an error
+//! only when a limit needs it, and the message names it.
 
 use std::fs;
 use std::io;
@@ -114,7 +114,8 @@ impl ManagedCgroup {
             .unwrap_or(0)
     }
 
-    /// Sets limits. No swap is allowed in addition to the memory limit, and an OOM kill ends all of a container's processes.
+    /// Sets limits. No swap is allowed in addition to the memory limit, and an OOM kill ends all of a container's
+    /// processes.
     pub(crate) fn limit(
         &self,
         resources: &Resources,

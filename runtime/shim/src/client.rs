@@ -9,7 +9,8 @@ use podium_shim_protocol::frame::{self, Decoder};
 use podium_shim_protocol::{Reply, Request};
 use rustix::event::epoll::EventFlags;
 
-/// Maximum unsent output per client. A client with a larger backlog is disconnected, and can reconnect and request the status.
+/// Maximum unsent output per client. A client with a larger backlog is disconnected, and can reconnect and request the
+/// status.
 const PENDING_BYTES_MAX: usize = 4 << 20;
 
 /// The current use of a connection.

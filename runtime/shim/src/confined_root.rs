@@ -1,7 +1,7 @@
 //! Confined file access in an untrusted container root.
 //!
-//! The image, and after a restart the container, controls the contents, so symlinks must not escape. Every lookup uses `openat2` with
-//! `RESOLVE_IN_ROOT` and follows no magic link. Only regular files of limited size are read.
+//! The image, and after a restart the container, controls the contents, so symlinks must not escape. Every lookup uses
+//! `openat2` with `RESOLVE_IN_ROOT` and follows no magic link. Only regular files of limited size are read.
 
 use std::ffi::OsString;
 use std::fs::File;
@@ -15,8 +15,8 @@ use rustix::fs::{
 };
 use rustix::io::Errno;
 
-/// Maximum size of a file that is read. `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when exported from a
-/// directory service.
+/// Maximum size of a file that is read. `/etc/passwd` and `/etc/group` are a few kilobytes, or a few megabytes when
+/// exported from a directory service.
 const FILE_BYTES_MAX: u64 = 10 << 20;
 
 /// A root directory that path lookups cannot escape.

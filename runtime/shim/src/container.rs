@@ -177,8 +177,8 @@ impl Container {
         hotplug.set(self.group.path(), devices)
     }
 
-    /// Takes a removed device from the container, if it has it. If the next device already has its number, the container may have opened
-    /// that one. The filter does not apply to open files, so the container is then killed.
+    /// Takes a removed device from the container, if it has it. If the next device already has its number, the
+    /// container may have opened that one. The filter does not apply to open files, so the container is then killed.
     pub(crate) fn revoke_device(&mut self, removed: DeviceNumber) {
         let Some(remaining) =
             self.hotplug.as_ref().and_then(|hotplug| hotplug.list_without(removed))
@@ -221,8 +221,8 @@ impl Container {
             State::Ending { .. } | State::Exited(_) => return,
         };
         self.state = State::Ending { pid, started_at, end, finished_at: now };
-        // Processes can outlive init only in a shared PID namespace. If the kill fails, the cgroup stays populated and no exit is
-        // reported.
+        // Processes can outlive init only in a shared PID namespace. If the kill fails, the cgroup stays populated and
+        // no exit is reported.
         let _ = self.group.kill();
         match &mut self.runtime {
             Runtime::BuiltIn(runtime) => crate::hooks::run_poststop(runtime),

@@ -1,5 +1,5 @@
-//! Container creation: root filesystem, user, cgroup, OCI spec, and an init process that waits to be started. A failure leaves nothing
-//! behind.
+//! Container creation: root filesystem, user, cgroup, OCI spec, and an init process that waits to be started. A failure
+//! leaves nothing behind.
 
 mod filesystem;
 
@@ -78,7 +78,8 @@ impl ContainerDir {
         rootfs::unmount_root(&self.root());
         staging::clear(&self.staged());
         let _ = fs::remove_dir_all(state);
-        // After the unmount these are empty directories. Removal is not recursive, so it cannot reach into a remaining mount.
+        // After the unmount these are empty directories. Removal is not recursive, so it cannot reach into a remaining
+        // mount.
         let _ = fs::remove_dir(self.root());
         for point in fs::read_dir(self.staged()).into_iter().flatten().flatten() {
             let _ = fs::remove_dir(point.path()).or_else(|_| fs::remove_file(point.path()));
@@ -180,8 +181,8 @@ fn check(pod: &Pod, config: &ContainerConfig) -> Result<(), Failure> {
     Ok(())
 }
 
-/// Prepares the file system, cgroup, devices and OCI spec, and creates the init process. The cgroup is stored in `created_group` as
-/// soon as it exists, so that the caller can remove it after a failure.
+/// Prepares the file system, cgroup, devices and OCI spec, and creates the init process. The cgroup is stored in
+/// `created_group` as soon as it exists, so that the caller can remove it after a failure.
 fn build(
     pod: &Pod,
     config: &ContainerConfig,
@@ -385,7 +386,8 @@ struct Pipes {
 }
 
 impl Pipes {
-    /// Creates the pipes. The container's ends are owned by its user, so that it may open `/dev/stdout` and similar paths.
+    /// Creates the pipes. The container's ends are owned by its user, so that it may open `/dev/stdout` and similar
+    /// paths.
     fn new(keep_stdin: bool, uid: u32) -> io::Result<Self> {
         let (stdout_read, stdout) = io::pipe()?;
         let (stderr_read, stderr) = io::pipe()?;

@@ -1,7 +1,8 @@
-//! Container device access: the cgroup v2 eBPF device filter, and the device nodes of privileged containers and block volumes.
+//! Container device access: the cgroup v2 eBPF device filter, and the device nodes of privileged containers and block
+//! volumes.
 //!
-//! libcontainer's own filter is not used. It raises the memlock limit, which is unnecessary since Linux 5.11 and needs CAP_SYS_RESOURCE.
-//! It also allows `/dev/net/tun` to every container, where this filter requires CAP_NET_ADMIN.
+//! libcontainer's own filter is not used. It raises the memlock limit, which is unnecessary since Linux 5.11 and needs
+//! CAP_SYS_RESOURCE. It also allows `/dev/net/tun` to every container, where this filter requires CAP_NET_ADMIN.
 
 use std::fs;
 use std::io;
@@ -31,8 +32,8 @@ pub(crate) enum DeviceError {
     NoDevice(String),
 }
 
-/// Character devices that every container may use, by major and minor number: null, zero, full, random, urandom, tty, console, ptmx,
-/// and all of its terminals.
+/// Character devices that every container may use, by major and minor number: null, zero, full, random, urandom, tty,
+/// console, ptmx, and all of its terminals.
 const DEFAULT_DEVICES: [(i64, Option<i64>); 9] = [
     (1, Some(3)),
     (1, Some(5)),
@@ -61,8 +62,8 @@ impl Filter {
         Ok(Self { rules })
     }
 
-    /// Replaces the cgroup's filter with this one, which also allows the `hotplugged` devices. Access needs the consent of all attached
-    /// programs, so it is never wider than either filter.
+    /// Replaces the cgroup's filter with this one, which also allows the `hotplugged` devices. Access needs the consent
+    /// of all attached programs, so it is never wider than either filter.
     pub(crate) fn attach(
         &self,
         group: &Path,
@@ -149,8 +150,8 @@ pub(crate) struct Node {
 /// The mode bits that let the owner and group write.
 const WRITABLE: u32 = 0o220;
 
-/// Returns the nodes to create in the container for a device or a directory of devices. This user and group own them and have access.
-/// Others have the access that they have on the machine.
+/// Returns the nodes to create in the container for a device or a directory of devices. This user and group own them
+/// and have access. Others have the access that they have on the machine.
 pub(crate) fn list_requested(
     device: &Device,
     uid: u32,
@@ -189,7 +190,8 @@ fn read_node(path: &Path) -> Option<Node> {
     })
 }
 
-/// The machine's device nodes, except those that each container gets its own copy of. Nodes that vanish during the scan are skipped.
+/// The machine's device nodes, except those that each container gets its own copy of. Nodes that vanish during the scan
+/// are skipped.
 pub(crate) fn machine_nodes() -> Vec<Node> {
     let mut nodes = Vec::new();
     collect(Path::new("/dev"), &mut nodes);

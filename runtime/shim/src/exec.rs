@@ -1,15 +1,15 @@
 //! Exec into a running container (`kubectl exec`, probes and hooks).
 //!
-//! libcontainer's tenant builder is not used: it omits the container's seccomp filter and user namespace, so the process would be root on
-//! the node.
+//! libcontainer's tenant builder is not used: it omits the container's seccomp filter and user namespace, so the
+//! process would be root on the node.
 //!
 //! ```text
 //! shim ─▶ helper: enters group and namespaces, closes the shim's files, becomes the container's user, loads the filter
 //!           └─▶ process, a child of the shim: session, terminal, program
 //! ```
 //!
-//! Only the helper's children are in the container's PID namespace, so the container never sees a process with more privileges than its
-//! own.
+//! Only the helper's children are in the container's PID namespace, so the container never sees a process with more
+//! privileges than its own.
 #![allow(unsafe_code)]
 
 use std::error::Error;
@@ -134,8 +134,8 @@ impl ExecProcess {
         })
     }
 
-    /// Starts the process with a terminal. Until it has opened the terminal, its standard streams are the socket over which it sends the
-    /// master side.
+    /// Starts the process with a terminal. Until it has opened the terminal, its standard streams are the socket over
+    /// which it sends the master side.
     fn start_with_terminal(&self) -> Outcome<StartedProcess> {
         let (socket, child_end) = UnixStream::pair()?;
         let pid = self.start([&OwnedFd::from(child_end); 3])?;
@@ -168,8 +168,8 @@ impl ExecProcess {
         Ok(pid.ok_or("the exec process was killed before it started the command")?.as_raw())
     }
 
-    /// Gives the forked helper process the container's namespaces and credentials, and closes all files except its standard streams and
-    /// `kept`.
+    /// Gives the forked helper process the container's namespaces and credentials, and closes all files except its
+    /// standard streams and `kept`.
     fn enter(&self, [stdin, stdout, stderr]: [&OwnedFd; 3], kept: [RawFd; 2]) -> Outcome {
         let process = &self.process;
         let user = process.user();

@@ -1,10 +1,12 @@
-//! Pods that run in a sandboxing OCI runtime from an image extension, such as gVisor's `runsc` (compare containerd-shim-runsc).
+//! Pods that run in a sandboxing OCI runtime from an image extension, such as gVisor's `runsc` (compare
+//! containerd-shim-runsc).
 //!
-//! The shim still owns the pod's namespaces, root file systems, volumes and logs. It drives the runtime through the OCI command line, and
-//! groups containers with the CRI's annotations. The sandbox starts with the first container, when the pod has its network.
+//! The shim still owns the pod's namespaces, root file systems, volumes and logs. It drives the runtime through the OCI
+//! command line, and groups containers with the CRI's annotations. The sandbox starts with the first container, when
+//! the pod has its network.
 //!
-//! A sandboxed process is not a process of the node. Each container therefore has a [`monitor`], which exits with the container's code and
-//! takes the place of its init process for the rest of the shim.
+//! A sandboxed process is not a process of the node. Each container therefore has a [`monitor`], which exits with the
+//! container's code and takes the place of its init process for the rest of the shim.
 
 mod command;
 mod exec;
@@ -48,7 +50,8 @@ pub(crate) struct SandboxedContainer {
     runtime: Rc<ExternalRuntime>,
     id: String,
     bundle: PathBuf,
-    /// The container's standard streams, held until the runtime takes them at the start. `None` for a container with a terminal.
+    /// The container's standard streams, held until the runtime takes them at the start. `None` for a container with a
+    /// terminal.
     stdio: Option<[OwnedFd; 3]>,
     /// The standard input of the monitor process. Closing it makes the monitor start waiting for the container's exit.
     monitor: Option<ChildStdin>,
@@ -73,7 +76,8 @@ impl ExternalRuntime {
         })))
     }
 
-    /// Handles the exit of a child of the shim. Returns true if that was the sandbox, without which the pod needs a new shim.
+    /// Handles the exit of a child of the shim. Returns true if that was the sandbox, without which the pod needs a new
+    /// shim.
     pub(crate) fn child_exited(&self, pid: i32, was_killed: bool) -> bool {
         if let Some(session) = self.sessions.borrow_mut().remove(&pid) {
             session.close(&self.cli, was_killed);
@@ -81,7 +85,8 @@ impl ExternalRuntime {
         self.sandbox_pid.get() == Some(pid)
     }
 
-    /// Creates a container whose bundle is complete. Returns it with the PID of the monitor process that waits for its exit.
+    /// Creates a container whose bundle is complete. Returns it with the PID of the monitor process that waits for its
+    /// exit.
     pub(crate) fn create(
         self: &Rc<Self>,
         pod: &Pod,
@@ -127,14 +132,15 @@ impl ExternalRuntime {
             self.sandbox_pid.set(Some(pid.trim().parse().map_err(io::Error::other)?));
             without_core_sysctls(|| self.cli.run(self.cli.command(None)?.args(["start", SANDBOX])))
         });
-        // The sandbox may have taken the pod's addresses. Its exit ends the shim, so the next attempt gets a new network namespace.
+        // The sandbox may have taken the pod's addresses. Its exit ends the shim, so the next attempt gets a new
+        // network namespace.
         started.inspect_err(|_| drop(group.kill()))
     }
 }
 
-/// Runs `start` with `/proc/sys/net/core` hidden. Older versions of gVisor mistake a network namespace that has `net.core.rmem_default` for
-/// the host's, but current kernels show that file in every namespace. [`unsupported_in_pod`] has ensured that the pod has its own network
-/// and mount namespaces.
+/// Runs `start` with `/proc/sys/net/core` hidden. Older versions of gVisor mistake a network namespace that has
+/// `net.core.rmem_default` for the host's, but current kernels show that file in every namespace.
+/// [`unsupported_in_pod`] has ensured that the pod has its own network and mount namespaces.
 fn without_core_sysctls(start: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
     const DIRECTORY: &str = "/proc/sys/net/core";
     mount("tmpfs", DIRECTORY, "tmpfs", MountFlags::RDONLY, c"")?;
@@ -161,7 +167,8 @@ impl SandboxedContainer {
         self.runtime.cli.run(&mut kill)
     }
 
-    /// Deletes the container in the background: the runtime waits for helper processes that only the shim's event loop can reap.
+    /// Deletes the container in the background: the runtime waits for helper processes that only the shim's event loop
+    /// can reap.
     pub(crate) fn delete(&self) {
         self.runtime.cli.run_in_background(&["delete", "--force", &self.id]);
     }
@@ -178,8 +185,8 @@ pub fn pause() -> ! {
     }
 }
 
-/// Runs as the monitor process: waits for the end of standard input, then for the exit of a container of the pod in `dir`. Returns the
-/// container's exit code, or 137 if the sandbox is gone.
+/// Runs as the monitor process: waits for the end of standard input, then for the exit of a container of the pod in
+/// `dir`. Returns the container's exit code, or 137 if the sandbox is gone.
 #[must_use]
 pub fn monitor(dir: &Path, id: &OsStr) -> ExitCode {
     let wait = || {

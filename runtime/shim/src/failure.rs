@@ -40,7 +40,8 @@ pub(crate) fn embed(failure: &Failure) -> String {
     format!("{DELIMITER}{}{DELIMITER}", serde_json::json!(failure))
 }
 
-/// Returns the failure that [`embed`] has put into an error of the runtime. Any other error is a [`FailureKind::System`].
+/// Returns the failure that [`embed`] has put into an error of the runtime. Any other error is a
+/// [`FailureKind::System`].
 pub(crate) fn of_runtime(error: &dyn Error) -> Failure {
     // libcontainer's cleanup may fail by running too early. The shim retries its own cleanup afterwards.
     const CLEANUP: &str = ". error during cleanup";

@@ -1,7 +1,7 @@
 //! Cleanup of the file descriptors that libcontainer leaks on failure.
 //!
-//! libcontainer closes its socket pairs only on success, because it expects to exit after one container. A shim lives as long as its pod,
-//! and a container with a missing command fails repeatedly.
+//! libcontainer closes its socket pairs only on success, because it expects to exit after one container. A shim lives
+//! as long as its pod, and a container with a missing command fails repeatedly.
 //!
 //! Invariant: the shim is single-threaded, so nothing else opens descriptors meanwhile.
 

@@ -9,8 +9,8 @@ use serde_json::{Value, json};
 pub(crate) const STAGES: [&str; 6] =
     ["prestart", "createRuntime", "createContainer", "startContainer", "poststart", "poststop"];
 
-/// The default timeout of an OCI hook. It is short because the shim serves nothing else while a hook runs, and the agent waits only a
-/// minute for a reply.
+/// The default timeout of an OCI hook. It is short because the shim serves nothing else while a hook runs, and the
+/// agent waits only a minute for a reply.
 const DEFAULT_TIMEOUT_SECONDS: u32 = 30;
 
 /// Returns the `hooks` field of an OCI spec.

@@ -1,8 +1,8 @@
 //! Character devices that are added to and removed from a running container.
 //!
-//! The cgroup's device filter decides what the container can open, so it changes first. The container controls the contents of its `/dev`,
-//! and may have volumes there. Nodes are therefore created relative to a descriptor that was opened before it started, through no symlink
-//! and in no other mount.
+//! The cgroup's device filter decides what the container can open, so it changes first. The container controls the
+//! contents of its `/dev`, and may have volumes there. Nodes are therefore created relative to a descriptor that was
+//! opened before it started, through no symlink and in no other mount.
 
 use std::os::fd::OwnedFd;
 use std::os::unix::fs::{FileTypeExt as _, MetadataExt as _};

@@ -112,8 +112,8 @@ pub(crate) fn home(passwd: &str, uid: u32) -> Option<String> {
     (!home.is_empty() && !home.contains('\0')).then(|| home.to_owned())
 }
 
-/// Parses a passwd(5) line: `name:password:uid:gid:comment:home:shell`. As in containerd, fields may be missing and an unreadable gid is 0.
-/// A line without a readable uid is skipped; containerd would run that user as root.
+/// Parses a passwd(5) line: `name:password:uid:gid:comment:home:shell`. As in containerd, fields may be missing and an
+/// unreadable gid is 0. A line without a readable uid is skipped; containerd would run that user as root.
 fn passwd_line(line: &str) -> Option<Passwd<'_>> {
     let (name, uid, mut fields) = entry(line)?;
     let gid = fields.next().and_then(|gid| gid.parse().ok()).unwrap_or(0);

@@ -1,4 +1,5 @@
-//! Shim startup. `shim --dir <dir>` forks the server and exits when that is ready. PID 1 adopts the server, so it survives the agent.
+//! Shim startup. `shim --dir <dir>` forks the server and exits when that is ready. PID 1 adopts the server, so it
+//! survives the agent.
 
 use std::fs::{self, File, OpenOptions};
 use std::io::{self, PipeWriter, Read as _, Write as _};
@@ -36,8 +37,8 @@ fn failed(action: &'static str) -> impl FnOnce(io::Error) -> ShimError {
     move |source| ShimError::Io { action, source }
 }
 
-/// Forks the server for the pod in `dir`. The parent returns when the server is ready, or with [`ShimError::NotStarted`] if it exits
-/// first. The server returns after its shutdown.
+/// Forks the server for the pod in `dir`. The parent returns when the server is ready, or with
+/// [`ShimError::NotStarted`] if it exits first. The server returns after its shutdown.
 #[allow(unsafe_code, reason = "a fork saves loading the binary a second time")]
 pub fn launch(dir: &Path) -> Result<(), ShimError> {
     let (mut reader, writer) = io::pipe().map_err(failed("create a pipe"))?;
@@ -85,7 +86,8 @@ fn serve(dir: &Path) -> Result<(), ShimError> {
     Ok(())
 }
 
-/// Closes inherited descriptors, which the shim would otherwise hold for the pod's lifetime. Call it before opening anything.
+/// Closes inherited descriptors, which the shim would otherwise hold for the pod's lifetime. Call it before opening
+/// anything.
 fn close_inherited() -> io::Result<()> {
     let names: Vec<_> =
         fs::read_dir("/proc/self/fd")?.flatten().map(|entry| entry.file_name()).collect();

@@ -1,11 +1,11 @@
-//! Container logs in the CRI format: `<time> <stream> <tag> <text>\n`, with the tag `F` for a full line and `P` for a partial one. Joining
-//! a stream's texts, with a newline after each `F`, reproduces the output exactly.
+//! Container logs in the CRI format: `<time> <stream> <tag> <text>\n`, with the tag `F` for a full line and `P` for a
+//! partial one. Joining a stream's texts, with a newline after each `F`, reproduces the output exactly.
 //!
-//! As with containerd, a partial line waits for its newline, until it fills an entry or the stream ends. The other stream thus never lands
-//! inside a line.
+//! As with containerd, a partial line waits for its newline, until it fills an entry or the stream ends. The other
+//! stream thus never lands inside a line.
 //!
-//! A write error never stops the container. The output is counted and dropped, and the file is truncated to its last complete entry. The
-//! next successful write starts with a line that reports the loss and its cause.
+//! A write error never stops the container. The output is counted and dropped, and the file is truncated to its last
+//! complete entry. The next successful write starts with a line that reports the loss and its cause.
 
 mod entry;
 
@@ -81,7 +81,8 @@ impl Log {
         self.write_entries(stream, &partial_line, now);
     }
 
-    /// Writes `bytes` as log entries, after a notice about earlier lost output if one is due. Counts what cannot be written.
+    /// Writes `bytes` as log entries, after a notice about earlier lost output if one is due. Counts what cannot be
+    /// written.
     fn write_entries(&mut self, stream: Stream, bytes: &[u8], now: WallTime) {
         if bytes.is_empty() {
             return;
@@ -128,8 +129,8 @@ impl Log {
         (entries.len(), Ok(()))
     }
 
-    /// Returns the length in bytes of the leading complete entries that fit into the current file. An entry larger than the size limit goes
-    /// into an empty file.
+    /// Returns the length in bytes of the leading complete entries that fit into the current file. An entry larger than
+    /// the size limit goes into an empty file.
     fn count_fitting_bytes(&self, entries: &[u8]) -> usize {
         let room =
             usize::try_from(self.limits.file_bytes.saturating_sub(self.size)).unwrap_or(usize::MAX);

@@ -1,5 +1,5 @@
-//! Loopback setup for a pod. A new network namespace has `lo` down and libcontainer leaves it so, but a pod's containers communicate over
-//! it.
+//! Loopback setup for a pod. A new network namespace has `lo` down and libcontainer leaves it so, but a pod's
+//! containers communicate over it.
 
 use std::io;
 
@@ -29,7 +29,8 @@ pub(crate) fn bring_up() -> io::Result<()> {
     outcome(answer.get(..length).unwrap_or(&[]))
 }
 
-/// Builds the netlink request: `struct nlmsghdr` (16 bytes) and `struct ifinfomsg` (16 bytes), in native byte order (rtnetlink(7)).
+/// Builds the netlink request: `struct nlmsghdr` (16 bytes) and `struct ifinfomsg` (16 bytes), in native byte order
+/// (rtnetlink(7)).
 fn request() -> Vec<u8> {
     let mut message = Vec::with_capacity(32);
     message.extend_from_slice(&32u32.to_ne_bytes());

@@ -1,10 +1,11 @@
 //! Mount point resolution and creation, done before libcontainer mounts anything.
 //!
-//! A destination may lead through symlinks of the image or of a volume that is mounted before it, and those may dangle. runc creates
-//! the missing target; libcontainer fails. [`MountTree`] models the container's future mount table, so that libcontainer only gets
-//! destinations that exist and contain no symlink.
+//! A destination may lead through symlinks of the image or of a volume that is mounted before it, and those may dangle.
+//! runc creates the missing target; libcontainer fails. [`MountTree`] models the container's future mount table, so
+//! that libcontainer only gets destinations that exist and contain no symlink.
 //!
-//! Other containers may change a volume meanwhile. That can fail the start, but every lookup stays in its volume ([`ConfinedRoot`]).
+//! Other containers may change a volume meanwhile. That can fail the start, but every lookup stays in its volume
+//! ([`ConfinedRoot`]).
 
 use std::collections::VecDeque;
 use std::ffi::OsString;

@@ -1,12 +1,13 @@
-//! The pause process, the counterpart of Kubernetes' pause container. It creates the pod namespaces that the shim (the pod's supervisor)
-//! cannot enter itself: a user namespace, where the shim would lose its privileges, and a PID namespace, which lives as long as its first
-//! process.
+//! The pause process, the counterpart of Kubernetes' pause container. It creates the pod namespaces that the shim (the
+//! pod's supervisor) cannot enter itself: a user namespace, where the shim would lose its privileges, and a PID
+//! namespace, which lives as long as its first process.
 //!
-//! The shim starts it, writes its ID maps and opens its namespaces. On `finish`, the process does its setup, drops its privileges, and
-//! waits until the shim releases it or exits.
+//! The shim starts it, writes its ID maps and opens its namespaces. On `finish`, the process does its setup, drops its
+//! privileges, and waits until the shim releases it or exits.
 //!
-//! With `shareProcessNamespace` it is the containers' PID 1, and a container with ptrace can control it. So before any container exists it
-//! has no capabilities, no descriptor except its socket to the shim, an empty root and the strictest seccomp filter.
+//! With `shareProcessNamespace` it is the containers' PID 1, and a container with ptrace can control it. So before any
+//! container exists it has no capabilities, no descriptor except its socket to the shim, an empty root and the
+//! strictest seccomp filter.
 #![allow(unsafe_code)]
 
 use std::fs::File;
@@ -39,7 +40,8 @@ impl Namespace {
         File::open(format!("/proc/{pid}/ns/{kind}")).map(Self)
     }
 
-    /// Returns a path to the namespace that works in the shim's children, even after they have lost access to other processes.
+    /// Returns a path to the namespace that works in the shim's children, even after they have lost access to other
+    /// processes.
     pub(crate) fn path(&self) -> PathBuf {
         PathBuf::from(format!("/proc/self/fd/{}", self.0.as_raw_fd()))
     }
@@ -53,7 +55,8 @@ pub(crate) struct PauseProcess {
 }
 
 impl PauseProcess {
-    /// Starts the process in new namespaces, where it will run `work` as root. The shim must have only its standard streams open.
+    /// Starts the process in new namespaces, where it will run `work` as root. The shim must have only its standard
+    /// streams open.
     pub(crate) fn start(
         namespaces: CloneFlags,
         filter: &Filter,
@@ -90,7 +93,8 @@ pub(crate) fn fork(flags: CloneFlags) -> io::Result<Option<i32>> {
     }
 }
 
-/// The body of the pause process: waits for `finish`, runs `work`, drops its privileges, reports, and waits for the shim to close the socket.
+/// The body of the pause process: waits for `finish`, runs `work`, drops its privileges, reports, and waits for the
+/// shim to close the socket.
 fn run_pause(
     mut socket: UnixStream,
     filter: &Filter,

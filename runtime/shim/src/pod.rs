@@ -24,8 +24,8 @@ use crate::user_namespace::UserNamespace;
 /// The default size of a pod's `/dev/shm`, as in Docker.
 const SHM_BYTES_DEFAULT: u64 = 64 << 20;
 
-/// Default sysctls that let containers bind low ports and send pings without capabilities, as containerd sets for pods with their own
-/// network namespace.
+/// Default sysctls that let containers bind low ports and send pings without capabilities, as containerd sets for pods
+/// with their own network namespace.
 const NETWORK_SYSCTLS: [(&str, &str); 2] = [
     ("/proc/sys/net/ipv4/ip_unprivileged_port_start", "0"),
     ("/proc/sys/net/ipv4/ping_group_range", "0 2147483647"),
@@ -83,7 +83,8 @@ pub(crate) struct Pod {
 }
 
 impl Pod {
-    /// Sets the sysctls of network interfaces. This happens only once, because an init container may change them afterwards.
+    /// Sets the sysctls of network interfaces. This happens only once, because an init container may change them
+    /// afterwards.
     pub(crate) fn configure_interfaces(&self) -> Result<(), SetUpError> {
         if !self.interfaces_configured.get() {
             sysctl::apply(&self.config, Stage::Interfaces)?;
@@ -168,7 +169,8 @@ fn check(config: &PodConfig) -> Result<(), SetUpError> {
     Ok(())
 }
 
-/// Starts a pause process if the pod needs one. That process sets the sysctls, because some require root in the pod's user namespace.
+/// Starts a pause process if the pod needs one. That process sets the sysctls, because some require root in the pod's
+/// user namespace.
 fn start_pause_process(dir: &Path, config: &PodConfig) -> io::Result<Option<PauseProcess>> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWPID, config.shared_pid);
@@ -217,7 +219,8 @@ fn own_namespaces(config: &PodConfig) -> CloneFlags {
     flags
 }
 
-/// Moves the shim into new namespaces. In a pod with a user namespace, the pause process creates all but the mount namespace.
+/// Moves the shim into new namespaces. In a pod with a user namespace, the pause process creates all but the mount
+/// namespace.
 fn enter_namespaces(config: &PodConfig) -> Result<(), SetUpError> {
     let mut flags = CloneFlags::empty();
     flags.set(CloneFlags::CLONE_NEWNS, !config.host_mounts);

@@ -3,7 +3,8 @@
 use rustix::fs::Mode;
 use rustix::process::{Resource, Rlimit, getrlimit, setrlimit, umask};
 
-/// The open file limit of containers. It is the kernel's default for `fs.nr_open`, and what containers get on k3s and Talos.
+/// The open file limit of containers. It is the kernel's default for `fs.nr_open`, and what containers get on k3s and
+/// Talos.
 const OPEN_FILES: u64 = 1 << 20;
 
 /// Makes every panic abort the process, whatever the build profile.

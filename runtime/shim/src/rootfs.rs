@@ -1,5 +1,5 @@
-//! A container's root filesystem: overlayfs over the image's layers, mounted in the shim's own mount namespace, so that it
-//! disappears with the pod however that ends.
+//! A container's root filesystem: overlayfs over the image's layers, mounted in the shim's own mount namespace, so that
+//! it disappears with the pod however that ends.
 
 use std::ffi::CString;
 use std::fs::{self, File};
@@ -37,7 +37,8 @@ fn io_error<E: Into<io::Error>>(action: &'static str, path: &Path) -> impl FnOnc
     move |error| RootError::Io { action, path, source: error.into() }
 }
 
-/// Mounts layers, top first, at the empty directory `root`. The mount is the writable root of the container `writer`, or else read-only.
+/// Mounts layers, top first, at the empty directory `root`. The mount is the writable root of the container `writer`,
+/// or else read-only.
 ///
 /// `volatile` leaves out syncing, since what a container writes outside its volumes never outlives it.
 pub(crate) fn mount(
@@ -65,7 +66,8 @@ struct WritableLayer<'a> {
     work: &'a Path,
 }
 
-/// Whether this kernel has the overlayfs option `lowerdir+`. The image's kernel has it; the host of a native machine may not.
+/// Whether this kernel has the overlayfs option `lowerdir+`. The image's kernel has it; the host of a native machine
+/// may not.
 fn can_append_layers(release: &str) -> bool {
     let mut numbers = release
         .split(|character: char| !character.is_ascii_digit())
@@ -73,7 +75,8 @@ fn can_append_layers(release: &str) -> bool {
     numbers.next().zip(numbers.next()) >= Some((6, 8))
 }
 
-/// Mounts the overlay with mount(2), whose options are limited to a page. Directories are named by file descriptor, so that about 200 fit and none needs escaping.
+/// Mounts the overlay with mount(2), whose options are limited to a page. Directories are named by file descriptor, so
+/// that about 200 fit and none needs escaping.
 fn mount_with_option_string(
     layers: &[PathBuf],
     writable: Option<WritableLayer<'_>>,
@@ -141,8 +144,8 @@ pub(crate) fn unmount_root(root: &Path) {
     let _ = unmount(root, UnmountFlags::DETACH);
 }
 
-/// Makes a container's overlay directories reusable after its creation failed. This is needed because overlayfs marks the work directory of
-/// a volatile mount as unusable.
+/// Makes a container's overlay directories reusable after its creation failed. This is needed because overlayfs marks
+/// the work directory of a volatile mount as unusable.
 pub(crate) fn reset_work_dir(config: &ContainerConfig) {
     let _ = fs::remove_dir_all(Path::new(&config.work_dir).join("work/incompat"));
 }

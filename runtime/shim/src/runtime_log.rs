@@ -1,7 +1,7 @@
 //! Capture of libcontainer's error log, to explain why a container could not be created.
 //!
-//! libcontainer's child processes return only their outermost error ("failed to prepare rootfs"). The path and the errno appear only
-//! in `tracing` events, so those are written to an anonymous file that the children inherit.
+//! libcontainer's child processes return only their outermost error ("failed to prepare rootfs"). The path and the
+//! errno appear only in `tracing` events, so those are written to an anonymous file that the children inherit.
 
 use std::fmt::Debug;
 use std::fs::File;
@@ -21,7 +21,8 @@ pub(crate) fn capture<T>(work: impl FnOnce() -> T) -> io::Result<(T, Option<Stri
     Ok((result, summarize(&log)))
 }
 
-/// Extracts the errno, and the mount destination if there is one, from libcontainer's log. Returns `None` if it names no errno.
+/// Extracts the errno, and the mount destination if there is one, from libcontainer's log. Returns `None` if it names
+/// no errno.
 fn summarize(log: &str) -> Option<String> {
     let text_between = |marker: &str, end: char| log.split_once(marker)?.1.split(end).next();
     let errno_by_number = text_between("Os { code: ", ',').and_then(|code| code.parse().ok());

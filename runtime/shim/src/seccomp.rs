@@ -1,10 +1,11 @@
-//! The default seccomp profile (`RuntimeDefault`): an allow-list, with more system calls for containers that have the matching capability.
+//! The default seccomp profile (`RuntimeDefault`): an allow-list, with more system calls for containers that have the
+//! matching capability.
 //!
-//! Deliberately blocked calls fail with EPERM. Calls that are newer than this list or libseccomp fail with ENOSYS, so that applications use
-//! their fallback for older kernels (`clone3`, `fchmodat2` and others), which EPERM would break.
+//! Deliberately blocked calls fail with EPERM. Calls that are newer than this list or libseccomp fail with ENOSYS, so
+//! that applications use their fallback for older kernels (`clone3`, `fchmodat2` and others), which EPERM would break.
 //!
-//! Compiling a filter takes twice as long as the rest of container creation, so filters are cached in files, one per set of relevant
-//! capabilities.
+//! Compiling a filter takes twice as long as the rest of container creation, so filters are cached in files, one per
+//! set of relevant capabilities.
 #![allow(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -115,14 +116,15 @@ const REFUSED: &[&str] = &[
     "nfsservctl", "request_key", "sysfs", "uselib", "userfaultfd", "ustat", "vm86", "vm86old",
 ];
 
-/// `clone` flags that make namespaces: CLONE_NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET. (NEWTIME shares its bit with the
-/// signal number and exists for `clone3` only.)
+/// `clone` flags that make namespaces: CLONE_NEWNS, NEWCGROUP, NEWUTS, NEWIPC, NEWUSER, NEWPID, NEWNET. (NEWTIME shares
+/// its bit with the signal number and exists for `clone3` only.)
 const CLONE_NAMESPACES: u64 = 0x7e02_0000;
 
 /// The allowed personality(2) values: default, PER_LINUX32, UNAME26, both, and query.
 const PERSONALITIES: [u64; 5] = [0, 8, 0x2_0000, 0x2_0008, 0xffff_ffff];
 
-/// The end of the allowed address families. AF_ALG (38) and later ones have a history of kernel bugs, and AF_VSOCK (40) is not namespaced.
+/// The end of the allowed address families. AF_ALG (38) and later ones have a history of kernel bugs, and AF_VSOCK (40)
+/// is not namespaced.
 const ORDINARY_FAMILIES_END: u64 = 38;
 
 /// A compiled BPF filter.

@@ -1,7 +1,7 @@
 //! The shim's event loop for clients, signals and container streams. Each event is handled to completion.
 //!
-//! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps children, so the loop
-//! cannot reap those helpers first.
+//! libcontainer waits for its own helper processes while it creates a container. Only this single-threaded loop reaps
+//! children, so the loop cannot reap those helpers first.
 
 mod requests;
 mod streams;
@@ -32,7 +32,8 @@ const EXIT_POLL_INTERVAL: Duration = Duration::from_millis(50);
 /// Interval for checking whether slow attached clients have timed out, which takes minutes.
 const ATTACH_POLL_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Size of one read from a container's output. It is small, because output of empty lines grows forty-fold when formatted for the log.
+/// Size of one read from a container's output. It is small, because output of empty lines grows forty-fold when
+/// formatted for the log.
 const READ_BYTES: usize = 16 << 10;
 
 pub(crate) struct Server {

@@ -1,7 +1,7 @@
 //! Generation of a container's OCI runtime spec (config.json). Nothing here changes the machine.
 //!
-//! Containers inherit the pod's network, IPC and UTS namespaces from the shim, so the spec omits them. Limits and the device filter are
-//! already on the cgroup, and [`crate::workload`] loads the seccomp filter.
+//! Containers inherit the pod's network, IPC and UTS namespaces from the shim, so the spec omits them. Limits and the
+//! device filter are already on the cgroup, and [`crate::workload`] loads the seccomp filter.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
@@ -36,9 +36,9 @@ const MASKED_HARDWARE: [&str; 2] =
 const READ_ONLY: [&str; 5] =
     ["/proc/bus", "/proc/fs", "/proc/irq", "/proc/sys", "/proc/sysrq-trigger"];
 
-/// The temporary location of mounts that belong in `/dev`. libcontainer populates `/dev` after mounting, and fails if an entry already
-/// exists. A volume at `/dev`, or at one of [`DEV_ENTRIES`], is therefore mounted here, and [`crate::workload`] moves it into place
-/// afterwards.
+/// The temporary location of mounts that belong in `/dev`. libcontainer populates `/dev` after mounting, and fails if
+/// an entry already exists. A volume at `/dev`, or at one of [`DEV_ENTRIES`], is therefore mounted here, and
+/// [`crate::workload`] moves it into place afterwards.
 const WAITING_DEV: &str = "/dev/.volume";
 
 /// The devices and symlinks that libcontainer creates in `/dev`.
@@ -129,7 +129,8 @@ pub(crate) fn brings_dev(container: &ContainerConfig) -> bool {
     container.mounts.iter().any(|mount| Path::new(&mount.destination) == Path::new("/dev"))
 }
 
-/// Returns the path at which libcontainer mounts the volume for `destination`. It differs for mounts that are moved into `/dev` later.
+/// Returns the path at which libcontainer mounts the volume for `destination`. It differs for mounts that are moved
+/// into `/dev` later.
 fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     match Path::new(destination).strip_prefix("/dev") {
         Ok(rest) if brings_dev(container) || DEV_ENTRIES.map(Path::new).contains(&rest) => {
@@ -139,7 +140,8 @@ fn mount_point(container: &ContainerConfig, destination: &str) -> PathBuf {
     }
 }
 
-/// Whether the container sees the node's cgroups. Privileged containers do, as with containerd, and monitors and eBPF agents rely on that.
+/// Whether the container sees the node's cgroups. Privileged containers do, as with containerd, and monitors and eBPF
+/// agents rely on that.
 fn has_host_cgroups(inputs: &SpecInputs<'_>) -> bool {
     inputs.container.security.privileged && inputs.users.is_none()
 }
@@ -183,7 +185,8 @@ fn process(inputs: &SpecInputs<'_>) -> Value {
         "args": container.args,
         "env": environment(inputs),
         "cwd": cwd,
-        // Inheritable and ambient stay empty: a program without file capabilities, run by a user other than root, has none.
+        // Inheritable and ambient stay empty: a program without file capabilities, run by a user other than root, has
+        // none.
         "capabilities": { "bounding": bounding, "effective": effective, "permitted": effective },
     });
     if let Some(adjustment) = container.resources.oom_score_adj {

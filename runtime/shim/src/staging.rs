@@ -1,8 +1,9 @@
-//! Resolves the source of each volume mount safely, including `subPath`, and binds it to a private path before the container is created.
+//! Resolves the source of each volume mount safely, including `subPath`, and binds it to a private path before the
+//! container is created.
 //!
-//! Running containers can replace a directory in a volume with a symlink to the node's files at any time (CVE-2021-25741). So each source
-//! is resolved once, with `RESOLVE_BENEATH` (openat2(2)), and bound by descriptor (open_tree(2)) into the shim's private directory.
-//! libcontainer gets only that path.
+//! Running containers can replace a directory in a volume with a symlink to the node's files at any time
+//! (CVE-2021-25741). So each source is resolved once, with `RESOLVE_BENEATH` (openat2(2)), and bound by descriptor
+//! (open_tree(2)) into the shim's private directory. libcontainer gets only that path.
 
 use std::fs;
 use std::io;
@@ -27,8 +28,8 @@ use crate::pause_process::Namespace;
 use crate::rootfs::{self, RootError};
 use crate::user_namespace::UserNamespace;
 
-/// Maximum attempts of a path lookup that concurrent renames abort. An attacker who renames constantly only keeps their own pod from
-/// starting.
+/// Maximum attempts of a path lookup that concurrent renames abort. An attacker who renames constantly only keeps their
+/// own pod from starting.
 const LOOKUPS_MAX: usize = 64;
 
 #[derive(Debug, Error)]
@@ -92,8 +93,8 @@ pub(crate) fn set_attributes(
         .map_err(io::Error::other)
 }
 
-/// Returns the layer directories to mount. If the pod has a user namespace, each is first bind-mounted next to `point` with ID mapping,
-/// because an overlay itself cannot be ID-mapped.
+/// Returns the layer directories to mount. If the pod has a user namespace, each is first bind-mounted next to `point`
+/// with ID mapping, because an overlay itself cannot be ID-mapped.
 pub(crate) fn layers(
     layers: &[String],
     point: &Path,

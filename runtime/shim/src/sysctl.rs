@@ -32,7 +32,8 @@ pub(crate) fn apply(config: &PodConfig, stage: Stage) -> Result<(), SetUpError> 
     Ok(())
 }
 
-/// Converts a sysctl name to its path below `/proc/sys`. If the first separator is a dot, dots and slashes swap roles (sysctl.d(5)).
+/// Converts a sysctl name to its path below `/proc/sys`. If the first separator is a dot, dots and slashes swap roles
+/// (sysctl.d(5)).
 fn path_of(name: &str) -> String {
     if name.matches(['.', '/']).next() == Some("/") {
         return name.to_owned();
@@ -40,7 +41,8 @@ fn path_of(name: &str) -> String {
     name.split('.').map(|part| part.replace('/', ".")).collect::<Vec<_>>().join("/")
 }
 
-/// Returns the stage at which to set a sysctl. `None` unless it belongs to a namespace that the pod does not share with the node.
+/// Returns the stage at which to set a sysctl. `None` unless it belongs to a namespace that the pod does not share with
+/// the node.
 fn stage_of(config: &PodConfig, path: &str) -> Option<Stage> {
     let parts: Vec<&str> = path.split('/').collect();
     if parts.iter().any(|part| matches!(*part, "" | "." | "..")) {

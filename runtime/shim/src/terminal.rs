@@ -31,8 +31,8 @@ impl Console {
         &self.path
     }
 
-    /// Receives the terminal's master side. Call it once the process runs: libcontainer has sent the descriptor by then, so this never
-    /// waits.
+    /// Receives the terminal's master side. Call it once the process runs: libcontainer has sent the descriptor by
+    /// then, so this never waits.
     pub(crate) fn receive(self) -> io::Result<OwnedFd> {
         self.listener.set_nonblocking(true)?;
         let (stream, _) = self.listener.accept()?;
@@ -62,8 +62,8 @@ pub(crate) fn resize(terminal: impl AsFd, size: TerminalSize) -> io::Result<()> 
     Ok(tcsetwinsize(terminal, size)?)
 }
 
-/// Makes the container's user the owner of the terminal's container side. That user could not open `/dev/stdout` otherwise. The group stays
-/// `tty`.
+/// Makes the container's user the owner of the terminal's container side. That user could not open `/dev/stdout`
+/// otherwise. The group stays `tty`.
 pub(crate) fn set_owner(master: &OwnedFd, uid: u32) -> io::Result<()> {
     let peer =
         ioctl_tiocgptpeer(master, OpenptFlags::RDWR | OpenptFlags::NOCTTY | OpenptFlags::CLOEXEC)?;

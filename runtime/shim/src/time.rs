@@ -10,8 +10,8 @@ pub(crate) fn now() -> WallTime {
     WallTime { seconds: now.tv_sec, nanoseconds: u32::try_from(now.tv_nsec).unwrap_or(0) }
 }
 
-/// Appends a time in RFC 3339 format, in UTC with nine decimals: `2016-10-06T00:17:09.669794202Z`. The fixed width lets a reader compare
-/// timestamps as text.
+/// Appends a time in RFC 3339 format, in UTC with nine decimals: `2016-10-06T00:17:09.669794202Z`. The fixed width lets
+/// a reader compare timestamps as text.
 pub(crate) fn append_rfc3339(out: &mut Vec<u8>, time: WallTime) {
     use std::io::Write as _;
     let days = time.seconds.div_euclid(86_400);
@@ -26,8 +26,9 @@ pub(crate) fn append_rfc3339(out: &mut Vec<u8>, time: WallTime) {
     );
 }
 
-/// Converts days since 1970-01-01 to year, month and day in the proleptic Gregorian calendar. The calculation counts years from March, so
-/// that the leap day is the last day of its year, and groups them into eras of 400 years, which all have 146,097 days.
+/// Converts days since 1970-01-01 to year, month and day in the proleptic Gregorian calendar. The calculation counts
+/// years from March, so that the leap day is the last day of its year, and groups them into eras of 400 years, which
+/// all have 146,097 days.
 fn civil_from_days(days: i64) -> (i64, i64, i64) {
     let days = days + 719_468; // days from 0000-03-01 to 1970-01-01
     let era = days.div_euclid(146_097);

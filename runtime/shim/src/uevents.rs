@@ -1,7 +1,8 @@
 //! Listener for the kernel's uevents about removed character devices.
 //!
-//! The kernel gives a removed device's numbers to the next one, which a container could then open in its place. The shim revokes access by
-//! itself, because `node` is slower and may be restarting. USB needs at least 100 ms to detect the next device.
+//! The kernel gives a removed device's numbers to the next one, which a container could then open in its place. The
+//! shim revokes access by itself, because `node` is slower and may be restarting. USB needs at least 100 ms to detect
+//! the next device.
 
 use std::io;
 use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};

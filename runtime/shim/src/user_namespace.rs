@@ -1,7 +1,7 @@
 //! Pod user namespaces (`hostUsers: false`, KEP-127), whose root is unprivileged on the node.
 //!
-//! No file is chowned. The shim prepares ID-mapped mounts (mount_setattr(2)) of layers and volumes for libcontainer. Containers join the
-//! namespace, and the shim does not.
+//! No file is chowned. The shim prepares ID-mapped mounts (mount_setattr(2)) of layers and volumes for libcontainer.
+//! Containers join the namespace, and the shim does not.
 
 use std::fs;
 use std::io;
@@ -32,8 +32,8 @@ impl UserNamespace {
         Ok(Self { namespace: Namespace::open(pid, "user")?, first_host_id })
     }
 
-    /// ID-maps a detached mount tree, so that the pod sees the on-disk owners. A read-only flag set here cannot be cleared from inside the
-    /// namespace.
+    /// ID-maps a detached mount tree, so that the pod sees the on-disk owners. A read-only flag set here cannot be
+    /// cleared from inside the namespace.
     pub(crate) fn shift(&self, tree: &OwnedFd, read_only: bool) -> io::Result<()> {
         let mut flags = MountAttrFlags::MOUNT_ATTR_IDMAP;
         flags.set(MountAttrFlags::MOUNT_ATTR_RDONLY, read_only);

@@ -1,5 +1,5 @@
-//! The last steps inside a container before execve(2): deferred mounts in `/dev`, command lookup, the seccomp filter, and resetting
-//! signals.
+//! The last steps inside a container before execve(2): deferred mounts in `/dev`, command lookup, the seccomp filter,
+//! and resetting signals.
 #![allow(unsafe_code)]
 
 use std::collections::HashMap;
@@ -66,7 +66,8 @@ impl InvocationError {
 #[derive(Clone)]
 pub(crate) struct Workload {
     filter: Option<Filter>,
-    /// The initial terminal size. It is set from inside, because the command is already running when the shim gets the master.
+    /// The initial terminal size. It is set from inside, because the command is already running when the shim gets the
+    /// master.
     size: Option<TerminalSize>,
     /// See [`crate::spec::deferred_mounts`].
     deferred_mounts: Vec<(PathBuf, PathBuf)>,
@@ -112,7 +113,8 @@ impl Executor for Workload {
         Ok(())
     }
 
-    /// Executes the command. The process already counts as started, so failures are reported on standard error and by shell exit codes.
+    /// Executes the command. The process already counts as started, so failures are reported on standard error and by
+    /// shell exit codes.
     fn exec(&self, spec: &Spec) -> Result<(), ExecutorError> {
         if let Some(size) = self.size {
             // A wrong size is no reason not to run.
@@ -228,7 +230,8 @@ fn check(path: &Path) -> Result<(), Errno> {
     access(path, Access::EXEC_OK).map_err(|error| Errno::from_raw(error.raw_os_error()))
 }
 
-/// Makes a helper process start in `group`, with default signals, as a session leader that controls the terminal on its standard input.
+/// Makes a helper process start in `group`, with default signals, as a session leader that controls the terminal on its
+/// standard input.
 pub(crate) fn prepare_child(
     command: &mut Command,
     group: Option<&ManagedCgroup>,
@@ -249,7 +252,8 @@ pub(crate) fn prepare_child(
     Ok(())
 }
 
-/// The shim blocks the signals that it reads from a descriptor, and Rust's start-up code ignores SIGPIPE; a program would inherit both.
+/// The shim blocks the signals that it reads from a descriptor, and Rust's start-up code ignores SIGPIPE; a program
+/// would inherit both.
 fn restore_signals() {
     let _ = SigSet::empty().thread_set_mask();
     let default = SigAction::new(SigHandler::SigDfl, SaFlags::empty(), SigSet::empty());
@@ -272,7 +276,8 @@ mod tests {
     fn program_of_another_architecture_is_not_run_as_a_script() {
         let folder = tempfile::tempdir().unwrap();
         let path = folder.path().join("program");
-        // An incomplete ELF header, which the kernel rejects like a foreign one. A shell would end the test with code 1.
+        // An incomplete ELF header, which the kernel rejects like a foreign one. A shell would end the test with
+        // code 1.
         fs::write(&path, b"\x7fELF\nexit 1\n").unwrap();
         fs::set_permissions(&path, fs::Permissions::from_mode(0o700)).unwrap();
         let file = CString::new(path.as_os_str().as_bytes()).unwrap();

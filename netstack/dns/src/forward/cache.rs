@@ -1,8 +1,8 @@
 //! I/O-free cache of upstream DNS responses.
 //!
-//! Responses are stored in wire format, so their size is known, and only under the query that they answer, so a response cannot poison the
-//! entry of another name. Eviction uses two generations: when the young generation is full, it replaces the old one. This drops the entries
-//! that were not used since the previous replacement.
+//! Responses are stored in wire format, so their size is known, and only under the query that they answer, so a
+//! response cannot poison the entry of another name. Eviction uses two generations: when the young generation is full,
+//! it replaces the old one. This drops the entries that were not used since the previous replacement.
 
 use std::collections::HashMap;
 use std::sync::Arc;

@@ -1,7 +1,7 @@
 //! A single DNS exchange with an upstream: over UDP, then over TCP if the response is truncated.
 //!
-//! Each exchange uses its own socket, so an attacker must guess the port as well as the ID (RFC 5452), and a closed port fails immediately.
-//! Responses that do not match the query are ignored. The caller applies the timeout.
+//! Each exchange uses its own socket, so an attacker must guess the port as well as the ID (RFC 5452), and a closed
+//! port fails immediately. Responses that do not match the query are ignored. The caller applies the timeout.
 
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};

@@ -6,8 +6,8 @@
 //!     └────────────── a probe round is answered, and no probe returns ───────┘
 //! ```
 //!
-//! Only background probes mark a server down; otherwise a tenant could disable it for all pods by querying a slow name. Healthy servers are
-//! not probed.
+//! Only background probes mark a server down; otherwise a tenant could disable it for all pods by querying a slow name.
+//! Healthy servers are not probed.
 
 use std::hash::{BuildHasher as _, RandomState};
 use std::net::SocketAddr;
@@ -23,9 +23,11 @@ use crate::wire::{self, DnssecFlags};
 
 /// The probe timeout. A server can answer the first probe of a round without recursion.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(2);
-/// The delay between probe rounds. It bounds the time to notice a recovery, and how often a slow server can become the first choice again.
+/// The delay between probe rounds. It bounds the time to notice a recovery, and how often a slow server can become the
+/// first choice again.
 const PAUSE: Duration = Duration::from_secs(1);
-/// The number of failed probe rounds before a server is marked down. A single failure may be packet loss or a local stall.
+/// The number of failed probe rounds before a server is marked down. A single failure may be packet loss or a local
+/// stall.
 const ROUNDS_TO_SILENCE: u32 = 2;
 
 /// An upstream DNS server and its health state.
@@ -154,8 +156,8 @@ impl UpstreamServer {
         }
     }
 
-    /// Runs one probe round of three queries: one that any server answers or refuses immediately, the loop detection query, and a pod's
-    /// recent query.
+    /// Runs one probe round of three queries: one that any server answers or refuses immediately, the loop detection
+    /// query, and a pod's recent query.
     async fn probe(&self) {
         let sample_query = {
             let mut state = lock(&self.state);

@@ -1,7 +1,8 @@
 //! Further names of Services, like the aliases of Docker's networks.
 //!
-//! An alias is answered as `ALIAS.NAMESPACE.svc`, so it cannot name anything outside its Service's namespace. It may have dots and
-//! underscores. The parent domains of a dotted alias get NXDOMAIN, because musl ends its search at an empty answer.
+//! An alias is answered as `ALIAS.NAMESPACE.svc`, so it cannot name anything outside its Service's namespace. It may
+//! have dots and underscores. The parent domains of a dotted alias get NXDOMAIN, because musl ends its search at an
+//! empty answer.
 
 use std::collections::{BTreeSet, HashMap};
 

@@ -76,7 +76,8 @@ pub(super) struct Hosts {
     is_headless: bool,
     /// The sorted addresses of the Service's own name.
     addresses: Box<[IpAddr]>,
-    /// The ports of the Service or, if it is headless, of its endpoints. An unnamed one has an SRV record only at the Service's own name.
+    /// The ports of the Service or, if it is headless, of its endpoints. An unnamed one has an SRV record only at the
+    /// Service's own name.
     ports: Box<[Port]>,
     /// The endpoints, sorted by hostname and then by address.
     backends: Box<[Backend]>,
@@ -201,7 +202,8 @@ impl Hosts {
         &self.backends[from..self.backends.partition_point(|backend| order(backend).is_le())]
     }
 
-    /// Builds up to `limit` SRV records for the requested ports. They point to each pod of a headless Service, and otherwise to the Service.
+    /// Builds up to `limit` SRV records for the requested ports. They point to each pod of a headless Service, and
+    /// otherwise to the Service.
     fn servers(
         &self,
         is_requested: impl Fn(&Port) -> bool,

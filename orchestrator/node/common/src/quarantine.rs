@@ -1,8 +1,8 @@
-//! Keeps one object from crashing the node's reconcile loops for Services, routes, NetworkPolicies and other cluster objects. An object
-//! whose processing panics is quarantined: the loop skips it and continues with the others.
+//! Keeps one object from crashing the node's reconcile loops for Services, routes, NetworkPolicies and other cluster
+//! objects. An object whose processing panics is quarantined: the loop skips it and continues with the others.
 //!
-//! Each loop retries an object when it changes. A node may record Events only about itself and its pods, so a quarantine is reported as an
-//! Event on the Node, with the object in the message and in `fieldPath`.
+//! Each loop retries an object when it changes. A node may record Events only about itself and its pods, so a
+//! quarantine is reported as an Event on the Node, with the object in the message and in `fieldPath`.
 
 use std::collections::BTreeMap;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
@@ -18,8 +18,8 @@ use tokio::sync::Notify;
 
 use crate::events;
 
-/// Maximum number of quarantined objects reported in Events, because every node reports the same objects and has an Event budget. The
-/// metric counts them all.
+/// Maximum number of quarantined objects reported in Events, because every node reports the same objects and has an
+/// Event budget. The metric counts them all.
 const REPORTED_MAX: usize = 8;
 
 type Entries = BTreeMap<(&'static str, ObjectKey), (Panic, QuarantineToken)>;
@@ -32,8 +32,8 @@ pub fn log(component: &str, panic: &Panic, message: &str) {
     tracing::error!(component, "contained a {panic}: {message:.1000}");
 }
 
-/// Runs `work` for one object, or for a whole kind if the key has no name. If `work` panics, quarantines the object (suspends its
-/// reconciliation) and returns `None`.
+/// Runs `work` for one object, or for a whole kind if the key has no name. If `work` panics, quarantines the object
+/// (suspends its reconciliation) and returns `None`.
 pub fn attempt<T>(component: &'static str, key: ObjectKey, work: impl FnOnce() -> T) -> Option<T> {
     let result = contain(component, work);
     set(component, key, result.as_ref().err().cloned());
@@ -53,7 +53,8 @@ pub fn set(component: &'static str, key: ObjectKey, panic: Option<Panic>) {
     }
 }
 
-/// Records an Event when an object is quarantined after a panic and when it is released, and repeats the Event while the quarantine lasts.
+/// Records an Event when an object is quarantined after a panic and when it is released, and repeats the Event while
+/// the quarantine lasts.
 pub async fn report(
     node: String,
     state: Arc<dyn StoreHandle>,

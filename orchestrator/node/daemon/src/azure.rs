@@ -1,5 +1,5 @@
-//! Ready report to Azure's wire server (the provisioning step of the Azure Linux Agent). Without it, Azure marks a VM that was created from
-//! an image as failed.
+//! Ready report to Azure's wire server (the provisioning step of the Azure Linux Agent). Without it, Azure marks a VM
+//! that was created from an image as failed.
 
 use std::time::Duration;
 

@@ -1,5 +1,5 @@
-//! Creation of the built-in objects ([`podium_api::builtin_objects`]) by each new leader. Runs in the background, because the cluster can
-//! serve without them.
+//! Creation of the built-in objects ([`podium_api::builtin_objects`]) by each new leader. Runs in the background,
+//! because the cluster can serve without them.
 
 use std::time::Duration;
 
@@ -11,8 +11,8 @@ use tokio::sync::Mutex;
 const RETRY_MIN: Duration = Duration::from_secs(1);
 const RETRY_MAX: Duration = Duration::from_secs(300);
 
-/// Ensures that the built-in objects exist. Calls are serialized, because the bootstrap manifests also call this and the first boot should
-/// not validate every schema twice.
+/// Ensures that the built-in objects exist. Calls are serialized, because the bootstrap manifests also call this and
+/// the first boot should not validate every schema twice.
 pub(crate) async fn ensure(pipeline: &Pipeline) -> Result<(), Status> {
     static LOCK: Mutex<()> = Mutex::const_new(());
     let _turn = LOCK.lock().await;

@@ -91,8 +91,8 @@ use console_status::ReportedState;
 use membership::{Membership, VoterParts};
 
 const STATE: &str = "/var/lib/podium";
-/// Interval between warnings while the machine waits for an IP address. DHCP takes seconds under emulation, and startup continues whenever
-/// a cable is plugged in.
+/// Interval between warnings while the machine waits for an IP address. DHCP takes seconds under emulation, and startup
+/// continues whenever a cable is plugged in.
 const ADDRESS_REMINDER: Duration = Duration::from_secs(10);
 /// The part of the shutdown grace period that is reserved for exiting the process after the pods have terminated.
 const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(1);
@@ -130,8 +130,8 @@ struct NodeContext {
     spans: Arc<podium_telemetry::spans::Spans>,
 }
 
-/// Runs the node until the machine shuts down or the store fails. A store failure ends the process, because nothing works without the store
-/// and a restart may recover it. Pods keep running meanwhile.
+/// Runs the node until the machine shuts down or the store fails. A store failure ends the process, because nothing
+/// works without the store and a restart may recover it. Pods keep running meanwhile.
 pub(crate) async fn run() -> anyhow::Result<()> {
     let started = Instant::now();
     podium_node_storage::thaw();

@@ -1,4 +1,5 @@
-//! The leader applies MachineConfigPatches to the machines that lack them, one machine at a time, and records later drift.
+//! The leader applies MachineConfigPatches to the machines that lack them, one machine at a time, and records later
+//! drift.
 //!
 //! ```text
 //!   pending ──► granted by budget ──► config tried ──► confirmed ──► applied
@@ -133,7 +134,8 @@ impl PatchController {
         }
     }
 
-    /// Starts a config trial on the machine if one is due and no other disruption is under way, then records its outcome.
+    /// Starts a config trial on the machine if one is due and no other disruption is under way, then records its
+    /// outcome.
     async fn reconcile(&self, work: &mut Work) -> anyhow::Result<()> {
         let is_free = Disruption::read(&work.machine).is_none()
             || work.find_step() == Some(DisruptionStep::Granted);
@@ -370,7 +372,8 @@ fn find_work(view: &View) -> serde_json::Result<Vec<Work>> {
     Ok(all_work)
 }
 
-/// Returns the config that the pending patches lead to. If they change nothing, records them as applied, and records any drift.
+/// Returns the config that the pending patches lead to. If they change nothing, records them as applied, and records
+/// any drift.
 fn plan(
     config: &str,
     objects: &[Value],

@@ -12,10 +12,11 @@
 //! | [`podium_upgrade`] | OS upgrades |
 //! | [`podium_backup_service`] | backup and restore |
 //!
-//! `compose` starts these with the API server, the controllers and the agent. The other modules connect them to each other.
+//! `compose` starts these with the API server, the controllers and the agent. The other modules connect them to each
+//! other.
 //!
-//! The daemon is crash-only: it may be killed at any instruction, and PID 1 restarts it. Its state is in the store, on STATE, in the
-//! shims and in the kernel.
+//! The daemon is crash-only: it may be killed at any instruction, and PID 1 restarts it. Its state is in the store, on
+//! STATE, in the shims and in the kernel.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

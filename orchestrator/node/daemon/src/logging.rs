@@ -26,7 +26,8 @@ static KERNEL_LOG: KmsgWriter = KmsgWriter::new("node");
 const NODE_TARGETS: [&str; 5] =
     ["podium_node", "podium_backup_service", "podium_membership", "podium_pki", "podium_upgrade"];
 
-/// Starts logging to the console and the kernel log, filtered by [`LOG_FILTER`] and any directives from the kernel command line.
+/// Starts logging to the console and the kernel log, filtered by [`LOG_FILTER`] and any directives from the kernel
+/// command line.
 pub(crate) fn start() {
     let directives = std::env::var(ENVIRONMENT_VARIABLE).unwrap_or_default();
     let (filter, parse_error) = match log_filter(&directives) {

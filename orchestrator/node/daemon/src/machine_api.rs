@@ -1,8 +1,8 @@
 //! Machine subresource backend for the API server: logs, status reports, image uploads and config changes.
 //!
-//! A voter's API server calls [`Machines`], which dispatches to this machine ([`local`]) or to another over `podium-streams/1`
-//! ([`crate::streams`]). The log of an unreachable machine is fetched from the peers that replicate it
-//! (`podium_node_telemetry::crash_log`).
+//! A voter's API server calls [`Machines`], which dispatches to this machine ([`local`]) or to another over
+//! `podium-streams/1` ([`crate::streams`]). The log of an unreachable machine is fetched from the peers that replicate
+//! it (`podium_node_telemetry::crash_log`).
 
 mod capture;
 pub(crate) mod commands;
@@ -39,11 +39,12 @@ use tokio_rustls::TlsStream;
 
 use crate::streams::remote;
 
-/// Number of peers to query for a machine's replicated log: the two that hold its replicas, and the next two in case of a failure or
-/// membership change.
+/// Number of peers to query for a machine's replicated log: the two that hold its replicas, and the next two in case of
+/// a failure or membership change.
 const LOG_HOLDERS_MAX: usize = 4;
 
-/// Timeout for usage and metrics requests. They take milliseconds, and a caller that queries many machines waits for the slowest.
+/// Timeout for usage and metrics requests. They take milliseconds, and a caller that queries many machines waits for
+/// the slowest.
 const STATS_TIMEOUT: Duration = Duration::from_secs(5);
 /// Timeout for usage requests with a disk scan, which takes seconds per pod with many files.
 const DISK_SCAN_TIMEOUT: Duration = Duration::from_secs(60);

@@ -1,4 +1,5 @@
-//! The `node` executable. Its first argument selects the daemon, maintenance mode, or one of the daemon's confined child processes.
+//! The `node` executable. Its first argument selects the daemon, maintenance mode, or one of the daemon's confined
+//! child processes.
 
 use std::process::ExitCode;
 

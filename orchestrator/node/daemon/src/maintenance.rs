@@ -1,4 +1,5 @@
-//! Maintenance mode (`node maintenance`): obtains the config for an unconfigured machine, or the key for a locked STATE partition.
+//! Maintenance mode (`node maintenance`): obtains the config for an unconfigured machine, or the key for a locked STATE
+//! partition.
 //!
 //! ```text
 //!  config URL on the kernel command line ── retry until it succeeds ───────────────┐
@@ -6,8 +7,8 @@
 //!         └── no config or no service ───► listen, fingerprint on the console ─────┘
 //! ```
 //!
-//! While listening, the machine trusts the first client (`podium_init::maintenance`), because it has no credentials to authenticate clients
-//! with yet.
+//! While listening, the machine trusts the first client (`podium_init::maintenance`), because it has no credentials to
+//! authenticate clients with yet.
 
 mod cloud_metadata;
 
@@ -100,8 +101,8 @@ async fn announce(from: IpAddr) -> std::io::Result<usize> {
     socket.send_to(ANNOUNCEMENT, (Ipv4Addr::BROADCAST, PORT)).await
 }
 
-/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so that they do not open
-/// the machine to unauthenticated setup, unless the metadata service turns out not to exist.
+/// Fetches a config from the config URL or cloud metadata, and returns whether there was one. Errors are retried, so
+/// that they do not open the machine to unauthenticated setup, unless the metadata service turns out not to exist.
 async fn fetch_config() -> bool {
     let command_line = std::fs::read_to_string("/proc/cmdline").unwrap_or_default();
     let mut parameters = command_line.split_whitespace().rev();
@@ -147,8 +148,8 @@ async fn try_fetch_config(
     Ok(true)
 }
 
-/// Downloads the config. `{mac}`, `{serial}` and `{uuid}` in the URL expand to this machine's values, so that one server can provide
-/// per-machine configs.
+/// Downloads the config. `{mac}`, `{serial}` and `{uuid}` in the URL expand to this machine's values, so that one
+/// server can provide per-machine configs.
 async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String> {
     let mac = hardware::ports().into_iter().next().unwrap_or_default().mac;
     let url = url
@@ -159,7 +160,8 @@ async fn from_url(client: &reqwest::Client, url: &str) -> anyhow::Result<String>
     Ok(config::text_from_bytes(&body.context("the config URL returned 404 Not Found")?)?)
 }
 
-/// Dry-runs a config in PID 1. The config is parsed here first, so that PID 1 only sees network input that has parsed safely.
+/// Dry-runs a config in PID 1. The config is parsed here first, so that PID 1 only sees network input that has parsed
+/// safely.
 async fn validate_config(text: String) -> anyhow::Result<String> {
     let machine = config::decode(&text)?.machine;
     if let Some(url) = machine.install.and_then(|install| install.image) {
@@ -234,7 +236,8 @@ async fn serve(listener: TcpListener, endpoint: MaintenanceEndpoint) {
     }
 }
 
-/// Discards an image uploaded by a different client. Otherwise an attacker's image would be installed with the next client's secrets.
+/// Discards an image uploaded by a different client. Otherwise an attacker's image would be installed with the next
+/// client's secrets.
 fn discard_foreign_image(
     image: &Path,
     image_owner: &mut ImageOwner,
@@ -257,7 +260,8 @@ async fn handle_session(
         .unwrap_or_else(|error| (MaintenanceResponse::Refused(format!("{error:#}")), None));
     frame::send(&mut session.stream, &response, TIMEOUT).await?;
     if let Some(request) = init_request {
-        // The request stops this process and may change the address. Wait for the client to confirm the response by disconnecting.
+        // The request stops this process and may change the address. Wait for the client to confirm the response by
+        // disconnecting.
         let _ = timeout(TIMEOUT, session.stream.read(&mut [0])).await;
         send_to_init(session.remote, request).await;
     }

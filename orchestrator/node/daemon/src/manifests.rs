@@ -1,4 +1,5 @@
-//! Bootstrap manifests: creates the objects in the machine config exactly once per cluster, even across leader failures.
+//! Bootstrap manifests: creates the objects in the machine config exactly once per cluster, even across leader
+//! failures.
 //!
 //! ```text
 //!  config ── first leader ──► /podium/manifests/0000, 0001, …      one transaction, including the marker key
@@ -7,11 +8,11 @@
 //!                          pipeline ── create the object and delete its key in one transaction
 //! ```
 //!
-//! Objects pass through the full API pipeline, like an administrator's. A permanently invalid object is reported on the console and as an
-//! Event, then dropped. Other failures are retried.
+//! Objects pass through the full API pipeline, like an administrator's. A permanently invalid object is reported on the
+//! console and as an Event, then dropped. Other failures are retried.
 //!
-//! Invariants: the first step requires the marker to be absent and the second requires the key to exist, so neither happens twice. An
-//! object that a user deletes stays deleted.
+//! Invariants: the first step requires the marker to be absent and the second requires the key to exist, so neither
+//! happens twice. An object that a user deletes stays deleted.
 
 mod apply_once;
 mod defaults;
@@ -33,10 +34,11 @@ use serde_json::Value;
 
 use apply_once::CreateOnceStore;
 
-/// Marker key that records that the config's manifests were enqueued. It is outside `/registry/`, so it is not an API object.
+/// Marker key that records that the config's manifests were enqueued. It is outside `/registry/`, so it is not an API
+/// object.
 const MARKER: &str = "/podium/manifests";
-/// Marker key that records that the objects of [`defaults`] were enqueued, which existing clusters also receive. Pending objects are stored
-/// under `<marker>/`.
+/// Marker key that records that the objects of [`defaults`] were enqueued, which existing clusters also receive.
+/// Pending objects are stored under `<marker>/`.
 const STANDARD: &str = "/podium/standard-disks";
 /// Marker key for the `replicated` StorageClass, separate so that existing clusters also receive it.
 const REPLICATED: &str = "/podium/standard-replicated";
@@ -134,7 +136,8 @@ impl ManifestInstaller {
         Ok(remaining)
     }
 
-    /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the first leader's wins.
+    /// Enqueues the manifests in the store, so that any leader can create them. If the voters' configs differ, the
+    /// first leader's wins.
     async fn enqueue(&self, marker: &str) -> Result<(), StoreError> {
         let documents = self.manifests.documents::<Json>().unwrap_or_else(|error| {
             let reason = error.to_string();
@@ -274,7 +277,8 @@ impl ManifestInstaller {
     }
 }
 
-/// Returns the objects in a document: its items if it is a list, else the document itself. In a validated config, only lists have no name.
+/// Returns the objects in a document: its items if it is a list, else the document itself. In a validated config, only
+/// lists have no name.
 fn flatten_list(Json(document): Json) -> Vec<Value> {
     match document["items"].as_array() {
         Some(items) if object::name(&document).is_empty() => items.clone(),

@@ -1,4 +1,5 @@
-//! Cluster membership tests. Machines run in one process, each on its own killable runtime, and communicate over loopback.
+//! Cluster membership tests. Machines run in one process, each on its own killable runtime, and communicate over
+//! loopback.
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};

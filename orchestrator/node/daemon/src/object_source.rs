@@ -55,7 +55,8 @@ impl ObjectReader for Replica {
         if let Some(class) = self.get::<serde_json::Value>(resources::RUNTIME_CLASSES, "", class) {
             return class["handler"].as_str().map(str::to_owned);
         }
-        // An older voter sends no RuntimeClasses to workers. While the cluster has one, admission allows only the built-in runtime.
+        // An older voter sends no RuntimeClasses to workers. While the cluster has one, admission allows only the
+        // built-in runtime.
         let view = self.store.local();
         let classes = ObjectKey::prefix(&resources::RUNTIME_CLASSES, None);
         let machines = ObjectKey::prefix(&resources::MACHINES, None);

@@ -7,8 +7,8 @@
 //! - `podium-image/1`: any node. It serves only content that every node could fetch itself.
 //! - `podium-record/1`: any node, as itself, to replicate its log here.
 //!
-//! A node is identified by the key in its Machine, which nodes cannot change, and a voter by a key in [`Voters`]. A session closes when its
-//! key loses that status.
+//! A node is identified by the key in its Machine, which nodes cannot change, and a voter by a key in [`Voters`]. A
+//! session closes when its key loses that status.
 
 use std::sync::Arc;
 
@@ -209,7 +209,8 @@ mod tests {
     use super::*;
     use podium_uplink::machine_directory::{Entry, MachineDirectory};
 
-    /// Builds a machine directory in which n1 (key 1) is a voter, n4 (key 4) falsely claims to be one, and n5 has no key yet.
+    /// Builds a machine directory in which n1 (key 1) is a voter, n4 (key 4) falsely claims to be one, and n5 has no
+    /// key yet.
     fn known() -> (MachineDirectory, Voters) {
         let entry = |key: &[u8], voter| Entry { key: key.to_vec(), voter, ..Entry::default() };
         let directory = MachineDirectory::from([

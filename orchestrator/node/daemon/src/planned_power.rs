@@ -1,4 +1,5 @@
-//! Reboots or shuts down this machine when the leader grants that for a MachineOperation. The grant names this boot, so it acts once.
+//! Reboots or shuts down this machine when the leader grants that for a MachineOperation. The grant names this boot, so
+//! it acts once.
 
 use std::sync::Arc;
 use std::time::Duration;

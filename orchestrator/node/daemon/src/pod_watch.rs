@@ -65,7 +65,8 @@ fn to_pod_changes(node: &str, update: &InformerEvent) -> Vec<Change> {
     }
 }
 
-/// Converts a watch event. Both a deleted pod and a pod on another node count as removed. An undecodable version is skipped.
+/// Converts a watch event. Both a deleted pod and a pod on another node count as removed. An undecodable version is
+/// skipped.
 fn to_pod_change(node: &str, event: &WatchEvent) -> Option<Change> {
     if let Some(record) = &event.record
         && let Some(pod) = decode_if_bound(node, record).ok()?

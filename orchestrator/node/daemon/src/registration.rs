@@ -1,7 +1,8 @@
-//! Node registration and status updates (as in the kubelet). Creates this machine's Node and Machine objects and keeps them current.
+//! Node registration and status updates (as in the kubelet). Creates this machine's Node and Machine objects and keeps
+//! them current.
 //!
-//! This module sends no heartbeats, which never enter the Raft log. The objects are written only when they are out of date, and the Ready
-//! condition reflects this process's components.
+//! This module sends no heartbeats, which never enter the Raft log. The objects are written only when they are out of
+//! date, and the Ready condition reflects this process's components.
 
 mod cloud_provider;
 mod labels_and_taints;
@@ -39,11 +40,12 @@ const SYNC_INTERVAL: Duration = Duration::from_secs(10);
 /// Retry interval while the Node and Machine cannot be written, at startup or without a leader.
 const RETRY: Duration = Duration::from_millis(200);
 
-/// The reported boot time is rewritten only if it changes by at least this much. Clock drift stays below that for months, and uptime needs
-/// no more precision.
+/// The reported boot time is rewritten only if it changes by at least this much. Clock drift stays below that for
+/// months, and uptime needs no more precision.
 const BOOT_TIME_TOLERANCE: Duration = Duration::from_secs(60);
 
-/// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix `Kubelet`.
+/// A pressure condition. As in the kubelet, Event reasons have the prefix `Node` and condition reasons the prefix
+/// `Kubelet`.
 struct Pressure {
     condition: &'static str,
     is_active: fn(&NodePressure) -> bool,
@@ -113,7 +115,8 @@ pub(crate) struct Registration {
     pub(crate) os: watch::Receiver<OsStatus>,
     /// The status of the store's encryption key.
     pub(crate) store_key: watch::Receiver<Option<StoreKey>>,
-    /// Labels and taints from hardware and config. Applied only once the config is committed, because the node cannot remove a taint.
+    /// Labels and taints from hardware and config. Applied only once the config is committed, because the node cannot
+    /// remove a taint.
     pub(crate) marks: LabelsAndTaints,
     /// The config settings that other machines must have too.
     pub(crate) shared_settings: Vec<String>,
@@ -492,7 +495,8 @@ fn keep_volumes(current: &Value, status: &mut Value) {
     }
 }
 
-/// Preserves `bootedAt` unless the machine rebooted or the clock was set. The value is computed from the uptime, so it jitters.
+/// Preserves `bootedAt` unless the machine rebooted or the clock was set. The value is computed from the uptime, so it
+/// jitters.
 fn keep_boot(current: &Value, desired: &mut Value) {
     let booted = |status: &Value| status["bootedAt"].as_str()?.parse::<Timestamp>().ok();
     if let (Some(before), Some(now)) = (booted(current), booted(desired))

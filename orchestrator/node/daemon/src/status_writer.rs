@@ -29,7 +29,8 @@ impl StatusWriter {
         Self { client, cache }
     }
 
-    /// Writes the status on the basis of the cached pod, which saves a linearizable read. The cache may be stale, so only success counts.
+    /// Writes the status on the basis of the cached pod, which saves a linearizable read. The cache may be stale, so
+    /// only success counts.
     async fn write_from_cache(&self, pod: &PodRef, agent_status: &PodStatus) -> Option<u64> {
         let key = key_of(pod);
         let record = self.cache.local().get(&key.storage_key()).cloned()?;

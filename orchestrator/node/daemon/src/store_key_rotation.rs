@@ -1,5 +1,6 @@
-//! Rotation schedule for the store's encryption-at-rest key. The first key is created once every rollback version supports encryption.
-//! Later keys are created monthly or when the Machine requests one. The store performs the rotation; see docs/concepts/encryption-at-rest.md.
+//! Rotation schedule for the store's encryption-at-rest key. The first key is created once every rollback version
+//! supports encryption. Later keys are created monthly or when the Machine requests one. The store performs the
+//! rotation; see docs/concepts/encryption-at-rest.md.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -17,10 +18,11 @@ use podium_uplink::informer::Informer;
 use serde_json::Value;
 use tokio::sync::watch;
 
-/// Lifetime of the store's encryption key, which bounds how long deleted data is recoverable from a disk. A rotation costs one snapshot and
-/// one log file.
+/// Lifetime of the store's encryption key, which bounds how long deleted data is recoverable from a disk. A rotation
+/// costs one snapshot and one log file.
 const KEY_LIFETIME: Duration = Duration::from_secs(30 * 24 * 3600);
-/// Interval for checking the key's age. The task polls instead of sleeping until a date, because the wall clock can be set.
+/// Interval for checking the key's age. The task polls instead of sleeping until a date, because the wall clock can be
+/// set.
 const POLL_INTERVAL: Duration = Duration::from_secs(60);
 /// Polling interval while the store retires a key, which takes a second or two.
 const ROTATING_POLL_INTERVAL: Duration = Duration::from_millis(250);
@@ -33,7 +35,8 @@ struct RotationInputs {
     requested: u64,
     /// Whether the running version has passed boot assessment.
     blessed: bool,
-    /// The store format version (feature level) that the OS images in all of the machine's boot slots can read, if it has slots.
+    /// The store format version (feature level) that the OS images in all of the machine's boot slots can read, if it
+    /// has slots.
     slots_read: Option<u32>,
     now_seconds: u64,
 }
@@ -119,8 +122,9 @@ impl StoreKeyRotator {
     }
 }
 
-/// Whether the machine has no OS version to roll back to. True after a fresh install, even during boot assessment. False if that is
-/// unknown, because the running version has neither passed boot assessment nor been found in a boot slot.
+/// Whether the machine has no OS version to roll back to. True after a fresh install, even during boot assessment.
+/// False if that is unknown, because the running version has neither passed boot assessment nor been found in a boot
+/// slot.
 pub(crate) fn is_the_only_version(slots: &SlotsStatus) -> bool {
     slots.other.is_none() && (slots.blessed || slots.partition.is_some())
 }

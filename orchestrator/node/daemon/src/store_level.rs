@@ -1,5 +1,5 @@
-//! Decides which store feature level this voter offers. The cluster's level never falls, so a level waits until no rollback needs a lower
-//! one; see docs/concepts/consistency.md.
+//! Decides which store feature level this voter offers. The cluster's level never falls, so a level waits until no
+//! rollback needs a lower one; see docs/concepts/consistency.md.
 
 use std::sync::Arc;
 
@@ -44,7 +44,8 @@ fn read_request(machine: &[u8]) -> Option<u32> {
         .ok()
 }
 
-/// Returns `None` to leave the offer unchanged: during boot assessment, and on a machine without boot slots or a request.
+/// Returns `None` to leave the offer unchanged: during boot assessment, and on a machine without boot slots or a
+/// request.
 fn choose_offer(slots: &SlotInventory, requested: Option<u32>) -> Option<FeatureLevel> {
     if slots.store_level.max(requested)? < FeatureLevel::SUPPORTED.0 {
         return Some(FeatureLevel::OFFERED);

@@ -1,7 +1,8 @@
-//! Pod streams for the API server (the counterpart of the kubelet API): logs, exec, attach and port forwarding on any node.
+//! Pod streams for the API server (the counterpart of the kubelet API): logs, exec, attach and port forwarding on any
+//! node.
 //!
-//! A voter's API server calls [`Streams`], which uses the agent in this process ([`local`]) or the pod's node over `podium-streams/1`.
-//! [`remote`] is the client, [`serve`] the server and [`wire`] the message format.
+//! A voter's API server calls [`Streams`], which uses the agent in this process ([`local`]) or the pod's node over
+//! `podium-streams/1`. [`remote`] is the client, [`serve`] the server and [`wire`] the message format.
 
 #[cfg(test)]
 mod golden;

@@ -1,4 +1,5 @@
-//! Node health checks: the self-check that decides whether a newly booted OS version is kept, and the detectors of node and pod problems.
+//! Node health checks: the self-check that decides whether a newly booted OS version is kept, and the detectors of node
+//! and pod problems.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 #![cfg_attr(not(test), deny(clippy::print_stdout, clippy::print_stderr))]

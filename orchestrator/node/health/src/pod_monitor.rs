@@ -20,7 +20,8 @@ use podium_types::{ObjectKey, Step};
 use serde_json::{Value, json};
 
 const CHECK_INTERVAL: Duration = Duration::from_secs(5);
-/// The usage in percent from which a volume has each reason. Only these steps are reported, so that the condition rarely changes.
+/// The usage in percent from which a volume has each reason. Only these steps are reported, so that the condition
+/// rarely changes.
 const VOLUME_LEVELS: [(u64, &str); 2] = [(98, VOLUME_FULL), (85, VOLUME_FILLING)];
 const CONDITIONS: [&str; 3] = [LISTENING, PORT_CLOSED, VOLUME_SPACE_LOW];
 

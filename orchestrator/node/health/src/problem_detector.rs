@@ -1,4 +1,5 @@
-//! Node problem detector (the counterpart of Kubernetes' node-problem-detector). Finds faults that degrade a machine without stopping it.
+//! Node problem detector (the counterpart of Kubernetes' node-problem-detector). Finds faults that degrade a machine
+//! without stopping it.
 //!
 //! ```text
 //!  UDP echo probes to a few peers ──┬─► clock_skew       ClockSkewed
@@ -10,8 +11,9 @@
 //!  counters of capacity limits ───────► reached_limits   LimitReached
 //! ```
 //!
-//! Each active problem is a Node condition (`podium_node::registration`), and is logged on the console when it starts and ends. Its message
-//! stays constant, which avoids further writes. Problems do not affect readiness or add taints. `podium why` suggests remedies.
+//! Each active problem is a Node condition (`podium_node::registration`), and is logged on the console when it starts
+//! and ends. Its message stays constant, which avoids further writes. Problems do not affect readiness or add taints.
+//! `podium why` suggests remedies.
 
 mod clock_skew;
 mod dns_and_init;
@@ -41,8 +43,8 @@ use slow_disk::DiskStatsReader;
 
 /// Interval between checks. Detecting a problem takes several checks and should complete within ten seconds.
 const CHECK_INTERVAL: Duration = Duration::from_secs(1);
-/// Number of consecutive identical results needed to raise or clear a problem. This gives a hotplugged device's driver time to load, and a
-/// recovered nameserver time to prove stable.
+/// Number of consecutive identical results needed to raise or clear a problem. This gives a hotplugged device's driver
+/// time to load, and a recovered nameserver time to prove stable.
 const DEBOUNCE_CHECKS: u32 = 4;
 /// The usage from which unused images are deleted. If it stays above that, something else fills the disk.
 const DISK_FILLING_PERCENT: u64 = 85;
@@ -77,7 +79,8 @@ pub struct ProblemDetector {
 }
 
 impl ProblemDetector {
-    /// Runs the checks forever. Also notifies `problems_tx` when a pressure condition changes, to trigger a Node status update.
+    /// Runs the checks forever. Also notifies `problems_tx` when a pressure condition changes, to trigger a Node status
+    /// update.
     pub fn run(mut self, problems_tx: watch::Sender<Vec<NodeProblem>>) -> BoxFuture<'static, ()> {
         Box::pin(async move {
             let mut ticks = interval(CHECK_INTERVAL.saturating_mul(self.factor));

@@ -1,5 +1,5 @@
-//! The node's periodic health check of itself, reported to PID 1. After an upgrade, PID 1 keeps the new OS version only if the check passes
-//! (boot assessment). It also treats a node that stops reporting as hung (watchdog).
+//! The node's periodic health check of itself, reported to PID 1. After an upgrade, PID 1 keeps the new OS version only
+//! if the check passes (boot assessment). It also treats a node that stops reporting as hung (watchdog).
 //!
 //! The check acts like a client: it reads the store, calls the API and sends a DNS query. Every check reports a
 //! [`podium_init::protocol::Health`], even if unchanged.
@@ -81,7 +81,8 @@ fn evaluate(signals: &HealthSignals) -> Health {
 /// The components to check, filled in as startup progresses.
 #[derive(Default)]
 pub struct HealthCheck {
-    /// The store replica, if any. It is set early, because a member may wait for a leader before other components start.
+    /// The store replica, if any. It is set early, because a member may wait for a leader before other components
+    /// start.
     pub store: OnceLock<Arc<RaftStore>>,
     /// The other components to probe, set when all are running.
     pub parts: OnceLock<HealthSources>,
@@ -196,7 +197,8 @@ impl HealthSources {
     }
 }
 
-/// Whether the Service rules include the latest Service and EndpointSlice changes. False before the initial sync, when there are no rules.
+/// Whether the Service rules include the latest Service and EndpointSlice changes. False before the initial sync, when
+/// there are no rules.
 fn is_programmed(view: &View, programmed: u64) -> bool {
     let prefixes = [resources::SERVICES, resources::ENDPOINT_SLICES];
     let prefixes = prefixes.map(|resource| ObjectKey::prefix(&resource, None));

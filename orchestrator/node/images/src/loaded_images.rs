@@ -1,5 +1,5 @@
-//! Copies the images of `podium load` to a machine that joined later. They come only from voters: a worker is not trusted to say what a
-//! name means.
+//! Copies the images of `podium load` to a machine that joined later. They come only from voters: a worker is not
+//! trusted to say what a name means.
 
 use std::path::PathBuf;
 use std::sync::Arc;
@@ -91,7 +91,8 @@ impl LoadedImageCopier {
         Ok(())
     }
 
-    /// Downloads and loads one archive, then drops the names that the voter has since unloaded or replaced. The outer error is that of the connection.
+    /// Downloads and loads one archive, then drops the names that the voter has since unloaded or replaced. The outer
+    /// error is that of the connection.
     async fn load(
         &self,
         voter: &str,

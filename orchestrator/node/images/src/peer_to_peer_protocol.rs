@@ -1,8 +1,8 @@
-//! Peer-to-peer image protocol (`podium-image/1`): lets a machine download a container image layer from another machine, or the OS image in
-//! one of that machine's A/B boot slots.
+//! Peer-to-peer image protocol (`podium-image/1`): lets a machine download a container image layer from another
+//! machine, or the OS image in one of that machine's A/B boot slots.
 //!
-//! A [`BlobRequest`] and a [`BlobResponse`] in framed postcard are followed by the raw file. The receiver verifies the digest, so it need
-//! not trust the sender, and concurrent writes to the slot are harmless.
+//! A [`BlobRequest`] and a [`BlobResponse`] in framed postcard are followed by the raw file. The receiver verifies the
+//! digest, so it need not trust the sender, and concurrent writes to the slot are harmless.
 
 use std::io::{self, Read};
 use std::time::Duration;

@@ -1,4 +1,5 @@
-//! Chooses the nodes from which to download a container image's layers: a few of those whose Node status lists the image.
+//! Chooses the nodes from which to download a container image's layers: a few of those whose Node status lists the
+//! image.
 
 use std::sync::Arc;
 use std::time::Duration;

@@ -1,6 +1,7 @@
 //! Node-level pod admission (the kubelet's admission checks).
 //!
-//! The node repeats the scheduler's checks, because its own accounting is authoritative and setting `nodeName` bypasses the scheduler.
+//! The node repeats the scheduler's checks, because its own accounting is authoritative and setting `nodeName` bypasses
+//! the scheduler.
 
 use podium_types::k8s::api::core::v1::{Pod, PodSpec};
 use podium_types::problem::PodFailure;

@@ -1,7 +1,7 @@
 //! Exponential backoff for container restarts (CrashLoopBackOff), image pulls (ImagePullBackOff) and setup steps.
 //!
-//! As in the kubelet, the first failure has no delay. Each further failure doubles the delay up to a limit, and a long period without
-//! failures resets it.
+//! As in the kubelet, the first failure has no delay. Each further failure doubles the delay up to a limit, and a long
+//! period without failures resets it.
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ pub(super) struct Bounds {
 }
 
 impl Bounds {
-    /// Reads the restart backoff bounds from the pod's annotations. An unset bound comes from [`RESTART`], as far as that is compatible
-    /// with the other bound.
+    /// Reads the restart backoff bounds from the pod's annotations. An unset bound comes from [`RESTART`], as far as
+    /// that is compatible with the other bound.
     pub(super) fn of_crashes(pod: &Pod) -> Self {
         let annotated =
             |key: &str| restart_delay::parse(pod.metadata.annotations.as_ref()?.get(key)?);
@@ -29,11 +29,12 @@ impl Bounds {
     }
 }
 
-/// Run time after which a container's crash is no longer attributed to misconfiguration. One restart per such period is a negligible load.
+/// Run time after which a container's crash is no longer attributed to misconfiguration. One restart per such period is
+/// a negligible load.
 pub(super) const HEALTHY_RUN: Duration = Duration::from_secs(60);
 
-/// Backoff for container restarts and image pulls, as in Kubernetes. The initial ten seconds protect the registry and the node, and the
-/// maximum of five minutes bounds the wait after a fix.
+/// Backoff for container restarts and image pulls, as in Kubernetes. The initial ten seconds protect the registry and
+/// the node, and the maximum of five minutes bounds the wait after a fix.
 pub(super) const RESTART: Bounds =
     Bounds { first: Duration::from_secs(10), longest: Duration::from_secs(300) };
 
@@ -82,7 +83,8 @@ impl BackOff {
         self.current = Some((delay, now));
     }
 
-    /// Records a restart after the container ran long enough to count as healthy. Delays start again from a tenth of the initial delay.
+    /// Records a restart after the container ran long enough to count as healthy. Delays start again from a tenth of
+    /// the initial delay.
     pub(super) fn reset_after_healthy_run(&mut self, now: Duration) {
         self.current = Some((Duration::from_secs(self.bounds.first.as_secs().div_ceil(10)), now));
     }
@@ -104,7 +106,8 @@ impl BackOff {
         self.current
     }
 
-    /// Whether the backoff has expired. It does after twice the maximum delay or twice the healthy run time, whichever is longer.
+    /// Whether the backoff has expired. It does after twice the maximum delay or twice the healthy run time, whichever
+    /// is longer.
     fn has_expired(&self, failed_at: Duration, raised_at: Duration) -> bool {
         failed_at.saturating_sub(raised_at) > self.bounds.longest.max(HEALTHY_RUN).saturating_mul(2)
     }

@@ -1,4 +1,5 @@
-//! State machine of one container in a pod: its current state, its attempts (the first start and each restart) and its history.
+//! State machine of one container in a pod: its current state, its attempts (the first start and each restart) and its
+//! history.
 //!
 //! ```text
 //!                ┌──────────────── end of the delay ───────────────┐
@@ -57,7 +58,8 @@ pub(super) enum StopCause {
 pub(super) enum StopStep {
     /// The preStop hook is running, at most until the grace period ends.
     PreStop,
-    /// The stop signal is due next. A sidecar first waits for the containers after it to exit, at most until the grace period ends.
+    /// The stop signal is due next. A sidecar first waits for the containers after it to exit, at most until the grace
+    /// period ends.
     Held,
     /// The stop signal has been sent. SIGKILL follows at `kill_at`.
     Signalled { kill_at: Duration },
@@ -138,7 +140,8 @@ pub(super) struct Container {
     pub(super) next: u32,
     /// The attempt number of the container's latest instance that has started or exited. This is the restart count.
     pub(super) newest: u32,
-    /// The restart delay that has elapsed since the latest exit, if any. The status shows it until the next instance runs.
+    /// The restart delay that has elapsed since the latest exit, if any. The status shows it until the next instance
+    /// runs.
     pub(super) elapsed_backoff: Option<Duration>,
     /// The termination of the latest instance, unless it is running.
     pub(super) ended: Option<Termination>,
@@ -270,7 +273,8 @@ impl Container {
         }
     }
 
-    /// Whether pod termination waits for this container. An instance not yet submitted to the runtime is removed with the sandbox.
+    /// Whether pod termination waits for this container. An instance not yet submitted to the runtime is removed with
+    /// the sandbox.
     pub(super) fn is_waited_for(&self) -> bool {
         self.is_alive() && !matches!(self.state, State::Starting { issued: false, .. })
     }
@@ -374,7 +378,8 @@ pub(super) struct Readiness {
     pub(super) ready: bool,
 }
 
-/// Converts a past wall-clock time to monotonic time, assuming that the clock has not jumped since. The result is never in the future.
+/// Converts a past wall-clock time to monotonic time, assuming that the clock has not jumped since. The result is never
+/// in the future.
 pub(super) fn monotonic_of(wall: Timestamp, now: Now) -> Duration {
     let age = now.wall.duration_since(wall);
     let age = Duration::try_from(age).unwrap_or(Duration::ZERO);

@@ -1,8 +1,9 @@
-//! The status of a pod that the node itself terminates: by eviction for disk usage, or by a node shutdown if the pod cannot restart.
+//! The status of a pod that the node itself terminates: by eviction for disk usage, or by a node shutdown if the pod
+//! cannot restart.
 //!
-//! Such a pod fails even if its containers exit cleanly, because their work is incomplete. If the pod is not at fault, it gets the
-//! `DisruptionTarget` condition, which lets a Job ignore the failure (KEP-3329). The API may be unreachable, so the cause is also stored in
-//! the pod record as a container termination reason.
+//! Such a pod fails even if its containers exit cleanly, because their work is incomplete. If the pod is not at fault,
+//! it gets the `DisruptionTarget` condition, which lets a Job ignore the failure (KEP-3329). The API may be
+//! unreachable, so the cause is also stored in the pod record as a container termination reason.
 
 use super::container::{State, StopCause};
 use super::eviction::{self, EVICTED};
@@ -32,7 +33,8 @@ impl PodLifecycle {
         (is_evicted && code == 0).then_some(EVICTED)
     }
 
-    /// Fails the pod if the node interrupted one of its containers, even if that happened before the node process restarted.
+    /// Fails the pod if the node interrupted one of its containers, even if that happened before the node process
+    /// restarted.
     pub(super) fn fail_if_disrupted(&mut self) {
         if self.verdict.is_some() {
             return;

@@ -1,7 +1,7 @@
 //! Ephemeral containers for `kubectl debug` (KEP-277).
 //!
-//! They start as soon as the sandbox exists, independently of other containers, and run once. They do not affect the pod's readiness,
-//! termination or phase.
+//! They start as soon as the sandbox exists, independently of other containers, and run once. They do not affect the
+//! pod's readiness, termination or phase.
 
 use std::borrow::Cow;
 

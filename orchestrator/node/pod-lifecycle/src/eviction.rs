@@ -1,11 +1,12 @@
 //! Disk eviction policy (the kubelet's node-pressure and ephemeral storage eviction).
 //!
-//! A pod is evicted when it exceeds an emptyDir, container or pod storage limit. Under disk pressure, pods are evicted one at a time, each
-//! after the previous one has freed its space or timed out. Pods are ranked by whether they exceed their request, then by lowest priority,
-//! then by largest excess.
+//! A pod is evicted when it exceeds an emptyDir, container or pod storage limit. Under disk pressure, pods are evicted
+//! one at a time, each after the previous one has freed its space or timed out. Pods are ranked by whether they exceed
+//! their request, then by lowest priority, then by largest excess.
 //!
-//! Measurement (`podium-agent`) and image garbage collection, which starts earlier, are separate. Follows kubelet 1.37's eviction manager
-//! for `nodefs.available` and `nodefs.inodesFree`, including its defaults, messages and grace period.
+//! Measurement (`podium-agent`) and image garbage collection, which starts earlier, are separate. Follows kubelet
+//! 1.37's eviction manager for `nodefs.available` and `nodefs.inodesFree`, including its defaults, messages and grace
+//! period.
 
 pub mod memory;
 
@@ -27,12 +28,12 @@ const STORAGE: &str = "ephemeral-storage";
 const FREE_BYTES_PERCENT: u64 = 10;
 const FREE_FILES_PERCENT: u64 = 5;
 
-/// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet instead continues evicting
-/// until no pods remain.
+/// Pods that use less than this percentage of the disk are not evicted, because that would not help. The kubelet
+/// instead continues evicting until no pods remain.
 const MIN_USAGE_PERCENT: u64 = 1;
 
-/// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the disk. It equals the
-/// kubelet's pressure transition period.
+/// How long disk pressure is reported after an eviction, so that a replacement pod does not immediately refill the
+/// disk. It equals the kubelet's pressure transition period.
 const PRESSURE_TRANSITION_PERIOD: Duration = Duration::from_secs(300);
 
 /// Time for an evicted pod to free its space before the next eviction. It equals the kubelet's cleanup timeout.
@@ -142,8 +143,8 @@ pub struct Evictions {
 }
 
 impl Evictions {
-    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Their usage must have been measured
-    /// if they have storage limits or the node has disk pressure.
+    /// Selects the pods to evict at this monotonic time. `residents` are all pods that hold disk space. Their usage
+    /// must have been measured if they have storage limits or the node has disk pressure.
     pub fn decide(
         &mut self,
         now: Duration,
@@ -187,8 +188,8 @@ impl Evictions {
     }
 }
 
-/// Whether an eviction was caused by node pressure instead of the pod's own limit. This is decided from the status message, because the pod
-/// status survives a process restart.
+/// Whether an eviction was caused by node pressure instead of the pod's own limit. This is decided from the status
+/// message, because the pod status survives a process restart.
 pub(crate) fn is_node_pressure(verdict: &Rejection) -> bool {
     verdict.reason == EVICTED
         && matches!(PodFailure::find(&verdict.message), Some(PodFailure::NodeLow { .. }))

@@ -158,8 +158,8 @@ impl PodLifecycle {
         }
     }
 
-    /// The index of the named container, if its state matches and the pod should run. The sandbox need not be ready, because pulls do not
-    /// depend on it.
+    /// The index of the named container, if its state matches and the pod should run. The sandbox need not be ready,
+    /// because pulls do not depend on it.
     fn find_in_state(&self, container: &str, state: impl Fn(&State) -> bool) -> Option<usize> {
         let index = self.index_of(container)?;
         let is_in_state =

@@ -1,7 +1,8 @@
 //! Input events and output commands of the pod state machine.
 //!
-//! Every command is idempotent, because a restarted node reissues commands that may not have finished. Results arrive later, as the events
-//! named in each command's documentation. [`PodCommand::dispatch`](super::PodCommand::dispatch) defines the ordering.
+//! Every command is idempotent, because a restarted node reissues commands that may not have finished. Results arrive
+//! later, as the events named in each command's documentation. [`PodCommand::dispatch`](super::PodCommand::dispatch)
+//! defines the ordering.
 
 use std::fmt;
 use std::net::IpAddr;
@@ -27,8 +28,8 @@ pub struct Instance {
 }
 
 impl Instance {
-    /// Returns the instance's runtime ID of 64 hexadecimal digits. Monitoring tools use it to match a container's `containerID`, log
-    /// symlink and cgroup.
+    /// Returns the instance's runtime ID of 64 hexadecimal digits. Monitoring tools use it to match a container's
+    /// `containerID`, log symlink and cgroup.
     #[must_use]
     pub fn runtime_id(&self, pod_uid: &str) -> String {
         let digest = Sha256::digest(format!("{pod_uid}.{self}"));
@@ -36,8 +37,8 @@ impl Instance {
         digits.filter_map(|digit| char::from_digit(digit.into(), 16)).collect()
     }
 
-    /// The ID of this instance in its pod's shim. It is unique within the pod, readable in a directory listing, and at most 64 bytes long.
-    /// Long container names are truncated and get a hash to keep them distinct.
+    /// The ID of this instance in its pod's shim. It is unique within the pod, readable in a directory listing, and at
+    /// most 64 bytes long. Long container names are truncated and get a hash to keep them distinct.
     #[must_use]
     pub fn id(&self) -> String {
         let attempt = self.attempt;
@@ -51,7 +52,8 @@ impl Instance {
     }
 }
 
-/// Maximum length of the container name in an instance ID: the ID's 64 bytes, minus a dot and the ten digits of the largest attempt number.
+/// Maximum length of the container name in an instance ID: the ID's 64 bytes, minus a dot and the ten digits of the
+/// largest attempt number.
 const LONGEST_NAME_IN_ID: usize = 53;
 
 impl fmt::Display for Instance {
@@ -159,7 +161,8 @@ pub enum PodEvent {
     Desired(Arc<Pod>),
     /// The Pod no longer exists in the API.
     Removed,
-    /// A referenced ConfigMap or Secret was created or updated. Volumes are refreshed, and waiting steps retry immediately.
+    /// A referenced ConfigMap or Secret was created or updated. Volumes are refreshed, and waiting steps retry
+    /// immediately.
     ReferencesChanged,
     /// A timer may have expired; see [`PodLifecycle::next_wake`](super::PodLifecycle::next_wake).
     Tick,
@@ -168,7 +171,8 @@ pub enum PodEvent {
         /// The maximum grace period for any container.
         limit: Duration,
     },
-    /// The pod is evicted immediately. The Pod object remains, in phase Failed with this reason. See [`crate::eviction`].
+    /// The pod is evicted immediately. The Pod object remains, in phase Failed with this reason. See
+    /// [`crate::eviction`].
     Evicted(Rejection),
     /// The node's admission result for the [requested resize](super::PodLifecycle::requested_resize).
     ResizeAdmission(Result<(), Rejection>),
@@ -183,7 +187,8 @@ pub enum PodEvent {
         /// The volume and the cause of the failure, for the Kubernetes Event.
         message: String,
     },
-    /// [`PodCommand::PrepareVolumes`] failed because the pod's devices, which are prepared after its volumes, are not ready.
+    /// [`PodCommand::PrepareVolumes`] failed because the pod's devices, which are prepared after its volumes, are not
+    /// ready.
     DevicesFailed {
         /// The reason of the Event.
         reason: &'static str,
@@ -202,8 +207,8 @@ pub enum PodEvent {
         /// The cause of the failure, for the Kubernetes Event.
         message: String,
     },
-    /// The pod's shim has died, and with it every process of the pod. Container exits that the shim had recorded are delivered before this
-    /// event.
+    /// The pod's shim has died, and with it every process of the pod. Container exits that the shim had recorded are
+    /// delivered before this event.
     SandboxLost,
     /// [`PodCommand::AttachNetwork`] succeeded.
     NetworkAttached {
@@ -297,7 +302,8 @@ pub struct LifecycleEvent {
 /// An effect that a pod's state machine requests.
 #[derive(Debug, Clone)]
 pub enum PodCommand {
-    /// Write the pod's on-disk record durably before any later command starts. Yields [`PodEvent::PersistFailed`] on error.
+    /// Write the pod's on-disk record durably before any later command starts. Yields [`PodEvent::PersistFailed`] on
+    /// error.
     Persist(Box<PodRecord>),
     /// Set up all of the pod's volumes. Yields [`PodEvent::VolumesReady`] or [`PodEvent::VolumesFailed`].
     PrepareVolumes,
@@ -305,7 +311,8 @@ pub enum PodCommand {
     RefreshVolumes,
     /// Start the pod's shim unless it is running. Yields [`PodEvent::SandboxStarted`] or [`PodEvent::SandboxFailed`].
     StartSandbox,
-    /// Attach the sandbox to the pod network if needed. Yields [`PodEvent::NetworkAttached`] or [`PodEvent::NetworkFailed`].
+    /// Attach the sandbox to the pod network if needed. Yields [`PodEvent::NetworkAttached`] or
+    /// [`PodEvent::NetworkFailed`].
     AttachNetwork,
     /// Check whether the image is present. Yields [`PodEvent::ImageInspected`].
     InspectImage {
@@ -319,8 +326,9 @@ pub enum PodCommand {
         /// The image reference from the pod spec.
         image: String,
     },
-    /// Create and start the container instance, skipping the steps that the shim has already done. Yields [`PodEvent::InstanceCreated`] and
-    /// [`PodEvent::InstanceStarted`], or [`PodEvent::StartFailed`], or [`PodEvent::InstanceExited`] if it has already exited.
+    /// Create and start the container instance, skipping the steps that the shim has already done. Yields
+    /// [`PodEvent::InstanceCreated`] and [`PodEvent::InstanceStarted`], or [`PodEvent::StartFailed`], or
+    /// [`PodEvent::InstanceExited`] if it has already exited.
     RunInstance(Instance),
     /// Apply the resources of [the pod](super::PodLifecycle::pod) to the sandbox and these container instances. Yields
     /// [`PodEvent::Resized`].

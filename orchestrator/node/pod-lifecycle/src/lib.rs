@@ -1,8 +1,8 @@
 //! Pod lifecycle logic (the kubelet's decisions), as pure state machines without I/O or clocks.
 //!
-//! [`PodLifecycle::step`] takes an event and the time, and appends commands. [`NodePods`] holds one state machine per pod and decides when
-//! each command may start. The agent (`podium-agent`) executes the commands and feeds back their results; the simulator fakes them.
-//! Scheduling and workload controllers are separate.
+//! [`PodLifecycle::step`] takes an event and the time, and appends commands. [`NodePods`] holds one state machine per
+//! pod and decides when each command may start. The agent (`podium-agent`) executes the commands and feeds back their
+//! results; the simulator fakes them. Scheduling and workload controllers are separate.
 //!
 //! ```text
 //!                                  ┌────── the shim died ──────┐
@@ -20,15 +20,16 @@
 //!
 //! # Invariants
 //!
-//! - A container never has two instances. The next one starts only after the previous exit is known and its own attempt number is on disk.
-//! - A pod's goal only moves forward in this order: run, halt (for a node shutdown), finish, delete. A deleted pod terminates regardless of
-//!   its runtime, because the sandbox is killed after the grace period.
+//! - A container never has two instances. The next one starts only after the previous exit is known and its own attempt
+//!   number is on disk.
+//! - A pod's goal only moves forward in this order: run, halt (for a node shutdown), finish, delete. A deleted pod
+//!   terminates regardless of its runtime, because the sandbox is killed after the grace period.
 //! - The reported phase never regresses.
-//! - [`PodLifecycle::adopt`] rebuilds the state after a restart from the Pod object, the on-disk record and the sandbox. The outcome is the
-//!   same whenever the restart happens.
+//! - [`PodLifecycle::adopt`] rebuilds the state after a restart from the Pod object, the on-disk record and the
+//!   sandbox. The outcome is the same whenever the restart happens.
 //!
-//! Follows the Kubernetes pod lifecycle, with the statuses, reasons and Event messages of kubelet 1.37. Sidecars (KEP-753) start in init
-//! container order, always restart, and stop last, in reverse order.
+//! Follows the Kubernetes pod lifecycle, with the statuses, reasons and Event messages of kubelet 1.37. Sidecars
+//! (KEP-753) start in init container order, always restart, and stop last, in reverse order.
 
 #![cfg_attr(not(test), deny(clippy::arithmetic_side_effects))]
 
@@ -85,13 +86,15 @@ use setup::SetupStep;
 use stop::Stop;
 use teardown::TeardownStep;
 
-/// The reason of a Ready condition that the leader set to False because the pod's node is down. The node may override it when it returns.
+/// The reason of a Ready condition that the leader set to False because the pod's node is down. The node may override
+/// it when it returns.
 pub const NODE_NOT_READY: &str = "NodeNotReady";
 /// The reason of the Ready condition of a pod that was replaced after its node was lost. The node cannot override it.
 pub const NODE_LOST: &str = "NodeLost";
 
-/// Maximum time that a terminating pod waits for endpoint draining. Draining needs a few commits and every node's acknowledgement, which
-/// typically takes a tenth of this time. An unresponsive node must not stall a rollout, and is soon marked down.
+/// Maximum time that a terminating pod waits for endpoint draining. Draining needs a few commits and every node's
+/// acknowledgement, which typically takes a tenth of this time. An unresponsive node must not stall a rollout, and is
+/// soon marked down.
 pub const WITHDRAW_LIMIT: Duration = Duration::from_secs(2);
 
 /// Node-level settings for the pod state machine.
@@ -197,7 +200,8 @@ impl PodLifecycle {
         machine
     }
 
-    /// Restores the state machine after a process restart or reboot, from the pod's record and its sandbox (`None` after a reboot).
+    /// Restores the state machine after a process restart or reboot, from the pod's record and its sandbox (`None`
+    /// after a reboot).
     #[must_use]
     pub fn adopt(
         pod: Arc<Pod>,
@@ -405,7 +409,8 @@ impl PodLifecycle {
         }
     }
 
-    /// Whether the pod counts against allocatable resources. As in the scheduler, a terminal pod does not, even before teardown.
+    /// Whether the pod counts against allocatable resources. As in the scheduler, a terminal pod does not, even before
+    /// teardown.
     #[must_use]
     pub fn holds_resources(&self) -> bool {
         !self.is_at_rest() && (self.alive() || !self.phase.is_terminal())
@@ -417,7 +422,8 @@ impl PodLifecycle {
         self.containers.iter().find(|container| container.name == name)?.instance()
     }
 
-    /// The attempt number of a container's latest instance, which identifies its log. `None` if it never had an instance.
+    /// The attempt number of a container's latest instance, which identifies its log. `None` if it never had an
+    /// instance.
     #[must_use]
     pub fn newest_attempt(&self, name: &str) -> Option<u32> {
         let container = self.containers.iter().find(|container| container.name == name)?;

@@ -1,7 +1,7 @@
 //! The set of pods on a node: tracking, admission and command ordering (compare the kubelet's pod workers).
 //!
-//! The agent or simulator feeds API changes and command results to [`NodePods`], which returns the commands to start now, in order.
-//! Returned commands may run concurrently, because dependent commands are held back ([`Dispatch`]).
+//! The agent or simulator feeds API changes and command results to [`NodePods`], which returns the commands to start
+//! now, in order. Returned commands may run concurrently, because dependent commands are held back ([`Dispatch`]).
 //!
 //! # Invariants
 //!
@@ -100,7 +100,8 @@ impl NodePods {
         }
     }
 
-    /// Applies the full pod list. Unlisted pods are treated as removed. `on_disk` holds the pods found on disk at startup.
+    /// Applies the full pod list. Unlisted pods are treated as removed. `on_disk` holds the pods found on disk at
+    /// startup.
     pub fn list(
         &mut self,
         now: Now,
@@ -146,8 +147,9 @@ impl NodePods {
         self.begin(now, pod, None, out);
     }
 
-    /// Returns and clears the list of pods that were torn down because a stale pod list omitted them, although they still exist. The caller
-    /// must add them again. Such a list can occur after a power loss, when a store member starts from slightly stale state.
+    /// Returns and clears the list of pods that were torn down because a stale pod list omitted them, although they
+    /// still exist. The caller must add them again. Such a list can occur after a power loss, when a store member
+    /// starts from slightly stale state.
     pub fn returned(&mut self) -> Vec<Arc<Pod>> {
         std::mem::take(&mut self.returned)
     }
@@ -317,7 +319,8 @@ impl NodePods {
         }
     }
 
-    /// Delivers an event to a pod. Re-evaluates pending resizes if the event may have changed them or the node's free capacity.
+    /// Delivers an event to a pod. Re-evaluates pending resizes if the event may have changed them or the node's free
+    /// capacity.
     fn step(&mut self, now: Now, uid: &str, event: PodEvent, out: &mut Vec<NodeCommand>) {
         let holds_resources =
             |node: &Self| node.get(uid).is_some_and(PodLifecycle::holds_resources);

@@ -1,8 +1,8 @@
 //! Probe scheduling and result thresholds (the kubelet's prober workers).
 //!
-//! A probe runs once per period after its initial delay, never concurrently with itself. Its state changes after `failureThreshold`
-//! consecutive failures or `successThreshold` consecutive successes. Liveness and readiness probes wait for the startup probe to pass. The
-//! agent executes probes and enforces their timeouts.
+//! A probe runs once per period after its initial delay, never concurrently with itself. Its state changes after
+//! `failureThreshold` consecutive failures or `successThreshold` consecutive successes. Liveness and readiness probes
+//! wait for the startup probe to pass. The agent executes probes and enforces their timeouts.
 
 use std::time::Duration;
 
@@ -109,8 +109,8 @@ impl Probes {
         Self { startup, others: liveness.into_iter().chain(readiness).collect() }
     }
 
-    /// Restores probe states from an adopted instance's status, so that a node process restart does not remove ready pods from their
-    /// Services.
+    /// Restores probe states from an adopted instance's status, so that a node process restart does not remove ready
+    /// pods from their Services.
     pub(super) fn inherit(&mut self, started: bool, ready: bool) {
         if started && let Some(startup) = &mut self.startup {
             startup.state = ProbeState::Passing;

@@ -1,8 +1,9 @@
-//! Pod state that survives a node process restart: the on-disk record (checkpoint) and the state held by the pod's shim (supervisor
-//! process).
+//! Pod state that survives a node process restart: the on-disk record (checkpoint) and the state held by the pod's shim
+//! (supervisor process).
 //!
-//! The record is written before each run of a container starts and after it exits, so attempt numbers are never reused and no exit is lost.
-//! The postcard encoding is not self-describing: never change a released variant of [`PodRecord`]; add a new one.
+//! The record is written before each run of a container starts and after it exits, so attempt numbers are never reused
+//! and no exit is lost. The postcard encoding is not self-describing: never change a released variant of [`PodRecord`];
+//! add a new one.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;

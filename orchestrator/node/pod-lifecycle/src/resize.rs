@@ -5,8 +5,9 @@
 //! spec        PodResizePending    allocatedResources        PodResizeInProgress             status resources
 //! ```
 //!
-//! The state machine and its commands use the allocated resources, so a container that starts during a resize gets no more than that. The
-//! allocation is stored only in the status: a restarted node process resumes from the reported values and requests the resize again.
+//! The state machine and its commands use the allocated resources, so a container that starts during a resize gets no
+//! more than that. The allocation is stored only in the status: a restarted node process resumes from the reported
+//! values and requests the resize again.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -24,8 +25,8 @@ use super::{Intent, NodeAllocatable, PodCommand, PodLifecycle, Rejection, Stage,
 /// The type of the pod condition that is set while allocated resources have not been applied yet.
 pub(super) const IN_PROGRESS: &str = "PodResizeInProgress";
 
-/// Retry interval for a failed resize. The usual cause is a limit below current memory usage, which can drop at any time. A retry reads
-/// only a few files.
+/// Retry interval for a failed resize. The usual cause is a limit below current memory usage, which can drop at any
+/// time. A retry reads only a few files.
 const RETRY_INTERVAL: Duration = Duration::from_secs(5);
 
 /// The progress of a pod's resize.
@@ -51,7 +52,8 @@ enum Step {
     },
 }
 
-/// Admits or rejects a resize. The node's usage includes the pod's current requests. Requests that do not grow always fit.
+/// Admits or rejects a resize. The node's usage includes the pod's current requests. Requests that do not grow always
+/// fit.
 pub(super) fn admit_resize(
     pod: &Pod,
     requested_resize: &Pod,
@@ -81,7 +83,8 @@ pub(super) fn admit_resize(
 
 impl PodLifecycle {
     /// The Pod with its requested resources, if a resize is pending. The caller must respond with
-    /// [`PodEvent::ResizeAdmission`](super::PodEvent::ResizeAdmission) immediately, and again when capacity may have been freed.
+    /// [`PodEvent::ResizeAdmission`](super::PodEvent::ResizeAdmission) immediately, and again when capacity may have
+    /// been freed.
     #[must_use]
     pub fn requested_resize(&self) -> Option<&Arc<Pod>> {
         let may_change = self.intent == Intent::Run && self.resize.step != Step::Running;
@@ -93,7 +96,8 @@ impl PodLifecycle {
         self.requested_resize().is_some() && self.resize.rejection.is_none()
     }
 
-    /// Takes over a new version of the Pod, but keeps the currently allocated resources. Changed resources become a pending resize.
+    /// Takes over a new version of the Pod, but keeps the currently allocated resources. Changed resources become a
+    /// pending resize.
     pub(super) fn take_object(&mut self, pod: Arc<Pod>) {
         let pending = self.resize.requested_resize.as_ref();
         let is_same_request = pending.is_some_and(|pending| sizes(pending).eq(sizes(&pod)));
@@ -158,7 +162,8 @@ impl PodLifecycle {
         }
     }
 
-    /// Applies the allocated resources. Returns false while containers must not start because the sandbox still has the old values.
+    /// Applies the allocated resources. Returns false while containers must not start because the sandbox still has the
+    /// old values.
     pub(super) fn drive_resize(&mut self, now: Now, out: &mut Vec<PodCommand>) -> bool {
         if self.resize_wake().is_some_and(|at| at <= now.monotonic) {
             self.resize.step = Step::Due;

@@ -1,7 +1,7 @@
 //! Resource accounting for pod requests and node allocatable.
 //!
-//! Units are millicores, bytes, and whole items for other resources. Unparsable quantities count as zero, since validation rejects them
-//! earlier. Sums saturate.
+//! Units are millicores, bytes, and whole items for other resources. Unparsable quantities count as zero, since
+//! validation rejects them earlier. Sums saturate.
 
 use std::collections::BTreeMap;
 
@@ -145,8 +145,8 @@ impl ContainerRole {
     }
 }
 
-/// A pod's effective requests: the sum over its containers or, if larger, an init container's requests plus those of earlier sidecars.
-/// Pod-level requests replace the sum, and overhead is added.
+/// A pod's effective requests: the sum over its containers or, if larger, an init container's requests plus those of
+/// earlier sidecars. Pod-level requests replace the sum, and overhead is added.
 ///
 /// Init containers and sidecars must be in spec order.
 #[must_use]

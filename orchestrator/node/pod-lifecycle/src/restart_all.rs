@@ -11,8 +11,8 @@ use crate::{PodCommand, PodLifecycle};
 
 const ACTION: &str = "RestartAllContainers";
 pub(super) const CONDITION: &str = "AllContainersRestarting";
-/// The termination reason of the container that matched the rule, until all others have exited. It is part of the pod's record, so the
-/// restart continues after a restart of the agent.
+/// The termination reason of the container that matched the rule, until all others have exited. It is part of the pod's
+/// record, so the restart continues after a restart of the agent.
 pub(super) const PENDING: &str = "RestartAllContainersPending";
 /// The termination reason of every container that is to run again.
 pub(super) const RESTARTING: &str = "RestartingAllContainers";

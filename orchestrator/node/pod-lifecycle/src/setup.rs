@@ -1,5 +1,5 @@
-//! The setup phase of the pod state machine: volumes, then the sandbox, then the network. It also takes over sandboxes that an earlier node
-//! process started.
+//! The setup phase of the pod state machine: volumes, then the sandbox, then the network. It also takes over sandboxes
+//! that an earlier node process started.
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -307,7 +307,8 @@ impl PodLifecycle {
                 self.on_exited(&instance, exit, now, out);
             }
             Some(InstanceState::Created) => self.set_state(index, starting(true)),
-            // A live shim would list the instance. With a dead shim, assume that it was created, so that its attempt number is not reused.
+            // A live shim would list the instance. With a dead shim, assume that it was created, so that its attempt
+            // number is not reused.
             None => self.set_state(index, starting(sandbox.is_none_or(|sandbox| !sandbox.alive))),
         }
     }

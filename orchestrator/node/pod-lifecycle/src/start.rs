@@ -46,8 +46,8 @@ pub(super) struct RestartInputs {
 }
 
 impl PodLifecycle {
-    /// Starts eligible containers in spec order: init containers sequentially, then each other container once its predecessor has started
-    /// and finished its postStart hook. Ephemeral containers do not wait.
+    /// Starts eligible containers in spec order: init containers sequentially, then each other container once its
+    /// predecessor has started and finished its postStart hook. Ephemeral containers do not wait.
     pub(super) fn drive_containers(&mut self, now: Now, out: &mut Vec<PodCommand>) {
         if !self.may_start() {
             return;
@@ -172,7 +172,8 @@ impl PodLifecycle {
         };
     }
 
-    /// Handles a failed start. If the container was created, that counts as an exit. Otherwise creation is retried with backoff.
+    /// Handles a failed start. If the container was created, that counts as an exit. Otherwise creation is retried with
+    /// backoff.
     pub(super) fn on_start_failed(
         &mut self,
         instance: &Instance,
@@ -325,7 +326,8 @@ impl PodLifecycle {
             }
     }
 
-    /// Restarts the container. There is no backoff after the first failure, a healthy run or an exit caused by the node.
+    /// Restarts the container. There is no backoff after the first failure, a healthy run or an exit caused by the
+    /// node.
     fn restart(
         &mut self,
         index: usize,

@@ -73,8 +73,8 @@ pub fn container_id(pod_uid: &str, instance: &Instance) -> String {
     format!("podium://{}", instance.runtime_id(pod_uid))
 }
 
-/// Merges the fields that the node owns into the current status. Preserves the fields and conditions of other writers, including a Ready
-/// condition by which the control plane has marked the pod as lost and replaced.
+/// Merges the fields that the node owns into the current status. Preserves the fields and conditions of other writers,
+/// including a Ready condition by which the control plane has marked the pod as lost and replaced.
 #[must_use]
 pub fn merge_status(current: &PodStatus, from_node: &PodStatus) -> PodStatus {
     let current_conditions = || current.conditions.iter().flatten();
@@ -115,7 +115,8 @@ pub fn merge_status(current: &PodStatus, from_node: &PodStatus) -> PodStatus {
     }
 }
 
-/// Whether a mount is read-only including its submounts. The node's kernel always supports that, so `IfPossible` means `Enabled`.
+/// Whether a mount is read-only including its submounts. The node's kernel always supports that, so `IfPossible` means
+/// `Enabled`.
 #[must_use]
 pub fn is_recursively_read_only(mount: &core::VolumeMount) -> bool {
     mount.read_only == Some(true)
@@ -138,8 +139,8 @@ fn has_ready_reason(condition: &PodCondition, reason: &str) -> bool {
     condition.type_ == "Ready" && condition.reason.as_deref() == Some(reason)
 }
 
-/// Rate limit for re-reporting readiness after the leader marked the pod not ready. Without it, a node that is considered down but can
-/// reach the API would keep overwriting the leader's status, and vice versa.
+/// Rate limit for re-reporting readiness after the leader marked the pod not ready. Without it, a node that is
+/// considered down but can reach the API would keep overwriting the leader's status, and vice versa.
 #[derive(Debug, Clone, Copy, Default)]
 pub(super) struct StatusResync {
     last: Option<Duration>,
@@ -408,7 +409,8 @@ impl Container {
         !has_run && self.ended.is_none()
     }
 
-    /// The attempt that `containerID` names. An instance replaces its predecessor in the status only when it has started.
+    /// The attempt that `containerID` names. An instance replaces its predecessor in the status only when it has
+    /// started.
     fn reported_attempt(&self) -> Option<u32> {
         let ended = self.ended.as_ref().map(|end| end.attempt);
         if let State::Starting { attempt, created, .. } = self.state {
@@ -417,7 +419,8 @@ impl Container {
         self.attempt().or(ended)
     }
 
-    /// The delay to report with `CrashLoopBackOff`. As in the kubelet, that state lasts until the next instance runs or fails.
+    /// The delay to report with `CrashLoopBackOff`. As in the kubelet, that state lasts until the next instance runs or
+    /// fails.
     fn reported_backoff(&self) -> Option<Duration> {
         match &self.state {
             State::CrashLoop { delay, .. } => Some(*delay),

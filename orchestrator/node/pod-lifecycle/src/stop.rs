@@ -1,7 +1,7 @@
 //! Graceful container termination, for a restart or for the entire pod.
 //!
-//! The sequence is preStop hook, stop signal, SIGKILL, all within the grace period. Pod termination first waits briefly until no node sends
-//! the pod new connections (endpoint draining).
+//! The sequence is preStop hook, stop signal, SIGKILL, all within the grace period. Pod termination first waits briefly
+//! until no node sends the pod new connections (endpoint draining).
 
 use std::time::Duration;
 
@@ -18,8 +18,8 @@ use super::{Intent, PodLifecycle, Rejection, Stage, events};
 /// Time that a container gets to handle SIGTERM after a preStop hook used up the grace period, as in the kubelet.
 const SHORTEST_GRACE: Duration = Duration::from_secs(2);
 
-/// Interval for resending SIGKILL. A process that survives it is blocked in the kernel, but resending costs nothing and covers a lost
-/// command.
+/// Interval for resending SIGKILL. A process that survives it is blocked in the kernel, but resending costs nothing and
+/// covers a lost command.
 const KILL_RETRY: Duration = Duration::from_secs(10);
 
 /// Delay after the last container's SIGKILL before the entire sandbox is killed.
@@ -28,8 +28,8 @@ const SLACK: Duration = Duration::from_secs(5);
 /// Grace period for disk eviction, as in the kubelet.
 const EVICTION_GRACE: Duration = Duration::from_secs(1);
 
-/// A container keeps running for this long after its image changes. The kubelet polls its runtime, so clients expect a pod that they have
-/// just patched to still be Ready.
+/// A container keeps running for this long after its image changes. The kubelet polls its runtime, so clients expect a
+/// pod that they have just patched to still be Ready.
 const IMAGE_RESTART_DELAY: Duration = Duration::from_secs(2);
 
 /// The state of a pod's termination.
@@ -122,7 +122,8 @@ impl PodLifecycle {
         true
     }
 
-    /// Whether this container is a sidecar that must keep running during termination until a later container has exited.
+    /// Whether this container is a sidecar that must keep running during termination until a later container has
+    /// exited.
     fn is_sidecar_needed(&self, index: usize) -> bool {
         let mut from_here = self.containers.iter().skip(index);
         matches!(self.stage, Stage::Stopping(_))

@@ -157,7 +157,8 @@ impl PodLifecycle {
         true
     }
 
-    /// Requests the object's deletion if that is `due`, and drops the pod once the object is gone. Returns false: no further step can follow.
+    /// Requests the object's deletion if that is `due`, and drops the pod once the object is gone. Returns false: no
+    /// further step can follow.
     pub(super) fn drive_deletion(
         &mut self,
         due: bool,

@@ -111,7 +111,8 @@ impl Fixture {
     }
 }
 
-/// Describes every file below `root`. Directory times are omitted, because unlisted directories get the time of unpacking.
+/// Describes every file below `root`. Directory times are omitted, because unlisted directories get the time of
+/// unpacking.
 fn describe(root: &Path) -> BTreeMap<PathBuf, String> {
     let (mut files, mut inodes) = (BTreeMap::new(), BTreeMap::new());
     let mut pending = vec![PathBuf::new()];
@@ -200,8 +201,8 @@ fn archive(entries: &[Entry], link_targets: &mut Vec<String>) -> Vec<u8> {
                 let (parent, name) = hidden.rsplit_once('/').unwrap_or((".", hidden));
                 layer.file(&format!("{parent}/.wh.{name}"), "")
             }
-            // umoci ignores a marker whose directory is missing. The directory is listed twice, because the first entry may
-            // replace a symbolic link that the path leads through, after which the path has another location.
+            // umoci ignores a marker whose directory is missing. The directory is listed twice, because the first entry
+            // may replace a symbolic link that the path leads through, after which the path has another location.
             Change::Opaque => {
                 layer.folder(path).folder(path).file(&format!("{path}/.wh..wh..opq"), "")
             }
@@ -223,7 +224,8 @@ proptest! {
         let repeated = repeated.map(|index| index.get(&layers).clone());
         layers.extend(repeated);
         let fixture = Fixture::new();
-        // Compares the longest prefix that umoci accepts: a random layer may contain a link loop or a dangling hard link.
+        // Compares the longest prefix that umoci accepts: a random layer may contain a link loop or a dangling hard
+        // link.
         let mut expected = loop {
             match fixture.umoci(&layers) {
                 Ok(tree) => break tree,

@@ -1,8 +1,8 @@
 //! Parsing of an archive's image list, names and layers.
 //!
-//! The OCI image layout uses `index.json`, and the legacy Docker format `manifest.json`. If both exist, `index.json` wins, because it has
-//! the registry's digests. The legacy format has no manifests: the image digest is that of the configuration, and layers are identified by
-//! diff ID.
+//! The OCI image layout uses `index.json`, and the legacy Docker format `manifest.json`. If both exist, `index.json`
+//! wins, because it has the registry's digests. The legacy format has no manifests: the image digest is that of the
+//! configuration, and layers are identified by diff ID.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;

@@ -1,5 +1,5 @@
-//! The image configuration, parsed as leniently as Go's `encoding/json` parses it for other runtimes: keys match in any case, `null`
-//! means empty, the last of duplicate keys wins, and invalid UTF-8 is replaced.
+//! The image configuration, parsed as leniently as Go's `encoding/json` parses it for other runtimes: keys match in any
+//! case, `null` means empty, the last of duplicate keys wins, and invalid UTF-8 is replaced.
 
 use std::collections::BTreeMap;
 use std::fmt;

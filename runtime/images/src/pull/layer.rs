@@ -36,8 +36,8 @@ impl Pull<'_> {
             .await
     }
 
-    /// Downloads a layer unless it is stored. The layer's lock is released before waiting for lower layers, because two pulls could
-    /// otherwise deadlock.
+    /// Downloads a layer unless it is stored. The layer's lock is released before waiting for lower layers, because two
+    /// pulls could otherwise deadlock.
     async fn fetch_layer(
         &self,
         remote: &RemoteRepository<'_>,

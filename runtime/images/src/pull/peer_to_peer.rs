@@ -1,7 +1,7 @@
 //! Peer-to-peer layer downloads from other machines.
 //!
-//! The registry still resolves names and authorizes access. Peers are untrusted: data is accepted only if it matches the layer's digest, so
-//! a slow or faulty peer only costs time.
+//! The registry still resolves names and authorizes access. Peers are untrusted: data is accepted only if it matches
+//! the layer's digest, so a slow or faulty peer only costs time.
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -15,7 +15,8 @@ use super::download::hash_file;
 use crate::manifest::Descriptor;
 use crate::reference::Digest;
 
-/// The base timeout for fetching a layer from one peer. A microsecond per byte is added. Registries are rarely slower than that.
+/// The base timeout for fetching a layer from one peer. A microsecond per byte is added. Registries are rarely slower
+/// than that.
 const PEER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Another machine that has pulled an image.

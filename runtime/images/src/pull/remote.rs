@@ -1,7 +1,8 @@
 //! Tries the registry and mirrors (endpoints) of one image pull in order, with retries.
 //!
-//! Every manifest and blob is requested from each endpoint in order until one delivers it. Endpoints with a transient failure are
-//! retried only after the others have been tried, so a mirror that is down does not delay the pull by its retries.
+//! Every manifest and blob is requested from each endpoint in order until one delivers it. Endpoints with a transient
+//! failure are retried only after the others have been tried, so a mirror that is down does not delay the pull by its
+//! retries.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -49,8 +50,8 @@ impl<'a> RemoteRepository<'a> {
         self.any_with_progress(attempt, || 0).await
     }
 
-    /// Like [`Self::any`], for a resumable download. As in containerd, only failures without progress count: the retries start over
-    /// whenever `count_bytes` exceeds all of its earlier results.
+    /// Like [`Self::any`], for a resumable download. As in containerd, only failures without progress count: the
+    /// retries start over whenever `count_bytes` exceeds all of its earlier results.
     pub(super) async fn any_with_progress<'s, T, F>(
         &'s self,
         attempt: impl Fn(&'s Endpoint) -> F,
@@ -107,7 +108,8 @@ impl<'a> RemoteRepository<'a> {
         }
     }
 
-    /// Combines the endpoints' errors into one that lists them all. If an endpoint delivered invalid content, only that error is reported.
+    /// Combines the endpoints' errors into one that lists them all. If an endpoint delivered invalid content, only that
+    /// error is reported.
     fn combine(&self, errors: BTreeMap<usize, PullError>) -> PullError {
         let mut registry_errors = Vec::new();
         for error in errors.into_values() {
@@ -147,7 +149,8 @@ impl PullError {
     }
 }
 
-/// Logs the failures that a fallback would otherwise hide, and returns the endpoints that failed for a reason other than missing content.
+/// Logs the failures that a fallback would otherwise hide, and returns the endpoints that failed for a reason other
+/// than missing content.
 fn log_faulty(errors: BTreeMap<usize, PullError>) -> Vec<usize> {
     let mut faulty = Vec::new();
     for (index, error) in errors {

@@ -40,8 +40,8 @@ struct Candidate {
 }
 
 impl<'a> RemoteRepository<'a> {
-    /// Selects the endpoints and calls [`Self::find_root`]. As with containerd and Docker, a registry on loopback that has no settings of its
-    /// own may use plain HTTP.
+    /// Selects the endpoints and calls [`Self::find_root`]. As with containerd and Docker, a registry on loopback that
+    /// has no settings of its own may use plain HTTP.
     pub(super) async fn open(
         config: &Config,
         reference: &'a Reference,
@@ -66,8 +66,8 @@ impl<'a> RemoteRepository<'a> {
 
     /// Finds the reference's digest, and drops faulty endpoints from the rest of the pull.
     ///
-    /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must deliver the
-    /// manifest, because knowing a private image's digest must not grant access to it.
+    /// `is_cached` reports whether the caller has an image and may use it. For any other image the endpoint must
+    /// deliver the manifest, because knowing a private image's digest must not grant access to it.
     async fn find_root(
         &mut self,
         is_cached: &(dyn Fn(&Endpoint, &Digest) -> bool + Sync),
@@ -102,7 +102,8 @@ impl<'a> RemoteRepository<'a> {
         Ok((Digest::of(&bytes), Some(bytes)))
     }
 
-    /// Searches depth-first for the platform's manifest. An index entry without a platform is judged by its configuration.
+    /// Searches depth-first for the platform's manifest. An index entry without a platform is judged by its
+    /// configuration.
     pub(super) async fn resolve(
         &self,
         root: &Root,

@@ -17,8 +17,8 @@ use crate::store::StoreError;
 
 /// Writes one platform of an image to `archive`, named `reference`, and returns the reference's digest.
 ///
-/// The credentials are tried in order. A registry on loopback may use plain HTTP, as with Docker. Partial downloads are left next to
-/// `archive` on failure. Signatures are not checked.
+/// The credentials are tried in order. A registry on loopback may use plain HTTP, as with Docker. Partial downloads are
+/// left next to `archive` on failure. Signatures are not checked.
 ///
 /// # Errors
 /// The pull failed, or the archive cannot be written.
@@ -69,8 +69,8 @@ async fn save_with(
     Ok(root.digest)
 }
 
-/// Writes the image archive. `documents` starts with the top-level manifest or index. The layer files are named by digest, and are deleted
-/// once they are in the archive.
+/// Writes the image archive. `documents` starts with the top-level manifest or index. The layer files are named by
+/// digest, and are deleted once they are in the archive.
 fn write_archive(
     target: &Path,
     name: &Reference,

@@ -1,7 +1,7 @@
 //! Lookup of cosign signatures at the endpoint that resolved an image, before the rest of the image is fetched.
 //!
-//! cosign stores them under the tag `sha256-….sig`, or in bundles that are listed by the referrers API or under the fallback tag
-//! `sha256-…`. The registry is untrusted; only verification with a key counts.
+//! cosign stores them under the tag `sha256-….sig`, or in bundles that are listed by the referrers API or under the
+//! fallback tag `sha256-…`. The registry is untrusted; only verification with a key counts.
 
 use serde_json::Value;
 

@@ -41,7 +41,8 @@ impl Challenge {
     }
 }
 
-/// Parses challenge parameters of the form `name="value", name=value`. A quoted value may hold commas and escaped quotes.
+/// Parses challenge parameters of the form `name="value", name=value`. A quoted value may hold commas and escaped
+/// quotes.
 fn parameters(text: &str) -> Vec<(String, String)> {
     let mut pairs = Vec::new();
     let mut rest = text.trim_start_matches([' ', ',']);

@@ -58,8 +58,8 @@ impl Endpoint {
         self.mirror_of.is_some()
     }
 
-    /// Resolves a tag with HEAD, which Docker Hub does not count as a pull. `None` means that a GET is needed: the server sends no
-    /// digest, does not support HEAD, or has an error whose text only a GET returns.
+    /// Resolves a tag with HEAD, which Docker Hub does not count as a pull. `None` means that a GET is needed: the
+    /// server sends no digest, does not support HEAD, or has an error whose text only a GET returns.
     pub(crate) async fn tag_digest(
         &self,
         repository: &str,

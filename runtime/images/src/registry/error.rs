@@ -1,7 +1,7 @@
 //! Registry errors and their classification.
 //!
-//! The messages appear in pod statuses and Events, from which `podium_types::problem::pull` reads the cause. A test in the agent checks the
-//! round trip.
+//! The messages appear in pod statuses and Events, from which `podium_types::problem::pull` reads the cause. A test in
+//! the agent checks the round trip.
 
 use std::error::Error;
 use std::time::{Duration, SystemTime};
@@ -228,8 +228,8 @@ impl RegistryError {
     }
 }
 
-/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3). A date is compared with the server's clock if the
-/// response has a `Date`.
+/// Parses `Retry-After`, which is a number of seconds or a date (RFC 9110, 10.2.3). A date is compared with the
+/// server's clock if the response has a `Date`.
 fn parse_retry_after(headers: &HeaderMap, now: SystemTime) -> Option<Duration> {
     let text = |name| headers.get(name)?.to_str().ok();
     let date = |name| httpdate::parse_http_date(text(name)?).ok();
@@ -256,8 +256,8 @@ fn certificate_reason(error: &CertificateError) -> String {
     }
 }
 
-/// Extracts the first error from a response body, such as `manifest unknown`. Semicolons are removed, because they separate endpoints in a
-/// pull error.
+/// Extracts the first error from a response body, such as `manifest unknown`. Semicolons are removed, because they
+/// separate endpoints in a pull error.
 fn registry_message(body: &[u8]) -> Option<String> {
     let body: Value = serde_json::from_slice(body).ok()?;
     let first = &body["errors"][0];

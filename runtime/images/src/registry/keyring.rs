@@ -1,7 +1,8 @@
-//! Pull secret matching, by the rules of the kubelet's keyring (Kubernetes documentation, "Interpretation of config.json").
+//! Pull secret matching, by the rules of the kubelet's keyring (Kubernetes documentation, "Interpretation of
+//! config.json").
 //!
-//! A key is `[scheme://]host[:port][/path]`. It matches an image if the ports are equal, the hosts match label by label with `*` as a
-//! wildcard, and its path is a prefix of the repository.
+//! A key is `[scheme://]host[:port][/path]`. It matches an image if the ports are equal, the hosts match label by label
+//! with `*` as a wildcard, and its path is a prefix of the repository.
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD_NO_PAD;
@@ -10,8 +11,8 @@ use serde_json::Value;
 use crate::config::Credential;
 use crate::reference::Reference;
 
-/// The credentials to try for an image, most specific key first. Each document is a Docker `config.json` or a legacy `.dockercfg`;
-/// malformed documents and entries are skipped.
+/// The credentials to try for an image, most specific key first. Each document is a Docker `config.json` or a legacy
+/// `.dockercfg`; malformed documents and entries are skipped.
 #[must_use]
 pub fn credentials_for(docker_configs: &[String], image: &Reference) -> Vec<Credential> {
     let mut matching = Vec::new();
@@ -39,8 +40,8 @@ pub fn credentials_for(docker_configs: &[String], image: &Reference) -> Vec<Cred
     credentials
 }
 
-/// Splits a key of a Docker config into the host and the repository prefix. A leading API version, as in `https://index.docker.io/v1/`, is
-/// not part of the prefix.
+/// Splits a key of a Docker config into the host and the repository prefix. A leading API version, as in
+/// `https://index.docker.io/v1/`, is not part of the prefix.
 fn split_key(key: &str) -> (String, &str) {
     let key = key.trim_start_matches("https://").trim_start_matches("http://");
     let (host, path) = key.split_once('/').unwrap_or((key, ""));
@@ -77,8 +78,8 @@ fn label_matches(pattern: &str, label: &str) -> bool {
         .is_some()
 }
 
-/// Reads the credential of a Docker config entry. `auth` (base64 of `username:password`, with or without padding and line breaks) takes
-/// precedence over the separate fields.
+/// Reads the credential of a Docker config entry. `auth` (base64 of `username:password`, with or without padding and
+/// line breaks) takes precedence over the separate fields.
 fn credential(entry: &Value) -> Option<Credential> {
     let text = |name| field(entry, name).and_then(Value::as_str);
     let joined = text("auth").and_then(|auth| {

@@ -1,4 +1,5 @@
-//! Keeps pulls away from cloud metadata services. A pod chooses its registry, and the registry chooses redirects and the token server.
+//! Keeps pulls away from cloud metadata services. A pod chooses its registry, and the registry chooses redirects and
+//! the token server.
 
 use std::net::{IpAddr, SocketAddr};
 

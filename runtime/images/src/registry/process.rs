@@ -1,7 +1,9 @@
-//! The confined process that speaks DNS, TLS and HTTP with one endpoint for one pull. It holds only that pull's credential.
+//! The confined process that speaks DNS, TLS and HTTP with one endpoint for one pull. It holds only that pull's
+//! credential.
 //!
-//! For each request, the parent passes a socket through the child's standard input and writes the request to it. The child answers with the
-//! response's head, the chunks of its body, and an end marker. The parent verifies digests and writes the files.
+//! For each request, the parent passes a socket through the child's standard input and writes the request to it. The
+//! child answers with the response's head, the chunks of its body, and an end marker. The parent verifies digests and
+//! writes the files.
 
 use std::io::{self, IoSlice, IoSliceMut};
 use std::mem::MaybeUninit;

@@ -1,7 +1,8 @@
 //! HTTP transport for one endpoint: TLS settings, redirects and authorization.
 //!
-//! Each origin in a redirect chain is authorized separately. The password is used only for challenges from the endpoint itself;
-//! another origin gets an anonymous token from its own token server. A token is sent only to the origin that asked for it.
+//! Each origin in a redirect chain is authorized separately. The password is used only for challenges from the endpoint
+//! itself; another origin gets an anonymous token from its own token server. A token is sent only to the origin that
+//! asked for it.
 
 use std::collections::BTreeMap;
 use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
@@ -36,8 +37,8 @@ pub(super) struct Transport {
     pub(super) settings: Settings,
     /// The system's CAs, if they were loaded in advance.
     system_trust: Option<TrustStore>,
-    /// The HTTP client for the endpoint's origin, if the endpoint has its own CA. Clients are built on first use, because most fallback endpoints
-    /// are never contacted.
+    /// The HTTP client for the endpoint's origin, if the endpoint has its own CA. Clients are built on first use,
+    /// because most fallback endpoints are never contacted.
     pinned_client: OnceLock<Result<Client, ClientError>>,
     /// The HTTP client for all other requests.
     default_client: OnceLock<Result<Client, ClientError>>,
@@ -114,7 +115,8 @@ impl Transport {
         self.base.as_str().trim_end_matches('/').to_owned()
     }
 
-    /// Returns a successful response. A HEAD request that fails permanently gets an empty one, because only a GET returns the error's text.
+    /// Returns a successful response. A HEAD request that fails permanently gets an empty one, because only a GET
+    /// returns the error's text.
     pub(super) async fn fetch(
         &self,
         request: &Request,
@@ -147,8 +149,8 @@ impl Transport {
             .boxed()
     }
 
-    /// Sends a request. Follows redirects, answering one authentication challenge at each hop, and returns the last response whatever its
-    /// status.
+    /// Sends a request. Follows redirects, answering one authentication challenge at each hop, and returns the last
+    /// response whatever its status.
     async fn send(&self, request: &Request, mut url: Url) -> Result<Response, RegistryError> {
         for _ in 0..=REDIRECTS_MAX {
             let origin = url.origin().ascii_serialization();
@@ -232,7 +234,8 @@ impl Transport {
         })
     }
 
-    /// Answers the authentication challenge of a 401 response from `url`. Returns `None` if there is no way to answer it.
+    /// Answers the authentication challenge of a 401 response from `url`. Returns `None` if there is no way to answer
+    /// it.
     async fn authorize(
         &self,
         url: &Url,
@@ -291,8 +294,8 @@ impl Transport {
         token.ok_or_else(|| self.unexpected(what, "the token server sent no token".to_owned()))
     }
 
-    /// Returns the HTTP client for a URL. An endpoint's own CA replaces the public CAs for that endpoint only; its token server and blob
-    /// storage may use either.
+    /// Returns the HTTP client for a URL. An endpoint's own CA replaces the public CAs for that endpoint only; its
+    /// token server and blob storage may use either.
     fn client(&self, url: &Url) -> Result<&Client, RegistryError> {
         let client = match &self.settings.server.ca {
             Some(ca) if is_same_server(&self.base, url) => {
@@ -325,8 +328,8 @@ impl Transport {
         Ok(builder.build()?)
     }
 
-    /// Describes a request for an error message. Names the server if it is not the endpoint, because firewalls often allow a registry but
-    /// not its CDN.
+    /// Describes a request for an error message. Names the server if it is not the endpoint, because firewalls often
+    /// allow a registry but not its CDN.
     fn describe(&self, what: &str, url: &Url) -> String {
         if url.origin() == self.base.origin() {
             return what.to_owned();

@@ -1,7 +1,7 @@
 //! Access control for stored images: their signatures, and the credentials that have pulled them (KEP-2535).
 //!
-//! Both are keyed by digest, because an image can be requested under any name. An image without recorded credentials is public: it came
-//! from a mirror, an anonymous pull or an archive.
+//! Both are keyed by digest, because an image can be requested under any name. An image without recorded credentials is
+//! public: it came from a mirror, an anonymous pull or an archive.
 
 use std::collections::BTreeSet;
 use std::path::PathBuf;
@@ -31,7 +31,8 @@ impl Store {
         read_record(&self.root.join("signatures").join(image.hex())).unwrap_or_default()
     }
 
-    /// Whether the image is public, or was pulled from `host` with one of these credentials. An unreadable record denies access.
+    /// Whether the image is public, or was pulled from `host` with one of these credentials. An unreadable record
+    /// denies access.
     pub(crate) fn is_accessible(&self, image: &Digest, host: &str, logins: &[Credential]) -> bool {
         let path = self.logins(image);
         if path.try_exists().is_ok_and(|exists| !exists) {

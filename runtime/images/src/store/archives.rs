@@ -1,4 +1,5 @@
-//! Keeps the archive of each loaded image, because an unpacked layer cannot be turned back into the bytes that its digest covers.
+//! Keeps the archive of each loaded image, because an unpacked layer cannot be turned back into the bytes that its
+//! digest covers.
 
 use std::fs::{self, File};
 use std::io;

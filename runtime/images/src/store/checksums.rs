@@ -1,8 +1,8 @@
 //! Integrity checks of unpacked layers, on first use by each process.
 //!
-//! The diff ID covers an archive that is not kept, so each layer directory has its own checksum of names, types, modes, owners, extended
-//! attributes and contents. It detects accidental corruption. An attacker with disk access could rewrite the checksum too; encrypting STATE
-//! prevents that.
+//! The diff ID covers an archive that is not kept, so each layer directory has its own checksum of names, types, modes,
+//! owners, extended attributes and contents. It detects accidental corruption. An attacker with disk access could
+//! rewrite the checksum too; encrypting STATE prevents that.
 
 use std::collections::BTreeMap;
 use std::fs::{self, File};
@@ -72,8 +72,8 @@ impl Store {
         let sum_file = self.sum_file(diff_id);
         *is_verified = match checksum_tree(&path) {
             Ok(checksum) if sum_file.exists() => read_record(&sum_file) == Some(checksum),
-            // An older version unpacked the layer without a checksum, so record its current one. A full disk must not keep pods from
-            // starting.
+            // An older version unpacked the layer without a checksum, so record its current one. A full disk must not
+            // keep pods from starting.
             Ok(checksum) => {
                 let _ = self.put_record(&sum_file, &checksum);
                 true
@@ -102,7 +102,8 @@ impl Store {
     }
 }
 
-/// Checksums a tree without following symlinks. Times are omitted, because unlisted directories get the time of unpacking.
+/// Checksums a tree without following symlinks. Times are omitted, because unlisted directories get the time of
+/// unpacking.
 fn checksum_tree(root: &Path) -> io::Result<Digest> {
     let mut hash = Sha256::new();
     let mut buffer = vec![0; ATTRIBUTE_BYTES_MAX];
@@ -126,7 +127,8 @@ fn checksum_tree(root: &Path) -> io::Result<Digest> {
         } else if metadata.is_symlink() {
             add_field(&mut hash, fs::read_link(&path)?.as_os_str().as_bytes());
         } else if metadata.is_file() {
-            // Read a hard-linked file only once: busybox has hundreds of links, and links do not count towards any size limit.
+            // Read a hard-linked file only once: busybox has hundreds of links, and links do not count towards any size
+            // limit.
             let contents = match hashes_by_inode.get(&metadata.ino()) {
                 Some(cached) => *cached,
                 None => hash_contents(&path, metadata.len(), &mut buffer)?,

@@ -46,7 +46,8 @@ impl Attributes {
         }
     }
 
-    /// Sets the attributes on a file. The order matters: a change of owner clears set-user-ID bits and capabilities, and an ACL changes the mode.
+    /// Sets the attributes on a file. The order matters: a change of owner clears set-user-ID bits and capabilities,
+    /// and an ACL changes the mode.
     pub(super) fn apply(&self, file: &File) -> io::Result<()> {
         std::os::unix::fs::fchown(file, Some(self.uid), Some(self.gid))?;
         for (name, value) in self.xattrs.iter().filter(|(name, _)| is_kept(name)) {

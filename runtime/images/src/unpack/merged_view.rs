@@ -1,6 +1,7 @@
 //! Path resolution in the tree that overlayfs would show for the layer being unpacked and its lower layers.
 //!
-//! Symbolic links are resolved here, as in a chroot. The kernel is only given paths whose parents are known to be directories.
+//! Symbolic links are resolved here, as in a chroot. The kernel is only given paths whose parents are known to be
+//! directories.
 
 use std::collections::BTreeMap;
 use std::ffi::{OsStr, OsString};
@@ -98,7 +99,8 @@ impl MergedView {
         Ok(visible)
     }
 
-    /// Follows all symbolic links in `path`. Returns one node for each component of the result, and so none for the root.
+    /// Follows all symbolic links in `path`. Returns one node for each component of the result, and so none for the
+    /// root.
     pub(super) fn resolve(&mut self, path: &Path) -> io::Result<Vec<Node>> {
         let mut pending: Vec<OsString> = path.iter().rev().map(OsStr::to_owned).collect();
         let mut nodes = Vec::new();

@@ -1,4 +1,5 @@
-//! The confined process that unpacks one layer. It sees the lower layers read-only, and can write only to the new layer's directory.
+//! The confined process that unpacks one layer. It sees the lower layers read-only, and can write only to the new
+//! layer's directory.
 //!
 //! Its standard input is one line of JSON and then the layer. Its standard output is the result.
 

@@ -10,8 +10,8 @@ use crate::reference::Digest;
 /// The largest window that a zstd frame may request, as a power of two: 128 MiB, as in the zstd CLI.
 const ZSTD_WINDOW_LOG_MAX: u32 = 27;
 
-/// Decompresses a layer by its magic number, ignoring the media type. Multiple gzip members or zstd frames are all read, as in other
-/// runtimes.
+/// Decompresses a layer by its magic number, ignoring the media type. Multiple gzip members or zstd frames are all
+/// read, as in other runtimes.
 pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>, UnpackError> {
     let mut layer = BufReader::with_capacity(128 << 10, layer);
     let start = layer.fill_buf().map_err(UnpackError::Read)?;
@@ -36,7 +36,8 @@ pub(super) fn decompress<'a>(layer: impl Read + 'a) -> Result<Box<dyn Read + 'a>
     }
 }
 
-/// Reads the window size from a zstd frame header (RFC 8878, 3.1.1.1). The decoder's own error for a large window has no type.
+/// Reads the window size from a zstd frame header (RFC 8878, 3.1.1.1). The decoder's own error for a large window has
+/// no type.
 fn read_zstd_window_bytes(frame: &[u8]) -> Option<u64> {
     const SINGLE_SEGMENT: u8 = 0x20;
     let [0x28, 0xb5, 0x2f, 0xfd, flags, window, ..] = *frame else { return None };

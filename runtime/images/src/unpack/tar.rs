@@ -1,7 +1,8 @@
-//! A tar reader that accepts what Go's `archive/tar`, and so containerd, accepts: V7, ustar, star, pax and GNU archives.
+//! A tar reader that accepts what Go's `archive/tar`, and so containerd, accepts: V7, ustar, star, pax and GNU
+//! archives.
 //!
-//! The `tar` crate supplies only the header layout. Its reader does not bound long names and pax records, splits binary extended
-//! attributes at newlines, and does not read pax sparse files.
+//! The `tar` crate supplies only the header layout. Its reader does not bound long names and pax records, splits binary
+//! extended attributes at newlines, and does not read pax sparse files.
 
 mod sparse;
 
@@ -21,7 +22,8 @@ const BLOCK: usize = 512;
 /// Maximum size of a long name or link target. Linux allows paths of 4,096 bytes.
 const NAME_BYTES_MAX: u64 = 8 << 10;
 
-/// Maximum size of one entry's pax records, enough for a long path, a long link, and extended attributes of at most 64 KiB each.
+/// Maximum size of one entry's pax records, enough for a long path, a long link, and extended attributes of at most 64
+/// KiB each.
 const PAX_BYTES_MAX: u64 = 1 << 20;
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]

@@ -1,7 +1,8 @@
 //! The directory that a layer is unpacked into.
 //!
-//! Every entry is created relative to a parent that was opened with `RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS`, so no write can leave the
-//! directory. Symbolic links are resolved beforehand by [`MergedView`]. All paths are relative and contain neither `.` nor `..`.
+//! Every entry is created relative to a parent that was opened with `RESOLVE_BENEATH | RESOLVE_NO_SYMLINKS`, so no
+//! write can leave the directory. Symbolic links are resolved beforehand by [`MergedView`]. All paths are relative and
+//! contain neither `.` nor `..`.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::ffi::OsStr;
@@ -209,8 +210,8 @@ impl Tree {
         Ok(self.merged.depends_on_lower)
     }
 
-    /// Removes the whiteouts in a subtree that is about to be hidden, and the directories that were created only to hold them.
-    /// Below an opaque directory, overlayfs would list a whiteout as an entry that cannot be opened.
+    /// Removes the whiteouts in a subtree that is about to be hidden, and the directories that were created only to
+    /// hold them. Below an opaque directory, overlayfs would list a whiteout as an entry that cannot be opened.
     fn prune(&mut self, subtree: &Path) -> io::Result<()> {
         let following = self.unlisted.range(subtree.to_owned()..);
         let paths: Vec<_> =
@@ -249,7 +250,8 @@ impl Tree {
         Ok(location)
     }
 
-    /// Opens a directory and returns its resolved path. Missing components get the attributes that they have in lower layers.
+    /// Opens a directory and returns its resolved path. Missing components get the attributes that they have in lower
+    /// layers.
     fn ensure_directory(&mut self, path: &Path) -> io::Result<(File, PathBuf)> {
         if let Ok(directory) = self.open_directory(path) {
             return Ok((directory, path.to_owned()));

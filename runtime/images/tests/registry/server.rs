@@ -44,7 +44,8 @@ pub(crate) struct State {
 pub(crate) struct Behaviour {
     /// Requires basic authentication with this `name:password`.
     pub(crate) basic: Option<String>,
-    /// Requires a bearer token, and issues it for these credentials. An empty string issues tokens to anonymous clients.
+    /// Requires a bearer token, and issues it for these credentials. An empty string issues tokens to anonymous
+    /// clients.
     pub(crate) token_for: Option<String>,
     /// The number of blob downloads to interrupt halfway.
     pub(crate) break_off: u32,

@@ -18,7 +18,8 @@ use crate::rootfs::{self, RootError};
 use crate::staging::{self, StagingError};
 use crate::{anonymous_volumes, failure};
 
-/// Prepares a container's file system. Returns its mounts in mount order, with staged sources and resolved destinations, and its user.
+/// Prepares a container's file system. Returns its mounts in mount order, with staged sources and resolved
+/// destinations, and its user.
 pub(super) fn prepare(
     pod: &Pod,
     config: &ContainerConfig,
@@ -117,7 +118,8 @@ fn mount_root(pod: &Pod, config: &ContainerConfig, folder: &ContainerDir) -> Res
             failure::of(FailureKind::InvalidConfig, &error)
         }
     })?;
-    // libcontainer populates `/dev` by path before it changes the root, so a symlink there would lead it into the node's files.
+    // libcontainer populates `/dev` by path before it changes the root, so a symlink there would lead it into the
+    // node's files.
     for name in KERNEL_MOUNTS {
         let path = root.join(name.trim_start_matches('/'));
         if fs::symlink_metadata(&path).is_ok_and(|found| !found.is_dir()) {

@@ -33,8 +33,8 @@ impl CommandLine {
         self.state.join("log.json")
     }
 
-    /// Builds a runtime command with the global flags. The command and any processes that it leaves behind run in the cgroup `group`, or
-    /// else in the caller's.
+    /// Builds a runtime command with the global flags. The command and any processes that it leaves behind run in the
+    /// cgroup `group`, or else in the caller's.
     pub(super) fn command(&self, group: Option<&ManagedCgroup>) -> io::Result<Command> {
         let mut command = Command::new(&self.binary);
         command.args(self.arguments.lines()).args(["--ignore-cgroups", "--log-format=json"]);
@@ -44,7 +44,8 @@ impl CommandLine {
         Ok(command)
     }
 
-    /// Runs a command to completion. Errors are read from the runtime's log file, because containers inherit the standard streams.
+    /// Runs a command to completion. Errors are read from the runtime's log file, because containers inherit the
+    /// standard streams.
     pub(super) fn run(&self, command: &mut Command) -> io::Result<()> {
         fs::write(self.log(), "")?;
         let status = command.status()?;

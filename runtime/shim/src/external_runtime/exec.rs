@@ -1,4 +1,5 @@
-//! Exec into a sandboxed container. The runtime's `exec` command stays in the foreground and exits with the process's code.
+//! Exec into a sandboxed container. The runtime's `exec` command stays in the foreground and exits with the process's
+//! code.
 
 use std::os::fd::OwnedFd;
 use std::path::PathBuf;
@@ -24,8 +25,8 @@ pub(super) struct Session {
 }
 
 impl Session {
-    /// Cleans up after the `exec` command. If the command was killed, as after a probe's timeout, its process in the sandbox is still
-    /// running and must be killed too.
+    /// Cleans up after the `exec` command. If the command was killed, as after a probe's timeout, its process in the
+    /// sandbox is still running and must be killed too.
     pub(super) fn close(self, cli: &CommandLine, was_killed: bool) {
         if was_killed && let Ok(pid) = fs::read_to_string(&self.pid_file) {
             cli.run_in_background(&["kill", "--pid", &pid, &self.container, "KILL"]);

@@ -10,8 +10,8 @@ use super::SANDBOX;
 const CONTAINER_TYPE: &str = "io.kubernetes.cri.container-type";
 const SANDBOX_ID: &str = "io.kubernetes.cri.sandbox-id";
 
-/// Returns the first pod setting that the external runtime cannot provide, because it needs the node's kernel. With `hostNetwork`, the
-/// sandbox would take over the node's addresses.
+/// Returns the first pod setting that the external runtime cannot provide, because it needs the node's kernel. With
+/// `hostNetwork`, the sandbox would take over the node's addresses.
 pub(crate) fn unsupported_in_pod(pod: &PodConfig) -> Option<&'static str> {
     first(&[
         (pod.host_network, "hostNetwork"),
@@ -66,7 +66,8 @@ pub(crate) fn adapt(spec: &mut Value, pod: &PodConfig, container: &ContainerConf
     if let Some(mounts) = spec["mounts"].as_array_mut() {
         mounts.retain(|mount| mount["type"] != "cgroup");
     }
-    // No code of the shim runs in the container to drop a temporary capability, and no execve(2) clears those of other users.
+    // No code of the shim runs in the container to drop a temporary capability, and no execve(2) clears those of other
+    // users.
     let process = &mut spec["process"];
     let bounding = process["capabilities"]["bounding"].take();
     let held = if process["user"]["uid"] == 0 { bounding.clone() } else { json!([]) };

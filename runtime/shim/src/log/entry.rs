@@ -4,7 +4,8 @@ use podium_shim_protocol::WallTime;
 
 use crate::time::append_rfc3339;
 
-/// Maximum text per log entry. A longer line is split into entries of this size, as log collectors expect of CRI runtimes.
+/// Maximum text per log entry. A longer line is split into entries of this size, as log collectors expect of CRI
+/// runtimes.
 pub(super) const PIECE_BYTES: usize = 16 << 10;
 
 /// A container's output stream.

@@ -11,7 +11,8 @@ use rustix::mount::{MountPropagationFlags, mount_bind, mount_change};
 
 use super::{StagingError, clear, stage};
 
-/// The number of attempts to provoke the race. Each has two or three lookups, so the directory is often swapped between them.
+/// The number of attempts to provoke the race. Each has two or three lookups, so the directory is often swapped between
+/// them.
 const TRIES: usize = 1_000;
 
 /// A volume, a sibling directory that must stay unreachable, and a staging directory.

@@ -1,5 +1,6 @@
-//! Devices that change while a container runs. `/dev/full` stands for a device that every filter allows, and an unassigned number for one
-//! that it does not: opening that fails with ENXIO if the filter allows it, and with EPERM otherwise.
+//! Devices that change while a container runs. `/dev/full` stands for a device that every filter allows, and an
+//! unassigned number for one that it does not: opening that fails with ENXIO if the filter allows it, and with EPERM
+//! otherwise.
 
 use std::fs;
 

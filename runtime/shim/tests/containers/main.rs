@@ -1,5 +1,6 @@
-//! Shim tests with real containers, as root on the host's kernel. The host may keep its controllers in cgroup v1, so the VM tests cover
-//! memory, CPU and PID limits. These tests only check that a missing controller fails when a limit needs it.
+//! Shim tests with real containers, as root on the host's kernel. The host may keep its controllers in cgroup v1, so
+//! the VM tests cover memory, CPU and PID limits. These tests only check that a missing controller fails when a limit
+//! needs it.
 
 mod extended;
 mod hotplug;

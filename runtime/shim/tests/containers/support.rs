@@ -1,4 +1,5 @@
-//! A test fixture that runs a shim in a private mount namespace, with cgroup v2 at `/sys/fs/cgroup`. Needs root and a static busybox.
+//! A test fixture that runs a shim in a private mount namespace, with cgroup v2 at `/sys/fs/cgroup`. Needs root and a
+//! static busybox.
 
 use std::fs;
 use std::os::fd::AsFd as _;

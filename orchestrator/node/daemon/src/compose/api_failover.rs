@@ -1,4 +1,5 @@
-//! Sends the API connections of a voter's pods to the leader while the voter itself cannot serve, for example during a repair.
+//! Sends the API connections of a voter's pods to the leader while the voter itself cannot serve, for example during a
+//! repair.
 //!
 //! Without a reachable leader they stay with the local API server, which still has the last known state.
 

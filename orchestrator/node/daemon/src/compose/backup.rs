@@ -1,4 +1,5 @@
-//! Backup service startup. Every machine serves its volumes and may hold a copy of the cluster state. Voters take and restore backups.
+//! Backup service startup. Every machine serves its volumes and may hold a copy of the cluster state. Voters take and
+//! restore backups.
 
 use std::path::Path;
 use std::sync::Arc;

@@ -4,7 +4,8 @@ use podium_agent::AgentConfig;
 use podium_init::config::MachineConfig;
 use podium_limits::{MachineSize, sizing};
 
-/// Sets the agent's pod limits and reserved resources. Without a configured memory reserve, a voter adds the store's share.
+/// Sets the agent's pod limits and reserved resources. Without a configured memory reserve, a voter adds the store's
+/// share.
 pub(super) fn apply(agent: &mut AgentConfig, config: &MachineConfig, is_voter: bool) {
     let machine = &config.machine;
     agent.pods_max = machine.max_pods.unwrap_or(agent.pods_max);

@@ -49,7 +49,8 @@ impl Ranges {
     }
 }
 
-/// Returns the smallest network that contains both the configured pod CIDR and this node's, which may come from an enlarged range.
+/// Returns the smallest network that contains both the configured pod CIDR and this node's, which may come from an
+/// enlarged range.
 fn covering_cidr(first: Cidr, part: Cidr) -> Cidr {
     let lengths = (0..=first.prefix_length).rev();
     let mut larger = lengths.map(|length| Cidr::new(first.address, length).network());

@@ -107,7 +107,8 @@ impl Reporter {
     }
 }
 
-/// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is essential.
+/// This machine's role and the voters that are not Ready. Workers are omitted: there may be thousands, and none is
+/// essential.
 fn role_and_missing_voters(health_check: &HealthCheck) -> Option<(String, Vec<String>)> {
     let sources = health_check.parts.get()?;
     let directory = health_check.directory.get()?.borrow();

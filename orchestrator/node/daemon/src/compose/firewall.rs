@@ -19,7 +19,8 @@ use podium_types::problem::PortRule;
 use podium_uplink::machine_directory::MachineDirectory;
 use tokio::sync::watch;
 
-/// The machines' addresses and the pod CIDRs, one per line. It is kept up to date without a firewall too, so that one can be turned on.
+/// The machines' addresses and the pod CIDRs, one per line. It is kept up to date without a firewall too, so that one
+/// can be turned on.
 const CACHE: &str = "/var/lib/podium/cluster-addresses";
 const RETRY: Duration = Duration::from_secs(1);
 

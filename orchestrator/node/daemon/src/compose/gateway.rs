@@ -11,8 +11,8 @@ use super::NodeContext;
 use crate::builtin_objects;
 
 impl NodeContext {
-    /// Starts the gateway. Call it before the Service rules are first programmed, so that terminating pods also wait for the gateway to
-    /// drain.
+    /// Starts the gateway. Call it before the Service rules are first programmed, so that terminating pods also wait
+    /// for the gateway to drain.
     pub(super) fn start_gateway(&self, progress: &Arc<DrainProgress>) {
         progress.routed(0);
         let pipeline = self.voter.as_ref().map(|voter| voter.pipeline.clone());

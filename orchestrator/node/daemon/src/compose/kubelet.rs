@@ -8,7 +8,8 @@ use podium_node_network::api_proxy;
 
 use super::{API_PORT, NodeContext};
 
-/// The delay before trying again to bind the kubelet API port. A `hostNetwork` pod may hold it, which must not stop the node.
+/// The delay before trying again to bind the kubelet API port. A `hostNetwork` pod may hold it, which must not stop the
+/// node.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
 
 impl NodeContext {

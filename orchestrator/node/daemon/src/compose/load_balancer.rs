@@ -11,8 +11,8 @@ use tokio::sync::watch;
 use super::{NodeContext, SHUTDOWN_TIMEOUT};
 
 impl NodeContext {
-    /// Announces the load balancer addresses assigned to this node. At shutdown, the returned future waits until other nodes take them
-    /// over.
+    /// Announces the load balancer addresses assigned to this node. At shutdown, the returned future waits until other
+    /// nodes take them over.
     pub(super) fn start_announcer(
         &self,
         heartbeats: Arc<HeartbeatTable>,

@@ -209,7 +209,8 @@ pub(super) fn worker(
     })
 }
 
-/// Reboots with the Node's pod CIDR if that differs: another machine has taken the previous one while the Node was deleted.
+/// Reboots with the Node's pod CIDR if that differs: another machine has taken the previous one while the Node was
+/// deleted.
 async fn follow_pod_cidr(
     name: String,
     current: String,
@@ -242,7 +243,8 @@ async fn reboot_with_pod_cidr(files: &StateFiles, pods: &str) -> anyhow::Result<
     commands::execute(MachineCommand::Reset { what: "reboot".to_owned() }).await.map(drop)
 }
 
-/// Starts renewing the node's API credential after the initial sync, because the CA may have rotated since this machine joined.
+/// Starts renewing the node's API credential after the initial sync, because the CA may have rotated since this machine
+/// joined.
 async fn renew_credential(
     name: String,
     initial_keys: PublishedKeys,

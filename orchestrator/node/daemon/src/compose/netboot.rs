@@ -7,7 +7,8 @@ use podium_membership::netboot::Netboot;
 use super::NodeContext;
 
 impl NodeContext {
-    /// Starts the network boot service. Any node can serve it, but only a voter can admit a machine, because that writes a Machine object.
+    /// Starts the network boot service. Any node can serve it, but only a voter can admit a machine, because that
+    /// writes a Machine object.
     pub(super) fn start_netboot(&self) {
         if self.config.netboot.is_none() {
             return;

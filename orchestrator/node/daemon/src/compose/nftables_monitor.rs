@@ -1,4 +1,5 @@
-//! Restarts `node` after another program has deleted its nftables tables. A new process programs all of them, and the host firewall.
+//! Restarts `node` after another program has deleted its nftables tables. A new process programs all of them, and the
+//! host firewall.
 
 use std::time::Duration;
 

@@ -32,7 +32,8 @@ pub(super) fn host_ips(all: &[IpAddr]) -> Vec<IpAddr> {
 }
 
 impl NodeContext {
-    /// Starts the overlay and keeps the pods' host IPs current. The receiver reports whether the overlay is set up in the kernel.
+    /// Starts the overlay and keeps the pods' host IPs current. The receiver reports whether the overlay is set up in
+    /// the kernel.
     pub(super) fn start_overlay(&self, agent: Agent) -> watch::Receiver<bool> {
         let mut addresses = self.machine.addresses.clone();
         podium_tasks::spawn(async move {

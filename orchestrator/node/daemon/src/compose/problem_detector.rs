@@ -44,7 +44,8 @@ impl NodeContext {
             agent,
             store: self.voter.as_ref().map(|voter| Arc::clone(&voter.store)),
         };
-        // Include a recorded disk failure in the first report, or the machine could briefly look healthy and become a voter.
+        // Include a recorded disk failure in the first report, or the machine could briefly look healthy and become a
+        // voter.
         let now = Instant::now();
         let recorded_failure =
             DiskFailureState::open(failing_disk::STATE_FILE.into(), now).observe(None, now);

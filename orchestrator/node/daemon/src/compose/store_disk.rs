@@ -44,8 +44,9 @@ impl NodeContext {
         status
     }
 
-    /// When the disk is failing, transfers leadership and reports the failure through other voters. This also happens just before exit if
-    /// the store has stopped. A member with a failing disk may be unable to record the failure, and as leader it may block all writes.
+    /// When the disk is failing, transfers leadership and reports the failure through other voters. This also happens
+    /// just before exit if the store has stopped. A member with a failing disk may be unable to record the failure, and
+    /// as leader it may block all writes.
     pub(super) fn step_down_on_disk_failure(
         &self,
         mut problems: watch::Receiver<Vec<NodeProblem>>,

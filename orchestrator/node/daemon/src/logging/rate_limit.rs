@@ -1,5 +1,5 @@
-//! Limits the warnings and errors of each log statement. A client that retries a failing request in a loop would otherwise fill the console
-//! and push the cause of the failure out of the kernel log.
+//! Limits the warnings and errors of each log statement. A client that retries a failing request in a loop would
+//! otherwise fill the console and push the cause of the failure out of the kernel log.
 
 use std::collections::HashMap;
 use std::sync::{Mutex, PoisonError};

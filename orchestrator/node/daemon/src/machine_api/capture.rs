@@ -14,7 +14,8 @@ use tokio::sync::{Semaphore, mpsc};
 /// Each capture has a thread, and gets a copy of every packet.
 static CAPTURES: Semaphore = Semaphore::const_new(4);
 const API_PORT: u16 = 6443;
-/// A capture of the ports that carry it would feed on itself. With short records in batches, it causes fewer packets than it reports.
+/// A capture of the ports that carry it would feed on itself. With short records in batches, it causes fewer packets
+/// than it reports.
 const OWN_PORT_SNAPSHOT_LENGTH: usize = 160;
 const BATCH_INTERVAL: Duration = Duration::from_millis(500);
 const BATCH_BYTES: usize = 16 << 10;

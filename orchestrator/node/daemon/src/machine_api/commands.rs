@@ -1,5 +1,5 @@
-//! Administrative machine commands: config changes, reset, reboot and shutdown. PID 1 validates and executes them, and the node adds the
-//! information that only it has.
+//! Administrative machine commands: config changes, reset, reboot and shutdown. PID 1 validates and executes them, and
+//! the node adds the information that only it has.
 
 use std::io;
 use std::path::Path;
@@ -16,8 +16,8 @@ use serde_json::{Value, json};
 
 use super::connectivity;
 
-/// Marker file with the ID of the boot in which an image wipe was requested. Running pods use the images, so the wipe happens on the next
-/// boot.
+/// Marker file with the ID of the boot in which an image wipe was requested. Running pods use the images, so the wipe
+/// happens on the next boot.
 const WIPE_IMAGES_MARKER: &str = "/var/lib/podium/machine/forget-images";
 /// The networks that could reach the API before the config on trial, as JSON.
 const CONFIRMED_API_SOURCES: &str = "/run/podium/confirmed-api-sources";
@@ -74,7 +74,8 @@ fn shutdown(kind: ShutdownKind) -> Request {
     Request::Shutdown { kind, reason: "requested through the API".to_owned(), grace: GRACE }
 }
 
-/// Returns the machine config and its connectivity check results. The node process restarts whenever the active config changes.
+/// Returns the machine config and its connectivity check results. The node process restarts whenever the active config
+/// changes.
 async fn show() -> anyhow::Result<Value> {
     let (config, status) = init_client::fetch_config_and_status().await?;
     let text = query(Client::config_text).await?;

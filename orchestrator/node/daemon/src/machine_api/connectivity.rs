@@ -1,5 +1,5 @@
-//! Connectivity checks for a machine config: router, DNS, proxy and registry mirrors. A cluster on one Ethernet segment would otherwise
-//! only notice a failure at the next image pull.
+//! Connectivity checks for a machine config: router, DNS, proxy and registry mirrors. A cluster on one Ethernet segment
+//! would otherwise only notice a failure at the next image pull.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, Ipv6Addr};
@@ -20,8 +20,8 @@ const CHECK_TIMEOUT: Duration = Duration::from_secs(4);
 /// A DNS query for the root NS records (RFC 1035, 4.1). Any response proves reachability.
 const DNS_QUERY: [u8; 17] = [0x50, 0x6f, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, 0, 0, 2, 0, 1];
 
-/// Runs the connectivity checks, and returns the errors of the failed ones by check name. The names do not depend on the config, so results
-/// can be compared across configs.
+/// Runs the connectivity checks, and returns the errors of the failed ones by check name. The names do not depend on
+/// the config, so results can be compared across configs.
 pub(super) async fn failed_checks(
     config: &MachineConfig,
     network: &NetworkStatus,

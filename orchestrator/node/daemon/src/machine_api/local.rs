@@ -52,7 +52,8 @@ pub(crate) type BackupSessionFn = dyn Fn() -> Connection + Send + Sync;
 /// The machine API implementation for the local machine.
 pub(crate) struct ThisMachine {
     pub(crate) name: String,
-    /// The directory with the logs of this machine's recent boots (the flight recorder) and the logs replicated from peers.
+    /// The directory with the logs of this machine's recent boots (the flight recorder) and the logs replicated from
+    /// peers.
     pub(crate) recorder: PathBuf,
     /// Handler for OS image uploads.
     pub(crate) take_image: Box<TakeImage>,
@@ -289,7 +290,8 @@ fn follow(log: KernelLog, sent_until: Option<Duration>) -> BoxStream<'static, io
     parts.boxed()
 }
 
-/// Removes config values from validation errors. Permission to read the status does not include permission to read the config.
+/// Removes config values from validation errors. Permission to read the status does not include permission to read the
+/// config.
 fn without_secrets(mut status: MachineStatus) -> MachineStatus {
     status.config.problems.iter_mut().for_each(redact);
     status

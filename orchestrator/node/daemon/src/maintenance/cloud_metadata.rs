@@ -1,5 +1,5 @@
-//! Cloud instance metadata (IMDS) client for user data. The cloud is identified from DMI data. Other machines make no request, because any
-//! host could respond there.
+//! Cloud instance metadata (IMDS) client for user data. The cloud is identified from DMI data. Other machines make no
+//! request, because any host could respond there.
 
 use std::time::Duration;
 
@@ -14,8 +14,8 @@ use reqwest::StatusCode;
 pub(super) const ADDRESS: &str = "http://169.254.169.254";
 /// Maximum size of a response. No cloud allows more than 256 KiB of user data.
 const BYTES_MAX: usize = 512 << 10;
-/// Time after which a service that has never responded is taken to be absent. DMI data can name a cloud that has no such service, as with
-/// a dedicated server or an OpenStack VM with only a config drive.
+/// Time after which a service that has never responded is taken to be absent. DMI data can name a cloud that has no
+/// such service, as with a dedicated server or an OpenStack VM with only a config drive.
 const ABSENT_AFTER: Duration = Duration::from_secs(120);
 
 /// Decides when to stop asking a metadata service.

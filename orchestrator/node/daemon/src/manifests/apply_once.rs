@@ -1,4 +1,5 @@
-//! Store wrapper for exactly-once creation. The transaction that creates the object also requires and deletes its queue key.
+//! Store wrapper for exactly-once creation. The transaction that creates the object also requires and deletes its queue
+//! key.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};

@@ -1,5 +1,5 @@
-//! Default storage objects: the StorageClasses `local` and `replicated`, and CSIDrivers for the built-in drivers. They are created once,
-//! and users may change or delete them.
+//! Default storage objects: the StorageClasses `local` and `replicated`, and CSIDrivers for the built-in drivers. They
+//! are created once, and users may change or delete them.
 
 use podium_types::kinds::podium::allotment::{LOCAL_DRIVER, NFS_DRIVER};
 use podium_types::kinds::podium::replicated_volume::REPLICATED_DRIVER;
@@ -8,8 +8,8 @@ use serde_json::{Value, json};
 
 const LOCAL: &str = "local";
 const REPLICATED: &str = "replicated";
-/// Minimum number of voters for `replicated` to be the default StorageClass. With fewer, a replicated volume cannot survive the loss of
-/// one.
+/// Minimum number of voters for `replicated` to be the default StorageClass. With fewer, a replicated volume cannot
+/// survive the loss of one.
 const VOTERS_TO_REPLICATE: usize = 3;
 
 /// The default StorageClass for a given voter count. `None` if the cluster or its config already has a default.

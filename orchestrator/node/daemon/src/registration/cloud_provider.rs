@@ -1,7 +1,7 @@
 //! Support for a cloud-controller-manager, like the kubelet's `--cloud-provider=external`.
 //!
-//! The Node is created with a taint and without a `providerID` ([`podium_api::client::JoinRequest::node_spec`]). The cloud controller sets
-//! the ID, labels and addresses, and removes the taint.
+//! The Node is created with a taint and without a `providerID` ([`podium_api::client::JoinRequest::node_spec`]). The
+//! cloud controller sets the ID, labels and addresses, and removes the taint.
 
 use std::net::IpAddr;
 

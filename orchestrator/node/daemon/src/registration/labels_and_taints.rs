@@ -7,7 +7,8 @@ use podium_init::hardware;
 use podium_types::object;
 use serde_json::{Value, json};
 
-/// Annotation that lists the labels that the node has set on itself, so that obsolete ones can be removed without touching other labels.
+/// Annotation that lists the labels that the node has set on itself, so that obsolete ones can be removed without
+/// touching other labels.
 const OWN: &str = "podium.dev/own-labels";
 
 #[derive(Debug)]

@@ -43,8 +43,8 @@ impl PodStreamProxy {
         })
     }
 
-    /// Opens a session for exec or attach. The TCP timeout is cleared only for piped input, which can cause backpressure. Other sessions
-    /// keep it, and notice a dead node sooner.
+    /// Opens a session for exec or attach. The TCP timeout is cleared only for piped input, which can cause
+    /// backpressure. Other sessions keep it, and notice a dead node sooner.
     async fn open_exec(
         &self,
         node: &str,

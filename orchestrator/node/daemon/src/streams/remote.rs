@@ -27,7 +27,8 @@ use super::wire::{
 
 /// Maximum number of chunks in a machine's status report, which is a few KiB.
 const REPORT_PARTS_MAX: usize = 8;
-/// Maximum number of chunks in a resource usage response, which takes about 1 KiB per pod and per container. A machine config is no larger.
+/// Maximum number of chunks in a resource usage response, which takes about 1 KiB per pod and per container. A machine
+/// config is no larger.
 const USAGE_PARTS_MAX: usize = 64;
 /// Maximum number of JSON objects and arrays in a response. Resource usage has about fifteen per pod and per container.
 const OBJECTS_MAX: usize = 20_000;

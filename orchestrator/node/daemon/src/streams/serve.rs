@@ -196,7 +196,8 @@ fn to_json_stream(
     stream::iter([text]).boxed()
 }
 
-/// Receives a file, and asks the client to send it only when `take` starts reading. `take` may reject the file before it is complete.
+/// Receives a file, and asks the client to send it only when `take` starts reading. `take` may reject the file before
+/// it is complete.
 async fn receive_file<S, F>(
     session: S,
     bytes: u64,
@@ -290,7 +291,8 @@ where
         error = receive_input(&mut incoming, stdin, resize) => Err(error),
         () = queue_output => Ok(()),
     }?;
-    // The API server closes first: input that met a closed socket would reset the connection, and discard undelivered output.
+    // The API server closes first: input that met a closed socket would reset the connection, and discard undelivered
+    // output.
     let _ = tokio::time::timeout(
         BACKPRESSURE_LIMIT,
         tokio::io::copy(&mut incoming, &mut tokio::io::sink()),

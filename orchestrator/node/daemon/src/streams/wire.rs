@@ -1,8 +1,8 @@
-//! Wire format of `podium-streams/1`: one [`StreamRequest`], one [`StreamResponse`], then [`ClientFrame`]s and [`ServerFrame`]s until the
-//! stream ends.
+//! Wire format of `podium-streams/1`: one [`StreamRequest`], one [`StreamResponse`], then [`ClientFrame`]s and
+//! [`ServerFrame`]s until the stream ends.
 //!
-//! Messages are framed postcard. A session carries one log, one process or one port connection. Connection and OS image bytes follow the
-//! response unframed. The client is authenticated by its key beforehand.
+//! Messages are framed postcard. A session carries one log, one process or one port connection. Connection and OS image
+//! bytes follow the response unframed. The client is authenticated by its key beforehand.
 
 use std::time::Duration;
 
@@ -24,8 +24,8 @@ pub(super) const FRAME_BYTES: usize = 256 * 1024;
 pub(super) const CHUNK_BYTES: usize = 32 * 1024;
 /// Timeout for sending a frame or receiving an expected one.
 pub(super) const FRAME_TIMEOUT: Duration = Duration::from_secs(30);
-/// How long the other end may take to accept input or output, which a user's process consumes at its own pace. It equals the kubelet's idle
-/// timeout for streams.
+/// How long the other end may take to accept input or output, which a user's process consumes at its own pace. It
+/// equals the kubelet's idle timeout for streams.
 pub(super) const BACKPRESSURE_LIMIT: Duration = Duration::from_secs(4 * 60 * 60);
 
 /// The first message of a session. The order of variants and fields defines the wire format.
@@ -43,8 +43,8 @@ pub(super) enum StreamRequest {
     MachineLog { machine: String, options: BootLog },
     /// Read the machine's status report as one output chunk.
     MachineReport { machine: String },
-    /// Upload an OS image to the inactive boot slot. The client sends the image when the server asks for it, and a second response follows
-    /// once it is written.
+    /// Upload an OS image to the inactive boot slot. The client sends the image when the server asks for it, and a
+    /// second response follows once it is written.
     MachineImage { machine: String, image: OsImage, bytes: u64 },
     /// Connect to a port on the pod IP.
     Reach { pod: Pod, port: u16 },

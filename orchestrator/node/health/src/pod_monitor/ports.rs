@@ -1,7 +1,7 @@
 //! Compares the ports to which Services send with the sockets of the pods, and decides what to report.
 //!
-//! Each report is a write to the pod. So ports are reported only where they matter: for a Service's endpoints, and for pods that are not
-//! ready or have restarted.
+//! Each report is a write to the pod. So ports are reported only where they matter: for a Service's endpoints, and for
+//! pods that are not ready or have restarted.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::Path;
@@ -141,7 +141,8 @@ impl Observation {
     }
 }
 
-/// Reads a pod's listening ports and the ports that Services send to. Returns `None` if they are not to be reported, or cannot be read.
+/// Reads a pod's listening ports and the ports that Services send to. Returns `None` if they are not to be reported, or
+/// cannot be read.
 fn observe(view: &View, node: &str, key: &ObjectKey, process: &Path) -> Option<Observation> {
     let pod: Value = serde_json::from_slice(&view.get(&key.storage_key())?.value).ok()?;
     // Another runtime may have its own network stack, whose sockets the kernel does not list.
@@ -162,7 +163,8 @@ fn observe(view: &View, node: &str, key: &ObjectKey, process: &Path) -> Option<O
     Some(Observation { ports, targets, is_ready })
 }
 
-/// Returns the ports for which an address is a ready endpoint. Headless Services often list unused ports, and are left out.
+/// Returns the ports for which an address is a ready endpoint. Headless Services often list unused ports, and are left
+/// out.
 fn find_targets(view: &View, node: &str, namespace: &str, address: &str) -> Targets {
     let prefix = ObjectKey::prefix(&ENDPOINT_SLICES, Some(namespace));
     let quoted = format!("{address:?}");

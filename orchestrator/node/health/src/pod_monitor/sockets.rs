@@ -1,4 +1,5 @@
-//! Reads the listening sockets of a network namespace from `/proc`. It makes no connection, so applications notice nothing.
+//! Reads the listening sockets of a network namespace from `/proc`. It makes no connection, so applications notice
+//! nothing.
 
 use std::fs::File;
 use std::io::{self, BufRead as _, BufReader};
@@ -35,7 +36,8 @@ pub(super) fn read_listening_ports(process: &Path) -> io::Result<ListeningPorts>
     Ok(ports)
 }
 
-/// Returns the local address of a socket in the wanted state. The kernel prints an address as 32-bit words in host byte order.
+/// Returns the local address of a socket in the wanted state. The kernel prints an address as 32-bit words in host byte
+/// order.
 fn parse_socket(line: &str, wanted_state: &str) -> Option<(IpAddr, u16)> {
     let [_, local, _, state, ..] = line.split_whitespace().collect::<Vec<_>>()[..] else {
         return None;

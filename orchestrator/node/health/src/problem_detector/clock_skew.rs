@@ -1,16 +1,17 @@
 //! Detects that this machine's clock differs from the clocks of other machines. Does no I/O.
 //!
-//! There is no reference clock: a machine is skewed if it differs from most responding peers. If only two machines differ, both report it.
+//! There is no reference clock: a machine is skewed if it differs from most responding peers. If only two machines
+//! differ, both report it.
 
 use super::NodeProblem;
 
-/// The clock offset above which skew is reported. Hardware clocks count whole seconds, so machines that have just booted differ by up to
-/// one.
+/// The clock offset above which skew is reported. Hardware clocks count whole seconds, so machines that have just
+/// booted differ by up to one.
 const SKEWED_MILLISECONDS: u64 = 2000;
 /// The clock offset below which the skew condition clears.
 const CLEAR_MILLISECONDS: u64 = 1000;
-/// Number of consecutive checks needed to raise or clear the condition. Machines step their clocks at different moments, and a single
-/// response may be delayed.
+/// Number of consecutive checks needed to raise or clear the condition. Machines step their clocks at different
+/// moments, and a single response may be delayed.
 const DEBOUNCE_CHECKS: u32 = 3;
 
 /// The offset of the local clock from one peer's.
@@ -56,8 +57,8 @@ impl Skew {
     }
 }
 
-/// Returns the smallest offset in milliseconds and the problem to report, if the clock differs from a majority of peers by more than
-/// `limit` in the same direction.
+/// Returns the smallest offset in milliseconds and the problem to report, if the clock differs from a majority of peers
+/// by more than `limit` in the same direction.
 fn skew(samples: &[ClockSample], limit: u64) -> Option<(i64, NodeProblem)> {
     let sides = [(1, "ClockAhead", "ahead of"), (-1, "ClockBehind", "behind")];
     sides.into_iter().find_map(|(sign, reason, side)| {

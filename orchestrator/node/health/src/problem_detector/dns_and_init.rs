@@ -1,5 +1,5 @@
-//! Derives Node conditions for two problems: upstream DNS servers that do not respond, and a machine config that PID 1 has rejected. Does
-//! no I/O.
+//! Derives Node conditions for two problems: upstream DNS servers that do not respond, and a machine config that PID 1
+//! has rejected. Does no I/O.
 
 use podium_dns::Upstream;
 use podium_init::config::Problem;
@@ -44,8 +44,8 @@ pub(super) fn server_down() -> NodeProblem {
     NodeProblem { condition: "NameserversSilent", reason: "AllSilent", message }
 }
 
-/// Returns the node problem to report for a rejected or rolled-back machine config. Reports only field locations, because validation errors
-/// may quote secrets.
+/// Returns the node problem to report for a rejected or rolled-back machine config. Reports only field locations,
+/// because validation errors may quote secrets.
 pub(super) fn config(status: &ConfigStatus) -> Option<NodeProblem> {
     let location = |problem: &Problem| {
         let field = if problem.field.is_empty() { "the document" } else { &problem.field };

@@ -4,8 +4,8 @@
 //!  kind (1) · round (4) · peer index in the round (1) · request size (2) · time in ms (8) · HMAC (32) · zero padding
 //! ```
 //!
-//! Only requests are padded, so there is no amplification. Requests without a valid HMAC from the cluster token are ignored. Versions
-//! without this protocol do not reply, which is not reported as a problem.
+//! Only requests are padded, so there is no amplification. Requests without a valid HMAC from the cluster token are
+//! ignored. Versions without this protocol do not reply, which is not reported as a problem.
 
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
@@ -24,7 +24,8 @@ use super::path_mtu::SMALL_BYTES;
 
 const HEADER_BYTES: usize = 16;
 const SEALED_BYTES: usize = HEADER_BYTES + 32;
-/// Combined size of the IP and UDP headers. IPv6 headers are larger, so the smallest probe then exceeds its nominal size by the difference.
+/// Combined size of the IP and UDP headers. IPv6 headers are larger, so the smallest probe then exceeds its nominal
+/// size by the difference.
 const IPV4_HEADERS_BYTES: usize = SMALL_BYTES as usize - SEALED_BYTES;
 const IPV6_HEADERS_BYTES: usize = IPV4_HEADERS_BYTES + 20;
 const REQUEST: u8 = 1;
@@ -88,8 +89,8 @@ impl Echo {
         Ok(Self { socket, key, round, arrivals })
     }
 
-    /// Sends each peer one packet of each size listed for it. Waits up to the timeout for every peer's reply to its last packet, then a
-    /// fifth of the timeout for reordered replies.
+    /// Sends each peer one packet of each size listed for it. Waits up to the timeout for every peer's reply to its
+    /// last packet, then a fifth of the timeout for reordered replies.
     pub(super) async fn probe(
         &mut self,
         targets: &[(SocketAddr, Vec<u16>)],

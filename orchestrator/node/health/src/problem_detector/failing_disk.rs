@@ -1,8 +1,9 @@
-//! Failing disk detection: the disk returns errors to the store, or stays far slower than a healthy disk ([`super::slow_disk`]).
+//! Failing disk detection: the disk returns errors to the store, or stays far slower than a healthy disk
+//! ([`super::slow_disk`]).
 //!
-//! An affected machine gives up Raft leadership and leaves the control plane (`podium_controllers::machines::voters`). Its node process then
-//! restarts, and its disk looks healthy because it is idle. The condition therefore stays set after the symptoms end, and is saved in a
-//! file that survives a restart but not a reboot.
+//! An affected machine gives up Raft leadership and leaves the control plane (`podium_controllers::machines::voters`).
+//! Its node process then restarts, and its disk looks healthy because it is idle. The condition therefore stays set
+//! after the symptoms end, and is saved in a file that survives a restart but not a reboot.
 
 use std::fs;
 use std::path::PathBuf;
@@ -20,8 +21,8 @@ use super::NodeProblem;
 pub const CONDITION: &str = "DiskFailing";
 /// The file that preserves a disk failure across process restarts. It is on tmpfs.
 pub const STATE_FILE: &str = "/run/podium/disk-failing";
-/// How long the condition stays set after the last observed failure. This limits how often one disk causes a change of voters, and lets a
-/// temporarily busy disk recover.
+/// How long the condition stays set after the last observed failure. This limits how often one disk causes a change of
+/// voters, and lets a temporarily busy disk recover.
 const HOLD_TIME: Duration = Duration::from_secs(3600);
 const ERRORS: &str = "Errors";
 const STAYS_SLOW: &str = "StaysSlow";
@@ -78,7 +79,8 @@ impl DiskFailureState {
     }
 }
 
-/// Adds the disk failure condition to a Node if it is missing. Used by a control-plane machine that cannot rely on its own store.
+/// Adds the disk failure condition to a Node if it is missing. Used by a control-plane machine that cannot rely on its
+/// own store.
 pub async fn add_condition(
     client: &dyn Client,
     node: &str,

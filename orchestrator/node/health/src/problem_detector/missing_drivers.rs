@@ -1,7 +1,7 @@
 //! Detection of PCI network and storage controllers without a driver.
 //!
-//! Devices that a server does not need are ignored: wireless cards, floppy controllers, hypervisors' legacy IDE controllers, and virtual
-//! functions of a local card.
+//! Devices that a server does not need are ignored: wireless cards, floppy controllers, hypervisors' legacy IDE
+//! controllers, and virtual functions of a local card.
 
 use std::collections::BTreeMap;
 use std::ffi::OsString;

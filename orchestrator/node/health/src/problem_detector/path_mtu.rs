@@ -1,8 +1,8 @@
 //! Path MTU discovery for one peer, based on RFC 8899. Does no I/O.
 //!
-//! Each round sends a packet of the interface MTU, followed by a small one. If only the small one gets a reply, back-to-back rounds probe
-//! the sizes in between. One reply to the large packet resets the search, so random loss is not mistaken for a limit. An ICMP "packet too
-//! big" is not a fault, because the kernel then fragments.
+//! Each round sends a packet of the interface MTU, followed by a small one. If only the small one gets a reply,
+//! back-to-back rounds probe the sizes in between. One reply to the large packet resets the search, so random loss is
+//! not mistaken for a limit. An ICMP "packet too big" is not a fault, because the kernel then fragments.
 //!
 //! Sizes are IP packet sizes, like an MTU.
 
@@ -12,8 +12,8 @@ use std::cmp::Reverse;
 pub(super) const SMALL_BYTES: u16 = 76;
 /// Number of packet sizes probed per round. Finding the exact MTU takes four rounds, or five with jumbo frames.
 const SEARCH_STEPS: u32 = 8;
-/// Number of consecutive lost full-size probes that confirm a lower MTU. At 20% loss in each direction, this happens by chance once in
-/// 200,000 times.
+/// Number of consecutive lost full-size probes that confirm a lower MTU. At 20% loss in each direction, this happens by
+/// chance once in 200,000 times.
 const MISSES: u32 = 12;
 /// Number of probe rounds without any reply after which a peer's MTU search is reset.
 const SILENCES: u32 = 10;

@@ -1,4 +1,5 @@
-//! Probes a few other machines to detect clock skew and path MTU problems. The number of probed machines does not grow with the cluster.
+//! Probes a few other machines to detect clock skew and path MTU problems. The number of probed machines does not grow
+//! with the cluster.
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -14,8 +15,8 @@ use super::clock_skew::{ClockSample, Skew};
 use super::echo::Echo;
 use super::path_mtu::PathMtu;
 
-/// Number of peers probed from each of two groups: the voters, which every node must reach, and the next nodes in name order, so that every
-/// node is probed.
+/// Number of peers probed from each of two groups: the voters, which every node must reach, and the next nodes in name
+/// order, so that every node is probed.
 const PEERS_PER_GROUP: usize = 2;
 /// Reply timeout, longer than a round trip around the world.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);

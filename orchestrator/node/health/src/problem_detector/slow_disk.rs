@@ -1,8 +1,9 @@
 //! Slow disk detection for the disk of the STATE partition (`/var`), from the kernel's counters of normal I/O
 //! (Documentation/block/stat.rst). This also works on workers, which have no Raft log to sync.
 //!
-//! The metric is busy time per completed request, not queueing latency: a healthy disk under heavy load has long queues. An idle disk gives
-//! no signal. Probe writes are issued only while the disk is considered slow, to detect recovery.
+//! The metric is busy time per completed request, not queueing latency: a healthy disk under heavy load has long
+//! queues. An idle disk gives no signal. Probe writes are issued only while the disk is considered slow, to detect
+//! recovery.
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -13,19 +14,22 @@ use tokio::task::{JoinHandle, spawn_blocking};
 
 use super::{NodeProblem, failing_disk};
 
-/// Average time per request above which a disk is slow. The problem clears at half this value. A hard disk takes 5 to 20 ms to seek and
-/// flush.
+/// Average time per request above which a disk is slow. The problem clears at half this value. A hard disk takes 5 to
+/// 20 ms to seek and flush.
 const SLOW: Duration = Duration::from_millis(50);
-/// How long the disk must be busy with only slow requests before it is reported. This is longer than a cache flush takes.
+/// How long the disk must be busy with only slow requests before it is reported. This is longer than a cache flush
+/// takes.
 const SLOW_DURATION: Duration = Duration::from_secs(3);
 /// Average time per request above which a disk is failing. No healthy disk is this slow, even under emulation.
 const FAILING: Duration = Duration::from_millis(250);
-/// How long the disk must be busy without a request below the failing threshold before it counts as failing. Occasional two-second stalls
-/// do not qualify.
+/// How long the disk must be busy without a request below the failing threshold before it counts as failing. Occasional
+/// two-second stalls do not qualify.
 const FAILING_DURATION: Duration = Duration::from_secs(20);
-/// Number of sectors (256 KiB) that count as one additional request. For large transfers, a disk is thus slow below 5 MB/s.
+/// Number of sectors (256 KiB) that count as one additional request. For large transfers, a disk is thus slow below 5
+/// MB/s.
 const SECTORS_A_REQUEST: u64 = 512;
-/// Number of consecutive checks with a fast disk that clear the problem. Also the number with an idle disk before a probe write.
+/// Number of consecutive checks with a fast disk that clear the problem. Also the number with an idle disk before a
+/// probe write.
 const CHECKS: u32 = 3;
 
 /// Block device counters since boot.
@@ -146,7 +150,8 @@ pub(super) struct DiskStatsReader {
 }
 
 impl DiskStatsReader {
-    /// Opens the counters of the disk that holds `partition`. `None` if the kernel does not know it. `scratch` is a file on that disk.
+    /// Opens the counters of the disk that holds `partition`. `None` if the kernel does not know it. `scratch` is a
+    /// file on that disk.
     pub(super) fn open(sys: &Path, partition: &str, scratch: PathBuf, factor: u32) -> Option<Self> {
         let name = Path::new(partition).file_name()?;
         let mut folder = fs::canonicalize(sys.join("class/block").join(name)).ok()?;

@@ -63,7 +63,8 @@ impl MemoryEvictions {
         Some(eviction(&victim.pod, describe(victim, node)))
     }
 
-    /// Whether the node has the MemoryPressure condition, which outlasts a shortage so that replacement pods go elsewhere.
+    /// Whether the node has the MemoryPressure condition, which outlasts a shortage so that replacement pods go
+    /// elsewhere.
     #[must_use]
     pub fn has_pressure(&self, now: Duration) -> bool {
         self.last_shortage_at.is_some_and(|at| now.saturating_sub(at) < PRESSURE_TRANSITION_PERIOD)

@@ -1,9 +1,10 @@
-//! Quarantine of a pod: suspends the handling of one pod after its state machine or one of its commands has panicked, so that other pods
-//! are unaffected.
+//! Quarantine of a pod: suspends the handling of one pod after its state machine or one of its commands has panicked,
+//! so that other pods are unaffected.
 //!
-//! The pod's state machine is rolled back to its state before the panic, and running containers are left alone. Its input events are
-//! queued, and replayed when the pod changes or [`RETRY_INTERVAL`] has passed. If a pod must terminate and still causes a panic, a new
-//! state machine that knows only the pod's name kills the sandbox and releases its network and volumes.
+//! The pod's state machine is rolled back to its state before the panic, and running containers are left alone. Its
+//! input events are queued, and replayed when the pod changes or [`RETRY_INTERVAL`] has passed. If a pod must terminate
+//! and still causes a panic, a new state machine that knows only the pod's name kills the sandbox and releases its
+//! network and volumes.
 
 use std::mem::discriminant;
 use std::sync::Arc;
@@ -41,7 +42,8 @@ pub(super) struct Quarantine {
 }
 
 impl Quarantine {
-    /// Whether this event should trigger a retry of the quarantined pod. A status update does not, because a retry may itself cause one.
+    /// Whether this event should trigger a retry of the quarantined pod. A status update does not, because a retry may
+    /// itself cause one.
     pub(super) fn is_ended_by(&self, event: &PodEvent) -> bool {
         let PodEvent::Desired(pod) = event else {
             return matches!(
@@ -61,7 +63,8 @@ impl Quarantine {
             || old.deletion_timestamp != new.deletion_timestamp
     }
 
-    /// Holds back an event. For kinds of event that can recur without a command, only the latest is kept, which bounds the list.
+    /// Holds back an event. For kinds of event that can recur without a command, only the latest is kept, which bounds
+    /// the list.
     fn hold(&mut self, event: PodEvent) {
         use PodEvent::{Desired, Evicted, NodeAddressesChanged, ReferencesChanged, Removed, Tick};
         if matches!(

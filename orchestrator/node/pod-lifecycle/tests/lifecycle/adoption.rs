@@ -10,7 +10,8 @@ fn seconds(n: u64) -> Duration {
     Duration::from_secs(n)
 }
 
-/// Builds a pod with an init container and two containers: one fails twice and then succeeds, and the other succeeds at once.
+/// Builds a pod with an init container and two containers: one fails twice and then succeeds, and the other succeeds at
+/// once.
 fn job() -> Node {
     let script = Script {
         containers: [

@@ -323,7 +323,8 @@ impl Node {
         true
     }
 
-    /// Delivers a command's result, and only then applies its effect, so that an agent restart before delivery sees the old state.
+    /// Delivers a command's result, and only then applies its effect, so that an agent restart before delivery sees the
+    /// old state.
     fn deliver(&mut self, event: PodEvent) {
         match &event {
             PodEvent::VolumesReady => self.volumes = true,

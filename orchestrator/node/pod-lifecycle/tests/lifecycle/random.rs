@@ -229,8 +229,8 @@ fn disrupt(node: &mut Node, disruption: &Disruption) {
 proptest! {
     #![proptest_config(ProptestConfig { cases: 1000, ..ProptestConfig::default() })]
 
-    /// The fake node checks at every step: no duplicate instance, no reused attempt, a record before each instance, monotonic phases and
-    /// restart counts, and no leftovers after deletion.
+    /// The fake node checks at every step: no duplicate instance, no reused attempt, a record before each instance,
+    /// monotonic phases and restart counts, and no leftovers after deletion.
     #[test]
     fn deleted_pod_terminates_under_any_disruption(
         policy in prop::sample::select(vec!["Always", "OnFailure", "Never"]),

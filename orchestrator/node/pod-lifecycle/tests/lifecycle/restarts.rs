@@ -84,8 +84,8 @@ fn restart_rules_override_container_and_pod_policy() {
     }
 }
 
-/// Terminates a pod whose container exits with 0, then reboots. `is_reported` selects whether the API received the status before the
-/// reboot.
+/// Terminates a pod whose container exits with 0, then reboots. `is_reported` selects whether the API received the
+/// status before the reboot.
 fn ended_by(event: PodEvent, policy: &str, is_reported: bool) -> Node {
     let mut node = running(pod(&[], &["c"], policy), Vec::new());
     let before = Arc::clone(&node.pod);

@@ -7,7 +7,8 @@ use serde_json::json;
 
 use super::fake_runtime::{Behaviour, Node, Script, pod};
 
-/// Starts a pod in which the sidecar `proxy` is up after five seconds, `setup` then takes two, and `logs` and `main` follow.
+/// Starts a pod in which the sidecar `proxy` is up after five seconds, `setup` then takes two, and `logs` and `main`
+/// follow.
 fn started(policy: &str, behaviours: &[(&str, Behaviour)]) -> Node {
     let mut pod = pod(&["proxy", "setup", "logs"], &["main"], policy);
     let init = &mut pod["spec"]["initContainers"];

@@ -85,8 +85,8 @@ impl Sparse {
         (stored == archive.content).then_some((size, extents))
     }
 
-    /// Reads a sparse map of format 1.0, in which the content starts with the count of extents and the map: one number per line, padded to
-    /// whole blocks.
+    /// Reads a sparse map of format 1.0, in which the content starts with the count of extents and the map: one number
+    /// per line, padded to whole blocks.
     fn read_leading_map(&mut self, content: &mut impl Read) -> Option<()> {
         let mut expected_numbers = None;
         let mut value = 0_u64;
