@@ -111,7 +111,9 @@ fn build_cache_key(pod: PodView<'_, '_>, scheduler_message: &str) -> String {
         .map(|Container { resources, ports, .. }| (&resources.requests, &resources.limits, ports))
         .collect();
     let affinity = object::at(&pod.object.json, &["spec", "affinity"]);
-    format!("{scheduler_message} {:?} {affinity} {needs:?}", pod.object.spec.node_selector)
+    let selector = &pod.object.spec.node_selector;
+    let volume_node = crate::pvc::find_node(pod.view, pod.object);
+    format!("{scheduler_message} {selector:?} {affinity} {needs:?} {volume_node:?}")
 }
 
 /// Explains the scheduler's message by the nodes that came closest to fitting.

@@ -128,3 +128,32 @@ fn damaged_volume_names_the_commands_that_help() {
     world.put(resources::REPLICATED_VOLUMES, "handle", requested);
     says(&world.at(DATA), Reason::RepairPending, "next mounted", "Stop all pods");
 }
+
+#[test]
+fn each_unscheduled_pod_is_told_the_node_of_its_own_volume() {
+    let message = "0/3 nodes are available: 3 node(s) had volume node affinity conflict.";
+    let mut fixture = Fixture::new(0);
+    for name in ["x", "y"] {
+        let pod = json!({
+            "spec": {"containers": [{"name": "main"}], "volumes": [{"name": "v", "persistentVolumeClaim": {"claimName": name}}]},
+            "status": {"phase": "Pending", "conditions": [condition("PodScheduled", "False", message)]},
+        });
+        fixture.put(resources::PODS, &format!("shop/{name}"), pod);
+        let claim = json!({"spec": {"volumeName": name}, "status": {"phase": "Bound"}});
+        fixture.put(CLAIMS, &format!("shop/{name}"), claim);
+        let requirement = json!({"key": "kubernetes.io/hostname", "operator": "In", "values": [format!("node-{name}")]});
+        let affinity =
+            json!({"required": {"nodeSelectorTerms": [{"matchExpressions": [requirement]}]}});
+        fixture.put(
+            resources::PERSISTENT_VOLUMES,
+            name,
+            json!({"spec": {"nodeAffinity": affinity}}),
+        );
+    }
+    let troubles = fixture.look().survey("shop").troubles;
+    for name in ["x", "y"] {
+        let trouble =
+            troubles.iter().find(|trouble| trouble.name == format!("pod.{name}")).expect(name);
+        says(trouble, Reason::NoNodeMatches, &format!("node-{name}"), "Add that node");
+    }
+}
