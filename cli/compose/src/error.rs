@@ -58,6 +58,11 @@ pub enum ErrorKind {
     )]
     ForeignClaim(String),
     #[error(
+        "claim {0} is a copy of a volume whose layout is unknown. Give this volume `x-podium: {{directory: data}}` if that volume was a \
+         stack's, or `x-podium: {{directory: .}}` to mount the whole claim"
+    )]
+    UnknownLayout(String),
+    #[error(
         "claim {0} is being deleted; wait until it is gone, then bring it back with `podium undelete` or deploy again"
     )]
     TerminatingClaim(String),

@@ -60,6 +60,8 @@ pub struct Project {
     /// The services that the profiles leave out.
     pub inactive_services: BTreeSet<String>,
     pub warnings: BTreeSet<Warning>,
+    /// The names of the external volumes, also of those that only inactive services use.
+    pub(crate) external_volumes: Vec<String>,
     pub(crate) root: Node,
     pub(crate) directory: PathBuf,
     pub(crate) environment: Environment,
@@ -105,9 +107,18 @@ pub fn load(files: &dyn Files, options: &LoadOptions) -> Result<Project, Error> 
     }
     let inactive_services = defaults::select_profiles(&mut root, &profiles);
     loader.resolve_environment(&mut root, &environment)?;
+    let external_volumes = defaults::list_external_volumes(&root);
     defaults::complete(&mut root, &name, &loader.directory, &inactive_services)?;
     let Loader { directory, warnings, .. } = loader;
-    Ok(Project { name, inactive_services, warnings, root, directory, environment })
+    Ok(Project {
+        name,
+        inactive_services,
+        warnings,
+        external_volumes,
+        root,
+        directory,
+        environment,
+    })
 }
 
 struct Loader<'a> {

@@ -67,6 +67,8 @@ pub struct Settings {
     pub built_images: BTreeMap<String, String>,
     /// The `VOLUME`s that need a volume, as nodes have reported them in this deployment, by the name of the workload.
     pub image_volumes: BTreeMap<String, BTreeSet<String>>,
+    /// The workloads whose image has changed under the same name, each with a text that identifies the change.
+    pub moved_tags: BTreeMap<String, String>,
     /// `None` if there is no cluster to ask. External objects are then assumed to exist.
     pub existing: Option<Existing>,
 }
@@ -91,6 +93,8 @@ pub struct Stack {
     pub workloads: Vec<Workload>,
     pub builds: Vec<Build>,
     pub ports: Vec<PublishedPort>,
+    /// The claims that the project declares as external.
+    pub external_claims: BTreeSet<String>,
     pub external_networks: Vec<ExternalNetwork>,
     pub warnings: BTreeSet<Warning>,
 }
@@ -193,6 +197,7 @@ fn translate_project(context: &Context<'_>) -> Stack {
     }
     ports::check_unique(context, &stack.ports);
     stack.builds = builds;
+    stack.external_claims = claims::list_external(context);
     stack.external_networks = networks.external;
     stack
 }

@@ -11,6 +11,7 @@ use crate::connect::ClusterArgs;
 mod build;
 mod config;
 mod deploy;
+mod images;
 mod list;
 mod logs;
 mod namespace;

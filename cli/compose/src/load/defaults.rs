@@ -28,6 +28,11 @@ pub(super) fn select_profiles(root: &mut Node, profiles: &[String]) -> BTreeSet<
     inactive
 }
 
+pub(super) fn list_external_volumes(root: &Node) -> Vec<String> {
+    let external = root.entries_at("volumes").filter(|(_, volume)| volume.is_true_at("external"));
+    external.map(|(key, volume)| volume.text_at("name").unwrap_or_else(|| key.clone())).collect()
+}
+
 /// Gives each variable without a value the one that it has in the environment.
 pub(super) fn inherit_variables(variables: Option<&mut Node>, environment: &Environment) {
     for (name, node) in variables.into_iter().flat_map(Node::entries_mut) {

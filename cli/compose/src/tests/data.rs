@@ -317,3 +317,48 @@ fn task_keeps_its_revision_when_a_neighbour_gets_a_volume() {
     assert_eq!(after.pod("task")["spec"]["volumes"].as_array().unwrap().len(), 2);
     assert_eq!(after.pod("task")["metadata"], before.pod("task")["metadata"]);
 }
+
+#[test]
+fn copy_of_a_claim_is_mounted_like_its_origin_or_refused() {
+    let mount_copy = |kind: &str, origin: &str, extension: &str| {
+        let mut fixture = Fixture::new(&named("db", ""));
+        fixture.deploy();
+        let copy = json!({"metadata": {"name": "copy"}, "spec": {"dataSource": {"kind": kind, "name": origin}}});
+        fixture
+            .settings
+            .existing
+            .as_mut()
+            .unwrap()
+            .claims
+            .push(serde_json::from_value(copy).unwrap());
+        let compose = named("db", &format!("{{external: true, name: copy, {extension}}}"));
+        fixture
+            .with("compose.yaml", &compose)
+            .translate()
+            .map(|stack| find_claim(&stack, "/data").unwrap())
+    };
+    assert_eq!(mount_copy(CLAIM, "db", "").unwrap(), "copy data");
+    for (kind, origin) in [(CLAIM, "gone"), (CLAIM, "copy"), ("VolumeSnapshot", "db")] {
+        assert!(mount_copy(kind, origin, "").unwrap_err().contains("layout is unknown"));
+        assert_eq!(mount_copy(kind, origin, "x-podium: {directory: data}").unwrap(), "copy data");
+        assert_eq!(mount_copy(kind, origin, "x-podium: {directory: .}").unwrap(), "copy /");
+    }
+}
+
+#[test]
+fn claim_of_a_file_is_mounted_as_that_file_when_it_is_external() {
+    let mut fixture = Fixture::new(&mounting("'./app.db:/data'")).with("app.db", "");
+    let claim = find_claim(&fixture.deploy(), "/data").unwrap();
+    let name = claim.split(' ').next().unwrap();
+    let compose = named("db", &format!("{{external: true, name: {name}}}"));
+    assert_eq!(
+        find_claim(&fixture.with("compose.yaml", &compose).deploy(), "/data").unwrap(),
+        claim
+    );
+}
+
+#[test]
+fn external_volume_of_an_inactive_service_is_known() {
+    let compose = "volumes: {db: {external: true}}\nservices:\n  web: {image: a}\n  tool: {image: a, profiles: [x], volumes: ['db:/db']}";
+    assert_eq!(Fixture::new(compose).deploy().external_claims, ["db".to_owned()].into());
+}

@@ -63,7 +63,11 @@ fn loopback_port_is_neither_published_nor_admitted() {
             .unwrap();
     assert_eq!(
         stack.find("Service", "web-ports")["spec"]["ports"],
-        json!([{"name": "tcp-8080", "port": 8080, "targetPort": 80, "protocol": "TCP"}])
+        json!([{"name": "tcp-8080", "port": 8080, "targetPort": "tcp-8080", "protocol": "TCP"}])
+    );
+    assert_eq!(
+        stack.container("web")["ports"][0],
+        json!({"name": "tcp-8080", "containerPort": 80, "protocol": "TCP"})
     );
     assert_eq!(stack.find("Service", "web-node-ports")["spec"]["ports"][0]["nodePort"], 30001);
     let open = json!({"ports": [{"port": 80, "protocol": "TCP"}, {"port": 81, "protocol": "UDP"}]});
@@ -213,8 +217,41 @@ fn policy_of_old_pods_is_not_replaced_when_networks_change() {
             format!("services:\n  web: {{image: a, {keys}}}\nnetworks: {{default: {network}}}");
         Fixture::new(&compose).deploy().policy("web")["metadata"]["name"].take()
     };
-    assert_eq!(name_policy("", "{}"), name_policy("ports: ['80:80']", "{}"));
+    assert_eq!(name_policy("", "{}"), name_policy("tty: true", "{}"));
+    assert_ne!(name_policy("ports: ['80:80']", "{}"), name_policy("ports: ['80:81']", "{}"));
     for network in ["{name: other}", "{internal: true}", "{external: true, name: shop_default}"] {
         assert_ne!(name_policy("", "{}"), name_policy("", network));
     }
+}
+
+#[test]
+fn moved_tag_changes_the_pods_once() {
+    let mut fixture = Fixture::service("pull_policy: always");
+    let first = fixture.deploy().pod("web");
+    fixture.settings.moved_tags.insert("web".to_owned(), "old new".to_owned());
+    let second = fixture.deploy().pod("web");
+    fixture.settings.moved_tags.clear();
+    assert_ne!(second, first);
+    assert_eq!(fixture.deploy().pod("web"), second);
+}
+
+#[test]
+fn swarm_service_outlasts_any_number_of_evictions() {
+    let policy = "restart_policy: {condition: on-failure, max_attempts: 3}";
+    for (mode, limit) in [("replicated", i32::MAX), ("replicated-job", 3)] {
+        let stack = Fixture::service(&format!("deploy: {{mode: {mode}, {policy}}}")).deploy();
+        assert_eq!(stack.find("Job", "web")["spec"]["backoffLimit"], limit);
+    }
+}
+
+#[test]
+fn awaited_task_runs_again_when_its_database_changes() {
+    let task = |volume: &str| {
+        let compose = format!(
+            "volumes: {{{volume}: }}\nservices:\n  db: {{image: a, volumes: ['{volume}:/db']}}\n  task: {{image: a, depends_on: [db]}}\n  \
+             app: {{image: a, depends_on: {{task: {{condition: service_completed_successfully}}}}}}"
+        );
+        Fixture::new(&compose).deploy().pod("task")
+    };
+    assert_ne!(task("old"), task("new"));
 }

@@ -8,6 +8,7 @@
 //! - No new claim or directory takes the place of one that the project has stopped using, unless the user allows it.
 
 mod checks;
+mod external;
 mod shared_files;
 mod targets;
 
@@ -17,6 +18,7 @@ use std::path::{Path, PathBuf};
 use podium_types::Quantity;
 use podium_types::k8s::api::core::v1::{PersistentVolumeClaim, PersistentVolumeClaimSpec, Secret};
 
+pub(super) use self::external::list_external;
 use super::archive::{self, Packer};
 use super::mounts::{Mount, Mounts, Source};
 use super::placement::to_quantity;
@@ -30,8 +32,8 @@ pub(super) const DATA: &str = "data";
 
 pub(super) struct Claim {
     pub(super) name: String,
-    /// Whether the data is in [`DATA`] rather than at the root.
-    pub(super) has_data_directory: bool,
+    /// The path of the data in the claim. Empty for its root.
+    pub(super) data_path: String,
     /// The Secrets with the archive of the initial content.
     pub(super) seed: Vec<String>,
     /// `None` for an external claim.
@@ -181,16 +183,13 @@ impl Claims {
 
     fn add_volume(&mut self, context: &Context<'_>, key: &str, volume: &Section<'_>) {
         let docker_name = volume.text("name").unwrap_or_default();
-        let short_name =
-            docker_name.strip_prefix(&format!("{}_", context.project.name)).unwrap_or(&docker_name);
+        let short_name = shorten(context, &docker_name);
         let mut name = names::unique(short_name);
         if volume.text("driver").is_some_and(|driver| driver != "local") {
             volume.refuse("driver", "Docker's volume plugins are not available; choose a StorageClass with `x-podium: {storage_class: NAME}`");
         }
         if volume.is_true("external") {
-            if find_existing(context, &docker_name).is_some() {
-                name = docker_name;
-            }
+            name = external::name_claim(context, &docker_name);
             self.add_external(context, &name, volume);
         } else {
             let claim =
@@ -200,29 +199,6 @@ impl Claims {
             }
         }
         self.volumes.insert(key.to_owned(), name);
-    }
-
-    fn add_external(&mut self, context: &Context<'_>, name: &str, volume: &Section<'_>) {
-        let existing = find_existing(context, name);
-        if existing.is_none() && context.settings.existing.is_some() {
-            let advice = "create that claim, or remove `external` to have it created".to_owned();
-            volume.fail(ErrorKind::MissingExternal {
-                kind: "claim",
-                name: name.to_owned(),
-                advice,
-            });
-        }
-        let claim = Claim {
-            name: name.to_owned(),
-            has_data_directory: existing
-                .is_some_and(|claim| read_annotation(claim, names::SOURCE).is_some()),
-            seed: Vec::new(),
-            object: None,
-            new_secrets: Vec::new(),
-            is_new: false,
-            location: volume.node.location.clone(),
-        };
-        self.claims.entry(name.to_owned()).or_insert(claim);
     }
 
     /// Adds a claim of the stack, as it exists or with the defaults.
@@ -267,7 +243,7 @@ impl Claims {
         }
         let claim = Claim {
             name: name.to_owned(),
-            has_data_directory: true,
+            data_path: DATA.to_owned(),
             seed,
             object: Some(object),
             new_secrets: Vec::new(),
@@ -384,7 +360,7 @@ impl Root {
 
 impl Claim {
     fn mount(&self, inside: &Path, target: String) -> ClaimMount<'_> {
-        let base = Path::new(if self.has_data_directory { DATA } else { "" });
+        let base = Path::new(&self.data_path);
         let sub_path = path_text(&base.iter().chain(inside).collect::<PathBuf>());
         ClaimMount { claim: self, target, sub_path: (!sub_path.is_empty()).then_some(sub_path) }
     }
@@ -423,6 +399,11 @@ impl Claim {
             extension.warn("size", "the claim is larger already, and cannot shrink");
         }
     }
+}
+
+/// Removes the project's name from the name that Docker would give a volume.
+fn shorten<'a>(context: &Context<'_>, docker_name: &'a str) -> &'a str {
+    docker_name.strip_prefix(&format!("{}_", context.project.name)).unwrap_or(docker_name)
 }
 
 fn name_anonymous(service: &str, target: &str) -> String {

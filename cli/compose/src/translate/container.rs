@@ -8,7 +8,7 @@ use podium_types::names::qualified_name;
 use super::object::non_empty;
 use super::pod::PodBuilder;
 use super::section::Section;
-use super::{Build, Context};
+use super::{Build, Context, names};
 
 const USER: &str = "podium.dev/user";
 /// Docker's default for `stop_grace_period`.
@@ -21,6 +21,7 @@ pub(super) fn configure(
     pod: &mut PodBuilder<'_>,
 ) {
     set_image(context, service, builds, pod);
+    record_moved_tag(context, pod);
     set_command(service, pod);
     set_labels(service, pod);
     set_user(service, pod);
@@ -29,6 +30,20 @@ pub(super) fn configure(
     set_lifecycle(service, pod);
     if context.settings.is_restricted {
         restrict(pod);
+    }
+}
+
+/// Changes the pod template if the image's name leads to another image than the service runs, and otherwise keeps the last such change.
+fn record_moved_tag(context: &Context<'_>, pod: &mut PodBuilder<'_>) {
+    if let Some(change) = context.settings.moved_tags.get(&pod.name()) {
+        return pod.annotate(names::IMAGE, names::hash(change.as_bytes()));
+    }
+    let template =
+        context.settings.existing.as_ref().and_then(|existing| existing.templates.get(&pod.name()));
+    let annotations =
+        template.and_then(|template| template.metadata.as_ref()?.annotations.as_ref());
+    if let Some(last_change) = annotations.and_then(|annotations| annotations.get(names::IMAGE)) {
+        pod.annotate(names::IMAGE, last_change);
     }
 }
 

@@ -1,6 +1,6 @@
 //! Networks and names. A network is a pod label, and each service's NetworkPolicy admits the pods that share one of its labels.
 //!
-//! A policy is named after the service's networks, and selects the pods by that name. Old pods therefore keep their own policy during an
+//! A policy is named after the service's networks and ports, and selects the pods by that name. Old pods therefore keep their own policy during an
 //! update, after a failed one and after a rollback.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -191,7 +191,7 @@ impl<'a> Networks<'a> {
                 pod.labels.extend(
                     networks.iter().map(|network| (network.label.clone(), "true".to_owned())),
                 );
-                let policy_name = name_policy(&pod.name(), networks);
+                let policy_name = name_policy(&pod.name(), networks, ports);
                 pod.objects.push(build_policy(context, &policy_name, networks, ports, pod).into());
                 pod.labels.insert(names::POLICY.to_owned(), policy_name);
             }
@@ -301,8 +301,9 @@ fn select(key: &str, value: &str) -> LabelSelector {
     }
 }
 
-fn name_policy(workload: &str, networks: &[Network]) -> String {
+fn name_policy(workload: &str, networks: &[Network], ports: &[PublishedPort]) -> String {
     let mut identity = vec![workload.to_owned()];
+    identity.extend(ports.iter().map(|port| format!("{}/{}", port.target, port.protocol)));
     for Network { label, is_external, is_internal } in networks {
         identity.push(format!("{label} {is_external} {is_internal}"));
     }

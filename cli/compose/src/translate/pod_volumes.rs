@@ -113,7 +113,7 @@ impl VolumeBuilder<'_, '_> {
                 self.add_project_files(mount, path);
             }
             (_, Some(found)) => {
-                if copies && found.claim.has_data_directory {
+                if copies && found.claim.data_path == DATA {
                     self.populations
                         .entry(names::unique(&found.claim.name))
                         .or_insert_with(|| target.clone());

@@ -6,6 +6,8 @@
 //! | Without one, or in the node port range | The NodePort Service `SERVICE-node-ports` |
 //! | `mode: host` | A host port |
 //! | On a loopback address | Nothing |
+//!
+//! Services name their target ports, so that old and new pods each get the traffic at their own port during an update.
 
 use std::collections::BTreeSet;
 use std::net::IpAddr;
@@ -72,23 +74,28 @@ pub(super) fn configure(
     let mut node_ports = Vec::new();
     for port in &ports {
         let protocol = Some(port.protocol.clone());
-        let number = port.published.unwrap_or(port.target);
-        let service_port = ServicePort {
-            name: Some(format!("{}-{number}", port.protocol.to_ascii_lowercase())),
-            port: number,
-            target_port: Some(IntOrString::Int(port.target)),
+        let container_port = ContainerPort {
+            container_port: port.target,
             protocol: protocol.clone(),
-            ..ServicePort::default()
+            ..ContainerPort::default()
         };
         if port.is_host_port {
-            let host_port = ContainerPort {
-                container_port: port.target,
-                host_port: port.published,
-                protocol,
-                ..ContainerPort::default()
-            };
-            pod.container.ports.get_or_insert_default().push(host_port);
-        } else if port.needs_load_balancer() {
+            pod.container
+                .ports
+                .get_or_insert_default()
+                .push(ContainerPort { host_port: port.published, ..container_port });
+            continue;
+        }
+        let number = port.published.unwrap_or(port.target);
+        let name = format!("{}-{number}", port.protocol.to_ascii_lowercase());
+        let service_port = ServicePort {
+            target_port: Some(IntOrString::String(name_container_port(pod, container_port, &name))),
+            name: Some(name),
+            port: number,
+            protocol,
+            ..ServicePort::default()
+        };
+        if port.needs_load_balancer() {
             balanced.push(service_port);
         } else {
             node_ports.push(ServicePort { node_port: port.published, ..service_port });
@@ -119,6 +126,22 @@ pub(super) fn configure(
         );
     }
     ports
+}
+
+/// Declares a port of the container, unless it has a name already, and returns its name.
+fn name_container_port(pod: &mut PodBuilder<'_>, port: ContainerPort, name: &str) -> String {
+    let declared = pod.container.ports.get_or_insert_default();
+    let mut same = declared.iter().filter(|other| {
+        other.container_port == port.container_port && other.protocol == port.protocol
+    });
+    if let Some(earlier_name) = same.find_map(|other| other.name.clone()) {
+        return earlier_name;
+    }
+    // `80` and `80:8080` would have the same name.
+    let is_taken = declared.iter().any(|other| other.name.as_deref() == Some(name));
+    let name = if is_taken { format!("{name}-2") } else { name.to_owned() };
+    declared.push(ContainerPort { name: Some(name.clone()), ..port });
+    name
 }
 
 fn build_spec(

@@ -59,7 +59,6 @@ pub(super) fn build(
     deploy.choice("endpoint_mode", "vip or dnsrr", &["vip", "dnsrr"]);
     placement::configure(context, service, &deploy, pod);
     let replicas = deploy.count("replicas").or(service.count("scale"));
-    let restart = read_restart(service, &deploy);
     let update = read_update(&Section::new(
         "update_config",
         deploy.take("update_config").unwrap_or(&absent),
@@ -72,6 +71,7 @@ pub(super) fn build(
     );
     let must_complete =
         mode == Some("replicated-job") || graph.is_awaited(pod.service, Condition::Completed);
+    let restart = read_restart(service, &deploy, must_complete);
     let is_server =
         ["ports", "expose", "healthcheck"].iter().any(|key| service.node.get(key).is_some())
             || deploy.node.get("update_config").is_some()
@@ -155,7 +155,7 @@ fn check_global(deploy: &Section<'_>, runs_once: bool, pod: &PodBuilder<'_>) {
     }
 }
 
-fn read_restart(service: &Section<'_>, deploy: &Section<'_>) -> Restart {
+fn read_restart(service: &Section<'_>, deploy: &Section<'_>, must_complete: bool) -> Restart {
     let own =
         service.parse("restart", "no, always, on-failure or unless-stopped", |text| match text {
             "no" | "false" => Some(Restart::Never),
@@ -171,7 +171,17 @@ fn read_restart(service: &Section<'_>, deploy: &Section<'_>) -> Restart {
     let attempts = policy.count("max_attempts");
     match policy.choice("condition", "none, on-failure or any", &["none", "on-failure", "any"]) {
         Some("none") => Restart::Never,
-        Some("on-failure") => Restart::OnFailure(attempts),
+        Some("on-failure") if must_complete => Restart::OnFailure(attempts),
+        Some("on-failure") => {
+            // A Job counts evictions as failures, so routine drains would stop a healthy service for good.
+            if attempts.is_some() {
+                policy.warn(
+                    "max_attempts",
+                    "has no effect: the service is restarted after every failure",
+                );
+            }
+            Restart::OnFailure(None)
+        }
         Some(_) | None => {
             if attempts.is_some() {
                 policy.warn("max_attempts", "has no effect: the service is always restarted");

@@ -1,4 +1,4 @@
-//! `podium stack deploy`: translate, check, build, apply, wait and prune.
+//! `podium stack deploy`: translate, check, build, check the images, apply, wait and prune.
 //!
 //! Nothing changes until the checks and builds have passed. Every step can be repeated, so an interrupted deployment is finished by the next.
 
@@ -13,6 +13,7 @@ use podium_types::version_gate::Version;
 use serde_json::{Value, json};
 
 use super::build::Builder;
+use super::images::{self, ImageReports};
 use super::namespace::{
     self, CLAIM, CONTENTS, KEPT_WHILE_USED, Namespace, WORKLOADS, annotation, describe,
     if_permitted, is_terminating, kind_of, label, may_create, name_of,
@@ -68,8 +69,7 @@ struct Deployment<'a> {
     pool: Pool<'a>,
     /// The image of each service with `build`, once it is built.
     built_images: BTreeMap<String, String>,
-    /// The `VOLUME`s that nodes have reported, by the name of the workload.
-    image_volumes: BTreeMap<String, BTreeSet<String>>,
+    images: ImageReports,
     /// The workloads that have been created or updated.
     applied: BTreeSet<String>,
 }
@@ -96,7 +96,7 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
         namespace: &namespace,
         pool: Pool::new(&namespace)?,
         built_images: BTreeMap::new(),
-        image_volumes: BTreeMap::new(),
+        images: ImageReports::default(),
         applied: BTreeSet::new(),
     };
     let mut checked = deployment.check().context("nothing was changed")?;
@@ -111,7 +111,13 @@ pub(super) fn run(dir: &Path, options: &Options) -> anyhow::Result<()> {
             deployment.build(&checked.stack).context("the stack was not changed")?;
         checked = deployment.check().context("the stack was not changed")?;
     }
-    let changes = deployment.apply(checked)?;
+    let deadline = Instant::now() + options.timeout;
+    deployment.images = images::check_all(&namespace, &checked.stack, deadline)
+        .context("the stack was not changed")?;
+    if !deployment.images.volumes.is_empty() {
+        checked = deployment.check().context("the stack was not changed")?;
+    }
+    let changes = deployment.apply(checked, deadline)?;
     let services = if options.detach {
         namespace.list_labelled(&["Service"])?
     } else {
@@ -157,7 +163,8 @@ impl Deployment<'_> {
             pull_secret: has_pull_secret.then(|| registry::SECRET.to_owned()),
             prefers_images: self.options.no_build,
             built_images: self.built_images.clone(),
-            image_volumes: self.image_volumes.clone(),
+            image_volumes: self.images.volumes.clone(),
+            moved_tags: self.images.moved_tags.clone(),
             existing: Some(namespace::summarize(&live)?),
         };
         let mut stack = project::translate(&self.project, &self.files, &settings)?;
@@ -165,7 +172,7 @@ impl Deployment<'_> {
             settings.built_images = self.find_running_images(&stack, &live)?;
             stack = project::translate(&self.project, &self.files, &settings)?;
         }
-        self.pool.check_conflicts(&stack.ports)?;
+        neighbours::check_ports(self.namespace, &stack.ports)?;
         self.pool.check_new_ports(&live, &stack.ports)?;
         neighbours::check_external_networks(self.namespace, &stack.external_networks)?;
         let secret = self.options.with_registry_auth.then(|| registry::build_secret(&stack, name));
@@ -241,8 +248,7 @@ impl Deployment<'_> {
     }
 
     /// Makes the changes, and returns their list. It translates the project again whenever nodes report an image's `VOLUME`s.
-    fn apply(&mut self, mut checked: Checked) -> anyhow::Result<Vec<Value>> {
-        let deadline = Instant::now() + self.options.timeout;
+    fn apply(&mut self, mut checked: Checked, deadline: Instant) -> anyhow::Result<Vec<Value>> {
         let mut changes = list_changes(&checked.plan);
         let mut refused_revisions = BTreeSet::new();
         while let Outcome::NeedsVolumes { volumes, applied } = self.roll_out(&checked, deadline)? {
@@ -257,7 +263,7 @@ impl Deployment<'_> {
                 );
                 report_image_volumes(name, paths);
             }
-            self.image_volumes.extend(volumes);
+            self.images.volumes.extend(volumes);
             self.applied.extend(applied);
             checked = self.check().with_context(|| {
                 format!("{waiting} cannot start without a volume for the image's VOLUME")
@@ -298,13 +304,7 @@ impl Deployment<'_> {
             report_change(change);
         }
         progress::during("waiting for the services", || {
-            rollout::run(
-                namespace,
-                &stack.workloads,
-                &plan.workloads,
-                deadline,
-                self.options.detach,
-            )
+            rollout::run(namespace, &stack.workloads, plan, deadline, self.options.detach)
         })
     }
 

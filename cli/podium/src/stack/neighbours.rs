@@ -3,14 +3,72 @@
 use std::collections::BTreeSet;
 
 use anyhow::bail;
-use podium_compose::{ExternalNetwork, Object, Stack, names};
+use podium_compose::{ExternalNetwork, Object, PublishedPort, Stack, names};
 use serde_json::Value;
 
 use super::namespace::{
-    CLAIM, Namespace, POLICY, annotation, belongs_to, describe, kind_of, label, name_of,
+    CLAIM, Namespace, POLICY, annotation, belongs_to, describe, if_permitted, kind_of, label,
+    list_kinds, name_of,
 };
 use super::project::warn;
-use crate::cluster::objects::list;
+use crate::cluster::objects::{list, text};
+
+/// Refuses a port of the machines that another stack or the gateway has.
+pub(super) fn check_ports(
+    namespace: &Namespace<'_>,
+    ports: &[PublishedPort],
+) -> anyhow::Result<()> {
+    let ports: Vec<&PublishedPort> =
+        ports.iter().filter(|port| port.is_host_port || port.needs_load_balancer()).collect();
+    if ports.is_empty() {
+        return Ok(());
+    }
+    let own = namespace.list_labelled(&["Service", "Pod"])?;
+    let others =
+        [namespace.list_in_other_stacks("Service")?, namespace.list_in_other_stacks("Pod")?]
+            .concat();
+    for port in ports {
+        if own.iter().any(|object| has_port(object, port)) {
+            continue;
+        }
+        let location = &port.location;
+        let number = port.published.unwrap_or_default();
+        // The scheduler keeps two host ports apart.
+        let mut rivals =
+            others.iter().filter(|object| !(port.is_host_port && kind_of(object) == "Pod"));
+        if let Some(rival) = rivals.find(|object| has_port(object, port)) {
+            bail!(
+                "{location}: stack {} has port {number}; publish another one",
+                label(rival, names::STACK)
+            );
+        }
+        if port.protocol == "TCP" && [80, 443].contains(&number) {
+            let routes =
+                if_permitted(list_kinds(namespace.api, &["Ingress", "Gateway"], None, ""))?;
+            if let Some(route) = routes.unwrap_or_default().first() {
+                bail!(
+                    "{location}: port {number} of the machines serves {} in namespace {}; publish another port, and add an Ingress for it",
+                    describe(route),
+                    text(route, "/metadata/namespace")
+                );
+            }
+        }
+    }
+    Ok(())
+}
+
+/// Whether a stack's Service or pod has taken this port on the machines.
+fn has_port(object: &Value, port: &PublishedPort) -> bool {
+    let (entries, field) = match kind_of(object) {
+        "Pod" => (list(object, "/spec/containers/0/ports"), "hostPort"),
+        _ if annotation(object, names::ADDRESS_POOL).starts_with("stack-") => {
+            (list(object, "/spec/ports"), "port")
+        }
+        _ => return false,
+    };
+    let number = port.published.unwrap_or_default();
+    entries.iter().any(|entry| entry[field] == number && entry["protocol"] == port.protocol)
+}
 
 /// Refuses an external network on which another stack admits only its own pods.
 pub(super) fn check_external_networks(
@@ -63,7 +121,7 @@ pub(super) fn warn_of_other_policies(live: &[Value], stack: &Stack, name: &str) 
     }
 }
 
-/// Warns if a new stack looks like another one under a new name, because its volumes start empty.
+/// Warns if a new stack looks like a removed one under a new name, because its volumes start empty.
 pub(super) fn warn_of_renamed_stack(
     namespace: &Namespace<'_>,
     live: &[Value],
@@ -75,8 +133,11 @@ pub(super) fn warn_of_renamed_stack(
         return Ok(());
     }
     let other_claims = namespace.list_in_other_stacks(CLAIM)?;
-    let stacks: BTreeSet<&str> =
+    let mut stacks: BTreeSet<&str> =
         other_claims.iter().map(|claim| label(claim, names::STACK)).collect();
+    for service in namespace.list_in_other_stacks("Service")? {
+        stacks.remove(label(&service, names::STACK));
+    }
     for other_stack in stacks {
         let has_counterpart = |new_claim: &Value| {
             other_claims.iter().any(|claim| {
@@ -87,7 +148,7 @@ pub(super) fn warn_of_renamed_stack(
         };
         if new_claims.iter().all(has_counterpart) {
             warn(&format!(
-                "stack {other_stack} has volumes of the same names, but this stack starts with new ones; deploy as {other_stack} to use that data"
+                "the removed stack {other_stack} has volumes of the same names, but this stack starts with new ones; deploy as {other_stack} to use that data"
             ));
         }
     }

@@ -89,7 +89,7 @@ impl Planner<'_> {
         let desired: Vec<&Value> =
             objects.iter().chain(&workloads).map(|change| &change.desired).collect();
         let obsolete = find_obsolete(self.live, &desired, self.namespace.name, inactive);
-        let released = find_released(self.live, &desired, self.namespace.name);
+        let released = find_released(self.live, &stack.external_claims, self.namespace.name);
         Ok(Plan { objects, workloads, obsolete, released })
     }
 
@@ -155,6 +155,30 @@ impl Planner<'_> {
             return Ok(());
         }
         Err(error.context("the cluster rejects the service's pods"))
+    }
+}
+
+impl Plan {
+    /// Gives a service that was rolled back its earlier names and published ports.
+    pub(super) fn restore_services(
+        &self,
+        namespace: &Namespace<'_>,
+        service: &str,
+    ) -> anyhow::Result<()> {
+        let updates = self.objects.iter().filter(|change| change.action == Action::Update);
+        let updated =
+            updates.filter_map(|change| change.live.as_ref()).map(|live| (live, Action::Update));
+        let deleted = self.obsolete.iter().map(|live| (live, Action::Create));
+        for (earlier, action) in updated.chain(deleted) {
+            if kind_of(earlier) != "Service" || label(earlier, names::SERVICE) != service {
+                continue;
+            }
+            let metadata = &earlier["metadata"];
+            let desired = json!({"apiVersion": "v1", "kind": "Service", "spec": earlier["spec"],
+                "metadata": {"name": metadata["name"], "labels": metadata["labels"], "annotations": metadata["annotations"]}});
+            Change { desired, live: None, action, is_autoscaled: false }.apply(namespace)?;
+        }
+        Ok(())
     }
 }
 
@@ -267,21 +291,16 @@ fn differs(before: &Value, after: &Value) -> bool {
         .any(|field| before.pointer(field) != after.pointer(field))
 }
 
-fn list_mounted_claims<'a>(desired: &[&'a Value]) -> BTreeSet<&'a str> {
-    let volumes = desired.iter().flat_map(|object| list(object, "/spec/template/spec/volumes"));
+fn list_mounted_claims<'a>(workloads: impl Iterator<Item = &'a Value>) -> BTreeSet<&'a str> {
+    let volumes = workloads.flat_map(|object| list(object, "/spec/template/spec/volumes"));
     volumes.map(|volume| text(volume, "/persistentVolumeClaim/claimName")).collect()
 }
 
-/// Returns the stack's claims that the project mounts, but does not define.
-fn find_released(live: &[Value], desired: &[&Value], stack: &str) -> Vec<Value> {
-    let mounted = list_mounted_claims(desired);
+/// Returns the stack's claims that the project declares as `external`.
+fn find_released(live: &[Value], external: &BTreeSet<String>, stack: &str) -> Vec<Value> {
     let own_claims =
         live.iter().filter(|object| kind_of(object) == CLAIM && belongs_to(object, stack));
-    own_claims
-        .filter(|claim| mounted.contains(name_of(claim)))
-        .filter(|claim| !desired.iter().any(|desired| is_same(desired, claim)))
-        .cloned()
-        .collect()
+    own_claims.filter(|claim| external.contains(name_of(claim))).cloned().collect()
 }
 
 fn find_obsolete(
@@ -292,7 +311,9 @@ fn find_obsolete(
 ) -> Vec<Value> {
     let inactive: BTreeSet<String> =
         inactive.iter().map(|service| names::service(service)).collect();
-    let mounted = list_mounted_claims(desired);
+    let inactive_workloads =
+        live.iter().filter(|object| inactive.contains(label(object, names::SERVICE)));
+    let mounted = list_mounted_claims(desired.iter().copied().chain(inactive_workloads));
     let unmounted =
         live.iter().filter(|object| kind_of(object) != CLAIM || !mounted.contains(name_of(object)));
     let own = unmounted.filter(|object| {
@@ -346,11 +367,13 @@ mod tests {
 
     #[test]
     fn claim_that_became_external_leaves_the_stack() {
-        let live = ["own", "external", "unused"].map(|name| object(CLAIM, name, "shop"));
-        let volumes =
-            ["own", "external"].map(|name| json!({"persistentVolumeClaim": {"claimName": name}}));
-        let workload = json!({"spec": {"template": {"spec": {"volumes": volumes}}}});
-        assert_eq!(find_released(&live, &[&live[0], &workload], "shop"), [live[1].clone()]);
+        let live = [
+            object(CLAIM, "own", "shop"),
+            object(CLAIM, "external", "shop"),
+            object(CLAIM, "foreign", "other"),
+        ];
+        let external = ["external", "foreign"].map(str::to_owned).into();
+        assert_eq!(find_released(&live, &external, "shop"), [live[1].clone()]);
     }
 
     #[test]

@@ -1,16 +1,16 @@
-//! A stack's published ports: the AddressPool that puts them on every machine, conflicts with other users of a port, and their addresses.
+//! A stack's published ports: the AddressPool that puts them on every machine, and their addresses.
 
 use std::collections::BTreeSet;
 use std::time::Duration;
 
-use anyhow::{bail, ensure};
+use anyhow::ensure;
 use podium_client::exit::ExitReason;
 use podium_compose::{PublishedPort, names};
 use serde_json::{Value, json};
 
 use super::namespace::{
-    Namespace, POLL_INTERVAL, annotation, belongs_to, collection_path, if_permitted, label,
-    list_kinds, may_create, name_of,
+    Namespace, POLL_INTERVAL, annotation, belongs_to, collection_path, is_terminating, label,
+    may_create, name_of,
 };
 use crate::cluster::objects::{list, text};
 use crate::progress;
@@ -126,52 +126,6 @@ impl<'a> Pool<'a> {
         }
         Ok(())
     }
-
-    /// Refuses a port that another stack or the gateway has. For other users than administrators, the cluster reports the conflict later.
-    pub(super) fn check_conflicts(&self, ports: &[PublishedPort]) -> anyhow::Result<()> {
-        let api = self.namespace.api;
-        let Some(services) = if_permitted(list_kinds(
-            api,
-            &["Service"],
-            None,
-            &format!("?labelSelector={}", names::STACK),
-        ))?
-        else {
-            return Ok(());
-        };
-        for port in ports.iter().filter(|port| port.needs_load_balancer()) {
-            let number = port.published.unwrap_or_default();
-            let has_port = |service: &&Value| {
-                annotation(service, names::ADDRESS_POOL).starts_with("stack-")
-                    && list(service, "/spec/ports")
-                        .iter()
-                        .any(|other| other["port"] == number && other["protocol"] == port.protocol)
-            };
-            match services.iter().find(has_port).map(|service| label(service, names::STACK)) {
-                Some(stack) => ensure!(
-                    stack == self.namespace.name,
-                    "{}: stack {stack} has port {number}; publish another one",
-                    port.location
-                ),
-                None if port.protocol == "TCP"
-                    && [80, 443].contains(&number)
-                    && self.is_manageable =>
-                {
-                    if let Some(route) = list_kinds(api, &["Ingress", "Gateway"], None, "")?.first()
-                    {
-                        bail!(
-                            "{}: port {number} of the machines serves {} in namespace {}; publish another port, and add an Ingress for it",
-                            port.location,
-                            super::namespace::describe(route),
-                            text(route, "/metadata/namespace")
-                        );
-                    }
-                }
-                None => {}
-            }
-        }
-        Ok(())
-    }
 }
 
 /// Returns the ports to which a pool is restricted. None means any.
@@ -218,7 +172,7 @@ pub(super) fn list_endpoints(services: &[Value], pods: &[Value]) -> Vec<Value> {
             .map(|ingress| text(ingress, "/ip"))
             .collect();
         for port in list(service, "/spec/ports") {
-            endpoints.push(json!({"service": label(service, names::SERVICE), "port": port[field], "targetPort": port["targetPort"],
+            endpoints.push(json!({"service": label(service, names::SERVICE), "port": port[field], "targetPort": find_target_port(service, port, pods),
                 "protocol": port["protocol"], "addresses": addresses, "pending": field == "port" && addresses.is_empty()}));
         }
     }
@@ -231,6 +185,16 @@ pub(super) fn list_endpoints(services: &[Value], pods: &[Value]) -> Vec<Value> {
         }
     }
     endpoints
+}
+
+/// Returns the number that a Service's named target port has in its pods, or the name if it has none.
+fn find_target_port<'a>(service: &Value, port: &'a Value, pods: &'a [Value]) -> &'a Value {
+    let own_pods = pods.iter().filter(|pod| {
+        label(pod, names::SERVICE) == label(service, names::SERVICE) && !is_terminating(pod)
+    });
+    let mut container_ports = own_pods.flat_map(|pod| list(pod, "/spec/containers/0/ports"));
+    let named = container_ports.find(|container_port| container_port["name"] == port["targetPort"]);
+    named.map_or(&port["targetPort"], |container_port| &container_port["containerPort"])
 }
 
 pub(super) fn format_endpoints(endpoints: &[Value]) -> String {
@@ -254,7 +218,7 @@ pub(super) fn format_endpoints(endpoints: &[Value]) -> String {
         }
         let target = format!(
             "{}/{}",
-            endpoint["targetPort"],
+            endpoint["targetPort"].as_u64().map_or_else(|| "-".to_owned(), |port| port.to_string()),
             text(endpoint, "/protocol").to_ascii_lowercase()
         );
         [text(endpoint, "/service").to_owned(), target, addresses.join(", ")]

@@ -8,7 +8,7 @@ use podium_compose::{Workload, names};
 use serde_json::Value;
 
 use super::namespace::{Namespace, POLL_INTERVAL, WORKLOADS, annotation, kind_of, name_of};
-use super::plan::{Action, Change};
+use super::plan::{Action, Change, Plan};
 use super::state::{Phase, ServiceState, container};
 use crate::cluster::objects::text;
 use crate::connect::api;
@@ -34,6 +34,7 @@ struct Service<'a> {
     /// The paths at which a node needs volumes before it starts the container.
     needed_volumes: Option<BTreeSet<String>>,
     has_reported_start: bool,
+    is_rolled_back: bool,
     /// The diagnosis and log of the new pods, which a rollback would delete.
     saved_details: Vec<String>,
 }
@@ -53,13 +54,13 @@ pub(super) enum Outcome {
 pub(super) fn run(
     namespace: &Namespace<'_>,
     workloads: &[Workload],
-    changes: &[Change],
+    plan: &Plan,
     deadline: Instant,
     is_detached: bool,
 ) -> anyhow::Result<Outcome> {
     let mut services: Vec<Service<'_>> = workloads
         .iter()
-        .zip(changes)
+        .zip(&plan.workloads)
         .map(|(workload, change)| Service::new(workload, change))
         .collect();
     loop {
@@ -85,6 +86,9 @@ pub(super) fn run(
         };
         for index in 0..services.len() {
             if let Some(failure) = services[index].update(namespace, &objects, &pods) {
+                if services[index].is_rolled_back {
+                    plan.restore_services(namespace, services[index].name())?;
+                }
                 return Err(ExitReason::Trouble.because(explain(
                     namespace,
                     &services,
@@ -156,6 +160,7 @@ impl<'a> Service<'a> {
             restarts: 0,
             needed_volumes: None,
             has_reported_start: false,
+            is_rolled_back: false,
             saved_details: Vec::new(),
         }
     }
@@ -209,6 +214,7 @@ impl<'a> Service<'a> {
         let rolls_back =
             annotation(workload, podium_types::feature_annotations::ROLL_BACK) == "true";
         if state.revision() != self.workload.revision {
+            self.is_rolled_back = rolls_back;
             return Some(if rolls_back {
                 "failed, and was rolled back"
             } else {

@@ -7,15 +7,11 @@ use serde_json::Value;
 use super::namespace::{annotation, is_terminating, kind_of, label, name_of};
 use crate::cluster::objects::{list, text};
 
-/// The reasons for which a container waits until somebody changes something.
-const BLOCKING_REASONS: [&str; 6] = [
-    "ErrImageNeverPull",
-    "ErrImagePull",
-    "ImagePullBackOff",
-    "InvalidImageName",
-    "CreateContainerConfigError",
-    "CreateContainerError",
-];
+/// The reasons for which a container waits for an image that the node cannot get.
+pub(super) const PULL_FAILURES: [&str; 4] =
+    ["ErrImageNeverPull", "ErrImagePull", "ImagePullBackOff", "InvalidImageName"];
+/// The other reasons for which a container waits until somebody changes something.
+const CREATE_FAILURES: [&str; 2] = ["CreateContainerConfigError", "CreateContainerError"];
 
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub(super) enum Phase {
@@ -132,7 +128,8 @@ impl<'a> ServiceState<'a> {
         has_no_machine
             || has_condition(self.workload, "ReplicaFailure")
             || self.pods.iter().any(|pod| {
-                BLOCKING_REASONS.contains(&text(container(pod), "/state/waiting/reason"))
+                let reason = text(container(pod), "/state/waiting/reason");
+                PULL_FAILURES.contains(&reason) || CREATE_FAILURES.contains(&reason)
             })
     }
 }

@@ -2,6 +2,7 @@
 
 use std::fs;
 use std::os::unix::fs::symlink;
+use std::process::Command;
 
 use anyhow::ensure;
 use podium_local_cluster::debian;
@@ -21,6 +22,7 @@ pub(super) const SCENARIOS: &[Scenario] = &[
     ("team member deploys", team_member_deploys),
     ("team member takes no further port", team_member_takes_no_further_port),
     ("image's VOLUME keeps its data", images_volume_keeps_its_data),
+    ("moved tag is deployed once", moved_tag_is_deployed_once),
 ];
 
 fn names_resolve_and_networks_isolate(rig: &mut Rig) -> anyhow::Result<()> {
@@ -91,6 +93,8 @@ fn ports_are_published_on_every_machine(rig: &mut Rig) -> anyhow::Result<()> {
         Project::new(rig, "rival")?.deploy(compose),
         "compose.yaml:5: ports: stack ports has port 80",
     )?;
+    let on_host = "services: {web: {<<: *idle, ports: [{target: 80, published: 80, mode: host}]}}";
+    refused(Project::new(rig, "rival")?.deploy(on_host), "stack ports has port 80")?;
     refused(rig.kubectl.run(&["get", "namespace", "rival"]), "not found")?;
     project.run("rm", &[])?;
     refused(rig.kubectl.run(&["get", "addresspool", "stack-ports"]), "not found").map(drop)
@@ -209,6 +213,10 @@ volumes: {log: }";
     project.deploy(compose)?;
     project.expect(rig, "app", "cat /srv/version", "own")?;
 
+    project.write("app/Dockerfile", &format!("{dockerfile}\nVOLUME /srv/nested"))?;
+    refused(project.deploy(compose), "/srv/nested would start empty")?;
+    project.expect(rig, "app", "cat /srv/version", "own")?;
+
     project.write("app/Dockerfile", &dockerfile)?;
     expect_text(&project.deploy(compose)?, "kept persistentvolumeclaim/app--srv-")?;
     project.expect(rig, "app", "cat /srv/version", "1")?;
@@ -220,6 +228,32 @@ volumes: {log: }";
     project.kubectl(rig, "delete pvc log").map(drop)
 }
 
+fn moved_tag_is_deployed_once(rig: &mut Rig) -> anyhow::Result<()> {
+    const IMAGE: &str = "localhost/shop:latest";
+    let compose = format!("services: {{app: {{image: {IMAGE}, init: true}}}}");
+    let project = Project::new(rig, "moved")?;
+    write_context(rig, &project)?;
+    for version in ["1", "2"] {
+        project.write("app/srv/version", version)?;
+        let archive = project.path(&format!("{version}.tar")).display().to_string();
+        let mut buildah = Command::new("buildah");
+        buildah
+            .args(["build", "--tag", &format!("oci-archive:{archive}")])
+            .arg(project.path("app"));
+        buildah.env("CONTAINERS_STORAGE_CONF", project.path("storage.conf"));
+        debian::run(buildah)?;
+        rig.podium(&["image", "load", &archive, "--as", IMAGE])?;
+        project.deploy(&compose)?;
+        project.expect(rig, "app", "cat /srv/version", version)?;
+        ensure!(
+            !project.deploy(&compose)?.contains("updated"),
+            "an unchanged image restarts the service"
+        );
+    }
+    project.run("rm", &[])?;
+    rig.podium(&["image", "unload", IMAGE]).map(drop)
+}
+
 fn deploy_places_limits_and_rolls_back(rig: &mut Rig) -> anyhow::Result<()> {
     let compose = "
 services:
@@ -227,6 +261,8 @@ services:
   web:
     <<: *idle
     image: ${IMAGE:-busybox}
+    command: ${COMMAND:-httpd -f -p 81 -h /etc}
+    ports: ['${PORTS:-8084:81}']
     deploy:
       replicas: 2
       placement: {constraints: [node.hostname == n2]}
@@ -246,9 +282,18 @@ services:
     project.write(".env", "IMAGE=localhost/missing")?;
     let failure = refused(
         project.deploy(&compose.replace("    deploy:\n", "    pull_policy: never\n    deploy:\n")),
-        "service web failed, and was rolled back",
+        "the stack was not changed",
     )?;
     expect_text(&failure, "localhost/missing")?;
+    project.write(".env", "COMMAND=ls /broken\nPORTS=8085:82")?;
+    expect_text(
+        &refused(project.deploy(compose), "service web failed, and was rolled back")?,
+        "/broken",
+    )?;
+    let address = rig.forward_port(1, 8084)?;
+    rig.until("the earlier port", |_| {
+        Ok(http_get(address, "/hostname")?.contains("web-").then_some(()))
+    })?;
     project.write(".env", "")?;
     project.deploy(compose)?;
     project.run("rm", &[]).map(drop)
