@@ -248,7 +248,7 @@ fn spec_cannot_drop_last_in_sync_replica_or_reuse_id() {
         let check = |change: fn(&mut ReplicatedVolumeSpec)| {
             let mut spec = old.spec.clone();
             change(&mut spec);
-            transition::check_spec(Some(old), &spec).map_err(|(field, _)| field)
+            transition::check_spec(Some(old), &spec).map_err(transition::SpecError::field)
         };
         assert_eq!(check(|it| it.copies[0].erase = true), Err("copies"));
         assert_eq!(check(|it| _ = it.copies.remove(0)), Err("copies"));

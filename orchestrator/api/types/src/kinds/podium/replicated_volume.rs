@@ -1,18 +1,21 @@
-//! ReplicatedVolume (`podium.dev/v1`, cluster-scoped): a persistent volume that is mirrored across nodes with the kernel's RAID 1.
+//! ReplicatedVolume (`podium.dev/v1`, cluster-scoped): a persistent volume that is mirrored across nodes with the
+//! kernel's RAID 1.
 //!
-//! The controllers write the spec: the size and the replica placement. Only the replicas' nodes write the status: the primary (the node
-//! that may write to the volume), the set of in-sync replicas, and each replica's own state. Every status change is conditional on the
-//! revision that it was based on, and nothing is written in steady state. The name is the PersistentVolume's handle.
+//! The controllers write the spec: the size and the replica placement. Only the replicas' nodes write the status: the
+//! primary (the node that may write to the volume), the set of in-sync replicas, and each replica's own state. Every
+//! status change is conditional on the revision that it was based on, and nothing is written in steady state. The name
+//! is the PersistentVolume's handle.
 //!
 //! ```text
 //!   a replica:   stale ──► resyncing ──► in sync        and from either back to stale
 //!   the volume:  no primary ──► promoted (epoch + 1) ──► open ──► no primary        a new promotion can start in any state
 //! ```
 //!
-//! Invariants: an in-sync replica has every write whose flush was acknowledged, and the last in-sync replica is never removed.
+//! Invariants: an in-sync replica has every write whose flush was acknowledged, and the last in-sync replica is never
+//! removed.
 //!
-//! [`transition`] defines the legal status changes, `podium_replicated_volumes` makes them, `podium_controllers` writes the spec, and
-//! `podium_disks::replicated` drives the kernel.
+//! [`transition`] defines the legal status changes, `podium_replicated_volumes` makes them, `podium_controllers` writes
+//! the spec, and `podium_disks::replicated` drives the kernel.
 
 pub mod health;
 pub mod rollback;
@@ -40,12 +43,12 @@ pub const RESOURCE: GroupResource = GroupResource::new("podium.dev", "replicated
 /// The driver name of replicated volumes.
 pub const REPLICATED_DRIVER: &str = "replicated.podium.dev";
 
-/// The `source` of a snapshot's Allotment is this prefix followed by the name of the replicated volume. A [`SnapshotOrder`] tells the nodes
-/// to copy the volume into that Allotment.
+/// The `source` of a snapshot's Allotment is this prefix followed by the name of the replicated volume. A
+/// [`SnapshotOrder`] tells the nodes to copy the volume into that Allotment.
 pub const SOURCE_PREFIX: &str = "replicated:";
 
-/// The annotation that stores [`ReplicatedVolume::min_in_sync`]. It is not a spec field, because an API server of an older release would
-/// drop an unknown field on update.
+/// The annotation that stores [`ReplicatedVolume::min_in_sync`]. It is not a spec field, because an API server of an
+/// older release would drop an unknown field on update.
 pub const MIN_IN_SYNC: &str = "podium.dev/min-in-sync-copies";
 
 /// The annotation with the period between two comparisons of the replicas.
@@ -80,7 +83,8 @@ pub struct ReplicatedVolumeSpec {
     pub copies: Vec<CopyOrder>,
     /// The highest replica ID ever assigned.
     pub last_copy: CopyId,
-    /// The name of the Allotment (an existing volume or snapshot) to clone on the node of [`FIRST_COPY`], or empty for a blank volume.
+    /// The name of the Allotment (an existing volume or snapshot) to clone on the node of [`FIRST_COPY`], or empty for
+    /// a blank volume.
     #[serde(skip_serializing_if = "String::is_empty")]
     pub source: String,
     /// `namespace/name` of the PVC for which the volume was created.
@@ -144,7 +148,8 @@ pub struct ReplicatedVolumeStatus {
     pub open: bool,
     /// Whether the primary serves pods, rather than only resynchronizing replicas.
     pub serving: bool,
-    /// The replicas recorded as in sync. Unlike [`ReplicatedVolume::in_sync`], this may include replicas that are no longer usable.
+    /// The replicas recorded as in sync. Unlike [`ReplicatedVolume::in_sync`], this may include replicas that are no
+    /// longer usable.
     pub in_sync: BTreeSet<CopyId>,
     /// Actual size; 0 until a replica is in sync.
     pub bytes: u64,
@@ -192,7 +197,8 @@ pub struct CopyStatus {
     pub message: String,
     /// Whether a pod on the replica's node is waiting for the replica to be in sync.
     pub wanted: bool,
-    /// Whether the replica's disk hangs while its node has the volume open. The node's pods cannot exit, so the leader removes them.
+    /// Whether the replica's disk hangs while its node has the volume open. The node's pods cannot exit, so the leader
+    /// removes them.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub hung: bool,
     /// The node's boot ID at the time the replica was last exported.
@@ -204,7 +210,8 @@ pub struct CopyStatus {
     /// Progress of the snapshot requested from this replica.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub snapshot: Option<CopySnapshot>,
-    /// Whether the replica was in sync before and no data loss has been accepted since, so that it lacks only the blocks marked dirty.
+    /// Whether the replica was in sync before and no data loss has been accepted since, so that it lacks only the
+    /// blocks marked dirty.
     pub was_in_sync: bool,
     /// Replication lag; empty while in sync.
     pub lag: CopyLag,
@@ -257,7 +264,8 @@ pub struct CopyLag {
     pub bytes: Option<u64>,
     /// Whether the primary is resynchronizing the replica.
     pub joining: bool,
-    /// Whether a resync started but did not finish. The replica then mixes old and new blocks, and matches no past state of the volume.
+    /// Whether a resync started but did not finish. The replica then mixes old and new blocks, and matches no past
+    /// state of the volume.
     pub mixed: bool,
 }
 
@@ -284,12 +292,12 @@ impl ReplicatedVolumeStatus {
     /// A replica's status, or an empty one if none is recorded.
     #[must_use]
     pub fn copy(&self, id: CopyId) -> &CopyStatus {
-        self.copies.iter().find(|it| it.id == id).unwrap_or(&EMPTY_STATUS)
+        self.copies.iter().find(|copy| copy.id == id).unwrap_or(&EMPTY_STATUS)
     }
 
     /// A replica's mutable status, inserted if missing.
     pub fn copy_mut(&mut self, id: CopyId) -> &mut CopyStatus {
-        let at = self.copies.iter().position(|it| it.id == id).unwrap_or_else(|| {
+        let at = self.copies.iter().position(|copy| copy.id == id).unwrap_or_else(|| {
             self.copies.push(CopyStatus { id, ..CopyStatus::default() });
             self.copies.len() - 1
         });
@@ -300,62 +308,65 @@ impl ReplicatedVolumeStatus {
 impl ReplicatedVolumeSpec {
     /// The replicas that are not marked for erasure.
     pub fn members(&self) -> impl Iterator<Item = &CopyOrder> {
-        self.copies.iter().filter(|it| !it.erase && !self.erase)
+        self.copies.iter().filter(|copy| !copy.erase && !self.erase)
     }
 
     /// Whether a replica is one of [`Self::members`].
     #[must_use]
     pub fn is_member(&self, id: CopyId) -> bool {
-        self.members().any(|it| it.id == id)
+        self.members().any(|copy| copy.id == id)
     }
 
     /// The replica on a node, even if it is marked for erasure.
     #[must_use]
     pub fn copy_on(&self, node: &str) -> Option<&CopyOrder> {
-        self.copies.iter().find(|it| it.node_name == node)
+        self.copies.iter().find(|copy| copy.node_name == node)
     }
 
     /// The replica with this ID, even if it is marked for erasure.
     #[must_use]
     pub fn copy(&self, id: CopyId) -> Option<&CopyOrder> {
-        self.copies.iter().find(|it| it.id == id)
+        self.copies.iter().find(|copy| copy.id == id)
     }
 }
 
 impl ReplicatedVolume {
-    /// The replicas from which the volume can be opened: in-sync members whose file exists. A suspended volume has none.
+    /// The replicas from which the volume can be opened: in-sync members whose file exists. A suspended volume has
+    /// none.
     pub fn in_sync(&self) -> impl Iterator<Item = &CopyOrder> {
-        self.spec.members().filter(|it| {
+        self.spec.members().filter(|copy| {
             self.suspension().is_none()
-                && self.status.in_sync.contains(&it.id)
-                && self.status.copy(it.id).phase == Some(AllotmentPhase::Ready)
+                && self.status.in_sync.contains(&copy.id)
+                && self.status.copy(copy.id).phase == Some(AllotmentPhase::Ready)
         })
     }
 
     /// Whether a replica is one of [`Self::in_sync`].
     #[must_use]
     pub fn is_in_sync(&self, id: CopyId) -> bool {
-        self.in_sync().any(|it| it.id == id)
+        self.in_sync().any(|copy| copy.id == id)
     }
 
     /// The number of replicas that a write must reach before it is acknowledged: between 1 and `spec.replicas`.
     #[must_use]
     pub fn min_in_sync(&self) -> usize {
-        let value = self.metadata.annotations.as_ref().and_then(|all| all.get(MIN_IN_SYNC));
-        let minimum: u32 = value.and_then(|it| it.parse().ok()).unwrap_or(1);
+        let value =
+            self.metadata.annotations.as_ref().and_then(|annotations| annotations.get(MIN_IN_SYNC));
+        // Validation rejects a new value that is not a number, so the fallback applies only if there is none.
+        let minimum: u32 = value.and_then(|text| text.parse().ok()).unwrap_or(1);
         minimum.min(self.spec.replicas).max(1) as usize
     }
 
-    /// Whether a snapshot may be taken from this in-sync replica. A secondary replica is detached during the snapshot, and a volume that is
-    /// in use must not be left with fewer replicas than [`Self::min_in_sync`].
+    /// Whether a snapshot may be taken from this in-sync replica. A secondary replica is detached during the snapshot,
+    /// and a volume that is in use must not be left with fewer replicas than [`Self::min_in_sync`].
     #[must_use]
     pub fn can_snapshot(&self, id: CopyId) -> bool {
         let is_detached = self.status.serving && self.status.writer != Some(id);
         !is_detached || self.min_in_sync() == 1 || self.in_sync().count() > self.min_in_sync()
     }
 
-    /// The size to which the replicas' files grow. A larger request counts only once every in-sync replica has the space, because a volume
-    /// opens at the size of its primary's file, and smaller replicas would have to leave.
+    /// The size to which the replicas' files grow. A larger request counts only once every in-sync replica has the
+    /// space, because a volume opens at the size of its primary's file, and smaller replicas would have to leave.
     #[must_use]
     pub fn committed_bytes(&self) -> u64 {
         let largest = self
@@ -391,8 +402,8 @@ impl ReplicatedVolume {
             && copy.phase == Some(AllotmentPhase::Ready)
     }
 
-    /// Whether a new replica of this size is in sync without a resync, because nothing has been written to the volume and its size matches
-    /// the other replicas'.
+    /// Whether a new replica of this size is in sync without a resync, because nothing has been written to the volume
+    /// and its size matches the other replicas'.
     #[must_use]
     pub fn is_initially_in_sync(&self, id: CopyId, bytes: u64) -> bool {
         self.status.epoch == 0
@@ -402,8 +413,8 @@ impl ReplicatedVolume {
     }
 }
 
-/// Whether a node has a replica of the volume, including one that is waiting to be erased. A node receives only the ReplicatedVolumes for
-/// which this is true.
+/// Whether a node has a replica of the volume, including one that is waiting to be erased. A node receives only the
+/// ReplicatedVolumes for which this is true.
 #[must_use]
 pub fn has_copy_on(volume: &Value, node: &str) -> bool {
     list_at(volume, &["spec", "copies"]).iter().any(|copy| copy["nodeName"] == node)
@@ -422,6 +433,7 @@ pub(in crate::kinds) fn definition() -> ResourceDefinition {
 struct ReplicatedVolumeRules;
 
 impl Rules for ReplicatedVolumeRules {
+    /// Validates the annotations and checks that the spec change is legal.
     fn validate(&self, report: &mut Report, object: &Value, old: Option<&Value>) {
         let path = Path::Root.child("spec");
         let spec = match object.get("spec").map(ReplicatedVolumeSpec::deserialize).transpose() {
@@ -440,7 +452,7 @@ impl Rules for ReplicatedVolumeRules {
         let minimum = annotation(object, MIN_IN_SYNC);
         if let Some(value) = minimum
             && minimum != old.and_then(|old| annotation(old, MIN_IN_SYNC))
-            && !value.parse::<u32>().is_ok_and(|it| (1..=spec.replicas).contains(&it))
+            && !value.parse::<u32>().is_ok_and(|count| (1..=spec.replicas).contains(&count))
         {
             let detail = format!("must be between 1 and spec.replicas ({})", spec.replicas);
             report.invalid(
@@ -450,8 +462,8 @@ impl Rules for ReplicatedVolumeRules {
             );
         }
         let old = old.and_then(|old| ReplicatedVolume::deserialize(old).ok());
-        if let Err((field, why)) = transition::check_spec(old.as_ref(), &spec) {
-            report.forbidden(&path.child(field), why);
+        if let Err(error) = transition::check_spec(old.as_ref(), &spec) {
+            report.forbidden(&path.child(error.field()), &error.to_string());
         }
     }
 
@@ -474,13 +486,14 @@ impl Rules for ReplicatedVolumeRules {
     }
 
     fn cells(&self, object: &Value, now: Timestamp) -> Vec<Value> {
+        // Validation has deserialized the spec and the status. An empty row would only affect the display.
         let volume = ReplicatedVolume::deserialize(object).unwrap_or_default();
-        let nodes: Vec<&str> = volume.spec.members().map(|it| it.node_name.as_str()).collect();
+        let nodes: Vec<&str> = volume.spec.members().map(|copy| copy.node_name.as_str()).collect();
         let bytes = i64::try_from(volume.status.bytes).unwrap_or(i64::MAX);
         vec![
             name(object),
             format!("{}/{}", volume.in_sync().count(), volume.spec.replicas).into(),
-            volume.writer().map_or("<none>", |it| it.node_name.as_str()).into(),
+            volume.writer().map_or("<none>", |copy| copy.node_name.as_str()).into(),
             Quantity::from_bytes(bytes).to_string().into(),
             volume.spec.claim.as_str().into(),
             since_creation(object, now),

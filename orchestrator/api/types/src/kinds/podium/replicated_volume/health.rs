@@ -1,4 +1,5 @@
-//! User-facing health states of a replicated volume and its replicas, shown in PVC conditions, metrics and `podium volumes`.
+//! User-facing health states of a replicated volume and its replicas, shown in PVC conditions, metrics and
+//! `podium volumes`.
 
 use serde::Serialize;
 

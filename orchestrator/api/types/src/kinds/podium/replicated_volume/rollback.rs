@@ -1,13 +1,14 @@
 //! Recovery of a replicated volume after the store was rolled back, when its status may name stale replicas as in sync.
 //!
-//! Each node saves a [`ReplicaHistory`] on its own disk. A node whose history is newer than the stored object adds it to the status, which
-//! suspends the volume: all nodes close it and add their histories. The volume resumes from the replica that these prove to be the
-//! newest, or that an administrator chooses.
+//! Each node saves a [`ReplicaHistory`] on its own disk. A node whose history is newer than the stored object adds it
+//! to the status, which suspends the volume: all nodes close it and add their histories. The volume resumes from the
+//! replica that these prove to be the newest, or that an administrator chooses.
 
 use std::collections::BTreeSet;
 
 use serde::{Deserialize, Serialize};
 
+use super::transition::StatusError;
 use super::{AcceptedLoss, CopyId, CopyLag, CopyOrder, ReplicatedVolume, ReplicatedVolumeStatus};
 use crate::kinds::podium::allotment::AllotmentPhase;
 
@@ -38,7 +39,8 @@ pub struct ReplicaHistory {
 #[serde(default)]
 pub struct RollbackStatus {
     pub histories: Vec<ReplicaHistory>,
-    /// Whether the volume has resumed. The histories stay, so that a node that was down learns that its own was considered.
+    /// Whether the volume has resumed. The histories stay, so that a node that was down learns that its own was
+    /// considered.
     pub resolved: bool,
 }
 
@@ -49,16 +51,16 @@ impl ReplicaHistory {
         saved: Option<Self>,
         volume: &ReplicatedVolume,
         revision: u64,
-        own: &CopyOrder,
+        replica: &CopyOrder,
     ) -> Self {
         let mut current = Self {
-            node_name: own.node_name.clone(),
+            node_name: replica.node_name.clone(),
             uid: volume.metadata.uid.clone().unwrap_or_default(),
-            copy: own.id,
-            sequence: volume.status.copy(own.id).sequence.unwrap_or(0),
+            copy: replica.id,
+            sequence: volume.status.copy(replica.id).sequence.unwrap_or(0),
             revision,
             epoch: volume.status.epoch,
-            primary: volume.status.writer == Some(own.id),
+            primary: volume.status.writer == Some(replica.id),
             members: volume.spec.members().map(|copy| copy.node_name.clone()).collect(),
             in_sync: volume.in_sync().map(|copy| copy.node_name.clone()).collect(),
             newer: false,
@@ -67,30 +69,31 @@ impl ReplicaHistory {
         let is_resolved = |saved: &Self| {
             rollback.is_some_and(|rollback| rollback.resolved && rollback.histories.contains(saved))
         };
-        let Some(mut saved) = saved
-            .filter(|saved| saved.uid == current.uid && !volume.spec.erase && !is_resolved(saved))
-        else {
+        let Some(mut saved) = saved else { return current };
+        if saved.uid != current.uid || volume.spec.erase || is_resolved(&saved) {
             return current;
-        };
+        }
+        // Anything that this node has seen and the store now lacks shows a rollback.
         saved.newer |= saved.revision > revision
             || saved.epoch > current.epoch
-            || saved.copy > own.id
-            || saved.has_lost_update(volume, own.id);
+            || saved.copy > replica.id
+            || saved.has_lost_update(volume, replica.id);
         if saved.newer || volume.suspension().is_some() {
             return saved;
         }
-        if saved.copy == own.id {
+        if saved.copy == replica.id {
             current.sequence = current.sequence.max(saved.sequence);
         }
         current
     }
 
-    /// Whether the volume lacks a status update of this node. Unlike the revision and the epoch, no other node can raise its sequence.
-    fn has_lost_update(&self, volume: &ReplicatedVolume, own: CopyId) -> bool {
-        let status = volume.status.copies.iter().find(|copy| copy.id == own);
+    /// Whether the volume lacks a status update of this node. Unlike the revision and the epoch, no other node can
+    /// raise its sequence.
+    fn has_lost_update(&self, volume: &ReplicatedVolume, id: CopyId) -> bool {
+        let status = volume.status.copies.iter().find(|copy| copy.id == id);
         // Release 0.3.0 drops the field, so its absence proves nothing.
         let stored = status.map_or(Some(0), |status| status.sequence);
-        self.copy == own && stored.is_some_and(|stored| stored < self.sequence)
+        self.copy == id && stored.is_some_and(|stored| stored < self.sequence)
     }
 }
 
@@ -122,14 +125,15 @@ impl ReplicatedVolume {
         self.status.rollback.as_ref().filter(|rollback| !rollback.resolved && !self.spec.erase)
     }
 
-    /// The decision to resume a suspended volume from this replica. Its epoch is one that no decision before the suspension can have.
+    /// The decision to resume a suspended volume from this replica. Its epoch is one that no decision before the
+    /// suspension can have.
     #[must_use]
     pub fn choose_replica(&self, copy: CopyId) -> AcceptedLoss {
         AcceptedLoss { copy, epoch: self.status.epoch.saturating_add(1) }
     }
 
-    /// The replica from which a suspended volume resumes. Unless it was chosen, it is in sync both in the newest lost history and in the
-    /// store, so that no write before or after the rollback was acknowledged without it.
+    /// The replica from which a suspended volume resumes. Unless it was chosen, it is in sync both in the newest lost
+    /// history and in the store, so that no write before or after the rollback was acknowledged without it.
     #[must_use]
     pub fn find_replica_to_resume(&self) -> Option<CopyId> {
         let rollback = self.suspension()?;
@@ -138,7 +142,10 @@ impl ReplicatedVolume {
         {
             return Some(choice.copy).filter(|id| self.spec.is_member(*id));
         }
-        let newest = rollback.newest().filter(|_| rollback.list_missing().is_empty())?;
+        let newest = rollback.newest()?;
+        if !rollback.list_missing().is_empty() {
+            return None;
+        }
         let candidates = rollback.histories.iter().filter_map(|history| {
             let copy = self.spec.members().find(|copy| copy.node_name == history.node_name)?;
             let is_complete = history.newer
@@ -146,6 +153,7 @@ impl ReplicatedVolume {
                 && self.status.in_sync.contains(&copy.id);
             is_complete.then_some((history.primary, copy.id))
         });
+        // Prefer a replica that was the primary.
         candidates.max().map(|(_, id)| id)
     }
 
@@ -159,8 +167,8 @@ impl ReplicatedVolume {
         ReplicatedVolumeStatus { rollback: Some(rollback), ..self.status.clone() }
     }
 
-    /// Returns the status that resumes from a replica of this size. The others need a full resync, because their dirty bits may belong to
-    /// different histories.
+    /// Returns the status that resumes from a replica of this size. The others need a full resync, because their dirty
+    /// bits may belong to different histories.
     #[must_use]
     pub fn resume_from(&self, id: CopyId, bytes: u64) -> ReplicatedVolumeStatus {
         let mut next = self.status.clone();
@@ -182,10 +190,10 @@ impl ReplicatedVolume {
             copy.was_in_sync = false;
             copy.lag = CopyLag::default();
         }
-        let own = next.copy_mut(id);
-        own.phase = Some(AllotmentPhase::Ready);
-        own.bytes = bytes;
-        own.was_in_sync = true;
+        let primary = next.copy_mut(id);
+        primary.phase = Some(AllotmentPhase::Ready);
+        primary.bytes = bytes;
+        primary.was_in_sync = true;
         next
     }
 
@@ -210,18 +218,16 @@ impl ReplicatedVolume {
 /// Checks a status update that suspends the volume, or that is made while it is suspended.
 pub(super) fn check_status(
     old: &ReplicatedVolume,
-    own: &CopyOrder,
+    replica: &CopyOrder,
     new: &ReplicatedVolumeStatus,
-) -> Result<(), &'static str> {
+) -> Result<(), StatusError> {
     let mut histories = new.rollback.iter().flat_map(|rollback| &rollback.histories);
     let is_report = histories.any(|history| {
-        history.node_name == own.node_name
+        history.node_name == replica.node_name
             && (history.newer || old.suspension().is_some())
             && *new == old.report_history(history)
     });
-    let resumes = old.find_replica_to_resume() == Some(own.id)
-        && *new == old.resume_from(own.id, new.copy(own.id).bytes);
-    (is_report || resumes)
-        .then_some(())
-        .ok_or("can only report its own history while the volume is suspended after a rollback")
+    let resumes = old.find_replica_to_resume() == Some(replica.id)
+        && *new == old.resume_from(replica.id, new.copy(replica.id).bytes);
+    if is_report || resumes { Ok(()) } else { Err(StatusError::Suspended) }
 }
